@@ -2,7 +2,6 @@
 
 pub mod bench;
 pub mod budget;
-pub mod built;
 pub mod cards;
 pub mod demo;
 pub mod ebpf;

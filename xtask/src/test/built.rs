@@ -18,7 +18,7 @@ const RETRIED_MAX: usize = 10;
 
 /// All programs and tests of the workspace.
 #[derive(Debug, Default)]
-pub struct Built {
+pub(super) struct Built {
     binaries: Vec<Binary>,
     warnings: usize,
 }
@@ -36,7 +36,7 @@ impl Built {
     /// Builds everything, with clippy as the compiler: `cargo clippy` would compile all dependencies again. The product is optimised, since several clusters run side by side, and virtual machines emulate
     /// their CPU. Its unit tests are not: that would take another minute. The arguments never differ: for other packages,
     /// cargo chooses other features of dependencies, and builds those again.
-    pub fn build() -> Result<Self> {
+    pub(super) fn build() -> Result<Self> {
         let mut built = Self::default();
         let optimised = ["--config", "profile.dev.package.redirector.opt-level=1"];
         built.add(step::cargo().args(["build", "--workspace", "--bins", "--test=*", "--bench=*"]).args(optimised))?;
@@ -64,26 +64,26 @@ impl Built {
     }
 
     /// Fails if the compiler or clippy has warned.
-    pub fn check_warnings(&self) -> Result<()> {
+    pub(super) fn check_warnings(&self) -> Result<()> {
         ensure!(self.warnings == 0, "the build printed {} warnings", self.warnings);
         Ok(())
     }
 
-    pub fn program(&self, name: &str) -> Result<&Path> {
+    pub(super) fn program(&self, name: &str) -> Result<&Path> {
         self.find(name, false).map(|binary| &*binary.path)
     }
 
-    pub fn test(&self, name: &str) -> Result<&Path> {
+    pub(super) fn test(&self, name: &str) -> Result<&Path> {
         self.find(name, true).map(|binary| &*binary.path)
     }
 
-    pub fn tests(&self) -> Vec<&str> {
+    pub(super) fn tests(&self) -> Vec<&str> {
         self.binaries.iter().filter(|binary| binary.is_test).map(|binary| &*binary.name).collect()
     }
 
     /// Runs the test executables of this name, prints their output, and adds the time of each test to `times`. Goes on
     /// after a failure.
-    pub fn run(&self, test: &str, args: &[&str], times: &mut Times) -> Result<()> {
+    pub(super) fn run(&self, test: &str, args: &[&str], times: &mut Times) -> Result<()> {
         let failed = self.failed_tests(test, args, times)?;
         ensure!(failed.is_empty(), "tests of `{test}` failed: {}", failed.join(", "));
         Ok(())
@@ -91,7 +91,7 @@ impl Built {
 
     /// As [`Built::run`], but runs up to [`RETRIED_MAX`] failed tests again, one at a time: tests that run side by side can
     /// starve each other. Calls `calm` before that. Returns the tests that passed only then.
-    pub fn run_and_retry(
+    pub(super) fn run_and_retry(
         &self,
         test: &str,
         args: &[&str],
@@ -162,7 +162,7 @@ impl Binary {
 
 /// Time of each test, in seconds.
 #[derive(Debug, Default)]
-pub struct Times(Vec<(f64, String)>);
+pub(super) struct Times(Vec<(f64, String)>);
 
 impl Times {
     /// Adds the time in a line like `test NAME ... ok <1.234s>`. Ignores other lines.

@@ -1,5 +1,7 @@
 //! Runs all checks for a change.
 
+mod built;
+
 use std::path::PathBuf;
 use std::process::{Command, Output};
 use std::{env, fs, io, thread};
@@ -7,11 +9,11 @@ use std::{env, fs, io, thread};
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args as ClapArgs, ValueEnum};
 
-use crate::built::{Built, Times};
 use crate::cards::{self, Selection};
 use crate::setup::{self, Purpose};
 use crate::step::{self, Report};
 use crate::{ebpf, kernel, sim};
+use built::{Built, Times};
 
 /// Seeds of the simulation, besides those that its tests use.
 const SEEDS: u64 = 50;
