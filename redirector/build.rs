@@ -1,6 +1,7 @@
 //! Builds the eBPF programs, for the library to embed.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::{env, fs};
 
 use anyhow::{Context as _, Result};
@@ -36,7 +37,7 @@ fn run() -> Result<()> {
     // OUT_DIR is <target>/<profile>/build/<package>/out.
     let target = out.ancestors().nth(4).context("OUT_DIR lies in the target directory")?;
     let _lock = ebpf::lock(target)?;
-    install(&ebpf::build(&toolchain, ebpf::OBJECT, Path::new(".."), target)?, &out)
+    install(&ebpf::build(&toolchain, ebpf::OBJECT, Path::new(".."), target, Command::new)?, &out)
 }
 
 fn install(object: &Path, out: &Path) -> Result<()> {

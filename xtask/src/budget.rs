@@ -2,12 +2,11 @@
 //! reports costs.
 
 use std::collections::BTreeMap;
-use std::fs;
 
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
-use crate::step;
+use crate::{step, user};
 
 /// Embedded, since tests also run in virtual machines without the source tree.
 const BUDGET: &str = include_str!("../budget.toml");
@@ -44,7 +43,7 @@ pub fn record(costs: &Costs) -> Result<()> {
     let path = step::workspace().join("xtask/budget.toml");
     let text =
         format!("# What each BPF program may cost on any kernel; written by `cargo xtask test --record`.\n\n{text}");
-    fs::write(&path, text).with_context(|| format!("write {}", path.display()))
+    user::write(&path, &text)
 }
 
 impl Cost {

@@ -110,15 +110,21 @@ pub const OBJECT: &str = "redirector-ebpf";
 pub const BENCH_OBJECT: &str = "redirector-bench";
 
 /// Builds an object and returns its path. Uses its own target directory below `target`, which all profiles share: the
-/// cargo that runs the build script holds the lock of `target`.
-pub fn build(toolchain: &Toolchain, object: &str, workspace: &Path, target: &Path) -> Result<PathBuf> {
+/// cargo that runs the build script holds the lock of `target`. `command` makes the command for a program.
+pub fn build(
+    toolchain: &Toolchain,
+    object: &str,
+    workspace: &Path,
+    target: &Path,
+    command: fn(PathBuf) -> Command,
+) -> Result<PathBuf> {
     let target = target.join("ebpf");
     fs::create_dir_all(&target).with_context(|| format!("create {}", target.display()))?;
     let triple = if cfg!(target_endian = "big") { "bpfeb-unknown-none" } else { "bpfel-unknown-none" };
     let arch = format!("--cfg=bpf_target_arch=\"{}\"", env::consts::ARCH);
     let Toolchain { compiler, linker } = toolchain;
     let path = env::join_paths(linker.parent().map(PathBuf::from).into_iter().chain(search_path()))?;
-    let mut cargo = Command::new(compiler.root.join("bin/cargo"));
+    let mut cargo = command(compiler.root.join("bin/cargo"));
     cargo
         .args(["build", "--quiet", "--release", "-Zbuild-std=core"])
         .args(["--package", "redirector-ebpf", "--bin", object, "--target", triple, "--target-dir"])

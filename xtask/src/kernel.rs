@@ -52,7 +52,8 @@ struct Outcome {
 pub fn check(executable: &Path, redirector: Option<&Path>, record: bool) -> Result<Vec<String>> {
     ensure!(env::consts::ARCH == "x86_64", "the kernel matrix is for x86_64");
     let (kernels, skipped) = kernels()?;
-    let initramfs = initramfs(executable, redirector, &kernels, record)?;
+    let folder = tempfile::tempdir().context("cannot make a temporary directory")?;
+    let initramfs = initramfs(folder.path(), executable, redirector, &kernels, record)?;
     let mut outcomes = vec![run_on_host(executable, record)?];
     outcomes.extend(run_on_all(kernels, &initramfs));
     print_table(&outcomes);
@@ -86,8 +87,13 @@ fn kernels() -> Result<(Vec<Kernel>, Vec<String>)> {
 }
 
 /// Builds one userspace for all kernels.
-fn initramfs(executable: &Path, redirector: Option<&Path>, kernels: &[Kernel], record: bool) -> Result<PathBuf> {
-    let folder = step::target().join("kernel");
+fn initramfs(
+    folder: &Path,
+    executable: &Path,
+    redirector: Option<&Path>,
+    kernels: &[Kernel],
+    record: bool,
+) -> Result<PathBuf> {
     let initramfs = Initramfs::new(folder.join("root"))?;
     initramfs.program(executable, "test-kernel")?;
     if let Some(redirector) = redirector {

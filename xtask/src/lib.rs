@@ -12,4 +12,5 @@ pub mod sim;
 pub mod step;
 pub mod test;
 pub mod traffic;
+pub mod user;
 pub mod vm;

@@ -10,7 +10,10 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::ValueEnum;
 
 use crate::ebpf::{self, Compiler, Toolchain};
-use crate::step;
+use crate::{step, user};
+
+/// Why the demo, the tests and the benchmarks need root.
+pub const WHY_ROOT: &str = "install missing packages, load BPF programs and create network namespaces";
 
 const BPF_LINKER: &str = "bpf-linker@0.13.0";
 
@@ -111,8 +114,7 @@ fn install_linker(llvm: u32) -> Result<()> {
     if !Path::new(&prefix).join("bin/llvm-config").exists() || !is_installed("c++") {
         apt_install([&*format!("llvm-{llvm}-dev"), "g++"])?;
     }
-    let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let mut install = Command::new(cargo);
+    let mut install = step::cargo();
     // --force: an installed one uses another LLVM.
     install.args(["install", "--locked", "--force", BPF_LINKER, "--no-default-features", "--features"]);
     install.arg(format!("llvm-{llvm}"));
@@ -127,9 +129,7 @@ fn apt_install<'a>(packages: impl IntoIterator<Item = &'a str>) -> Result<()> {
     if !is_installed("apt-get") {
         bail!("found no apt-get; install the programs of these Debian packages: {}", packages.join(" "));
     }
-    if !step::is_root() {
-        bail!("only root can install packages; run as root:\n  apt-get update && {line}");
-    }
+    user::become_root(&format!("run `{line}`"))?;
     println!("setup: {line}");
     let apt = || {
         let mut apt = Command::new("apt-get");

@@ -7,6 +7,8 @@ use std::{env, fmt};
 
 use anyhow::{Context as _, Result, ensure};
 
+use crate::user;
+
 /// Runs a command with its output on the terminal. An exit status other than 0 is an error that names the command.
 pub fn run(command: &mut Command) -> Result<()> {
     let status = command.status().with_context(|| format!("run {}", Line(command)))?;
@@ -22,9 +24,9 @@ pub fn read(command: &mut Command) -> Result<String> {
 }
 
 /// Returns the cargo that runs this program, without the variables that describe this package. Build scripts that read
-/// them would run again, and dependencies would be built twice.
+/// them would run again, and dependencies would be built twice. It runs as the [user].
 pub fn cargo() -> Command {
-    let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    let mut cargo = user::command(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo.current_dir(workspace());
     let describes_package = |name: &str| {
         ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.starts_with(prefix))
@@ -34,12 +36,6 @@ pub fn cargo() -> Command {
         cargo.env_remove(name);
     }
     cargo
-}
-
-/// Returns whether this process may load BPF programs, create namespaces and install packages.
-pub fn is_root() -> bool {
-    // SAFETY: geteuid has no preconditions.
-    unsafe { libc::geteuid() == 0 }
 }
 
 /// Returns the top directory of the source tree.

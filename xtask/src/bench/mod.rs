@@ -11,7 +11,6 @@ mod suite;
 use std::env;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -19,6 +18,7 @@ use clap::ValueEnum;
 
 use crate::setup::{self, Purpose};
 use crate::step::{self, Report};
+use crate::user;
 use report::Results;
 use suite::Suite;
 
@@ -118,7 +118,7 @@ const TIME_LIMIT: Duration = Duration::from_secs(560);
 fn describe_run(short: bool) -> String {
     let arguments: Vec<String> = env::args().skip(1).collect();
     let read = |program: &str, arguments: &[&str]| {
-        let output = Command::new(program).args(arguments).current_dir(step::workspace()).output().ok()?;
+        let output = user::command(program).args(arguments).current_dir(step::workspace()).output().ok()?;
         output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
     let commit = read("git", &["describe", "--always", "--dirty"]).unwrap_or_else(|| "no commit".to_owned());
@@ -140,10 +140,7 @@ pub fn command(args: Args) -> Result<()> {
     if let Some(file) = &args.from {
         return finish(&args, &Results::of(file, only(&args.names).as_deref())?);
     }
-    ensure!(
-        crate::step::is_root(),
-        "measurements load BPF programs and create network namespaces: run this command as root"
-    );
+    user::become_root(setup::WHY_ROOT)?;
     setup::command(Purpose::Bench)?;
     let short = args.short || args.names.is_empty();
     let mut names = if args.names.is_empty() { Name::value_variants().to_vec() } else { args.names.clone() };

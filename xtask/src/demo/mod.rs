@@ -14,7 +14,6 @@ mod failover;
 mod flow_routes;
 mod maps;
 
-use std::fs;
 use std::io::{IsTerminal, Write, stdout};
 use std::path::PathBuf;
 use std::sync::Mutex;
@@ -26,8 +25,8 @@ use serde::Serialize;
 
 use crate::lab::{self, Config, Lab, Topology};
 use crate::setup::{self, Purpose};
-use crate::step;
 use crate::traffic::{HTTP_PORT, Load, LoadReport, Response};
+use crate::{step, user};
 use failover::FailoverReport;
 use flow_routes::{Check, FlowRoutes};
 use maps::Maps;
@@ -71,6 +70,7 @@ struct Outcome<'a> {
 
 /// Runs the demo. Returns an error if a check fails.
 pub fn command(args: Args) -> Result<()> {
+    user::become_root(setup::WHY_ROOT)?;
     let started = Instant::now();
     announce();
     run_step("installing tools for the build and the lab", || setup::command(Purpose::Demo))?;
@@ -113,7 +113,7 @@ pub fn command(args: Args) -> Result<()> {
             seconds,
         };
         let text = serde_json::to_string_pretty(&outcome)?;
-        fs::write(path, text + "\n").with_context(|| format!("cannot write {}", path.display()))?;
+        user::write(path, &(text + "\n"))?;
     }
     if args.keep {
         diagram::examples(&lab)?;

@@ -9,6 +9,7 @@ use anyhow::{Context, Result};
 use clap::Subcommand;
 
 use super::{Config, Cut, Fabric, Impairment, Lab, Place, Role, Topology, bring_up, down, vip4};
+use crate::user;
 
 /// A cluster in network namespaces.
 #[derive(Debug, clap::Args)]
@@ -163,6 +164,7 @@ struct Up {
 }
 
 pub fn command(args: Args) -> Result<()> {
+    user::become_root("use network namespaces and BPF programs")?;
     match args.action {
         Action::Up(args) => up(args),
         Action::Down { lab } => down(&lab.name),

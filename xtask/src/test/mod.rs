@@ -12,7 +12,7 @@ use clap::{Args as ClapArgs, ValueEnum};
 use crate::cards::{self, Selection};
 use crate::setup::{self, Purpose};
 use crate::step::{self, Report};
-use crate::{ebpf, kernel, sim};
+use crate::{ebpf, kernel, sim, user};
 use built::{Built, Times};
 
 /// Seeds of the simulation, besides those that its tests use.
@@ -74,7 +74,7 @@ enum Step {
 
 /// Runs the steps that the arguments select. Continues after a failed step, and prints a summary.
 pub fn command(args: &Args) -> Result<()> {
-    ensure!(step::is_root(), "the tests load BPF programs and make network namespaces: run this command as root");
+    user::become_root(setup::WHY_ROOT)?;
     let on_ci = env::var_os("CI").is_some_and(|value| !value.is_empty() && value != "false");
     let is_full_ci = on_ci && !args.quick;
     let wanted = |step| match (args.only, step) {
@@ -212,8 +212,10 @@ pub fn build_ebpf() -> Result<()> {
 /// Builds one of the BPF objects and returns its path.
 pub fn build_object(object: &str) -> Result<PathBuf> {
     let target = step::target();
-    fs::create_dir_all(&target).with_context(|| format!("create {}", target.display()))?;
     let toolchain = ebpf::Toolchain::find()?;
-    let _lock = ebpf::lock(&target)?;
-    ebpf::build(&toolchain, object, step::workspace(), &target)
+    user::with_file_rights(|| {
+        fs::create_dir_all(&target).with_context(|| format!("create {}", target.display()))?;
+        let _lock = ebpf::lock(&target)?;
+        ebpf::build(&toolchain, object, step::workspace(), &target, user::command)
+    })
 }

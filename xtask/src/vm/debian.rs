@@ -2,7 +2,6 @@
 //! machine's remain unchanged.
 
 use std::collections::BTreeSet;
-use std::env;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -31,12 +30,14 @@ Architectures: amd64
 Signed-By: /usr/share/keyrings/debian-archive-keyring.gpg
 ";
 
+/// Directory of the downloads. All checkouts share it.
+const CACHE: &str = "/var/cache/redirector/kernels";
+
 /// Package of the emulator, in a version whose libraries are those of Debian 12.
 const EMULATOR: &str = "qemu-system-x86/bookworm-backports";
 
 /// Debian's package archive, and a cache of kernels.
 pub struct Archive {
-    /// Directory in the user's cache, so that all checkouts share the kernels.
     folder: PathBuf,
     /// Names of all kernel packages in the archive.
     packages: BTreeSet<String>,
@@ -47,7 +48,7 @@ pub struct Archive {
 impl Archive {
     /// Updates the package lists. If that fails, uses the cached lists and kernels.
     pub fn open() -> Result<Self> {
-        let folder = cache().join("redirector/kernels");
+        let folder = PathBuf::from(CACHE);
         let lists = folder.join("lists/partial");
         fs::create_dir_all(&lists).with_context(|| format!("create {}", lists.display()))?;
         let path = folder.join("lock");
@@ -166,12 +167,6 @@ fn newest_of(releases: impl Iterator<Item = String>, series: &[&str], flavour: &
 /// Returns the numbers of a release for sorting: 6.12.118 comes after 6.12.90.
 fn numbers(release: &str) -> Vec<u32> {
     release.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok()).collect()
-}
-
-/// Returns the user's cache directory.
-fn cache() -> PathBuf {
-    let home = || PathBuf::from(env::var_os("HOME").unwrap_or_default()).join(".cache");
-    env::var_os("XDG_CACHE_HOME").map_or_else(home, PathBuf::from)
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
+use crate::user;
 use shape::Shape;
 
 /// The rows of each measurement by its name, and the description of the run under [`RUN`].
@@ -106,7 +107,7 @@ impl Results {
             Some((_, rows)) if self.measured().count() == 1 => serde_json::to_string_pretty(rows)?,
             _ => serde_json::to_string_pretty(&self.0)?,
         };
-        fs::write(file, text + "\n").with_context(|| format!("cannot write {}", file.display()))
+        user::write(file, &(text + "\n"))
     }
 
     /// Reads the results of an earlier run. If the file contains a list, its measurement is the only one of these
@@ -138,14 +139,15 @@ impl Results {
 
     /// Writes a self-contained HTML page.
     pub(super) fn page(&self, file: &Path) -> Result<()> {
-        fs::write(file, page::page(self)?).with_context(|| format!("cannot write {}", file.display()))
+        user::write(file, &page::page(self)?)
     }
 
     pub(super) fn plots(&self, directory: &Path) -> Result<()> {
-        fs::create_dir_all(directory).with_context(|| format!("cannot make {}", directory.display()))?;
+        user::with_file_rights(|| fs::create_dir_all(directory))
+            .with_context(|| format!("cannot make {}", directory.display()))?;
         for plot in plots::all(self)? {
             let file = directory.join(format!("{}.svg", plot.name));
-            fs::write(&file, plot.svg + "\n").with_context(|| format!("cannot write {}", file.display()))?;
+            user::write(&file, &(plot.svg + "\n"))?;
         }
         Ok(())
     }
