@@ -3,7 +3,6 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Output;
-use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -21,32 +20,10 @@ pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time limit for a reply.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Every lab holds this lock: shared, or exclusively for tests in [`crate::alone`].
-static MACHINE: RwLock<()> = RwLock::new(());
-
-#[expect(dead_code, reason = "only the lifetime of the guard matters")]
-enum Machine {
-    Shared(RwLockReadGuard<'static, ()>),
-    Alone(RwLockWriteGuard<'static, ()>),
-}
-
-impl Machine {
-    /// Waits until this test may use the machine. The name of a test's thread is that of the test.
-    fn take() -> Self {
-        let is_alone = thread::current().name().is_some_and(|test| test.starts_with("alone::"));
-        if is_alone {
-            Self::Alone(MACHINE.write().unwrap_or_else(PoisonError::into_inner))
-        } else {
-            Self::Shared(MACHINE.read().unwrap_or_else(PoisonError::into_inner))
-        }
-    }
-}
-
 /// A lab with a redirector cluster.
 pub(crate) struct Cluster {
     pub(crate) lab: Lab,
     pub(crate) config: Config,
-    _machine: Machine,
 }
 
 impl Cluster {
@@ -59,12 +36,11 @@ impl Cluster {
 
     /// As [`Cluster::up`], but starts no agents.
     pub(crate) fn without_agents(topology: &Topology, config: Config) -> Result<Self> {
-        let _machine = Machine::take();
         let mut lab = Lab::up(topology)?;
         lab.serve()?;
         lab.configure(&config)?;
         lab.start_decaps()?;
-        Ok(Self { lab, config, _machine })
+        Ok(Self { lab, config })
     }
 
     /// Returns the directory of a node's pins.

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use xtask::lab::{Cut, Fabric, Impairment, Lab, Role, Topology};
 use xtask::traffic::{ECHO_PORT, Server, Stream, ask};
 
@@ -203,7 +203,7 @@ fn busy_loops_use_cpu_until_healed() -> Result<()> {
 
 /// With netem, only frames to the given host are late. Without it, the error says so.
 #[test]
-fn frames_are_delayed_until_healed_if_netem_exists() -> Result<()> {
+fn frames_are_delayed_until_healed() -> Result<()> {
     let delay = Duration::from_millis(200);
     for (fabric, name) in FABRICS {
         let (lab, _servers) = lab_with_echo(fabric, &format!("late{name}"))?;
@@ -228,6 +228,7 @@ fn frames_are_delayed_until_healed_if_netem_exists() -> Result<()> {
                 let error = format!("{error:#}");
                 ensure!(error.contains("cannot delay frames") && error.contains("modprobe sch_netem"), "{error}");
                 ensure!(round_trip(1)? < delay, "frames are late without netem");
+                bail!("inconclusive: this kernel has no netem");
             }
         }
     }

@@ -40,6 +40,13 @@ fi
 exec test-kernel $tests --nocapture --test-threads=1
 "#;
 
+/// Which kernels to test.
+#[derive(Clone, Copy, Debug)]
+pub enum Matrix {
+    All,
+    OldestAndNewest,
+}
+
 struct Outcome {
     kernel: String,
     costs: Costs,
@@ -47,11 +54,11 @@ struct Outcome {
     result: Result<()>,
 }
 
-/// Runs the test executable on all kernels, and prints the cost of each program on each kernel. Also tests the product if
+/// Runs the test executable on the kernels, and prints the cost of each program on each kernel. Also tests the product if
 /// `redirector` is given. `record` writes the greatest costs as the new budget. Returns why kernels were skipped.
-pub fn check(executable: &Path, redirector: Option<&Path>, record: bool) -> Result<Vec<String>> {
+pub fn check(matrix: Matrix, executable: &Path, redirector: Option<&Path>, record: bool) -> Result<Vec<String>> {
     ensure!(env::consts::ARCH == "x86_64", "the kernel matrix is for x86_64");
-    let (kernels, skipped) = kernels()?;
+    let (kernels, skipped) = kernels(matrix)?;
     let folder = tempfile::tempdir().context("cannot make a temporary directory")?;
     let initramfs = initramfs(folder.path(), executable, redirector, &kernels, record)?;
     let mut outcomes = vec![run_on_host(executable, record)?];
@@ -69,7 +76,7 @@ pub fn check(executable: &Path, redirector: Option<&Path>, record: bool) -> Resu
 }
 
 /// Returns the kernels to boot, and why others are unavailable. Fails without the oldest.
-fn kernels() -> Result<(Vec<Kernel>, Vec<String>)> {
+fn kernels(matrix: Matrix) -> Result<(Vec<Kernel>, Vec<String>)> {
     if let Some(image) = env::var_os(KERNEL_ENV) {
         return Ok((vec![Kernel::at(PathBuf::from(image))], Vec::new()));
     }
@@ -77,7 +84,11 @@ fn kernels() -> Result<(Vec<Kernel>, Vec<String>)> {
     let oldest = archive.newest(OLDEST, FLAVOUR);
     let mut kernels = vec![oldest.with_context(|| format!("set {KERNEL_ENV}=IMAGE to use your own kernel"))?];
     let mut skipped = Vec::new();
-    for series in NEWER {
+    let newer = match matrix {
+        Matrix::All => &NEWER[..],
+        Matrix::OldestAndNewest => &NEWER[NEWER.len() - 1..],
+    };
+    for series in newer {
         match archive.newest(series, FLAVOUR) {
             Ok(kernel) => kernels.push(kernel),
             Err(error) => skipped.push(format!("Linux {} was not tested: {error:#}", series.join(" or "))),

@@ -2,7 +2,7 @@
 
 use std::env;
 use std::fmt::Display;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Once;
 
@@ -16,6 +16,7 @@ use crate::{step, user};
 pub const WHY_ROOT: &str = "install missing packages, load BPF programs and create network namespaces";
 
 const BPF_LINKER: &str = "bpf-linker@0.13.0";
+const NEXTEST: &str = "cargo-nextest@0.9.143";
 
 /// What to prepare the machine for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -83,6 +84,12 @@ pub fn command(purpose: Purpose) -> Result<()> {
         println!("setup: {}", why.to_string().lines().next().unwrap_or_default());
         install_toolchain().map_err(|why| anyhow!("{why:#}\n{}", manual_steps()))?;
     }
+    if purpose == Purpose::Test && !is_installed("cargo-nextest") {
+        is_complete = false;
+        println!("setup: installing {NEXTEST}, which runs the tests; some minutes");
+        // It only starts processes, so an optimised build is not worth its time.
+        step::run(step::cargo().args(["install", "--locked", "--debug", "--no-default-features", NEXTEST]))?;
+    }
     let Toolchain { compiler, linker } = Toolchain::find()?;
     if is_complete {
         let root = compiler.root.display();
@@ -148,9 +155,14 @@ fn apt_install<'a>(packages: impl IntoIterator<Item = &'a str>) -> Result<()> {
 }
 
 fn is_installed(program: &str) -> bool {
+    find(program).is_some()
+}
+
+/// Returns the path of an installed program.
+pub(crate) fn find(program: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
-    let system = ["/usr/sbin", "/sbin"].map(Into::into);
-    env::split_paths(&path).chain(system).any(|directory| directory.join(program).is_file())
+    let others = ["/usr/sbin".into(), "/sbin".into(), ebpf::cargo_home().join("bin")];
+    env::split_paths(&path).chain(others).map(|directory| directory.join(program)).find(|file| file.is_file())
 }
 
 fn manual_steps() -> String {

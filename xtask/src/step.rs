@@ -57,17 +57,19 @@ pub struct Report {
 }
 
 impl Report {
-    /// Runs one step and prints its result. The job continues after a failure.
-    pub fn step(&mut self, name: &str, what: &str, work: impl FnOnce() -> Result<()>) {
+    /// Runs one step and prints its result. The job continues after a failure, which returns `None`.
+    pub fn step<T>(&mut self, name: &str, what: &str, work: impl FnOnce() -> Result<T>) -> Option<T> {
         println!("\n[{name}] {what}");
         let start = Instant::now();
-        let failure = work().err().map(|error| format!("{error:#}"));
+        let result = work();
+        let failure = result.as_ref().err().map(|error| format!("{error:#}"));
         let elapsed = start.elapsed();
         match &failure {
             None => println!("[{name}] done in {:.1} s", elapsed.as_secs_f64()),
             Some(failure) => println!("[{name}] FAILED after {:.1} s: {failure}", elapsed.as_secs_f64()),
         }
         self.lines.push((name.to_owned(), elapsed, failure));
+        result.ok()
     }
 
     pub fn note(&mut self, note: String) {

@@ -232,7 +232,7 @@ fn bfd_detects_failures_in_both_directions() -> Result<()> {
             continue;
         }
         let limit = Duration::from_millis(timeout) + 2 * late.max(BIRD_TICK);
-        ensure!(delays.iter().all(|delay| *delay <= limit), "{delays:?}, limit {limit:?}");
+        ensure!(delays.iter().all(|delay| *delay <= limit), "too slow: {delays:?}, limit {limit:?}");
         return Ok(());
     }
     bail!("inconclusive: threads woke later than an interval in all three runs; the machine is too busy")

@@ -103,10 +103,7 @@ fn busy_machine_causes_no_suspicions() -> Result<()> {
     );
     match suspicions {
         0 => Ok(()),
-        _ if timer > TIMEOUT_US => {
-            println!("inconclusive: the machine itself stalled for longer than the timeout");
-            Ok(())
-        }
+        _ if timer > TIMEOUT_US => bail!("inconclusive: the machine itself stalled for longer than the timeout"),
         _ => bail!("{suspicions} false suspicions: {after:#?}"),
     }
 }

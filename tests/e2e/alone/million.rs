@@ -69,7 +69,7 @@ fn migrations_do_not_stall_the_agent() -> Result<()> {
     }
     println!("longest delay of the agent {longest:?}; one walk through the flow tables takes {walk:?}");
     ensure!(migrating()? > 0, "the migrations ended too soon to measure anything");
-    ensure!(longest < walk / 4, "the agent stalled for {longest:?}; one walk takes {walk:?}");
+    ensure!(longest < walk / 4, "too slow: the agent stalled for {longest:?}; one walk takes {walk:?}");
     Ok(())
 }
 

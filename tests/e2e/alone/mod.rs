@@ -1,4 +1,4 @@
-//! Tests that measure time or load the whole machine. No other lab is up during them, see [`crate::harness`].
+//! Tests that measure time or load the whole machine. No other test runs beside them: see `.config/nextest.toml`.
 
 mod bfd;
 mod false_suspicions;

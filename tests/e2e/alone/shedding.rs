@@ -260,10 +260,7 @@ fn measured_capacity_is_used_by_the_agent() -> Result<()> {
         measured = result.status.success().then(|| serde_json::from_slice::<Value>(&result.stdout)).transpose()?;
     }
     drop(streaming.finish()?);
-    if measured.is_none() && output.contains("the hypervisor gave") {
-        println!("inconclusive: {output}");
-        return Ok(());
-    }
+    ensure!(measured.is_some() || !output.contains("the hypervisor gave"), "inconclusive: {output}");
     let measured = measured.with_context(|| format!("the measurement failed: {output}"))?;
     println!("{measured:#}");
     let number = |name: &str| measured[name].as_f64().with_context(|| format!("{name} of {measured}"));

@@ -85,26 +85,8 @@ impl Mode {
     }
 }
 
-/// Which cards and modes to test.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Selection {
-    /// All cards in both modes: about six minutes on two cores.
-    All,
-    /// One card with native XDP, and one with generic XDP.
-    Short,
-}
-
-impl Selection {
-    fn machines(self) -> Vec<([Card; 2], &'static [Mode])> {
-        match self {
-            Self::All => MACHINES.map(|cards| (cards, &[Mode::Native, Mode::Generic][..])).into(),
-            Self::Short => vec![([VIRTIO; 2], &[Mode::Native]), ([E1000E; 2], &[Mode::Generic])],
-        }
-    }
-}
-
-/// Runs the product with the selected cards, and prints a table. Returns why cards were skipped.
-pub fn check(product: &Path, selection: Selection) -> Result<Vec<String>> {
+/// Runs the product with all cards in both modes, and prints a table. Returns why cards were skipped.
+pub fn check(product: &Path) -> Result<Vec<String>> {
     ensure!(env::consts::ARCH == "x86_64", "the emulated cards are for x86_64");
     let archive = Archive::open()?;
     let kernel = match env::var_os(KERNEL_ENV) {
@@ -114,18 +96,16 @@ pub fn check(product: &Path, selection: Selection) -> Result<Vec<String>> {
     let mut skipped = Vec::new();
     let mut machines = Vec::new();
     let filter = env::var(FILTER_ENV).unwrap_or_default();
-    for (cards, modes) in selection.machines().into_iter().filter(|(cards, _)| name(cards).contains(&filter)) {
+    for cards in MACHINES.into_iter().filter(|cards| name(cards).contains(&filter)) {
         match emulator(&archive, &cards) {
-            Ok(qemu) => machines.push((qemu, cards, modes)),
+            Ok(qemu) => machines.push((qemu, cards)),
             Err(error) => skipped.push(format!("{} was not tested: {error:#}", name(&cards))),
         }
     }
     let mut outcomes = Vec::new();
     for some in machines.chunks(MACHINES_AT_ONCE) {
         thread::scope(|scope| {
-            let check = |(qemu, cards, modes): &(PathBuf, [Card; 2], &'static [Mode])| {
-                check_machine(qemu, &kernel, product, cards, modes)
-            };
+            let check = |(qemu, cards): &(PathBuf, [Card; 2])| check_machine(qemu, &kernel, product, cards);
             let running: Vec<_> = some.iter().map(|machine| scope.spawn(move || check(machine))).collect();
             for machine in running {
                 outcomes.extend(machine.join().unwrap_or_else(|panic| resume_unwind(panic)));
@@ -140,10 +120,10 @@ pub fn check(product: &Path, selection: Selection) -> Result<Vec<String>> {
 }
 
 /// Tests the modes one after the other in one machine. Stops after a failure, which may leave anything behind.
-fn check_machine(qemu: &Path, kernel: &Kernel, product: &Path, cards: &[Card; 2], modes: &[Mode]) -> Vec<Outcome> {
+fn check_machine(qemu: &Path, kernel: &Kernel, product: &Path, cards: &[Card; 2]) -> Vec<Outcome> {
     let mut testbed = None;
     let mut outcomes = Vec::new();
-    for &mode in modes {
+    for mode in [Mode::Native, Mode::Generic] {
         let started = Instant::now();
         let running = match &mut testbed {
             Some(testbed) => Ok(testbed),

@@ -262,16 +262,12 @@ fn damaged_file_never_gives_wrong_records() {
     assert!(detected >= 2 * good.disk.records.len());
 }
 
-/// Needs the right to mount a file system. Prints that it is skipped without it.
 #[test]
-fn write_fails_while_file_system_is_full() {
+fn write_fails_while_file_system_is_full() -> anyhow::Result<()> {
     let scratch = Scratch::new("log-full");
     let directory = scratch.0.clone();
     let thread = std::thread::spawn(move || {
-        if !mount_small(&directory) {
-            println!("skipped: no right to mount a file system");
-            return;
-        }
+        anyhow::ensure!(mount_small(&directory), "inconclusive: cannot mount a tmpfs: {}", io::Error::last_os_error());
         let filler = directory.join("filler");
         let mut log = written(File::new(directory.join("consensus.redb")));
         let mut ballast = vec![0u8; 64 << 20];
@@ -291,8 +287,9 @@ fn write_fails_while_file_system_is_full() {
         drop(log);
         let Ok(OpenedLog::Loaded(again, _)) = open(File::new(directory.join("consensus.redb"))) else { panic!() };
         assert_eq!(content(&again), before);
+        Ok(())
     });
-    thread.join().unwrap();
+    thread.join().unwrap()
 }
 
 /// Mounts a tmpfs of 16 MiB at a directory, visible only to this thread.
