@@ -8,6 +8,7 @@ mod alone;
 mod audit;
 mod backends;
 mod bgp_announce;
+mod bpf_log;
 mod change;
 mod cli_matches_traffic;
 mod clock;

@@ -26,6 +26,7 @@ const VOLATILE: &[&str] = &[
     "BACKEND_TRAFFIC",
     "TRACE_RECORD",
     "CAPTURED",
+    "AYA_LOGS",
     "FLOW_EVENTS",
     "LOCAL_STATUS",
     "LINK_TX",

@@ -5,6 +5,8 @@ use aya_ebpf::programs::XdpContext;
 use core::mem::size_of;
 use redirector_ebpf::packet::{Frame, Head, HeadMut, Wire};
 
+use super::log::{self, ErrorKind};
+
 /// The packet of an XDP program's context.
 pub(crate) struct XdpFrame<'a> {
     ctx: &'a XdpContext,
@@ -113,19 +115,23 @@ impl Frame for XdpFrame<'_> {
     #[inline(always)]
     fn adjust_head(&mut self, by: i32) -> Option<()> {
         // SAFETY: the context is this program's own. All pointers are created again from it afterwards.
-        match unsafe { bpf_xdp_adjust_head(self.ctx.ctx, by) } {
-            0 => Some(()),
-            _ => None,
-        }
+        check(ErrorKind::AdjustHead, unsafe { bpf_xdp_adjust_head(self.ctx.ctx, by) })
     }
 
     #[inline(always)]
     fn truncate(&mut self, len: usize) -> Option<()> {
         let by = len as i32 - self.length() as i32;
         // SAFETY: as in `adjust_head`.
-        match unsafe { bpf_xdp_adjust_tail(self.ctx.ctx, by) } {
-            0 => Some(()),
-            _ => None,
-        }
+        check(ErrorKind::AdjustTail, unsafe { bpf_xdp_adjust_tail(self.ctx.ctx, by) })
     }
+}
+
+/// Records the result of a helper if it is an error.
+#[inline(always)]
+fn check(kind: ErrorKind, result: i64) -> Option<()> {
+    if result != 0 {
+        log::record(kind, result);
+        return None;
+    }
+    Some(())
 }

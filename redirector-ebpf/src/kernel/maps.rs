@@ -26,6 +26,8 @@ use redirector_ebpf::tables::{
     MaglevEntry, NeighbourKey, Path, PathTcpStats, Pool, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
 };
 
+use super::log::{ERROR_KINDS, Errors};
+
 /// The timer, as the value of its map.
 #[repr(C)]
 pub(crate) struct TimerCell {
@@ -273,6 +275,10 @@ pub(crate) static FIB_LOOKUP: PerCpuArray<bpf_fib_lookup, 1> = PerCpuArray::new(
 /// Packets by reason. Written by XDP.
 #[btf_map]
 pub(crate) static REASONS: PerCpuArray<u64, 128> = PerCpuArray::new();
+
+/// Errors that wait for a line in the log, by kind. Written by XDP and the timer.
+#[btf_map]
+pub(crate) static ERRORS: Array<Errors, ERROR_KINDS> = Array::new();
 
 /// Denied packets, by [`redirector_ebpf::tables::DeniedKey`]. Written by XDP.
 #[btf_map]

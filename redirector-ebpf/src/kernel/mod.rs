@@ -2,6 +2,7 @@
 
 mod flow_event;
 mod frame;
+mod log;
 mod maps;
 mod subprograms;
 mod tables;
@@ -16,6 +17,7 @@ use redirector_ebpf::reason::{Reason, Verdict, XdpAction};
 use redirector_ebpf::{decap, pipeline};
 
 use frame::XdpFrame;
+use log::ErrorKind;
 use tables::{BackendTables, MapTables};
 
 /// The data plane of a node: the fast path, with a tail call to the slow path.
@@ -31,6 +33,7 @@ pub(crate) fn redirector(ctx: XdpContext) -> u32 {
             }
             // SAFETY: the map is an array of programs of this type.
             unsafe { maps::PROGRAMS.tail_call(&ctx, program::SLOW_PATH) };
+            log::record(ErrorKind::ProgramMissing, 0);
             maps::count(Reason::TablesMissing);
             XDP_DROP
         }
@@ -46,7 +49,11 @@ pub(crate) fn redirector_slow(ctx: XdpContext) -> u32 {
     let Some(context) = maps::PACKET_CONTEXT.get_ptr_mut(0) else { return XDP_ABORTED };
     // SAFETY: a per-CPU value that no other program uses; an XDP program is not interrupted by another.
     let context = unsafe { &mut *context };
-    xdp_action(pipeline::process_packet(&mut XdpFrame::new(&ctx), &MapTables::new(&ctx), context))
+    let verdict = pipeline::process_packet(&mut XdpFrame::new(&ctx), &MapTables::new(&ctx), context);
+    if verdict.reason == Reason::TablesMissing {
+        log::record_missing_table(&ctx);
+    }
+    xdp_action(verdict)
 }
 
 /// Sends packets, or replies to them, as the slow path has decided. It has a stack of its own.
@@ -66,8 +73,18 @@ fn xdp_action(verdict: Verdict) -> u32 {
         XdpAction::Pass => XDP_PASS,
         XdpAction::Drop => XDP_DROP,
         _ if u32::from(verdict.interface) == maps::ingress() => XDP_TX,
-        _ => maps::REDIRECT_DEVS.redirect(u32::from(verdict.interface), 0).unwrap_or(XDP_ABORTED),
+        _ => redirect(verdict.interface.into()),
     }
+}
+
+/// Returns the action that sends the packet out of the interface with this number.
+#[inline(always)]
+fn redirect(number: u32) -> u32 {
+    maps::REDIRECT_DEVS.redirect(number, 0).unwrap_or_else(|_| {
+        let ifindex = maps::INTERFACES.get(number).map_or(0, |interface| interface.ifindex);
+        log::record(ErrorKind::InterfaceMissing, ifindex.into());
+        XDP_ABORTED
+    })
 }
 
 /// Decapsulates tunnel packets on a backend.
@@ -97,5 +114,11 @@ pub(crate) fn redirector_pass(_: XdpContext) -> u32 {
 /// In the same ELF section as the other programs, since a loader changes the section's name for generic mode.
 #[xdp(frags)]
 pub(crate) fn redirector_timer(_: XdpContext) -> u32 {
-    if timer::start() == 0 { XDP_PASS } else { XDP_ABORTED }
+    match timer::start() {
+        0 => XDP_PASS,
+        result => {
+            log::timer_failed(result);
+            XDP_ABORTED
+        }
+    }
 }

@@ -10,6 +10,7 @@ use redirector_ebpf::tables::trace::switch;
 use redirector_ebpf::tables::{Tables, XdpInterface};
 
 use super::frame::XdpFrame;
+use super::log::{self, ErrorKind};
 use super::tables::MapTables;
 use super::{maps, trace};
 
@@ -117,6 +118,7 @@ impl Subprograms for MapTables<'_> {
     fn transmit<F: Frame>(&self, _: &mut F, _: &mut PacketContext) -> Verdict {
         // SAFETY: the map is an array of programs of this type.
         unsafe { maps::PROGRAMS.tail_call(self.ctx, program::TRANSMIT) };
+        log::record(ErrorKind::ProgramMissing, 0);
         maps::count(Reason::TablesMissing);
         Verdict { reason: Reason::TablesMissing, interface: 0 }
     }

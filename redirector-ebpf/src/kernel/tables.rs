@@ -19,6 +19,7 @@ use redirector_ebpf::tables::{
     RateLimit, Service, ServiceCacheSet, ServiceKey, Slot, Tables, Traffic, Vip, XdpInterface,
 };
 
+use super::log::{self, ErrorKind};
 use super::{flow_event, maps};
 
 /// A node's maps.
@@ -292,8 +293,10 @@ impl Tables for MapTables<'_> {
 
     #[inline(always)]
     fn store_fragment(&self, key: &FragmentKey, decision: u64) {
-        // A full table evicts its least recently used entry. Other errors are ignored.
-        let _ = maps::FRAGMENTS.insert(key, decision, 0);
+        // A full table evicts its least recently used entry.
+        if let Err(result) = maps::FRAGMENTS.insert(key, decision, 0) {
+            log::record(ErrorKind::StoreFragment, result.into());
+        }
     }
 
     #[inline(always)]

@@ -11,9 +11,12 @@ use redirector_ebpf::tables::liveness::{
 };
 use redirector_ebpf::tables::path_monitor::{PATHS_PER_ROUND, PathMonitorRx, PathMonitorTx};
 
+use super::log;
 use super::maps::{self, TimerCell};
 
 const CLOCK_MONOTONIC: u64 = 1;
+const ENOENT: i64 = 2;
+const EBUSY: i64 = 16;
 
 /// The maps that the checks read and write.
 struct MapLiveness;
@@ -87,14 +90,18 @@ impl PathLivenessTables for MapLiveness {
     }
 }
 
-/// Starts the timer. A running timer continues with this program. Returns 0 on success.
+/// Starts the timer. A running timer continues with this program. Returns 0, or a negative error code.
 #[inline(always)]
 pub(crate) fn start() -> i64 {
-    let Some(cell) = maps::TIMER.get_ptr_mut(0) else { return -1 };
-    // SAFETY: the timer is in the named map. The kernel ignores a second initialisation.
+    let Some(cell) = maps::TIMER.get_ptr_mut(0) else { return -ENOENT };
+    // SAFETY: the timer is in the named map.
     unsafe {
         let timer = &raw mut (*cell).timer;
-        bpf_timer_init(timer, (&raw const maps::TIMER).cast_mut().cast(), CLOCK_MONOTONIC);
+        let initialised = bpf_timer_init(timer, (&raw const maps::TIMER).cast_mut().cast(), CLOCK_MONOTONIC);
+        // A running timer is initialised already.
+        if initialised != 0 && initialised != -EBUSY {
+            return initialised;
+        }
         let set = bpf_timer_set_callback(timer, tick as *mut c_void);
         if set != 0 {
             return set;
@@ -105,13 +112,17 @@ pub(crate) fn start() -> i64 {
 
 #[inline(never)]
 extern "C" fn tick(_map: *mut c_void, _key: *mut u32, cell: *mut TimerCell) -> i32 {
+    log::write_lines();
     // SAFETY: the helper has no arguments.
     let now = unsafe { aya_ebpf::helpers::bpf_ktime_get_ns() };
     let _ = round(now);
     let _ = check_paths();
     let _ = lower_shed_level(now);
     // SAFETY: the timer that called this function.
-    unsafe { bpf_timer_start(&raw mut (*cell).timer, ROUND, 0) };
+    let result = unsafe { bpf_timer_start(&raw mut (*cell).timer, ROUND, 0) };
+    if result != 0 {
+        log::timer_failed(result);
+    }
     0
 }
 

@@ -25,6 +25,7 @@ use super::next_hops;
 use super::programs::Programs;
 use super::reconciler;
 use crate::config::{Config, Prefix};
+use crate::dataplane::bpf_log::BpfLog;
 use crate::dataplane::desired::{self, DesiredTables, HostInterface, Links, NextHop};
 use crate::dataplane::flow_scan::{ScanResult, ScanTask};
 use crate::dataplane::flows::now;
@@ -51,6 +52,7 @@ pub(super) struct DataPlane {
     /// Next hops that the kernel does not keep resolved.
     refreshed_by_agent: Vec<NextHop>,
     programs: Programs,
+    pub(super) log: BpfLog,
     audit: AuditLoop,
     flow_scanner: Option<FlowScanner>,
     /// Keeps other agents from the directory.
@@ -116,7 +118,8 @@ impl DataPlane {
         lock: File,
     ) -> Result<Self> {
         // Creates or opens the maps. The programs are loaded below.
-        drop(load::open(&directory, config, 0)?);
+        let log =
+            BpfLog::open(load::open(&directory, config, 0)?).context("cannot open the log of the BPF programs")?;
         let mut maps = Maps::open(&directory)?;
         let present = DesiredTables { registry: maps.registry()?, ..DesiredTables::default() };
         let mut desired = compile(config, key, &links(netlink::interfaces().await?), &present)?;
@@ -157,6 +160,7 @@ impl DataPlane {
             neighbours: Neighbours::default(),
             refreshed_by_agent,
             programs: Programs::default(),
+            log,
             audit: AuditLoop::default(),
             flow_scanner: None,
             _lock: lock,

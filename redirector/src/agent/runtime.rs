@@ -170,8 +170,10 @@ impl Agent {
         self.drains.set_served(scan.served);
     }
 
-    /// Writes changes to the event log. `all` includes counters that need no check in each tick.
+    /// Writes changes to the event log, and logs errors of the BPF programs. `all` includes counters that need no check in
+    /// each tick.
     pub(super) fn log_events(&mut self, all: bool) {
+        self.data_plane.log.flush();
         self.cluster.log_events(&mut self.events, all);
         self.data_plane.log_events(&mut self.events, all);
     }

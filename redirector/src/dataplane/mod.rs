@@ -10,6 +10,7 @@
 pub mod address;
 pub mod attach;
 pub mod batch;
+pub mod bpf_log;
 pub mod cluster_tables;
 pub mod desired;
 pub mod flow_scan;

@@ -1,0 +1,130 @@
+//! Logs rare errors that a counter cannot explain. aya-log carries the lines to the agent.
+//!
+//! ```text
+//! XDP ─ record ─► ERRORS ─ timer ─► AYA_LOGS ─► agent's log
+//! ```
+//!
+//! XDP only records an error, since it has no stack to spare for a line. The timer writes the lines: the first at once,
+//! and then one per [`INTERVAL_NS`] for each kind of error.
+
+use aya_ebpf::helpers::generated::bpf_loop;
+use aya_ebpf::programs::XdpContext;
+use core::ffi::c_void;
+use redirector_ebpf::atomic::SharedU64;
+use redirector_ebpf::tables::Tables as _;
+
+use super::maps;
+use super::tables::MapTables;
+
+/// Least time between two lines about one kind of error.
+const INTERVAL_NS: u64 = 10_000_000_000;
+
+/// The kinds of errors. Each is an index of `ERRORS`.
+#[derive(Clone, Copy)]
+pub(crate) enum ErrorKind {
+    ProgramMissing,
+    SlotTableMissing,
+    MaglevTableMissing,
+    InterfaceMissing,
+    AdjustHead,
+    AdjustTail,
+    StoreFragment,
+}
+
+/// Number of kinds.
+pub(crate) const ERROR_KINDS: usize = ErrorKind::StoreFragment as usize + 1;
+
+/// The errors of one kind.
+#[repr(C)]
+pub(crate) struct Errors {
+    /// Errors that no line has reported yet.
+    count: SharedU64,
+    /// The number that the line shows for the last error.
+    detail: SharedU64,
+    next_line_ns: SharedU64,
+}
+
+/// Records an error. `detail` is a number for its line, such as the result of a helper.
+#[cold]
+#[inline(never)]
+pub(crate) fn record(kind: ErrorKind, detail: i64) {
+    if let Some(errors) = maps::ERRORS.get(kind as u32) {
+        errors.detail.store(detail as u64);
+        errors.count.fetch_add(1);
+    }
+}
+
+/// Records the table that the slow path missed for the current packet. Only inner maps can be missing.
+#[cold]
+#[inline(never)]
+pub(crate) fn record_missing_table(ctx: &XdpContext) {
+    let Some(context) = maps::PACKET_CONTEXT.get(0) else { return };
+    let tables = MapTables::new(ctx);
+    if let Some(service) = &context.service
+        && let Some(pool) = tables.pool(service.pool)
+        && tables.maglev_entry(pool.table.into(), 0).is_none()
+    {
+        record(ErrorKind::MaglevTableMissing, u16::from_be(context.packet.tuple.dport).into());
+    } else if tables.slot(0).is_none() {
+        record(ErrorKind::SlotTableMissing, 0);
+    }
+}
+
+/// Writes a line to the agent's log.
+macro_rules! error {
+    ($($text:tt)*) => { aya_log_ebpf::error!((), target: "redirector::bpf", $($text)*) };
+}
+
+/// Logs that a helper of the timer returned `result`. It needs no rate limit, since the timer does not run again.
+#[inline(never)]
+pub(crate) fn timer_failed(result: i64) {
+    error!("cannot start the BPF timer: dead peers and paths stay alive errno={}", -result);
+}
+
+/// Writes the lines that are due.
+#[inline(always)]
+pub(crate) fn write_lines() {
+    // SAFETY: the callback has the parameters that the kernel passes, and needs no context.
+    unsafe { bpf_loop(ERROR_KINDS as u32, write_line as *mut c_void, core::ptr::null_mut(), 0) };
+}
+
+#[inline(never)]
+extern "C" fn write_line(index: u32, _context: *mut c_void) -> i64 {
+    let Some((packets, detail)) = take_due(index) else { return 0 };
+    let is = |kind: ErrorKind| index == kind as u32;
+    if is(ErrorKind::ProgramMissing) {
+        error!("slow path is missing in PROGRAMS: restart the agent packets={}", packets);
+    } else if is(ErrorKind::SlotTableMissing) {
+        error!("slot table is missing in SLOTS packets={}", packets);
+    } else if is(ErrorKind::MaglevTableMissing) {
+        error!("table of a service is missing in MAGLEV_TABLES port={} packets={}", detail, packets);
+    } else if is(ErrorKind::InterfaceMissing) {
+        error!("outgoing interface is missing in REDIRECT_DEVS ifindex={} packets={}", detail, packets);
+    } else if is(ErrorKind::AdjustHead) {
+        error!("bpf_xdp_adjust_head failed errno={} packets={}", -detail, packets);
+    } else if is(ErrorKind::AdjustTail) {
+        error!("bpf_xdp_adjust_tail failed errno={} packets={}", -detail, packets);
+    } else if is(ErrorKind::StoreFragment) {
+        error!("cannot store a decision in FRAGMENTS errno={} packets={}", -detail, packets);
+    }
+    0
+}
+
+/// Returns count and detail of a kind's errors if a line is due, and starts the next interval.
+#[inline(always)]
+fn take_due(index: u32) -> Option<(u64, i64)> {
+    let errors = maps::ERRORS.get(index)?;
+    let count = errors.count.load();
+    if count == 0 {
+        return None;
+    }
+    // SAFETY: the helper has no arguments.
+    let now = unsafe { aya_ebpf::helpers::bpf_ktime_get_ns() };
+    if now < errors.next_line_ns.load() {
+        return None;
+    }
+    errors.next_line_ns.store(now + INTERVAL_NS);
+    // Other CPUs may have added errors since the load.
+    errors.count.fetch_add(count.wrapping_neg());
+    Some((count, errors.detail.load() as i64))
+}

@@ -1,0 +1,91 @@
+//! Errors in the BPF programs reach the agent's log, with a rate limit, also across a restart of the agent.
+
+use std::fs;
+use std::net::UdpSocket;
+use std::time::Instant;
+
+use anyhow::{Context as _, Result, ensure};
+use aya::maps::{Map, MapData, ProgramArray};
+use redirector::dataplane::load;
+use redirector_ebpf::abi::program;
+use redirector_ebpf::reason::Reason;
+use xtask::lab::{Config, Topology, vip4};
+use xtask::traffic::ECHO_PORT;
+
+use crate::harness::{Cluster, wait_until};
+
+const PACKETS: u64 = 100;
+/// Least time between two lines about one kind of error.
+const INTERVAL_S: u64 = 10;
+/// Port without a service, whose packets the slow path handles.
+const UNUSED_PORT: u16 = 9;
+
+fn start(name: &str) -> Result<Cluster> {
+    let topology = Topology { nodes: 1, backends: 1, ..Topology::for_test(name) };
+    let cluster = Cluster::up(&topology, Config::standard(&topology).with_echo())?;
+    // ARP needs the slow path.
+    send(&cluster, ECHO_PORT, Reason::Served)?;
+    Ok(cluster)
+}
+
+/// Sends datagrams to the VIP, and waits until the node has counted them for this reason.
+fn send(cluster: &Cluster, port: u16, reason: Reason) -> Result<()> {
+    let before = cluster.count("n1", reason)?;
+    let socket = cluster.lab.client().run(|| UdpSocket::bind("0.0.0.0:0"))??;
+    for _ in 0..PACKETS {
+        socket.send_to(b"anybody?", (vip4(1), port))?;
+    }
+    wait_until("the node has counted the datagrams", || Ok(cluster.count("n1", reason)? >= before + PACKETS))
+}
+
+/// Returns the number of packets of each error in the agent's log that contains `text`.
+fn logged(cluster: &Cluster, text: &str) -> Result<Vec<u64>> {
+    let log = fs::read_to_string(cluster.lab.directory().join("n1-agent.log"))?;
+    let lines = log.lines().filter(|line| ["ERROR", "redirector::bpf", text].iter().all(|part| line.contains(part)));
+    lines.map(|line| Ok(line.rsplit_once("packets=").context("no number of packets")?.1.trim().parse()?)).collect()
+}
+
+#[test]
+fn missing_program_is_logged_with_a_rate_limit_by_each_agent() -> Result<()> {
+    let cluster = start("bpflog")?;
+    ensure!(logged(&cluster, "")?.is_empty(), "a healthy data plane has logged errors");
+    let programs = MapData::from_pin(load::directory(&cluster.pins("n1")?).join("PROGRAMS"))?;
+    let mut programs = ProgramArray::try_from(Map::ProgramArray(programs))?;
+    let started = Instant::now();
+    for _ in 0..2 {
+        programs.clear_index(&program::SLOW_PATH)?;
+        send(&cluster, UNUSED_PORT, Reason::TablesMissing)?;
+        let dropped = cluster.count("n1", Reason::TablesMissing)?;
+        wait_until("the log has all dropped packets", || {
+            Ok(logged(&cluster, "slow path is missing")?.iter().sum::<u64>() >= dropped)
+        })?;
+        cluster.lab.kill_agent("n1")?;
+        cluster.lab.start_agent("n1")?;
+        send(&cluster, ECHO_PORT, Reason::Served)?;
+    }
+    let lines = logged(&cluster, "slow path is missing")?;
+    ensure!(lines.len() as u64 <= 1 + started.elapsed().as_secs() / INTERVAL_S, "too many lines: {lines:?}");
+    ensure!(lines.iter().sum::<u64>() <= cluster.count("n1", Reason::TablesMissing)?, "repeated lines: {lines:?}");
+    Ok(())
+}
+
+#[test]
+fn table_that_was_missing_without_an_agent_is_logged_by_the_next() -> Result<()> {
+    let cluster = start("bpftable")?;
+    cluster.lab.kill_agent("n1")?;
+    let mut maps = cluster.maps("n1")?;
+    let unused_table = u16::try_from(maps.pool_tables.len() - 1)?;
+    let pools = maps.pools.iter().take(cluster.config.pool.len() + 1).collect::<Result<Vec<_>, _>>()?;
+    for (id, mut pool) in (0..).zip(pools.clone()) {
+        pool.table = unused_table;
+        maps.pools.set(id, pool, 0)?;
+    }
+    send(&cluster, ECHO_PORT, Reason::TablesMissing)?;
+    for (id, pool) in (0..).zip(pools) {
+        maps.pools.set(id, pool, 0)?;
+    }
+    cluster.lab.start_agent("n1")?;
+    wait_until("the log has all dropped packets", || {
+        Ok(logged(&cluster, &format!("MAGLEV_TABLES port={ECHO_PORT} "))?.iter().sum::<u64>() == PACKETS)
+    })
+}
