@@ -4,8 +4,7 @@ use anyhow::{Context, Result, ensure};
 use redirector::dataplane::batch;
 use redirector::dataplane::liveness::LivenessTables as _;
 use redirector_ebpf::tables::{MaglevEntry, Slot};
-use serde_json::Value;
-use xtask::lab::{Config, Topology};
+use xtask::lab::{Config, Json, Topology};
 
 use crate::harness::{Cluster, wait_until};
 
@@ -17,9 +16,9 @@ fn tables(cluster: &Cluster, node: &str) -> Result<Tables> {
 
 /// Returns the events of a kind in a node's event log: the affected node and the message.
 fn events(cluster: &Cluster, node: &str, kind: &str) -> Result<Vec<(Option<u64>, String)>> {
-    let all: Vec<Value> = serde_json::from_str(&cluster.run_ok(node, &["events", "-o", "json"])?)?;
+    let all: Vec<Json> = cluster.lab.ask(node, &["events"])?;
     let those = all.iter().filter(|one| one["kind"] == kind);
-    Ok(those.map(|one| (one["node"].as_u64(), one["message"].as_str().unwrap_or_default().to_owned())).collect())
+    those.map(|one| Ok((one["node"].parse()?, one["message"].parse()?))).collect()
 }
 
 /// Returns the digests of slots and pools that each node reports in heartbeats.

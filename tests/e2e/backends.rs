@@ -33,7 +33,7 @@ struct Health {
 }
 
 fn backends(cluster: &Cluster, node: &str) -> Result<Vec<Backend>> {
-    Ok(serde_json::from_str(&cluster.run_ok(node, &["get", "backends", "-o", "json"])?)?)
+    cluster.lab.ask(node, &["get", "backends"])
 }
 
 /// Waits until these backends have Maglev entries in all of their pools on every node, and the others have none.

@@ -8,8 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use redirector_ebpf::tables::{AliveNodes, MaglevEntry, Slot};
 use serde::Deserialize;
-use serde_json::Value;
-use xtask::lab::{Config, ObservedRoute, Role, Topology, VIPS4, VIPS6, client_addresses};
+use xtask::lab::{Config, Json, ObservedRoute, Role, Topology, VIPS4, VIPS6, client_addresses};
 use xtask::traffic::{HTTP_PORT, Load, ask};
 
 use crate::harness::{Cluster, ensure_all_ok, targets, wait_until};
@@ -140,7 +139,7 @@ struct SeenTables {
 /// Returns the tables that a node has now.
 fn tables(cluster: &Cluster, node: &str) -> Result<SeenTables> {
     let maps = cluster.maps(node)?;
-    let seen: Vec<Value> = cluster.lab.ask(node, &["get", "nodes"])?;
+    let seen: Vec<Json> = cluster.lab.ask(node, &["get", "nodes"])?;
     let suspicions = seen.iter().filter_map(|peer| peer["measured"]["suspicions"].as_u64()).sum();
     let maglev_entries = cluster.maglev_entries(node)?;
     Ok(SeenTables { slots: maps.slots()?, maglev_entries, alive: maps.alive.get(&0, 0)?, suspicions })

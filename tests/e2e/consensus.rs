@@ -8,8 +8,7 @@ use anyhow::{Context, Result, ensure};
 use redirector::dataplane::liveness::LivenessTables as _;
 use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::tables::Slot;
-use serde_json::Value;
-use xtask::lab::{Config, Topology};
+use xtask::lab::{Config, Json, Topology};
 use xtask::traffic::{HTTP_PORT, Load};
 
 use crate::disk::have_applied_config;
@@ -40,14 +39,14 @@ fn apply_on(cluster: &Cluster, node: &str) -> Result<String> {
 }
 
 /// Returns `get nodes` of a node as JSON.
-pub(crate) fn nodes(cluster: &Cluster, by: &str) -> Result<Vec<Value>> {
-    Ok(serde_json::from_str(&cluster.run_ok(by, &["get", "nodes", "-o", "json"])?)?)
+pub(crate) fn nodes(cluster: &Cluster, by: &str) -> Result<Vec<Json>> {
+    cluster.lab.ask(by, &["get", "nodes"])
 }
 
 pub(crate) fn committed_state(cluster: &Cluster, by: &str, of: &str) -> Result<String> {
     let nodes = nodes(cluster, by)?;
     let node = nodes.iter().find(|node| node["name"] == of).with_context(|| format!("{by} does not list {of}"))?;
-    Ok(node["cluster_state"]["state"].as_str().unwrap_or_default().to_owned())
+    Ok(node["cluster_state"]["state"].as_str().unwrap_or("not committed").to_owned())
 }
 
 fn migrating(cluster: &Cluster, node: &str) -> Result<usize> {

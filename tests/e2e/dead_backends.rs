@@ -10,9 +10,8 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
 use socket2::{Domain, Socket, Type};
-use xtask::lab::{Config, Topology};
+use xtask::lab::{Config, Json, Topology};
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, Stream, ask};
 
 use crate::agent::restart_all_agents;
@@ -205,8 +204,8 @@ fn missing_vip_on_a_backend_breaks_no_connection_of_others() -> Result<()> {
     let (vip, ports) = (format!("vip={VIP}"), format!("ports={HTTP_PORT}"));
     cluster.run_ok("n1", &["add", "service", "new", &vip, &ports, "protocol=tcp", "pool=l2-stateless-v4"])?;
     wait_until("b1 gets no new flows", || {
-        let backends: Vec<Value> = cluster.lab.ask("n1", &["get", "backends"])?;
-        let is_b1 = |backend: &&Value| backend["pool"] == "l2-stateless-v4" && backend["name"] == "b1";
+        let backends: Vec<Json> = cluster.lab.ask("n1", &["get", "backends"])?;
+        let is_b1 = |backend: &&Json| backend["pool"] == "l2-stateless-v4" && backend["name"] == "b1";
         Ok(backends.iter().find(is_b1).is_some_and(|backend| backend["health"]["state"] == "down"))
     })?;
     // The clients send several times more.

@@ -6,8 +6,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use redirector::consensus::frame::{self, Kind};
 use redirector::consensus::wire::{Entry, Snapshot};
-use serde_json::Value;
-use xtask::lab::{Config, Topology};
+use xtask::lab::{Config, Json, Topology};
 
 use crate::consensus::slot_tables_match;
 use crate::harness::{Cluster, wait_until};
@@ -42,8 +41,8 @@ pub(crate) fn have_applied_config(cluster: &Cluster, nodes: &[String]) -> Result
     })
 }
 
-pub(crate) fn consensus_status(cluster: &Cluster, node: &str) -> Result<Value> {
-    let nodes: Vec<Value> = cluster.lab.ask(node, &["get", "nodes"])?;
+pub(crate) fn consensus_status(cluster: &Cluster, node: &str) -> Result<Json> {
+    let nodes: Vec<Json> = cluster.lab.ask(node, &["get", "nodes"])?;
     let own = nodes.into_iter().find(|one| one["self"] == true).context("the node lists itself")?;
     Ok(own["consensus"].clone())
 }

@@ -9,8 +9,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::Value;
-use xtask::lab::{Ports, Service, Topology};
+use xtask::lab::{Json, Ports, Service, Topology};
 
 use crate::harness::{Cluster, REPLY_TIMEOUT, all_service_kinds, pool_of, targets, wait_until};
 
@@ -83,8 +82,8 @@ fn download(vip: SocketAddr, closes_early: bool) -> Result<(String, JoinHandle<s
 
 /// Returns the pools in which b1 is drained, as a node shows them.
 fn drained(cluster: &Cluster, node: &str) -> Result<BTreeSet<String>> {
-    let backends: Vec<Value> = serde_json::from_str(&cluster.run_ok(node, &["get", "backends", "-o", "json"])?)?;
-    let is_drained = |backend: &&Value| backend["name"] == "b1" && backend["health"]["state"] == "drained";
+    let backends: Vec<Json> = cluster.lab.ask(node, &["get", "backends"])?;
+    let is_drained = |backend: &&Json| backend["name"] == "b1" && backend["health"]["state"] == "drained";
     let pools = backends.iter().filter(is_drained).filter_map(|backend| backend["pool"].as_str());
     Ok(pools.map(str::to_owned).collect())
 }

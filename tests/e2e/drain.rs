@@ -4,8 +4,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
-use xtask::lab::Topology;
+use xtask::lab::{Json, Topology};
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream};
 
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, targets, wait_until};
@@ -22,9 +21,9 @@ fn listed_slots(cluster: &Cluster, by: &str) -> Result<usize> {
 }
 
 fn committed_state(cluster: &Cluster, by: &str) -> Result<String> {
-    let nodes: Vec<Value> = serde_json::from_str(&cluster.run_ok(by, &["get", "nodes", "-o", "json"])?)?;
+    let nodes: Vec<Json> = cluster.lab.ask(by, &["get", "nodes"])?;
     let node = nodes.iter().find(|node| node["name"] == VICTIM).with_context(|| format!("{by} does not list it"))?;
-    Ok(node["cluster_state"]["state"].as_str().unwrap_or_default().to_owned())
+    Ok(node["cluster_state"]["state"].as_str().unwrap_or("not committed").to_owned())
 }
 
 #[test]

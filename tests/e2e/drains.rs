@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use redirector_ebpf::reason::Reason;
 use serde::Deserialize;
-use xtask::lab::Topology;
+use xtask::lab::{Json, Topology};
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, LongReport, Stream};
 
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, targets, wait_until};
@@ -30,7 +30,7 @@ struct Drain {
 const ON_TIMEOUT: [&str; 4] = ["reset", "rehash", "rehash", "reset"];
 
 fn drains(cluster: &Cluster, node: &str) -> Result<Vec<Drain>> {
-    Ok(serde_json::from_str(&cluster.run_ok(node, &["get", "drains", "-o", "json"])?)?)
+    cluster.lab.ask(node, &["get", "drains"])
 }
 
 /// Returns the VIPs of pools with this `on_drain_timeout`.
@@ -196,8 +196,7 @@ fn single_node_applies_drain_timeout_and_changed_on_down() -> Result<()> {
     let long = open(&cluster, &web, 24)?;
     cluster.lab.unplug("b1")?;
     let entries_of_b1 = |cluster: &Cluster| -> Result<u64> {
-        let backends: Vec<serde_json::Value> =
-            serde_json::from_str(&cluster.run_ok("n1", &["get", "backends", "-o", "json"])?)?;
+        let backends: Vec<Json> = cluster.lab.ask("n1", &["get", "backends"])?;
         Ok(backends.iter().filter(|one| one["name"] == "b1").filter_map(|one| one["entries"].as_u64()).sum())
     };
     wait_until("b1 is down and has no entries", || Ok(entries_of_b1(&cluster)? == 0))?;

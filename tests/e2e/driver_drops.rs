@@ -5,8 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
-use xtask::lab::{Config, Topology, binary};
+use xtask::lab::{Config, Json, Topology, binary};
 use xtask::traffic::{HTTP_PORT, fetch};
 
 use crate::harness::{Cluster, REPLY_TIMEOUT, output_text};
@@ -16,7 +15,7 @@ const LOSS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the numbers of served packets and of driver drops from `get stats`.
 fn served_and_dropped(cluster: &Cluster) -> Result<(u64, u64)> {
-    let stats: Value = serde_json::from_str(&cluster.run_ok("n1", &["get", "stats", "-o", "json"])?)?;
+    let stats: Json = cluster.lab.ask("n1", &["get", "stats"])?;
     let served = stats["reasons"]["served"].as_u64().context("no count of served packets")?;
     let dropped = stats["driver_drops"]["eth0"].as_u64().context("no count of driver drops on eth0")?;
     Ok((served, dropped))
@@ -44,9 +43,9 @@ fn veth_drops_are_counted_and_fixed_by_the_command_of_doctor() -> Result<()> {
     ensure!(table.lines().any(|line| line.starts_with("driver-dropped") && line.contains("eth0")), "{table}");
 
     let doctor = cluster.lab.host("n1")?.command(binary()?).args(["doctor", "eth0", "-o", "json"]).output()?;
-    let findings: Vec<Value> = serde_json::from_slice(&doctor.stdout).with_context(|| output_text(&doctor))?;
+    let findings: Vec<Json> = serde_json::from_slice(&doctor.stdout).with_context(|| output_text(&doctor))?;
     let is_lost =
-        |one: &&Value| one["message"].as_str().is_some_and(|message| message.starts_with("frames that XDP sends here"));
+        |one: &&Json| one["message"].as_str().is_some_and(|message| message.starts_with("frames that XDP sends here"));
     let finding = findings.iter().find(is_lost).with_context(|| format!("not found: {findings:#?}"))?;
     ensure!(finding["level"] == "error", "{finding}");
     let command = finding["fix"].as_str().context("the finding has no fix")?;

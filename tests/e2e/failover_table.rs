@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use xtask::lab::{Config, Topology, client_addresses};
+use xtask::lab::{Config, Json, Topology, client_addresses};
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream, ask, fetch};
 
 use crate::dead_backends::{connect_from, forget, refuse};
@@ -86,10 +86,9 @@ impl Testbed {
     fn wait_until_healthy(&self) -> Result<()> {
         wait_until("all backends get new flows on all nodes", || {
             let nodes = self.cluster.lab.nodes();
-            let states = nodes.iter().map(|node| self.cluster.run_ok(node, &["get", "backends", "-o", "json"]));
-            let states: Vec<serde_json::Value> =
-                states.map(|text| Ok(serde_json::from_str(&text?)?)).collect::<Result<_>>()?;
-            let mut backends = states.iter().filter_map(|state| state.as_array()).flatten();
+            let states = nodes.iter().map(|node| self.cluster.lab.ask(node, &["get", "backends"]));
+            let states: Vec<Vec<Json>> = states.collect::<Result<_>>()?;
+            let mut backends = states.iter().flatten();
             Ok(backends.all(|one| one["health"]["state"] == "alive" && one["entries"].as_u64() > Some(0)))
         })?;
         // For ten seconds after a change of the pool, unknown UDP flows count as old, and stay where the pool was before.

@@ -6,8 +6,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result, ensure};
 use redirector_ebpf::reason::Reason;
 use serde::Deserialize;
-use serde_json::Value;
-use xtask::lab::{Between, Cut, Place, Topology, VIPS4, VIPS6};
+use xtask::lab::{Between, Cut, Json, Place, Topology, VIPS4, VIPS6};
 
 use crate::cli_matches_traffic::holds_on_all;
 use crate::harness::{Cluster, all_service_kinds, wait_until};
@@ -198,7 +197,7 @@ fn unhealthy_node_keeps_a_quarter_of_its_share(cluster: &Cluster) -> Result<()> 
         let step = steps.next().with_context(|| format!("the log has no step to {quarters} quarters:\n{log}"))?;
         ensure!(step.contains(&format!("set to {quarters}/4")), "no step to {quarters} quarters: {step}");
     }
-    let health: Value = cluster.lab.ask("n3", &["get", "health"])?;
+    let health: Json = cluster.lab.ask("n3", &["get", "health"])?;
     ensure!(health["slot_share"] == 1 && health["is_draining"] == false, "{health:#}");
     for by in others {
         ensure!(peers(cluster, by)?["n3"].state == "alive", "{by} does not see n3 alive, which still serves");

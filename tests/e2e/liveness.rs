@@ -16,6 +16,7 @@ use crate::harness::{Cluster, output_text, wait_until};
 /// Part of an entry of `get nodes -o json`.
 #[derive(Debug, Deserialize)]
 struct Node {
+    name: String,
     state: String,
     alive: bool,
     sees_alive: Vec<String>,
@@ -47,14 +48,8 @@ fn start_cluster(name: &str, heartbeats: &str) -> Result<Cluster> {
 
 /// Returns the nodes as one of them sees them, by name.
 fn seen_by(cluster: &Cluster, node: &str) -> Result<BTreeMap<String, Node>> {
-    #[derive(Deserialize)]
-    struct Named {
-        name: String,
-        #[serde(flatten)]
-        node: Node,
-    }
-    let seen: Vec<Named> = serde_json::from_str(&cluster.run_ok(node, &["get", "nodes", "-o", "json"])?)?;
-    let seen: BTreeMap<_, _> = seen.into_iter().map(|Named { name, node }| (name, node)).collect();
+    let seen: Vec<Node> = cluster.lab.ask(node, &["get", "nodes"])?;
+    let seen: BTreeMap<_, _> = seen.into_iter().map(|node| (node.name.clone(), node)).collect();
     ensure!(seen.keys().eq(NODES), "{node} lists {seen:#?}");
     Ok(seen)
 }

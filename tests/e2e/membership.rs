@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use redirector_ebpf::tables::ForwardedBy;
-use serde_json::Value;
-use xtask::lab::{Topology, VIPS4, VIPS6};
+use xtask::lab::{Json, Topology, VIPS4, VIPS6};
 
 use crate::consensus::{nodes, slot_tables_match_on};
 use crate::disk::have_applied_config;
@@ -49,7 +48,7 @@ fn missing(cluster: &Cluster, names: &[String], weights: &[u32]) -> Result<Optio
     let all: u32 = weights.iter().sum();
     for by in names {
         let seen = nodes(cluster, by)?;
-        let owners: Vec<Value> = cluster.lab.ask(by, &["get", "slots"])?;
+        let owners: Vec<Json> = cluster.lab.ask(by, &["get", "slots"])?;
         if seen.len() != weights.len() || owners.iter().filter(|one| one["primary"] != 0).count() != weights.len() {
             return Ok(Some(format!("{by} lists other nodes: {seen:?}, {owners:?}")));
         }
@@ -58,14 +57,17 @@ fn missing(cluster: &Cluster, names: &[String], weights: &[u32]) -> Result<Optio
         }
         for ((node, weight), name) in seen.iter().zip(weights).zip(names) {
             let share = SLOTS * u64::from(*weight) / u64::from(all);
-            let is_share = |slots: &Value| slots.as_u64().is_some_and(|slots| slots.abs_diff(share) <= share / 20);
+            let is_share = |slots: &Json| slots.as_u64().is_some_and(|slots| slots.abs_diff(share) <= share / 20);
             let is_member = node["cluster_state"]["state"] == "up" && node["cluster_state"]["raft_role"] == "voter";
-            let owned = owners.iter().find(|one| one["node"] == *name).map_or(&Value::Null, |one| &one["primary"]);
+            let Some(owner) = owners.iter().find(|one| one["node"] == *name) else {
+                return Ok(Some(format!("{by}: {name} owns no slots")));
+            };
+            let owned = &owner["primary"];
             if !is_member || !is_share(owned) || node["primary_slots"] != *owned {
                 return Ok(Some(format!("{by}: {name} has {owned} of {share} slots: {node}")));
             }
         }
-        let own = seen.iter().find(|one| one["self"] == true).map_or(&Value::Null, |own| &own["consensus"]);
+        let own = &seen.iter().find(|one| one["self"] == true).context("the node lists itself")?["consensus"];
         if own["redundant"] != true {
             return Ok(Some(format!("{by} is not redundant: {own}")));
         }

@@ -12,8 +12,7 @@ use redirector::dataplane::flows::now;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::{MaglevEntry, Slot};
-use serde_json::Value;
-use xtask::lab::{Cut, Topology, VIPS4, VIPS6, vip4, vip6};
+use xtask::lab::{Cut, Json, Topology, VIPS4, VIPS6, vip4, vip6};
 use xtask::traffic::{HTTP_PORT, Load, LongConnections};
 
 use crate::cli_matches_traffic::{
@@ -228,10 +227,10 @@ impl FlowConflicts {
     fn check_counters(&self, cluster: &Cluster) -> Result<()> {
         let (mut found, mut lost) = (BTreeMap::new(), BTreeMap::new());
         for node in cluster.lab.nodes() {
-            let status: Value = cluster.lab.ask(&node, &["get", "replication"])?;
-            let count = |what: &str| status["received"][what].as_u64().unwrap_or(0);
-            found.insert(node.clone(), count("conflicts"));
-            lost.insert(node, count("conflicts_lost"));
+            let status: Json = cluster.lab.ask(&node, &["get", "replication"])?;
+            let count = |what: &str| status["received"][what].parse::<u64>();
+            found.insert(node.clone(), count("conflicts")?);
+            lost.insert(node, count("conflicts_lost")?);
         }
         println!("conflicts found {found:?}, lost {lost:?}");
         let lost_by = |side: &[&str]| side.iter().map(|node| lost[*node]).sum::<u64>();
@@ -313,7 +312,7 @@ fn last_remaining_node_serves_all_connections() -> Result<()> {
     while live.len() > 1 {
         wait_until("all nodes are in sync", || holds_on_all(&live, |node| is_in_sync(&cluster, node, &live)))?;
         // Kill the leader, if there is one.
-        let seen: Vec<Value> = cluster.lab.ask(live[0], &["get", "nodes"])?;
+        let seen: Vec<Json> = cluster.lab.ask(live[0], &["get", "nodes"])?;
         let leader = seen.iter().find(|node| node["is_leader"] == true).and_then(|node| node["name"].as_str());
         let victim =
             leader.filter(|leader| live.contains(leader) && *leader != live[0]).unwrap_or(live[live.len() - 1]);

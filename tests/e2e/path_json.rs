@@ -56,5 +56,5 @@ pub(crate) struct Probe {
 
 /// Returns all paths of a node.
 pub(crate) fn paths(cluster: &Cluster, node: &str) -> Result<Vec<Path>> {
-    Ok(serde_json::from_str(&cluster.run_ok(node, &["get", "paths", "-o", "json"])?)?)
+    cluster.lab.ask(node, &["get", "paths"])
 }

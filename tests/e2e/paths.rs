@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
-use serde_json::Value;
-use xtask::lab::{Between, Config, Impairment, Place, Topology, client_addresses};
+use xtask::lab::{Between, Config, Impairment, Json, Place, Topology, client_addresses};
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream};
 
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, pool_of, targets, wait_until};
@@ -73,7 +72,7 @@ fn packets_by_rank(cluster: &Cluster) -> Result<[u64; 3]> {
 fn why(cluster: &Cluster, vip: IpAddr, port: u16) -> Result<Why> {
     let source = SocketAddr::new(client_addresses(vip)[0], port).to_string();
     let target = SocketAddr::new(vip, HTTP_PORT).to_string();
-    Ok(serde_json::from_str(&cluster.run_ok("n1", &["why", "tcp", &source, &target, "-o", "json"])?)?)
+    cluster.lab.ask("n1", &["why", "tcp", &source, &target])
 }
 
 #[test]
@@ -253,7 +252,7 @@ fn unresolved_next_hops_are_reported(cluster: &Cluster) -> Result<()> {
     cluster.lab.cut(&Place::fabric(Between::A))?;
     wait_until("n1 reports the unresolved next hops", || {
         let (figure, health) = unresolved(cluster, "n1")?;
-        let words = figure["details"].as_str().unwrap_or_default();
+        let words = figure["details"].to_string();
         let network = health["areas"].as_array().and_then(|areas| areas.iter().find(|area| area["area"] == "network"));
         let points = network.and_then(|network| network["points"].as_u64()).context("the network's points")?;
         let is_named = words.contains(" on eth1") && !words.contains(" on eth2");
@@ -286,8 +285,8 @@ fn verify_neighbours_often(cluster: &Cluster, node: &str) -> Result<()> {
 }
 
 /// Returns the metric for unresolved next hops, and the whole output of `get health`.
-fn unresolved(cluster: &Cluster, node: &str) -> Result<(Value, Value)> {
-    let health: Value = serde_json::from_str(&cluster.run_ok(node, &["get", "health", "-o", "json"])?)?;
+fn unresolved(cluster: &Cluster, node: &str) -> Result<(Json, Json)> {
+    let health: Json = cluster.lab.ask(node, &["get", "health"])?;
     let figures = health["metrics"].as_array().context("figures")?;
     let figure = figures.iter().find(|figure| figure["name"] == "next-hops-unresolved-%").context("next hops")?;
     Ok((figure.clone(), health))

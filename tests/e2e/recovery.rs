@@ -5,8 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
-use xtask::lab::{Config, Topology};
+use xtask::lab::{Config, Json, Topology};
 
 use crate::consensus::{committed_state, nodes, slot_tables_match};
 use crate::disk::{apply_change, consensus_status, have_applied_config};
@@ -24,7 +23,7 @@ fn start_cluster(name: &str) -> Result<Cluster> {
     Ok(cluster)
 }
 
-fn backup(cluster: &Cluster, node: &str) -> Result<(String, Value)> {
+fn backup(cluster: &Cluster, node: &str) -> Result<(String, Json)> {
     let file = cluster.lab.directory().join(format!("{node}.backup"));
     let name = file.display().to_string();
     let output = cluster.run_ok(node, &["backup", &name])?;
@@ -126,7 +125,7 @@ fn new_cluster_starts_from_a_backup() -> Result<()> {
         wait_until(&format!("{node} has joined"), || {
             let all = nodes(&cluster, node)?;
             let votes =
-                |one: &&Value| one["cluster_state"]["raft_role"] == "voter" && one["cluster_state"]["state"] == "up";
+                |one: &&Json| one["cluster_state"]["raft_role"] == "voter" && one["cluster_state"]["state"] == "up";
             Ok(all.iter().filter(votes).count() == 3)
         })?;
     }

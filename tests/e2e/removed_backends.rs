@@ -30,7 +30,7 @@ struct Health {
 
 /// Returns the entries of b1 in all pools.
 fn entries_of_b1(cluster: &Cluster, node: &str) -> Result<Vec<Backend>> {
-    let backends: Vec<Backend> = serde_json::from_str(&cluster.run_ok(node, &["get", "backends", "-o", "json"])?)?;
+    let backends: Vec<Backend> = cluster.lab.ask(node, &["get", "backends"])?;
     Ok(backends.into_iter().filter(|backend| backend.name == "b1").collect())
 }
 

@@ -4,7 +4,6 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use serde_json::Value;
 use xtask::lab::{Topology, binary};
 
 use crate::disk::{apply_change, consensus_status};
@@ -41,8 +40,8 @@ fn reread(cluster: &Cluster) -> Result<()> {
 fn all_connected(cluster: &Cluster) -> Result<bool> {
     for node in cluster.lab.nodes() {
         let status = consensus_status(cluster, &node)?;
-        let members = status["members"].as_array().map(Vec::as_slice).unwrap_or_default();
-        if members.len() != 3 || members.iter().any(|member| member["is_connected"] != Value::Bool(true)) {
+        let Some(members) = status["members"].as_array() else { return Ok(false) };
+        if members.len() != 3 || members.iter().any(|member| member["is_connected"] != true) {
             return Ok(false);
         }
     }

@@ -1,6 +1,6 @@
 //! Replicated flows: connections from before a pool change must survive the failure of their owner.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::thread;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::tables::names::kind;
-use xtask::lab::{Config, Topology, VIPS4, VIPS6};
+use xtask::lab::{Config, Json, Topology, VIPS4, VIPS6};
 use xtask::traffic::{HTTP_PORT, LongConnections, LongReport};
 
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, targets, wait_until};
@@ -46,10 +46,11 @@ pub(crate) fn flows_off_maglev_choice(cluster: &Cluster, node: &str) -> Result<B
 
 /// Returns whether these other nodes have acknowledged all flows of a node.
 pub(crate) fn is_in_sync(cluster: &Cluster, node: &str, to: &[impl AsRef<str>]) -> Result<bool> {
-    let counters: serde_json::Value = cluster.lab.ask(node, &["get", "replication"])?;
-    let has_all = |peer: &serde_json::Value| peer["state"] == "insync" && peer["backlog"] == 0;
+    let counters: Json = cluster.lab.ask(node, &["get", "replication"])?;
+    let peers: BTreeMap<String, Json> = counters["peers"].parse()?;
+    let has_all = |peer: &Json| peer["state"] == "insync" && peer["backlog"] == 0;
     let others = to.iter().map(AsRef::as_ref).filter(|other| *other != node);
-    Ok(others.filter_map(|other| other.strip_prefix('n')).all(|id| has_all(&counters["peers"][id])))
+    Ok(others.filter_map(|other| other.strip_prefix('n')).all(|id| peers.get(id).is_some_and(has_all)))
 }
 
 /// For each node in turn: changes the pools, kills the node and revives it.

@@ -29,8 +29,7 @@ struct Health {
 
 /// Returns the backends by pool and name.
 fn backends(cluster: &Cluster) -> Result<BTreeMap<(String, String), BackendStatus>> {
-    let backends: Vec<BackendStatus> =
-        serde_json::from_str(&cluster.run_ok("n1", &["get", "backends", "-o", "json"])?)?;
+    let backends: Vec<BackendStatus> = cluster.lab.ask("n1", &["get", "backends"])?;
     Ok(backends.into_iter().map(|backend| ((backend.pool.clone(), backend.name.clone()), backend)).collect())
 }
 

@@ -9,16 +9,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::Value;
-use xtask::lab::{Topology, binary};
+use xtask::lab::{Json, Topology, binary};
 use xtask::traffic::{HTTP_PORT, Load};
 
 use crate::harness::{Cluster, all_service_kinds, ensure_all_ok, targets, wait_until};
 
 fn committed_state(cluster: &Cluster, name: &str) -> Result<String> {
-    let nodes: Vec<Value> = serde_json::from_str(&cluster.run_ok("n1", &["get", "nodes", "-o", "json"])?)?;
+    let nodes: Vec<Json> = cluster.lab.ask("n1", &["get", "nodes"])?;
     let node = nodes.iter().find(|node| node["name"] == name).with_context(|| format!("{name} is a node"))?;
-    Ok(node["cluster_state"]["state"].as_str().unwrap_or_default().to_owned())
+    Ok(node["cluster_state"]["state"].as_str().unwrap_or("not committed").to_owned())
 }
 
 #[test]
@@ -128,8 +127,7 @@ fn check_failure_and_recovery(cluster: &Cluster, silent: &AtomicBool) -> Result<
     let only_these_serve = |names: &[&str]| -> Result<bool> {
         let mut matches = true;
         for node in cluster.lab.nodes() {
-            let backends: Vec<Value> =
-                serde_json::from_str(&cluster.run_ok(&node, &["get", "backends", "-o", "json"])?)?;
+            let backends: Vec<Json> = cluster.lab.ask(&node, &["get", "backends"])?;
             matches &= backends.iter().all(|one| match names.iter().any(|name| one["name"] == *name) {
                 true => one["entries"].as_u64() > Some(0) && one["health"]["state"] == "alive",
                 false => one["entries"] == 0,

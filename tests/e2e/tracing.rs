@@ -4,8 +4,7 @@ use std::fs;
 use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
-use serde_json::Value;
-use xtask::lab::{Config, Topology};
+use xtask::lab::{Config, Json, Topology};
 use xtask::traffic::{HTTP_PORT, ask, fetch};
 
 use crate::harness::{Cluster, REPLY_TIMEOUT, wait_until};
@@ -17,7 +16,7 @@ const UNUSED_PORT: u16 = 9;
 fn traced_reasons(cluster: &Cluster) -> Result<Vec<String>> {
     let log = fs::read_to_string(cluster.lab.directory().join("n1-trace.log"))?;
     // The last line may be incomplete.
-    let decisions = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    let decisions = log.lines().filter_map(|line| serde_json::from_str::<Json>(line).ok());
     Ok(decisions.filter_map(|decision| decision["reason"].as_str().map(str::to_owned)).collect())
 }
 

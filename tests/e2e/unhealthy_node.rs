@@ -5,16 +5,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::Value;
-use xtask::lab::{Config, Topology};
+use xtask::lab::{Config, Json, Topology};
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, Stream};
 
 use crate::disk::consensus_status;
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, ensure_all_ok, targets, wait_until};
 
 /// Returns a node's entry in `get nodes` of n1.
-fn node_entry(cluster: &Cluster, name: &str) -> Result<Value> {
-    let nodes: Vec<Value> = serde_json::from_str(&cluster.run_ok("n1", &["get", "nodes", "-o", "json"])?)?;
+fn node_entry(cluster: &Cluster, name: &str) -> Result<Json> {
+    let nodes: Vec<Json> = cluster.lab.ask("n1", &["get", "nodes"])?;
     nodes.into_iter().find(|node| node["name"] == name).with_context(|| format!("{name} is a node"))
 }
 
@@ -25,8 +24,8 @@ fn has_drained(cluster: &Cluster) -> Result<bool> {
 
 fn has_its_share(cluster: &Cluster) -> Result<bool> {
     let (n2, n3) = (node_entry(cluster, "n2")?, node_entry(cluster, "n3")?);
-    let slots = |node: &Value| node["primary_slots"].as_u64().unwrap_or(0);
-    Ok(n3["state"] == "alive" && slots(&n3) > 0 && slots(&n3).abs_diff(slots(&n2)) < 10)
+    let slots = |node: &Json| node["primary_slots"].parse::<u64>();
+    Ok(n3["state"] == "alive" && slots(&n3)? > 0 && slots(&n3)?.abs_diff(slots(&n2)?) < 10)
 }
 
 #[test]
@@ -60,12 +59,12 @@ fn fail_and_repair_disk(cluster: &Cluster) -> Result<()> {
     wait_until("n3 has its share", || has_its_share(cluster))?;
     cluster.lab.freeze("n3")?;
     wait_until("n3 has drained because its disk hangs", || has_drained(cluster))?;
-    let health: Value = serde_json::from_str(&cluster.run_ok("n3", &["get", "health", "-o", "json"])?)?;
+    let health: Json = cluster.lab.ask("n3", &["get", "health"])?;
     let figures = health["metrics"].as_array().context("figures")?;
     let fsync = figures.iter().find(|figure| figure["name"] == "fsync-ms").context("a metric for the disk")?;
     ensure!(fsync["severity"] == "bad" && health["is_draining"] == true, "{health:#}");
     wait_until("n3 shows the breakers of hanging disk accesses", || {
-        let breakers: Vec<Value> = serde_json::from_str(&cluster.run_ok("n3", &["get", "breakers", "-o", "json"])?)?;
+        let breakers: Vec<Json> = cluster.lab.ask("n3", &["get", "breakers"])?;
         let is_open = |name: &str| {
             let breaker = breakers.iter().find(|breaker| breaker["name"] == name);
             breaker.is_some_and(|breaker| breaker["last_failure"].as_str().is_some_and(|why| why.contains("come back")))

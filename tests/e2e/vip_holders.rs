@@ -13,7 +13,7 @@ use redirector::vip::held;
 use redirector::vip::plan::{self, HolderPlan};
 use redirector_ebpf::reason::Reason;
 use toml::{Table, Value};
-use xtask::lab::{Config, Role, Topology, VIPS4, VIPS6};
+use xtask::lab::{Config, Json, Role, Topology, VIPS4, VIPS6};
 use xtask::traffic::{HTTP_PORT, Load, LongConnections};
 
 use crate::harness::{Cluster, WAIT_TIMEOUT, ensure_all_ok, output_text, targets, wait_until};
@@ -160,9 +160,9 @@ fn plan_of(cluster: &Cluster) -> Result<HolderPlan> {
 
 /// Returns the committed holder plan, as a node shows it.
 fn committed(cluster: &Cluster, node: &str) -> Result<HolderPlan> {
-    let nodes: Vec<serde_json::Value> = serde_json::from_str(&cluster.run_ok(node, &["get", "nodes", "-o", "json"])?)?;
+    let nodes: Vec<Json> = cluster.lab.ask(node, &["get", "nodes"])?;
     let own = nodes.iter().find(|node| node["self"] == true).context("it does not list itself")?;
-    Ok(serde_json::from_value(own["consensus"]["vips"].clone())?)
+    Ok(own["consensus"]["vips"].parse()?)
 }
 
 fn by_rank(plan: &HolderPlan, rank: usize) -> BTreeMap<IpAddr, BTreeSet<u8>> {

@@ -5,8 +5,7 @@ use std::fs;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
-use xtask::lab::{Config, Topology, binary};
+use xtask::lab::{Config, Json, Topology, binary};
 
 use crate::consensus::{committed_state, nodes, slot_tables_match};
 use crate::disk::{apply_change, consensus_status, have_applied_config};
@@ -41,7 +40,7 @@ fn start_witness(cluster: &Cluster) -> Result<()> {
     cluster.lab.spawn(HOST, "agent", cluster.lab.redirector(HOST, &["witness"])?).map(drop)
 }
 
-fn witness(cluster: &Cluster, by: &str) -> Result<Value> {
+fn witness(cluster: &Cluster, by: &str) -> Result<Json> {
     let all = nodes(cluster, by)?;
     let found = all.into_iter().find(|one| one["id"] == ID);
     found.with_context(|| format!("{by} does not show the witness"))

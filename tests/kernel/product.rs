@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use serde::Deserialize;
-use serde_json::Value;
-use xtask::lab::{Config, Lab, Topology};
+use xtask::lab::{Config, Json, Lab, Topology};
 use xtask::step;
 use xtask::traffic::{HTTP_PORT, fetch};
 
@@ -50,7 +49,7 @@ fn cluster_serves_detects_failure_and_unloads() -> Result<()> {
     }
 
     wait_until("all probes reach the VIPs", || {
-        let paths: Vec<Value> = lab.ask("n1", &["get", "paths"])?;
+        let paths: Vec<Json> = lab.ask("n1", &["get", "paths"])?;
         Ok(!paths.is_empty() && paths.iter().all(|path| path["health"]["probe"]["succeeded"].as_u64() > Some(0)))
     })?;
 

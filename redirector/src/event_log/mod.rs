@@ -95,7 +95,6 @@ pub struct LoggedEvent {
     pub uptime_ms: u64,
     pub kind: Kind,
     /// The node that the event is about, unless it is this node.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<u8>,
     pub message: String,
 }

@@ -1,6 +1,7 @@
 //! BFD with BIRD: sessions come up with negotiated timers, paths follow the router's session, and the router detects
 //! failed nodes.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -8,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail, ensure};
 use serde::Deserialize;
-use xtask::lab::{Config, Fabric, Role, Topology};
+use xtask::lab::{Config, Fabric, Json, Role, Topology};
 
 use crate::bgp_announce::{ROUTER, next_hops, node_bird_config, router_bird_config, start_bird, wait_for_next_hops};
 use crate::harness::{Cluster, output_text, wait_until};
@@ -35,7 +36,7 @@ struct Session {
 }
 
 fn sessions(cluster: &Cluster, node: &str) -> Result<Vec<Session>> {
-    Ok(serde_json::from_str(&cluster.run_ok(node, &["get", "bfd", "-o", "json"])?)?)
+    cluster.lab.ask(node, &["get", "bfd"])
 }
 
 /// Returns the nodes' BFD sessions with the router, for IPv4 and IPv6: single-hop with authentication, and multihop
@@ -252,8 +253,8 @@ fn bfd_flood_of_a_peer_takes_no_other_session_down() -> Result<()> {
     });
     let config = Config { more: more.concat(), ..Config::standard(&topology) };
     let cluster = Cluster::up(&topology, config)?;
-    let session_with = |peer: std::net::IpAddr| -> Result<serde_json::Value> {
-        let all: Vec<serde_json::Value> = serde_json::from_str(&cluster.run_ok("n1", &["get", "bfd", "-o", "json"])?)?;
+    let session_with = |peer: std::net::IpAddr| -> Result<Json> {
+        let all: Vec<Json> = cluster.lab.ask("n1", &["get", "bfd"])?;
         all.into_iter().find(|one| one["peer"] == peer.to_string()).context("a session of each peer")
     };
     wait_until("the nodes' session is up", || Ok(session_with(peers[1])?["state"] == "up"))?;
@@ -282,8 +283,7 @@ fn bfd_flood_of_a_peer_takes_no_other_session_down() -> Result<()> {
         Ok((sent, malformed))
     })??;
     let (after, of_flood) = (session_with(peers[1])?, session_with(peers[2])?);
-    let discarded: u64 =
-        of_flood["discarded"].as_object().into_iter().flatten().filter_map(|(_, many)| many.as_u64()).sum();
+    let discarded: u64 = of_flood["discarded"].parse::<BTreeMap<String, u64>>()?.values().sum();
     println!("{discarded} of {sent} packets were discarded, {malformed} were malformed: {of_flood:#}");
     ensure!(discarded > 0, "none of {sent} packets arrived: {of_flood:#}");
     ensure!(after["state"] == "up" && after["downs"] == before["downs"], "{after:#}");

@@ -5,8 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use serde_json::Value;
-use xtask::lab::{Cut, Topology};
+use xtask::lab::{Cut, Json, Topology};
 use xtask::traffic::CpuTime;
 
 use crate::cli_matches_traffic::holds_on_all;
@@ -33,23 +32,24 @@ struct Timing {
 }
 
 fn timing(cluster: &Cluster, node: &str) -> Result<Timing> {
-    let nodes: Value = serde_json::from_str(&cluster.run_ok(node, &["get", "nodes", "-o", "json"])?)?;
-    let peers: Vec<&Value> =
-        nodes.as_array().context("a list of nodes")?.iter().map(|node| &node["measured"]).collect();
-    let number = |value: &Value| value.as_u64().unwrap_or(0);
-    let gaps = peers.iter().flat_map(|peer| peer["links"].as_array().into_iter().flatten());
-    let own = nodes.as_array().into_iter().flatten().find(|node| node["self"] == true).context("the node itself")?;
-    let sender = &own["sender"];
+    let nodes: Vec<Json> = cluster.lab.ask(node, &["get", "nodes"])?;
+    let sender = &nodes.iter().find(|node| node["self"] == true).context("the node itself")?["sender"];
     ensure!(sender["real_time"] == true, "the sender of {node} has no real-time priority: {sender}");
-    let timer_state: Value =
-        serde_json::from_str(&cluster.run_ok(node, &["maps", "dump", "TIMER_STATE", "-o", "json"])?)?;
+    let [timer_state]: [Json; 1] = cluster.lab.ask(node, &["maps", "dump", "TIMER_STATE"])?;
+    let (mut suspicions, mut gap_max_us) = (0, 0);
+    for peer in nodes.iter().filter(|node| node["self"] == false) {
+        suspicions += peer["measured"]["suspicions"].parse::<u64>()?;
+        for link in peer["measured"]["links"].as_array().context("the links of a peer")? {
+            gap_max_us = link["gap_us"]["max"].parse::<u64>()?.max(gap_max_us);
+        }
+    }
     Ok(Timing {
-        suspicions: peers.iter().map(|peer| number(&peer["suspicions"])).sum(),
-        gap_max_us: gaps.map(|link| number(&link["gap_us"]["max"])).max().unwrap_or(0),
-        timer_gap_max_us: number(&timer_state[0]["value"]["gap_max_us"]),
-        late_p99_us: number(&sender["lateness_us"]["p99"]),
-        late_max_us: number(&sender["lateness_us"]["max"]),
-        skipped_rounds: number(&sender["skipped"]),
+        suspicions,
+        gap_max_us,
+        timer_gap_max_us: timer_state["value"]["gap_max_us"].parse()?,
+        late_p99_us: sender["lateness_us"]["p99"].parse()?,
+        late_max_us: sender["lateness_us"]["max"].parse()?,
+        skipped_rounds: sender["skipped"].parse()?,
     })
 }
 

@@ -11,8 +11,7 @@ use redirector_ebpf::packet::{Address, Tuple, protocol};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
 use redirector_ebpf::tables::names::kind;
 use serde::de::IgnoredAny;
-use serde_json::Value;
-use xtask::lab::{Config, Topology, vip4};
+use xtask::lab::{Config, Json, Topology, vip4};
 use xtask::traffic::HTTP_PORT;
 
 use crate::harness::{Cluster, all_service_kinds, wait_until};
@@ -75,7 +74,7 @@ fn migrations_do_not_stall_the_agent() -> Result<()> {
 
 /// Returns the longest delay of the agent's main task within the last seconds.
 fn loop_delay(cluster: &Cluster) -> Result<Duration> {
-    let health: Value = serde_json::from_str(&cluster.run_ok("n1", &["get", "health", "-o", "json"])?)?;
+    let health: Json = cluster.lab.ask("n1", &["get", "health"])?;
     let metric = health["metrics"].as_array().context("metrics")?.iter().find(|one| one["name"] == "loop-delay-ms");
     let delay = metric.and_then(|metric| metric["value"].as_f64()).context("the delay is missing")?;
     Ok(Duration::from_secs_f64(delay / 1000.0))

@@ -6,8 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use serde_json::Value;
-use xtask::lab::{Config, Pool, Ports, Service, Topology, Vip, vip4};
+use xtask::lab::{Config, Json, Pool, Ports, Service, Topology, Vip, vip4};
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream, fetch};
 
 use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, wait_until};
@@ -64,21 +63,21 @@ fn config(topology: &Topology) -> Config {
 
 /// Returns the shed level and load of n1, as `asked` sees them.
 fn level_of_n1(cluster: &Cluster, asked: &str) -> Result<(u64, u64)> {
-    let nodes: Vec<Value> = serde_json::from_str(&cluster.run_ok(asked, &["get", "nodes", "-o", "json"])?)?;
+    let nodes: Vec<Json> = cluster.lab.ask(asked, &["get", "nodes"])?;
     let n1 = nodes.iter().find(|node| node["name"] == "n1").context("n1 is a node")?;
     Ok((n1["shed_level"].as_u64().context("a shed level")?, n1["load"].as_u64().context("a load")?))
 }
 
 /// Returns the numbers of packets that n1 has denied, by service and reason.
 fn denied(cluster: &Cluster) -> Result<BTreeMap<(String, String), u64>> {
-    let stats: Value = serde_json::from_str(&cluster.run_ok("n1", &["get", "stats", "-o", "json"])?)?;
+    let stats: Json = cluster.lab.ask("n1", &["get", "stats"])?;
     let all = stats["denied"].as_array().context("a list of denied packets")?;
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    for one in all {
-        ensure!(text(&one["service"]).starts_with(&text(&one["priority"])), "another priority than its service: {one}");
-    }
-    let line = |one: &Value| ((text(&one["service"]), text(&one["reason"])), one["packets"].as_u64().unwrap_or(0));
-    Ok(all.iter().map(line).collect())
+    let line = |one: &Json| {
+        let (service, priority): (String, String) = (one["service"].parse()?, one["priority"].parse()?);
+        ensure!(service.starts_with(&priority), "another priority than its service: {one}");
+        Ok(((service, one["reason"].parse()?), one["packets"].parse()?))
+    };
+    all.iter().map(line).collect()
 }
 
 /// Returns the reason for which `why` must report a packet as denied, by priority and shed level. `is_new`: first
@@ -98,7 +97,7 @@ fn denies_new_flows(class: usize, level: u64) -> bool {
 }
 
 /// Output of `why` on n1, by priority, by `new` or `established`, and by service.
-type Explanations = [BTreeMap<&'static str, BTreeMap<String, Value>>; 4];
+type Explanations = [BTreeMap<&'static str, BTreeMap<String, Json>>; 4];
 
 /// Runs `why` for each priority: for its own service, and for the DSCP service with its DSCP.
 fn explanations(cluster: &Cluster) -> Result<Explanations> {
@@ -110,7 +109,7 @@ fn explanations(cluster: &Cluster) -> Result<Explanations> {
         for (what, syn) in [("new", &["--syn"][..]), ("established", &[])] {
             for (at, mark) in [(&own, &[][..]), (&marked, &["--dscp", &mark])] {
                 let asked = [&["why", "tcp", "10.77.3.1:40000", at, "-o", "json"], syn, mark].concat();
-                let answer: Value = serde_json::from_str(&cluster.run_ok("n1", &asked)?)?;
+                let answer: Json = serde_json::from_str(&cluster.run_ok("n1", &asked)?)?;
                 let service = answer["service"].as_str().with_context(|| format!("a service: {answer:#}"))?.to_owned();
                 by_case.entry(what).or_default().insert(service, answer);
             }
@@ -246,8 +245,7 @@ fn measured_capacity_is_used_by_the_agent() -> Result<()> {
     let mut config = config(&topology);
     config.more = "[shedding]\nlevels = [98, 99, 100]\n".into();
     let cluster = Cluster::up(&topology, config)?;
-    let health =
-        || -> Result<Value> { Ok(serde_json::from_str(&cluster.run_ok("n1", &["get", "health", "-o", "json"])?)?) };
+    let health = || -> Result<Json> { cluster.lab.ask("n1", &["get", "health"]) };
     ensure!(health()?["load"]["capacity"] == 0, "the capacity is known before the measurement");
     let flows = xtask::lab::client_addresses(vip4(1).into()).into_iter().take(8);
     let flows = flows.map(|source| (SocketAddr::new(source, 0), target(0, ECHO_PORT))).collect();
@@ -257,7 +255,7 @@ fn measured_capacity_is_used_by_the_agent() -> Result<()> {
     while measured.is_none() && Instant::now() < deadline {
         let result = cluster.run("n1", &["measure-capacity", "--duration", "2s", "-o", "json"])?;
         output = crate::harness::output_text(&result);
-        measured = result.status.success().then(|| serde_json::from_slice::<Value>(&result.stdout)).transpose()?;
+        measured = result.status.success().then(|| serde_json::from_slice::<Json>(&result.stdout)).transpose()?;
     }
     drop(streaming.finish()?);
     ensure!(measured.is_some() || !output.contains("the hypervisor gave"), "inconclusive: {output}");
@@ -268,7 +266,8 @@ fn measured_capacity_is_used_by_the_agent() -> Result<()> {
         (number("packets_per_second")?, number("seen_per_second")?, number("softirq_percent")?);
     ensure!(seen > 1_000.0 && (5.0..=100.0).contains(&share), "{measured:#}");
     ensure!(
-        (capacity * share / 100.0 / seen - 1.0).abs() < 0.01 && measured["interfaces"][0] == "eth0",
+        (capacity * share / 100.0 / seen - 1.0).abs() < 0.01
+            && measured["interfaces"].parse::<Vec<String>>()? == ["eth0"],
         "{measured:#}"
     );
     ensure!(output.contains("the agent uses it from now on"), "{output}");

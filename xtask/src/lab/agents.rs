@@ -6,10 +6,9 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use anyhow::{Context, Result, bail, ensure};
-use serde_json::Value;
 
 use super::config::{CLUSTER, PKI};
-use super::{Config, Lab, Process, Role, Vip};
+use super::{Config, Json, Lab, Process, Role, Vip};
 use crate::step;
 
 /// Time limit for a program to become ready. The kernel verifies the BPF programs of all hosts at once, which takes
@@ -126,7 +125,7 @@ impl Lab {
 
     pub fn leader(&self) -> Result<String> {
         for node in self.nodes() {
-            let leads = |one: &&Value| one["is_leader"] == true;
+            let leads = |one: &&Json| one["is_leader"] == true;
             if let Some(name) = self.node_list(&node)?.iter().find(leads).and_then(|one| one["name"].as_str()) {
                 return Ok(name.to_owned());
             }
@@ -140,8 +139,8 @@ impl Lab {
         let file = self.config_file(node).display().to_string();
         wait_for(agent, all, CONSENSUS_TIMEOUT, || {
             let nodes = self.node_list(node)?;
-            let is_witness = |one: &&Value| one["cluster_state"]["state"] == "witness";
-            let is_up = |one: &Value| one["cluster_state"]["state"] == "up" || is_witness(&one);
+            let is_witness = |one: &&Json| one["cluster_state"]["state"] == "witness";
+            let is_up = |one: &Json| one["cluster_state"]["state"] == "up" || is_witness(&one);
             let voters = nodes.iter().filter(|one| one["cluster_state"]["raft_role"] == "voter").count();
             let is_settled = nodes.iter().all(is_up) && voters == nodes.len().min(VOTERS_MAX);
             let owners = || nodes.iter().filter(|one| !is_witness(one));
@@ -157,9 +156,12 @@ impl Lab {
     }
 
     /// Returns `get nodes` of a node as JSON objects. Empty if the node does not reply.
-    fn node_list(&self, node: &str) -> Result<Vec<Value>> {
+    fn node_list(&self, node: &str) -> Result<Vec<Json>> {
         let output = self.redirector(node, &["get", "nodes", "-o", "json"])?.output()?;
-        Ok(serde_json::from_slice(&output.stdout).unwrap_or_default())
+        if !output.status.success() {
+            return Ok(Vec::new());
+        }
+        serde_json::from_slice(&output.stdout).with_context(|| format!("cannot parse the nodes of {node}"))
     }
 
     /// Starts the agent of a node, labelled `NODE-agent`, and waits until it replies.

@@ -7,8 +7,8 @@ use anyhow::{Context, Result, bail};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::Lab;
 use super::agents::wait_for;
+use super::{Json, Lab};
 use crate::step;
 
 /// Time limit until the cluster is healthy.
@@ -47,11 +47,12 @@ struct Why {
 }
 
 impl Lab {
-    /// Runs `redirector ARGS -o json` on a node and parses the output.
+    /// Runs `redirector ARGS -o json` on a node and parses the output. A missing field is an error, also for an `Option`.
     pub fn ask<T: DeserializeOwned>(&self, node: &str, args: &[impl AsRef<str>]) -> Result<T> {
         let mut command = self.redirector(node, args)?;
         let text = step::read(command.args(["-o", "json"]))?;
-        serde_json::from_str(&text).with_context(|| format!("cannot parse the output of {command:?} on {node}"))
+        let parsed = serde_json::from_str(&text).and_then(|json: Json| json.parse());
+        parsed.with_context(|| format!("cannot parse the output of {command:?} on {node}"))
     }
 
     /// Returns the nodes as one of them sees them, without witnesses.

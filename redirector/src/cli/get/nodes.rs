@@ -53,18 +53,14 @@ pub(super) struct Node {
     /// Heartbeats to it, by interface.
     links: Vec<Link>,
     /// Its committed state. `None`: the agent does not answer, or takes no part in consensus.
-    #[serde(skip_serializing_if = "Option::is_none")]
     cluster_state: Option<MemberStatus>,
     /// Whether it is the Raft leader.
     is_leader: bool,
     /// State of consensus. Only for this node itself.
-    #[serde(skip_serializing_if = "Option::is_none")]
     consensus: Option<Box<ConsensusStatus>>,
     /// Measurements of this node's agent. `None`: it does not answer.
-    #[serde(skip_serializing_if = "Option::is_none")]
     measured: Option<Measured>,
     /// Timing of the heartbeat sender. Only for this node itself.
-    #[serde(skip_serializing_if = "Option::is_none")]
     sender: Option<Sender>,
 }
 
