@@ -53,9 +53,6 @@ pub(crate) fn run(short: bool, rows: &mut Rows) -> Result<()> {
         "profile", "at", "cpu % p50/p99/max", "resident MiB p50", "steal %"
     );
     for profile in ["standard", "fast", "extreme"] {
-        if !rows.begin(profile) {
-            continue;
-        }
         let topology = Topology { nodes: NODES, backends: 2, ..Topology::new(format!("cpu{}", std::process::id())) };
         let config = Config { heartbeat: Some(profile.into()), flows4: Some(1 << 20), ..Config::standard(&topology) };
         let lab = Lab::up(&topology)?;

@@ -11,38 +11,31 @@ mod process;
 mod replicate;
 mod sites;
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result, bail};
 use xtask::bench::rows::Rows;
 
 fn main() -> Result<()> {
     // `--short` runs fewer and shorter steps.
-    let (mut short, mut json, mut within) = (false, None, None);
+    let (mut short, mut json) = (false, None);
     let mut name = None;
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
         match argument.as_str() {
             "--short" => short = true,
             "--json" => json = Some(arguments.next().context("--json needs a file")?.into()),
-            "--within" => {
-                let seconds = arguments.next().context("--within needs seconds")?;
-                within = Some(Duration::from_secs(seconds.parse().context("--within needs seconds")?));
-            }
             // Cargo adds this argument to every bench.
             "--bench" => {}
             _ if name.is_none() && !argument.starts_with('-') => name = Some(argument),
             other => {
-                bail!("unknown argument {other}; usage: replicate|cpu|sites [--short] [--within SECONDS] [--json FILE]")
+                bail!("unknown argument {other}; usage: replicate|cpu|sites [--short] [--json FILE]")
             }
         }
     }
-    let mut rows = Rows::new(json, within);
+    let mut rows = Rows::new(json, None);
     match name.as_deref() {
-        Some("replicate") => replicate::run(short, &mut rows)?,
-        Some("cpu") => cpu::run(short, &mut rows)?,
-        Some("sites") => sites::run(short, &mut rows)?,
+        Some("replicate") => replicate::run(short, &mut rows),
+        Some("cpu") => cpu::run(short, &mut rows),
+        Some("sites") => sites::run(short, &mut rows),
         _ => bail!("no benchmark given: name replicate, cpu or sites"),
     }
-    rows.finish()
 }

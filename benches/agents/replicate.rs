@@ -83,9 +83,6 @@ pub(crate) fn run(short: bool, rows: &mut Rows) -> Result<()> {
     };
     for &(flows, flush) in cases {
         let what = format!("{flows} flows, flush interval {flush} ms");
-        if !rows.begin(&what) {
-            continue;
-        }
         let measurement = measure(flows, flush).context(what)?;
         let Percentiles { p50, p99, max } = measurement.lag_ms;
         println!(

@@ -66,6 +66,8 @@ struct Measurement {
     many_weights_s: f64,
     /// Duration of `redirector get backends`.
     list_s: f64,
+    /// Number of values behind each figure.
+    samples: usize,
     /// By figure.
     targets: BTreeMap<&'static str, f64>,
     #[serde(flatten)]
@@ -79,9 +81,6 @@ pub(crate) fn run(short: bool, rows: &mut Rows) -> Result<()> {
         "services", "backends", "start s", "idle %", "one weight s", "500 weights s", "get backends s"
     );
     for &(services, backends) in if short { &SIZES[..2] } else { &SIZES[..] } {
-        if !rows.begin(format_args!("{services} services with {backends} backends")) {
-            continue;
-        }
         let one = Site::new(1, services, backends)?.measure(if short { 4 } else { 10 })?;
         println!(
             "{services:>8} {backends:>8} {:>8.2} {:>8.1} {:>12.2} {:>14.2} {:>13.2}",
@@ -94,9 +93,6 @@ pub(crate) fn run(short: bool, rows: &mut Rows) -> Result<()> {
         "services", "backends", "all of them s", "500 weights s", "leader changes", "gap at a death ms"
     );
     for &(services, backends) in if short { &SIZES[..1] } else { &CLUSTER_SIZES[..] } {
-        if !rows.begin(format_args!("{services} services with {backends} backends on three nodes")) {
-            continue;
-        }
         let one = Site::new(3, services, backends)?.measure_cluster()?;
         println!(
             "{services:>8} {backends:>8} {:>12.2} {:>14.2} {:>14} {:>20.1}",
@@ -121,6 +117,8 @@ struct ClusterMeasurement {
     leader_changes: u64,
     /// Longest time without a reply when a node dies during such a change, with heartbeats `fast`.
     gap_at_death_ms: f64,
+    /// Number of values behind each figure.
+    samples: usize,
     /// By figure.
     targets: BTreeMap<&'static str, f64>,
     #[serde(flatten)]
@@ -211,6 +209,7 @@ impl Site {
             one_weight_s,
             many_weights_s,
             list_s,
+            samples: 1,
             targets: self.targets(&TARGETS),
             disturbance: meter.disturbance(),
         })
@@ -231,6 +230,7 @@ impl Site {
             many_weights_s,
             leader_changes: self.term()? - before,
             gap_at_death_ms: self.gap_at_death(&format!("{members}\n{}", self.text(0)))?,
+            samples: 1,
             targets: self.targets(&CLUSTER_TARGETS),
             disturbance: meter.disturbance(),
         })

@@ -26,7 +26,7 @@ use redirector_ebpf::bench::{Run, TEMPLATE};
 use serde::Serialize;
 use xtask::bench::machine::{Disturbance, DisturbanceMeter, Slices, stolen, undisturbed};
 use xtask::bench::percentiles::{Ratios, median};
-use xtask::bench::rows::Rows;
+use xtask::bench::rows::{Rows, host_error};
 use xtask::step;
 
 use crate::Options;
@@ -60,13 +60,15 @@ struct Measurement {
     cores: usize,
     flows: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    not_run: Option<String>,
+    not_measured: Option<String>,
     #[serde(flatten, skip_serializing_if = "Option::is_none")]
     rates: Option<Rates>,
 }
 
 #[derive(Debug, Serialize)]
 struct Rates {
+    /// Number of rounds.
+    samples: usize,
     packets_per_second: f64,
     floor_packets_per_second: f64,
     /// Sent frames that did not come back, in percent.
@@ -106,18 +108,31 @@ impl SliceResult {
 /// Measures all programs, numbers of cores and numbers of flows.
 pub(crate) fn run(options: &Options, rows: &mut Rows) -> Result<()> {
     // The kernel allows this in the initial network namespace only.
-    let _tracking = ConntrackSize::enlarge()?;
+    let tracking = ConntrackSize::enlarge();
     // The new namespace applies to this thread and to the threads that it starts.
     thread::scope(|scope| {
         let work = || {
             isolate()?;
-            measure(options, rows)
+            let nftables = match &tracking {
+                Ok(_) => check_nftables().map_err(|error| format!("{error:#}")),
+                Err(error) => Err(format!("cannot enlarge the connection tracking table: {error:#}")),
+            };
+            measure(options, rows, nftables)
         };
         scope.spawn(work).join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
 
-fn measure(options: &Options, rows: &mut Rows) -> Result<()> {
+/// Returns an error if this kernel cannot do DNAT with nftables.
+fn check_nftables() -> Result<()> {
+    nft(&dnat()).context("this kernel has no DNAT in nftables")?;
+    // The wrapper changes source addresses but not TCP checksums. Track these connections anyway.
+    fs::write("/proc/sys/net/netfilter/nf_conntrack_checksum", "0").context("nf_conntrack_checksum")?;
+    nft("delete table ip forward")
+}
+
+/// `nftables` says why nftables cannot be measured, if so.
+fn measure(options: &Options, rows: &mut Rows, nftables: Result<(), String>) -> Result<()> {
     let all = thread::available_parallelism()?.get();
     let (rounds, slice) = if options.short { (5, 80) } else { (7, 400) };
     let mut bench = VethBench::new(all, Duration::from_millis(slice))?;
@@ -137,20 +152,18 @@ fn measure(options: &Options, rows: &mut Rows) -> Result<()> {
     for cores in [1, all] {
         for flows in [1, 10_000, 1_000_000] {
             for (name, way, target) in contenders {
-                if !rows.begin(format_args!("{name}, {cores} cores, {flows} flows")) {
+                if let (Contender::Nftables, Err(reason)) = (way, &nftables) {
+                    println!("{name:<20} {cores:>5} {flows:>9} not measured: {reason}");
+                    rows.push(&Measurement {
+                        way: name,
+                        cores,
+                        flows,
+                        not_measured: Some(reason.clone()),
+                        rates: None,
+                    })?;
                     continue;
                 }
-                let rates = match bench.rates(way, cores, flows, rounds, target.filter(|_| cores == 1)) {
-                    Ok(rates) => rates,
-                    // Without nftables on this host, the other results are still useful.
-                    Err(error) if matches!(way, Contender::Nftables) => {
-                        println!("{name:<20} {cores:>5} {flows:>9} not run: {error:#}");
-                        let not_run = Some(format!("{error:#}"));
-                        rows.push(&Measurement { way: name, cores, flows, not_run, rates: None })?;
-                        continue;
-                    }
-                    Err(error) => return Err(error),
-                };
+                let rates = bench.rates(way, cores, flows, rows.rounds(rounds), target.filter(|_| cores == 1))?;
                 let Ratios { ratio_median, ratio_p10, ratio_p90 } = rates.ratios;
                 let missed = rates.target.is_some_and(|target| ratio_median < target);
                 println!(
@@ -159,22 +172,14 @@ fn measure(options: &Options, rows: &mut Rows) -> Result<()> {
                     rates.floor_packets_per_second,
                     if missed { " missed" } else { "" }
                 );
-                rows.push(&Measurement { way: name, cores, flows, not_run: None, rates: Some(rates) })?;
+                rows.push(&Measurement { way: name, cores, flows, not_measured: None, rates: Some(rates) })?;
             }
         }
         if all == 1 {
             break;
         }
     }
-    let why = if has_ipvs() { "not implemented, see nftables" } else { "this kernel has no IPVS" };
-    println!("{:<20} not run: {why}", "IPVS");
-    rows.push(&Measurement { way: "IPVS", cores: 1, flows: 1, not_run: Some(why.to_owned()), rates: None })
-}
-
-/// Whether the kernel has IPVS. Tries to load its module.
-fn has_ipvs() -> bool {
-    let _ = Command::new("modprobe").arg("ip_vs").output();
-    fs::exists("/proc/net/ip_vs").unwrap_or(false)
+    Ok(())
 }
 
 /// Moves this thread into a new network namespace.
@@ -218,8 +223,6 @@ impl VethBench {
             ("ipv4/conf/eth0/rp_filter", "0"),
             ("ipv4/conf/all/send_redirects", "0"),
             ("ipv4/conf/eth0/send_redirects", "0"),
-            // The wrapper changes source addresses but not TCP checksums. Track these connections anyway.
-            ("netfilter/nf_conntrack_checksum", "0"),
         ] {
             fs::write(format!("/proc/sys/net/{name}"), value).with_context(|| name.to_owned())?;
         }
@@ -261,6 +264,7 @@ impl VethBench {
             all.add(result);
         }
         Ok(Rates {
+            samples: rounds,
             packets_per_second: median(own)?.round(),
             floor_packets_per_second: median(floors)?.round(),
             lost_pct: all.lost_pct(),
@@ -415,7 +419,7 @@ fn generate(generator: &Xdp, interface: u32, frames: u32) -> Result<()> {
         attrs: TestRunAttrs::new().xdp_live_frames(BATCH),
         ..TestRunOptions::default()
     };
-    generator.test_run(options).context("live frames")?;
+    generator.test_run(options).map_err(|error| host_error("live frames of BPF_PROG_TEST_RUN", error))?;
     Ok(())
 }
 

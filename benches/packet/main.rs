@@ -41,6 +41,8 @@ use measure::Bench;
 struct Measurement {
     cell: String,
     flows: u64,
+    /// Number of rounds.
+    samples: usize,
     ns_median: f64,
     floor_ns_median: f64,
     wrapper_ns_median: f64,
@@ -59,7 +61,7 @@ struct Measurement {
 /// The command line options.
 struct Options {
     json: Option<PathBuf>,
-    /// No measurement starts after this time.
+    /// Rows get fewer rounds after this time.
     within: Option<Duration>,
     /// Fewer rounds and steps.
     short: bool,
@@ -131,15 +133,13 @@ fn main() -> Result<()> {
     let mut arguments = std::env::args().skip(1).peekable();
     let other = arguments.peek().and_then(|name| other(name));
     let options = Options::of(arguments.skip(usize::from(other.is_some())))?;
-    // SAFETY: the call has no arguments and never fails.
-    let root = unsafe { libc::geteuid() } == 0;
-    ensure!(root, "BPF needs root: sudo -E env \"PATH=$PATH\" cargo bench --bench packet");
+    ensure!(xtask::user::is_root(), "BPF needs root: `cargo xtask bench packet` runs this with sudo");
     let mut rows = Rows::new(options.json.clone(), options.within);
-    match other {
-        Some(measure) => measure(&options, &mut rows)?,
-        None => cells(&options, &mut rows)?,
-    }
-    rows.finish()
+    let result = match other {
+        Some(measure) => measure(&options, &mut rows),
+        None => cells(&options, &mut rows),
+    };
+    rows.finish(result)
 }
 
 fn cells(options: &Options, rows: &mut Rows) -> Result<()> {
@@ -157,10 +157,7 @@ fn cells(options: &Options, rows: &mut Rows) -> Result<()> {
         for (flows, target) in
             cell.flows().into_iter().filter(|(flows, _)| options.flows.is_none_or(|only| only == *flows))
         {
-            if !rows.begin(format_args!("{}, {flows} flows", cell.name)) {
-                continue;
-            }
-            let rounds = measure(&mut bench, cell, flows, options.rounds)?;
+            let rounds = measure(&mut bench, cell, flows, rows.rounds(options.rounds))?;
             let figure = rounds.figure(cell.name.to_owned(), flows, target)?;
             figure.show();
             rows.push(&figure)?;
@@ -193,6 +190,7 @@ impl Rounds {
         Ok(Measurement {
             cell,
             flows,
+            samples: self.own.len(),
             ns_median: of_each(&self.own)?,
             floor_ns_median: of_each(&self.floor)?,
             wrapper_ns_median: of_each(&self.wrapper)?,

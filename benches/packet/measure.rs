@@ -9,6 +9,7 @@ use aya::{Ebpf, EbpfLoader};
 use redirector_ebpf::bench::{Run, TEMPLATE};
 use redirector_ebpf::reason::Reason;
 use xtask::bench::machine::{Slices, disturbances, undisturbed};
+use xtask::bench::rows::host_error;
 
 use crate::cells::{Cell, Table, XDP_TX};
 use crate::node::Node;
@@ -59,7 +60,7 @@ impl Pinned {
     }
 
     fn with(cpu: usize, policy: i32, priority: i32) -> Result<Self> {
-        let error = || anyhow::anyhow!("cannot pin a thread to one CPU: {}", std::io::Error::last_os_error());
+        let error = || host_error("a pinned or real-time thread", std::io::Error::last_os_error());
         let cpu = cpu % std::thread::available_parallelism()?.get();
         // SAFETY: a zeroed `cpu_set_t` is a valid empty set.
         let (mut before, mut set): (libc::cpu_set_t, libc::cpu_set_t) = unsafe { std::mem::zeroed() };

@@ -34,7 +34,9 @@ struct Measurement {
     change: &'static str,
     nodes: u8,
     slots: usize,
-    /// From the commit until the new table is active.
+    /// Number of changes.
+    samples: usize,
+    /// Until the new table is active: from the commit of a death, or from the start of the computation of ranks.
     ms: Percentiles,
     /// From the commit until the system call returns.
     returned_ms: Percentiles,
@@ -55,23 +57,21 @@ struct Times {
 
 /// Measures both changes for all cluster sizes.
 pub(crate) fn run(options: &Options, rows: &mut Rows) -> Result<()> {
-    let rounds = if options.short { 10 } else { 50 };
+    let rounds = if options.short { 20 } else { 50 };
     println!(
         "{:<7} {:>5} {:>24} {:>18} {:>18}",
         "change", "nodes", "ms p50/p99/max", "returned p50", "ranks alone p50"
     );
     for nodes in [3, 8, 16, 32, 64] {
         for change in ["death", "ranks"] {
-            if !rows.begin(format_args!("{change} of {nodes} nodes")) {
-                continue;
-            }
             let meter = DisturbanceMeter::start();
-            let times = Rewrite::new(nodes)?.times(change, rounds)?;
+            let times = Rewrite::new(nodes)?.times(change, rows.rounds(rounds) as u8)?;
             let of = |which: fn(&Times) -> f64| Percentiles::of_ms(times.iter().map(which));
             let figure = Measurement {
                 change,
                 nodes,
                 slots: SLOTS,
+                samples: times.len(),
                 ms: of(|one| one.switched)?,
                 returned_ms: of(|one| one.returned)?,
                 ranks_ms: of(|one| one.ranks)?,

@@ -51,21 +51,21 @@ pub(crate) fn run(options: &Options, rows: &mut Rows) -> Result<()> {
     let steps = |all: &[u64], few: &[u64]| if options.short { few.to_vec() } else { all.to_vec() };
     for flows in steps(&[1, 10, 100, 1_000, 10_000, 100_000, 1_000_000, 4_000_000], &[1, 1_000, 100_000, 1_000_000]) {
         // Use twice as many flow entries as flows, as an operator would.
-        let Some(mut bench) = scale.bench("flows", flows, &Size { flows, ..Size::LEAST })? else { continue };
+        let mut bench = load(&Size { flows, ..Size::LEAST })?;
         scale.measure(&mut bench, "flows", flows, &cell("stateless", 80, Table::Empty, [0.0; 3]), flows)?;
         scale.measure(&mut bench, "flows", flows, &cell("stateful", 84, Table::Known, [0.0; 3]), flows)?;
     }
     for services in steps(&[1, 10, 100, 1_000, 10_000], &[1, 1_000]) {
-        let Some(mut bench) = scale.bench("services", services, &Size { services, ..Size::LEAST })? else { continue };
+        let mut bench = load(&Size { services, ..Size::LEAST })?;
         let cell = Cell { varies: Varies::Port, ..cell("stateless", 1_000, Table::Empty, [0.0; 3]) };
         scale.measure(&mut bench, "services", services, &cell, services)?;
     }
     for backends in steps(&[1, 4, 16, 64, 256, 1_024, 4_096], &[1, 64, 1_024]) {
-        let Some(mut bench) = scale.bench("backends", backends, &Size { backends, ..Size::LEAST })? else { continue };
+        let mut bench = load(&Size { backends, ..Size::LEAST })?;
         scale.measure(&mut bench, "backends", backends, &cell("stateless", 80, Table::Empty, [0.0; 3]), FLOWS)?;
     }
     for nodes in steps(&[2, 3, 4, 8, 16, 32, 64], &[3, 8, 64]) {
-        let Some(mut bench) = scale.bench("nodes", nodes, &Size { nodes, ..Size::LEAST })? else { continue };
+        let mut bench = load(&Size { nodes, ..Size::LEAST })?;
         scale.measure(&mut bench, "nodes", nodes, &cell("stateless", 80, Table::Empty, [0.0; 3]), FLOWS)?;
         let at_owner =
             scale.measure(&mut bench, "nodes", nodes, &cell("stateful", 84, Table::Known, [0.0; 3]), FLOWS)?;
@@ -76,20 +76,17 @@ pub(crate) fn run(options: &Options, rows: &mut Rows) -> Result<()> {
     Ok(())
 }
 
+/// Loads a node of this size.
+fn load(size: &Size) -> Result<Bench> {
+    Bench::of(Node::of(&text(size), 1)?)
+}
+
 struct Scale<'a> {
     rounds: usize,
     rows: &'a mut Rows,
 }
 
 impl Scale<'_> {
-    /// Loads a node of this size. `None` if the time limit is over.
-    fn bench(&mut self, axis: &str, count: u64, size: &Size) -> Result<Option<Bench>> {
-        match self.rows.begin(format_args!("{count} {axis}")) {
-            true => Bench::of(Node::of(&text(size), 1)?).map(Some),
-            false => Ok(None),
-        }
-    }
-
     /// Measures a cell.
     fn measure(
         &mut self,
@@ -102,7 +99,7 @@ impl Scale<'_> {
         bench.prepare(cell, flows)?;
         bench.slices();
         let (mut own, mut floor, meter) = (Vec::new(), Vec::new(), DisturbanceMeter::start());
-        for _ in 0..self.rounds {
+        for _ in 0..self.rows.rounds(self.rounds) {
             floor.push(bench.floor(cell, flows)?);
             own.push(bench.cell(cell, flows)?);
         }

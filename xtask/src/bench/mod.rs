@@ -9,7 +9,6 @@ pub mod rows;
 mod suite;
 
 use std::env;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -18,8 +17,9 @@ use clap::ValueEnum;
 
 use crate::setup::{self, Purpose};
 use crate::step::{self, Report};
-use crate::user;
-use report::Results;
+use crate::{lab, user};
+use report::{Results, Summary};
+use rows::Rows;
 use suite::Suite;
 
 /// Options of `cargo xtask bench`.
@@ -81,28 +81,31 @@ impl Name {
         }
     }
 
-    /// Returns the time after which a short version starts no further part. [`TIME_LIMIT`] limits it too.
-    fn time(self) -> Duration {
-        Duration::from_secs(match self {
-            Self::Packet => 40,
-            Self::Forward => 80,
-            Self::Replicate => 45,
-            Self::Rewrite => 15,
-            Self::Scale => 40,
-            Self::Sites => 30,
-            Self::Cpu => 90,
-            Self::Failover => 230,
-        })
+    /// Returns the time after which a short version takes fewer rounds. `None`: it always takes the fewest.
+    fn time(self) -> Option<Duration> {
+        match self {
+            Self::Packet | Self::Scale => Some(Duration::from_secs(40)),
+            Self::Forward => Some(Duration::from_secs(80)),
+            Self::Rewrite => Some(Duration::from_secs(30)),
+            _ => None,
+        }
     }
 
     /// Runs it, and writes its rows to `file`.
-    fn measure(self, suite: &Suite, failover: &failover::Args, within: Option<Duration>, file: &Path) -> Result<()> {
+    fn measure(self, suite: &Suite, failover: &failover::Args, short: bool, file: &Path) -> Result<()> {
+        let Some(bench) = self.bench() else {
+            let mut rows = Rows::new(Some(file.into()), None);
+            return failover::run(failover, short, &mut rows);
+        };
         // The bench `packet` runs this measurement by default.
-        let name = (self != Self::Packet).then(|| name_of(self));
-        match self.bench() {
-            Some(bench) => suite.run(bench, name.as_deref(), within, file),
-            None => failover::run(failover, within, file),
+        let mut args = Vec::from_iter((self != Self::Packet).then(|| name_of(self)));
+        if short {
+            args.push("--short".to_owned());
+            if let Some(time) = self.time() {
+                args.extend(["--within".to_owned(), time.as_secs().to_string()]);
+            }
         }
+        suite.run(bench, &args, file)
     }
 }
 
@@ -110,9 +113,6 @@ impl Name {
 fn name_of(value: impl ValueEnum) -> String {
     value.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
 }
-
-/// Time after which a short version starts no further part. With the running part, it takes less than ten minutes.
-const TIME_LIMIT: Duration = Duration::from_secs(560);
 
 /// Describes the run: command, commit and date.
 fn describe_run(short: bool) -> String {
@@ -159,22 +159,19 @@ pub fn command(args: Args) -> Result<()> {
     benches.sort_unstable();
     benches.dedup();
     let suite = Suite::build(&benches)?;
+    let program = suite.path("redirector")?;
+    lab::BUILT_BINARY.get_or_init(|| program.clone());
 
-    let directory = env::temp_dir().join(format!("redirector-bench-{}", std::process::id()));
-    fs::create_dir_all(&directory).with_context(|| format!("cannot make {}", directory.display()))?;
+    let directory = tempfile::tempdir().context("cannot make a temporary directory")?;
     let (mut results, mut report, started) = (Results::default(), Report::default(), Instant::now());
     results.describe(&format!("On {machine}, by {}", describe_run(short)));
     for (at, measurement) in names.iter().enumerate() {
         let name = &name_of(*measurement);
-        let file = directory.join(name);
-        // The last measurement gets the remaining time.
-        let rest = TIME_LIMIT.saturating_sub(started.elapsed());
-        let within = short.then(|| if at + 1 == names.len() { rest } else { measurement.time().min(rest) });
-        let limit = within.map_or_else(String::new, |within| format!(", limit {} s", within.as_secs()));
-        let progress = format!("{} of {}, {:.0} s so far{limit}", at + 1, names.len(), started.elapsed().as_secs_f64());
+        let file = directory.path().join(name);
+        let progress = format!("{} of {}, {:.0} s so far", at + 1, names.len(), started.elapsed().as_secs_f64());
         report.step(name, &progress, || {
             Results::how(name).iter().for_each(|how| println!("{how}"));
-            let measured = measurement.measure(&suite, &args.failover, within, &file);
+            let measured = measurement.measure(&suite, &args.failover, short, &file);
             // Keep the rows from before a failure.
             if measured.is_ok() || file.exists() {
                 results.read(name, &file)?;
@@ -185,15 +182,12 @@ pub fn command(args: Args) -> Result<()> {
             results.write(json)?;
         }
     }
-    fs::remove_dir_all(&directory).with_context(|| format!("cannot remove {}", directory.display()))?;
-    let finished = finish(&args, &results);
-    report.finish()?;
-    finished
+    report.finish().and(finish(&args, &results))
 }
 
-/// Writes page and plots, and compares with earlier results.
+/// Prints the summary, writes page and plots, and compares with earlier results.
 fn finish(args: &Args, results: &Results) -> Result<()> {
-    results.show_targets();
+    print!("{}", Summary(results));
     if let Some(file) = &args.html {
         results.page(file)?;
     }

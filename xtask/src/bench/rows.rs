@@ -1,38 +1,35 @@
-//! Collects the rows of a measurement. Writes each to disk at once, in case a later one fails, and starts none after
-//! the time limit.
+//! Collects the rows of a measurement. Writes each to disk at once, in case a later one fails.
 
-use std::fmt::Display;
-use std::fs;
+use std::error::Error;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
+use std::{fmt, fs, io};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-/// The rows, their file, and the time limit.
+/// Fewest rounds whose median ignores an outlier.
+pub const ROUNDS_MIN: usize = 3;
+
+/// The rows, their file, and the planned time.
 #[derive(Debug, Default)]
 pub struct Rows {
     file: Option<PathBuf>,
     until: Option<Instant>,
     rows: Vec<Value>,
-    skipped: Vec<String>,
 }
 
 impl Rows {
-    /// Creates an empty list. `within` is the time after which no row is started.
+    /// Creates an empty list. After the time `within`, rows get fewer rounds.
     pub fn new(file: Option<PathBuf>, within: Option<Duration>) -> Self {
         Self { file, until: within.map(|time| Instant::now() + time), ..Self::default() }
     }
 
-    /// Returns whether there is time for this row. Otherwise records it as skipped.
-    pub fn begin(&mut self, row: impl Display) -> bool {
-        let is_over = self.until.is_some_and(|until| Instant::now() >= until);
-        if is_over {
-            println!("{row}: skipped, no time left");
-            self.skipped.push(row.to_string());
-        }
-        !is_over
+    /// Returns the number of rounds for the next row.
+    pub fn rounds(&self, planned: usize) -> usize {
+        let is_late = self.until.is_some_and(|until| Instant::now() >= until);
+        if is_late { planned.min(ROUNDS_MIN) } else { planned }
     }
 
     /// Adds a row and writes all to the file.
@@ -46,40 +43,63 @@ impl Rows {
         fs::write(file, text + "\n").with_context(|| format!("cannot write {}", file.display()))
     }
 
-    /// Finishes the measurement.
+    /// Ends the measurement with its result. If the host did not permit it, adds a row with the reason.
     ///
     /// # Errors
-    /// If rows were skipped.
-    pub fn finish(self) -> Result<()> {
-        if self.skipped.is_empty() {
-            return Ok(());
+    /// Any other error of the measurement.
+    pub fn finish(mut self, result: Result<()>) -> Result<()> {
+        match result {
+            Err(error) if error.is::<NotPermitted>() => {
+                println!("not measured: {error:#}");
+                self.push(&json!({ "not_measured": format!("{error:#}") }))
+            }
+            other => other,
         }
-        bail!("no time left for {} rows: {}", self.skipped.len(), self.skipped.join("; "))
+    }
+}
+
+/// Something that the method of a measurement needs, and this host refuses.
+#[derive(Debug)]
+struct NotPermitted(&'static str);
+
+impl fmt::Display for NotPermitted {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "this host does not permit {}", self.0)
+    }
+}
+
+/// Returns the error of an attempt to use `what`. If the host refused it, [`Rows::finish`] counts no failure.
+pub fn host_error(what: &'static str, error: impl Error + Send + Sync + 'static) -> anyhow::Error {
+    let error = anyhow::Error::new(error);
+    match error.chain().find_map(|cause| cause.downcast_ref::<io::Error>()?.raw_os_error()) {
+        Some(code @ (libc::EPERM | libc::EACCES | libc::EROFS | libc::EOPNOTSUPP)) => {
+            anyhow::Error::new(io::Error::from_raw_os_error(code)).context(NotPermitted(what))
+        }
+        _ => error.context(format!("cannot use {what}")),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
-    fn rows_are_written_at_once_and_skipped_ones_are_listed() {
-        let file = std::env::temp_dir().join(format!("redirector-rows-{}", std::process::id()));
-        let mut rows = Rows::new(Some(file.clone()), Some(Duration::ZERO));
-        rows.push(&json!({"cell": "first"})).unwrap();
-        let kept: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
-        fs::remove_file(&file).unwrap();
-        assert_eq!(kept, json!([{"cell": "first"}]));
-        assert!(!rows.begin("the second"));
-        assert!(rows.finish().unwrap_err().to_string().ends_with("no time left for 1 rows: the second"));
+    fn late_rows_get_fewer_rounds() {
+        assert_eq!(Rows::new(None, None).rounds(21), 21);
+        assert_eq!(Rows::new(None, Some(Duration::ZERO)).rounds(21), ROUNDS_MIN);
     }
 
     #[test]
-    fn every_row_starts_without_a_time_limit() {
-        let mut rows = Rows::new(None, None);
-        assert!(rows.begin("any"));
-        assert!(rows.finish().is_ok());
+    fn only_a_refusal_of_the_host_is_no_failure() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let finish = |code| {
+            let mut rows = Rows::new(Some(file.path().into()), None);
+            rows.push(&json!({"cell": "first"})).unwrap();
+            let result = rows.finish(Err(host_error("live frames", io::Error::from_raw_os_error(code))));
+            (result.is_ok(), serde_json::from_slice::<Value>(&fs::read(&file).unwrap()).unwrap())
+        };
+        let reason = "this host does not permit live frames: Operation not permitted (os error 1)";
+        assert_eq!(finish(libc::EPERM), (true, json!([{"cell": "first"}, {"not_measured": reason}])));
+        assert_eq!(finish(libc::EINVAL), (false, json!([{"cell": "first"}])));
     }
 }

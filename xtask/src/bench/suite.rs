@@ -12,11 +12,8 @@ use serde_json::Value;
 
 use crate::{lab, step};
 
-/// Time limit for a row that started in time.
-const ROW_TIMEOUT: Duration = Duration::from_secs(45);
-
-/// Time limit for a full measurement.
-const FULL_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Time after which a bench counts as hung.
+const TIMEOUT: Duration = Duration::from_secs(3600);
 
 const POLL: Duration = Duration::from_millis(50);
 
@@ -42,21 +39,17 @@ impl Suite {
         Ok(Self(messages.lines().filter_map(executable).collect()))
     }
 
-    /// Runs the measurement `name` of the bench `target`, which writes its rows to `json`. `within` is the time limit
-    /// of a short version.
-    pub(super) fn run(&self, target: &str, name: Option<&str>, within: Option<Duration>, json: &Path) -> Result<()> {
+    /// Returns the path of a built bench or program.
+    pub(super) fn path(&self, name: &str) -> Result<&PathBuf> {
+        self.0.get(name).with_context(|| format!("cargo built no {name}"))
+    }
+
+    /// Runs the bench `target`, which writes its rows to `json`.
+    pub(super) fn run(&self, target: &str, args: &[String], json: &Path) -> Result<()> {
         lab::mount_bpffs()?;
-        let path = |name: &str| self.0.get(name).with_context(|| format!("cargo built no {name}"));
-        let mut bench = Command::new(path(target)?);
-        bench.current_dir(step::workspace()).env("REDIRECTOR_BIN", path("redirector")?);
-        bench.args(name);
-        if let Some(time) = within {
-            bench.args(["--short", "--within", &time.as_secs().to_string()]);
-        }
-        bench
-            .arg("--json")
-            .arg(std::path::absolute(json).with_context(|| format!("cannot resolve {}", json.display()))?);
-        run_with_timeout(&mut bench, within.map_or(FULL_TIMEOUT, |time| time + ROW_TIMEOUT))
+        let mut bench = Command::new(self.path(target)?);
+        bench.current_dir(step::workspace()).env("REDIRECTOR_BIN", self.path("redirector")?);
+        run_with_timeout(bench.args(args).arg("--json").arg(json), TIMEOUT)
     }
 }
 

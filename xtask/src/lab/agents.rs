@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
@@ -253,12 +254,15 @@ pub(super) fn wait_for(
     }
 }
 
+/// The program under test, if this process has built it.
+pub(crate) static BUILT_BINARY: OnceLock<PathBuf> = OnceLock::new();
+
 /// Returns the path of the program under test.
 pub fn binary() -> Result<PathBuf> {
     if let Some(path) = env::var_os("REDIRECTOR_BIN") {
         return Ok(path.into());
     }
-    let path = step::target().join("debug/redirector");
+    let path = BUILT_BINARY.get().cloned().unwrap_or_else(|| step::target().join("debug/redirector"));
     ensure!(
         path.exists(),
         "{} does not exist: build it with `cargo build --package redirector`, or set REDIRECTOR_BIN",

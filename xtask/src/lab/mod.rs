@@ -43,6 +43,7 @@ use std::{env, fs};
 
 use anyhow::{Context, Result, bail, ensure};
 
+pub(crate) use agents::BUILT_BINARY;
 pub use agents::binary;
 pub use command::{Args, command};
 pub use config::{Backend, BackendPath, Config, Health, Pool, Ports, Service, Vip};

@@ -50,14 +50,6 @@ pub(super) struct Outcome {
     fault: String,
     profile: String,
     kills: usize,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    not_run: Option<String>,
-    #[serde(flatten, skip_serializing_if = "Option::is_none")]
-    figures: Option<Figures>,
-}
-
-#[derive(Debug, Serialize)]
-struct Figures {
     gap_ms: Percentiles,
     lost: Percentiles,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -82,7 +74,10 @@ impl Outcome {
     pub(super) fn of(fault: Fault, profile: Profile, each: Vec<Kill>) -> Result<Self> {
         let sum = |of: fn(&Kill) -> u64| each.iter().map(of).sum();
         let first: Vec<f64> = each.iter().filter_map(|kill| kill.first_ms).collect();
-        let figures = Figures {
+        Ok(Self {
+            fault: name_of(fault),
+            profile: name_of(profile),
+            kills: each.len(),
             gap_ms: Percentiles::of_ms(each.iter().map(|kill| kill.gap_ms))?,
             lost: Percentiles::of_counts(each.iter().map(|kill| kill.lost))?,
             first_ms: if first.is_empty() { None } else { Some(Percentiles::of_ms(first)?) },
@@ -98,14 +93,7 @@ impl Outcome {
             steal_pct: each.iter().map(|kill| kill.steal_pct).sum::<f64>() / each.len().max(1) as f64,
             targets: fault.targets(profile).iter().copied().collect(),
             each,
-        };
-        let (fault, profile, kills) = (name_of(fault), name_of(profile), figures.each.len());
-        Ok(Self { fault, profile, kills, not_run: None, figures: Some(figures) })
-    }
-
-    /// Returns the outcome of a fault that could not run.
-    pub(super) fn not_run(fault: Fault, profile: Profile, reason: String) -> Self {
-        Self { fault: name_of(fault), profile: name_of(profile), kills: 0, not_run: Some(reason), figures: None }
+        })
     }
 }
 
@@ -128,12 +116,8 @@ impl fmt::Display for Kill {
 
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (&self.figures, &self.not_run) {
-            (Some(Figures { gap_ms: Percentiles { p50, p99, max }, .. }), _) => {
-                write!(f, "gap p50 {p50:.1} ms, p99 {p99:.1} ms, max {max:.1} ms")
-            }
-            (None, reason) => write!(f, "not run: {}", reason.as_deref().unwrap_or("unknown reason")),
-        }
+        let Percentiles { p50, p99, max } = self.gap_ms;
+        write!(f, "gap p50 {p50:.1} ms, p99 {p99:.1} ms, max {max:.1} ms")
     }
 }
 
@@ -141,13 +125,9 @@ impl fmt::Display for Outcome {
 pub(super) fn table(out: &mut impl Write, outcomes: &[Outcome]) -> io::Result<()> {
     write!(out, "{:<12}{:>6}  {:>24}  {:>18}", "fault", "kills", "gap ms p50/p99/max", "lost p50/p99/max")?;
     writeln!(out, "  {:>12}  {:>14}  {:>7}  {:>7}", "broken", "lost on return", "late ms", "steal %")?;
-    for Outcome { fault, kills, figures, not_run, .. } in outcomes {
-        let Some(figures) = figures else {
-            writeln!(out, "{fault:<12}{kills:>6}  not run: {}", not_run.as_deref().unwrap_or_default())?;
-            continue;
-        };
-        let Figures { gap_ms, lost, connections, broken_connections, return_lost, lateness_ms_max, steal_pct, .. } =
-            figures;
+    for outcome in outcomes {
+        let Outcome { fault, kills, gap_ms, lost, connections, broken_connections, .. } = outcome;
+        let Outcome { return_lost, lateness_ms_max, steal_pct, .. } = outcome;
         let gap = format!("{:.1}/{:.1}/{:.1}", gap_ms.p50, gap_ms.p99, gap_ms.max);
         let lost = format!("{}/{}/{}", lost.p50, lost.p99, lost.max);
         let broken = format!("{broken_connections} of {connections}");

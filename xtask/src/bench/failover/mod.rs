@@ -10,15 +10,14 @@ mod fault_run;
 mod figures;
 mod keepalived;
 
-use std::path::Path;
-use std::time::{Duration, Instant};
-use std::{fs, io};
+use std::io;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::ValueEnum as _;
 use fastrand::Rng;
 
 use super::name_of;
+use super::rows::Rows;
 use cluster::Cluster;
 use fault::{Fault, Testbed};
 use figures::{Kill, Outcome};
@@ -32,7 +31,7 @@ pub(super) struct Args {
     /// Heartbeat profile: `standard` (100 ms × 3), `fast` (10 ms × 3) or `extreme` (3 ms × 3)
     #[arg(long, value_enum, default_value = "fast")]
     profile: Profile,
-    /// Runs of each fault. Default: 50, or in a short version as many as time allows, but at least one
+    /// Runs of each fault. Default: 50, or 1 in a short version
     #[arg(long)]
     kills: Option<u32>,
     /// Faults to inject. Default: all
@@ -65,51 +64,31 @@ trait TestSystem {
     fn inject(&mut self, fault: Fault, number: u32, random: &mut Rng) -> Result<Kill>;
 }
 
-/// Runs all faults, prints the results and writes them to `json`. `within` limits the time, of which each fault gets an
-/// equal share. Each fault runs at least once, unless the whole time is over.
-pub(super) fn run(args: &Args, within: Option<Duration>, json: &Path) -> Result<()> {
-    let kills = args.kills.unwrap_or(if within.is_some() { 1 } else { 50 });
+/// Runs all faults, and prints the results.
+pub(super) fn run(args: &Args, short: bool, rows: &mut Rows) -> Result<()> {
+    let kills = args.kills.unwrap_or(if short { 1 } else { 50 });
     ensure!(kills > 0, "--kills 0 measures nothing");
     let seed = args.seed.unwrap_or_else(|| fastrand::u64(..1_000_000));
     println!("failover: profile {}, {kills} kills each, seed {seed}", name_of(args.profile));
     let faults = if args.faults.is_empty() { Fault::value_variants().to_vec() } else { args.faults.clone() };
-    let until = within.map(|time| Instant::now() + time);
-    let (mut outcomes, mut failed, count) = (Vec::new(), Vec::new(), faults.len() as u32);
-    let mut up = None;
-    for (fault, faults_left) in faults.into_iter().zip((1..=count).rev()) {
+    let (mut outcomes, mut failed, mut up) = (Vec::new(), Vec::new(), None);
+    for fault in faults {
         let name = name_of(fault);
         let description = fault.to_possible_value().and_then(|value| value.get_help().map(ToString::to_string));
         println!("\n{name}: {}", description.unwrap_or_default());
-        let time_left = until.map(|until| until.saturating_duration_since(Instant::now()));
-        let share = time_left.map(|time_left| Instant::now() + time_left / faults_left);
         let mut results = Vec::new();
-        let result = match time_left {
-            Some(Duration::ZERO) => Err(anyhow!("no time left")),
-            _ => run_fault(args, fault, kills, share, seed, &mut up, &mut results),
-        };
-        if result.is_err() {
+        if let Err(error) = run_fault(args, fault, kills, seed, &mut up, &mut results) {
+            println!("  FAILED: {error:#}");
+            failed.push(name);
             // The state of the system is unknown.
             up = None;
         }
-        let outcome = match result {
-            Err(error) if results.is_empty() => {
-                // keepalived is optional.
-                failed.extend((fault != Fault::Keepalived).then(|| name.clone()));
-                Outcome::not_run(fault, args.profile, format!("{error:#}"))
-            }
-            result => {
-                if let Err(error) = result {
-                    println!("  FAILED: {error:#}");
-                    failed.push(name);
-                }
-                Outcome::of(fault, args.profile, results)?
-            }
-        };
-        println!("  {outcome}");
-        outcomes.push(outcome);
-        // Write after each fault, in case a later one fails.
-        let text = serde_json::to_string_pretty(&outcomes)?;
-        fs::write(json, text + "\n").with_context(|| format!("cannot write {}", json.display()))?;
+        if !results.is_empty() {
+            let outcome = Outcome::of(fault, args.profile, results)?;
+            println!("  {outcome}");
+            rows.push(&outcome)?;
+            outcomes.push(outcome);
+        }
     }
     println!();
     figures::table(&mut io::stdout().lock(), &outcomes)?;
@@ -142,22 +121,10 @@ fn bring_up(args: &Args, testbed: Testbed) -> Result<Box<dyn TestSystem>> {
 /// Number of faults for which one cluster is used. After more, flap damping delays the return of nodes and paths.
 const MAX_FAULTS_PER_SYSTEM: u32 = 5;
 
-/// Runs a fault `kills` times, but starts no repetition after the time `share`.
-fn run_fault(
-    args: &Args,
-    fault: Fault,
-    kills: u32,
-    share: Option<Instant>,
-    seed: u64,
-    up: &mut Up,
-    results: &mut Vec<Kill>,
-) -> Result<()> {
+/// Runs a fault `kills` times.
+fn run_fault(args: &Args, fault: Fault, kills: u32, seed: u64, up: &mut Up, results: &mut Vec<Kill>) -> Result<()> {
     let mut random = Rng::with_seed(seed);
     for number in 1..=kills {
-        if number > 1 && share.is_some_and(|share| Instant::now() >= share) {
-            println!("  no time for more runs");
-            break;
-        }
         if fault.is_death() && kills > MAX_FAULTS_PER_SYSTEM && number % MAX_FAULTS_PER_SYSTEM == 1 {
             *up = None;
         }

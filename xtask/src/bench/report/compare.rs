@@ -54,7 +54,7 @@ pub(super) fn missing(now: &Results, before: &Results) -> Vec<(&'static str, Str
     let measured = shape::ALL.iter().filter(|shape| !now.rows(shape.name).is_empty());
     measured
         .flat_map(|shape| {
-            let ran = |row: &&Value| row.get("not_run").is_none();
+            let ran = |row: &&Value| row.get("not_measured").is_none();
             let is_missing =
                 move |old: &&Value| !now.rows(shape.name).iter().filter(ran).any(|row| shape.is_same(row, old));
             before.rows(shape.name).iter().filter(ran).filter(is_missing).map(|old| (shape.name, shape.label(old)))

@@ -1,13 +1,14 @@
 //! Writes results to files, compares them with an earlier run, and draws a page with plots.
 //!
 //! Every measurement gives a list of rows: objects with key fields, which identify the row, and figures. [`shape`]
-//! lists these fields. Besides it, only the plots depend on the measurement.
+//! lists these fields. Besides it, only plots and summary depend on the measurement.
 
 mod compare;
 mod page;
 mod plot;
 mod plots;
 mod shape;
+mod summary;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,8 +17,10 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
+use super::rows::ROUNDS_MIN;
 use crate::user;
 use shape::Shape;
+pub(super) use summary::Summary;
 
 /// The rows of each measurement by its name, and the description of the run under [`RUN`].
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -34,7 +37,7 @@ struct Target {
     value: f64,
     target: f64,
     met: bool,
-    /// Number of values behind a quantile, if there are too few for a verdict.
+    /// Number of values behind the figure, if there are too few to call the target met.
     few: Option<u64>,
 }
 
@@ -59,9 +62,9 @@ impl Verdict {
 impl Target {
     fn verdict(&self) -> Verdict {
         match (self.few, self.met) {
-            (Some(_), _) => Verdict::TooFew,
+            (Some(_), true) => Verdict::TooFew,
             (None, true) => Verdict::Met,
-            (None, false) => Verdict::Missed,
+            (_, false) => Verdict::Missed,
         }
     }
 
@@ -152,22 +155,6 @@ impl Results {
         Ok(())
     }
 
-    /// Prints the number of met targets, and each one that was not. Short runs may have none.
-    pub(super) fn show_targets(&self) {
-        let targets = self.targets();
-        if targets.is_empty() {
-            return;
-        }
-        let count = |verdict| targets.iter().filter(|(_, target)| target.verdict() == verdict).count();
-        println!("\n{} of {} targets met", count(Verdict::Met), targets.len() - count(Verdict::TooFew));
-        for (name, target) in targets.iter().filter(|(_, target)| target.verdict() != Verdict::Met) {
-            let Target { row, figure, value, target: wanted, few, .. } = target;
-            let of = few.map_or_else(String::new, |few| format!(" ({few})"));
-            let (value, wanted) = (shape::number(*value), shape::number(*wanted));
-            println!("  {}{of}: {name}, {row}: {figure} {value}, target {wanted}", target.verdict().word());
-        }
-    }
-
     /// Describes the method of a measurement, and how it differs from a real network.
     pub(super) fn how(name: &str) -> Option<&'static str> {
         shape::ALL.iter().find(|shape| shape.name == name).map(|shape| shape.how)
@@ -190,7 +177,8 @@ fn targets(shape: &'static Shape, row: &Value) -> Vec<(&'static str, Target)> {
         let only = || if at == shape.target { row.get("target")?.as_f64() } else { None };
         let (value, target) = (shape::figure(row, figure.path)?, by_name().or_else(only)?);
         let count = row.get("kills").or_else(|| row.get("samples")).and_then(Value::as_u64);
-        let few = count.filter(|count| figure.path.ends_with(".p99") && *count < MIN_VALUES);
+        let least = if figure.path.ends_with(".p99") { MIN_VALUES } else { ROUNDS_MIN as u64 };
+        let few = count.filter(|count| *count < least);
         let mut one = Target { row: shape.label(row), figure: figure.label, value, target, met: false, few };
         one.met = one.is_met_by(value, figure.more_is_better);
         Some((shape.name, one))

@@ -88,8 +88,8 @@ fn write_table(page: &mut String, shape: &'static Shape, rows: &[Value]) -> Resu
         for key in shape.keys {
             write!(page, "<td>{}</td>", escaped(&key_text(row.get(key))))?;
         }
-        if let Some(reason) = row.get("not_run").and_then(Value::as_str) {
-            write!(page, "<td colspan=\"{}\">not run: {}</td></tr>", shape.figures.len(), escaped(reason))?;
+        if let Some(reason) = row.get("not_measured").and_then(Value::as_str) {
+            write!(page, "<td colspan=\"{}\">not measured: {}</td></tr>", shape.figures.len(), escaped(reason))?;
             continue;
         }
         let targets = targets(shape, row);

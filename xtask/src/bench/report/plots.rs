@@ -7,7 +7,7 @@ use super::Results;
 use super::plot::{
     Bar, CLUSTER, Distribution, OTHERS, STATEFUL, STATELESS, Series, bars, free_colour, histograms, lines,
 };
-use super::shape::figure;
+use super::shape::{figure, text};
 
 pub(super) struct Plot {
     pub(super) name: &'static str,
@@ -49,10 +49,6 @@ pub(super) fn all(results: &Results) -> Result<Vec<Plot>> {
         cpu,
     );
     Ok(plots)
-}
-
-fn text(row: &Value, key: &str) -> String {
-    row.get(key).and_then(Value::as_str).unwrap_or_default().to_owned()
 }
 
 /// Draws a line for each cell with results for several numbers of flows.

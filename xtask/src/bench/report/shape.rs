@@ -136,7 +136,7 @@ pub(super) const ALL: &[Shape] = &[
         name: "rewrite",
         title: "Time from a committed membership change to the new slot table",
         how: "Runs the cluster's state machine and the agent's code on the maps of a loaded node. The time ends when \
-              the data plane's map has the new table.",
+              the data plane's map has the new table. `ranks` includes the leader's computation of all owners.",
         keys: &["change", "nodes"],
         figures: &[
             shown("ms.p50", "ms p50"),
@@ -237,6 +237,11 @@ fn counted(count: f64, key: &str) -> String {
 /// Returns a figure of a row by its path.
 pub(super) fn figure(row: &Value, path: &str) -> Option<f64> {
     path.split('.').try_fold(row, |value, key| value.get(key))?.as_f64()
+}
+
+/// Returns a key of a row that is a text.
+pub(super) fn text(row: &Value, key: &str) -> String {
+    row[key].as_str().unwrap_or_default().to_owned()
 }
 
 /// Formats a number with three significant digits and thousands separators.

@@ -69,13 +69,24 @@ fn quantile_of_few_values_gives_no_verdict() {
 }
 
 #[test]
+fn summary_counts_only_measured_targets() {
+    let row = |kills: u64, lost: u64| json!({"kills": kills, "lost": {"max": lost}, "targets": {"lost.max": 0.0}});
+    let mut all = results("failover", json!([row(1, 0), row(1, 2), row(3, 0)]));
+    all.0.extend(results("forward", json!([{"not_measured": "no live frames"}])).0);
+    let summary = Summary(&all).to_string();
+    let end = "Targets: 1 of 2 met, 1 missed in failover\nTargets with too few values, not counted: 1\n\
+               Not measured in forward: no live frames\n";
+    assert!(summary.ends_with(end) && !summary.contains("packets/s"), "{summary}");
+}
+
+#[test]
 fn skipped_runs_are_not_compared() {
     let ran = json!([{"fault": "leader", "profile": "fast", "gap_ms": {"p50": 20.0, "p99": 30.0, "max": 30.0}}]);
-    let not_run = json!([{"fault": "leader", "profile": "fast", "kills": 0, "not_run": "no leader"}]);
-    assert!(verdicts("failover", ran.clone(), not_run.clone()).is_empty());
-    let (ran, not_run) = (results("failover", ran), results("failover", not_run));
-    assert_eq!(missing(&not_run, &ran), [("failover", "leader, fast".to_owned())]);
-    assert!(missing(&ran, &not_run).is_empty() && missing(&ran, &ran).is_empty());
+    let not_measured = json!([{"fault": "leader", "profile": "fast", "kills": 0, "not_measured": "no leader"}]);
+    assert!(verdicts("failover", ran.clone(), not_measured.clone()).is_empty());
+    let (ran, not_measured) = (results("failover", ran), results("failover", not_measured));
+    assert_eq!(missing(&not_measured, &ran), [("failover", "leader, fast".to_owned())]);
+    assert!(missing(&ran, &not_measured).is_empty() && missing(&ran, &ran).is_empty());
 }
 
 #[test]

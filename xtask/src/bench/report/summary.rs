@@ -1,0 +1,109 @@
+//! The end of a run: each target that was not met, and then one screen with the main results.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::{self, Display, Formatter};
+
+use serde_json::Value;
+
+use super::shape::{figure, number, text};
+use super::{Results, Target, Verdict};
+
+/// Number of flows in the rows that stand for `packet` and `forward`.
+const FLOWS: u64 = 10_000;
+
+/// The summary of some results.
+pub(in crate::bench) struct Summary<'a>(pub(in crate::bench) &'a Results);
+
+impl Display for Summary<'_> {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let targets = self.0.targets();
+        writeln!(f)?;
+        for (name, target) in targets.iter().filter(|(_, target)| target.verdict() != Verdict::Met) {
+            let Target { row, figure, value, target: wanted, few, .. } = target;
+            let count = few.map_or_else(String::new, |few| format!(" (values: {few})"));
+            let (verdict, value, wanted) = (target.verdict().word(), number(*value), number(*wanted));
+            writeln!(f, "{verdict}: {name}, {row}: {figure} {value}, target {wanted}{count}")?;
+        }
+        writeln!(f, "{}", "═".repeat(100))?;
+        self.speed(f)?;
+        self.failover(f)?;
+        writeln!(f)?;
+        count_targets(f, &targets)?;
+        self.not_measured(f)
+    }
+}
+
+impl Summary<'_> {
+    fn speed(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let mut lines = Vec::new();
+        for (cell, what) in [("stateless-l2", "stateless"), ("stateful-l2", "stateful"), ("stateful-new", "new flow")] {
+            if let Some(row) = self.0.rows("packet").iter().find(|row| row["cell"] == cell && row["flows"] == FLOWS) {
+                let (ns, ratio) = (shown(row, "net_ns_median"), shown(row, "ratio_median"));
+                lines.push(format!("{what:<23}{ns:>10} ns per packet in XDP; ratio to a minimal program {ratio}"));
+            }
+        }
+        for row in self.0.rows("forward").iter().filter(|row| row["cores"] == 1 && row["flows"] == FLOWS) {
+            let (way, rate, ratio) = (text(row, "way"), shown(row, "packets_per_second"), shown(row, "ratio_median"));
+            lines.push(format!("{way:<23}{rate:>10} packets/s over veth;  ratio to a minimal program {ratio}"));
+        }
+        section(f, "How fast? One core, 10,000 flows", &lines)
+    }
+
+    fn failover(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let mut lines = Vec::new();
+        // Drains and restarts cause no gap.
+        for row in self.0.rows("failover").iter().filter(|row| figure(row, "lost.max") != Some(0.0)) {
+            lines.push(gap_line(&format!("{}, {}", text(row, "fault"), text(row, "profile")), row));
+        }
+        section(f, "How long is a failover? Median gap, and the longest", &lines)
+    }
+
+    fn not_measured(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        for (name, rows) in self.0.measured() {
+            for reason in rows.iter().filter_map(|row| row["not_measured"].as_str()).collect::<BTreeSet<_>>() {
+                writeln!(f, "Not measured in {name}: {reason}")?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn gap_line(what: &str, row: &Value) -> String {
+    let [median, longest, broken, connections, kills] =
+        ["gap_ms.p50", "gap_ms.max", "broken_connections", "connections", "kills"].map(|path| shown(row, path));
+    format!(
+        "{what:<33}{median:>6} ms {longest:>6} ms {broken:>7} of {connections:>5} connections broken; runs: {kills}"
+    )
+}
+
+fn count_targets(f: &mut Formatter<'_>, targets: &[(&str, Target)]) -> fmt::Result {
+    if targets.is_empty() {
+        return Ok(());
+    }
+    let with = |verdict| targets.iter().filter(move |(_, target)| target.verdict() == verdict);
+    let (met, too_few) = (with(Verdict::Met).count(), with(Verdict::TooFew).count());
+    write!(f, "Targets: {met} of {} met", targets.len() - too_few)?;
+    let mut missed = BTreeMap::new();
+    with(Verdict::Missed).for_each(|(name, _)| *missed.entry(name).or_insert(0) += 1);
+    for (name, count) in missed {
+        write!(f, ", {count} missed in {name}")?;
+    }
+    if too_few > 0 {
+        write!(f, "\nTargets with too few values, not counted: {too_few}")?;
+    }
+    writeln!(f)
+}
+
+/// Writes a title and its lines, if there are any.
+fn section(f: &mut Formatter<'_>, title: &str, lines: &[String]) -> fmt::Result {
+    if lines.is_empty() {
+        return Ok(());
+    }
+    writeln!(f, "\n{title}")?;
+    lines.iter().try_for_each(|line| writeln!(f, "  {line}"))
+}
+
+/// Returns a figure as text, or a dash if it was not measured.
+fn shown(row: &Value, path: &str) -> String {
+    figure(row, path).map_or_else(|| "–".to_owned(), number)
+}
