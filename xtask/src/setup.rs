@@ -16,6 +16,7 @@ use crate::{step, user};
 pub const WHY_ROOT: &str = "install missing packages, load BPF programs and create network namespaces";
 
 const BPF_LINKER: &str = "bpf-linker@0.13.0";
+const NGINX_STREAM: &str = "nginx/modules/ngx_stream_module.so";
 const NEXTEST: &str = "cargo-nextest@0.9.143";
 
 /// What to prepare the machine for.
@@ -53,11 +54,19 @@ const fn program(name: &'static str, package: &'static str, purpose: Purpose, wh
     Program { name, package, purpose, why }
 }
 
-const PROGRAMS: [Program; 11] = [
+const PROGRAMS: &[Program] = &[
     program("ip", "iproute2", Purpose::Demo, "creates the lab's network namespaces"),
     program("ethtool", "ethtool", Purpose::Demo, "disables offloads that change packets before XDP sees them"),
     program("nft", "nftables", Purpose::Demo, "partitions the lab's hosts"),
     program("keepalived", "keepalived", Purpose::Bench, "is the reference in failover measurements"),
+    program("haproxy", "haproxy", Purpose::Bench, "is a balancer to compare with"),
+    program("ipvsadm", "ipvsadm", Purpose::Bench, "configures IPVS, a balancer to compare with"),
+    program("nginx", "nginx", Purpose::Bench, "is the web server in the comparison"),
+    program(NGINX_STREAM, "libnginx-mod-stream", Purpose::Bench, "makes nginx a balancer to compare with"),
+    program("nsd", "nsd", Purpose::Bench, "is the DNS server in the comparison"),
+    program("wrk", "wrk", Purpose::Bench, "sends HTTP requests"),
+    program("dnsperf", "dnsperf", Purpose::Bench, "sends DNS queries"),
+    program("iperf3", "iperf3", Purpose::Bench, "measures throughput"),
     program("qemu-system-x86_64", "qemu-system-x86", Purpose::Test, "boots other kernels"),
     program("busybox", "busybox-static", Purpose::Test, "is the userspace of those kernels"),
     program("bird", "bird2", Purpose::Test, "announces the routes to VIPs by BGP"),
@@ -78,6 +87,7 @@ pub fn command(purpose: Purpose) -> Result<()> {
             println!("setup: {} is missing; it {}", program.name, program.why);
         }
         apt_install(missing.iter().map(|program| program.package))?;
+        missing.iter().try_for_each(|program| disable_service(program.name))?;
     }
     if let Err(why) = Toolchain::find() {
         is_complete = false;
@@ -96,6 +106,16 @@ pub fn command(purpose: Purpose) -> Result<()> {
         println!("setup: nothing to do (eBPF with the compiler in {root} and {})", linker.display());
     }
     Ok(())
+}
+
+/// Stops and disables the service of a program that was just installed. Debian starts servers on the host's addresses.
+fn disable_service(name: &str) -> Result<()> {
+    if !Path::new("/run/systemd/system").exists() || !Path::new(&format!("/lib/systemd/system/{name}.service")).exists()
+    {
+        return Ok(());
+    }
+    println!("setup: disabling the new service {name}; it is needed only inside the lab");
+    step::run(Command::new("systemctl").args(["disable", "--now", name]))
 }
 
 fn install_toolchain() -> Result<()> {
@@ -158,10 +178,11 @@ fn is_installed(program: &str) -> bool {
     find(program).is_some()
 }
 
-/// Returns the path of an installed program.
+/// Returns the path of an installed program, or of a module below the directory of libraries.
 pub(crate) fn find(program: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
-    let others = ["/usr/sbin".into(), "/sbin".into(), ebpf::cargo_home().join("bin")];
+    let others = ["/usr/sbin", "/sbin", "/usr/lib", "/usr/lib64"].map(PathBuf::from);
+    let others = others.into_iter().chain([ebpf::cargo_home().join("bin")]);
     env::split_paths(&path).chain(others).map(|directory| directory.join(program)).find(|file| file.is_file())
 }
 

@@ -81,7 +81,7 @@ impl Report {
         println!("\nsummary");
         for (name, elapsed, failure) in &self.lines {
             let verdict = failure.as_deref().map_or("ok", |failure| failure.lines().next().unwrap_or_default());
-            println!("  {name:<8} {:>7.1} s  {verdict}", elapsed.as_secs_f64());
+            println!("  {name:<10} {:>7.1} s  {verdict}", elapsed.as_secs_f64());
         }
         for note in &self.notes {
             println!("  note: {note}");

@@ -1,6 +1,7 @@
 //! `cargo xtask bench`: measures forwarding, replication and failover, and compares them with a minimal program and
 //! with alternatives.
 
+mod compare;
 mod failover;
 pub mod machine;
 pub mod percentiles;
@@ -69,6 +70,10 @@ enum Name {
     Cpu,
     /// Interruption of a stream by faults, compared with keepalived.
     Failover,
+    /// Real clients and servers behind Redirector, HAProxy, nginx, nftables and IPVS. Then `host-death`.
+    Compare,
+    /// Gap and broken connections when the active host dies, compared with keepalived and HAProxy.
+    HostDeath,
 }
 
 impl Name {
@@ -77,7 +82,7 @@ impl Name {
         match self {
             Self::Packet | Self::Forward | Self::Rewrite | Self::Scale => Some("packet"),
             Self::Replicate | Self::Sites | Self::Cpu => Some("agents"),
-            Self::Failover => None,
+            Self::Failover | Self::Compare | Self::HostDeath => None,
         }
     }
 
@@ -95,7 +100,11 @@ impl Name {
     fn measure(self, suite: &Suite, failover: &failover::Args, short: bool, file: &Path) -> Result<()> {
         let Some(bench) = self.bench() else {
             let mut rows = Rows::new(Some(file.into()), None);
-            return failover::run(failover, short, &mut rows);
+            return match self {
+                Self::Compare => compare::run(short, &mut rows),
+                Self::HostDeath => failover::host_death::run(failover, short, &mut rows),
+                _ => failover::run(failover, short, &mut rows),
+            };
         };
         // The bench `packet` runs this measurement by default.
         let mut args = Vec::from_iter((self != Self::Packet).then(|| name_of(self)));
@@ -147,6 +156,9 @@ pub fn command(args: Args) -> Result<()> {
     if names.contains(&Name::Scale) {
         names.push(Name::Sites);
     }
+    if names.contains(&Name::Compare) {
+        names.push(Name::HostDeath);
+    }
     names.sort();
     names.dedup();
     if let Some(file) = &args.compare {
@@ -155,10 +167,7 @@ pub fn command(args: Args) -> Result<()> {
     }
     let machine = machine::describe();
     println!("on {machine}");
-    let mut benches: Vec<&str> = names.iter().filter_map(|name| name.bench()).collect();
-    benches.sort_unstable();
-    benches.dedup();
-    let suite = Suite::build(&benches)?;
+    let suite = Suite::build()?;
     let program = suite.path("redirector")?;
     lab::BUILT_BINARY.get_or_init(|| program.clone());
 

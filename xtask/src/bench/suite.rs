@@ -21,15 +21,13 @@ const POLL: Duration = Duration::from_millis(50);
 pub(super) struct Suite(BTreeMap<String, PathBuf>);
 
 impl Suite {
-    /// Builds these benches and the program `redirector`. One cargo call builds both, since cargo would build common
+    /// Builds the benches and the program `redirector`. One cargo call builds both, since cargo would build common
     /// dependencies twice with different features.
-    pub(super) fn build(benches: &[&str]) -> Result<Self> {
+    pub(super) fn build() -> Result<Self> {
         let mut cargo = step::cargo();
         cargo.args(["build", "--release", "--message-format=json-render-diagnostics"]);
         cargo.args(["--package", "redirector", "--package", "suite", "--bin", "redirector"]);
-        for bench in benches {
-            cargo.args(["--bench", bench]);
-        }
+        cargo.args(["--bench", "packet", "--bench", "agents"]);
         let messages = step::read(cargo.stderr(Stdio::inherit()))?;
         let executable = |line: &str| {
             let message: Value = serde_json::from_str(line).ok()?;

@@ -222,6 +222,13 @@ impl Lab {
     }
 }
 
+impl Process {
+    /// Waits until a condition holds. If the process ends first, the error has its last output.
+    pub fn wait_until(&self, what: &str, holds: impl Fn() -> Result<bool>) -> Result<()> {
+        wait_for(self, &[], READY, || Ok((!holds()?).then(|| format!("waited until {what}"))))
+    }
+}
+
 /// Waits until `missing` returns `None` for a process. The process may depend on the others in `all`: if one of them
 /// ends, returns an error with its last output.
 pub(super) fn wait_for(

@@ -69,7 +69,7 @@ impl Host {
         Ok(())
     }
 
-    pub(super) fn sysctl(&self, settings: &[(&str, &str)]) -> Result<()> {
+    pub(crate) fn sysctl(&self, settings: &[(&str, &str)]) -> Result<()> {
         self.run(|| {
             for (key, value) in settings {
                 let path = format!("/proc/sys/net/{key}");

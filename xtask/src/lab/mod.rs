@@ -58,7 +58,7 @@ pub use state::NodeView;
 pub use topology::{Between, CLIENT_ADDRESSES, Fabric, Role, Topology, VIPS4, VIPS6, client_addresses, vip4, vip6};
 
 use crate::traffic::{HTTP_PORT, Server, fetch};
-use crate::user;
+use crate::{step, user};
 
 const STATE: &str = "/run/redirector-lab";
 const SERVER_READY: Duration = Duration::from_secs(20);
@@ -242,6 +242,21 @@ impl Lab {
     /// Starts a program on a host in the background, with the label `HOST-{what}`.
     pub fn spawn(&self, host: &str, what: &str, command: Command) -> Result<Process> {
         Process::start(&self.directory, &self.host(host)?, what, command)
+    }
+
+    /// As [`Lab::spawn`], and waits until the host listens on a TCP port.
+    pub fn start_server(&self, host: &str, what: &str, command: Command, port: u16) -> Result<()> {
+        self.spawn(host, what, command)?.wait_until("it listens", || {
+            let mut ss = self.host(host)?.command("ss");
+            Ok(!step::read(ss.args(["-Hltn", &format!("sport = :{port}")]))?.is_empty())
+        })
+    }
+
+    /// Writes a file in the lab's directory, and returns its path.
+    pub fn write_file(&self, name: &str, text: &str) -> Result<PathBuf> {
+        let file = self.directory.join(name);
+        fs::write(&file, text).with_context(|| format!("cannot write {}", file.display()))?;
+        Ok(file)
     }
 
     /// Returns a program that was started in the background, by its label: `n1-agent`.

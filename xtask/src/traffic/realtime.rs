@@ -32,6 +32,7 @@ pub(super) fn sleep_until(due: Duration) {
 #[derive(Clone, Copy, Debug)]
 pub struct CpuTime {
     all: u64,
+    idle: u64,
     pub(crate) stolen: u64,
 }
 
@@ -45,7 +46,14 @@ impl CpuTime {
         let words = text.lines().next()?.strip_prefix("cpu ")?.split_ascii_whitespace();
         // user, nice, system, idle, iowait, irq, softirq, steal; then guest times, which the first two include
         let ticks = words.take(8).map(str::parse).collect::<Result<Vec<u64>, _>>().ok()?;
-        Some(Self { all: ticks.iter().sum(), stolen: *ticks.get(7)? })
+        Some(Self { all: ticks.iter().sum(), idle: ticks.get(3)? + ticks.get(4)?, stolen: *ticks.get(7)? })
+    }
+
+    /// Returns the time for which all CPUs together have worked since `before`.
+    pub fn busy_since(self, before: Self) -> Duration {
+        let busy = |time: Self| time.all - time.idle - time.stolen;
+        // A tick of /proc/stat is 10 ms, whatever the kernel's own tick is.
+        Duration::from_millis(10 * busy(self).saturating_sub(busy(before)))
     }
 
     /// Returns the share of CPU time since `before` that the hypervisor gave to other guests, in per cent.
@@ -66,6 +74,7 @@ mod tests {
         let before = CpuTime::parse("cpu  10 0 10 70 0 0 0 10 5 5\ncpu0 1\n").unwrap();
         let after = CpuTime::parse("cpu  20 0 20 130 0 0 0 30 5 5\n").unwrap();
         assert_eq!((before.all, after.all), (100, 200));
+        assert_eq!(after.busy_since(before), Duration::from_millis(200));
         assert!((after.stolen_since(before) - 20.0).abs() < 1e-9);
         assert!(before.stolen_since(before).abs() < 1e-9);
         for damaged in ["", "cpu 1 2", "cpu a b c d e f g h", "intr 1"] {

@@ -10,15 +10,12 @@ use fastrand::Rng;
 use super::fault::{Fault, Testbed};
 use super::fault_run::FaultRun;
 use super::figures::Kill;
-use super::{Args, TestSystem};
+use super::{Args, Profile, TestSystem};
 use crate::bench::name_of;
 use crate::lab::{Config, Lab, Topology, VIPS4, VIPS6, client_addresses, vip4, vip6};
 use crate::traffic::{ECHO_PORT, HTTP_PORT, Stream};
 
 const LAB: &str = "failover";
-const CONNECTIONS: usize = 60;
-/// Number of connections for the path fault, which affects all of them.
-const CONNECTIONS_OVER_FABRICS: usize = 200;
 /// Number of the stateful services' VIPs.
 const STATEFUL_VIP: u8 = 2;
 /// Source ports for the search of a flow with a certain owner.
@@ -36,10 +33,10 @@ pub(super) struct Cluster {
 
 impl Cluster {
     /// Brings up a cluster, and waits until all paths are alive.
-    pub(super) fn up(args: &Args, testbed: Testbed) -> Result<Self> {
+    pub(super) fn up(args: &Args, testbed: Testbed, profile: Profile) -> Result<Self> {
         let between = testbed == Testbed::Fabrics;
         let topology = Topology { nodes: args.nodes, between, ..Topology::new(format!("{LAB}{}", std::process::id())) };
-        let heartbeat = Some(name_of(args.profile));
+        let heartbeat = Some(name_of(profile));
         let mut config = Config { heartbeat, ..Config::standard(&topology).with_echo() };
         // Packets of moved slots go to the previous owner first, for as long as new flows may be idle. Shorten this
         // time, since the next fault waits for it.
@@ -73,7 +70,7 @@ impl Cluster {
 }
 
 impl TestSystem for Cluster {
-    fn inject(&mut self, fault: Fault, number: u32, random: &mut Rng) -> Result<Kill> {
+    fn inject(&mut self, fault: Fault, number: u32, connections: usize, random: &mut Rng) -> Result<Kill> {
         // Alternate between IPv4 and IPv6.
         let vip = if number.is_multiple_of(2) { IpAddr::from(vip6(STATEFUL_VIP)) } else { vip4(STATEFUL_VIP).into() };
         let victim = match fault {
@@ -98,7 +95,6 @@ impl TestSystem for Cluster {
         };
         let flows = (0..self.flows).map(flow).collect::<Result<_>>()?;
         let stream = Stream { per_second: self.rate, flows };
-        let connections = if fault == Fault::Path { CONNECTIONS_OVER_FABRICS } else { CONNECTIONS };
         let run = FaultRun { lab: &self.lab, node: &victim, stream: &stream, web: &self.web, connections };
         run.measure(random, || fault.inject(&self.lab, &victim), || fault.repair(&self.lab, &victim))
     }

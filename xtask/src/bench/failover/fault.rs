@@ -55,6 +55,11 @@ impl Fault {
         }
     }
 
+    /// Returns the number of open connections. The path fault has more, since it affects all of them.
+    pub(super) fn connections(self) -> usize {
+        if self == Self::Path { 200 } else { 60 }
+    }
+
     /// Returns whether a node or path goes down. Repeated faults of this kind cause flap damping.
     pub(super) fn is_death(self) -> bool {
         matches!(self, Self::Owner | Self::VipHolder | Self::Leader | Self::Carrier | Self::Path)

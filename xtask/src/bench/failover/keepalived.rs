@@ -1,41 +1,58 @@
 //! keepalived instead of Redirector, with the same lab, stream and fault.
 //!
-//! VRRP version 3 runs at its shortest interval, 10 ms. So a backup takes over after 30 to 40 ms. Every node forwards
-//! the VIP's packets to a backend by a hash of the flow, as IPVS with direct routing does: nftables rewrites the
-//! destination MAC at ingress. So no state is lost with a node, and the gap is only that of VRRP.
+//! Every node forwards the VIP's packets to a backend by a hash of the flow, as IPVS with direct routing does: nftables
+//! rewrites the destination MAC at ingress. So no state is lost with a node, and the gap is only that of VRRP. With
+//! HAProxy, only the UDP stream takes this way.
 
 use std::fs;
 use std::net::SocketAddr;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use fastrand::Rng;
 
 use super::fault::Fault;
 use super::fault_run::FaultRun;
 use super::figures::Kill;
 use super::{Args, TestSystem};
+use crate::bench::compare::start_haproxy;
 use crate::lab::{Lab, Role, Topology, vip4};
 use crate::step;
 use crate::traffic::{ECHO_PORT, HTTP_PORT, Stream, ask};
 
 const LAB: &str = "keepalived";
-const CONNECTIONS: usize = 60;
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(30);
 const REPLY_TIMEOUT: Duration = Duration::from_millis(200);
 const POLL: Duration = Duration::from_millis(20);
 
+/// Timing of VRRP.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Vrrp {
+    /// An advertisement each second.
+    Default,
+    /// Version 3 at its shortest interval, 10 ms, with real-time priority.
+    Fastest,
+}
+
+/// What balances the TCP connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TcpBalancer {
+    Nftables,
+    Haproxy,
+}
+
 /// Nodes with keepalived. One holds the VIP.
 pub(super) struct Keepalived {
     lab: Lab,
+    tcp: TcpBalancer,
     rate: u32,
     flows: u32,
 }
 
 impl Keepalived {
     /// Brings the nodes up and waits until one holds the VIP.
-    pub(super) fn up(args: &Args) -> Result<Self> {
+    pub(super) fn up(args: &Args, vrrp: Vrrp, tcp: TcpBalancer) -> Result<Self> {
         let topology = Topology { nodes: args.nodes, ..Topology::new(format!("{LAB}{}", std::process::id())) };
         let mut lab = Lab::up(&topology)?;
         lab.serve_realtime()?;
@@ -45,18 +62,19 @@ impl Keepalived {
         }
         lab.route_vips_on_link()?;
         for (node, number) in lab.nodes().iter().zip(1..) {
-            lab.host(node)?.feed("nft", "nftables", &["-f", "-"], &balance(&topology, number))?;
-            let file = lab.directory().join(format!("{node}-keepalived.conf"));
-            fs::write(&file, configuration(&topology, number))
-                .with_context(|| format!("cannot write {}", file.display()))?;
+            lab.host(node)?.feed("nft", "nftables", &["-f", "-"], &balance(&topology, number, tcp))?;
+            lab.write_file(&format!("{node}-keepalived.conf"), &configuration(&topology, number, vrrp))?;
         }
-        let system = Self { lab, rate: args.rate, flows: args.flows };
+        let system = Self { lab, tcp, rate: args.rate, flows: args.flows };
         system.lab.nodes().iter().try_for_each(|node| system.start(node))?;
         system.holder()?;
         Ok(system)
     }
 
     fn start(&self, node: &str) -> Result<()> {
+        if self.tcp == TcpBalancer::Haproxy {
+            start_haproxy(&self.lab, node)?;
+        }
         let file = |end: &str| self.lab.directory().join(format!("{node}-keepalived.{end}"));
         for stale in ["pid", "vrrp.pid"] {
             let _ = fs::remove_file(file(stale));
@@ -120,11 +138,11 @@ impl Keepalived {
 }
 
 impl TestSystem for Keepalived {
-    fn inject(&mut self, fault: Fault, _: u32, random: &mut Rng) -> Result<Kill> {
+    fn inject(&mut self, fault: Fault, _: u32, connections: usize, random: &mut Rng) -> Result<Kill> {
         let holder = self.holder()?;
         let web = [(vip4(1), HTTP_PORT).into()];
         let stream = Stream::new(self.rate, &[SocketAddr::from((vip4(1), ECHO_PORT))], self.flows as usize);
-        let run = FaultRun { lab: &self.lab, node: &holder, stream: &stream, web: &web, connections: CONNECTIONS };
+        let run = FaultRun { lab: &self.lab, node: &holder, stream: &stream, web: &web, connections };
         run.measure(random, || fault.inject(&self.lab, &holder), || self.revive(&holder))
     }
 }
@@ -132,32 +150,35 @@ impl TestSystem for Keepalived {
 /// Returns the nftables rules that forward the VIP's packets to the backends. All nodes have them, but only the holder
 /// gets such packets. Without a fixed seed, hashes would differ between nodes. The source MAC becomes the node's, since
 /// otherwise the bridge learns the client's MAC at the node's port.
-fn balance(topology: &Topology, node: u8) -> String {
+fn balance(topology: &Topology, node: u8, tcp: TcpBalancer) -> String {
     let backends = (0..topology.backends).map(|index| format!("{index} : {}", Role::Backend(index + 1).mac()));
     let backends = backends.collect::<Vec<_>>().join(", ");
     let (vip, number, own) = (vip4(1), topology.backends, Role::Node(node).mac());
-    let rules = ["udp", "tcp"].map(|protocol| {
+    let protocols: &[&str] = if tcp == TcpBalancer::Nftables { &["udp", "tcp"] } else { &["udp"] };
+    let rules = protocols.iter().map(|protocol| {
         format!(
             "ip daddr {vip} ether daddr set jhash ip saddr . {protocol} sport mod {number} seed 1 map {{ {backends} }} \
              ether saddr set {own} fwd to eth0;"
         )
     });
     let hook = "type filter hook ingress device eth0 priority 0;";
-    format!("table netdev balance {{ chain ingress {{ {hook} {} }}; }}", rules.concat())
+    format!("table netdev balance {{ chain ingress {{ {hook} {} }}; }}", rules.collect::<String>())
 }
 
 /// Returns the configuration of a node. `nopreempt` makes the VIP move only once per fault. Priorities are far apart,
 /// so that two nodes do not take over at once.
-fn configuration(topology: &Topology, number: u8) -> String {
+fn configuration(topology: &Topology, number: u8, vrrp: Vrrp) -> String {
+    let (tuning, interval) = match vrrp {
+        Vrrp::Default => ("", ""),
+        Vrrp::Fastest => ("vrrp_version 3\nvrrp_rt_priority 50\nvrrp_no_swap", "advert_int 0.01"),
+    };
     let node = Role::Node(number).name(topology.fabric);
     let priority = 254 - u32::from(number - 1) * 253 / u32::from(topology.nodes);
     let vip = vip4(1);
     format!(
         "global_defs {{
     router_id {node}
-    vrrp_version 3
-    vrrp_rt_priority 50
-    vrrp_no_swap
+    {tuning}
 }}
 vrrp_instance vip {{
     state BACKUP
@@ -165,7 +186,7 @@ vrrp_instance vip {{
     interface eth0
     virtual_router_id 77
     priority {priority}
-    advert_int 0.01
+    {interval}
     virtual_ipaddress {{
         {vip}/32
     }}

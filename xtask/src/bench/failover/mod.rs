@@ -8,6 +8,7 @@ mod cluster;
 mod fault;
 mod fault_run;
 mod figures;
+pub(super) mod host_death;
 mod keepalived;
 
 use std::io;
@@ -21,7 +22,7 @@ use super::rows::Rows;
 use cluster::Cluster;
 use fault::{Fault, Testbed};
 use figures::{Kill, Outcome};
-use keepalived::Keepalived;
+use keepalived::{Keepalived, TcpBalancer, Vrrp};
 
 /// Options of `bench failover`.
 #[derive(clap::Args, Debug)]
@@ -60,8 +61,8 @@ enum Profile {
 
 /// A running system for fault injection.
 trait TestSystem {
-    /// Injects the fault once, and returns the results.
-    fn inject(&mut self, fault: Fault, number: u32, random: &mut Rng) -> Result<Kill>;
+    /// Injects the fault once under this many open connections, and returns the results.
+    fn inject(&mut self, fault: Fault, number: u32, connections: usize, random: &mut Rng) -> Result<Kill>;
 }
 
 /// Runs all faults, and prints the results.
@@ -113,8 +114,8 @@ fn system_for<'a>(args: &Args, testbed: Testbed, up: &'a mut Up) -> Result<&'a m
 
 fn bring_up(args: &Args, testbed: Testbed) -> Result<Box<dyn TestSystem>> {
     Ok(match testbed {
-        Testbed::Keepalived => Box::new(Keepalived::up(args)?),
-        _ => Box::new(Cluster::up(args, testbed)?),
+        Testbed::Keepalived => Box::new(Keepalived::up(args, Vrrp::Fastest, TcpBalancer::Nftables)?),
+        _ => Box::new(Cluster::up(args, testbed, args.profile)?),
     })
 }
 
@@ -129,7 +130,9 @@ fn run_fault(args: &Args, fault: Fault, kills: u32, seed: u64, up: &mut Up, resu
             *up = None;
         }
         let system = system_for(args, fault.testbed(), up)?;
-        let kill = system.inject(fault, number, &mut random).with_context(|| format!("run {number} of {kills}"))?;
+        let kill = system
+            .inject(fault, number, fault.connections(), &mut random)
+            .with_context(|| format!("run {number} of {kills}"))?;
         println!("  {number:>3} of {kills}: {kill}");
         results.push(kill);
     }

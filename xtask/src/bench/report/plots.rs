@@ -22,6 +22,8 @@ pub(super) fn all(results: &Results) -> Result<Vec<Plot>> {
     let mut add = |name, of, caption, svg: Option<String>| {
         plots.extend(svg.map(|svg| Plot { name, of, caption, svg }));
     };
+    let compare = compare(results.rows("compare"))?;
+    add("compare", "compare", "Rates as a share of direct: median of the rounds. Ticks are p10 and p90.", compare);
     let packet = cost_by_flows(results.rows("packet"), "flows", |row| text(row, "cell"))?;
     add("packet", "packet", "Time per packet by number of flows, as a ratio to the floor.", packet);
     let forward = forward(results.rows("forward"))?;
@@ -84,6 +86,20 @@ fn cost(rows: &[Value], axis: &str, x: &str, name: fn(&Value) -> String) -> Resu
 
 fn bars_if_any(unit: &str, all: Vec<Bar>) -> Result<Option<String>> {
     if all.is_empty() { Ok(None) } else { bars(unit, &all).map(Some) }
+}
+
+fn compare(rows: &[Value]) -> Result<Option<String>> {
+    let bar = |row: &Value| {
+        Some(Bar {
+            label: format!("{}, {}", text(row, "workload"), text(row, "balancer")),
+            colour: if row["balancer"] == "Redirector" { STATELESS } else { OTHERS },
+            value: figure(row, "rate.ratio_median")?,
+            marks: vec![figure(row, "rate.ratio_p10")?, figure(row, "rate.ratio_p90")?],
+            target: None,
+        })
+    };
+    let balanced = rows.iter().filter(|row| row["balancer"] != "direct");
+    bars_if_any("requests or bits per second; 1.0 is without a balancer", balanced.filter_map(bar).collect())
 }
 
 fn forward(rows: &[Value]) -> Result<Option<String>> {

@@ -42,6 +42,42 @@ const fn shown(path: &'static str, label: &'static str) -> Figure {
 /// All measurements, in the order of the page.
 pub(super) const ALL: &[Shape] = &[
     Shape {
+        name: "compare",
+        title: "Beside other balancers",
+        how: "Runs wrk, dnsperf and iperf3 against one backend, through each balancer in turn. Each result is divided \
+              by that without a balancer in the same round. All hosts share this machine's CPUs, and CPU time is that \
+              of all. They are joined by veth without offloads.",
+        keys: &["workload", "balancer"],
+        figures: &[
+            shown("rate.median", "requests/s or Mbit/s"),
+            more("rate.ratio_median", "rate, share of direct", 0.25, 0.1),
+            shown("rate.ratio_p10", "p10"),
+            shown("rate.ratio_p90", "p90"),
+            shown("p99_ms.median", "p99 ms"),
+            shown("p99_ms.ratio_median", "p99, share of direct"),
+            shown("cpu_us.median", "CPU µs each"),
+            less("cpu_us.ratio_median", "CPU, share of direct", 0.25, 0.1),
+            shown("failed", "failed"),
+            shown("steal_pct", "steal %"),
+        ],
+        target: 0,
+    },
+    Shape {
+        name: "host-death",
+        title: "Death of the active host",
+        how: "Kills the VIP holder silently under 200 open TCP connections. Gap: the longest time without a reply to a \
+              UDP stream through the VIP. Beside HAProxy, nftables forwards that stream.",
+        keys: &["system"],
+        figures: &[
+            shown("kills", "kills"),
+            less("gap_ms.p50", "gap ms p50", 0.5, 5.0),
+            shown("gap_ms.max", "max"),
+            less("broken_connections", "connections broken", 0.0, 0.5),
+            shown("connections", "of"),
+        ],
+        target: 0,
+    },
+    Shape {
         name: "packet",
         title: "Time per packet",
         how: "Runs the loaded program with BPF_PROG_TEST_RUN: no driver, no DMA, warm caches. The floor is a program \

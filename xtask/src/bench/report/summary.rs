@@ -26,6 +26,7 @@ impl Display for Summary<'_> {
         }
         writeln!(f, "{}", "═".repeat(100))?;
         self.speed(f)?;
+        self.comparison(f)?;
         self.failover(f)?;
         writeln!(f)?;
         count_targets(f, &targets)?;
@@ -49,12 +50,40 @@ impl Summary<'_> {
         section(f, "How fast? One core, 10,000 flows", &lines)
     }
 
-    fn failover(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let mut lines = Vec::new();
-        // Drains and restarts cause no gap.
-        for row in self.0.rows("failover").iter().filter(|row| figure(row, "lost.max") != Some(0.0)) {
-            lines.push(gap_line(&format!("{}, {}", text(row, "fault"), text(row, "profile")), row));
+    fn comparison(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let rows = self.0.rows("compare");
+        let Some(first) = rows.first() else { return Ok(()) };
+        let is_column = |row: &&Value| {
+            row["workload"] == first["workload"] && row["balancer"] != "direct" && row["not_measured"].is_null()
+        };
+        let balancers: Vec<String> = rows.iter().filter(is_column).map(|row| text(row, "balancer")).collect();
+        let names: String = balancers.iter().map(|name| format!("{name:>14}")).collect();
+        let mut lines = vec![format!("{:>36}{names}", "direct")];
+        for direct in rows.iter().filter(|row| row["balancer"] == "direct") {
+            let mut workload = text(direct, "workload");
+            let rate = text(direct, "unit") + "/s";
+            for (field, label) in [("rate", rate.as_str()), ("p99_ms", "p99 ms"), ("cpu_us", "CPU µs each")] {
+                let Some(median) = figure(&direct[field], "median") else { continue };
+                let mut line = format!("{workload:<16}{label:<12}{:>8}", number(median));
+                for name in &balancers {
+                    let row = rows.iter().find(|row| row["workload"] == direct["workload"] && row["balancer"] == *name);
+                    line += &format!("{:>14}", shown(&row.unwrap_or(&Value::Null)[field], "ratio_median"));
+                }
+                lines.push(line);
+                workload.clear();
+            }
         }
+        for row in rows.iter().filter(|row| figure(row, "failed") > Some(0.0)) {
+            lines.push(format!("{}, {}: {} failed", text(row, "workload"), text(row, "balancer"), row["failed"]));
+        }
+        section(f, "Compared with what? Shares of direct; for p99 and CPU, less is better", &lines)
+    }
+
+    fn failover(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let lines: Vec<String> = match self.0.rows("host-death") {
+            [] => self.0.rows("failover").iter().map(|row| gap_line(&text(row, "fault"), row)).collect(),
+            deaths => deaths.iter().map(|row| gap_line(&text(row, "system"), row)).collect(),
+        };
         section(f, "How long is a failover? Median gap, and the longest", &lines)
     }
 
