@@ -14,6 +14,7 @@ pub mod event_log;
 mod file;
 pub mod host_health;
 pub mod liveness;
+mod logging;
 pub mod netlink;
 mod node_names;
 pub mod ownership;

@@ -20,7 +20,7 @@ use crate::config::{Config, HealthConfig};
 use crate::dataplane::flows::now;
 use crate::host_health::{AreaStatus, FULL_SHARE, Host, HostCollector, MetricStatus, Metrics, Severity, SlotShare};
 use crate::netlink::Received;
-use crate::vip;
+use crate::{logging, vip};
 
 /// Interval of the measurements.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -40,6 +40,8 @@ pub struct HealthStatus {
     pub is_draining: bool,
     /// Why the data directory fails, if it does.
     pub storage_failure: Option<String>,
+    /// Log lines that were dropped, since standard error was too slow.
+    pub dropped_log_lines: usize,
     /// Load and shed level.
     pub load: LoadStatus,
 }
@@ -175,6 +177,7 @@ impl HostHealth {
             slot_share: self.share(&config.health),
             is_draining: hands_over,
             storage_failure: self.probes.storage_failure(),
+            dropped_log_lines: logging::dropped_lines(),
             load: self.load_shedder.status(config, time),
         }
     }

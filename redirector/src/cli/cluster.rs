@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 
 use super::node_agent::{Done, NodeAgent};
-use super::run::{log, runtime};
+use super::run::runtime;
 use super::set;
 use super::target::Node;
 use crate::agent::control::Request;
 use crate::agent::{self, MemberStatus};
+use crate::logging;
 
 /// How often `join` and `drain` ask for the current state.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -32,7 +33,7 @@ pub(super) fn bootstrap(node: &Node) -> Result<()> {
 }
 
 pub(super) fn witness(node: &Node) -> Result<()> {
-    log();
+    let _log = logging::start();
     runtime()?.block_on(agent::witness::run(node.path()))
 }
 

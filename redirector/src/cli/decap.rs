@@ -7,13 +7,14 @@ use anyhow::{Context as _, Result};
 use aya::maps::{Array, LpmTrie};
 use redirector_ebpf::decap::DecapParams as Own;
 
-use super::run::{log, runtime};
+use super::run::runtime;
 use super::target::{CONFIG, interface_pins, require_root};
 use crate::config::{self, DecapConfig as Settings, Prefix, XdpMode};
 use crate::dataplane::address::{mac_word, mapped};
 use crate::dataplane::link::Mode;
 use crate::dataplane::{attach, install, load, pin_lock};
 use crate::liveness::boot_id;
+use crate::logging;
 use crate::netlink;
 use crate::process_signals::ProcessSignals;
 
@@ -37,7 +38,7 @@ impl Decap {
         if self.check {
             return super::doctor::check_backend(&settings);
         }
-        log();
+        let _log = logging::start();
         runtime()?.block_on(serve(&settings, self.mode))
     }
 }

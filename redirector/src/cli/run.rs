@@ -7,24 +7,11 @@ use crate::agent;
 use crate::config::XdpMode;
 use crate::dataplane::offloads::Restored;
 use crate::dataplane::{attach, load, pin_lock};
-use crate::netlink;
-use crate::shedding::work::{self, Work};
+use crate::{logging, netlink};
 
 /// Creates a single-threaded runtime, because the commands mostly wait.
 pub(super) fn runtime() -> Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the runtime")
-}
-
-/// Logs to standard error. `RUST_LOG` sets the filter. While load is shed, only warnings and errors are logged.
-pub(super) fn log() {
-    use tracing_subscriber::EnvFilter;
-    use tracing_subscriber::filter::{FilterExt as _, dynamic_filter_fn};
-    use tracing_subscriber::prelude::*;
-    let chosen = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
-    let shed = dynamic_filter_fn(|line, _| *line.level() <= tracing::Level::WARN || work::is_due(Work::Logs));
-    let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_filter(chosen.and(shed));
-    // This fails only if there is a logger already.
-    let _ = tracing_subscriber::registry().with(lines).try_init();
 }
 
 #[derive(Debug, clap::Args)]
@@ -39,7 +26,7 @@ pub(super) struct Run {
 impl Run {
     pub(super) fn run(self) -> Result<()> {
         require_root()?;
-        log();
+        let _log = logging::start();
         runtime()?.block_on(agent::run(self.node.path(), self.mode))
     }
 }
@@ -60,7 +47,7 @@ pub(super) struct Load {
 impl Load {
     pub(super) fn run(self) -> Result<()> {
         require_root()?;
-        log();
+        let _log = logging::start();
         match self.pass {
             Some(interface) => attach_pass(&interface, self.mode.unwrap_or(XdpMode::Auto)),
             None => runtime()?.block_on(agent::load_alone(self.node.path(), self.mode)),

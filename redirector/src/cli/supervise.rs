@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 
-use super::run::{log, runtime};
+use super::run::runtime;
 use super::target::Node;
+use crate::logging;
 use crate::process_signals::ProcessSignals;
 use crate::supervisor::{
     HealthEndpoint, KeepaliveListener, NodeDrain, Policy, SupervisedProcess, SupervisorAction, SupervisorStateMachine,
@@ -112,7 +113,7 @@ impl SupervisedTarget {
 
 impl Supervise {
     pub(super) fn run(self) -> Result<()> {
-        log();
+        let _log = logging::start();
         if self.timeout < Duration::from_millis(100) {
             bail!("--timeout {:?} is less than 100ms: a busy host is slower than that", self.timeout);
         }

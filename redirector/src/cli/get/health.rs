@@ -47,6 +47,7 @@ fn text(health: &HealthStatus) -> String {
             ),
         ),
         ("shed level", level(load)),
+        ("dropped log lines", health.dropped_log_lines.to_string()),
     ];
     pairs.extend(health.storage_failure.iter().map(|why| ("storage fails", why.clone())));
     let words = health.metrics.iter().filter_map(|one| one.details.as_deref());
