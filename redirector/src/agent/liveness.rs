@@ -241,9 +241,8 @@ impl Liveness {
         let (links, timeout) = (self.controller.links().to_vec(), self.controller.timeout());
         self.sender.set_watcher(Box::new(move |maps| {
             let seen = liveness_controller::voices(maps, &links, timeout, now());
-            let (me, mut view) = (base.alive, base.clone());
-            (view.alive, view.peers, view.unwilling) = (seen.alive, seen.peers, seen.unwilling);
-            view.alive.words.iter_mut().zip(me.words).for_each(|(word, own)| *word |= own);
+            let mut view = ClusterLiveness { members: base.members.clone(), eligibility: base.eligibility, ..seen };
+            view.alive.words.iter_mut().zip(base.alive.words).for_each(|(word, own)| *word |= own);
             vips.view(view);
         }));
     }

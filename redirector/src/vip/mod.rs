@@ -29,6 +29,7 @@ mod schedule;
 pub(crate) mod segment;
 pub mod state_machine;
 mod thread;
+mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -56,7 +57,6 @@ const ROUTING: Policy = Policy {
 pub struct Vips {
     handle: Handle,
     routed: BTreeSet<Prefix>,
-    eligibility: Eligibility,
     view: ClusterLiveness,
     routing: Arc<Breaker>,
     /// Whether the kernel may have routes to VIPs.
@@ -73,14 +73,7 @@ impl Vips {
             .context("cannot start the VIP thread")?;
         let routing = breakers.breaker("routing", ROUTING);
         let routed = route::announced(config);
-        Ok(Self {
-            handle,
-            routed,
-            eligibility: Eligibility::Ineligible,
-            view: ClusterLiveness::default(),
-            routing,
-            announces: true,
-        })
+        Ok(Self { handle, routed, view: ClusterLiveness::default(), routing, announces: true })
     }
 
     /// Returns a handle to the thread that holds VIPs.
@@ -96,7 +89,6 @@ impl Vips {
     /// Updates what this node knows about the cluster. A draining node withdraws its routes at once, because the routes
     /// of the other nodes already exist.
     pub async fn view(&mut self, view: ClusterLiveness) {
-        self.eligibility = view.eligibility;
         self.view.clone_from(&view);
         self.handle.view(view);
         self.update_routes().await;
@@ -111,7 +103,7 @@ impl Vips {
 
     /// Stops and withdraws the routes. The node keeps its VIPs, because XDP still answers for them.
     pub async fn end(mut self) {
-        self.eligibility = Eligibility::Ineligible;
+        self.view.eligibility = Eligibility::Ineligible;
         self.update_routes().await;
     }
 
@@ -122,7 +114,7 @@ impl Vips {
 
     async fn update_routes(&mut self) {
         let none = BTreeSet::new();
-        let wanted = if self.eligibility == Eligibility::Ready { &self.routed } else { &none };
+        let wanted = if self.view.should_serve() { &self.routed } else { &none };
         let any = !wanted.is_empty();
         self.announces |= any;
         let permit = match self.routing.acquire() {

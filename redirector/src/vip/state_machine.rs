@@ -6,10 +6,14 @@
 //! own view is one vote; the views in the peers' heartbeats are the others. Without a majority in sight, probes for the
 //! VIP must also stay unanswered.
 //!
+//! A node without an agent has no vote, since its view is frozen. It cannot take a VIP over, but may still hold one. So
+//! it is out if probes stay unanswered. A draining node holds unanswered VIPs while no other node can take them.
+//!
 //! | state | left when |
 //! |---|---|
 //! | off | this node becomes ready: a better node is not out → standby, else → probing |
 //! | standby | every better node is out: by majority → held; without a majority in sight → probing |
+//! | standby | the holder is alive but does not answer, see [`super::watch`] → releasing |
 //! | probing | probes stay unanswered → held; another node answers → contested; a better node is back → standby |
 //! | contested | hold-down is over → held; no majority, now or at first → probing; a better node is back → standby |
 //! | held | a better node is back, or this node drains → releasing |
@@ -52,6 +56,8 @@ const CONTESTED_RETRY: u32 = 10;
 pub enum Eligibility {
     /// It may.
     Ready,
+    /// As `Draining` while another node can take VIPs over. Otherwise it holds them.
+    LastResort,
     /// It hands over its VIPs and takes no new ones.
     Draining,
     /// It is unhealthy or has no data plane. It releases all VIPs at once.
@@ -70,8 +76,35 @@ pub struct ClusterLiveness {
     pub peers: BTreeMap<u8, AliveNodes>,
     /// Peers that report that they hold no VIPs, because they drain or are unhealthy.
     pub unwilling: AliveNodes,
+    /// Peers whose XDP replies, but whose agent is inactive.
+    pub without_agent: AliveNodes,
     /// Eligibility of this node.
     pub eligibility: Eligibility,
+}
+
+impl ClusterLiveness {
+    /// Returns whether this node should attract traffic, by holding VIPs or by announcing routes.
+    pub fn should_serve(&self) -> bool {
+        match self.eligibility {
+            Eligibility::Ready => true,
+            Eligibility::LastResort => !self.peers.keys().any(|peer| self.can_take_over(*peer)),
+            Eligibility::Draining | Eligibility::Ineligible => false,
+        }
+    }
+
+    /// Returns whether a peer takes a VIP over when the nodes before it are out.
+    pub fn can_take_over(&self, peer: u8) -> bool {
+        self.has_vote(peer) && !self.unwilling.is_alive(peer)
+    }
+
+    fn has_vote(&self, node: u8) -> bool {
+        self.alive.is_alive(node) && !self.without_agent.is_alive(node)
+    }
+
+    /// Returns the peers that do not consider a node alive.
+    fn suspecting(&self, node: u8) -> impl Iterator<Item = u8> {
+        self.peers.iter().filter(move |(_, alive)| !alive.is_alive(node)).map(|(peer, _)| *peer)
+    }
 }
 
 /// What the caller must do.
@@ -124,7 +157,7 @@ impl VipState {
 pub enum ShouldHold {
     /// No: another node should, or this node is not in the plan.
     Other,
-    /// Probably yes, but no majority is in sight.
+    /// Yes, if no other node answers for it.
     Perhaps,
     /// Yes.
     Mine,
@@ -139,6 +172,10 @@ pub struct VipStateMachine {
     vips: BTreeMap<IpAddr, (Vec<u8>, VipState)>,
     /// When a draining node releases its remaining VIPs.
     give_up: Option<Instant>,
+    /// VIPs that this node holds since their holder is alive but does not answer.
+    standing_in: BTreeSet<IpAddr>,
+    /// When each VIP was announced in reply to another node, within the hold-down.
+    defended: BTreeMap<IpAddr, Instant>,
 }
 
 impl VipStateMachine {
@@ -147,7 +184,15 @@ impl VipStateMachine {
     pub fn new(me: u8, timing: Timing, plan: &HolderPlan, held: &BTreeSet<IpAddr>) -> Self {
         let state = |vip| if held.contains(vip) { VipState::Held } else { VipState::Off };
         let vips = plan.iter().map(|(vip, ranks)| (*vip, (ranks.clone(), state(vip)))).collect();
-        Self { me, timing, view: ClusterLiveness::default(), vips, give_up: None }
+        Self {
+            me,
+            timing,
+            view: ClusterLiveness::default(),
+            vips,
+            give_up: None,
+            standing_in: BTreeSet::new(),
+            defended: BTreeMap::new(),
+        }
     }
 
     /// Returns the states of all VIPs.
@@ -156,19 +201,23 @@ impl VipStateMachine {
     }
 
     /// Applies a new view of the cluster.
-    pub fn handle_view(&mut self, view: ClusterLiveness, now: Instant) -> Vec<VipAction> {
+    pub fn handle_view(&mut self, mut view: ClusterLiveness, now: Instant) -> Vec<VipAction> {
+        if view.eligibility == Eligibility::LastResort && !view.should_serve() {
+            view.eligibility = Eligibility::Draining;
+        }
         let old = std::mem::replace(&mut self.view, view);
         let has_new_node =
             |from: &AliveNodes, to: &AliveNodes| from.words.iter().zip(to.words).any(|(from, to)| to & !from != 0);
         let gained = has_new_node(&old.alive, &self.view.alive);
         let lost = has_new_node(&self.view.alive, &old.alive) || has_new_node(&old.unwilling, &self.view.unwilling);
+        let was_suspected = old.suspecting(self.me).ne(self.view.suspecting(self.me));
         let draining = self.view.eligibility == Eligibility::Draining;
         self.give_up = if draining { self.give_up.or(Some(now + self.timing.damping)) } else { None };
         let mut actions = Vec::new();
         self.update_all(|machine, vip, ranks, state| {
             let next = machine.after_change(vip, ranks, state, lost, now, &mut actions);
-            // The returned node may have learned another holder in the meantime.
-            if gained && next == VipState::Held && state == VipState::Held {
+            // Clients may have the address of a node that was away, has just failed, or has suspected this one.
+            if (gained || lost || was_suspected) && next == VipState::Held && state.holds() {
                 actions.push(VipAction::Announce(vip));
             }
             next
@@ -204,6 +253,15 @@ impl VipStateMachine {
                 actions.push(VipAction::Release(vip));
                 self.idle_state()
             }
+            // Another node announces the VIP. Without a majority, both would reply to each other for ever.
+            VipState::Held if self.should_hold(ranks) == ShouldHold::Mine => {
+                self.defended.retain(|_, at| now < *at + self.timing.damping);
+                self.defended.entry(vip).or_insert_with(|| {
+                    actions.push(VipAction::Announce(vip));
+                    now
+                });
+                VipState::Held
+            }
             // A late answer, or one to another node's probe.
             other => other,
         };
@@ -211,6 +269,24 @@ impl VipStateMachine {
             *state = next;
         }
         actions
+    }
+
+    /// Returns the VIPs that this node would take over next. It must watch whether their holders answer.
+    pub fn watched(&self) -> BTreeSet<IpAddr> {
+        let is_next = |ranks: &[u8]| {
+            let mut able = ranks.iter().filter(|node| **node == self.me || self.view.can_take_over(**node));
+            able.nth(1) == Some(&self.me)
+        };
+        let watched = self.vips.iter().filter(|(_, (ranks, state))| *state == VipState::Standby && is_next(ranks));
+        watched.map(|(vip, _)| *vip).collect()
+    }
+
+    /// Handles a watched VIP for which no node answers. This node holds it until another one answers.
+    pub fn handle_silence(&mut self, vip: IpAddr, now: Instant) -> Vec<VipAction> {
+        let Some((_, state @ VipState::Standby)) = self.vips.get_mut(&vip) else { return Vec::new() };
+        *state = VipState::Releasing(self.timing.probes, now + self.timing.damping);
+        self.standing_in.insert(vip);
+        vec![VipAction::Hold(vip), VipAction::Announce(vip)]
     }
 
     /// Handles the timers that are due. Call it at the time that [`VipStateMachine::due`] returns.
@@ -233,6 +309,7 @@ impl VipStateMachine {
         for (vip, (ranks, state)) in &mut vips {
             *state = next(self, *vip, ranks, *state);
         }
+        self.standing_in.retain(|vip| matches!(vips.get(vip), Some((_, VipState::Releasing(..)))));
         self.vips = vips;
     }
 
@@ -270,7 +347,7 @@ impl VipStateMachine {
             }
             (Eligibility::Draining, VipState::Releasing(..)) => return state,
             (Eligibility::Draining, _) => return VipState::Off,
-            (Eligibility::Ready, _) => {}
+            (Eligibility::Ready | Eligibility::LastResort, _) => {}
         }
         match (state, self.should_hold(ranks)) {
             (VipState::Held, ShouldHold::Other) => VipState::Releasing(all, now + 2 * self.timing.damping),
@@ -312,7 +389,13 @@ impl VipStateMachine {
             // No successor has answered yet.
             VipState::Releasing(0, _) if self.give_up.is_some() => self.probe_before_releasing(vip, all, now, actions),
             VipState::Releasing(0, _) => VipState::Releasing(all, now + self.timing.damping),
-            VipState::Releasing(left, _) => self.probe_before_releasing(vip, left, now, actions),
+            VipState::Releasing(left, _) => {
+                // A holder whose interface works again must learn that clients have this node's address.
+                if left == all && self.standing_in.contains(&vip) {
+                    actions.push(VipAction::Announce(vip));
+                }
+                self.probe_before_releasing(vip, left, now, actions)
+            }
             other => other,
         }
     }
@@ -329,33 +412,38 @@ impl VipStateMachine {
 
     /// Returns whether this node should hold a VIP: all better-ranked nodes are out.
     fn should_hold(&self, ranks: &[u8]) -> ShouldHold {
+        if self.view.eligibility == Eligibility::LastResort {
+            return ShouldHold::Perhaps;
+        }
         let Some(rank) = ranks.iter().position(|node| *node == self.me) else { return ShouldHold::Other };
         let Some(better) = ranks.get(..rank) else { return ShouldHold::Other };
         let quorum = self.has_quorum();
+        let mut is_sure = quorum;
         for &node in better.iter().filter(|node| self.view.members.contains(node)) {
             let is_out = self.view.unwilling.is_alive(node)
                 || match quorum {
                     true => self.is_majority(|member| self.suspects(member, node)),
                     false => !self.view.alive.is_alive(node),
                 };
-            if !is_out {
+            if !is_out && !self.view.without_agent.is_alive(node) {
                 return ShouldHold::Other;
             }
+            is_sure &= is_out;
         }
-        if quorum { ShouldHold::Mine } else { ShouldHold::Perhaps }
+        if is_sure { ShouldHold::Mine } else { ShouldHold::Perhaps }
     }
 
-    /// Returns whether a member is known to suspect a node. Members that are not alive have no vote.
+    /// Returns whether a member is known to suspect a node.
     fn suspects(&self, member: u8, node: u8) -> bool {
         if member == self.me {
             return !self.view.alive.is_alive(node);
         }
-        let heard = self.view.peers.get(&member).filter(|_| self.view.alive.is_alive(member) && member != node);
+        let heard = self.view.peers.get(&member).filter(|_| self.view.has_vote(member) && member != node);
         heard.is_some_and(|view| !view.is_alive(node))
     }
 
     fn has_quorum(&self) -> bool {
-        self.is_majority(|member| self.view.alive.is_alive(member))
+        self.is_majority(|member| self.view.has_vote(member))
     }
 
     fn is_majority(&self, agrees: impl Fn(u8) -> bool) -> bool {

@@ -19,12 +19,16 @@ use super::plan::{self, HolderPlan};
 use super::schedule::AnnouncementSchedule;
 use super::segment::{self, Segment};
 use super::state_machine::{ClusterLiveness, Timing, VipAction, VipStateMachine};
+use super::watch::HolderWatch;
 use crate::config::{Advertise, Config};
 use crate::dataplane::address::{address, ip, mac_bytes};
 use crate::dataplane::load;
 use crate::dataplane::maps::{Maps, MapsError, read, written};
 use crate::event_log::{EventLog, Kind};
 use crate::liveness::be_real_time;
+
+/// Least time between two new sockets of a failing interface. Closing a packet socket takes many milliseconds.
+const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Part of the configuration that the thread needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -138,6 +142,9 @@ struct VipThread {
     machine: VipStateMachine,
     segments: BTreeMap<String, Segment>,
     announcements: AnnouncementSchedule,
+    watch: HolderWatch,
+    /// Interfaces on which the last frame could not be sent, and when their sockets may be opened again.
+    failing: BTreeMap<String, Instant>,
     event_log: EventLog,
 }
 
@@ -146,7 +153,16 @@ impl VipThread {
         let held = held(&maps)?;
         let machine = VipStateMachine::new(settings.me, settings.timing, &settings.plan, &held);
         let announcements = AnnouncementSchedule::new(Instant::now());
-        let mut worker = Self { settings, maps, machine, segments: BTreeMap::new(), announcements, event_log };
+        let mut worker = Self {
+            settings,
+            maps,
+            machine,
+            segments: BTreeMap::new(),
+            announcements,
+            watch: HolderWatch::new(Instant::now()),
+            failing: BTreeMap::new(),
+            event_log,
+        };
         let not_planned = |vip: &IpAddr| !worker.settings.plan.contains_key(vip);
         for vip in held.into_iter().filter(not_planned).collect::<Vec<_>>() {
             worker.release(vip)?;
@@ -174,6 +190,7 @@ impl VipThread {
             self.listen();
             let actions = self.machine.handle_time(Instant::now());
             self.act(actions);
+            self.watch_holders();
             self.announce();
             self.sleep(wake);
         }
@@ -243,7 +260,22 @@ impl VipThread {
     fn listen(&mut self) {
         let claimed: BTreeSet<IpAddr> = self.segments.values().flat_map(Segment::claimed_addresses).collect();
         for vip in claimed {
+            self.watch.forget(vip);
             let actions = self.machine.handle_answer(vip, Instant::now());
+            self.act(actions);
+        }
+    }
+
+    fn watch_holders(&mut self) {
+        let now = Instant::now();
+        if now < self.watch.due() {
+            return;
+        }
+        let round = self.watch.run_round(&self.machine.watched(), now);
+        self.act(round.probes.into_iter().map(VipAction::Probe).collect());
+        for vip in round.silent {
+            tracing::warn!(%vip, "holder is alive but does not answer for the VIP: check the interface on both nodes");
+            let actions = self.machine.handle_silence(vip, now);
             self.act(actions);
         }
     }
@@ -254,18 +286,26 @@ impl VipThread {
         }
     }
 
-    /// Does something on the segment of a VIP. After an error, the segment's sockets are opened again next time.
+    /// Does something on the segment of a VIP. After an error, the segment's sockets are opened again.
     fn on_segment(&mut self, what: &str, vip: IpAddr, act: impl FnOnce(&mut Segment) -> io::Result<()>) {
         let Some(name) = self.settings.interfaces.get(&vip).cloned() else { return };
         let result = match self.segments.contains_key(&name) {
             true => Ok(()),
             false => self.open_segment(&name),
         };
-        let result = result.and_then(|()| self.segments.get_mut(&name).map_or(Ok(()), act));
-        if let Err(error) = result {
-            tracing::warn!(%vip, interface = name, %error, "cannot {what} the VIP");
-            self.segments.remove(&name);
+        let Err(error) = result.and_then(|()| self.segments.get_mut(&name).map_or(Ok(()), act)) else {
+            self.failing.remove(&name);
+            return;
+        };
+        self.watch.forget(vip);
+        let now = Instant::now();
+        match self.failing.get(&name) {
+            None => tracing::warn!(%vip, interface = name, %error, "cannot {what} the VIP"),
+            Some(reopen_at) if now < *reopen_at => return,
+            Some(_) => {}
         }
+        self.segments.remove(&name);
+        self.failing.insert(name, now + REOPEN_INTERVAL);
     }
 
     fn open_segments(&mut self) {
@@ -297,7 +337,8 @@ impl VipThread {
     }
 
     fn sleep(&self, wake: &OwnedFd) {
-        let due = self.announcements.due().into_iter().chain(self.machine.due()).min();
+        let watch = (!self.settings.plan.is_empty()).then(|| self.watch.due());
+        let due = [self.announcements.due(), self.machine.due(), watch].into_iter().flatten().min();
         let left = due.map(|at| at.saturating_duration_since(Instant::now()));
         let sockets = self.segments.values().flat_map(Segment::descriptors);
         let poll = |fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 };

@@ -31,6 +31,10 @@ pub(super) const REPLY_TIMEOUT_DIVISOR: u32 = 4;
 /// Shortest time limit for a heartbeat reply.
 pub(super) const REPLY_TIMEOUT_MIN: Duration = Duration::from_micros(500);
 
+/// A peer whose agent is inactive for this long cannot be relied on to take a VIP over. It is less than the default
+/// timeout of heartbeats. An agent that is only busy costs some probes.
+const AGENT_LATE_MS: u32 = 250;
+
 /// The state of the peers and of this node. All times are monotonic, in ns.
 pub struct LivenessController {
     detector: FailureDetector,
@@ -439,13 +443,15 @@ impl LivenessController {
         let mut view = voices(maps, &self.links, self.timeout, time);
         view.members.extend(config.members.iter().map(|member| member.id).chain([self.me]));
         view.alive.set(self.me, true);
-        let drains = self.drains
-            || self.hands_over
-            || config.members.iter().any(|member| member.id == self.me && !member.enabled);
-        view.eligibility = match (attached && self.own != SelfState::Syncing, drains) {
-            (false, _) => Eligibility::Ineligible,
-            (true, true) => Eligibility::Draining,
-            (true, false) => Eligibility::Ready,
+        let is_disabled = config.members.iter().any(|member| member.id == self.me && !member.enabled);
+        view.eligibility = if !attached || self.own == SelfState::Syncing {
+            Eligibility::Ineligible
+        } else if self.is_removed || is_disabled {
+            Eligibility::Draining
+        } else if self.drains || self.hands_over {
+            Eligibility::LastResort
+        } else {
+            Eligibility::Ready
         };
         view
     }
@@ -461,8 +467,9 @@ pub(super) fn voices(maps: &impl LivenessTables, links: &[(u8, u8)], timeout: u6
         }
         let peer_view = AliveNodes { words: std::array::from_fn(|word| heard.view[word].load()) };
         view.peers.insert(*node, peer_view);
-        let peer_state = NodeStatus::of(heard.node_status.load()).state;
-        view.unwilling.set(*node, peer_state == state::DRAINING);
+        let status = NodeStatus::of(heard.node_status.load());
+        view.unwilling.set(*node, status.state == state::DRAINING);
+        view.without_agent.set(*node, status.agent_age >= AGENT_LATE_MS);
     }
     view
 }

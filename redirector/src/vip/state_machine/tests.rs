@@ -21,6 +21,7 @@ fn view(alive: &[u8], seen_by_3: &[u8]) -> ClusterLiveness {
         alive: nodes(alive.iter().copied()),
         peers: [(3, nodes(seen_by_3.iter().copied()))].into(),
         unwilling: AliveNodes::default(),
+        without_agent: AliveNodes::default(),
         eligibility: Eligibility::Ready,
     }
 }
@@ -119,7 +120,16 @@ const TABLE: [(Event, [(Named, &str); 8]); 9] = [
     ),
     (
         Event::Suspect,
-        [(Probing, "P"), (Held, "HA"), (Probing, ""), (Asked, ""), (Probing, "P"), (Held, ""), (Held, ""), (Held, "")],
+        [
+            (Probing, "P"),
+            (Held, "HA"),
+            (Probing, ""),
+            (Asked, ""),
+            (Probing, "P"),
+            (Held, "A"),
+            (Held, "A"),
+            (Held, "A"),
+        ],
     ),
     (
         Event::SuspectToMe,
@@ -136,7 +146,16 @@ const TABLE: [(Event, [(Named, &str); 8]); 9] = [
     ),
     (
         Event::Unwilling,
-        [(Probing, "P"), (Held, "HA"), (Probing, ""), (Asked, ""), (Probing, "P"), (Held, ""), (Held, ""), (Held, "")],
+        [
+            (Probing, "P"),
+            (Held, "HA"),
+            (Probing, ""),
+            (Asked, ""),
+            (Probing, "P"),
+            (Held, "A"),
+            (Held, "A"),
+            (Held, "A"),
+        ],
     ),
     (
         Event::Alone,
@@ -146,9 +165,9 @@ const TABLE: [(Event, [(Named, &str); 8]); 9] = [
             (Probing, ""),
             (Asked, ""),
             (Probing, "P"),
-            (Held, ""),
-            (Held, ""),
-            (Held, ""),
+            (Held, "A"),
+            (Held, "A"),
+            (Held, "A"),
         ],
     ),
     (
@@ -356,4 +375,52 @@ fn vip_held_before_the_start_stays_held() {
     let mut machine = VipStateMachine::new(ME, TIMING, &plan, &[VIP].into());
     assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), now)), "A");
     assert!(machine.vips[&VIP].1.holds());
+}
+
+#[test]
+fn only_nodes_that_can_act_keep_this_one_from_holding() {
+    use Eligibility::{Draining, LastResort, Ready};
+    let all = &[1, 2, 3][..];
+    // Node 3 always reports that all nodes are alive.
+    for (label, ranks, alive, without_agent, eligibility, expected) in [
+        ("the frozen view of node 3 has no vote", &[1, ME, 3][..], &[2, 3][..], Some(3), Ready, Probing),
+        ("node 3 cannot take over", &[1, 3, ME], &[2, 3], Some(3), Ready, Probing),
+        ("node 1 may still hold it", &[1, ME, 3], all, Some(1), Ready, Probing),
+        ("the holder is well", &[1, 3, ME], all, Some(3), Ready, Standby),
+        ("drained, and alone", &[1, 3], &[2], None, LastResort, Probing),
+        ("drained, and the last agent", &[1, 3], &[2, 3], Some(3), LastResort, Probing),
+        ("drained, and node 3 is well", &[1, 3], &[2, 3], None, LastResort, Off),
+        ("removed, and alone", &[1, 3], &[2], None, Draining, Off),
+    ] {
+        let now = Instant::now();
+        let mut machine = machine(Standby, now);
+        machine.vips.insert(VIP, (ranks.to_vec(), VipState::Standby));
+        machine
+            .handle_view(ClusterLiveness { without_agent: nodes(without_agent), eligibility, ..view(alive, all) }, now);
+        assert_eq!(named(machine.vips[&VIP].1), expected, "{label}");
+    }
+}
+
+#[test]
+fn holder_announces_again_whenever_another_may_have() {
+    let now = Instant::now();
+    let mut machine = machine(Held, now);
+    machine.vips.insert(VIP, (vec![ME, 1, 3], VipState::Held));
+    machine.handle_view(view(&[1, 2, 3], &[1, 3]), now);
+    assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "A", "it was suspected");
+    assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "", "nothing has changed");
+    let claims = [now, now, now + TIMING.damping].map(|at| initials(&machine.handle_answer(VIP, at)));
+    assert_eq!(claims, ["A", "", "A"], "another node announces it");
+}
+
+#[test]
+fn first_successor_stands_in_until_the_holder_answers() {
+    let mut now = Instant::now();
+    let mut machine = machine(Standby, now);
+    assert_eq!(machine.watched(), [VIP].into());
+    assert_eq!(initials(&machine.handle_silence(VIP, now)), "HA");
+    assert_eq!([(); 5].map(|()| wait(&mut machine, &mut now)), ["AP", "P", "P", "", "AP"]);
+    assert_eq!(initials(&machine.handle_answer(VIP, now)), "R");
+    machine.handle_plan(&HolderPlan::from([(VIP, vec![1, 3, ME])]), now);
+    assert_eq!(machine.watched(), [].into());
 }

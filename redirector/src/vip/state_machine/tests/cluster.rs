@@ -49,6 +49,7 @@ impl Cluster {
                     .filter(|other| near(other) && self.eligibility[*other] != Eligibility::Ready)
                     .map(|other| other as u8 + 1),
             ),
+            without_agent: AliveNodes::default(),
             eligibility: self.eligibility[node],
         }
     }

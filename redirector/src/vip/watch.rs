@@ -1,0 +1,101 @@
+//! Finds VIPs for which no node answers. It uses no clock or socket.
+//!
+//! Heartbeats show that a holder is alive, not that the interface of its VIPs works. So each node probes for the VIPs
+//! that it would take over next. Probes are broadcasts, so it asks for one VIP at a time until one stays unanswered.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+/// Time between two rounds of probes.
+const INTERVAL: Duration = Duration::from_millis(200);
+/// Unanswered probes in a row after which a VIP is silent. Default heartbeats notice a death much sooner.
+const MISSES: u8 = 4;
+/// Further VIPs in each round while a holder seems silent. With the repeated probes, a switch gets 500 per second.
+const BATCH: usize = 25;
+
+/// The result of a round.
+#[derive(Debug, Default)]
+pub(super) struct Round {
+    /// VIPs to probe for now.
+    pub(super) probes: Vec<IpAddr>,
+    /// VIPs for which no node answers.
+    pub(super) silent: Vec<IpAddr>,
+}
+
+/// The open probes of a node.
+#[derive(Debug)]
+pub(super) struct HolderWatch {
+    /// Number of probes since the last answer.
+    unanswered: BTreeMap<IpAddr, u8>,
+    /// Position of the next VIP to ask for.
+    turn: usize,
+    due: Instant,
+}
+
+impl HolderWatch {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { unanswered: BTreeMap::new(), turn: 0, due: now }
+    }
+
+    /// Returns when the next round is due.
+    pub(super) fn due(&self) -> Instant {
+        self.due
+    }
+
+    /// Forgets the open probes of a VIP: a node has answered, or they could not be sent.
+    pub(super) fn forget(&mut self, vip: IpAddr) {
+        self.unanswered.remove(&vip);
+    }
+
+    /// Runs a round for the VIPs that this node watches now.
+    pub(super) fn run_round(&mut self, watched: &BTreeSet<IpAddr>, now: Instant) -> Round {
+        self.due = now + INTERVAL;
+        self.unanswered.retain(|vip, _| watched.contains(vip));
+        let further = if self.unanswered.values().any(|probes| *probes > 1) { BATCH } else { 1 };
+        for vip in watched.iter().cycle().skip(self.turn).take(further) {
+            self.unanswered.entry(*vip).or_default();
+        }
+        self.turn = (self.turn + further) % watched.len().max(1);
+        let mut round = Round::default();
+        for (vip, probes) in &mut self.unanswered {
+            *probes += 1;
+            if *probes > MISSES { round.silent.push(*vip) } else { round.probes.push(*vip) }
+        }
+        self.unanswered.retain(|_, probes| *probes <= MISSES);
+        round
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs 20 rounds over 100 VIPs. Returns the number of probes, and the last bytes of the silent VIPs.
+    fn watch(answers: impl Fn(u32, u8) -> bool) -> (usize, BTreeSet<u8>) {
+        let mut vips: BTreeMap<IpAddr, u8> = (0..100).map(|last| (IpAddr::from([192, 0, 2, last]), last)).collect();
+        let (mut watch, mut probes, mut silent) = (HolderWatch::new(Instant::now()), 0, BTreeSet::new());
+        for number in 0..20 {
+            let round = watch.run_round(&vips.keys().copied().collect(), watch.due());
+            probes += round.probes.len();
+            round.probes.into_iter().filter(|vip| answers(number, vips[vip])).for_each(|vip| watch.forget(vip));
+            silent.extend(round.silent.iter().filter_map(|vip| vips.remove(vip)));
+        }
+        (probes, silent)
+    }
+
+    #[test]
+    fn healthy_holders_cost_one_probe_per_round() {
+        assert_eq!(watch(|_, _| true), (20, BTreeSet::new()));
+    }
+
+    #[test]
+    fn three_lost_probes_move_nothing() {
+        assert_eq!(watch(|round, _| round % 4 == 3).1, BTreeSet::new());
+    }
+
+    #[test]
+    fn all_vips_of_a_silent_holder_are_found() {
+        assert_eq!(watch(|_, last| last % 2 == 1).1, (0..100).step_by(2).collect());
+    }
+}
