@@ -55,7 +55,7 @@ reasons! {
     IcmpEchoPass "icmp-echo-pass" Pass "An echo request to a VIP whose `icmp_echo` is `pass`.";
     Served "served" Transmit "Sent to its backend.";
     Forwarded "forwarded" Transmit "Forwarded to the slot's owner.";
-    ForwardedFinal "forwarded-final" Transmit "An unknown flow, forwarded to the slot's previous owner.";
+    ForwardedFinal "forwarded-final" Transmit "Forwarded to the slot's previous owner, or on a detour to the backend.";
     ArpReplySent "arp-reply-sent" Transmit "Replied to an ARP request for a VIP that this node holds.";
     NdReplySent "nd-reply-sent" Transmit "Replied to a neighbour solicitation for a VIP that this node holds.";
     IcmpEchoReplySent "icmp-echo-reply-sent" Transmit "Replied to an echo request to a VIP.";
@@ -107,7 +107,7 @@ reasons! {
     FlowBucketFull "flow-bucket-full" Pass "A flow was served but not inserted: its bucket is full of assured flows.";
     FlowEvicted "flow-evicted" Pass "A new flow replaced an unassured or expired one.";
     FlowInserted "flow-inserted" Pass "A new flow was inserted.";
-    NoPathAlive "no-path-alive" Pass "No path of the backend is alive; the fallback path was used.";
+    NoPathAlive "no-path-alive" Pass "No path of the backend is alive; a detour or the fallback path was used.";
     FlowEventLost "flow-event-lost" Pass "A flow event was lost: the ring buffer to the agent is full.";
     FlowReset "flow-reset" Pass "The backend of a TCP flow is down; its client got a reset.";
     FlowRedispatched "flow-redispatched" Pass "A new flow got another backend, since its own is suspect.";

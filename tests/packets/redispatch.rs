@@ -15,10 +15,10 @@ const REDISPATCHED: &[Reason] = &[Reason::FlowInserted, Reason::FlowRedispatched
 const STAYS: &[Reason] = &[Reason::NoPathAlive];
 const STAYS_NEW: &[Reason] = &[Reason::FlowInserted, Reason::NoPathAlive];
 
-/// Node 1 as the owner of all slots. These backends are suspect: all their paths are down.
+/// Node 1 as the only owner of all slots. These backends are suspect: all their paths are down.
 fn owner_without(down: &[&str]) -> MemoryTables {
     let mut tables = node::node(1);
-    ranks([1, 2, 0, 0])(&mut tables);
+    ranks([1, 0, 0, 0])(&mut tables);
     tables.desired.slots.iter_mut().for_each(|slot| slot.version = 7);
     down.iter().for_each(|name| take_down(&mut tables, name));
     tables
@@ -207,4 +207,36 @@ fn only_owner_redispatches_and_fragments_follow_the_first() {
         let done = send(&tables, later);
         assert_eq!((done.verdict.reason, done.context.backend), (Reason::Served, first.context.backend));
     }
+}
+
+const ALL: [&str; 3] = ["l2/a", "l2/b", "l2/c"];
+
+#[test]
+fn node_without_a_path_forwards_to_another_owner() {
+    let detour = Reason::ForwardedFinal;
+    for (label, order, from, expected) in [
+        ("from a client", [1, 2, 3, 0], None, (detour, 2)),
+        ("not back to the sender", [1, 2, 3, 0], Some(node::mac(2, 0)), (detour, 3)),
+        ("only the sender is left", [1, 2, 0, 0], Some(node::mac(2, 0)), (detour, 2)),
+        ("final already", [1, 2, 3, 0], Some(node::final_mac(2, 0)), (Reason::Served, 1)),
+        ("no other node", [1, 0, 0, 0], None, (Reason::Served, 1)),
+    ] {
+        let mut tables = owner_without(&ALL);
+        ranks(order)(&mut tables);
+        let packet = from.into_iter().fold(tcp_of(&tables, HTTPS, "l2/a", 0).syn(), Packet::from);
+        let done = send(&tables, &packet.bytes());
+        assert_eq!((done.verdict.reason, done.context.owner), expected, "{label}");
+    }
+}
+
+#[test]
+fn flow_that_opens_on_a_detour_keeps_its_backend_afterwards() {
+    let mut tables = owner_without(&["l2/a"]);
+    ranks([1, 2, 0, 0])(&mut tables);
+    let packet = tcp_of(&tables, HTTPS, "l2/a", 0);
+    served(&tables, "the first SYN, which is lost", &packet.clone().syn(), REDISPATCHED);
+    ALL.iter().for_each(|name| take_down(&mut tables, name));
+    assert_eq!(send(&tables, &packet.clone().syn().bytes()).verdict.reason, Reason::ForwardedFinal);
+    tables.paths_off.clear();
+    stays(&tables, "as node 2 has chosen", &packet, "l2/a", &[]);
 }

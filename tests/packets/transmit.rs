@@ -135,9 +135,15 @@ fn first_alive_path_is_used_or_best_fallback() {
             &[Reason::NoPathAlive],
         ),
     ] {
-        case(label, &v4(6)).with(with_down(ranks)).leaves(Reason::Served, interface, notes, |out| {
-            assert_eq!((out.to, out.from, &out.tags[..]), (to, mac(1, interface), tags));
-        });
+        // Another owner would get the packet on a detour.
+        case(label, &v4(6)).with(super::ranks([1, 0, 0, 0])).with(with_down(ranks)).leaves(
+            Reason::Served,
+            interface,
+            notes,
+            |out| {
+                assert_eq!((out.to, out.from, &out.tags[..]), (to, mac(1, interface), tags));
+            },
+        );
     }
     let unresolved = |tables: &mut MemoryTables| tables.neighbours.borrow_mut().clear();
     case("next hop unresolved", &v4(6)).with(unresolved).ends(Reason::NextHopUnresolved, &[]);

@@ -4,7 +4,7 @@ use aya_ebpf::programs::XdpContext;
 use redirector_ebpf::abi::program;
 use redirector_ebpf::packet::Frame;
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
-use redirector_ebpf::pipeline::{PacketContext, neighbour, path, redispatch};
+use redirector_ebpf::pipeline::{PacketContext, detour, neighbour, path, redispatch};
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::trace::switch;
 use redirector_ebpf::tables::{Tables, XdpInterface};
@@ -33,6 +33,14 @@ fn find_redispatch(ctx: &XdpContext) -> u64 {
     let Some(context) = maps::PACKET_CONTEXT.get_ptr(0) else { return 0 };
     // SAFETY: a per-CPU value that no other program uses.
     redispatch::find_redispatch(&MapTables::new(ctx), unsafe { &*context }).word()
+}
+
+/// Finds the node for a detour of the current packet. Not inlined, since it needs stack.
+#[inline(never)]
+fn find_detour(ctx: &XdpContext) -> u32 {
+    let Some(context) = maps::PACKET_CONTEXT.get_ptr(0) else { return 0 };
+    // SAFETY: as above.
+    detour::find_detour(&MapTables::new(ctx), unsafe { &*context }).into()
 }
 
 /// Moves the current packet's flow to this backend. Separate from the search, since both together need too much stack.
@@ -83,6 +91,11 @@ impl Subprograms for MapTables<'_> {
     #[inline(always)]
     fn find_redispatch(&self, _: &PacketContext) -> u64 {
         find_redispatch(self.ctx)
+    }
+
+    #[inline(always)]
+    fn find_detour(&self, _: &PacketContext) -> u8 {
+        find_detour(self.ctx) as u8
     }
 
     #[inline(always)]

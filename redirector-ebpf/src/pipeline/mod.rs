@@ -7,6 +7,7 @@ pub mod admission;
 mod context;
 mod decide;
 mod destination;
+pub mod detour;
 pub mod fast_path;
 pub mod flow;
 pub mod fragment;

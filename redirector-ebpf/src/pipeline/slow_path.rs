@@ -193,7 +193,17 @@ fn serve<T: Subprograms>(
         Decision::Reset(_) => return reset_client(tables, context),
     };
     context.has_flow_entry = matches!(decision, Decision::Known(..) | Decision::Reopened(..));
-    select_path(tables, context, service, backend)
+    let destination = select_path(tables, context, service, backend)?;
+    let via = tables.find_detour(context);
+    if via == 0 {
+        return Ok(destination);
+    }
+    // The other node chooses by the Maglev entry. An earlier SYN may have been redispatched while paths failed.
+    if context.is_new_flow && context.backend != lookup.maglev_entry.backend() {
+        tables.reassign_flow(context, lookup.maglev_entry.backend());
+    }
+    (context.owner, context.backend) = (via, 0);
+    Ok(Destination::Node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal))
 }
 
 /// Denies a packet. Replies to its sender if configured, but never to fragments or ICMP.

@@ -23,6 +23,8 @@ pub trait Subprograms: Tables {
     fn fallback_path(&self, paths: u64) -> u8;
     /// [`find_redispatch`](super::redispatch::find_redispatch), as a word.
     fn find_redispatch(&self, context: &PacketContext) -> u64;
+    /// [`find_detour`](super::detour::find_detour).
+    fn find_detour(&self, context: &PacketContext) -> u8;
     /// [`reassign_flow`](super::redispatch::reassign_flow).
     fn reassign_flow(&self, context: &PacketContext, backend: u16) -> bool;
     /// [`handle_neighbour_frame`](super::neighbour::handle_neighbour_frame).

@@ -10,7 +10,7 @@ use redirector_ebpf::abi::SOURCE_CELLS;
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::packet::{Address, Frame, Head, HeadMut, Packet, Tuple, Wire};
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
-use redirector_ebpf::pipeline::{PacketContext, neighbour, path, redispatch, transmit_packet};
+use redirector_ebpf::pipeline::{PacketContext, detour, neighbour, path, redispatch, transmit_packet};
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, WAYS};
 use redirector_ebpf::tables::flow_event::FlowEvent;
@@ -432,6 +432,10 @@ impl Subprograms for MemoryTables {
 
     fn find_redispatch(&self, context: &PacketContext) -> u64 {
         redispatch::find_redispatch(self, context).word()
+    }
+
+    fn find_detour(&self, context: &PacketContext) -> u8 {
+        detour::find_detour(self, context)
     }
 
     fn reassign_flow(&self, context: &PacketContext, backend: u16) -> bool {

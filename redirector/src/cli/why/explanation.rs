@@ -273,6 +273,9 @@ fn owner_why(tables: &MemoryTables, slot: &Slot, context: &PacketContext, lookup
     let first = owner::first_alive(slot, alive);
     let needed =
         if lookup.maglev_entry.is_migrating() { "the Maglev entry is migrating" } else { "the service is stateful" };
+    if context.verdict.reason == Reason::ForwardedFinal && context.path != 0 {
+        return "a detour: no path from this node to the backend is alive".to_owned();
+    }
     if !lookup.needs_owner {
         return "not needed: any node may serve a stateless service whose Maglev entry is not migrating".to_owned();
     }

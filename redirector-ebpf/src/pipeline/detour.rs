@@ -1,0 +1,43 @@
+//! Detour, after the choice of a path. A node that cannot reach a backend forwards its packets to another node.
+//!
+//! The cluster takes a backend out only if a majority cannot reach it. Until then, the fault may be this node's own.
+//! The packet goes to another owner of its slot, which has a copy of the flow. It is final, so it cannot circle.
+
+use super::context::PacketContext;
+use crate::abi::RANKS;
+use crate::tables::path::alive;
+use crate::tables::{BackendState, Tables};
+
+/// Returns the node for the detour of a packet whose path is chosen. 0: the packet takes that path.
+#[inline(always)]
+pub fn find_detour<T: Tables>(tables: &T, context: &PacketContext) -> u8 {
+    find(tables, context).unwrap_or(0)
+}
+
+#[inline(always)]
+fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
+    if tables.path_alive(context.path) == alive::ON {
+        return None;
+    }
+    let backend = tables.backend(context.backend)?;
+    // In both cases, most other nodes have the same trouble.
+    if backend.state > BackendState::Draining as u64 || tables.pool(backend.pool)?.is_panic_mode != 0 {
+        return None;
+    }
+    let forwarded_by = context.forwarded_by(tables);
+    if forwarded_by.is_final() {
+        return None;
+    }
+    let (node, alive) = (tables.node()?, tables.alive()?);
+    let slot = tables.slot(context.hash.slot(node.slot_mask))?;
+    let mut rank = 0;
+    while rank < RANKS {
+        let other = slot.ranks[rank];
+        if other != 0 && other != node.id && other != forwarded_by.sender() && alive.is_alive(other) {
+            return Some(other);
+        }
+        rank += 1;
+    }
+    // With two nodes, only the sender is left.
+    Some(forwarded_by.sender())
+}
