@@ -22,6 +22,7 @@ mod drain;
 mod drains;
 mod driver_drops;
 mod failover_table;
+mod half_failures;
 mod harness;
 mod interfaces;
 mod links;

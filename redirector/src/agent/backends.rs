@@ -92,6 +92,14 @@ impl BackendTracker {
         &self.found
     }
 
+    /// Returns the names of the backends that this node does not reach, although the cluster considers them healthy.
+    pub(super) fn unreached(&self) -> Vec<String> {
+        let mut found = self.found.clone();
+        found.retain(|pool, _| !self.panics.contains_key(pool));
+        let (out, removed) = (names(&self.out), names(&self.removed));
+        names(&found).into_iter().filter(|name| !out.contains(name) && !removed.contains(name)).collect()
+    }
+
     /// Returns the removed backends that this node still watches, by pool.
     pub(super) fn removed(&self) -> &Out {
         &self.removed

@@ -293,7 +293,10 @@ impl Cluster {
             let suspects = answer(node).into_iter().flat_map(|answer| &answer.suspects);
             let suspects = suspects.filter(|id| **id != node && is_alive(**id));
             status.broken_pairs.extend(suspects.map(|suspect| (name(node), name(*suspect))));
+            let failures = answer(node).into_iter().flat_map(|answer| &answer.half_failures);
+            status.half_failures.extend(failures.map(|failure| format!("{} {failure}", name(node))));
         }
+        status.redundant &= status.half_failures.is_empty();
         // Its heartbeats show a peer's cluster even if its agent cannot be reached.
         let begun = self.begun_peers().into_iter().map(name).filter(|_| status.version == 0);
         status.rivals.extend(begun);

@@ -75,6 +75,8 @@ pub struct ConsensusStatus {
     /// Pairs of live nodes of which the first suspects the second. They could not serve each other's flows.
     #[serde(default)]
     pub broken_pairs: Vec<(String, String)>,
+    /// Faults of live nodes that a detour or a stand-in makes up for, one sentence each.
+    pub half_failures: Vec<String>,
     /// Why this node cannot talk to others, or take part in consensus.
     #[serde(default)]
     pub problem: Option<String>,
@@ -187,6 +189,7 @@ impl ConsensusStatus {
             rivals: status.rivals.iter().map(|node| name(*node)).collect(),
             flows_in_sync: copied,
             broken_pairs: Vec::new(),
+            half_failures: Vec::new(),
             has_spare_voter: status.has_quorum && reachable.saturating_sub(1) * 2 > voters,
             log: LogStatus {
                 damaged: counters.damaged,

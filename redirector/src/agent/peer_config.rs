@@ -54,6 +54,8 @@ pub(super) struct ConfigAnswer {
     pub(super) cannot_vote: bool,
     /// Nodes that it does not reach by heartbeats.
     pub(super) suspects: BTreeSet<u8>,
+    /// Faults that another node, or this one, makes up for. Each continues a sentence that starts with its name.
+    pub(super) half_failures: Vec<String>,
     /// Whether some nodes lack flows that it must send them. Must be the last field: absent in format 1.
     pub(super) has_unsynced_flows: bool,
 }

@@ -192,6 +192,7 @@ impl Agent {
             problem,
             cannot_vote,
             suspects,
+            half_failures: self.half_failures(),
             has_unsynced_flows,
         }
     }

@@ -14,6 +14,7 @@ use super::active_config::ActiveConfig;
 use super::backend_drains::BackendDrains;
 use super::backends::BackendTracker;
 use super::cluster::Cluster;
+use super::config_change::summary;
 use super::consensus::ConsensusClient;
 use super::data_plane::DataPlane;
 use super::event_recorder::EventRecorder;
@@ -93,6 +94,28 @@ impl Agent {
     /// Returns what this node knows about the cluster, for VIP failover.
     pub(super) fn view(&self) -> ClusterLiveness {
         self.cluster.liveness.view(&self.config.in_force, self.host.is_attached)
+    }
+
+    /// Describes what works only by a detour or a stand-in. The cluster is not redundant then.
+    pub(super) fn half_failures(&self) -> Vec<String> {
+        let mut failures = Vec::new();
+        let unreached = self.backends.unreached();
+        if !unreached.is_empty() {
+            failures.push(format!("does not reach {}", summary(&unreached)));
+        }
+        let (view, me) = (self.view(), self.config.in_force.node.id);
+        let held = vip::held(&self.data_plane.maps).unwrap_or_default();
+        let mut stood_in = Vec::new();
+        for (vip, ranks) in self.cluster.followed().iter().flat_map(|state| &state.vips) {
+            let holder = ranks.iter().find(|node| view.can_take_over(**node));
+            if holder.is_some_and(|holder| *holder != me) && vip.parse().is_ok_and(|vip| held.contains(&vip)) {
+                stood_in.push(vip.clone());
+            }
+        }
+        if !stood_in.is_empty() {
+            failures.push(format!("holds {} until the planned holder answers", summary(&stood_in)));
+        }
+        failures
     }
 
     /// Lets the heartbeat thread notify the VIP thread directly.

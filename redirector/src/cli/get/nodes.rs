@@ -223,7 +223,7 @@ pub(super) fn show(target: &Target, output: Output) -> Result<()> {
             for (node, suspect) in &consensus.broken_pairs {
                 output.remark(&format!("{node} gets no heartbeats from {suspect}"))?;
             }
-            for problem in consensus.problem.iter().chain(&consensus.disk_problem) {
+            for problem in consensus.problem.iter().chain(&consensus.disk_problem).chain(&consensus.half_failures) {
                 output.remark(problem)?;
             }
             for node in &consensus.refused_by {
