@@ -158,10 +158,11 @@ impl Maps {
         let names = batch::read_hash::<NameKey, Name>(&self.all_names, "NAMES")?;
         let mut registry = Registry::new(names.iter().map(|(key, name)| (*key, name_text(name))));
         let ids = |kind: u32| names.iter().filter(move |(key, _)| key.kind == kind).map(|(key, _)| key.id as u16);
-        let paths: Vec<Path> = whole_array(&self.all_paths, "PATHS")?;
+        let used = |kind: u32| ids(kind).max().map_or(0, |last| u32::from(last) + 1);
+        let paths: Vec<Path> = batch::read_array(&self.all_paths, used(kind::PATH), "PATHS")?;
         let path = |id: u16| Some((id, *paths.get(usize::from(id))?));
         registry.paths = Arc::new(ids(kind::PATH).filter_map(path).collect());
-        let backends: Vec<Backend> = whole_array(&self.all_backends, "BACKENDS")?;
+        let backends: Vec<Backend> = batch::read_array(&self.all_backends, used(kind::BACKEND), "BACKENDS")?;
         let backend = |id: u16| Some((id, *backends.get(usize::from(id))?));
         registry.backends = Arc::new(ids(kind::BACKEND).filter_map(backend).collect());
         if registry.has_repeated_names(kind::PATH) {
