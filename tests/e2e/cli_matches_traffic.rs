@@ -108,6 +108,9 @@ pub(crate) fn committed_state<'a>(nodes: &'a BTreeMap<String, Node>, of: &str) -
 pub(crate) fn ensure_why_matches_packets(cluster: &Cluster, at: &str) -> Result<()> {
     cluster.lab.steer(VIPS4, &[at])?;
     cluster.lab.steer(VIPS6, &[at])?;
+    // A change of the tables excuses no failed request.
+    let load = Load::new(targets(&cluster.config, HTTP_PORT), 5 * CONNECTIONS, Duration::from_millis(200));
+    ensure_all_ok(&cluster.lab.client().run(|| load.run())?)?;
     with_stable_tables(cluster, at, || compare_why_with_packets(cluster, at))
         .with_context(|| format!("connections that enter at {at}"))
 }
@@ -147,9 +150,7 @@ fn tables(cluster: &Cluster, node: &str) -> Result<SeenTables> {
 
 fn compare_why_with_packets(cluster: &Cluster, at: &str) -> Result<()> {
     let targets = targets(&cluster.config, HTTP_PORT);
-    let load = Load::new(targets.clone(), 5 * CONNECTIONS, Duration::from_millis(200));
     let client = cluster.lab.client();
-    ensure_all_ok(&client.run(|| load.run())?)?;
     // Run `why` before the first packet: a replicated flow changes its output.
     let flows = (0..CONNECTIONS).map(|number| new_flow(targets[number as usize % targets.len()]));
     let explanations = flows.map(|(source, target)| {
@@ -161,6 +162,10 @@ fn compare_why_with_packets(cluster: &Cluster, at: &str) -> Result<()> {
     client.run(|| {
         explanations.keys().try_for_each(|(source, target)| raw_frames::send_segment(*source, *target, raw_frames::SYN))
     })??;
+    let backends = cluster.lab.backends();
+    wait_until("all packets have reached a backend", || {
+        Ok(explanations.keys().all(|ends| sniffer.last_hop(ends).is_some_and(|host| backends.contains(&host))))
+    })?;
     let routes = sniffer.finish()?;
     let mut listed: BTreeMap<&String, Vec<Flow>> = BTreeMap::new();
     let mut forwarded = 0;

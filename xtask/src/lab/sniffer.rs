@@ -4,17 +4,16 @@
 //! verify what they report.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::ffi::CStr;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
+use super::stub::index;
 use super::{Between, Lab, Role};
 
 /// Client and server of a TCP flow.
@@ -35,22 +34,24 @@ const SNAP_BYTES: usize = 256;
 const GUE_PORT: u16 = 6080;
 /// UDP port of forward headers, and bytes from there to the inner packet.
 const FORWARD_HEADER: (u16, usize) = (4199, 32);
-const MAX_DRAIN: Duration = Duration::from_secs(1);
 static TIMEOUT: libc::timeval = libc::timeval { tv_sec: 0, tv_usec: 100_000 };
 
-/// MAC address and name of each host, by the fabric's interface to it.
-type Ends = HashMap<String, ([u8; 6], String)>;
+/// MAC address and name of each host, by the index of the fabric's interface to it.
+type Ends = HashMap<u32, ([u8; 6], String)>;
+
+type Routes = BTreeMap<Flow, ObservedRoute>;
 
 #[derive(Debug)]
 pub struct Sniffer {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<Result<BTreeMap<Flow, ObservedRoute>>>,
+    routes: Arc<Mutex<Routes>>,
+    thread: JoinHandle<Result<()>>,
 }
 
 impl Sniffer {
     pub(super) fn start(lab: &Lab) -> Result<Self> {
         let topology = lab.topology();
-        let mut macs: Ends = HashMap::new();
+        let mut macs = HashMap::new();
         for role in topology.hosts() {
             let name = role.name(topology.fabric);
             for between in topology.fabrics_of(role) {
@@ -65,19 +66,26 @@ impl Sniffer {
                 .chain(Between::ALL.into_iter().flat_map(move |between| node.addresses_on(between)))
         });
         let nodes: BTreeSet<IpAddr> = nodes.collect();
-        let stop = Arc::new(AtomicBool::new(false));
+        let (stop, routes) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::default()));
         let thread = lab.role(Role::Fabric).run(|| -> Result<_> {
             let socket = open().context("cannot open the packet socket")?;
-            let stop = stop.clone();
-            Ok(thread::spawn(move || record_routes(&socket, &macs, &nodes, &stop)))
+            let macs = macs.into_iter().map(|(end, host)| Ok((index(&end)?, host))).collect::<Result<Ends>>()?;
+            let (stop, routes) = (stop.clone(), routes.clone());
+            Ok(thread::spawn(move || record_routes(&socket, &macs, &nodes, &stop, &routes)))
         })??;
-        Ok(Self { stop, thread })
+        Ok(Self { stop, routes, thread })
     }
 
-    /// Ends the recording and returns the routes. Fails if frames were missed, since routes would have gaps.
-    pub fn finish(self) -> Result<BTreeMap<Flow, ObservedRoute>> {
+    /// Returns the last host that has received a flow's first packet so far.
+    pub fn last_hop(&self, flow: &Flow) -> Option<String> {
+        self.routes.lock().unwrap_or_else(PoisonError::into_inner).get(flow)?.hops.last().cloned()
+    }
+
+    /// Returns the routes of all frames delivered so far. Fails if frames were missed, since routes would have gaps.
+    pub fn finish(self) -> Result<Routes> {
         self.stop.store(true, Ordering::Relaxed);
-        self.thread.join().unwrap_or_else(|payload| std::panic::resume_unwind(payload))
+        self.thread.join().unwrap_or_else(|payload| std::panic::resume_unwind(payload))?;
+        Ok(self.routes.lock().unwrap_or_else(PoisonError::into_inner).clone())
     }
 }
 
@@ -105,19 +113,16 @@ fn record_routes(
     macs: &Ends,
     nodes: &BTreeSet<IpAddr>,
     stop: &AtomicBool,
-) -> Result<BTreeMap<Flow, ObservedRoute>> {
-    let mut routes: BTreeMap<Flow, ObservedRoute> = BTreeMap::new();
+    routes: &Mutex<Routes>,
+) -> Result<()> {
     let mut buffer = [0; SNAP_BYTES];
-    // After `stop`, read the rest of the buffer: until the first timeout, or for `MAX_DRAIN` if traffic continues.
-    let mut end = None;
-    while end.is_none_or(|end| Instant::now() < end) {
-        if stop.load(Ordering::Relaxed) && end.is_none() {
-            end = Some(Instant::now() + MAX_DRAIN);
-        }
-        let (frame, end) = match next_frame(socket, &mut buffer) {
+    loop {
+        // After `stop`, read until the socket is empty. On a busy machine this thread may be far behind.
+        let is_stopping = stop.load(Ordering::Relaxed);
+        let (frame, end) = match next_frame(socket, &mut buffer, if is_stopping { libc::MSG_DONTWAIT } else { 0 }) {
             Ok(Some(frame_and_end)) => frame_and_end,
             Ok(None) => continue,
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock && end.is_some() => break,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock && is_stopping => break,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
             Err(error) => return Err(error).context("reading from the packet socket"),
         };
@@ -126,6 +131,7 @@ fn record_routes(
         let Some((flow, tunnelled)) = syn_flow(frame).filter(|(flow, _)| !nodes.contains(&flow.0.ip())) else {
             continue;
         };
+        let mut routes = routes.lock().unwrap_or_else(PoisonError::into_inner);
         let route = routes.entry(flow).or_default();
         if route.hops.last() != Some(host) {
             route.hops.push(host.clone());
@@ -134,31 +140,20 @@ fn record_routes(
     }
     let missed = missed(socket)?;
     ensure!(missed == 0, "{missed} frames were missed: the machine is too busy");
-    Ok(routes)
+    Ok(())
 }
 
 /// Returns the next frame, and the fabric's interface that sends it. `None` for a frame that the fabric receives.
-fn next_frame<'a>(socket: &OwnedFd, buffer: &'a mut [u8]) -> io::Result<Option<(&'a [u8], String)>> {
-    let mut name = [0_u8; libc::IFNAMSIZ];
-    // SAFETY: all bytes zero is a valid address; pointers and lengths are of live buffers; the kernel ends names with
-    // NUL.
-    let length = unsafe {
+fn next_frame<'a>(socket: &OwnedFd, buffer: &'a mut [u8], flags: i32) -> io::Result<Option<(&'a [u8], u32)>> {
+    // SAFETY: all bytes zero is a valid address; pointers and lengths are of live buffers.
+    let (length, from) = unsafe {
         let mut from: libc::sockaddr_ll = std::mem::zeroed();
         let mut size = size_of_val(&from) as u32;
         let (data, space) = (buffer.as_mut_ptr().cast(), buffer.len());
-        let length = libc::recvfrom(socket.as_raw_fd(), data, space, 0, (&raw mut from).cast(), &raw mut size);
-        if length < 0 {
-            return Err(io::Error::last_os_error());
-        }
-        if from.sll_pkttype != libc::PACKET_OUTGOING
-            || libc::if_indextoname(from.sll_ifindex as u32, name.as_mut_ptr().cast()).is_null()
-        {
-            return Ok(None);
-        }
-        length as usize
+        (libc::recvfrom(socket.as_raw_fd(), data, space, flags, (&raw mut from).cast(), &raw mut size), from)
     };
-    let host = CStr::from_bytes_until_nul(&name).ok().and_then(|name| name.to_str().ok());
-    Ok(host.map(|host| (&buffer[..length], host.to_owned())))
+    let length = usize::try_from(length).map_err(|_| io::Error::last_os_error())?;
+    Ok((from.sll_pkttype == libc::PACKET_OUTGOING).then_some((&buffer[..length], from.sll_ifindex as u32)))
 }
 
 /// Returns how many frames did not fit into the buffer.

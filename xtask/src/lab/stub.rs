@@ -69,13 +69,19 @@ pub(super) fn detach(interface: &str) -> Result<()> {
     set_link(interface, DETACH).with_context(|| format!("cannot detach the lab's XDP stub from {interface}"))
 }
 
-fn set_link(interface: &str, program: i32) -> Result<()> {
+/// Returns the index of an interface in the network namespace of this thread.
+pub(super) fn index(interface: &str) -> Result<u32> {
     let name = CString::new(interface)?;
     // SAFETY: a string that ends with NUL.
     let index = unsafe { libc::if_nametoindex(name.as_ptr()) };
     if index == 0 {
         return Err(io::Error::last_os_error().into());
     }
+    Ok(index)
+}
+
+fn set_link(interface: &str, program: i32) -> Result<()> {
+    let index = index(interface)?;
     // SAFETY: integers in; the descriptor is checked and owned.
     let socket = unsafe {
         let fd = libc::socket(libc::AF_NETLINK, libc::SOCK_RAW | libc::SOCK_CLOEXEC, libc::NETLINK_ROUTE);
