@@ -25,6 +25,7 @@ const SILENT_MS: u64 = 1500;
 struct Node {
     name: String,
     state: String,
+    alive: bool,
     primary_slots: usize,
     /// Egress interface for packets to it.
     interface: Option<String>,
@@ -280,7 +281,8 @@ fn node_without_both_links_is_suspected(cluster: &Cluster) -> Result<()> {
     cluster.lab.partition(&others, &["n3"], Cut::BothWays)?;
     for by in others {
         wait_for_interface(cluster, by, "n3", SECOND)?;
-        ensure!(peers(cluster, by)?["n3"].state == "alive", "{by} suspects n3, which replies");
+        // Without its primary link, it may have begun to drain.
+        ensure!(peers(cluster, by)?["n3"].alive, "{by} suspects n3, which replies");
     }
     cluster.lab.cut(&"n3-a".parse().map_err(anyhow::Error::msg)?)?;
     for by in others {
