@@ -53,8 +53,13 @@ impl UnsafeRecover {
     pub(super) fn run(self) -> Result<()> {
         let agent = self.node.agent()?;
         let members = agent.consensus()?.members;
-        let lost =
-            self.lost.iter().map(|which| Ok(find_member(&members, which)?.node)).collect::<Result<BTreeSet<u8>>>()?;
+        // The agent checks ids. A removed node may know no members any more, and its agent says why.
+        let id = |which: &String| match find_member(&members, which) {
+            Ok(member) => Ok(member.node),
+            Err(error) if members.is_empty() => which.parse().map_err(|_| error),
+            Err(error) => Err(error),
+        };
+        let lost = self.lost.iter().map(id).collect::<Result<BTreeSet<u8>>>()?;
         let names = lost.iter().map(u8::to_string).collect::<Vec<_>>().join(", ");
         let node = agent.change(&Request::Recover { lost: lost.clone(), only_check: !self.yes })?.node;
         if !self.yes {
