@@ -357,6 +357,8 @@ impl VipStateMachine {
             // This node saw the holder before, and knows that it is out now.
             (VipState::Standby, ShouldHold::Mine) => hold(vip, actions),
             (VipState::Contested(..), _) if !lost => state,
+            // The lost node may be the holder. It could answer one last probe, and start another hold-down.
+            (VipState::Contested(..), ShouldHold::Mine) => hold(vip, actions),
             (VipState::Probing(..), _) => state,
             (VipState::Off | VipState::Standby | VipState::Contested(..), _) => {
                 self.probe_before_holding(vip, all, now, actions)

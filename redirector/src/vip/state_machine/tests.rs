@@ -120,16 +120,7 @@ const TABLE: [(Event, [(Named, &str); 8]); 9] = [
     ),
     (
         Event::Suspect,
-        [
-            (Probing, "P"),
-            (Held, "HA"),
-            (Probing, ""),
-            (Asked, ""),
-            (Probing, "P"),
-            (Held, "A"),
-            (Held, "A"),
-            (Held, "A"),
-        ],
+        [(Probing, "P"), (Held, "HA"), (Probing, ""), (Asked, ""), (Held, "HA"), (Held, "A"), (Held, "A"), (Held, "A")],
     ),
     (
         Event::SuspectToMe,
@@ -146,16 +137,7 @@ const TABLE: [(Event, [(Named, &str); 8]); 9] = [
     ),
     (
         Event::Unwilling,
-        [
-            (Probing, "P"),
-            (Held, "HA"),
-            (Probing, ""),
-            (Asked, ""),
-            (Probing, "P"),
-            (Held, "A"),
-            (Held, "A"),
-            (Held, "A"),
-        ],
+        [(Probing, "P"), (Held, "HA"), (Probing, ""), (Asked, ""), (Held, "HA"), (Held, "A"), (Held, "A"), (Held, "A")],
     ),
     (
         Event::Alone,
