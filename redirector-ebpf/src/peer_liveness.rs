@@ -13,6 +13,9 @@
 //!
 //! Peers whose interfaces have no carrier do not count for the last case. They become suspect at once.
 //!
+//! Without an agent, silence alone proves nothing: the peer's agent may have stopped too. A silent peer then becomes
+//! suspect if all peers that are not silent suspect it.
+//!
 //! Packets to a peer leave through its preferred interface. If the peer is silent there, they leave through another one
 //! on which it replies.
 //!
@@ -98,6 +101,7 @@ pub fn begin_round<W: PeerLivenessTables>(tables: &W, now: u64) -> Option<bool> 
     let mut word = 0;
     while word < 4 {
         timer.newly_silent[word].store(0);
+        timer.alive_for_peers[word].store(0);
         timer.next_alive[word].store(0);
         word += 1;
     }
@@ -108,8 +112,8 @@ pub fn begin_round<W: PeerLivenessTables>(tables: &W, now: u64) -> Option<bool> 
         timer.late.store(timer.late.load() + 1);
         timer.hold_until.store(now + config.interval);
     }
-    let timeout = u64::from(config.multiplier) * config.interval;
-    let stalled = now.saturating_sub(status.sender.load()) > timeout;
+    let stalled = is_overdue(config, &status.sender, now);
+    timer.is_agent_stalled.store(u64::from(stalled));
     if stalled {
         timer.frozen.store(timer.frozen.load() + 1);
     }
@@ -138,6 +142,9 @@ pub fn check_peer<W: PeerLivenessTables>(tables: &W, index: u32) -> Option<()> {
             timer.silent.store(timer.silent.load() + 1);
         }
     }
+    if timer.is_agent_stalled.load() != 0 {
+        collect_view_of(tables, tracked, node);
+    }
     if silent || has_restarted {
         set(&timer.newly_silent, node);
     }
@@ -152,6 +159,37 @@ pub fn check_peer<W: PeerLivenessTables>(tables: &W, index: u32) -> Option<()> {
         current.store(egress);
     }
     Some(())
+}
+
+/// Returns whether more than the timeout of heartbeats has passed since `last`.
+#[inline(always)]
+fn is_overdue(config: &HeartbeatConfig, last: &SharedU64, now: u64) -> bool {
+    now.saturating_sub(last.load()) > u64::from(config.multiplier) * config.interval
+}
+
+/// Adds a peer and the nodes that it sees alive to [`TimerState::alive_for_peers`], unless the peer is silent.
+#[inline(always)]
+fn collect_view_of<W: PeerLivenessTables>(tables: &W, tracked: &TrackedPeerCell, node: u8) -> Option<()> {
+    let (config, timer) = (tables.heartbeat_config()?, tables.timer_state()?);
+    let rx = tables.link_rx(link(node, tables.egress_interface(node)?.load() as u8))?;
+    // A peer with new maps sees no node alive at first.
+    if is_overdue(config, &rx.at, timer.now.load()) || rx.incarnation.load() != tracked.incarnation.load() {
+        return None;
+    }
+    set(&timer.alive_for_peers, node);
+    let mut word = 0;
+    while word < 4 {
+        timer.alive_for_peers[word].store(timer.alive_for_peers[word].load() | rx.view[word].load());
+        word += 1;
+    }
+    Some(())
+}
+
+/// Returns whether this round has collected views of peers, and a node is alive in none of them.
+#[inline(always)]
+fn is_suspect_for_peers(timer: &TimerState, node: u8) -> bool {
+    let [a, b, c, d] = &timer.alive_for_peers;
+    a.load() | b.load() | c.load() | d.load() != 0 && !is_set(&timer.alive_for_peers, node)
 }
 
 /// Bits of [`TimerState::links`]. From bit 0 on: interfaces on which the peer replies. From this bit on: interfaces
@@ -227,7 +265,9 @@ pub fn update_alive_bit<W: PeerLivenessTables>(tables: &W, index: u32) -> Option
     if latch.alive_epoch.load() == u64::from(alive_epoch) {
         return Some(());
     }
-    if timer.verdict.load() != 0 && is_set(&timer.newly_silent, node) {
+    let is_silent = timer.verdict.load() != 0 && is_set(&timer.newly_silent, node);
+    // After a late round, heartbeats may still wait in the receive queue.
+    if is_silent || timer.now.load() >= timer.hold_until.load() && is_suspect_for_peers(timer, node) {
         latch.at.store(timer.now.load());
         latch.alive_epoch.store(u64::from(alive_epoch));
         return Some(());

@@ -330,6 +330,28 @@ fn majority_that_replies_again_in_time_stays_alive() {
 }
 
 #[test]
+fn node_without_agent_suspects_a_silent_peer_that_another_suspects() {
+    let (all, without_2) = (0b1110, 0b1010);
+    for (label, senders, view_of_3, incarnation_of_3, is_alive) in [
+        ("node 2 has died", &[3][..], without_2, INCARNATION, false),
+        ("only its agent has stopped", &[3], all, INCARNATION, true),
+        ("only node 3 misses it", &[2, 3], without_2, INCARNATION, true),
+        ("the view of node 3 is old", &[], without_2, INCARNATION, true),
+        ("node 3 has new maps", &[3], without_2, INCARNATION + 1, true),
+    ] {
+        let mut node = MonitoringNode::new(2, 3);
+        node.sends = false;
+        node.advance(5 * INTERVAL);
+        node.rx((2, FIRST)).view[0].store(all);
+        node.rx((3, FIRST)).view[0].store(view_of_3);
+        node.rx((3, FIRST)).incarnation.store(incarnation_of_3);
+        senders.iter().for_each(|peer| node.rx((*peer, FIRST)).at.store(node.now));
+        node.advance(INTERVAL);
+        assert_eq!((node.is_alive(2), node.is_alive(3)), (is_alive, true), "{label}");
+    }
+}
+
+#[test]
 fn burst_of_requests_does_not_shorten_timeout() {
     let mut node = MonitoringNode::new(1, 3);
     node.sends = false;

@@ -233,7 +233,8 @@ impl World {
         }
     }
 
-    /// Checks that a suspected peer has missed enough heartbeats, and that no answer waits for delivery.
+    /// Checks that a suspected peer has missed enough heartbeats, and that no answer waits for delivery. A node
+    /// without an agent may follow its peers instead.
     pub(super) fn check_suspicion(&mut self, at: usize, peer: u8) {
         let host = &self.hosts[at];
         let Some(plane) = &host.plane else { return };
@@ -250,13 +251,27 @@ impl World {
             let long = (due as u64 - 1) * watch.interval + watch.reply_timeout_ns;
             sent.len() >= due && age(0) + MS >= long && age(due - 1) + MS >= watch.reply_timeout_ns
         });
+        let is_overdue = |at: u64| time.saturating_sub(at) + MS > u64::from(watch.multiplier) * watch.interval;
+        let is_witness = |other: u8| {
+            let heard = plane.board.heard(other, 0);
+            other != peer
+                && heard.at.load() != 0
+                && !is_overdue(heard.at.load() + 2 * MS)
+                && heard.view[0].load() >> peer & 1 == 0
+        };
+        let follows_peers = is_overdue(plane.board.condition().sender.load())
+            && is_overdue(plane.board.heard(peer, 0).at.load())
+            && self.hosts.iter().any(|other| is_witness(other.id));
         let id = host.id;
         let waits = self.checks.has_waiting_answer(id, peer, self.now);
         self.checks.mix(u64::from(id) << 8 | u64::from(peer));
         self.summary.suspicions += 1;
-        if !rejoined && !is_silent {
+        if rejoined || follows_peers {
+            return;
+        }
+        if !is_silent {
             self.checks.fail(format_args!("n{id} suspects n{peer} without enough unanswered heartbeats"));
-        } else if !rejoined && waits {
+        } else if waits {
             self.checks.fail(format_args!("n{id} suspects n{peer}, although an answer waits for delivery"));
         }
     }

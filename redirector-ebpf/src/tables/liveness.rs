@@ -308,6 +308,10 @@ pub struct TimerState {
     pub links: SharedU64,
     /// This round: peers that have become silent.
     pub newly_silent: [SharedU64; 4],
+    /// This round: 1 if this node's agent sends no requests.
+    pub is_agent_stalled: SharedU64,
+    /// This round, while the agent sends no requests: nodes that any peer sees alive.
+    pub alive_for_peers: [SharedU64; 4],
     /// This round: peers that stay alive.
     pub next_alive: [SharedU64; 4],
 }
@@ -338,6 +342,6 @@ macro_rules! words {
 
 words! {
     LocalStatus = 6, LinkTx = 4 + REMEMBERED, LinkRx = 16 + REMEMBERED, TrackedPeerCell = 2, SuspectLatch = 3,
-    TimerState = 24,
+    TimerState = 29,
 }
 super::no_padding! { HeartbeatConfig = 32 + 24 + 4 + 4 + 2 + 2 + 4 }
