@@ -28,7 +28,6 @@ mod interfaces;
 mod links;
 mod liveness;
 mod membership;
-mod mysql;
 mod node_failures;
 mod partition;
 mod passive;

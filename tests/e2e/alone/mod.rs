@@ -5,4 +5,5 @@ mod false_suspicions;
 mod flapping;
 mod floods;
 mod million;
+mod mysql;
 mod shedding;

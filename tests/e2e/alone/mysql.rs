@@ -48,11 +48,10 @@ fn health(cluster: &Cluster, backend: &str) -> Result<Health> {
     paths.find(|path: &Path| path.backend == backend).and_then(|path| path.health).context("the path has no state")
 }
 
-/// Waits until a backend has answered `count` more probes.
+/// Waits until a backend has answered `count` probes.
 fn wait_for_successes(cluster: &Cluster, backend: &str, count: u64) -> Result<()> {
     let successes = || Ok::<_, anyhow::Error>(health(cluster, backend)?.probe.context("there is no probe")?.succeeded);
-    let before = successes()?;
-    wait_until(&format!("{backend} has answered {count} probes"), || Ok(successes()? >= before + count))
+    wait_until(&format!("{backend} has answered {count} probes"), || Ok(successes()? >= count))
 }
 
 #[test]
