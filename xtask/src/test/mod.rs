@@ -21,7 +21,7 @@ use nextest::Runner;
 /// Seeds of the simulation, besides those that its tests use.
 const SEEDS: u64 = 50;
 const FIRST_SEED: u64 = 5;
-/// Seeds with `--quick`, which leaves out the search for known bugs.
+/// Seeds with `--quick`.
 const QUICK_SEEDS: u64 = 10;
 
 /// Filtersets of the steps. Each test is in exactly one.
@@ -29,6 +29,8 @@ const SHORT_TESTS: &str = "not (binary(e2e) or package(simulation))";
 const CLUSTER_TESTS: &str = "binary(e2e) - test(/^alone::/)";
 const ALONE_TESTS: &str = "binary(e2e) & test(/^alone::/)";
 const SIMULATION_TESTS: &str = "package(simulation)";
+/// Tests that take minutes. The first checks the simulation itself, and the second measures a table for the guide.
+const LONG_TESTS: &str = "test(=known_bugs_are_found) | test(=failover_table::failover_table)";
 
 /// What to check.
 #[derive(ClapArgs, Debug)]
@@ -37,10 +39,10 @@ pub struct Args {
     /// Run only the tests whose name contains one of these.
     #[arg(value_name = "NAME")]
     names: Vec<String>,
-    /// Skip slow steps: tests of the whole cluster, the search for known bugs, and other kernels.
+    /// Skip slow steps: tests of the whole cluster, most of the simulation, and other kernels.
     #[arg(long)]
     quick: bool,
-    /// Add the long runs: all kernels from Linux 6.1, and all emulated network cards.
+    /// Add the long runs: tests that take minutes, all kernels from Linux 6.1, and all emulated network cards.
     #[arg(long)]
     full: bool,
     /// Run only this step, at full length.
@@ -60,7 +62,7 @@ enum Step {
     Test,
     /// Whole clusters in network namespaces, side by side.
     E2e,
-    /// Five nodes under virtual time and faults. The known bugs are found.
+    /// Five nodes under virtual time and faults.
     Sim,
     /// Whole clusters that need the machine for themselves.
     Alone,
@@ -71,6 +73,15 @@ enum Step {
 }
 
 impl Args {
+    fn is_full_length(&self) -> bool {
+        self.full || self.record || self.only.is_some()
+    }
+
+    /// Returns the filterset for the tests of a step.
+    fn filter(&self, tests: &str) -> String {
+        if self.is_full_length() { tests.to_owned() } else { format!("({tests}) - ({LONG_TESTS})") }
+    }
+
     fn selects(&self, step: Step) -> bool {
         let is_ci = env::var_os("CI").is_some_and(|value| !value.is_empty() && value != "false");
         match (self.only, step) {
@@ -116,7 +127,7 @@ fn test_on_host(args: &Args, built: &Built, runner: &Runner<'_>, report: &mut Re
         // The simulation only computes, and clusters mostly wait.
         let simulation = args.selects(Step::Sim).then(|| scope.spawn(|| simulate(args, built, runner)));
         if args.selects(Step::E2e) {
-            report.step("e2e", "whole clusters in network namespaces", || runner.run(CLUSTER_TESTS));
+            report.step("e2e", "whole clusters in network namespaces", || runner.run(&args.filter(CLUSTER_TESTS)));
         }
         if let Some(simulation) = simulation {
             report.step("sim", "five nodes under virtual time and faults", || {
@@ -136,14 +147,13 @@ fn simulate(args: &Args, built: &Built, runner: &Runner<'_>) -> Result<()> {
     if args.quick {
         return sim::run(built.program("sim")?, FIRST_SEED, QUICK_SEEDS);
     }
-    runner.run(SIMULATION_TESTS)?;
+    runner.run(&args.filter(SIMULATION_TESTS))?;
     sim::run(built.program("sim")?, FIRST_SEED, SEEDS)
 }
 
 fn test_under_qemu(args: &Args, built: &Built, report: &mut Report) {
     if args.selects(Step::Kernel) {
-        let matrix =
-            if args.full || args.record || args.only.is_some() { Matrix::All } else { Matrix::OldestAndNewest };
+        let matrix = if args.is_full_length() { Matrix::All } else { Matrix::OldestAndNewest };
         let skipped = report.step("kernel", "other kernels, under qemu", || {
             let product = (!args.record).then(|| built.program("redirector")).transpose()?;
             kernel::check(matrix, built.test("kernel")?, product, args.record)
