@@ -141,10 +141,12 @@ fn restarted_agent_uses_no_dead_path() -> Result<()> {
     let web = targets(&cluster.config, HTTP_PORT);
     wait_for_ranks(&cluster, &[1, 2, 3], "")?;
     let fabric = Place::fabric(Between::A);
+    // A fabric that fails without an agent loses packets until the agent is back. TCP's backoff doubles that time.
+    let timeout = 4 * WAIT_TIMEOUT;
     let long = cluster
         .lab
         .client()
-        .run(|| LongConnections::open(&web, CONNECTIONS, Duration::from_millis(150), WAIT_TIMEOUT))??;
+        .run(|| LongConnections::open(&web, CONNECTIONS, Duration::from_millis(150), timeout))??;
     for (silently, with_agent) in [(true, true), (false, true), (true, false), (false, false)] {
         let what = format!("silent cut: {silently}, with running agent: {with_agent}");
         let cut = || if silently { cluster.lab.cut(&fabric) } else { cluster.lab.unlink(&fabric) };
