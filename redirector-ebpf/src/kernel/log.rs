@@ -8,13 +8,9 @@
 //! and then one per [`INTERVAL_NS`] for each kind of error.
 
 use aya_ebpf::helpers::generated::bpf_loop;
-use aya_ebpf::programs::XdpContext;
 use core::ffi::c_void;
-use redirector_ebpf::atomic::SharedU64;
-use redirector_ebpf::tables::Tables as _;
 
-use super::maps;
-use super::tables::MapTables;
+use super::maps::{self, ERROR_KINDS};
 
 /// Least time between two lines about one kind of error.
 const INTERVAL_NS: u64 = 10_000_000_000;
@@ -31,18 +27,7 @@ pub(crate) enum ErrorKind {
     StoreFragment,
 }
 
-/// Number of kinds.
-pub(crate) const ERROR_KINDS: usize = ErrorKind::StoreFragment as usize + 1;
-
-/// The errors of one kind.
-#[repr(C)]
-pub(crate) struct Errors {
-    /// Errors that no line has reported yet.
-    count: SharedU64,
-    /// The number that the line shows for the last error.
-    detail: SharedU64,
-    next_line_ns: SharedU64,
-}
+const _: () = assert!(ErrorKind::StoreFragment as usize + 1 == ERROR_KINDS);
 
 /// Records an error. `detail` is a number for its line, such as the result of a helper.
 ///
@@ -52,21 +37,6 @@ pub(crate) fn record(kind: ErrorKind, detail: i64) {
     if let Some(errors) = maps::ERRORS.get(kind as u32) {
         errors.detail.store(detail as u64);
         errors.count.fetch_add(1);
-    }
-}
-
-/// Records the table that the slow path missed for the current packet. Only inner maps can be missing.
-#[inline(never)]
-pub(crate) fn record_missing_table(ctx: &XdpContext) {
-    let Some(context) = maps::PACKET_CONTEXT.get(0) else { return };
-    let tables = MapTables::new(ctx);
-    if let Some(service) = &context.service
-        && let Some(pool) = tables.pool(service.pool)
-        && tables.maglev_entry(pool.table.into(), 0).is_none()
-    {
-        record(ErrorKind::MaglevTableMissing, u16::from_be(context.packet.tuple.dport).into());
-    } else if tables.slot(0).is_none() {
-        record(ErrorKind::SlotTableMissing, 0);
     }
 }
 

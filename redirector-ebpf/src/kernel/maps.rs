@@ -26,7 +26,18 @@ use redirector_ebpf::tables::{
     MaglevEntry, NeighbourKey, Path, PathTcpStats, Pool, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
 };
 
-use super::log::{ERROR_KINDS, Errors};
+/// Number of kinds of errors that the programs log.
+pub(crate) const ERROR_KINDS: usize = 7;
+
+/// The errors of one kind.
+#[repr(C)]
+pub(crate) struct Errors {
+    /// Errors that no line has reported yet.
+    pub(crate) count: SharedU64,
+    /// The number that the line shows for the last error.
+    pub(crate) detail: SharedU64,
+    pub(crate) next_line_ns: SharedU64,
+}
 
 /// The timer, as the value of its map.
 #[repr(C)]

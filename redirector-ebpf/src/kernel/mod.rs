@@ -14,6 +14,7 @@ use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
 use redirector_ebpf::abi::program;
 use redirector_ebpf::reason::{Reason, Verdict, XdpAction};
+use redirector_ebpf::tables::Tables as _;
 use redirector_ebpf::{decap, pipeline};
 
 use frame::XdpFrame;
@@ -51,9 +52,24 @@ pub(crate) fn redirector_slow(ctx: XdpContext) -> u32 {
     let context = unsafe { &mut *context };
     let verdict = pipeline::process_packet(&mut XdpFrame::new(&ctx), &MapTables::new(&ctx), context);
     if verdict.reason == Reason::TablesMissing {
-        log::record_missing_table(&ctx);
+        record_missing_table(&ctx);
     }
     xdp_action(verdict)
+}
+
+/// Records the table that the slow path missed for the current packet. Only inner maps can be missing.
+#[inline(never)]
+fn record_missing_table(ctx: &XdpContext) {
+    let Some(context) = maps::PACKET_CONTEXT.get(0) else { return };
+    let tables = MapTables::new(ctx);
+    if let Some(service) = &context.service
+        && let Some(pool) = tables.pool(service.pool)
+        && tables.maglev_entry(pool.table.into(), 0).is_none()
+    {
+        log::record(ErrorKind::MaglevTableMissing, u16::from_be(context.packet.tuple.dport).into());
+    } else if tables.slot(0).is_none() {
+        log::record(ErrorKind::SlotTableMissing, 0);
+    }
 }
 
 /// Sends packets, or replies to them, as the slow path has decided. It has a stack of its own.
