@@ -56,7 +56,7 @@ pub(super) struct ConfigAnswer {
     pub(super) suspects: BTreeSet<u8>,
     /// Faults that another node, or this one, makes up for. Each continues a sentence that starts with its name.
     pub(super) half_failures: Vec<String>,
-    /// Whether some nodes lack flows that it must send them. Must be the last field: absent in format 1.
+    /// Whether some nodes lack flows that it must send them.
     pub(super) has_unsynced_flows: bool,
 }
 
@@ -82,7 +82,7 @@ impl ConfigRequest {
 impl ConfigAnswer {
     /// Encodes the answer.
     pub(super) fn seal(&self, cluster: u32) -> Vec<u8> {
-        frame::seal_as(Kind::ConfigAnswer, Kind::ConfigAnswer.version(), cluster.into(), self)
+        frame::seal(Kind::ConfigAnswer, cluster.into(), self)
     }
 }
 

@@ -46,42 +46,10 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Returns the newest format version of this kind. Payloads that an older version can read are written in the older
-    /// format.
-    pub const fn version(self) -> u8 {
-        match self {
-            Self::Snapshot | Self::Command => 7,
-            Self::Report => 4,
-            Self::Message | Self::ConfigAnswer => 2,
-            _ => 1,
-        }
-    }
-
     /// Returns whether the payload may hold a whole configuration, which is worth compressing. Messages between Raft nodes
     /// hold such payloads.
     const fn has_configuration(self) -> bool {
         matches!(self, Self::Snapshot | Self::Command | Self::Ask | Self::ConfigRequest)
-    }
-
-    /// Returns how many bytes at the end of the newest format are absent in an older one. These bytes are zero if the
-    /// new fields are empty.
-    const fn missing_bytes(self, version: u8) -> usize {
-        match (self, version) {
-            // Added last to first: who changed the configuration, names, heartbeat keys (4 bytes), pools in panic mode,
-            // draining backends, backends in slow start, removed disks.
-            (Self::Snapshot, 0..=1) => 10,
-            (Self::Snapshot, 2) => 9,
-            (Self::Snapshot, 3) => 8,
-            (Self::Snapshot, 4) => 7,
-            (Self::Snapshot, 5) => 6,
-            // Removed backends, backends that refuse, and the node's name.
-            (Self::Report, 0..=1) => 3,
-            (Self::Report, 2) => 2,
-            (Self::Report, 3) => 1,
-            // Whether its flows are in sync.
-            (Self::ConfigAnswer, 0..=1) => 1,
-            _ => 0,
-        }
     }
 }
 
@@ -99,6 +67,8 @@ pub enum FrameError {
     Foreign,
 }
 
+/// Format of all payloads.
+const VERSION: u8 = 1;
 const HEADER: usize = 16;
 /// Place of the header's flags.
 const FLAGS: usize = 2;
@@ -110,23 +80,16 @@ const PLAIN_BYTES: usize = 16 << 10;
 const PAYLOAD_BYTES: usize = 256 << 20;
 const CHECKSUM: usize = 4;
 
-/// Encodes a payload in format 1.
+/// Encodes a payload.
 pub fn seal(kind: Kind, key: u64, payload: &impl Serialize) -> Vec<u8> {
-    seal_as(kind, 1, key, payload)
-}
-
-/// Encodes a payload in the given format. Fields that an older format lacks must be empty.
-pub fn seal_as(kind: Kind, version: u8, key: u64, payload: &impl Serialize) -> Vec<u8> {
-    let mut frame = vec![kind as u8, version, 0, 0, 0, 0, 0, 0];
+    let mut frame = vec![kind as u8, VERSION, 0, 0, 0, 0, 0, 0];
     frame.extend(key.to_le_bytes());
     let mut frame = postcard::to_extend(payload, frame).expect("all payload types have known lengths");
     if kind.has_configuration() && frame.len() > HEADER + PLAIN_BYTES {
-        (frame[1], frame[FLAGS]) = (kind.version(), COMPRESSED);
+        frame[FLAGS] = COMPRESSED;
         let compressed = lz4_flex::compress_prepend_size(&frame[HEADER..]);
         frame.truncate(HEADER);
         frame.extend(compressed);
-    } else {
-        frame.truncate(frame.len() - kind.missing_bytes(version));
     }
     let length = (frame.len() - HEADER) as u32;
     frame[4..8].copy_from_slice(&length.to_le_bytes());
@@ -141,18 +104,13 @@ pub fn open<T: DeserializeOwned>(kind: Kind, key: u64, frame: &[u8]) -> Result<T
     if found != (kind as u8, key) {
         return Err(FrameError::Foreign);
     }
-    if frame[1] > kind.version() {
-        return Err(FrameError::Newer { found: frame[1], known: kind.version() });
+    if frame[1] > VERSION {
+        return Err(FrameError::Newer { found: frame[1], known: VERSION });
     }
-    let mut payload = match frame[FLAGS] & COMPRESSED {
+    let payload = match frame[FLAGS] & COMPRESSED {
         0 => Cow::Borrowed(payload),
         _ => Cow::Owned(decompress(payload).ok_or(FrameError::Foreign)?),
     };
-    let missing = kind.missing_bytes(frame[1]);
-    if missing > 0 {
-        let length = payload.len() + missing;
-        payload.to_mut().resize(length, 0);
-    }
     match postcard::take_from_bytes(&payload) {
         Ok((payload, [])) => Ok(payload),
         _ => Err(FrameError::Foreign),
@@ -235,7 +193,7 @@ mod tests {
         let checksum = crc32c::crc32c(&frame[..body]);
         frame[body..].copy_from_slice(&checksum.to_le_bytes());
         let rejected = open::<u8>(Kind::Command, 0, &frame).unwrap_err();
-        assert_eq!(rejected, FrameError::Newer { found: 9, known: 7 });
+        assert_eq!(rejected, FrameError::Newer { found: 9, known: VERSION });
         assert!(rejected.to_string().contains("upgrade this node"));
     }
 }

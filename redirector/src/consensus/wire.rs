@@ -7,7 +7,7 @@ use raft::eraftpb::{self, EntryType, MessageType};
 use serde::{Deserialize, Serialize};
 
 use super::frame::{self, FrameError, Kind};
-use super::state::{ClusterState, HeartbeatKeys};
+use super::state::ClusterState;
 
 /// A message with its sender's disk.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -123,9 +123,7 @@ pub fn node_of(number: u64) -> u8 {
 impl Envelope {
     /// Encodes the message.
     pub fn seal(&self, cluster: u32) -> Vec<u8> {
-        use Body::{Removed, Survey, Surveyed, Witness};
-        let is_new = matches!(self.body, Witness { .. } | Survey | Surveyed { .. } | Removed(_));
-        frame::seal_as(Kind::Message, 1 + u8::from(is_new), cluster.into(), self)
+        frame::seal(Kind::Message, cluster.into(), self)
     }
 
     /// Decodes a message.
@@ -147,18 +145,9 @@ impl Snapshot {
         self.voters.contains(&number) || self.learners.contains(&number)
     }
 
-    /// Encodes it for wire and disk, in the oldest format that can hold it.
+    /// Encodes it for wire and disk.
     pub fn seal(&self) -> Vec<u8> {
-        let version = match &self.state {
-            state if state.heartbeat_keys != HeartbeatKeys::default() => 6,
-            state if !state.names.is_empty() || !state.changed_by.is_empty() => 6,
-            state if !state.panicking.is_empty() => 5,
-            state if !state.drains.is_empty() => 4,
-            state if !state.warming.is_empty() => 3,
-            state if !state.given_up.is_empty() || state.has_witness() => 2,
-            _ => 1,
-        };
-        frame::seal_as(Kind::Snapshot, version, self.index(), self)
+        frame::seal(Kind::Snapshot, self.index(), self)
     }
 
     /// Decodes a snapshot.

@@ -32,12 +32,11 @@ pub struct NodeReport {
     pub dead: BTreeMap<String, BTreeSet<String>>,
     /// Whether it is draining, and neither holds nor announces a VIP any more.
     pub has_withdrawn: bool,
-    /// Its name. Absent in format 1.
+    /// Its name.
     pub name: String,
-    /// The backends in `dead` whose hosts refuse connections. Absent in formats 1 and 2.
+    /// The backends in `dead` whose hosts refuse connections.
     pub refusing: BTreeMap<String, BTreeSet<String>>,
-    /// Removed backends that may still have flows on this node, by pool. Must be the last field: absent in formats 1 to
-    /// 3.
+    /// Removed backends that may still have flows on this node, by pool.
     pub removed: BTreeMap<String, BTreeSet<String>>,
 }
 
@@ -62,15 +61,9 @@ impl Default for NodeReport {
 }
 
 impl NodeReport {
-    /// Encodes the report, in the oldest format that can hold it.
+    /// Encodes the report.
     pub fn seal(&self, cluster: u32) -> Vec<u8> {
-        let format = match (self.removed.is_empty(), self.refusing.is_empty(), self.name.is_empty()) {
-            (false, ..) => 4,
-            (true, false, _) => 3,
-            (true, true, false) => 2,
-            (true, true, true) => 1,
-        };
-        frame::seal_as(Kind::Report, format, cluster.into(), self)
+        frame::seal(Kind::Report, cluster.into(), self)
     }
 
     /// Decodes a report.

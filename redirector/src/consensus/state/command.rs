@@ -131,22 +131,9 @@ pub enum CommandError {
 }
 
 impl Command {
-    /// Encodes the command for the log, in the oldest format that can hold it.
+    /// Encodes the command for the log.
     pub fn seal(&self) -> Vec<u8> {
-        let version = match self {
-            Self::ApplyBy { .. }
-            | Self::RotateHeartbeatKey { .. }
-            | Self::HeartbeatKeyStep { .. }
-            | Self::SetNames(_)
-            | Self::PoolSteps(_)
-            | Self::Demote { .. } => 6,
-            Self::Panic(_) => 5,
-            Self::Elapse { .. } => 4,
-            Self::Warm { .. } => 3,
-            Self::SetOut(_) | Self::Witness { .. } => 2,
-            _ => 1,
-        };
-        frame::seal_as(Kind::Command, version, 0, self)
+        frame::seal(Kind::Command, 0, self)
     }
 
     /// Decodes a command.

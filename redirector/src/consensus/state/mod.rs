@@ -40,21 +40,19 @@ pub struct ClusterState {
     pub pools: BTreeMap<String, Arc<Pool>>,
     /// The nodes that may hold each VIP, in order of rank.
     pub vips: BTreeMap<String, Vec<u8>>,
-    /// UUIDs of the disks that an operator has removed. Their nodes must join with a new log. Absent in format 1.
+    /// UUIDs of the disks that an operator has removed. Their nodes must join with a new log.
     pub given_up: BTreeSet<u128>,
-    /// Backends in slow start, by pool, and how many of [`WARMTH`] steps of their weight they have. Absent in formats 1
-    /// and 2.
+    /// Backends in slow start, by pool, and how many of [`WARMTH`] steps of their weight they have.
     pub warming: BTreeMap<String, BTreeMap<String, u8>>,
-    /// Draining backends with a timeout, by pool, and how many of [`DRAIN_PARTS`] of that time have passed. Absent in
-    /// formats 1 to 3.
+    /// Draining backends with a timeout, by pool, and how many of [`DRAIN_PARTS`] of that time have passed.
     pub drains: BTreeMap<String, BTreeMap<String, u8>>,
-    /// Pools in panic mode, with the share of healthy backends in per cent when it began. Absent in formats 1 to 4.
+    /// Pools in panic mode, with the share of healthy backends in per cent when it began.
     pub panicking: BTreeMap<String, u8>,
-    /// The heartbeat keys. Absent in formats 1 to 5.
+    /// The heartbeat keys.
     pub heartbeat_keys: HeartbeatKeys,
-    /// Names of nodes and witnesses. All others are called `n` and their id. Absent in formats 1 to 5.
+    /// Names of nodes and witnesses. All others are called `n` and their id.
     pub names: BTreeMap<u8, String>,
-    /// Who has changed the configuration last, as `USER on NODE`. Must be the last field: absent in formats 1 to 5.
+    /// Who has changed the configuration last, as `USER on NODE`.
     pub changed_by: String,
 }
 
@@ -196,11 +194,6 @@ impl ClusterState {
     /// Returns whether a node serves and has its flows.
     pub fn is_up(&self, id: u8) -> bool {
         self.members.get(&id).is_some_and(|member| member.standing == ServingState::Up)
-    }
-
-    /// Returns whether there is a witness.
-    pub fn has_witness(&self) -> bool {
-        self.members.values().any(Member::is_witness)
     }
 
     /// Returns whether a member has a data plane.

@@ -286,7 +286,7 @@ fn invalid_messages_are_rejected_and_counted() {
     let events: Vec<String> =
         net.events.iter().filter(|(id, _)| *id == follower).map(|(_, event)| event.to_string()).collect();
     let newer: Vec<&String> =
-        events.iter().filter(|events| events.contains("in format 9, this version reads formats up to 2")).collect();
+        events.iter().filter(|events| events.contains("in format 9, this version reads formats up to 1")).collect();
     assert!(newer.len() == 1 && newer[0].starts_with(&format!("n{leader} ")), "{events:?}");
     assert!(newer[0].contains("upgrade this node"), "{newer:?}");
 }

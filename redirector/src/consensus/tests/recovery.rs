@@ -1,12 +1,10 @@
-//! Unsafe recovery, witnesses, older formats and unreadable disks.
+//! Unsafe recovery, witnesses and unreadable disks.
 
 use std::collections::BTreeSet;
 
 use super::net::{Net, ProposalResult, text};
-use crate::consensus::frame::{self, FrameError, Kind};
 use crate::consensus::raft_node::{Event, ProposalError, RecoverError, Role};
-use crate::consensus::state::{ClusterState, Command, CommandError, MemberState};
-use crate::consensus::wire::Snapshot;
+use crate::consensus::state::{Command, CommandError, MemberState};
 
 /// Runs an unsafe recovery as the driver does: survey, wait for answers, recover.
 fn recover(net: &mut Net, on: u8, lost: &[u8]) -> Result<(), RecoverError> {
@@ -238,58 +236,6 @@ fn witness_votes_and_owns_nothing() {
         recover(&mut net, 3, &[1, 2])
     };
     assert!(matches!(rejected, Err(RecoverError::Witness)), "{rejected:?}");
-}
-
-#[test]
-fn oldest_possible_format_is_written() {
-    let net = Net::of(3, 79);
-    let state = net.state(1).clone();
-    let snapshot = Snapshot { term: 2, voters: vec![1], learners: Vec::new(), state };
-    let sealed = snapshot.seal();
-    assert_eq!(sealed[1], 1, "the oldest format can hold it");
-    assert_eq!(Snapshot::open(snapshot.index(), &sealed), Ok(snapshot.clone()));
-    let mut given_up = snapshot.clone();
-    given_up.state.given_up.insert(77);
-    let newer = given_up.seal();
-    assert_eq!((newer[1], Snapshot::open(given_up.index(), &newer)), (2, Ok(given_up)));
-    assert_eq!(text("a").seal()[1], 1);
-    let witness = Command::Witness { id: 3, disk: 1, address: String::new() };
-    assert_eq!((witness.seal()[1], Command::open(&witness.seal())), (2, Ok(witness)));
-    let warm = Command::Warm { pool: "web".to_owned(), steps: [("one".to_owned(), 3)].into() };
-    assert_eq!((warm.seal()[1], Command::open(&warm.seal())), (3, Ok(warm)));
-    let mut warming = snapshot.clone();
-    warming.state.warming.insert("web".to_owned(), [("one".to_owned(), 3)].into());
-    let newest = warming.seal();
-    assert_eq!((newest[1], Snapshot::open(warming.index(), &newest)), (3, Ok(warming)));
-    let elapse = Command::Elapse { pool: "web".to_owned(), version: 3, parts: [("one".to_owned(), 3)].into() };
-    assert_eq!((elapse.seal()[1], Command::open(&elapse.seal())), (4, Ok(elapse)));
-    let mut drains = snapshot.clone();
-    drains.state.drains.insert("web".to_owned(), [("one".to_owned(), 3)].into());
-    let newest = drains.seal();
-    assert_eq!((newest[1], Snapshot::open(drains.index(), &newest)), (4, Ok(drains)));
-    let panic = Command::Panic([("web".to_owned(), 33)].into());
-    assert_eq!((panic.seal()[1], Command::open(&panic.seal())), (5, Ok(panic)));
-    let mut panicking = snapshot.clone();
-    panicking.state.panicking.insert("web".to_owned(), 33);
-    let newest = panicking.seal();
-    assert_eq!((newest[1], Snapshot::open(panicking.index(), &newest)), (5, Ok(panicking)));
-    let key = Command::RotateHeartbeatKey { salt: u128::MAX };
-    assert_eq!((key.seal()[1], Command::open(&key.seal())), (6, Ok(key)));
-    let changes: [fn(&mut ClusterState); 3] = [
-        |state| state.heartbeat_keys.since = 7,
-        |state| drop(state.names.insert(1, "lb1".to_owned())),
-        |state| "root on lb1".clone_into(&mut state.changed_by),
-    ];
-    for change in changes {
-        let mut changed = snapshot.clone();
-        change(&mut changed.state);
-        let newest = changed.seal();
-        assert_eq!((newest[1], Snapshot::open(changed.index(), &newest)), (6, Ok(changed)));
-    }
-    // An unknown format is not reported as damage, whatever it holds.
-    let future = frame::seal_as(Kind::Snapshot, 8, snapshot.index(), &snapshot);
-    let rejected = Snapshot::open(snapshot.index(), &future).unwrap_err();
-    assert!(matches!(rejected, FrameError::Newer { found: 8, known: 7 }) && rejected.to_string().contains("upgrade"));
 }
 
 #[test]
