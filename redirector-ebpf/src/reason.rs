@@ -104,7 +104,7 @@ reasons! {
     HeartbeatReplayed "heartbeat-replayed" Drop "A repeated heartbeat, or a reply that matches no recent request.";
     Decapsulated "decapsulated" Pass "A tunnel packet, decapsulated for this host.";
     FlowInsertLimit "flow-insert-limit" Pass "A flow was served but not inserted, because of the insert limit.";
-    FlowBucketFull "flow-bucket-full" Pass "A flow was served but not inserted: its bucket is full of assured flows.";
+    FlowBucketFull "flow-bucket-full" Pass "A flow was served but not inserted: both its buckets are full.";
     FlowEvicted "flow-evicted" Pass "A new flow replaced an unassured or expired one.";
     FlowInserted "flow-inserted" Pass "A new flow was inserted.";
     NoPathAlive "no-path-alive" Pass "No path of the backend is alive; a detour or the fallback path was used.";

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use aya::maps::MapInfo;
 use redirector::dataplane::load;
+use redirector_ebpf::tables::flow::FlowEntry;
 use redirector_ebpf::tables::names::NameKey;
 use xtask::lab::{Backend, Topology};
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, Stream};
@@ -37,12 +38,26 @@ pub(crate) fn data_plane_ids(cluster: &Cluster, node: &str) -> Result<DataPlaneI
     Ok(DataPlaneIds { maps, registered_ids })
 }
 
-pub(crate) fn assured_flows(cluster: &Cluster, node: &str) -> Result<Vec<(SocketAddr, SocketAddr, u16)>> {
+/// Client, VIP and backend of flows.
+type Flows = Vec<(SocketAddr, SocketAddr, u16)>;
+
+fn flows_with(cluster: &Cluster, node: &str, is_wanted: fn(FlowEntry) -> bool) -> Result<Flows> {
     let maps = cluster.maps(node)?;
     let key = maps.node.get(&0, 0)?.hash_key;
-    let flows = maps.flows.iter(&key).filter(|flow| flow.entry.is_assured());
-    let mut flows: Vec<_> = flows.map(|flow| (flow.source(), flow.destination(), flow.entry.backend())).collect();
-    flows.sort();
+    let flows = maps.flows.iter(&key).filter(|flow| is_wanted(flow.entry));
+    Ok(flows.map(|flow| (flow.source(), flow.destination(), flow.entry.backend())).collect())
+}
+
+pub(crate) fn assured_flows(cluster: &Cluster, node: &str) -> Result<Flows> {
+    flows_with(cluster, node, FlowEntry::is_assured)
+}
+
+/// Returns the assured flows without those of single requests.
+fn lasting_flows(cluster: &Cluster, node: &str) -> Result<Flows> {
+    let mut flows = assured_flows(cluster, node)?;
+    thread::sleep(Duration::from_millis(500));
+    let open = flows_with(cluster, node, |entry| !entry.is_closed())?;
+    flows.retain(|flow| open.contains(flow));
     Ok(flows)
 }
 
@@ -81,8 +96,8 @@ fn restarted_agents_adopt_data_plane_and_break_no_connection() -> Result<()> {
 }
 
 fn restart_one_agent(cluster: &Cluster) -> Result<()> {
-    wait_until("flows are assured", || Ok(!assured_flows(cluster, "n2")?.is_empty()))?;
-    let before = (data_plane_ids(cluster, "n2")?, assured_flows(cluster, "n2")?);
+    wait_until("flows are assured", || Ok(!lasting_flows(cluster, "n2")?.is_empty()))?;
+    let before = (data_plane_ids(cluster, "n2")?, lasting_flows(cluster, "n2")?);
     cluster.lab.process("n2-agent")?.kill()?;
     thread::sleep(Duration::from_millis(500));
     cluster.lab.start_agent("n2")?;

@@ -48,7 +48,9 @@ fn tables(seed: u64, family: Family, me: u8) -> MemoryTables {
         own.extend(own.clone());
         own.push(random.pick(&[0, 1, 2]));
         for maglev_entry in tables.tables.get_mut(&pool.table).expect("each pool has a table") {
-            *maglev_entry = MaglevEntry::new(random.pick(&own), random.pick(&own), random.once_in(2));
+            if random.once_in(2) {
+                *maglev_entry = MaglevEntry::new(random.pick(&own), random.pick(&own), random.once_in(2));
+            }
         }
         if let Some(pool) = tables.pools.get_mut(&id) {
             pool.migrating_until = random.pick(&[0, u64::MAX]);

@@ -4,16 +4,20 @@ use proptest::prelude::*;
 use redirector::dataplane::flows::is_over;
 use redirector::dataplane::memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
-use redirector_ebpf::tables::MaglevEntry;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState, LASTING, WAYS};
+use redirector_ebpf::tables::{BackendState, MaglevEntry};
 use suite::node;
 use suite::packet::{Packet, tcp_between, udp_between};
 use suite::random::Random;
 
-/// Node 1 as the only owner, with a flow table of two buckets.
+/// Node 1 as the only owner, with a flow table of two main buckets.
 fn small() -> MemoryTables {
+    with_buckets(2)
+}
+
+fn with_buckets(buckets: usize) -> MemoryTables {
     let config = node::configuration(1);
-    let mut tables = MemoryTables::new(node::desired(&config), 2);
+    let mut tables = MemoryTables::new(node::desired(&config), buckets);
     let known = node::node(1).neighbours;
     tables.neighbours = known;
     tables.desired.slots.iter_mut().for_each(|slot| slot.ranks = [1, 0, 0, 0]);
@@ -144,13 +148,54 @@ fn full_bucket_serves_flow_untracked_and_expired_entry_is_replaced() {
         advance_ms(&tables, 2);
         node::send(&tables, &packet.bytes());
     }
-    assert_eq!(tables.entries(false).len(), 16, "both buckets must be full of assured flows");
+    assert_eq!(tables.entries(false).len(), 24, "all three buckets must be full of assured flows");
     let full = node::send(&tables, &flow(&mut random, true).bytes());
     assert_eq!((full.verdict.reason, &full.notes[..]), (Reason::Served, &[Reason::FlowBucketFull][..]));
     let timeout = u64::from(tables.desired.node.idle[4]);
     advance_ms(&tables, (timeout + 2) * 1_000);
     let late = node::send(&tables, &flow(&mut random, true).bytes());
     assert_eq!((late.verdict.reason, &late.notes[..]), (Reason::Served, &[Reason::FlowEvicted][..]));
+}
+
+/// Opens a connection within the same millisecond. Returns the backends of its SYN and of its ACK.
+fn connect(tables: &MemoryTables, packet: &Packet) -> [u16; 2] {
+    [packet.clone().syn(), packet.clone()].map(|packet| node::send(tables, &packet.bytes()).context.backend)
+}
+
+#[test]
+fn table_that_is_80_per_cent_full_records_nearly_all_flows() {
+    const BUCKETS: usize = 2_048;
+    let (tables, mut random) = (with_buckets(BUCKETS), Random::new(9));
+    let key = tables.desired.node.hash_key;
+    let (mut opened, mut missed) = (0, 0);
+    // Flows that come and go fill more buckets than the first ones do.
+    for round in 0..64 {
+        let before = tables.entries(false).len();
+        let count = BUCKETS * WAYS * 8 / 10 - before;
+        (0..count).for_each(|_| _ = connect(&tables, &flow(&mut random, false)));
+        opened += count;
+        missed += before + count - tables.flows.iter(&key).filter(|flow| flow.entry.is_assured()).count();
+        tables.flows.sweep((0, 1), &key, |_| false, |entry, _| entry.tag() >> 26 == round % 16, |_, _| {});
+    }
+    println!("{missed} of {opened} flows were not recorded");
+    assert!(missed * 1_000 < opened);
+}
+
+#[test]
+fn connection_without_room_goes_where_its_later_packets_go() {
+    for (state, expected) in [
+        (BackendState::Active, "l2/a"),
+        (BackendState::Draining, "l2/a"),
+        (BackendState::Silent, "l2/b"),
+        (BackendState::Rehashed, "l2/b"),
+    ] {
+        let (mut tables, mut random) = (small(), Random::new(10));
+        (0..100).for_each(|_| _ = connect(&tables, &flow(&mut random, false)));
+        let [previous, current, expected] = ["l2/a", "l2/b", expected].map(|name| node::backend(&tables, name));
+        node::set_maglev_entries(&mut tables, "l2", MaglevEntry::new(current, previous, true));
+        tables.desired.backend_states.insert(previous, state);
+        assert_eq!(connect(&tables, &flow(&mut random, false)), [expected; 2], "{state:?}");
+    }
 }
 
 /// A sweep reads the clock once, at its start. Packets that arrive during the sweep are newer than that.

@@ -94,17 +94,17 @@ fn check_replaced_entries(small: &SmallTable) -> Result<()> {
     ensure!(assured.len() > 280 && not_assured > 100 && expired > 200, "{} {not_assured} {expired}", assured.len());
 
     let mut full = 0;
-    for number in 1_000..4_000 {
+    for number in 1_000..7_000 {
         full += u32::from(small.insert(number, 4, true, now, false) == InsertResult::Full);
     }
     let copies = small.on(4).len();
     ensure!(small.on(1) == assured, "replicated flows replaced assured flows");
+    ensure!(small.on(2).is_empty(), "entries that are not assured were kept");
+    // A main bucket that is full of assured entries keeps its expired ones until the next sweep.
+    let left = small.on(3).len();
+    ensure!(left < expired, "no expired entry was replaced");
     ensure!(
-        small.on(2).is_empty() && small.on(3).is_empty(),
-        "expired entries or entries that are not assured were kept"
-    );
-    ensure!(
-        copies + assured.len() == 1_024 && copies as u32 + full == 3_000,
+        copies + assured.len() + left == 1_536 && copies as u32 + full == 6_000,
         "{copies} inserted, {full} found their bucket full"
     );
     Ok(())

@@ -132,6 +132,10 @@ pub(super) fn follow_backend_state<'a, T: Tables>(
     let current = lookup.maglev_entry.backend();
     match (old_flow::rule(state, PacketOf::of(packet), silence), decision) {
         (OldFlow::Reset, Decision::Known(location, found)) => (Decision::Reset(Some((location, found))), false),
+        // It may be a later connection that had no room. If not, the current backend resets it.
+        (OldFlow::Reset, Decision::New(location, _, version)) if location.is_full() && current != backend => {
+            (Decision::New(location, current, version), false)
+        }
         (OldFlow::Reset, _) => (Decision::Reset(None), false),
         (OldFlow::Moves, Decision::New(location, _, version)) => (Decision::New(location, current, version), true),
         (OldFlow::Moves, Decision::Known(location, found) | Decision::Reopened(location, found, _)) => {
@@ -145,7 +149,18 @@ pub(super) fn follow_backend_state<'a, T: Tables>(
     }
 }
 
+/// Returns the backend for a SYN whose flow cannot be recorded: the one that its later packets will reach.
+#[inline(always)]
+pub(super) fn backend_without_entry<T: Tables>(tables: &T, lookup: &MaglevLookup) -> u16 {
+    let previous = lookup.maglev_entry.previous_backend();
+    match tables.backend(previous) {
+        Some(backend) if BackendState::from_number(backend.state).keeps_connections() => previous,
+        _ => lookup.maglev_entry.backend(),
+    }
+}
+
 /// Admits the packet, and updates the flow table. `is_forwarded` returns whether another node forwarded the packet.
+/// Returns false if a new flow cannot be recorded.
 ///
 /// # Errors
 /// Why the packet is denied.
@@ -157,7 +172,7 @@ pub(super) fn commit<T: Tables>(
     packet: &Packet,
     decision: &Decision<'_>,
     is_forwarded: impl Fn() -> bool,
-) -> Result<(), DenyReason> {
+) -> Result<bool, DenyReason> {
     // A known flow stays known while its packets are denied.
     if let Decision::Known(location, found) = *decision {
         flow::refresh_entry(tables, &location, found, node, packet, service);
@@ -167,7 +182,7 @@ pub(super) fn commit<T: Tables>(
     }
     match *decision {
         Decision::New(location, backend, version) => {
-            flow::insert(tables, node, &location, packet, service, backend, version);
+            return Ok(flow::insert(tables, node, &location, packet, service, backend, version));
         }
         Decision::Reopened(location, found, backend) => {
             flow::reopen(tables, &location, found, node, packet, service, backend);
@@ -175,7 +190,7 @@ pub(super) fn commit<T: Tables>(
         Decision::Reset(Some((location, found))) => flow::close(tables, &location, found, node, packet, service),
         _ => {}
     }
-    Ok(())
+    Ok(true)
 }
 
 /// Runs stage 5.

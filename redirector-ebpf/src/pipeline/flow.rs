@@ -1,7 +1,7 @@
 //! Stage 8: the flow table. Known flows keep their backend. New flows get the Maglev entry's backend and are inserted.
 //!
-//! A new entry is *unassured* and the first to be evicted. A second packet at least 1 ms later makes it assured; for
-//! TCP this must not be a SYN. So floods of SYN, ACK or UDP evict only each other. Inserts have a rate limit of their
+//! A new entry is *unassured* and the first to be evicted. The end of the TCP handshake makes it assured, or another
+//! datagram at least 1 ms later. So floods of SYN, ACK or UDP evict only each other. Inserts have a rate limit of their
 //! own.
 //!
 //! Midstream pickup: a TCP packet of an unknown flow that is not a SYN. It belongs to a connection older than the last
@@ -9,17 +9,14 @@
 //! packet by its Maglev entry, without admission control. The flow becomes assured only after 4 s, and only while less
 //! than half of its bucket is assured. The other half is reserved for flows whose SYN was seen.
 //!
-//! Unassured flows are not replicated. They lose nothing by that or by an eviction, as long as their Maglev entry stays
-//! the same. During a migration they can lose their backend in two cases:
-//! - A flood evicts an old connection from a full bucket, and the connection stays idle until the migration ends.
-//! - Garbage collection removes an unassured entry whose insert is older than the idle timeout, even if packets have
-//!   arrived since.
+//! Unassured flows are not replicated. A connection without an entry is on the previous backend of its Maglev entry, so
+//! a midstream pickup loses nothing by that or by an eviction.
 
 use super::admission;
 use crate::flow_hash::FlowHash;
 use crate::packet::{Packet, PacketKind, protocol, tcp};
 use crate::reason::{Reason, StageResult};
-use crate::tables::flow::{Bucket, FlowEntry, FlowRecord, FlowState, Timestamp, WAYS};
+use crate::tables::flow::{Bucket, FlowEntry, FlowRecord, FlowState, Timestamp, WAYS, spare_bucket};
 use crate::tables::{LocalNode, RateLimit, Service, Tables};
 use crate::verifier::barrier_var;
 
@@ -39,19 +36,36 @@ pub struct FoundFlow {
     pub entry: FlowEntry,
 }
 
-/// Returns the location for the flow with this hash.
+impl FlowLocation<'_> {
+    /// Whether a new flow has no room here.
+    #[inline(always)]
+    pub fn is_full(&self) -> bool {
+        self.bucket.is_full()
+    }
+}
+
+/// Returns the location for the flow with this hash: the bucket that has its tag, or else the one for a new entry.
 ///
 /// # Errors
 /// [`Reason::TablesMissing`].
 #[inline(always)]
 pub fn locate<'a, T: Tables>(tables: &'a T, packet: &Packet, hash: FlowHash) -> StageResult<FlowLocation<'a>> {
-    let (index, tag) = hash.entry(tables.bucket_mask(packet.v6));
+    let mask = tables.bucket_mask(packet.v6);
+    let (index, tag) = hash.entry(mask);
     if packet.is_syn() {
-        // Bucket and record are far apart in memory, and rarely cached. Requested together, they are waited for only
+        // Buckets and record are far apart in memory, and rarely cached. Requested together, they are waited for only
         // once.
         tables.prefetch_record(packet.v6, tuple_index(index, preferred(tag)));
+        tables.bucket(packet.v6, spare_bucket(index, tag, mask)).map(|spare| spare.word(0).load());
     }
     let bucket = tables.bucket(packet.v6, index).ok_or(Reason::TablesMissing)?;
+    if FlowEntry(bucket.word(preferred(tag)).load()).tag() != tag && !bucket.has_tag(tag) {
+        let index = spare_bucket(index, tag, mask);
+        let spare = tables.bucket(packet.v6, index).ok_or(Reason::TablesMissing)?;
+        if spare.has_tag(tag) || bucket.is_full() {
+            return Ok(FlowLocation { bucket: spare, index, tag });
+        }
+    }
     Ok(FlowLocation { bucket, index, tag })
 }
 
@@ -77,7 +91,7 @@ pub fn find<T: Tables>(tables: &T, location: &FlowLocation<'_>, packet: &Packet)
 /// Whether this is the entry of the packet's flow.
 #[inline(always)]
 fn is_of<T: Tables>(tables: &T, location: &FlowLocation<'_>, packet: &Packet, way: usize, entry: FlowEntry) -> bool {
-    if entry.is_empty() || entry.tag() != location.tag {
+    if entry.tag() != location.tag || entry.is_empty() {
         return false;
     }
     let compare = entry.ambiguous() || packet.is_syn();
@@ -229,7 +243,9 @@ fn next_entry(entry: FlowEntry, packet: &Packet, now: Timestamp, is_crowded: boo
         let is_same = entry.idle_wrapping(now) == 0 && state as u8 == entry.state_bits();
         return if is_same { entry } else { entry.refreshed(state, true, now) };
     }
-    let becomes_assured = !is_crowded && entry.can_assure(now);
+    // The client may send nothing more for hours.
+    let ends_handshake = entry.state_bits() == FlowState::SynSent as u8 && matches!(state, FlowState::Established);
+    let becomes_assured = ends_handshake || !is_crowded && entry.can_assure(now);
     if becomes_assured || state as u8 != entry.state_bits() && (entry.is_used() || matches!(state, FlowState::Closing))
     {
         entry.refreshed(state, becomes_assured, now)
@@ -250,7 +266,7 @@ fn first_state(packet: &Packet) -> FlowState {
     }
 }
 
-/// Inserts a flow on `backend`, if its bucket has room and the rate limit allows it.
+/// Inserts a flow on `backend`, if its bucket has room and the rate limit allows it. Returns whether it did.
 #[inline(always)]
 pub fn insert<T: Tables>(
     tables: &T,
@@ -260,35 +276,40 @@ pub fn insert<T: Tables>(
     service: &Service,
     backend: u16,
     version: u64,
-) {
+) -> bool {
     if backend == 0 || matches!(packet.kind, PacketKind::Error | PacketKind::LaterFragment) {
-        return;
+        return false;
     }
     let now = tables.timestamp();
     if node.flow_inserts_per_s != 0
         && !admission::try_acquire(tables.rate_limit(RateLimit::Inserts), node.flow_inserts_per_s, now.now)
     {
         tables.count(Reason::FlowInsertLimit);
-        return;
+        return false;
     }
     let Some((way, old, ambiguous)) = find_free_way(node, location, now) else {
         tables.count(Reason::FlowBucketFull);
-        return;
+        return false;
     };
     let entry = FlowEntry::first(location.tag, backend, first_state(packet), ambiguous, now);
     if !location.bucket.word(way).compare_exchange(old.0, entry.0) {
         // Another CPU took the way first. The flow's next packet tries again.
-        return;
+        return false;
     }
     let record = FlowRecord { tuple: packet.tuple, service: service.id, since: now.now, version: version as u32 };
     tables.store_record(packet.v6, tuple_index(location.index, way), &record);
     tables.count(if old.is_empty() { Reason::FlowInserted } else { Reason::FlowEvicted });
+    true
 }
 
 /// Finds the way for a new entry: an empty one, else an expired one, else the unassured one that was idle longest. Also
 /// returns whether the bucket already has an entry with the same tag.
 #[inline(always)]
 fn find_free_way(node: &LocalNode, location: &FlowLocation<'_>, now: Timestamp) -> Option<(usize, FlowEntry, bool)> {
+    let first = preferred(location.tag);
+    if FlowEntry(location.bucket.word(first).load()).is_empty() && !location.bucket.has_tag(location.tag) {
+        return Some((first, FlowEntry(0), false));
+    }
     // Nearly all buckets have an empty way. This is its number plus 1; 0: none.
     let mut empty = 0;
     let mut ambiguous = 0;
@@ -306,14 +327,7 @@ fn find_free_way(node: &LocalNode, location: &FlowLocation<'_>, now: Timestamp) 
         ambiguous = barrier_var(u64::from(location.tag), ambiguous);
         way += 1;
     }
-    let first = preferred(location.tag);
-    let way = if FlowEntry(location.bucket.word(first).load()).is_empty() {
-        first as u64
-    } else if empty != 0 {
-        empty - 1
-    } else {
-        find_evictable(node, location, now)?
-    };
+    let way = if empty != 0 { empty - 1 } else { find_evictable(node, location, now)? };
     let way = way as usize & (WAYS - 1);
     Some((way, FlowEntry(location.bucket.word(way).load()), ambiguous != 0))
 }

@@ -5,7 +5,7 @@
 //! [`transmit`](super::transmit). In the kernel it is two programs, since both together need too much stack.
 
 use super::context::PacketContext;
-use super::decide::{Decision, commit, decide, follow_backend_state};
+use super::decide::{Decision, backend_without_entry, commit, decide, follow_backend_state};
 use super::destination::{Destination, select_path};
 use super::reply::{self, Reply};
 use super::subprograms::Subprograms;
@@ -176,10 +176,12 @@ fn serve<T: Subprograms>(
     let (decision, is_new_flow) = follow_backend_state(tables, service, &lookup, &context.packet, decision);
     context.is_new_flow = is_new_flow;
     let is_forwarded = || !context.forwarded_by(tables).is_none();
-    if let Err(deny_reason) = commit(tables, node, service, &context.packet, &decision, is_forwarded) {
-        return deny(node, context, deny_reason);
-    }
+    let is_recorded = match commit(tables, node, service, &context.packet, &decision, is_forwarded) {
+        Ok(is_recorded) => is_recorded,
+        Err(deny_reason) => return deny(node, context, deny_reason),
+    };
     let backend = match decision {
+        Decision::New(..) if !is_recorded && context.packet.is_syn() => backend_without_entry(tables, &lookup),
         Decision::Untracked(backend) | Decision::Reopened(_, _, backend) | Decision::New(_, backend, _) => backend,
         Decision::Known(_, found) => found.entry.backend(),
         Decision::Forward(to) => {

@@ -4,10 +4,14 @@
 //! The kernel's LRU hash table costs two or three cache misses per packet and writes to its lists. This table costs one
 //! cache miss, and one write per second and flow. Bucket and tag identify an entry. The record is read only when a flow
 //! is opened, listed or replicated, not for packets of a known flow.
+//!
+//! Each flow has a main bucket and a spare one. It uses the spare one if the main one is full of assured flows. There
+//! are half as many spare buckets as main ones. Without them, a table that is 80 % full misses 7 % of its flows.
 
 use super::no_padding;
 use crate::atomic::SharedU64;
 use crate::packet::{Address, Tuple};
+use crate::verifier::barrier_var;
 
 /// Entries per bucket.
 pub const WAYS: usize = 8;
@@ -16,6 +20,23 @@ const _: () = assert!(FlowState::Midstream as u8 & 0b11 == 0b11 && FlowState::Cl
 
 /// Maximum tag: 30 bits.
 pub const TAG_MAX: u32 = 0x3fff_ffff;
+
+/// Returns the number of all buckets of a table with `main` main buckets, a power of two.
+pub const fn all_buckets(main: u32) -> u32 {
+    main + main.div_ceil(2)
+}
+
+/// Returns the number of main buckets of a table with this many buckets.
+pub const fn main_buckets(all: u32) -> u32 {
+    all * 2 / 3
+}
+
+/// Returns the spare bucket of a flow. `mask` is the number of main buckets minus one. The tag spreads the flows of one
+/// main bucket over all spare ones.
+#[inline(always)]
+pub const fn spare_bucket(main: u32, tag: u32, mask: u32) -> u32 {
+    mask + 1 + ((main ^ (tag / WAYS as u32)) & mask) / 2
+}
 
 /// One bucket: eight entries in one cache line.
 #[repr(C, align(64))]
@@ -34,6 +55,28 @@ impl Bucket {
     #[inline(always)]
     pub fn word(&self, way: usize) -> &SharedU64 {
         &self.entries[way & (WAYS - 1)]
+    }
+
+    /// Whether an entry has this tag. Without a branch, since the CPU cannot predict which ways are in use.
+    #[inline(always)]
+    pub fn has_tag(&self, tag: u32) -> bool {
+        let (mut borrows, mut way) = (0, 0);
+        while way < WAYS {
+            borrows |= ((self.word(way).load() ^ u64::from(tag)) & u64::from(TAG_MAX)).wrapping_sub(1);
+            way += 1;
+        }
+        barrier_var(u64::from(tag), borrows) >> 63 != 0
+    }
+
+    /// Whether all entries are assured.
+    #[inline(always)]
+    pub fn is_full(&self) -> bool {
+        let (mut common, mut way) = (u64::MAX, 0);
+        while way < WAYS {
+            common &= self.word(way).load();
+            way += 1;
+        }
+        FlowEntry(common).is_assured()
     }
 
     /// Whether at least half of the entries are assured. Without a branch, like [`FlowEntry::idle_wrapping`].
@@ -194,7 +237,7 @@ impl FlowEntry {
 
     /// Whether a packet at time `now` makes the flow assured: 1 ms after the first packet, or [`LASTING`] if the SYN
     /// was not seen or the flow is closing. The stamp wraps at 8,192 ms; packets at multiples of that assure the flow a
-    /// little later.
+    /// little later. The end of a TCP handshake needs no such age.
     #[inline(always)]
     pub fn can_assure(self, now: impl Into<Timestamp>) -> bool {
         let least = 1 + u64::from(self.needs_minimum_age()) * (LASTING - 1);

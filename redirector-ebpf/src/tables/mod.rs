@@ -81,7 +81,7 @@ pub trait Tables {
     fn route(&self, address: &Address, v6: bool) -> Option<(u8, u64)>;
     /// A bucket of the flow table.
     fn bucket(&self, v6: bool, index: u32) -> Option<&Bucket>;
-    /// Number of buckets in the flow table, minus one. The number is a power of two.
+    /// Number of main buckets in the flow table, minus one. The number is a power of two.
     fn bucket_mask(&self, v6: bool) -> u32;
     /// Stores the record of a flow beside its entry.
     fn store_record(&self, v6: bool, index: u32, record: &flow::FlowRecord);

@@ -68,6 +68,12 @@ pub enum BackendState {
 }
 
 impl BackendState {
+    /// Whether open TCP connections stay on the backend.
+    #[inline(always)]
+    pub const fn keeps_connections(self) -> bool {
+        !matches!(self, Self::Silent | Self::Rehashed)
+    }
+
     /// Returns the state with this number. An unknown number counts as [`BackendState::Active`].
     #[inline(always)]
     pub const fn from_number(number: u64) -> Self {

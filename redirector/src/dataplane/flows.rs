@@ -12,7 +12,9 @@ use super::pinned::MapsError;
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
 use redirector_ebpf::packet::Tuple;
-use redirector_ebpf::tables::flow::{Bucket, FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, FlowState, WAYS};
+use redirector_ebpf::tables::flow::{
+    Bucket, FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, FlowState, WAYS, all_buckets, main_buckets, spare_bucket,
+};
 use redirector_ebpf::tables::flow_event::{EVENT_VERSION, FlowEvent};
 
 pub use insert::{FlowInsert, InsertResult};
@@ -86,9 +88,24 @@ impl CompactRecord for FlowRecord6 {
 }
 
 impl<R: CompactRecord> Table<R> {
-    fn word(&self, bucket: usize, way: usize) -> Option<&SharedU64> {
+    fn main_buckets(&self) -> usize {
+        main_buckets(self.buckets.count as u32) as usize
+    }
+
+    /// Returns the main and the spare bucket of a flow, and its tag.
+    fn locate(&self, key: &HashKey, tuple: &Tuple) -> ([usize; 2], u32) {
+        let mask = self.main_buckets() as u32 - 1;
+        let (main, tag) = FlowHash::of(key, tuple, self.v6).entry(mask);
+        ([main as usize, spare_bucket(main, tag, mask) as usize], tag)
+    }
+
+    fn shared_bucket(&self, index: usize) -> Option<&Bucket> {
         // SAFETY: a bucket within the mapping, which lives as long as `self`; it is made of shared words.
-        self.buckets.at(bucket).map(|bucket| unsafe { (*bucket).word(way) })
+        self.buckets.at(index).map(|bucket| unsafe { &*bucket })
+    }
+
+    fn word(&self, bucket: usize, way: usize) -> Option<&SharedU64> {
+        Some(self.shared_bucket(bucket)?.word(way))
     }
 
     fn flow(&self, key: &HashKey, bucket: usize, way: usize) -> Option<Flow> {
@@ -99,8 +116,8 @@ impl<R: CompactRecord> Table<R> {
         // SAFETY: a record within the mapping. If a packet changes it during the read, its hash does not match the
         // entry.
         let record = unsafe { self.records.at(bucket * WAYS + way)?.read_volatile() }.record();
-        let hash = FlowHash::of(key, &record.tuple, self.v6);
-        let fits = hash.entry(self.buckets.count as u32 - 1) == (bucket as u32, entry.tag());
+        let (buckets, tag) = self.locate(key, &record.tuple);
+        let fits = buckets.contains(&bucket) && tag == entry.tag();
         fits.then_some(Flow { v6: self.v6, place: (bucket as u32, way), entry, record })
     }
 
@@ -118,28 +135,28 @@ impl<R: CompactRecord> Table<R> {
     }
 
     fn words(&self, bucket: usize) -> Option<[u64; WAYS]> {
-        // SAFETY: a bucket within the mapping, which lives as long as `self`; it is made of shared words.
-        let bucket = unsafe { &*self.buckets.at(bucket)? };
+        let bucket = self.shared_bucket(bucket)?;
         Some(std::array::from_fn(|way| bucket.word(way).load()))
     }
 
-    /// Returns the buckets of part `part` of `parts`.
-    fn part(&self, part: usize, parts: usize) -> Range<usize> {
-        let size = self.buckets.count.div_ceil(parts);
-        (part * size).min(self.buckets.count)..((part + 1) * size).min(self.buckets.count)
+    /// Returns the main and the spare buckets of part `part` of `parts`.
+    fn part(&self, part: usize, parts: usize) -> [Range<usize>; 2] {
+        let main = self.main_buckets();
+        [(0, main), (main, self.buckets.count - main)]
+            .map(|(first, count)| first + count * part / parts..first + count * (part + 1) / parts)
     }
 
     /// See [`FlowTables::sweep`].
     fn sweep(
         &self,
-        buckets: Range<usize>,
+        [main, spare]: [Range<usize>; 2],
         key: &HashKey,
         needs_record: &impl Fn(FlowEntry) -> bool,
         is_over: &impl Fn(FlowEntry, Option<&FlowRecord>) -> bool,
         on_kept: &mut impl FnMut(FlowEntry, Option<Flow>),
     ) -> usize {
         let mut swept = 0;
-        for (bucket, way, entry) in self.entries(buckets) {
+        for (bucket, way, entry) in self.entries(main).chain(self.entries(spare)) {
             let (entry, flow) = match entry.is_assured() && !needs_record(entry) {
                 true => (entry, None),
                 false => match self.flow(key, bucket, way) {
@@ -186,19 +203,18 @@ impl FlowTables {
         Ok(Self { v4, v6 })
     }
 
-    /// Creates empty tables in private memory, with `buckets` buckets for each family; a power of two.
+    /// Creates empty tables in private memory, with `buckets` main buckets for each family; a power of two.
     pub fn in_memory(buckets: usize) -> Self {
         fn table<R>(v6: bool, buckets: usize) -> Table<R> {
             Table { v6, buckets: Mapped::in_memory(buckets), records: Mapped::in_memory(buckets * WAYS) }
         }
+        let buckets = all_buckets(buckets as u32) as usize;
         Self { v4: table(false, buckets), v6: table(true, buckets) }
     }
 
     /// Returns a bucket that packets also read and write.
     pub(super) fn shared_bucket(&self, v6: bool, index: u32) -> Option<&Bucket> {
-        let bucket = if v6 { self.v6.buckets.at(index as usize) } else { self.v4.buckets.at(index as usize) }?;
-        // SAFETY: a bucket within the mapping, which lives as long as `self`; it is made of shared words.
-        Some(unsafe { &*bucket })
+        if v6 { self.v6.shared_bucket(index as usize) } else { self.v4.shared_bucket(index as usize) }
     }
 
     /// Returns the record in an entry's place. It may belong to an older flow.
@@ -240,25 +256,16 @@ impl FlowTables {
         self.v4.flows(key).chain(self.v6.flows(key))
     }
 
-    /// Returns the bucket of this tuple: its index, its words, and the records of its flows by index.
-    pub fn bucket(&self, key: &HashKey, tuple: &Tuple, v6: bool) -> (u32, [u64; WAYS], Vec<(u32, FlowRecord)>) {
-        fn gather<R: CompactRecord>(
-            table: &Table<R>,
-            key: &HashKey,
-            tuple: &Tuple,
-        ) -> (u32, [u64; WAYS], Vec<(u32, FlowRecord)>) {
-            let (bucket, _) = FlowHash::of(key, tuple, table.v6).entry(table.buckets.count as u32 - 1);
-            let words = table.words(bucket as usize).unwrap_or_default();
-            let flows = (0..WAYS).filter_map(|way| table.flow(key, bucket as usize, way));
-            let records = flows.map(|flow| (flow.place.0 * WAYS as u32 + flow.place.1 as u32, flow.record)).collect();
-            (bucket, words, records)
-        }
-        if v6 { gather(&self.v6, key, tuple) } else { gather(&self.v4, key, tuple) }
+    /// Returns the entries in the main and in the spare bucket of this tuple.
+    pub fn buckets(&self, key: &HashKey, tuple: &Tuple, v6: bool) -> [[Option<Flow>; WAYS]; 2] {
+        let (buckets, _) = if v6 { self.v6.locate(key, tuple) } else { self.v4.locate(key, tuple) };
+        let flow = |bucket, way| if v6 { self.v6.flow(key, bucket, way) } else { self.v4.flow(key, bucket, way) };
+        buckets.map(|bucket| std::array::from_fn(|way| flow(bucket, way)))
     }
 
-    /// Returns the capacity in flows: IPv4 and IPv6.
+    /// Returns the capacity in flows: IPv4 and IPv6. Spare buckets do not count.
     pub fn capacity(&self) -> (usize, usize) {
-        (self.v4.buckets.count * WAYS, self.v6.buckets.count * WAYS)
+        (self.v4.main_buckets() * WAYS, self.v6.main_buckets() * WAYS)
     }
 
     /// Returns (assured flows that have not expired, capacity) of part `part` of `parts`, for the fuller table.
@@ -270,10 +277,11 @@ impl FlowTables {
             idle: &[u16; 8],
             now: u64,
         ) -> (u64, u64) {
-            let buckets = table.part(part, parts);
-            let places = (buckets.len() * WAYS) as u64;
+            let [main, spare] = table.part(part, parts);
+            let places = (main.len() * WAYS) as u64;
             let counts = |(.., entry): &(usize, usize, FlowEntry)| entry.is_assured() && !entry.expired(idle, now);
-            (table.entries(buckets).filter(counts).count() as u64, places)
+            let assured = table.entries(main).chain(table.entries(spare)).filter(counts).count() as u64;
+            (assured.min(places), places)
         }
         // One family's table may be full while the other is empty.
         let (v4, v6) = (count(&self.v4, part, parts, idle, now), count(&self.v6, part, parts, idle, now));

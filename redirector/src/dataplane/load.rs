@@ -11,7 +11,7 @@ use aya::maps::{MapInfo, ProgramArray};
 use aya::programs::{ProgramError, ProgramFd, TestRun as _, TestRunOptions, Xdp};
 use aya::{Ebpf, EbpfLoader, VerifierLogLevel};
 use redirector_ebpf::abi::{ABI_VERSION, EVERY_INTERFACE, program as place};
-use redirector_ebpf::tables::flow::WAYS;
+use redirector_ebpf::tables::flow::{WAYS, all_buckets, main_buckets};
 
 use super::desired::paths_size;
 use super::link::Mode;
@@ -119,7 +119,7 @@ const OTHER_NAMES: u32 = 8192;
 /// Returns the size of each map whose size is configurable.
 fn sizes(config: &Config) -> Vec<(&'static str, u32)> {
     let tables = &config.map_sizes;
-    let flows = |entries: u32| entries.max(WAYS as u32).next_power_of_two();
+    let flows = |entries: u32| all_buckets((entries / WAYS as u32).next_power_of_two()) * WAYS as u32;
     let (flows4, flows6) = (flows(tables.flows4), flows(tables.flows6));
     vec![
         ("VIPS4", tables.vips),
@@ -218,7 +218,7 @@ pub fn open_object(object: &[u8], directory: &Path, config: &Config, interface: 
             }
         }
     }
-    let mask = |name: &str| sizes.iter().find(|(map, _)| *map == name).map_or(0, |(_, size)| size - 1);
+    let mask = |name: &str| sizes.iter().find(|(map, _)| *map == name).map_or(0, |(_, size)| main_buckets(*size) - 1);
     let (mask4, mask6) = (mask("FLOWS4"), mask("FLOWS6"));
     let configured = |name: &str| sizes.iter().find(|(map, _)| *map == name).map(|(_, size)| *size);
     map_in_map::create(object, directory, configured)?;

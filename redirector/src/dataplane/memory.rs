@@ -153,7 +153,7 @@ impl MemoryTables {
 
     /// Returns all non-empty entries of a family's flow table, with their positions.
     pub fn entries(&self, v6: bool) -> Vec<(u32, u64)> {
-        let buckets = (0..=self.bucket_mask(v6)).filter_map(|index| self.flows.shared_bucket(v6, index));
+        let buckets = (0..).map_while(|index| self.flows.shared_bucket(v6, index));
         let entries = buckets.flat_map(|bucket| &bucket.entries);
         entries.enumerate().map(|(at, word)| (at as u32, word.load())).filter(|(_, entry)| *entry != 0).collect()
     }

@@ -35,7 +35,8 @@ pub struct FlowBytes {
 
 impl Default for FlowBytes {
     fn default() -> Self {
-        let of = |record: usize| size_of::<u64>() + record + replicated_flows::FLOW_BYTES;
+        // The spare buckets add half of the table.
+        let of = |record: usize| (size_of::<u64>() + record) * 3 / 2 + replicated_flows::FLOW_BYTES;
         Self { ipv4: of(size_of::<FlowRecord4>()), ipv6: of(size_of::<FlowRecord6>()) }
     }
 }

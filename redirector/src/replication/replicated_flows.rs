@@ -219,7 +219,7 @@ mod tests {
 
     #[test]
     fn replicated_flow_needs_less_than_256_bytes() {
-        let tables = |record: usize| size_of::<u64>() + record;
+        let tables = |record: usize| (size_of::<u64>() + record) * 3 / 2;
         for record in [size_of::<FlowRecord4>(), size_of::<FlowRecord6>()] {
             let bytes = tables(record) + FLOW_BYTES;
             println!("{} bytes in the tables, {bytes} in all", tables(record));

@@ -64,6 +64,8 @@ fn serve<F: Frame, T: Subprograms>(
 
     let (path, backend, rank) = match decision {
         Decision::Forward(node) => (tables.peer(node)?, 0, 0),
+        // Its backend depends on whether it can be recorded.
+        Decision::New(..) if lookup.maglev_entry.is_migrating() => return None,
         Decision::Untracked(id) | Decision::New(_, id, _) => backend(tables, &service, packet, id)?,
         Decision::Known(_, found) => backend(tables, &service, packet, found.entry.backend())?,
         Decision::Reopened(..) | Decision::ForwardFinal(_) | Decision::Reset(_) => return None,

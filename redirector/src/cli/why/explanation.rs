@@ -11,7 +11,6 @@ use redirector_ebpf::pipeline::old_flow::{self, OldFlow, PacketOf};
 use redirector_ebpf::pipeline::path::SelectedPath;
 use redirector_ebpf::pipeline::{self, PacketContext, maglev, owner, path};
 use redirector_ebpf::reason::Reason;
-use redirector_ebpf::tables::flow::{FlowEntry, WAYS};
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::kind as carriage;
 use redirector_ebpf::tables::{Backend, BackendState, DenyReason, Path, Slot, Tables};
@@ -121,7 +120,7 @@ impl Explanation {
         let slot_number = hash.slot(node.slot_mask);
         let slot = tables.slot(slot_number).copied().unwrap_or_default();
         // The pipeline refreshes the entry, as it does in XDP, so read it before.
-        let entry = entry(tables, query, hash);
+        let entry = tables.flows.find(&node.hash_key, &query.tuple(), query.v6()).map(|flow| flow.entry);
         let mac = tables.interface(tables.ingress).map_or(0, |interface| interface.mac);
         let mut context = PacketContext::default();
         let verdict = pipeline::process_packet(&mut query.frame(mac), tables, &mut context);
@@ -244,21 +243,6 @@ impl Explanation {
         }
         self.notes.append(&mut notes);
     }
-}
-
-/// Returns this node's flow entry, if there is one.
-fn entry(tables: &MemoryTables, query: &Query, hash: FlowHash) -> Option<FlowEntry> {
-    let v6 = query.v6();
-    let (index, tag) = hash.entry(tables.bucket_mask(v6));
-    let bucket = tables.bucket(v6, index)?;
-    let at = |way: usize| FlowEntry(bucket.word(way).load());
-    let is_same_flow = |way: &usize| {
-        let entry = at(*way);
-        !entry.is_empty()
-            && entry.tag() == tag
-            && tables.is_tuple(v6, index * WAYS as u32 + *way as u32, &query.tuple())
-    };
-    (0..WAYS).find(is_same_flow).map(at)
 }
 
 /// Returns whether an unknown TCP flow that is older than the pool's last change is reset.

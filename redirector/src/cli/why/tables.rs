@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::packet::Packet;
+use redirector_ebpf::pipeline::flow::tuple_index;
 use redirector_ebpf::pipeline::service;
-use redirector_ebpf::tables::flow::{FlowEntry, WAYS};
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::{LocalNode, Path};
 
@@ -18,7 +18,7 @@ use crate::dataplane::flows::now;
 use crate::dataplane::maps::{Maps, MapsError, read as reading};
 use crate::dataplane::memory::MemoryTables;
 
-/// Copies the tables. Of the flow table, copies only the flow's bucket. Of the pools, copies only the service's.
+/// Copies the tables. Of the flow table, copies only the flow's buckets. Of the pools, copies only the service's.
 pub(super) fn read(maps: &Maps, names: &Names, query: &Query) -> Result<MemoryTables, MapsError> {
     let node = maps.node.get(&0, 0).map_err(reading("LOCAL_NODE"))?;
     let mut tables = MemoryTables::new(desired(maps, names, node)?, 1);
@@ -44,16 +44,18 @@ pub(super) fn read(maps: &Maps, names: &Names, query: &Query) -> Result<MemoryTa
     Ok(tables)
 }
 
-/// Copies the flow's bucket, and returns the backends in it. The copy has no other bucket. Flow tags do not depend on
-/// the number of buckets.
-fn flow(maps: &Maps, key: &HashKey, query: &Query, tables: &mut MemoryTables) -> [u16; WAYS] {
-    let v6 = query.v6();
-    let (bucket, words, records) = maps.flows.bucket(key, &query.tuple(), v6);
-    tables.set_bucket(v6, 0, words);
-    for (position, record) in records {
-        tables.set_tuple(v6, position - bucket * WAYS as u32, record);
+/// Copies the flow's two buckets, and returns the backends in them. The copy has no other bucket. Flow tags do not
+/// depend on the number of buckets.
+fn flow(maps: &Maps, key: &HashKey, query: &Query, tables: &mut MemoryTables) -> Vec<u16> {
+    let (v6, mut backends) = (query.v6(), Vec::new());
+    for (index, flows) in (0..).zip(maps.flows.buckets(key, &query.tuple(), v6)) {
+        tables.set_bucket(v6, index, flows.map(|flow| flow.map_or(0, |flow| flow.entry.0)));
+        for flow in flows.into_iter().flatten() {
+            tables.set_tuple(v6, tuple_index(index, flow.place.1), flow.record);
+            backends.push(flow.entry.backend());
+        }
     }
-    words.map(|word| FlowEntry(word).backend())
+    backends
 }
 
 fn desired(maps: &Maps, names: &Names, node: LocalNode) -> Result<DesiredTables, MapsError> {

@@ -1,9 +1,9 @@
 //! Inserts flows of other nodes into the flow table, and looks up single flows.
 
-use redirector_ebpf::flow_hash::{FlowHash, HashKey};
+use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::packet::Tuple;
 use redirector_ebpf::pipeline::flow::preferred;
-use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, WAYS};
+use redirector_ebpf::tables::flow::{Bucket, FlowEntry, FlowRecord, WAYS};
 
 use super::{CompactRecord, Flow, FlowTables, Table};
 
@@ -19,7 +19,7 @@ pub enum InsertResult {
     Updated,
     /// The flow existed and was not changed.
     Kept,
-    /// Its bucket is full of other assured flows.
+    /// Its buckets are full of other assured flows.
     Full,
 }
 
@@ -28,14 +28,19 @@ impl<R: CompactRecord> Table<R> {
         (self.buckets.count * WAYS) as u64
     }
 
+    /// Returns the bucket and the tag of a flow, by the same rules as the flow stage.
+    fn bucket(&self, key: &HashKey, tuple: &Tuple) -> (usize, u32) {
+        let ([main, spare], tag) = self.locate(key, tuple);
+        let has_tag = |index| self.shared_bucket(index).is_some_and(|bucket| bucket.has_tag(tag));
+        let is_spare = !has_tag(main) && (has_tag(spare) || self.shared_bucket(main).is_some_and(Bucket::is_full));
+        (if is_spare { spare } else { main }, tag)
+    }
+
     fn find(&self, key: &HashKey, tuple: &Tuple) -> Option<Flow> {
-        let (bucket, tag) = FlowHash::of(key, tuple, self.v6).entry(self.buckets.count as u32 - 1);
-        let fits = |way: &usize| {
-            let entry = self.word(bucket as usize, *way).map_or(FlowEntry(0), |word| FlowEntry(word.load()));
-            !entry.is_empty() && entry.tag() == tag
-        };
-        let flows = (0..WAYS).filter(fits).filter_map(|way| self.flow(key, bucket as usize, way));
-        flows.into_iter().find(|flow| flow.record.tuple == *tuple)
+        let (bucket, tag) = self.bucket(key, tuple);
+        let fits = |way: &usize| self.word(bucket, *way).is_some_and(|word| FlowEntry(word.load()).tag() == tag);
+        let mut flows = (0..WAYS).filter(fits).filter_map(|way| self.flow(key, bucket, way));
+        flows.find(|flow| flow.record.tuple == *tuple)
     }
 
     /// Selects the way for a new entry by the same rules as the flow stage. Also returns whether another entry of the
@@ -69,11 +74,11 @@ impl<R: CompactRecord> Table<R> {
         entry: impl Fn(u32) -> FlowEntry,
         should_replace: impl Fn(&Flow) -> bool,
     ) -> InsertResult {
-        let (bucket, tag) = FlowHash::of(key, &copy.record.tuple, self.v6).entry(self.buckets.count as u32 - 1);
-        let bucket = bucket as usize;
         for _ in 0..ATTEMPTS {
+            let (bucket, tag) = self.bucket(key, &copy.record.tuple);
             let (way, old, ambiguous, result) = match self.find(key, &copy.record.tuple) {
                 Some(flow) if !should_replace(&flow) => return InsertResult::Kept,
+                Some(flow) if flow.place.0 as usize != bucket => continue,
                 Some(flow) => (flow.place.1, flow.entry, flow.entry.ambiguous(), InsertResult::Updated),
                 None => match self.find_free_way(bucket, tag, copy.idle, copy.now) {
                     // The selected entry may just have been marked as ambiguous, so read it again.
@@ -116,7 +121,7 @@ pub struct FlowInsert<'a> {
 }
 
 impl FlowTables {
-    /// Returns the capacity in flows of both families.
+    /// Returns the number of positions in the tables of both families.
     pub fn places(&self) -> u64 {
         self.v4.places() + self.v6.places()
     }
