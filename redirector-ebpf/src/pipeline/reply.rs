@@ -2,7 +2,8 @@
 //!
 //! A reply goes back to the frame's source MAC address. If another node forwarded the packet, that address is the
 //! node's, so the kernel's routing table is used instead. If the kernel does not know the next hop yet, it gets the
-//! reply: it resolves the next hop, and forwards if forwarding is enabled. Replies are rate limited.
+//! reply: it resolves the next hop, and forwards if forwarding is enabled. Replies are rate limited,
+//! except those that a backend would send too.
 
 use super::admission;
 use super::context::PacketContext;
@@ -19,6 +20,8 @@ pub enum Reply {
     Echo,
     /// A TCP reset, or port unreachable for UDP.
     Reject,
+    /// A TCP reset in place of a backend that is down. All its clients need one at once.
+    FlowReset,
     /// Fragmentation needed (IPv4) or packet too big (IPv6), with the MTU.
     TooBig(u16),
 }
@@ -36,6 +39,7 @@ impl Reply {
         match self {
             Self::Echo => 0,
             Self::Reject => 1,
+            Self::FlowReset => 3,
             Self::TooBig(mtu) => 2 | u32::from(mtu) << 16,
         }
     }
@@ -46,6 +50,7 @@ impl Reply {
         match word & 3 {
             0 => Self::Echo,
             1 => Self::Reject,
+            3 => Self::FlowReset,
             _ => Self::TooBig((word >> 16) as u16),
         }
     }
@@ -65,7 +70,7 @@ pub fn send<F: Frame, T: Tables>(
     reply: Reply,
 ) -> StageResult<Verdict> {
     let packet = &context.packet;
-    if !matches!(reply, Reply::Echo)
+    if !matches!(reply, Reply::Echo | Reply::FlowReset)
         && !admission::try_acquire(tables.rate_limit(RateLimit::Replies), node.replies, tables.now())
     {
         return Err(if matches!(reply, Reply::TooBig(_)) { Reason::MtuExceeded } else { Reason::ReplyLimit });
@@ -87,9 +92,12 @@ pub fn send<F: Frame, T: Tables>(
             link.write(frame)?;
             Reason::IcmpEchoReplySent
         }
-        Reply::Reject if packet.tuple.protocol == protocol::TCP => {
+        Reply::Reject | Reply::FlowReset if packet.tuple.protocol == protocol::TCP => {
             reset(frame, packet)?;
             link.write(frame)?;
+            if reply == Reply::FlowReset {
+                tables.count(Reason::FlowReset);
+            }
             Reason::TcpResetSent
         }
         Reply::Reject if packet.tuple.protocol == protocol::UDP => {
@@ -97,7 +105,7 @@ pub fn send<F: Frame, T: Tables>(
             error(frame, packet, &link, kind, code, 0)?;
             Reason::IcmpUnreachableSent
         }
-        Reply::Reject => return Err(Reason::NoServiceDrop),
+        Reply::Reject | Reply::FlowReset => return Err(Reason::NoServiceDrop),
         Reply::TooBig(mtu) => {
             let (kind, code) = if packet.v6 { (icmpv6::TOO_BIG, 0) } else { (icmp::UNREACHABLE, 4) };
             error(frame, packet, &link, kind, code, mtu)?;

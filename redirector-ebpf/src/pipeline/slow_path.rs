@@ -192,7 +192,7 @@ fn serve<T: Subprograms>(
             context.owner = to;
             return Ok(Destination::Node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal));
         }
-        Decision::Reset(_) => return reset_client(tables, context),
+        Decision::Reset(_) => return reset_client(context),
     };
     context.has_flow_entry = matches!(decision, Decision::Known(..) | Decision::Reopened(..));
     let destination = select_path(tables, context, service, backend)?;
@@ -220,12 +220,11 @@ fn deny(node: &LocalNode, context: &mut PacketContext, deny_reason: DenyReason) 
 
 /// Resets a client whose backend is down, so that it reconnects at once. Fragments get no reply.
 #[inline(always)]
-fn reset_client<T: Subprograms>(tables: &T, context: &PacketContext) -> StageResult<Destination> {
+fn reset_client(context: &PacketContext) -> StageResult<Destination> {
     if !matches!(context.packet.kind, PacketKind::Unfragmented) {
         return Err(Reason::NoBackend);
     }
-    tables.count(Reason::FlowReset);
-    Ok(Destination::Reply(Reply::Reject))
+    Ok(Destination::Reply(Reply::FlowReset))
 }
 
 /// Runs stage 10 and counts the result.
