@@ -21,7 +21,7 @@ fn three_backends(topology: &Topology, modes: &[&str]) -> Config {
     let mut config = all_service_kinds(topology, modes);
     for pool in &mut config.pool {
         pool.backend.truncate(3);
-        pool.min_migration_time = "2s".into();
+        pool.min_migration_time = Some("2s".into());
     }
     for name in ["tcp_syn", "tcp_close", "udp", "udp_stream"] {
         config.flow_timeouts.insert(name.into(), "2s".into());

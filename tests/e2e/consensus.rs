@@ -19,7 +19,7 @@ use crate::node_failures::{Traffic, ensure_unbroken};
 fn start_cluster(name: &str) -> Result<Cluster> {
     let topology = Topology::for_test(name);
     let mut config = Config::standard(&topology);
-    config.pool.iter_mut().for_each(|pool| pool.min_migration_time = "1s".into());
+    config.pool.iter_mut().for_each(|pool| pool.min_migration_time = Some("1s".into()));
     for state in ["tcp_syn", "tcp_close", "udp", "udp_stream"] {
         config.flow_timeouts.insert(state.into(), "2s".into());
     }

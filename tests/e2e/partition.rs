@@ -38,7 +38,7 @@ fn start_five_nodes(name: &str) -> Result<Cluster> {
     let topology = Topology { nodes: 5, ..Topology::for_test(name) };
     let mut config = all_service_kinds(&topology, &["l2"]);
     config.down_after = Some("2s".into());
-    config.pool.iter_mut().for_each(|pool| pool.min_migration_time = "1s".into());
+    config.pool.iter_mut().for_each(|pool| pool.min_migration_time = Some("1s".into()));
     Cluster::up(&topology, config)
 }
 

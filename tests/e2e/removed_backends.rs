@@ -41,7 +41,7 @@ fn flows_leave_a_removed_backend_when_it_dies() -> Result<()> {
     let topology = Topology { nodes: 3, backends: 3, ..Topology::for_test("removed") };
     let mut config = all_service_kinds(&topology, &["l2"]);
     config.flow_timeouts = ["udp_stream", "tcp_close"].map(|name| (name.to_owned(), "6s".to_owned())).into();
-    config.pool.iter_mut().for_each(|pool| pool.min_migration_time = "10s".into());
+    config.pool.iter_mut().for_each(|pool| pool.min_migration_time = Some("10s".into()));
     let mut cluster = Cluster::up(&topology, config)?;
     let (udp, tcp) = (targets(&cluster.config, ECHO_PORT), targets(&cluster.config, HTTP_PORT));
     let (flows, connections) = cluster.lab.client().run(|| -> Result<_> {

@@ -381,7 +381,9 @@ impl DataPlane {
                 }
             }
         }
-        let is_urgent = is_migrating || !draining.is_empty();
+        // Some seconds do not matter to a migration of minutes or hours.
+        let is_short = self.desired.pools.values().any(|pool| pool.settle < Duration::from_secs(30));
+        let is_urgent = is_migrating && is_short || !draining.is_empty();
         let is_served = |slot| [0, self.desired.node.id].contains(&first_alive(slot, alive));
         let task = || ScanTask::new(&self.desired, draining, self.desired.slots.iter().map(is_served).collect());
         self.flow_scanner.as_ref()?.exchange(is_urgent, task)

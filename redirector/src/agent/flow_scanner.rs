@@ -6,6 +6,8 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use anyhow::Result;
+use redirector_ebpf::reason::Reason;
+use redirector_ebpf::tables::flow::WAYS;
 
 use crate::dataplane::flow_scan::{FlowScan, ScanResult, ScanTask};
 use crate::dataplane::flows::now;
@@ -13,7 +15,7 @@ use crate::dataplane::maps::{Maps, MapsError};
 
 /// Pause between two parts of a scan. A whole scan takes 5 s.
 const PAUSE: Duration = Duration::from_millis(40);
-/// The same while a pool migrates or a backend drains. A whole scan takes 1 s.
+/// The same while a short migration runs or a backend drains. A whole scan takes 1 s.
 const SHORT_PAUSE: Duration = Duration::from_millis(8);
 
 /// The thread. It ends soon after this value is dropped.
@@ -68,6 +70,7 @@ impl FlowScanner {
 
 /// Scans until the agent has dropped the shared state.
 fn run(maps: &Maps, shared: &Weak<Mutex<Shared>>) {
+    let mut losses = Losses::read(maps);
     while let Some(waiting) = shared.upgrade() {
         let mut state = lock(&waiting);
         let task = state.task.take();
@@ -77,8 +80,9 @@ fn run(maps: &Maps, shared: &Weak<Mutex<Shared>>) {
         match task.map(|task| scan(task, maps, shared)) {
             None => thread::sleep(PAUSE),
             Some(Ok(result)) => {
+                let is_incomplete = losses.update(maps);
                 if let Some(shared) = shared.upgrade() {
-                    lock(&shared).result = result;
+                    lock(&shared).result = result.map(|result| ScanResult { is_incomplete, ..result });
                 }
             }
             Some(Err(error)) => {
@@ -100,4 +104,26 @@ fn scan(task: ScanTask, maps: &Maps, shared: &Weak<Mutex<Shared>>) -> Result<Opt
         thread::sleep(if is_urgent { SHORT_PAUSE } else { PAUSE });
     }
     Ok(None)
+}
+
+/// Counters of flows that the tables have not kept.
+struct Losses {
+    unrecorded: u64,
+    evicted: u64,
+}
+
+impl Losses {
+    fn read(maps: &Maps) -> Self {
+        let count = |reason: Reason| maps.reasons.get(&(reason as u32), 0).map_or(0, |cpus| cpus.iter().sum::<u64>());
+        let unrecorded = count(Reason::FlowBucketFull) + count(Reason::FlowInsertLimit);
+        Self { unrecorded, evicted: count(Reason::FlowEvicted) }
+    }
+
+    /// Returns whether a scan since the last call may have missed a flow. A bucket evicts its oldest flow, so that
+    /// needs a flood.
+    fn update(&mut self, maps: &Maps) -> bool {
+        let before = std::mem::replace(self, Self::read(maps));
+        let (v4, v6) = maps.flows.capacity();
+        self.unrecorded > before.unrecorded || self.evicted > before.evicted + (v4.min(v6) / WAYS) as u64
+    }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use redirector_ebpf::tables::liveness::HeartbeatConfig;
 use redirector_ebpf::tables::names::kind;
@@ -18,6 +19,7 @@ use crate::dataplane::liveness::LivenessTables;
 use crate::dataplane::maps::MapsError;
 use crate::liveness::PeerState as Peer;
 use crate::ownership::Ranks;
+use crate::pool::idle_entries::IdleEntries;
 
 /// Prepares the desired tables when the agent starts. `present` are the slots in the maps. With committed state, the tables
 /// keep them and the Maglev entries from the maps until this node hears of a newer state. Otherwise both follow from the configuration.
@@ -57,6 +59,7 @@ pub struct Reconciler {
     in_force: u64,
     resynced: u64,
     entries_with_old_flows: BTreeMap<String, EntrySet>,
+    idle_entries: BTreeMap<String, IdleEntries>,
     awaited: Option<DeferredState>,
 }
 
@@ -87,6 +90,7 @@ impl Reconciler {
             in_force,
             resynced: 0,
             entries_with_old_flows: BTreeMap::new(),
+            idle_entries: BTreeMap::new(),
             awaited: None,
         }
     }
@@ -239,6 +243,12 @@ impl Reconciler {
         if self.followed.slots != state.slots {
             self.entries_with_old_flows.clear();
         }
+        // A node that has left or lost its maps may have been the only one that knew an old flow.
+        if self.followed.members != state.members {
+            self.idle_entries.clear();
+        }
+        let is_migrating = |pool: &Arc<state::Pool>| pool.phase() != MigrationPhase::Settled;
+        self.idle_entries.retain(|name, _| state.pools.get(name).is_some_and(is_migrating));
         let before = &self.followed.pools;
         self.entries_with_old_flows.retain(|name, _| before.get(name) == state.pools.get(name));
         if is_complete {
@@ -286,8 +296,8 @@ impl Reconciler {
             .collect()
     }
 
-    /// Takes over which migrating Maglev entries have flows that are not on the current backend. Ignores pools that have
-    /// changed since the scan began.
+    /// Takes over which migrating Maglev entries may have flows that are not on the current backend. Ignores pools that
+    /// have changed since the scan began.
     ///
     /// # Errors
     /// [`MapsError`].
@@ -301,10 +311,21 @@ impl Reconciler {
         if self.followed().is_none() {
             return Ok(());
         }
+        if scan.is_incomplete {
+            self.idle_entries.clear();
+        }
+        let keeps_connections = |id| desired.backend_states.get(&id).is_none_or(|state| state.keeps_connections());
         for (&id, pool) in &scan.migrating {
             let name = desired.registry.name(kind::POOL, u32::from(id));
-            if let (Some(name), Some(entries)) = (name, pool.entries_with_old_flows(&tables.pool(id)?)) {
-                self.entries_with_old_flows.insert(name.to_owned(), entries.collect());
+            let Some((name, target)) = name.zip(desired.pools.get(&id)) else { continue };
+            let Some(scanned) = pool.entries(&tables.pool(id)?) else { continue };
+            let idle = self.idle_entries.entry(name.to_owned()).or_default();
+            let mut busy =
+                idle.update(scanned, keeps_connections, target.idle_time, Duration::from_nanos(tables.now()));
+            busy.retain(|index| scanned[*index].entry.is_migrating());
+            // Thousands of pools may migrate for hours. Reports leave them out while no entry can settle.
+            if busy.len() < scanned.iter().filter(|scanned| scanned.entry.is_migrating()).count() {
+                self.entries_with_old_flows.insert(name.to_owned(), busy.into_iter().collect());
             }
         }
         Ok(())

@@ -294,7 +294,8 @@ impl Default for FlowTimeoutsConfig {
     fn default() -> Self {
         Self {
             tcp_syn: Duration::from_secs(60),
-            tcp_established: Duration::from_secs(2 * 3600),
+            // Longer than TCP's usual keepalive (RFC 5382, REQ-5: 2 h 4 min).
+            tcp_established: Duration::from_secs(125 * 60),
             tcp_close: Duration::from_secs(30),
             udp: Duration::from_secs(30),
             udp_stream: Duration::from_secs(3 * 60),

@@ -26,8 +26,8 @@ const NODES: RangeInclusive<u8> = 1..=254;
 const CLIENT_PREFIXES: RangeInclusive<u8> = 1..=64;
 /// VLAN ids. 0 is untagged, and 4095 is reserved.
 const VLANS: RangeInclusive<u16> = 0..=4094;
-/// Range of idle times. The agent expires flows at most once a second. More than two hours is untested.
-const IDLE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(2 * 3600);
+/// Range of idle times. The agent expires flows at most once a second. The stamp of a flow entry wraps after 8,192 s.
+const IDLE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(130 * 60);
 /// Range of the shortest migration time. All nodes apply a change within a second. Nobody waits longer than a day.
 const SETTLE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(24 * 3600);
 /// Range of the time for which unknown UDP flows count as old. Zero: old flows of stateless services move at once.
@@ -403,7 +403,7 @@ fn pool(mut r: Reader<'_>, interfaces: &[InterfaceConfig]) -> PoolConfig {
     let name = r.parsed("name", values::name);
     let name = r.must("name", name, String::new(), "add a name, unique among the pools");
     let mode = r.choice("mode").unwrap_or(Mode::L2);
-    let min_migration_time = r.duration("min_migration_time", SETTLE).unwrap_or(Duration::from_secs(60));
+    let min_migration_time = r.duration("min_migration_time", SETTLE);
     let udp_migration_time = r.duration("udp_migration_time", UDP_SETTLE).unwrap_or(Duration::from_secs(10));
     let health = r.table("health").map_or_else(PoolHealthConfig::default, pool_health::health);
     let probe = r.table("probe").and_then(probe::probe);

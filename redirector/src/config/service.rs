@@ -162,10 +162,9 @@ pub struct PoolConfig {
     pub name: String,
     /// How packets reach its backends.
     pub mode: Mode,
-    /// Shortest time for which a Maglev entry migrates. A cluster of several nodes also waits until all nodes report
-    /// that no old flow is left.
-    #[serde(serialize_with = "duration")]
-    pub min_migration_time: Duration,
+    /// Shortest time for which a Maglev entry migrates. `None`: as long as a connection of its services may be idle.
+    #[serde(serialize_with = "serialize_migration_time")]
+    pub min_migration_time: Option<Duration>,
     /// How long after a change unknown flows of protocols other than TCP count as old flows.
     #[serde(serialize_with = "duration")]
     pub udp_migration_time: Duration,
@@ -178,6 +177,13 @@ pub struct PoolConfig {
     /// Its backends. At least one is active.
     #[serde(rename = "backend")]
     pub backends: Vec<BackendConfig>,
+}
+
+fn serialize_migration_time<S: Serializer>(time: &Option<Duration>, to: S) -> Result<S::Ok, S::Error> {
+    match time {
+        Some(time) => duration(time, to),
+        None => to.serialize_none(),
+    }
 }
 
 /// How packets reach backends.

@@ -1,4 +1,4 @@
-use std::{fs, time::Duration};
+use std::fs;
 
 use proptest::prelude::*;
 
@@ -144,7 +144,7 @@ fn missing_fields_get_defaults() {
     assert_eq!(config.interfaces[0].mode, XdpMode::Auto);
     assert_eq!(config.members[1].next_hop, config.members[1].address);
     assert_eq!(config.services[2].ports, [PortRange::ANY]);
-    assert_eq!(config.pools[0].min_migration_time, Duration::from_secs(60));
+    assert_eq!(config.pools[0].min_migration_time, None);
     let backend = &config.pools[1].backends[0];
     assert_eq!((backend.paths[0].remote, backend.paths[0].next_hop), (backend.address, backend.address));
 }

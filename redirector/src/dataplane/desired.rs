@@ -112,6 +112,8 @@ pub struct DesiredPool {
     pub out: BTreeSet<u16>,
     /// Minimum time that a migration takes.
     pub settle: Duration,
+    /// How much longer an entry migrates for idle connections, of which no node may know.
+    pub idle_time: Duration,
     /// How long after a change unknown flows of protocols other than TCP count as old flows.
     pub udp_settle: Duration,
 }

@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
-use redirector_ebpf::tables::{Backend, MaglevEntry, Pool};
+use redirector_ebpf::tables::{Backend, Pool};
 
 use super::cluster_tables::ClusterTables;
 use super::desired::DesiredTables;
 use super::flows::{Flow, FlowTables, is_over};
 use super::pinned::MapsError;
+use crate::pool::idle_entries::ScannedEntry;
 
 /// A closed flow counts until it has sent no packet for this many seconds. Its client may have closed only its own
 /// direction, and still receive a download.
@@ -71,7 +72,8 @@ impl ScanTask {
                 None => hash,
             };
             let index = entry_hash.maglev_index(pool.entries.len() as u32) as usize;
-            pool.has_old_flows[index] |= backend != pool.entries[index].backend();
+            let scanned = &mut pool.entries[index];
+            scanned.has_old_flows |= backend != scanned.entry.backend();
         }
         let serves = || self.serves.get(hash.slot(self.slot_mask) as usize).is_some_and(|serves| *serves);
         let is_in_use = || flow.entry.is_assured() && flow.entry.silence_s(time) < CLOSED_S;
@@ -86,6 +88,8 @@ impl ScanTask {
 pub struct ScanResult {
     /// Number of deleted flows.
     pub deleted: usize,
+    /// Whether flows may be missing, since the table was full or flooded.
+    pub is_incomplete: bool,
     /// Backends that neither the configuration nor a flow nor a migrating Maglev entry uses. Their ids can be released.
     pub unused: BTreeSet<u16>,
     /// Migrating pools, by id. Those that changed less than their minimum migration time ago are left out.
@@ -98,17 +102,14 @@ pub struct ScanResult {
 #[derive(Clone, Debug)]
 pub struct MigratingPool {
     pool: Pool,
-    entries: Vec<MaglevEntry>,
-    has_old_flows: Vec<bool>,
+    entries: Vec<ScannedEntry>,
 }
 
 impl MigratingPool {
-    /// Returns the Maglev entries that have flows on another backend than their current one. `None` if the pool has
-    /// changed since: then the result says nothing about its new entries.
-    pub fn entries_with_old_flows(&self, present: &Pool) -> Option<impl Iterator<Item = usize>> {
-        let entries = self.has_old_flows.iter().enumerate().filter(|(_, has_old_flows)| **has_old_flows);
+    /// Returns its Maglev entries. `None` if the pool has changed since: then the result says nothing about them.
+    pub fn entries(&self, present: &Pool) -> Option<&[ScannedEntry]> {
         let is_same = (self.pool.table, self.pool.migrating_until) == (present.table, present.migrating_until);
-        is_same.then(|| entries.map(|(index, _)| index))
+        is_same.then_some(&self.entries)
     }
 }
 
@@ -146,8 +147,8 @@ impl FlowScan {
             }
             let changed = pool.migrating_until.saturating_sub(udp_settle.as_nanos() as u64);
             if tables.now() >= changed + settle.as_nanos() as u64 {
-                let has_old_flows = vec![false; entries.len()];
-                migrating.insert(id, MigratingPool { pool, entries, has_old_flows });
+                let entries = entries.into_iter().map(|entry| ScannedEntry { entry, has_old_flows: false }).collect();
+                migrating.insert(id, MigratingPool { pool, entries });
             }
         }
         let mut is_counted = vec![false; is_used.len()];
@@ -157,11 +158,6 @@ impl FlowScan {
         let served = task.draining.iter().map(|backend| (*backend, 0)).collect();
         let result = ScanResult { migrating, served, ..ScanResult::default() };
         Ok(Self { task, part: 0, is_counted, is_used, result })
-    }
-
-    /// Returns whether somebody waits for the result: a pool migrates, or a backend drains.
-    pub fn is_urgent(&self) -> bool {
-        !self.result.migrating.is_empty() || !self.task.draining.is_empty()
     }
 
     /// Scans the next part: deletes flows that have expired or whose backend is drained, and looks at the others.

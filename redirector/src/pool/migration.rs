@@ -27,6 +27,15 @@ pub fn fresh(table: &[u16]) -> Vec<MaglevEntry> {
     table.iter().map(|&id| MaglevEntry::new(id, id, false)).collect()
 }
 
+/// Marks the entries at these indexes as migrating from the backend `previous`.
+pub fn resume(entries: &mut [MaglevEntry], indexes: &[u32], previous: u16) {
+    for &index in indexes {
+        if let Some(entry) = entries.get_mut(index as usize) {
+            *entry = MaglevEntry::new(entry.backend(), previous, true);
+        }
+    }
+}
+
 /// First step towards `table`: marks each entry whose backend will change as migrating. Backends stay as they are.
 pub fn announce(entries: &[MaglevEntry], table: &[u16]) -> Vec<MaglevEntry> {
     paired(entries, table)

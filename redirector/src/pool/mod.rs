@@ -4,6 +4,7 @@
 //! every node computes the same table, and nodes can compare digests.
 
 pub mod drain_estimator;
+pub mod idle_entries;
 mod maglev;
 pub mod migration;
 mod table_cache;

@@ -38,7 +38,7 @@ fn migrations_do_not_stall_the_agent() -> Result<()> {
     const POOLS: usize = 8;
     let topology = Topology { nodes: 1, backends: 3, ..Topology::for_test("stall") };
     let mut config = all_service_kinds(&topology, &["l2", "ipip"]);
-    config.pool.iter_mut().for_each(|pool| pool.min_migration_time = "1s".into());
+    config.pool.iter_mut().for_each(|pool| pool.min_migration_time = Some("1s".into()));
     let mut cluster = Cluster::without_agents(&topology, config)?;
     enlarge_flow_table(&cluster)?;
     cluster.lab.start_agent("n1")?;

@@ -96,8 +96,8 @@ pub struct Pool {
     pub name: String,
     /// `l2`, `ipip` or `gue`.
     pub mode: String,
-    /// Minimum time for which entries migrate after a change of the pool.
-    pub min_migration_time: String,
+    /// Minimum time for which entries migrate after a change of the pool, if not the default.
+    pub min_migration_time: Option<String>,
     /// Health settings that differ from the defaults.
     #[serde(skip_serializing_if = "Health::is_default")]
     pub health: Health,
@@ -342,7 +342,7 @@ impl Pool {
         Self {
             name: name.into(),
             mode: mode.into(),
-            min_migration_time: "60s".into(),
+            min_migration_time: None,
             health: Health::default(),
             probe: toml::Table::new(),
             backup: None,

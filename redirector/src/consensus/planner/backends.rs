@@ -131,8 +131,7 @@ impl Planner {
             return pool.out.contains(backend) || state.panicking.contains_key(name);
         }
         // With slow start, a backend comes back with its first step, which must be committed before.
-        let needs_first_step = pool.has_room()
-            && pool.configured.0.contains_key(backend)
+        let needs_first_step = pool.configured.0.contains_key(backend)
             && view.times.slow_starts.contains_key(name)
             && !state.warming.get(name).is_some_and(|steps| steps.contains_key(backend));
         pool.out.contains(backend) && needs_first_step
@@ -152,9 +151,7 @@ impl Planner {
         self.warm_since.retain(|key, _| is_warming(key));
         for (name, pool) in state.pools.iter().filter(|(_, pool)| pool.takes_change()) {
             let before = state.warming.get(name).cloned().unwrap_or_default();
-            // If long flows delay the end of a migration, the pool's steps may run out. Then failures matter more than
-            // slow start.
-            let Some(duration) = view.times.slow_starts.get(name).filter(|_| pool.has_room()) else {
+            let Some(duration) = view.times.slow_starts.get(name) else {
                 if before.is_empty() {
                     continue;
                 }

@@ -1,6 +1,5 @@
 //! Plans the migrations of pools.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{NodeReport, Planner};
@@ -63,6 +62,12 @@ impl Planner {
                 break;
             }
         }
+        // One pool at a time, since it takes as long as computing several tables.
+        if steps.is_empty()
+            && let Some((name, pool)) = state.pools.iter().find(|(_, pool)| pool.needs_folding())
+        {
+            steps.push(PoolStep { pool: name.clone(), since: pool.since, advance: MigrationStep::Fold });
+        }
         (!steps.is_empty()).then_some(Command::PoolSteps(steps))
     }
 
@@ -90,8 +95,7 @@ fn quiet(name: &str, pool: &Pool, reports: &[&NodeReport], may_be_some: bool) ->
     if !may_be_some {
         return None;
     }
-    let numbers: BTreeMap<&str, u16> = pool.names().map(String::as_str).zip(1..).collect();
-    let entries = pool.maglev_entries(|name| numbers.get(name).copied().unwrap_or(0));
+    let (entries, _) = pool.named_entries();
     let quiet: EntrySet = (0..entries.len())
         .filter(|&entry| entries[entry].is_migrating() && !entries_with_old_flows.contains(entry))
         .collect();

@@ -26,7 +26,7 @@ pub struct NodeReport {
     /// It has the flows of all slots that list it and have not changed since this version.
     pub resynced: u64,
     /// Entries with flows that are not on their current backend, by pool. A missing pool has not been checked since the
-    /// installed version.
+    /// installed version, or all its migrating entries may have such flows.
     pub entries_with_old_flows: BTreeMap<String, EntrySet>,
     /// Backends without a working path from this node, by pool.
     pub dead: BTreeMap<String, BTreeSet<String>>,

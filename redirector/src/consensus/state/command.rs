@@ -97,6 +97,8 @@ pub enum MigrationStep {
     Agree(EntrySelection),
     /// The migration of the entries in the last [`MigrationStep::Agree`] ends.
     Settle,
+    /// All steps so far become one. No entry changes.
+    Fold,
 }
 
 /// Why a command is invalid and changes nothing.

@@ -3,6 +3,8 @@
 //! The entries are not stored. They follow from the table before the first unfinished change and the steps since then,
 //! see [`migration`]. So a node that joins during a migration computes the same entries as all others. Each node uses
 //! its own ids of the backends.
+//!
+//! A migration takes hours, so a pool that changes often never settles. Its steps are folded into the base instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,6 +17,9 @@ use crate::pool::{self, Member, TableCache, migration, stable_hash};
 
 /// A pool with this many unfinished steps accepts no further change.
 const STEPS_MAX: usize = 512;
+
+/// Steps are folded when there are this many. Every node computes a table for each second one.
+const STEPS_TO_FOLD: usize = 16;
 
 /// Steps of slow start. Each is a change of the pool that moves entries to the starting backend only.
 pub const WARMTH: u8 = 8;
@@ -50,6 +55,8 @@ pub struct Pool {
 /// A step of a pool's migration; see [`migration`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PoolChange {
+    /// The result of earlier steps: these entries of the base are migrating, by their previous backend.
+    Folded(BTreeMap<String, Vec<u32>>),
     /// The entries that will change are migrating.
     Announce(PoolWeights),
     /// The entries name their new backends.
@@ -164,7 +171,7 @@ impl Pool {
         match self.steps.last() {
             None => MigrationPhase::Settled,
             Some(PoolChange::Announce(_)) => MigrationPhase::Announced,
-            Some(PoolChange::Switch | PoolChange::Settle(_)) => MigrationPhase::Switched,
+            Some(PoolChange::Folded(_) | PoolChange::Switch | PoolChange::Settle(_)) => MigrationPhase::Switched,
             Some(PoolChange::Agree(_)) => MigrationPhase::Agreed,
         }
     }
@@ -189,7 +196,7 @@ impl Pool {
             match step {
                 PoolChange::Announce(definition) => next = definition,
                 PoolChange::Switch => current = next,
-                PoolChange::Agree(_) | PoolChange::Settle(_) => {}
+                PoolChange::Folded(_) | PoolChange::Agree(_) | PoolChange::Settle(_) => {}
             }
         }
         let has_none =
@@ -205,10 +212,19 @@ impl Pool {
             && self.out.iter().any(|name| weight(before, name) > 0 && weight(self.latest(), name) == 0)
     }
 
-    /// Returns all backends that its entries may name. Names may repeat.
-    pub fn names(&self) -> impl Iterator<Item = &String> {
-        let definitions = std::iter::once(&self.base).chain(self.steps.iter().filter_map(PoolChange::definition));
-        definitions.flat_map(|definition| definition.0.keys())
+    /// Computes its entries with ids of its own. Also returns the backends' names by these ids.
+    pub fn named_entries(&self) -> (Vec<MaglevEntry>, Vec<&str>) {
+        // The empty name has the id 0, which means no backend.
+        let mut names: BTreeSet<&str> = self.base.0.keys().map(String::as_str).chain([""]).collect();
+        for step in &self.steps {
+            match step {
+                PoolChange::Folded(previous) => names.extend(previous.keys().map(String::as_str)),
+                PoolChange::Announce(definition) => names.extend(definition.0.keys().map(String::as_str)),
+                PoolChange::Switch | PoolChange::Agree(_) | PoolChange::Settle(_) => {}
+            }
+        }
+        let names: Vec<&str> = names.into_iter().collect();
+        (self.maglev_entries(|name| names.binary_search(&name).unwrap_or(0) as u16), names)
     }
 
     /// Computes its entries, with this node's backend ids.
@@ -222,6 +238,10 @@ impl Pool {
         let mut table = Arc::default();
         for step in &self.steps {
             entries = match step {
+                PoolChange::Folded(previous) => {
+                    previous.iter().for_each(|(name, indexes)| migration::resume(&mut entries, indexes, id(name)));
+                    entries
+                }
                 PoolChange::Announce(definition) => {
                     table = definition.table(migration::size(entries.len(), definition.size()), &id, tables);
                     migration::announce(&entries, &table)
@@ -281,10 +301,9 @@ impl Pool {
         self.configured.0.get(backend) == Some(&0)
     }
 
-    /// Returns whether there is room for minor changes too. The second half of the steps is reserved for important
-    /// ones.
-    pub fn has_room(&self) -> bool {
-        self.steps.len() < STEPS_MAX / 2
+    /// Returns whether its steps should be folded now.
+    pub fn needs_folding(&self) -> bool {
+        self.steps.len() >= STEPS_TO_FOLD && self.phase() == MigrationPhase::Switched
     }
 
     /// Returns whether it accepts a change.
@@ -300,10 +319,27 @@ impl Pool {
                 self.steps.push(PoolChange::Agree(entries.clone()));
             }
             (MigrationStep::Settle, MigrationPhase::Agreed) => self.settle(),
+            (MigrationStep::Fold, MigrationPhase::Switched) => {
+                self.fold();
+                // No entry changes, so no node is behind.
+                return Ok(());
+            }
             _ => return Err(CommandError::OutOfTurn),
         }
         self.since = index;
         Ok(())
+    }
+
+    /// Replaces all steps by one with the same result.
+    fn fold(&mut self) {
+        let (entries, names) = self.named_entries();
+        let mut previous: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
+        for (index, entry) in (0..).zip(&entries).filter(|(_, entry)| entry.is_migrating()) {
+            previous.entry(names[usize::from(entry.previous_backend())]).or_default().push(index);
+        }
+        let previous = previous.into_iter().map(|(name, indexes)| (name.to_owned(), indexes)).collect();
+        (self.base, self.size) = (self.latest().clone(), entries.len() as u32);
+        self.steps = vec![PoolChange::Folded(previous)];
     }
 
     /// Ends the migration of the entries in the last [`PoolChange::Agree`].

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use redirector_ebpf::abi::{GUE_PORT, PATHS};
 use redirector_ebpf::tables::names::kind as named;
@@ -18,6 +19,9 @@ use crate::config::{
 use crate::dataplane::address::address;
 use crate::paths::service_check::{CheckedService, Expected, SERVICES_MAX, ServiceChecks};
 use crate::pool::{self, Member};
+
+/// All flows that are not idle show up within this time after a change.
+const SETTLE_TIME: Duration = Duration::from_secs(60);
 
 /// Rejects a probe that runs a program which only another node allows.
 fn check_command(config: &Config, pool: &PoolConfig) -> Result<(), CompileError> {
@@ -89,6 +93,7 @@ struct SharedInput {
 struct PoolInput {
     config: Arc<PoolConfig>,
     checks: PoolChecks,
+    migration_time: Duration,
 }
 
 /// Sets an entry of a table that others may share. Copies the table only if the entry changes.
@@ -119,7 +124,11 @@ impl DesiredTables {
         let (mut pools, mut computed) = (BTreeMap::new(), HashMap::new());
         for pool in &config.pools {
             let services = services.get(pool.name.as_str()).map_or(&[][..], Vec::as_slice);
-            let input = PoolInput { config: pool.clone(), checks: PoolChecks::of(pool, services) };
+            // A pool without services may still have the connections of one that has moved.
+            let has_tcp = services.is_empty() || services.iter().any(|service| service.protocol == Protocol::Tcp);
+            let idle_time = if has_tcp { config.flow_timeouts.tcp_established } else { Duration::ZERO };
+            let migration_time = pool.min_migration_time.unwrap_or(idle_time.max(SETTLE_TIME));
+            let input = PoolInput { config: pool.clone(), checks: PoolChecks::of(pool, services), migration_time };
             let id = self.registry.assign(named::POOL, &pool.name, config.map_sizes.pools)? as u16;
             let target = known.and_then(|known| known.pools.get(&id));
             let target = match target.filter(|_| before.pool_inputs.own.get(&id) == Some(&input)) {
@@ -190,7 +199,8 @@ impl DesiredTables {
             on_down: pool.health.on_down,
             on_drain_timeout: pool.health.drain.map_or(DownAction::Keep, |deadline| deadline.action),
             out,
-            settle: pool.min_migration_time,
+            settle: input.migration_time.min(SETTLE_TIME),
+            idle_time: input.migration_time.saturating_sub(SETTLE_TIME),
             udp_settle: pool.udp_migration_time,
         };
         Ok((desired, backends))
@@ -246,7 +256,7 @@ impl DesiredTables {
     fn path_checks(
         &self,
         config: &Config,
-        PoolInput { config: pool, checks }: &PoolInput,
+        PoolInput { config: pool, checks, .. }: &PoolInput,
         path_entry: &Path,
         (interface, next_hop): (&str, IpAddr),
         links: &Links,

@@ -149,15 +149,17 @@ fn pool_with_endless_migration_still_takes_out_failed_backends() {
         }
         world.state.pools["web"].out.contains("one")
     };
-    let mut returns = 0;
-    while world.state.pools["web"].has_room() {
+    let previous = |world: &World| {
+        let (entries, names) = world.state.pools["web"].named_entries();
+        entries.iter().map(|entry| names[usize::from(entry.previous_backend())].to_owned()).collect::<Vec<_>>()
+    };
+    let before = previous(&world);
+    for returns in 0..60 {
         assert!(live(&mut world, true) && !live(&mut world, false), "after {returns} returns");
-        returns += 1;
-        assert!(returns < 200, "unfinished steps must add up");
+        assert!(world.state.pools["web"].steps.len() < 40, "unfinished steps add up");
+        assert_eq!(previous(&world), before, "old flows lose their backends");
     }
-    for _ in 0..3 {
-        assert!(live(&mut world, true) && !live(&mut world, false), "after {returns} returns");
-    }
+    live(&mut world, false);
     let weights: BTreeSet<u32> = world.state.pools["web"].latest().0.values().copied().collect();
     assert_eq!((world.state.warming.len(), weights), (0, [1].into()));
 }
