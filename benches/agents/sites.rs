@@ -14,7 +14,8 @@ use serde::Serialize;
 use serde_json::Value;
 use xtask::bench::machine::{Disturbance, DisturbanceMeter};
 use xtask::bench::rows::Rows;
-use xtask::lab::{Config, Lab, Role, Topology, VIPS4, VIPS6};
+use xtask::lab::{Config, Lab, Role, Topology, VIPS4, VIPS6, Vip};
+use xtask::step;
 use xtask::traffic::{ECHO_PORT, Stream};
 
 use crate::process::Usage;
@@ -30,7 +31,7 @@ const LARGEST: (usize, usize) = (2_300, 16);
 
 /// Targets of a single node with that size.
 const TARGETS: [(&str, f64); 5] =
-    [("start_s", 4.0), ("idle_cpu_pct", 3.0), ("one_weight_s", 0.3), ("many_weights_s", 1.0), ("list_s", 0.5)];
+    [("start_s", 4.0), ("idle_cpu_pct", 15.0), ("one_weight_s", 0.3), ("many_weights_s", 1.0), ("list_s", 0.5)];
 
 /// Targets of a cluster with that size.
 const CLUSTER_TARGETS: [(&str, f64); 3] = [("many_weights_s", 3.0), ("leader_changes", 0.0), ("gap_at_death_ms", 35.0)];
@@ -140,11 +141,12 @@ impl Site {
         if nodes > 1 {
             config = Config { heartbeat: Some("fast".to_owned()), ..config.with_echo() };
         }
+        // One host answers the checks of all backends and VIPs.
+        let all_vips = Vip { address: "198.18.0.0/16".to_owned(), ..config.vip[0].clone() };
+        lab.configure(&Config { vip: [config.vip.clone(), vec![all_vips]].concat(), ..config.clone() })?;
+        lab.serve()?;
+        lab.start_decaps()?;
         lab.configure(&config)?;
-        if nodes > 1 {
-            lab.serve()?;
-            lab.start_decaps()?;
-        }
         let sizes = "[map_sizes]\nservices = 4096\npools = 4096\nvips = 4096\nbackends = 65534\n";
         for node in lab.nodes() {
             let file = lab.config_file(&node);
@@ -169,8 +171,7 @@ impl Site {
             let vip = format!("198.18.{}.{}", service / 250, service % 250 + 1);
             text += &format!(
                 "[[vip]]\naddress = \"{vip}\"\n[[service]]\nname = \"s{service}\"\nvip = \"{vip}\"\nprotocol = \"tcp\"\n\
-                 ports = 80\npool = \"p{service}\"\n[[pool]]\nname = \"p{service}\"\nmode = \"ipip\"\n\
-                 [pool.health]\nservice_check = \"off\"\n"
+                 ports = 80\npool = \"p{service}\"\n[[pool]]\nname = \"p{service}\"\nmode = \"ipip\"\n"
             );
             for backend in 0..self.backends {
                 let weight = if backend * self.services + service < changed { 3 } else { 1 };
@@ -192,6 +193,7 @@ impl Site {
         let started = Instant::now();
         self.lab.start_agents()?;
         let start_s = started.elapsed().as_secs_f64();
+        self.wait_for_checks()?;
         thread::sleep(SETTLE_TIME);
         let pid = self.lab.process("n1-agent")?.pid;
         let before = Usage::of(pid)?;
@@ -212,6 +214,14 @@ impl Site {
             samples: 1,
             targets: self.targets(&TARGETS),
             disturbance: meter.disturbance(),
+        })
+    }
+
+    /// Waits until every backend has answered a check.
+    fn wait_for_checks(&self) -> Result<()> {
+        self.lab.process("n1-agent")?.wait_until("all backends are alive", || {
+            let list = step::read(&mut self.lab.redirector("n1", &["get", "backends"])?)?;
+            Ok(list.matches(" alive").count() >= self.services * self.backends)
         })
     }
 

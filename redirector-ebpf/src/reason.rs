@@ -110,7 +110,7 @@ reasons! {
     NoPathAlive "no-path-alive" Pass "No path of the backend is alive; a detour or the fallback path was used.";
     FlowEventLost "flow-event-lost" Pass "A flow event was lost: the ring buffer to the agent is full.";
     FlowReset "flow-reset" Pass "The backend of a TCP flow is down; its client got a reset.";
-    FlowRedispatched "flow-redispatched" Pass "A new flow got another backend, since its own is suspect.";
+    FlowRedispatched "flow-redispatched" Pass "A new flow got another backend, since its own is suspect or closed.";
 }
 
 impl Reason {

@@ -61,7 +61,7 @@ fn randomize(tables: &mut MemoryTables, random: &mut Random) {
         service.dscp = random.pick(&[0, 1]);
         service.class = random.pick(&[0, 1, 2, 3]);
     }
-    tables.service_cache = tables.desired.service_cache();
+    node::divert_randomly(tables, random);
     let migrating_until = random.pick(&[0, u64::MAX]);
     for id in tables.desired.neighbours.keys().filter(|_| random.once_in(12)) {
         tables.neighbours.borrow_mut().remove(id);
@@ -77,7 +77,7 @@ fn randomize(tables: &mut MemoryTables, random: &mut Random) {
     let held = held.map(|vip| (vip.parse().expect("an address"), tables.desired.interfaces[0].ifindex));
     tables.held = held.collect();
     let backends = tables.desired.backends.clone();
-    let states = backends.keys().map(|id| (*id, BackendState::from_number(random.below(24) as u64)));
+    let states = backends.keys().map(|id| (*id, BackendState::from_number(random.below(24) as u32)));
     tables.desired.backend_states = states.collect();
     // Iterate over the ordered map: the order in a hash map would make a seed unrepeatable.
     for id in tables.desired.pools.keys() {

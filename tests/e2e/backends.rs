@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -11,9 +12,11 @@ use serde::Deserialize;
 use xtask::lab::{Config, Topology};
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, Load, LoadReport, LongConnections, Stream, Streaming};
 
+use crate::dead_backends::HealthEndpoint;
 use crate::harness::{
     Cluster, WAIT_TIMEOUT, add_backups, all_service_kinds, ensure_all_ok, output_text, pool_of, targets, wait_until,
 };
+use crate::new_flows::wait_for_state;
 use crate::replicated::send_new_flows_to;
 
 /// Part of an entry of `get backends -o json`.
@@ -157,15 +160,24 @@ fn share_and_states(cluster: &Cluster, node: &str, name: &str) -> Result<(f64, B
 /// On a single node, and in a cluster with consensus.
 #[test]
 fn all_backends_are_used_in_panic_mode() -> Result<()> {
-    [("panic", 1), ("panics", 3)]
-        .into_iter()
-        .try_for_each(|(name, nodes)| check_panic_mode(&start_cluster(name, nodes)?))
+    for (name, nodes) in [("panic", 1), ("panics", 3)] {
+        let topology = Topology { nodes, ..Topology::for_test(name) };
+        let mut config = all_service_kinds(&topology, &["l2"]);
+        let probe = "kind = \"http\"\nport = 8080\ninterval = \"500ms\"\ntimeout = \"500ms\"";
+        config.pool.iter_mut().try_for_each(|pool| probe.parse().map(|probe| pool.probe = probe))?;
+        check_panic_mode(&Cluster::without_agents(&topology, config)?)?;
+    }
+    Ok(())
 }
 
 fn check_panic_mode(cluster: &Cluster) -> Result<()> {
-    cluster.lab.unplug("b1")?;
+    let start = |backend| HealthEndpoint::start(cluster, backend);
+    let endpoints = [start("b1")?, start("b2")?, start("b3")?];
+    cluster.lab.start_agents()?;
+    endpoints[0].is_unwell.store(true, Ordering::Relaxed);
     wait_for_entries(cluster, &["b2", "b3"])?;
-    cluster.lab.unplug("b2")?;
+    endpoints[1].is_unwell.store(true, Ordering::Relaxed);
+    wait_for_state(cluster, "b2", "panic")?;
     wait_for_entries(cluster, &["b1", "b2", "b3"])?;
     // The tables change shortly before the log and commands show it.
     wait_until("the log shows it", || Ok(cluster.lab.process("n1-agent")?.log_tail().contains("panic mode on")))?;
@@ -178,9 +190,7 @@ fn check_panic_mode(cluster: &Cluster) -> Result<()> {
         let expected = if backend.name == "b3" { "alive" } else { "panic" };
         ensure!(health.state == expected && health.reason.is_some() == (expected == "panic"), "{backend:?}");
     }
-    cluster.lab.heal()?;
-    wait_for_paths(cluster, "b1", 3).context("b1 is back")?;
-    wait_for_paths(cluster, "b2", 3).context("b2 is back")?;
+    endpoints.iter().for_each(|endpoint| endpoint.is_unwell.store(false, Ordering::Relaxed));
     wait_until("panic mode ends", || Ok(!cluster.run_ok("n1", &["get", "services"])?.contains("(PANIC)")))?;
     ensure_all_ok(&requests(cluster)?)
 }

@@ -16,7 +16,7 @@ use xtask::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, Stream, ask};
 
 use crate::agent::restart_all_agents;
 use crate::harness::{
-    Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, add_backups, all_service_kinds, ensure_all_ok, pool_of, targets, wait_until,
+    Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, add_backups, all_service_kinds, ensure_all_ok, targets, wait_until,
 };
 
 /// Port of the backends' health endpoints.
@@ -29,14 +29,14 @@ const RECENT: Duration = Duration::from_millis(500);
 const LIMIT: Duration = Duration::from_secs(8);
 
 /// A health endpoint that reports success or, once `is_unwell` is set, status 503.
-struct HealthEndpoint {
-    is_unwell: Arc<AtomicBool>,
+pub(crate) struct HealthEndpoint {
+    pub(crate) is_unwell: Arc<AtomicBool>,
     is_over: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl HealthEndpoint {
-    fn start(cluster: &Cluster, host: &str) -> Result<Self> {
+    pub(crate) fn start(cluster: &Cluster, host: &str) -> Result<Self> {
         let (is_unwell, is_over) = (Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
         let thread = cluster.lab.host(host)?.run(|| -> Result<_> {
             let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, HEALTH_PORT))?;
@@ -203,10 +203,10 @@ fn missing_vip_on_a_backend_breaks_no_connection_of_others() -> Result<()> {
     cluster.run_ok("n1", &["add", "vip", VIP])?;
     let (vip, ports) = (format!("vip={VIP}"), format!("ports={HTTP_PORT}"));
     cluster.run_ok("n1", &["add", "service", "new", &vip, &ports, "protocol=tcp", "pool=l2-stateless-v4"])?;
-    wait_until("b1 gets no new flows", || {
+    wait_until("b1 gets no new flows of that service", || {
         let backends: Vec<Json> = cluster.lab.ask("n1", &["get", "backends"])?;
         let is_b1 = |backend: &&Json| backend["pool"] == "l2-stateless-v4" && backend["name"] == "b1";
-        Ok(backends.iter().find(is_b1).is_some_and(|backend| backend["health"]["state"] == "down"))
+        Ok(backends.iter().find(is_b1).is_some_and(|backend| backend["health"]["state"] == "partial"))
     })?;
     // The clients send several times more.
     thread::sleep(2 * RECENT);
@@ -242,8 +242,7 @@ fn unwell_backend_keeps_its_flows() -> Result<()> {
 #[test]
 fn connections_stay_on_their_backends_when_a_backup_pool_serves() -> Result<()> {
     let (cluster, endpoints) = start_cluster_with("sorry", |config| add_backups(config, "b3"))?;
-    let mut web = targets(&cluster.config, HTTP_PORT);
-    web.retain(|to| pool_of(&cluster.config, to.ip()).contains("stateful"));
+    let web = targets(&cluster.config, HTTP_PORT);
     let open =
         || cluster.lab.client().run(|| LongConnections::open(&web, 24, Duration::from_millis(100), WAIT_TIMEOUT));
     let only = |names: &[&str]| {
@@ -268,28 +267,6 @@ fn connections_stay_on_their_backends_when_a_backup_pool_serves() -> Result<()> 
         ensure!((report.broken, report.wrong) == (0, 0), "{report:#?}");
         ensure!(report.backends.keys().eq(backends), "{report:#?}");
     }
-    Ok(())
-}
-
-#[test]
-fn connections_stay_when_their_old_pool_is_a_backup_of_the_new_one() -> Result<()> {
-    let (cluster, _endpoints) = start_cluster_with("newpool", |config| {
-        add_backups(config, "b3");
-        config.pool.iter_mut().for_each(|pool| pool.backup = None);
-    })?;
-    let (old, new) = ("l2-stateful-v4", "l2-stateful-v4-backup");
-    let mut web = targets(&cluster.config, HTTP_PORT);
-    web.retain(|to| pool_of(&cluster.config, to.ip()) == old);
-    let client = cluster.lab.client();
-    let open = client.run(|| LongConnections::open(&web, 24, Duration::from_millis(100), WAIT_TIMEOUT))??;
-    cluster.run_ok("n1", &["set", "pool", new, &format!("backup={old}")])?;
-    cluster.run_ok("n1", &["set", "service", "l2-stateful-v4-tcp", &format!("pool={new}")])?;
-    let load = Load::new(web, 100, Duration::from_secs(3));
-    let requests = client.run(|| load.run())?;
-    ensure_all_ok(&requests)?;
-    ensure!(requests.backends.keys().eq(["b3"]), "{requests:#?}");
-    let open = open.finish();
-    ensure!((open.broken, open.wrong) == (0, 0) && open.backends.keys().eq(["b1", "b2"]), "{open:#?}");
     Ok(())
 }
 

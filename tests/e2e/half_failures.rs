@@ -33,7 +33,7 @@ fn start_with(topology: &Topology, config: Config) -> Result<Cluster> {
     Ok(cluster)
 }
 
-fn wait_until_redundant(cluster: &Cluster) -> Result<()> {
+pub(crate) fn wait_until_redundant(cluster: &Cluster) -> Result<()> {
     wait_until("all nodes say redundant", || {
         holds_on_all(&cluster.lab.nodes(), |node| Ok(consensus_status(cluster, node)?["redundant"] == true))
     })

@@ -1,5 +1,6 @@
 //! Nodes of a small cluster. The agent's code builds their tables from a configuration; a test may change them.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use redirector::config::{self, Config, Forward};
@@ -12,9 +13,10 @@ use redirector_ebpf::pipeline::{self, PacketContext};
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::{FINAL_BIT, RESOLVED};
-use redirector_ebpf::tables::{ForwardedBy, MaglevEntry};
+use redirector_ebpf::tables::{Diversion, ForwardedBy, MaglevEntry};
 
 use super::packet::Mac;
+use super::random::Random;
 
 /// Ports and pools of the VIPs that have one service for each forwarding mode.
 pub const MODES: [(u16, &str); 7] =
@@ -217,4 +219,26 @@ pub fn set_maglev_entries(tables: &mut MemoryTables, name: &str, maglev_entry: M
 /// The tuple of a flow between these addresses and ports.
 pub fn tuple(src: (IpAddr, u16), dst: (IpAddr, u16), protocol: u8) -> Tuple {
     Tuple { src: address(src.0), dst: address(dst.0), sport: src.1.to_be(), dport: dst.1.to_be(), protocol }
+}
+
+/// Diverts a third of the services in any way, and computes the service cache again.
+pub fn divert_randomly(tables: &mut MemoryTables, random: &mut Random) {
+    let desired = &mut tables.desired;
+    let pools: Vec<u16> = desired.pools.keys().copied().collect();
+    let backends: Vec<u16> = desired.backends.keys().copied().chain([0]).collect();
+    let mut diversions = BTreeMap::new();
+    for (service, own) in BTreeMap::from_iter(desired.service_pools.clone()) {
+        let other = random.pick(&pools);
+        let diversion = Diversion {
+            migrating_until: random.pick(&[0, u64::MAX]),
+            home_pool: random.pick(&[own, other]),
+            backup_pool: random.pick(&[0, other]),
+            substitutes: std::array::from_fn(|_| random.pick(&backends)),
+            pad: 0,
+        };
+        diversions.extend(random.once_in(3).then_some((service, diversion)));
+    }
+    desired.closed_services = desired.backends.keys().map(|id| (*id, random.number() as u32)).collect();
+    desired.divert(diversions, &BTreeSet::new());
+    tables.service_cache = desired.service_cache();
 }

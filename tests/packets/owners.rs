@@ -329,7 +329,7 @@ fn midstream_flow_is_assured_after_minimum_age() {
 fn change_pool(tables: &mut MemoryTables, name: &str) {
     let other = pool(tables, name);
     let services = tables.desired.services.values_mut().chain(tables.desired.ranges.values_mut());
-    services.filter(|service| service.stateful != 0).for_each(|service| service.pool = other);
+    services.filter(|service| service.tracking != 0).for_each(|service| service.pool = other);
     tables.service_cache = tables.desired.service_cache();
 }
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use redirector::config::{BackendState, Config, PoolConfig};
-use redirector::dataplane::desired::{DesiredTables, Links, compile, compile_after};
+use redirector::dataplane::desired::{DesiredTables, Links, compile_after};
 use suite::node;
 use suite::random::Random;
 
@@ -49,7 +49,9 @@ fn tables_after_a_change_are_those_of_the_whole_configuration() {
     let mut before: DesiredTables = node::desired(&config);
     for step in 0..CHANGES {
         change(&mut config, &mut links, &mut random);
-        let whole = compile(&config, key, &links, before.registry.clone()).expect("the configuration compiles");
+        let (registry, service_pools) = (before.registry.clone(), before.service_pools.clone());
+        let without_pools = DesiredTables { registry, service_pools, ..DesiredTables::default() };
+        let whole = compile_after(&config, key, &links, &without_pools).expect("the configuration compiles");
         let after = compile_after(&config, key, &links, &before).expect("the configuration compiles");
         assert_eq!(after.pools, whole.pools, "step {step}");
         assert_eq!(after.backends, whole.backends, "step {step}");

@@ -41,8 +41,9 @@ fn tables(seed: u64, family: Family, me: u8) -> MemoryTables {
         tables.neighbours.borrow_mut().remove(id);
     }
     let backends: Vec<(u16, u16)> = tables.desired.backends.iter().map(|(id, backend)| (*id, backend.pool)).collect();
-    let states = backends.iter().map(|(id, _)| (*id, BackendState::from_number(random.below(24) as u64)));
+    let states = backends.iter().map(|(id, _)| (*id, BackendState::from_number(random.below(24) as u32)));
     tables.desired.backend_states = states.collect();
+    node::divert_randomly(&mut tables, random);
     for (id, pool) in tables.desired.pools.keys().map(|id| (*id, tables.pools[id])).collect::<Vec<_>>() {
         let mut own: Vec<u16> = backends.iter().filter(|(_, of)| *of == id).map(|(backend, _)| *backend).collect();
         own.extend(own.clone());

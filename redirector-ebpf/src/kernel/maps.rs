@@ -22,8 +22,9 @@ use redirector_ebpf::tables::path_monitor::{MONITORS, PathMonitorConfig, PathMon
 use redirector_ebpf::tables::service_cache::{LISTED_WORDS, SETS, ServiceCacheSet};
 use redirector_ebpf::tables::trace::{CapturedPacket, PackedTrace, TraceFilter};
 use redirector_ebpf::tables::{
-    AliveNodes, BUDGETS as RATE_LIMIT_COUNT, Backend, Bucket, FlowRecord4, FlowRecord6, FragmentKey, LocalNode,
-    MaglevEntry, NeighbourKey, Path, PathTcpStats, Pool, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
+    AliveNodes, BUDGETS as RATE_LIMIT_COUNT, Backend, Bucket, Diversion, FlowRecord4, FlowRecord6, FragmentKey,
+    LocalNode, MaglevEntry, NeighbourKey, Path, PathTcpStats, Pool, Service, ServiceKey, Slot, Traffic, Vip,
+    XdpInterface,
 };
 
 /// Number of kinds of errors that the programs log.
@@ -115,6 +116,10 @@ pub(crate) static SERVICES: HashMap<ServiceKey, Service, 16384, NO_PREALLOC> = H
 /// Services on port ranges, as prefixes of keys. Written by the agent.
 #[btf_map]
 pub(crate) static PORT_RANGES: LpmTrie<[u32; 2], Service, 65536> = LpmTrie::new();
+
+/// Diversions, by service. Written by the agent.
+#[btf_map]
+pub(crate) static DIVERSIONS: Array<Diversion, 1> = Array::new();
 
 /// Pools. Written by the agent.
 #[btf_map]

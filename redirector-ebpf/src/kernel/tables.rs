@@ -14,9 +14,9 @@ use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowRecord4, FlowReco
 use redirector_ebpf::tables::liveness::{TimerState, link};
 use redirector_ebpf::tables::path::{RESOLVED, alive};
 use redirector_ebpf::tables::{
-    AliveNodes, Backend, Bucket, DeniedKey, ForwardedBy, FragmentKey, HeartbeatConfig, LinkRx, LinkTx, LocalNode,
-    LocalStatus, MaglevEntry, NeighbourKey, Path, PathMonitorConfig, PathMonitorRx, PathMonitorTx, PathTcpStats, Pool,
-    RateLimit, Service, ServiceCacheSet, ServiceKey, Slot, Tables, Traffic, Vip, XdpInterface,
+    AliveNodes, Backend, Bucket, DeniedKey, Diversion, ForwardedBy, FragmentKey, HeartbeatConfig, LinkRx, LinkTx,
+    LocalNode, LocalStatus, MaglevEntry, NeighbourKey, Path, PathMonitorConfig, PathMonitorRx, PathMonitorTx,
+    PathTcpStats, Pool, RateLimit, Service, ServiceCacheSet, ServiceKey, Slot, Tables, Traffic, Vip, XdpInterface,
 };
 
 use super::log::{self, ErrorKind};
@@ -148,6 +148,11 @@ impl Tables for MapTables<'_> {
     #[inline(always)]
     fn service_range(&self, key: &ServiceKey) -> Option<Service> {
         maps::PORT_RANGES.get(&Key::new(64, key.words())).copied()
+    }
+
+    #[inline(always)]
+    fn diversion(&self, service: u16) -> Option<&Diversion> {
+        maps::DIVERSIONS.get(u32::from(service))
     }
 
     #[inline(always)]

@@ -125,6 +125,9 @@ pub(super) fn follow_backend_state<'a, T: Tables>(
         _ => return (decision, false),
     };
     let state = match tables.backend(backend) {
+        Some(backend) if backend.state < BackendState::Refusing as u32 && backend.is_closed_for(service) => {
+            BackendState::Refusing
+        }
         // A backend of another pool gets no new flows of this service.
         Some(backend) if backend.state == 0 && backend.pool != service.pool => BackendState::Draining,
         backend => BackendState::from_number(backend.map_or(0, |backend| backend.state)),

@@ -65,18 +65,20 @@ pub(super) fn select_path<T: Subprograms>(
     id: u16,
 ) -> StageResult<Destination> {
     let backend = tables.backend(id).ok_or(Reason::NoBackend)?;
-    // A known flow may have a backend of the service's previous pool.
-    if id == 0 || backend.pool != service.pool && !context.has_flow_entry {
+    // An old flow may have a backend of the service's previous pool.
+    if id == 0 || backend.pool != service.pool && !context.has_flow_entry && !service.is_diverted() {
         return Err(Reason::NoBackend);
     }
     context.backend = id;
     let choice = path::choose(tables, &backend)?;
     context.path = choice.path;
     context.rank = choice.rank;
-    if !choice.alive {
+    if !choice.alive || backend.is_closed_for(service) {
         let replacement = Redispatch::of(tables.find_redispatch(context));
         if replacement == Redispatch::NONE || !tables.reassign_flow(context, replacement.backend()) {
-            tables.count(Reason::NoPathAlive);
+            if !choice.alive {
+                tables.count(Reason::NoPathAlive);
+            }
             return Ok(Destination::Backend);
         }
         context.redispatched_from = id;

@@ -21,7 +21,7 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
     }
     let backend = tables.backend(context.backend)?;
     // In both cases, most other nodes have the same trouble.
-    if backend.state > BackendState::Draining as u64 || tables.pool(backend.pool)?.is_panic_mode != 0 {
+    if backend.state > BackendState::Draining as u32 || tables.pool(backend.pool)?.is_panic_mode != 0 {
         return None;
     }
     let forwarded_by = context.forwarded_by(tables);

@@ -13,7 +13,7 @@ pub struct MaglevLookup {
     pub maglev_entry: MaglevEntry,
     /// [`Pool::migrating_until`].
     pub migrating_until: u64,
-    /// Whether the slot's owner must decide: the service is stateful, or the entry is migrating.
+    /// Whether the slot's owner must decide: the service is stateful or diverted, or the entry is migrating.
     pub needs_owner: bool,
 }
 
@@ -32,7 +32,26 @@ pub fn entry_hash(service: &Service, key: &HashKey, tuple: &Tuple, v6: bool, has
     if service.hash_by == hash_by::FLOW { hash } else { FlowHash::of_parts(key, tuple, v6, service.hash_by) }
 }
 
-/// Finds a Maglev entry. `hash` comes from [`entry_hash`].
+/// As [`find`], but the previous backend of a diverted service is that of its home pool.
+///
+/// # Errors
+/// [`Reason::TablesMissing`].
+#[inline(always)]
+pub fn find_with_home<T: Tables>(tables: &T, service: &Service, hash: FlowHash) -> StageResult<MaglevLookup> {
+    let mut lookup = find(tables, service, hash)?;
+    if service.is_diverted()
+        && let Some(diversion) = tables.diversion(service.id)
+        && diversion.home_pool != service.pool
+        && let Ok(home) = find(tables, &Service { pool: diversion.home_pool, ..*service }, hash)
+    {
+        let previous = home.maglev_entry.previous_backend();
+        lookup.maglev_entry = MaglevEntry::new(lookup.maglev_entry.backend(), previous, false);
+        lookup.migrating_until = diversion.migrating_until;
+    }
+    Ok(lookup)
+}
+
+/// Finds the Maglev entry in the service's pool. `hash` comes from [`entry_hash`].
 ///
 /// # Errors
 /// [`Reason::TablesMissing`] if the pool or its table is missing.
@@ -45,6 +64,6 @@ pub fn find<T: Tables>(tables: &T, service: &Service, hash: FlowHash) -> StageRe
     Ok(MaglevLookup {
         maglev_entry,
         migrating_until,
-        needs_owner: service.stateful != 0 || maglev_entry.is_migrating(),
+        needs_owner: service.tracking != 0 || maglev_entry.is_migrating(),
     })
 }

@@ -12,8 +12,8 @@
 //!
 //! "Not tracked" is about flows that may be older than the pool's last change. Later unknown flows are new.
 //!
-//! After a backup has started or stopped serving, active backends of the previous pool count as draining for tracked
-//! TCP connections. Other flows move.
+//! For a [diverted](crate::tables::Diversion) service, active backends of other pools count as draining. Backends that
+//! are closed for it count as refusing.
 
 use crate::packet::{Packet, PacketKind, protocol};
 use crate::tables::BackendState;
@@ -82,9 +82,9 @@ pub const fn rule(state: BackendState, packet: PacketOf, silence: Option<u64>) -
 
 /// Whether [`rule`] may move or reset the flow of a packet. The fast path leaves these packets to the slow path.
 #[inline(always)]
-pub const fn may_leave(state: u64, is_syn: bool) -> bool {
-    let keeps_all_but_syns = BackendState::Draining as u64;
-    state + is_syn as u64 > keeps_all_but_syns
+pub const fn may_leave(state: u32, is_syn: bool) -> bool {
+    let keeps_all_but_syns = BackendState::Draining as u32;
+    state + is_syn as u32 > keeps_all_but_syns
 }
 
 #[cfg(test)]
@@ -122,8 +122,8 @@ mod tests {
         for (packet, silence, expected) in TABLE {
             for (state, expected) in STATES.into_iter().zip(expected) {
                 assert_eq!(rule(state, packet, silence), expected, "{packet:?}, silent for {silence:?}, {state:?}");
-                assert_eq!(BackendState::from_number(state as u64), state);
-                let is_seen = may_leave(state as u64, packet == PacketOf::Syn);
+                assert_eq!(BackendState::from_number(state as u32), state);
+                let is_seen = may_leave(state as u32, packet == PacketOf::Syn);
                 assert!(is_seen || expected == Stays, "the fast path would keep {packet:?} on a {state:?} backend");
             }
         }

@@ -1,5 +1,6 @@
 //! Redispatch, between stages 8 and 9. A new flow whose backend is suspect gets another backend. Suspect means that no
 //! path is alive, but the backend is not committed as down. The flow keeps the new backend, like any tracked flow.
+//! The same holds for a backend that is closed for the flow's service.
 //!
 //! Only the flow's owner redispatches, since it records the new backend. An untracked flow stays with its Maglev entry,
 //! on which all nodes must agree. In panic mode no flow is redispatched, since too few other backends are left.
@@ -8,6 +9,7 @@ use super::context::PacketContext;
 use super::{flow, maglev, path};
 use crate::packet::PacketKind;
 use crate::reason::Reason;
+use crate::tables::service::SUBSTITUTES;
 use crate::tables::{Backend, Pool, Tables};
 
 /// Maglev entries that are tried, including the flow's own: it may name another backend by now.
@@ -61,7 +63,7 @@ impl Redispatch {
     }
 }
 
-/// Finds another backend for the packet's flow. No path of its own backend is alive.
+/// Finds another backend for the packet's flow.
 #[inline(always)]
 pub fn find_redispatch<T: Tables>(tables: &T, context: &PacketContext) -> Redispatch {
     find(tables, context).unwrap_or(Redispatch::NONE)
@@ -85,7 +87,8 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<Redispatch> {
     while tries < TRIES {
         let maglev_entry = (first + tries * STRIDE).checked_rem(maglev_entries)?;
         let id = tables.maglev_entry(table.into(), maglev_entry)?.backend();
-        let gets_new_flows = |backend: &Backend| backend.pool == service.pool && backend.state == 0;
+        let gets_new_flows =
+            |backend: &Backend| backend.pool == service.pool && backend.state == 0 && !backend.is_closed_for(&service);
         let is_other = |backend: &Backend| id != 0 && id != context.backend && gets_new_flows(backend);
         let other = tables.backend(id).filter(is_other);
         if let Some(choice) = other.and_then(|backend| path::first_alive(tables, &backend)) {
@@ -93,7 +96,9 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<Redispatch> {
         }
         tries += 1;
     }
-    None
+    let diversion = tables.diversion(service.id).filter(|_| service.is_diverted())?;
+    let id = diversion.substitutes[first as usize % SUBSTITUTES];
+    Some(Redispatch::new(id, path::first_alive(tables, &tables.backend(id)?)?))
 }
 
 /// Moves the packet's flow to this backend. Returns whether it succeeded. It fails for flows that have no entry or are

@@ -155,7 +155,7 @@ fn serve<T: Subprograms>(
 ) -> StageResult<Destination> {
     let packet = &context.packet;
     let entry_hash = maglev::entry_hash(service, &node.hash_key, &packet.tuple, packet.v6, context.hash);
-    let lookup = maglev::find(tables, service, entry_hash)?;
+    let lookup = maglev::find_with_home(tables, service, entry_hash)?;
     if lookup.needs_owner {
         context.slot = context.hash.slot(node.slot_mask);
         context.version = tables.slot(context.slot).ok_or(Reason::TablesMissing)?.version;
@@ -163,8 +163,12 @@ fn serve<T: Subprograms>(
     }
     let is_valid = |location: &flow::FlowLocation<'_>, found: flow::FoundFlow| {
         let pool = tables.backend(found.entry.backend()).map_or(0, |backend| backend.pool);
-        // The service may have another pool now, such as its backup. Its connections stay where they are.
-        let is_valid = pool == service.pool || pool != 0 && packet.tuple.protocol == protocol::TCP;
+        // The service may have another pool now. Its flows stay, but those without an end must leave a backup.
+        let stays = || {
+            packet.tuple.protocol == protocol::TCP
+                || service.is_diverted() && tables.diversion(service.id).is_some_and(|it| it.backup_pool != pool)
+        };
+        let is_valid = pool == service.pool || pool != 0 && stays();
         if !is_valid {
             flow::remove(location, found);
         }

@@ -29,7 +29,7 @@ pub use liveness::{HeartbeatConfig, LinkRx, LinkTx, LocalStatus};
 pub use passive_check::PathTcpStats;
 pub use path::{Backend, BackendState, NeighbourKey, Path, XdpInterface};
 pub use path_monitor::{PathMonitorConfig, PathMonitorRx, PathMonitorTx};
-pub use service::{MaglevEntry, Pool, Service, ServiceKey, Vip};
+pub use service::{Diversion, MaglevEntry, Pool, Service, ServiceKey, Vip};
 pub use service_cache::ServiceCacheSet;
 
 /// The tables that the stages read. The XDP programs implement it with maps, tests and `why` with ordinary memory.
@@ -50,6 +50,8 @@ pub trait Tables {
     fn service(&self, key: &ServiceKey) -> Option<Service>;
     /// The service with the narrowest port range that contains `key.port`.
     fn service_range(&self, key: &ServiceKey) -> Option<Service>;
+    /// The diversion of a service. It is valid if [`Service::is_diverted`].
+    fn diversion(&self, service: u16) -> Option<&Diversion>;
     /// A pool.
     fn pool(&self, id: u16) -> Option<&Pool>;
     /// An entry of a Maglev table.

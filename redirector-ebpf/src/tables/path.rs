@@ -1,6 +1,6 @@
 //! Interfaces, backends, and the paths to backends and other nodes.
 
-use super::no_padding;
+use super::{Service, no_padding};
 use crate::abi::PATHS;
 use crate::packet::Address;
 
@@ -44,7 +44,23 @@ pub struct Backend {
     /// Its paths by rank; 0: none.
     pub paths: [u16; PATHS],
     /// Its [`BackendState`], as a number.
-    pub state: u64,
+    pub state: u32,
+    /// The services that it does not serve while others work, each as [`Backend::service_bit`].
+    pub closed_services: u32,
+}
+
+impl Backend {
+    /// Returns the bit of a service. Services may share one, which costs a needless redispatch if both are diverted.
+    #[inline(always)]
+    pub const fn service_bit(service: u16) -> u32 {
+        1 << (service % 32)
+    }
+
+    /// Whether it does not serve this service, while others work.
+    #[inline(always)]
+    pub const fn is_closed_for(&self, service: &Service) -> bool {
+        service.is_diverted() && self.closed_services & Self::service_bit(service.id) != 0
+    }
 }
 
 /// The committed state of a backend. It says what happens to flows that are on the backend already, see
@@ -76,7 +92,7 @@ impl BackendState {
 
     /// Returns the state with this number. An unknown number counts as [`BackendState::Active`].
     #[inline(always)]
-    pub const fn from_number(number: u64) -> Self {
+    pub const fn from_number(number: u32) -> Self {
         match number {
             1 => Self::Draining,
             2 => Self::Unwell,

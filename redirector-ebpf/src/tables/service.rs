@@ -72,12 +72,54 @@ pub struct Service {
     pub pool: u16,
     /// Priority: 0 critical, 1 high, 2 normal, 3 low.
     pub class: u8,
-    /// 1: the owner of the slot tracks each flow. 0: any node serves a packet by its Maglev entry.
-    pub stateful: u8,
+    /// Why the owner of the slot tracks each flow: bits of [`tracking`]. 0: any node serves a packet by its Maglev entry.
+    pub tracking: u8,
     /// 1: the packet's DSCP overrides the priority; see [`crate::pipeline::admission::class`].
     pub dscp: u8,
     /// The parts of a flow that select its Maglev entry; see [`hash_by`](crate::flow_hash::hash_by).
     pub hash_by: u8,
+}
+
+/// Bits of [`Service::tracking`].
+pub mod tracking {
+    /// The service is configured as stateful.
+    pub const STATEFUL: u8 = 1;
+    /// The service has a [`Diversion`](super::Diversion).
+    pub const DIVERTED: u8 = 2;
+}
+
+impl Service {
+    /// Whether it is configured as stateful.
+    #[inline(always)]
+    pub const fn is_stateful(&self) -> bool {
+        self.tracking & tracking::STATEFUL != 0
+    }
+
+    /// Whether it has a [`Diversion`].
+    #[inline(always)]
+    pub const fn is_diverted(&self) -> bool {
+        self.tracking & tracking::DIVERTED != 0
+    }
+}
+
+/// Number of a diversion's substitutes. A power of two.
+pub const SUBSTITUTES: usize = 16;
+
+/// A service whose flows are not all where its pool's Maglev table puts them. It has moved to another pool, its backup
+/// serves, or it avoids backends that the table still has. All its flows are tracked then.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Diversion {
+    /// As [`Pool::migrating_until`], for the move to another pool.
+    pub migrating_until: u64,
+    /// The pool that has its untracked flows.
+    pub home_pool: u16,
+    /// Its backup; 0: none. Only TCP flows stay there when the backup stops serving.
+    pub backup_pool: u16,
+    /// Zero.
+    pub pad: u32,
+    /// Backends for a redispatch that finds none in the Maglev table; 0: none.
+    pub substitutes: [u16; SUBSTITUTES],
 }
 
 /// A pool.
@@ -138,4 +180,4 @@ impl MaglevEntry {
     }
 }
 
-no_padding! { Vip = 8, ServiceKey = 8, Service = 8, Pool = 16, MaglevEntry = 4 }
+no_padding! { Vip = 8, ServiceKey = 8, Service = 8, Diversion = 48, Pool = 16, MaglevEntry = 4 }

@@ -2,7 +2,6 @@
 //! committed state.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_ebpf::tables::Pool;
@@ -10,12 +9,15 @@ use redirector_ebpf::tables::names::kind;
 use serde::{Deserialize, Serialize};
 
 use super::backend_drains::{BackendDrains, DrainStatus};
-use super::backend_states::{self, DownCauses};
+use super::backend_states;
+use super::backend_verdicts::{DownCauses, Out, Panics, Verdicts};
 use super::config_change::summary;
+use super::diversions::{self, Closed, Diversions};
 use super::event_recorder::EventRecorder;
 use super::paths::Paths;
 use crate::config::{BackendState, Config};
-use crate::consensus::state::{self, ClusterState, WARMTH};
+use crate::consensus::planner::NodeReport;
+use crate::consensus::state::{ClusterState, WARMTH};
 use crate::dataplane::cluster_tables::ClusterTables;
 use crate::dataplane::desired::DesiredTables;
 use crate::dataplane::flows::now;
@@ -25,11 +27,11 @@ use crate::dataplane::maps::{Maps, MapsError, written};
 use crate::event_log::Kind;
 use crate::paths::down_cause::DownCause;
 
-/// Backends that are out, by pool.
-pub(super) type Out = BTreeMap<String, BTreeSet<String>>;
+/// After this time, a new agent has the first results of its checks, and has met the majority if there is one.
+const FIRST_CHECKS: Duration = Duration::from_secs(2);
 
-/// Pools in panic mode, with the percentage of healthy weight.
-pub(super) type Panics = BTreeMap<String, u8>;
+/// After a fault of this node, its paths recover within this time of each other.
+const RECOVERY: Duration = Duration::from_millis(700);
 
 /// Backends in slow start and their step, by pool.
 type Warming = BTreeMap<String, BTreeMap<String, u8>>;
@@ -43,8 +45,19 @@ pub(super) struct BackendTracker {
     down: BTreeMap<u16, Duration>,
     /// Removed backends that may still have flows on this node.
     removed: Out,
-    /// Why they are down.
-    causes: DownCauses,
+    /// What the last decision was made from.
+    findings: Findings,
+    /// Since when backends have been silent, by id.
+    silent_since: BTreeMap<u16, Duration>,
+    /// Since when this node has had no majority, although it reaches some backend.
+    alone_since: Option<Duration>,
+    /// When it last reached no backend at all.
+    cut_off_at: Option<Duration>,
+    /// The services that an earlier agent had found closed, and until when they count.
+    adopted: Option<(Closed, Duration)>,
+    /// Backends that are out in the committed state, and those that are joining.
+    awaited: [Vec<u16>; 2],
+    pub(super) diversions: Diversions,
     /// Value of [`Paths::changes`] at the last check.
     checked: Option<u64>,
     /// Backends that get no new flows.
@@ -53,12 +66,29 @@ pub(super) struct BackendTracker {
     panics: Panics,
     /// The same in the maps. `None` until this agent has written it.
     written: Option<Panics>,
-    /// Whether the maps lack a change of the pools that serve.
-    has_unwritten_services: bool,
+    /// Whether the maps lack a change, since a write has failed.
+    has_failed: bool,
     /// Slow-start steps.
     warming: Warming,
     /// Version of the last applied committed state.
     version: u64,
+}
+
+/// What this node's checks say.
+#[derive(Debug, Default, PartialEq)]
+struct Findings {
+    causes: DownCauses,
+    /// The causes for open connections: a short silence is uncertain.
+    lasting_causes: DownCauses,
+    closed: Closed,
+    /// Backends that are out, and that this node has not found healthy.
+    unverified: Vec<u16>,
+    /// Joining backends that it has found healthy.
+    verified: Vec<u16>,
+    /// Whether it decides without a majority.
+    is_alone: bool,
+    /// Whether the committed state is as new as the maps.
+    is_current: bool,
 }
 
 /// State of a backend, for `get backends`.
@@ -69,6 +99,8 @@ pub struct BackendStatus {
     /// State:
     /// - `alive`
     /// - `unwatched`: used, but no check has found it alive
+    /// - `joining`: added, and not used before its first good check
+    /// - `partial`: some services are closed on it, and use other backends
     /// - `slow-start`: alive again, with a part of its weight
     /// - `draining`: gets no new flows, and still has some
     /// - `drained`: has no flows left, or keeps none
@@ -87,9 +119,25 @@ pub struct BackendStatus {
 }
 
 impl BackendTracker {
-    /// Returns the backends without a working path from this node, by pool.
-    pub(super) fn found(&self) -> &Out {
-        &self.found
+    /// Adds what this node has found to its report.
+    pub(super) fn report(&self, desired: &DesiredTables, report: NodeReport) -> NodeReport {
+        let with_cause = |wanted: DownCause| {
+            by_pool(desired, self.findings.causes.iter().filter(|(_, cause)| **cause == wanted).map(|(id, _)| *id))
+        };
+        NodeReport {
+            dead: self.dead(desired),
+            refusing: with_cause(DownCause::Refusing),
+            unreachable: with_cause(DownCause::Silent),
+            verified: by_pool(desired, self.findings.verified.iter().copied()),
+            diverted: self.diversions.report(desired),
+            removed: self.removed.clone(),
+            ..report
+        }
+    }
+
+    /// Returns the backends that should be out for this node. One that is out needs a good check to come back.
+    fn dead(&self, desired: &DesiredTables) -> Out {
+        by_pool(desired, self.down.keys().chain(&self.findings.unverified).copied())
     }
 
     /// Returns the names of the backends that this node does not reach, although the cluster considers them healthy.
@@ -100,18 +148,7 @@ impl BackendTracker {
         names(&found).into_iter().filter(|name| !out.contains(name) && !removed.contains(name)).collect()
     }
 
-    /// Returns the removed backends that this node still watches, by pool.
-    pub(super) fn removed(&self) -> &Out {
-        &self.removed
-    }
-
-    /// Returns the backends of [`Self::found`] whose hosts refuse connections.
-    pub(super) fn refusing(&self, desired: &DesiredTables) -> Out {
-        let refusing = self.causes.iter().filter(|(_, cause)| **cause == DownCause::Refusing);
-        by_pool(desired, refusing.map(|(id, _)| *id))
-    }
-
-    /// Returns the number of changes of paths that [`BackendTracker::found`] knows.
+    /// Returns the number of changes of paths that [`BackendTracker::report`] knows.
     pub(super) fn checked(&self) -> Option<u64> {
         self.checked
     }
@@ -121,53 +158,95 @@ impl BackendTracker {
         (self.checked, self.written) = (None, None);
     }
 
-    /// Checks all backends, and applies their committed state.
+    /// Checks all backends, and applies their state to the maps.
     pub(super) fn update(
         &mut self,
         desired: &mut DesiredTables,
         paths: &Paths,
         state: Option<&ClusterState>,
+        has_majority: bool,
         maps: &mut Maps,
         events: &EventRecorder,
     ) {
-        let checked = self.look(desired, paths);
-        let mut is_same = true;
-        if let Some(state) = state {
-            let causes = self.find_causes(desired, paths);
-            is_same = !checked && self.version == state.version && causes == self.causes;
-            self.causes = causes;
-            self.follow(state, desired, events);
+        let has_new_paths = self.look(desired, paths);
+        let Some(state) = state else { return };
+        let is_new = has_new_paths || self.version != state.version;
+        if is_new {
+            self.follow(state, desired);
         }
-        let is_current = state.is_some_and(|state| is_current(state, maps));
-        let has_new_panics = is_current && self.written.as_ref() != Some(&self.panics);
-        let has_new_services = has_new_panics && set_backups(desired, &self.panics);
-        if let Some(state) = state.filter(|_| !is_same || has_new_services) {
-            backend_states::write(maps, desired, state, &self.causes);
+        let findings = Findings { is_current: is_current(state, maps), ..self.find(desired, paths, has_majority) };
+        if !is_new && !self.has_failed && findings == self.findings {
+            return;
         }
-        if has_new_services {
-            self.note_backups(desired, events);
-            self.has_unwritten_services = true;
+        self.findings = findings;
+        let before = (desired.backend_states.clone(), desired.closed_services.clone());
+        let (diversions, on_backup) = (desired.diversions.clone(), desired.services_on_backup());
+        let verdicts = self.decide(desired, state);
+        self.set_panics(verdicts.panics, desired, events);
+        self.set_out(verdicts.out, desired, events);
+        let mut has_new_services = self.has_failed || diversions != desired.diversions;
+        if on_backup != desired.services_on_backup() {
+            note_backups(desired, events);
+            has_new_services = true;
         }
-        if has_new_panics {
-            match self.write(maps, desired) {
-                Ok(()) => (self.written, self.has_unwritten_services) = (Some(self.panics.clone()), false),
-                Err(error) => {
-                    self.written = None;
-                    tracing::error!("cannot write panic mode to the maps, will retry: {:#}", anyhow::Error::new(error));
-                }
+        let mut changed = differing(&before.0, &desired.backend_states);
+        changed.extend(differing(&before.1, &desired.closed_services));
+        if self.has_failed {
+            changed.extend(desired.registry.backends.keys());
+        }
+        let result = self.write(maps, desired, &changed, has_new_services);
+        self.has_failed = result.is_err();
+        if let Err(error) = result {
+            tracing::error!("cannot write the states of backends, will retry: {:#}", anyhow::Error::new(error));
+        }
+    }
+
+    /// Sets the states of backends and the diversions in the desired tables.
+    pub(super) fn decide(&mut self, desired: &mut DesiredTables, state: &ClusterState) -> Verdicts {
+        let verdicts = match self.findings.is_alone {
+            true => Verdicts::local(state, desired, &self.dead(desired), &self.findings.causes),
+            false => Verdicts::committed(state),
+        };
+        backend_states::set(desired, state, &verdicts, &self.findings.lasting_causes);
+        if self.findings.is_current || self.findings.is_alone {
+            self.diversions.plan(desired, state, &verdicts, &self.findings.closed);
+        }
+        verdicts
+    }
+
+    /// Returns what the checks say now.
+    fn find(&mut self, desired: &DesiredTables, paths: &Paths, has_majority: bool) -> Findings {
+        let time = Duration::from_nanos(now());
+        let backend = |id: &u16| desired.registry.backends.get(id).copied().unwrap_or_default();
+        let cause = |id: &u16| Some((*id, paths.down_cause(&backend(id).paths)?));
+        let causes: DownCauses = self.down.keys().filter_map(cause).collect();
+        let silent = causes.iter().filter(|(_, cause)| **cause == DownCause::Silent);
+        self.silent_since = silent.map(|(id, _)| (*id, self.silent_since.get(id).copied().unwrap_or(time))).collect();
+
+        // A node that reaches no backend at all must assume that the fault is its own.
+        if !self.silent_since.is_empty() && !paths.reach_any() {
+            self.cut_off_at = Some(time);
+        }
+        let (adopted, until) =
+            self.adopted.get_or_insert_with(|| (diversions::closed_in(desired), time + FIRST_CHECKS));
+        let is_alone = !has_majority && time >= *until && self.cut_off_at.is_none_or(|at| time >= at + RECOVERY);
+        self.alone_since = is_alone.then(|| self.alone_since.unwrap_or(time));
+
+        // A backend's silence says nothing while this node's own fault may be the cause.
+        let own_fault_until = self.alone_since.max(self.cut_off_at).unwrap_or_default();
+        let mut lasting_causes = causes.clone();
+        for (id, since) in &self.silent_since {
+            let wait = desired.pools.get(&backend(id).pool).map_or(Duration::ZERO, |pool| pool.reset_after);
+            if time < own_fault_until.max(*since) + wait {
+                lasting_causes.insert(*id, DownCause::Uncertain);
             }
         }
-    }
-
-    /// Finds out why backends are down.
-    fn find_causes(&self, desired: &DesiredTables, paths: &Paths) -> DownCauses {
-        let cause = |id: &u16| Some((*id, paths.down_cause(&desired.registry.backends.get(id)?.paths)?));
-        self.down.keys().filter_map(cause).collect()
-    }
-
-    /// Returns why backends are down, as this node sees it.
-    pub(super) fn causes(&self) -> &DownCauses {
-        &self.causes
+        let mut closed = paths.closed_services();
+        closed.extend(adopted.iter().filter(|_| time < *until));
+        let [mut unverified, mut verified] = self.awaited.clone();
+        unverified.retain(|id| !paths.are_verified(&backend(id).paths));
+        verified.retain(|id| paths.are_verified(&backend(id).paths));
+        Findings { causes, lasting_causes, closed, unverified, verified, is_alone, is_current: false }
     }
 
     /// Checks all backends if paths have changed. Returns whether it did.
@@ -195,17 +274,19 @@ impl BackendTracker {
         true
     }
 
-    /// Takes over the backends' states from the committed state, and logs changes.
-    fn follow(&mut self, state: &ClusterState, desired: &DesiredTables, events: &EventRecorder) {
-        if state.version != self.version {
-            self.version = state.version;
-            self.warming.clone_from(&state.warming);
-            self.set_panics(state.panicking.clone(), desired, events);
-            self.set_out(backends_out(state), desired, events);
+    /// Takes over which backends start slowly, are out or are joining.
+    fn follow(&mut self, state: &ClusterState, desired: &DesiredTables) {
+        self.version = state.version;
+        self.warming.clone_from(&state.warming);
+        self.awaited = Default::default();
+        for (name, pool) in &state.pools {
+            for (ids, backends) in self.awaited.iter_mut().zip([&pool.out, &pool.joining]) {
+                ids.extend(backends.iter().filter_map(|backend| desired.backend_id(name, backend)));
+            }
         }
     }
 
-    /// Sets the pools in panic mode, and logs changes. [`BackendTracker::note_backups`] logs those whose backups serve.
+    /// Sets the pools in panic mode, and logs changes. [`note_backups`] logs those whose backups serve.
     fn set_panics(&mut self, panics: Panics, desired: &DesiredTables, events: &EventRecorder) {
         let was_known = |pool: &String| self.panics.contains_key(pool) && !is_replaced(pool, &self.panics, desired);
         let is_new = |pool: &String| !was_known(pool) && !is_replaced(pool, &panics, desired);
@@ -223,18 +304,20 @@ impl BackendTracker {
 
     /// Returns a warning for each pool that a new configuration brings into panic mode, since some of its backends are
     /// down now.
-    pub(super) fn panics_after(&self, next: &Config) -> Vec<String> {
+    pub(super) fn panics_after(&self, next: &Config, desired: &DesiredTables) -> Vec<String> {
         let mut warnings = Vec::new();
         for pool in next.pools.iter().filter(|pool| !self.panics.contains_key(&pool.name)) {
             let Some(down) = self.out.get(&pool.name) else { continue };
             let active = pool.backends.iter().filter(|backend| backend.state == BackendState::Active);
+            // Panic mode does not use backends that refuse or are silent.
+            let cause = |name: &str| self.findings.causes.get(&desired.backend_id(&pool.name, name)?).copied();
             let (mut all, mut healthy) = (0, 0);
-            for backend in active {
+            for backend in active.filter(|backend| cause(&backend.name) < Some(DownCause::Refusing)) {
                 all += u64::from(backend.weight);
                 healthy += if down.contains(&backend.name) { 0 } else { u64::from(backend.weight) };
             }
-            if healthy * 100 < all * u64::from(pool.health.panic_threshold) {
-                let (name, share) = (&pool.name, healthy * 100 / all);
+            if healthy == 0 || healthy * 100 < all * u64::from(pool.health.panic_threshold) {
+                let (name, share) = (&pool.name, healthy * 100 / all.max(1));
                 warnings.push(format!(
                     "{share} % of pool {name} would be healthy, since backends are down: panic mode would use those too"
                 ));
@@ -243,22 +326,23 @@ impl BackendTracker {
         warnings
     }
 
-    /// Logs for which pools their backups serve now.
-    fn note_backups(&self, desired: &DesiredTables, events: &EventRecorder) {
-        let exhausted = self.panics.keys().filter(|pool| is_replaced(pool, &self.panics, desired));
-        let pools: Vec<&str> = exhausted.map(String::as_str).collect();
-        let what = match pools.is_empty() {
-            true => "no backup pool serves any more".to_owned(),
-            false => format!("no backend is healthy in {}: their backup pools serve", pools.join(", ")),
-        };
-        tracing::warn!("{what}");
-        events.event_log.note(Kind::Backend, None, what);
-    }
-
-    /// Writes to the maps which pools are in panic mode, and which pools serve instead.
-    fn write(&self, maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
-        self.mark_panics(maps, desired)?;
-        if self.has_unwritten_services { install::vips_and_services(maps, desired) } else { Ok(()) }
+    /// Writes these backends to the maps, the pools in panic mode, and perhaps the services.
+    fn write(
+        &mut self,
+        maps: &mut Maps,
+        desired: &DesiredTables,
+        backends: &BTreeSet<u16>,
+        has_new_services: bool,
+    ) -> Result<(), MapsError> {
+        for (id, backend) in backends.iter().filter_map(|id| Some((*id, desired.effective_backend(*id)?))) {
+            maps.backends.set(id.into(), backend, 0).map_err(written("BACKENDS"))?;
+        }
+        if (self.findings.is_current || self.findings.is_alone) && self.written.as_ref() != Some(&self.panics) {
+            self.written = None;
+            self.mark_panics(maps, desired)?;
+            self.written = Some(self.panics.clone());
+        }
+        if has_new_services { install::vips_and_services(maps, desired) } else { Ok(()) }
     }
 
     /// Writes to the maps which pools are in panic mode. There, XDP does not redispatch new flows.
@@ -300,13 +384,16 @@ impl BackendTracker {
                 self.warming.get(pool).and_then(|steps| steps.get(backend)).filter(|_| !is_out && since.is_none());
             let drain = drains.status(id);
             let drains = drain.as_ref().filter(|_| !is_out && since.is_none());
+            let (closed, [_, joining]) = (paths.why_closed(&maglev_entry.paths), &self.awaited);
             let state = match since {
                 _ if !desired.backends.contains_key(&id) => "removed",
                 Some(_) if is_replaced(pool, &self.panics, desired) => "down",
-                Some(_) if self.panics.contains_key(pool) => "panic",
                 _ if is_out => "down",
+                Some(_) if self.panics.contains_key(pool) => "panic",
                 Some(_) => "suspect",
+                None if joining.contains(&id) => "joining",
                 None if step.is_some() => "slow-start",
+                None if drains.is_none() && closed.is_some() => "partial",
                 None if drains.is_none() && !paths.have_answered(&maglev_entry.paths) => "unwatched",
                 None => drains.map_or("alive", DrainStatus::state),
             };
@@ -316,7 +403,7 @@ impl BackendTracker {
                 reason: match step {
                     Some(step) => Some(format!("slow start: it has {step}/{WARMTH} of its weight")),
                     None if drains.is_some() => drains.map(DrainStatus::why),
-                    None => since.and_then(|_| paths.why_down(&maglev_entry.paths)),
+                    None => since.and_then(|_| paths.why_down(&maglev_entry.paths)).or(closed),
                 },
                 drain,
                 state_age_ms: since.map(|since| time.saturating_sub(*since).as_millis() as u64),
@@ -338,57 +425,21 @@ fn is_current(state: &ClusterState, maps: &Maps) -> bool {
     state.version >= maps.liveness.condition().applied.load()
 }
 
-/// Lets the backup pools serve that new tables need: as in the committed state, or as in the maps while those are newer.
-///
-/// # Errors
-/// [`MapsError::Use`].
-pub(super) fn choose_backups(
-    desired: &mut DesiredTables,
-    state: Option<&ClusterState>,
-    maps: &Maps,
-) -> Result<(), MapsError> {
-    match state.filter(|state| is_current(state, maps)) {
-        Some(state) => {
-            set_backups(desired, &state.panicking);
-            Ok(())
-        }
-        None => adopt_backups(desired, maps),
-    }
-}
-
-/// Lets the backup pools serve that do so in the maps.
-///
-/// # Errors
-/// [`MapsError::Use`].
-pub(super) fn adopt_backups(desired: &mut DesiredTables, maps: &Maps) -> Result<(), MapsError> {
-    let mut exhausted = BTreeSet::new();
-    for service in maps.services()? {
-        let Some(&own) = desired.service_pools.get(&service.id) else { continue };
-        // A service can also have moved from that pool to its own one.
-        if desired.backups.get(&own) == Some(&service.pool) && ClusterTables::pool(maps, own)?.is_panic_mode != 0 {
-            exhausted.insert(own);
-        }
-    }
-    desired.use_backups(&exhausted);
-    Ok(())
-}
-
-/// Lets backup pools serve for pools without a healthy backend. Returns whether any service has changed.
-fn set_backups(desired: &mut DesiredTables, panics: &Panics) -> bool {
-    let exhausted = panics.iter().filter(|(_, healthy)| **healthy == 0);
-    let ids = exhausted.filter_map(|(pool, _)| desired.registry.id(kind::POOL, pool));
-    let ids = ids.map(|id| id as u16).collect();
-    desired.use_backups(&ids)
-}
-
-/// Returns the configured backends that are out in the committed state.
-fn backends_out(state: &ClusterState) -> Out {
-    let out = |(name, pool): (&String, &Arc<state::Pool>)| {
-        let out: BTreeSet<String> =
-            pool.out.iter().filter(|name| pool.configured.0.contains_key(*name)).cloned().collect();
-        (!out.is_empty()).then(|| (name.clone(), out))
+/// Logs for which services their backups serve now.
+fn note_backups(desired: &DesiredTables, events: &EventRecorder) {
+    let name = |id: u16| desired.registry.name(kind::SERVICE, id.into()).map(str::to_owned);
+    let services: Vec<String> = desired.services_on_backup().into_iter().filter_map(name).collect();
+    let what = match services.is_empty() {
+        true => "no backup pool serves any more".to_owned(),
+        false => format!("no backend is healthy for {}: their backup pools serve", summary(&services)),
     };
-    state.pools.iter().filter_map(out).collect()
+    tracing::warn!("{what}");
+    events.event_log.note(Kind::Backend, None, what);
+}
+
+/// Returns the keys whose values differ.
+fn differing<V: PartialEq>(one: &BTreeMap<u16, V>, other: &BTreeMap<u16, V>) -> BTreeSet<u16> {
+    one.keys().chain(other.keys()).copied().filter(|key| one.get(key) != other.get(key)).collect()
 }
 
 /// Returns the backends' names with their pools.

@@ -1,10 +1,14 @@
 //! What a valid configuration must not do to a running cluster.
 
+use std::collections::HashSet;
 use std::net::IpAddr;
+
+use redirector_ebpf::tables::names::kind;
 
 use super::config_change::ApplyError;
 use crate::config::{self, Config, MemberConfig};
 use crate::consensus::state::{ClusterState, MemberState};
+use crate::dataplane::desired::DesiredTables;
 use crate::netlink::Interface;
 use crate::node_names::name;
 
@@ -52,6 +56,19 @@ pub(super) fn removals(now: &Config, next: &Config) -> Vec<String> {
         format!("once {node} has left the cluster, stop its agent, and run `redirector unload` there")
     };
     removed.map(advice).collect()
+}
+
+/// Returns a warning for each service that stays, while a change removes the pool with its open connections.
+pub(super) fn lost_pools(now: &DesiredTables, next: &Config) -> Vec<String> {
+    let pools: HashSet<&str> = next.pools.iter().map(|pool| pool.name.as_str()).collect();
+    let warning = |service: &String| {
+        let home = now.home_pool(now.registry.id(kind::SERVICE, service)? as u16)?;
+        let pool = now.registry.name(kind::POOL, home.into()).filter(|pool| !pools.contains(pool))?;
+        Some(format!(
+            "open connections of service {service} in pool {pool} may end: keep the pool until they are closed"
+        ))
+    };
+    next.services.iter().filter_map(|service| warning(&service.name)).collect()
 }
 
 /// Checks that a version that awaits its confirmation is only confirmed or undone: the deadline would undo any other

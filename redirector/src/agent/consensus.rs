@@ -138,6 +138,11 @@ impl ConsensusClient {
         self.handle.refetch(from);
     }
 
+    /// Returns whether this node reaches a majority of the voters.
+    pub(super) fn has_majority(&self) -> bool {
+        self.handle.overview().borrow().status.has_quorum
+    }
+
     /// Returns the Raft status and the counters.
     pub(super) fn overview(&self) -> driver::ConsensusOverview {
         self.handle.overview().borrow().clone()

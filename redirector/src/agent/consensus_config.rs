@@ -66,6 +66,7 @@ pub fn planner(config: &Config, version: u64) -> PlannerConfig {
         allowed_members: others(config),
         awaits_confirmation: !config.confirm_within.is_zero(),
         vips: vips(config),
+        service_pools: config.services.iter().map(|service| (service.name.clone(), service.pool.clone())).collect(),
         times: times(config),
     }
 }

@@ -15,9 +15,9 @@ use redirector_ebpf::tables::AliveNodes;
 use redirector_ebpf::tables::names::kind;
 
 use super::audit_loop::AuditLoop;
-use super::backends;
 use super::config_change::ApplyError;
 use super::consensus::ConsensusClient;
+use super::diversions;
 use super::event_recorder::EventRecorder;
 use super::flow_scanner::FlowScanner;
 use super::liveness::Liveness;
@@ -121,7 +121,7 @@ impl DataPlane {
         let log =
             BpfLog::open(load::open(&directory, config, 0)?).context("cannot open the log of the BPF programs")?;
         let mut maps = Maps::open(&directory)?;
-        let present = DesiredTables { registry: maps.registry()?, ..DesiredTables::default() };
+        let (present, on_backup) = diversions::read_present(&maps)?;
         let mut desired = compile(config, key, &links(netlink::interfaces().await?), &present)?;
         let all = netlink::interfaces().await?;
         let wanted: Vec<_> = config
@@ -143,7 +143,7 @@ impl DataPlane {
             programs.push((interface.name.clone(), load::fast_path(&mut ebpf)?));
         }
         reconciler::adopt(committed, &mut desired, maps.slots()?, &mut maps.liveness)?;
-        backends::adopt_backups(&mut desired, &maps)?;
+        diversions::carry_over(&mut desired, &present, &on_backup, now());
         let refreshed_by_agent = next_hops::learn(&mut maps, &desired, &BTreeMap::new()).await;
         install::install(&mut maps, &desired)?;
         desired.forget_old_names();

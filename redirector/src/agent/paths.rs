@@ -31,7 +31,7 @@ use crate::paths::path_state::{
     CheckResult, Observation, PathAction, PathFault, PathState, PathStateMachine, RecoveryPolicy,
 };
 use crate::paths::probes::{self, Prober};
-use crate::paths::service_check::ServiceChecker;
+use crate::paths::service_check::{ServiceChecker, ServiceResults};
 
 /// Limit for the heartbeats of all path monitors together, per second. With more monitors, each interval gets longer.
 const MAX_HEARTBEATS_PER_SECOND: u64 = 50_000;
@@ -48,7 +48,7 @@ pub(super) struct Paths {
     monitors: HashMap<PathMonitor, u16>,
     /// Interfaces without a carrier.
     down: Vec<u8>,
-    /// How often a path became alive or was taken out.
+    /// How often a path became alive or was taken out, or a service closed or opened.
     changes: u64,
     prober: Prober,
     service_checker: ServiceChecker,
@@ -116,8 +116,8 @@ impl Paths {
         let mut ends: BTreeMap<u16, MonitorTarget> = BTreeMap::new();
         let targets = desired.watched.iter().filter_map(|(&id, watched)| Some((id, watched.probe.clone()?)));
         let probed = self.prober.configure(targets.collect(), &self.breakers).context("probes")?;
-        let services = desired.watched.iter().filter_map(|(&id, watched)| Some((id, watched.services.clone()?)));
-        let checked = self.service_checker.configure(services.collect())?;
+        let services = desired.watched.iter().filter_map(|(&id, watched)| Some((id, watched.services.as_ref()?)));
+        let mut checked = self.service_checker.configure(services)?;
         for (_, watch) in self.paths.extract_if(.., |id, _| !desired.watched.contains_key(id)) {
             self.maps.set_tracked_path(watch.row, TrackedPath::default());
         }
@@ -161,7 +161,9 @@ impl Paths {
                         session_has_reported: false,
                         rules,
                         health: PathStateMachine::new(clock),
-                        services: None,
+                        backend: Default::default(),
+                        services: ServiceResults::default(),
+                        closed: BTreeSet::new(),
                         probed: None,
                         probe_uses_path: false,
                         seen_results: [CheckResult::Unknown; 2],
@@ -171,7 +173,9 @@ impl Paths {
                     watch
                 }
             };
-            watch.services = checked.get(&id).cloned();
+            let backend = desired.registry.backends.get(&path_rank.0).copied().unwrap_or_default();
+            watch.backend = (path_rank.0, backend.paths);
+            watch.services = checked.remove(&id).unwrap_or_default();
             watch.probed = probed.get(&id).cloned();
             watch.probe_uses_path =
                 row.kind == kind::L2 || watched.probe.as_ref().is_some_and(|probe| probe.vips.is_some());
@@ -270,10 +274,12 @@ impl Paths {
         let clock = Duration::from_nanos(time);
         self.run_passive_checks(clock);
         let changes = probes::changes();
-        self.has_news |= std::mem::replace(&mut self.seen_changes, changes) != changes;
-        if std::mem::take(&mut self.has_news) {
-            let all = self.paths.keys().copied().collect();
-            self.observe(all, time);
+        let has_results = std::mem::replace(&mut self.seen_changes, changes) != changes;
+        let has_news = std::mem::take(&mut self.has_news);
+        if has_news || has_results {
+            let may_change = |watch: &Watch| has_news || !watch.is_steady() || watch.results() != watch.seen_results;
+            let paths = self.paths.iter().filter(|(_, watch)| may_change(watch));
+            self.observe(paths.map(|(&id, _)| id).collect(), time);
             let unsteady = self.paths.iter().filter(|(_, watch)| !watch.is_steady());
             self.unsteady = unsteady.map(|(&id, _)| id).collect();
         } else if !self.unsteady.is_empty() {
@@ -287,13 +293,20 @@ impl Paths {
         for id in paths {
             let Some(watch) = self.paths.get(&id) else { continue };
             let is_used = |path: u16| self.paths.get(&path).is_some_and(|watch| watch.health.admitted);
+            // Read first, so that a result that comes in between is seen at the next step.
+            let results = watch.results();
+            let mut closed = watch.services.closed(clock);
+            // If a service fails on this path only, the backend's next path serves.
+            let serves_all = |other: &Watch| other.is_verified() && !other.services.has_failure();
+            let has_better_path = !closed.is_empty() && self.watches(&watch.backend.1).any(serves_all);
             let seen = Observation {
                 on: watch.alive_epoch != 0 && self.maps.latch(id).alive_epoch.load() != u64::from(watch.alive_epoch),
                 carrier: !self.down.contains(&watch.interface),
                 streak: watch.streak(&self.maps, time),
                 is_silent: watch.monitor.is_some_and(|monitor| self.maps.is_silent(monitor, time)),
-                services: watch.result(watch.services.as_deref()),
-                probes: watch.result(watch.probed.as_deref()),
+                services: if has_better_path { CheckResult::Unhealthy } else { watch.service_result() },
+                is_host_silent: watch.is_host_silent(),
+                probes: watch.probe_result(),
                 session: watch.session(&self.sessions),
                 flows: if watch.flows.is_ejected(clock, is_used) {
                     CheckResult::Unhealthy
@@ -303,7 +316,7 @@ impl Paths {
                 is_needed: watch.flows.has_no_other_path(is_used),
             };
             let Some(watch) = self.paths.get_mut(&id) else { continue };
-            watch.seen_results = watch.results();
+            watch.seen_results = results;
             let (before, why) = (watch.health.state, watch.health.why);
             let action = watch.health.observe(clock, &watch.rules, &seen);
             match action {
@@ -313,12 +326,16 @@ impl Paths {
                 Some(PathAction::ClearAlive) => watch.alive_epoch = 0,
                 None => {}
             }
-            self.changes += u64::from(action.is_some());
+            closed.retain(|_| watch.health.admitted);
+            self.changes += u64::from(action.is_some() || closed != watch.closed);
+            watch.closed = closed;
             if action.is_some() || watch.health.why != why {
                 let why = watch.health.why.filter(|_| !watch.health.admitted);
                 self.maps.latch(id).why.store(why.map_or(0, |why| why as u64));
             }
-            if watch.health.state != before {
+            // A first answer is no news, and a large site has tens of thousands.
+            if watch.health.state != before && (before, watch.health.state) != (PathState::Unchecked, PathState::Alive)
+            {
                 self.maps.set_tracked_path(watch.row, tracked_path(id, watch, &self.down));
                 let why = watch.why();
                 tracing::info!(path = watch.name, from = ?before, to = ?watch.health.state, why, "path state changed");
@@ -368,6 +385,39 @@ impl Paths {
         }
     }
 
+    fn watches<'a>(&'a self, paths: &'a [u16]) -> impl Iterator<Item = &'a Watch> {
+        paths.iter().filter_map(|path| self.paths.get(path))
+    }
+
+    /// Returns the services that fail on backends with an alive path, as pairs of service and backend.
+    pub(super) fn closed_services(&self) -> BTreeSet<(u16, u16)> {
+        let mut closed = BTreeSet::new();
+        for watch in self.watches(&self.unsteady) {
+            closed.extend(watch.closed.iter().map(|service| (*service, watch.backend.0)));
+        }
+        closed
+    }
+
+    /// Returns why a service fails on these paths, while others work.
+    pub(super) fn why_closed(&self, paths: &[u16]) -> Option<String> {
+        let failure = self.watches(paths).find(|watch| !watch.closed.is_empty())?.services.failure()?;
+        Some(format!("only its other services use it: {failure}"))
+    }
+
+    /// Returns whether one of these paths is alive after the first result of all its checks.
+    pub(super) fn are_verified(&self, paths: &[u16]) -> bool {
+        self.watches(paths).any(Watch::is_verified)
+    }
+
+    /// Returns whether anything answers on any path.
+    pub(super) fn reach_any(&self) -> bool {
+        self.paths.values().any(|watch| match watch.health.state {
+            PathState::Alive | PathState::Recovering => true,
+            PathState::Suspect => watch.down_cause() != DownCause::Silent,
+            PathState::Unchecked => false,
+        })
+    }
+
     /// Returns the backends without an alive path.
     pub(super) fn down_backends(&self, backends: &HashMap<u16, Backend>) -> Vec<u16> {
         let down = self.paths.iter().filter(|(_, watch)| !watch.health.admitted);
@@ -383,31 +433,30 @@ impl Paths {
 
     /// Returns whether none of these paths is alive. `false` if none of them is monitored.
     fn are_down(&self, paths: &[u16]) -> bool {
-        let mut watched = paths.iter().filter_map(|path| self.paths.get(path)).peekable();
+        let mut watched = self.watches(paths).peekable();
         watched.peek().is_some() && watched.all(|watch| !watch.health.admitted)
     }
 
     /// Returns why a backend with these paths is down; `None` if a path is alive.
     pub(super) fn down_cause(&self, paths: &[u16]) -> Option<DownCause> {
-        let cause = |watch: &Watch| DownCause::of_path(watch.health.why, watch.failure().as_ref(), watch.is_usable());
-        let watched = paths.iter().filter_map(|path| self.paths.get(path));
-        watched.map(cause).min().filter(|_| self.are_down(paths))
+        let watched = self.watches(paths);
+        watched.map(Watch::down_cause).min().filter(|_| self.are_down(paths))
     }
 
     /// Returns whether a check has found any of these paths alive.
     pub(super) fn have_answered(&self, paths: &[u16]) -> bool {
-        let mut watched = paths.iter().filter_map(|path| self.paths.get(path));
+        let mut watched = self.watches(paths);
         watched.any(|watch| watch.health.state != PathState::Unchecked)
     }
 
-    /// Returns how often a path became alive or was taken out.
+    /// Returns how often a path became alive or was taken out, or a service closed or opened.
     pub(super) fn changes(&self) -> u64 {
         self.changes
     }
 
     /// Returns why the first of these paths that is out is out.
     pub(super) fn why_down(&self, paths: &[u16]) -> Option<String> {
-        let down = paths.iter().filter_map(|path| self.paths.get(path)).find(|watch| !watch.health.admitted)?;
+        let down = self.watches(paths).find(|watch| !watch.health.admitted)?;
         down.why().map(|why| format!("no path to it is alive; the first: {why}"))
     }
 
@@ -421,7 +470,7 @@ impl Paths {
             reason: watch.why(),
             failures: health.falls,
             heartbeats: monitor.and_then(|monitor| figures.get(&monitor).copied()),
-            services: watch.services.as_ref().map(|services| services.status()),
+            services: watch.services.status(),
             probe: probed.as_ref().map(|probed| probed.status()),
             passive_check: watch.flows.status(self.rules.sampling),
         });

@@ -145,7 +145,8 @@ impl Agent {
                 "{address}, the next hop of {node}, does not answer ARP or ND here: packets to {node} would be lost"
             )
         }));
-        warnings.extend(self.backends.panics_after(&next));
+        warnings.extend(self.backends.panics_after(&next, &self.data_plane.desired));
+        warnings.extend(change_rules::lost_pools(&self.data_plane.desired, &next));
         warnings.extend(change_rules::removals(&self.config.in_force, &next));
         warnings.extend(self.config.warning_about_file(&next));
         Ok((self.config.changes_to(&next), warnings))

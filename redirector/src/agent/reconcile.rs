@@ -5,11 +5,10 @@ use std::sync::Arc;
 
 use anyhow::Result;
 
-use super::backend_states;
-use super::backends;
 use super::config_change::{ApplyError, summary};
 use super::consensus::ConsensusClient;
 use super::data_plane::DataPlane;
+use super::diversions;
 use super::runtime::Agent;
 use super::saved_config::SavedConfig;
 use crate::config::{self, Config};
@@ -56,7 +55,7 @@ impl Agent {
         if keeps_slots {
             return;
         }
-        backend_states::write(&mut self.data_plane.maps, &mut self.data_plane.desired, &state, self.backends.causes());
+        self.update_backends();
         if let Err(error) = self.apply_slots_and_entries(&state, is_complete) {
             tracing::error!("cannot write slots and Maglev entries, will retry: {:#}", anyhow::Error::new(error));
         }
@@ -204,10 +203,10 @@ impl Agent {
         self.config.writer.commit(&saved).await?;
         let shed_level = self.host.load_shedder.level(&next);
         desired.node.shed_level = shed_level;
-        let state = self.cluster.state();
-        backends::choose_backups(&mut desired, state.as_deref(), &self.data_plane.maps)?;
-        if let Some(state) = state {
-            backend_states::set(&mut desired, &state, self.backends.causes());
+        let before = &self.data_plane.desired;
+        diversions::carry_over(&mut desired, before, &before.services_on_backup(), now());
+        if let Some(state) = self.cluster.state() {
+            self.backends.decide(&mut desired, &state);
         }
         self.data_plane.install(desired).await?;
         self.host.load_shedder.was_written(shed_level);

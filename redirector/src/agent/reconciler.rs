@@ -257,11 +257,14 @@ impl Reconciler {
         self.followed = state;
     }
 
-    /// Returns the version of the configuration in force, once all its new backends are in the Maglev tables.
+    /// Returns the version of the configuration in force, once all its new backends are in the Maglev tables or down.
     pub fn done(&self) -> Option<u64> {
         let is_complete = self.installed == self.followed.version && self.installed > 0;
-        let has_announced = self.followed.pools.values().any(|pool| pool.phase() == MigrationPhase::Announced);
-        (is_complete && !has_announced).then_some(self.followed.specification.version)
+        let waits = |(name, pool): (&String, &Arc<state::Pool>)| {
+            let awaits_checks = !pool.joining.is_subset(&pool.out) && !self.followed.panicking.contains_key(name);
+            pool.phase() == MigrationPhase::Announced || awaits_checks
+        };
+        (is_complete && !self.followed.pools.iter().any(waits)).then_some(self.followed.specification.version)
     }
 
     /// Returns whether a pool's Maglev entries differ from those in the last applied state.

@@ -20,6 +20,7 @@ use super::data_plane::DataPlane;
 use super::event_recorder::EventRecorder;
 use super::health::HostHealth;
 use crate::consensus::planner::NodeReport;
+use crate::dataplane::flows::now;
 use crate::dataplane::liveness::LivenessTables as _;
 use crate::netlink;
 use crate::vip::{self, ClusterLiveness};
@@ -56,10 +57,8 @@ impl Agent {
         let report = liveness.tick(&data_plane.desired.slots, messaging.as_mut(), reconciler);
         let (mut is_quiet, reported) = (liveness.controller.all_serve(), backends.checked());
         if let (Some(consensus), Some(report)) = (consensus, report) {
-            let (dead, refusing) = (backends.found().clone(), backends.refusing(&data_plane.desired));
-            let removed = backends.removed().clone();
             is_quiet &= report.resynced == report.installed;
-            is_quiet &= !consensus.report(NodeReport { has_withdrawn, dead, refusing, removed, ..report });
+            is_quiet &= !consensus.report(backends.report(&data_plane.desired, NodeReport { has_withdrawn, ..report }));
         }
         self.quiet_since = is_quiet.then(|| (Instant::now(), reported));
         self.update_backends();
@@ -85,10 +84,12 @@ impl Agent {
         liveness.controller.set_condition(condition);
     }
 
-    fn update_backends(&mut self) {
+    /// Checks the backends, and applies their states.
+    pub(super) fn update_backends(&mut self) {
+        let has_majority = self.cluster.consensus.as_ref().is_some_and(ConsensusClient::has_majority);
         let (state, paths) = (self.cluster.state(), &self.cluster.liveness.paths);
         let DataPlane { desired, maps, .. } = &mut self.data_plane;
-        self.backends.update(desired, paths, state.as_deref(), maps, &self.events);
+        self.backends.update(desired, paths, state.as_deref(), has_majority, maps, &self.events);
     }
 
     /// Returns what this node knows about the cluster, for VIP failover.
@@ -183,6 +184,7 @@ impl Agent {
         {
             tracing::error!("cannot check migrating Maglev entries for old flows: {:#}", anyhow::Error::new(error));
         }
+        self.backends.diversions.note_scan(&scan, &self.data_plane.desired, Duration::from_nanos(now()));
         if self.data_plane.collect_garbage(&scan) {
             // Removed backends need no checks after their last flow.
             self.backends.forget();

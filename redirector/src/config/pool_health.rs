@@ -30,6 +30,9 @@ pub struct PoolHealthConfig {
     pub follow_bfd: bool,
     /// What happens to the established flows of a backend that is down.
     pub on_down: DownAction,
+    /// How long a backend must be silent until [`DownAction::Auto`] resets its connections.
+    #[serde(serialize_with = "duration")]
+    pub reset_after: Duration,
     /// When the services are checked through the paths. `None`: never.
     #[serde(serialize_with = "serialize_service_check")]
     pub service_check: Option<ServiceCheckTiming>,
@@ -44,7 +47,7 @@ pub struct PoolHealthConfig {
 }
 
 /// When a path's services are checked.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ServiceCheckTiming {
     /// Time between two checks.
     pub interval: Duration,
@@ -152,6 +155,7 @@ impl Default for PoolHealthConfig {
             panic_threshold: 50,
             follow_bfd: true,
             on_down: DownAction::Auto,
+            reset_after: Duration::from_secs(5),
             service_check: Some(ServiceCheckTiming::DEFAULT),
             passive_check: PassiveCheckMode::Warn,
             slow_start: Duration::ZERO,
@@ -171,6 +175,9 @@ pub(super) fn health(mut r: Reader<'_>) -> PoolHealthConfig {
         panic_threshold: r.number("panic_threshold", 0..=100).unwrap_or(default.panic_threshold),
         follow_bfd: r.flag("follow_bfd").unwrap_or(default.follow_bfd),
         on_down,
+        reset_after: r
+            .duration("reset_after", Duration::ZERO..=Duration::from_secs(3600))
+            .unwrap_or(default.reset_after),
         service_check: r.parsed("service_check", service_check).unwrap_or(default.service_check),
         passive_check: r.choice("passive_check").unwrap_or(default.passive_check),
         slow_start: r.duration("slow_start", Duration::ZERO..=Duration::from_secs(3600)).unwrap_or(default.slow_start),

@@ -14,8 +14,8 @@ use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::names::{NameKey, kind as named};
 use redirector_ebpf::tables::{
-    AliveNodes, Backend, BackendState, LocalNode, MaglevEntry, NeighbourKey, Path, Service, ServiceKey, Slot, Vip,
-    XdpInterface,
+    AliveNodes, Backend, BackendState, Diversion, LocalNode, MaglevEntry, NeighbourKey, Path, Service, ServiceKey,
+    Slot, Vip, XdpInterface,
 };
 
 pub use pools::PoolInputs;
@@ -106,6 +106,10 @@ pub struct DesiredPool {
     pub maglev_entries: usize,
     /// Action for flows of backends that are down.
     pub on_down: DownAction,
+    /// How long a backend must be silent until its connections are reset.
+    pub reset_after: Duration,
+    /// Share of healthy weight below which panic mode starts, in per cent.
+    pub panic_threshold: u8,
     /// Action for flows that are left on a draining backend after the drain timeout.
     pub on_drain_timeout: DownAction,
     /// Backends that are configured out. Their flows are reset at once.
@@ -135,6 +139,8 @@ pub struct DesiredTables {
     pub backups: BTreeMap<u16, u16>,
     /// The pool of each service by the configuration, by id. A backup may serve instead.
     pub service_pools: HashMap<u16, u16>,
+    /// By service id.
+    pub diversions: BTreeMap<u16, Diversion>,
     pub services: HashMap<ServiceKey, Service>,
     /// By key and prefix length, of 64 bits.
     pub ranges: HashMap<(ServiceKey, u32), Service>,
@@ -144,6 +150,8 @@ pub struct DesiredTables {
     pub backends: Arc<BTreeMap<u16, Backend>>,
     /// The states of all backends that are not active.
     pub backend_states: BTreeMap<u16, BackendState>,
+    /// [`Backend::closed_services`], where it is not 0.
+    pub closed_services: BTreeMap<u16, u32>,
     /// Backends that are past their drain timeout. Their flow entries are deleted.
     pub drained: BTreeSet<u16>,
     pub paths: Arc<BTreeMap<u16, Path>>,
@@ -300,8 +308,9 @@ impl DesiredTables {
     /// Returns a backend as written to the map, with its state. Also one that the configuration no longer has.
     pub fn effective_backend(&self, id: u16) -> Option<Backend> {
         let backend = self.backends.get(&id).or_else(|| self.registry.backends.get(&id))?;
-        let state = self.backend_states.get(&id).map_or(backend.state, |state| *state as u64);
-        Some(Backend { state, ..*backend })
+        let state = self.backend_states.get(&id).map_or(backend.state, |state| *state as u32);
+        let closed_services = self.closed_services.get(&id).copied().unwrap_or(backend.closed_services);
+        Some(Backend { state, closed_services, ..*backend })
     }
 
     /// Returns the backends that the configuration no longer has, but flows may still use.

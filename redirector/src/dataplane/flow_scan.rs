@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
-use redirector_ebpf::tables::{Backend, Pool};
+use redirector_ebpf::tables::{Backend, MaglevEntry, Pool};
 
 use super::cluster_tables::ClusterTables;
 use super::desired::DesiredTables;
@@ -29,6 +29,8 @@ pub struct ScanTask {
     hash_by: HashMap<u16, u8>,
     /// Minimum migration time of each pool, and how long unknown flows count as old.
     pools: BTreeMap<u16, (Duration, Duration)>,
+    /// The configured pool of each diverted service.
+    diverted: HashMap<u16, u16>,
     /// Backends whose drain timeout is over: their flows are deleted.
     drained: BTreeSet<u16>,
     /// Backends that the configuration no longer has.
@@ -49,6 +51,7 @@ impl ScanTask {
             backends: desired.registry.backends.clone(),
             hash_by: desired.hash_by(),
             pools: desired.pools.iter().map(|(id, pool)| (*id, (pool.settle, pool.udp_settle))).collect(),
+            diverted: desired.diversions.keys().filter_map(|id| Some((*id, *desired.service_pools.get(id)?))).collect(),
             drained: desired.drained.clone(),
             removed: desired.removed_backends().map(|(id, _)| id).collect(),
             draining,
@@ -56,21 +59,22 @@ impl ScanTask {
         }
     }
 
-    /// Counts a flow of a migrating pool or of a draining backend.
-    fn count(
-        &self,
-        flow: &Flow,
-        time: u64,
-        migrating: &mut BTreeMap<u16, MigratingPool>,
-        served: &mut BTreeMap<u16, u64>,
-    ) {
-        let backend = flow.entry.backend();
+    /// Counts a flow of a migrating pool, a diverted service or a draining backend.
+    fn count(&self, flow: &Flow, time: u64, tables: &HashMap<u16, Vec<MaglevEntry>>, result: &mut ScanResult) {
+        let ScanResult { migrating, served, has_strays, .. } = result;
+        let (backend, service) = (flow.entry.backend(), flow.record.service);
         let hash = FlowHash::of(&self.hash_key, &flow.record.tuple, flow.v6);
+        let entry_hash = match self.hash_by.get(&service) {
+            Some(by) => FlowHash::of_parts(&self.hash_key, &flow.record.tuple, flow.v6, *by),
+            None => hash,
+        };
+        if let Some(entries) = self.diverted.get(&service).and_then(|pool| tables.get(pool))
+            && let Some(entry) = entries.get(entry_hash.maglev_index(entries.len() as u32) as usize)
+            && entry.backend() != backend
+        {
+            has_strays.insert(service, true);
+        }
         if let Some(pool) = self.backends.get(&backend).and_then(|backend| migrating.get_mut(&backend.pool)) {
-            let entry_hash = match self.hash_by.get(&flow.record.service) {
-                Some(by) => FlowHash::of_parts(&self.hash_key, &flow.record.tuple, flow.v6, *by),
-                None => hash,
-            };
             let index = entry_hash.maglev_index(pool.entries.len() as u32) as usize;
             let scanned = &mut pool.entries[index];
             scanned.has_old_flows |= backend != scanned.entry.backend();
@@ -94,6 +98,8 @@ pub struct ScanResult {
     pub unused: BTreeSet<u16>,
     /// Migrating pools, by id. Those that changed less than their minimum migration time ago are left out.
     pub migrating: BTreeMap<u16, MigratingPool>,
+    /// For each diverted service, whether it has flows that are not where its configured pool puts them.
+    pub has_strays: BTreeMap<u16, bool>,
     /// Number of flows that this node serves, for each draining backend.
     pub served: BTreeMap<u16, u64>,
 }
@@ -117,6 +123,8 @@ impl MigratingPool {
 pub struct FlowScan {
     task: ScanTask,
     part: usize,
+    /// The Maglev tables of the diverted services, by pool.
+    diverted_tables: HashMap<u16, Vec<MaglevEntry>>,
     /// By backend, whether the scan counts its flows.
     is_counted: Vec<bool>,
     /// By backend, whether a flow or a migrating Maglev entry uses it.
@@ -151,20 +159,25 @@ impl FlowScan {
                 migrating.insert(id, MigratingPool { pool, entries });
             }
         }
-        let mut is_counted = vec![false; is_used.len()];
+        let mut diverted_tables = HashMap::new();
+        for pool in task.diverted.values().copied().collect::<BTreeSet<_>>() {
+            diverted_tables.insert(pool, tables.maglev_entries(&tables.pool(pool)?)?);
+        }
+        // A diverted service may have flows on any backend.
+        let mut is_counted = vec![!task.diverted.is_empty(); is_used.len()];
         let migrates = |backend: &Backend| migrating.contains_key(&backend.pool);
         let of_migrating = task.backends.iter().filter(|(_, backend)| migrates(backend)).map(|(id, _)| id);
         of_migrating.chain(&task.draining).for_each(|backend| is_counted[usize::from(*backend)] = true);
         let served = task.draining.iter().map(|backend| (*backend, 0)).collect();
-        let result = ScanResult { migrating, served, ..ScanResult::default() };
-        Ok(Self { task, part: 0, is_counted, is_used, result })
+        let has_strays = task.diverted.keys().map(|service| (*service, false)).collect();
+        let result = ScanResult { migrating, has_strays, served, ..ScanResult::default() };
+        Ok(Self { task, part: 0, diverted_tables, is_counted, is_used, result })
     }
 
     /// Scans the next part: deletes flows that have expired or whose backend is drained, and looks at the others.
     /// Returns the result after the last part.
     pub fn step(&mut self, flows: &FlowTables, time: u64) -> Option<ScanResult> {
-        let Self { task, part, is_counted, is_used, result } = self;
-        let ScanResult { migrating, served, .. } = result;
+        let Self { task, part, diverted_tables, is_counted, is_used, result } = self;
         let deleted = flows.sweep(
             (*part, Self::PARTS),
             &task.hash_key,
@@ -173,7 +186,7 @@ impl FlowScan {
             |entry, flow| {
                 is_used[usize::from(entry.backend())] = true;
                 if let Some(flow) = flow.filter(|_| is_counted[usize::from(entry.backend())]) {
-                    task.count(&flow, time, migrating, served);
+                    task.count(&flow, time, diverted_tables, result);
                 }
             },
         );

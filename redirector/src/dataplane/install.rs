@@ -50,6 +50,7 @@ pub fn install_after(maps: &mut Maps, desired: &DesiredTables, before: &DesiredT
         paths(maps, desired, before)?;
     }
     let has_same_backends = desired.backends == before.backends
+        && desired.closed_services == before.closed_services
         && desired.backend_states == before.backend_states
         && Arc::ptr_eq(&desired.registry.backends, &before.registry.backends);
     if !has_same_backends {
@@ -61,8 +62,10 @@ pub fn install_after(maps: &mut Maps, desired: &DesiredTables, before: &DesiredT
         }
     }
     cluster_tables::pools(maps, desired)?;
-    let has_same_services =
-        desired.vips == before.vips && desired.services == before.services && desired.ranges == before.ranges;
+    let has_same_services = desired.vips == before.vips
+        && desired.services == before.services
+        && desired.ranges == before.ranges
+        && desired.diversions == before.diversions;
     if !has_same_services {
         vips_and_services(maps, desired)?;
     }
@@ -169,11 +172,14 @@ fn interfaces(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError>
     Ok(())
 }
 
-/// Writes the VIPs and services.
+/// Writes the VIPs and services, with their diversions.
 ///
 /// # Errors
 /// [`MapsError`].
 pub fn vips_and_services(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
+    for (&id, diversion) in &desired.diversions {
+        maps.diversions.set(id.into(), diversion, 0).map_err(written("DIVERSIONS"))?;
+    }
     update(&mut maps.services, &desired.services, "SERVICES")?;
     let ranges: Table<_, _> =
         desired.ranges.iter().map(|((key, bits), service)| ((*bits, key.words()), *service)).collect();

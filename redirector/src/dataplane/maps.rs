@@ -13,8 +13,8 @@ use redirector_ebpf::tables::names::{Name, NameKey, kind};
 use redirector_ebpf::tables::service_cache::{SETS, ServiceCacheSet};
 use redirector_ebpf::tables::trace::TraceFilter;
 use redirector_ebpf::tables::{
-    AliveNodes, Backend, DeniedKey, FragmentKey, LocalNode, MaglevEntry, NeighbourKey, Path, Pool, Service, ServiceKey,
-    Slot, Traffic, Vip, XdpInterface,
+    AliveNodes, Backend, DeniedKey, Diversion, FragmentKey, LocalNode, MaglevEntry, NeighbourKey, Path, Pool, Service,
+    ServiceKey, Slot, Traffic, Vip, XdpInterface,
 };
 
 use super::batch::{self, Counters};
@@ -40,6 +40,7 @@ pub struct Maps {
     pub vip_filter: Array<MapData, u64>,
     pub services: HashMap<MapData, ServiceKey, Service>,
     pub ranges: LpmTrie<MapData, [u32; 2], Service>,
+    pub diversions: Array<MapData, Diversion>,
     pub pools: Array<MapData, Pool>,
     pub pool_tables: ArrayOfMaps<MapData>,
     /// The same map, for replacing many tables in one call.
@@ -96,6 +97,7 @@ impl Maps {
             vip_filter: open(directory, "VIP_FILTER", Map::Array)?,
             services: open(directory, "SERVICES", Map::HashMap)?,
             ranges: open(directory, "PORT_RANGES", Map::LpmTrie)?,
+            diversions: open(directory, "DIVERSIONS", Map::Array)?,
             pools: open(directory, "POOLS", Map::Array)?,
             pool_tables: open(directory, "MAGLEV_TABLES", Map::ArrayOfMaps)?,
             all_pool_tables: open_data(directory, "MAGLEV_TABLES")?,

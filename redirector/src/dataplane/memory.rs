@@ -21,8 +21,9 @@ use redirector_ebpf::tables::passive_check::SYN_RECORDS;
 use redirector_ebpf::tables::path::{RESOLVED, alive};
 use redirector_ebpf::tables::path_monitor::{PathMonitorConfig, PathMonitorRx, PathMonitorTx};
 use redirector_ebpf::tables::{
-    AliveNodes, BUDGETS, Backend, Bucket, DeniedKey, ForwardedBy, FragmentKey, LocalNode, MaglevEntry, NeighbourKey,
-    Path, PathTcpStats, Pool, RateLimit, Service, ServiceCacheSet, ServiceKey, Slot, Tables, Vip, XdpInterface,
+    AliveNodes, BUDGETS, Backend, Bucket, DeniedKey, Diversion, ForwardedBy, FragmentKey, LocalNode, MaglevEntry,
+    NeighbourKey, Path, PathTcpStats, Pool, RateLimit, Service, ServiceCacheSet, ServiceKey, Slot, Tables, Vip,
+    XdpInterface,
 };
 
 pub use frame::MemoryFrame;
@@ -197,6 +198,10 @@ impl Tables for MemoryTables {
             ServiceKey { port: (port & mask).to_be(), ..*key }
         };
         (48..=64).rev().find_map(|bits| self.desired.ranges.get(&(masked(bits), bits)).copied())
+    }
+
+    fn diversion(&self, service: u16) -> Option<&Diversion> {
+        self.desired.diversions.get(&service)
     }
 
     fn pool(&self, id: u16) -> Option<&Pool> {

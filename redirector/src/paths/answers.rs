@@ -2,6 +2,7 @@
 //! do, which may drop packets from a VIP.
 
 use std::io;
+use std::os::fd::AsRawFd as _;
 
 use redirector_ebpf::packet::protocol;
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
@@ -21,11 +22,30 @@ pub(super) fn sockets(ports: Ports, length: u32) -> io::Result<[Socket; 2]> {
         let socket = Socket::new(Domain::PACKET, Type::DGRAM, Some(protocol))?;
         socket.attach_filter(filter)?;
         socket.set_nonblocking(true)?;
+        enlarge(&socket);
         Ok::<_, io::Error>(socket)
     };
     let v4 = filter(&V4, ports, length);
     let v6 = filter(&V6, ports, length);
     Ok([open(libc::ETH_P_IP, &v4)?, open(libc::ETH_P_IPV6, &v6)?])
+}
+
+/// Makes room for some thousand answers. A packet that has passed XDP counts as a page, so the default holds fifty.
+fn enlarge(socket: &Socket) {
+    let bytes: libc::c_int = 8 << 20;
+    let (value, size) = ((&raw const bytes).cast(), size_of_val(&bytes) as u32);
+    // SAFETY: the value outlives the call, and its size is given. If it fails, `has_dropped` reports the losses.
+    unsafe { libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, value, size) };
+}
+
+/// Returns whether a socket has dropped packets since the last call.
+pub(super) fn has_dropped(socket: &Socket) -> bool {
+    let mut stats = libc::tpacket_stats { tp_packets: 0, tp_drops: 0 };
+    let mut size = size_of_val(&stats) as u32;
+    let value = (&raw mut stats).cast();
+    // SAFETY: both outlive the call, and the size is given.
+    unsafe { libc::getsockopt(socket.as_raw_fd(), libc::SOL_PACKET, libc::PACKET_STATISTICS, value, &raw mut size) };
+    stats.tp_drops > 0
 }
 
 /// Where a filter finds the fields of one IP version.

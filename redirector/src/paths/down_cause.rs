@@ -26,7 +26,9 @@ impl DownCause {
         match (fault, failure) {
             (_, Some(failure)) => failure.cause,
             // A restarted agent knows the fault, and checks again before connections end.
-            (None | Some(PathFault::ProbesFail | PathFault::ServiceFails), None) => Self::Unwell,
+            (None | Some(PathFault::ProbesFail | PathFault::ServiceFails | PathFault::HostSilent), None) => {
+                Self::Unwell
+            }
             (Some(PathFault::Silent | PathFault::SessionDown), None) if is_usable => Self::Uncertain,
             (Some(_), None) => Self::Silent,
         }

@@ -60,6 +60,8 @@ pub struct Observation {
     pub is_silent: bool,
     /// The result of its service checks.
     pub services: CheckResult,
+    /// Whether they fail since nothing answers.
+    pub is_host_silent: bool,
     /// The result of its probe.
     pub probes: CheckResult,
     /// The state of the BFD session with its next hop or end.
@@ -214,10 +216,13 @@ pub enum PathFault {
     /// An earlier agent left it down, for a reason that is not known.
     #[error("it was down before the agent started")]
     DownBefore,
+    /// No service at its end answers, not even by a refusal.
+    #[error("a service does not answer")]
+    HostSilent,
 }
 
 impl PathFault {
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 8] = [
         Self::Silent,
         Self::NoCarrier,
         Self::ProbesFail,
@@ -225,6 +230,7 @@ impl PathFault {
         Self::PassiveCheckFails,
         Self::ServiceFails,
         Self::DownBefore,
+        Self::HostSilent,
     ];
 
     /// Returns the fault with this number.
@@ -242,6 +248,7 @@ fn has_replied(seen: &Observation) -> bool {
 fn first_failure(seen: &Observation) -> Option<PathFault> {
     let signs = [
         (!seen.carrier, PathFault::NoCarrier),
+        (seen.is_host_silent, PathFault::HostSilent),
         (seen.services == CheckResult::Unhealthy, PathFault::ServiceFails),
         (seen.probes == CheckResult::Unhealthy, PathFault::ProbesFail),
         (seen.session == CheckResult::Unhealthy, PathFault::SessionDown),
@@ -262,6 +269,7 @@ mod tests {
         streak: Some(9),
         is_silent: false,
         services: CheckResult::Unknown,
+        is_host_silent: false,
         probes: CheckResult::Unknown,
         session: CheckResult::Unknown,
         flows: CheckResult::Unknown,

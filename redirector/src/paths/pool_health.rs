@@ -1,6 +1,8 @@
-//! Decides which backends of a pool get no new flows because all of their paths are down, as this node sees it.
+//! Decides which backends of a pool get no new flows because all of their paths are down.
 
 use std::collections::BTreeSet;
+
+use super::down_cause::DownCause;
 
 /// What the decision needs to know about a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -9,10 +11,8 @@ pub struct Backend<'a> {
     pub name: &'a str,
     /// Its weight; 0 if it gets no new flows anyway.
     pub weight: u32,
-    /// Whether none of its paths is alive.
-    pub is_down: bool,
-    /// Whether it is down for certain: its host refuses connections.
-    pub refuses: bool,
+    /// Why none of its paths is alive. `None` if one is.
+    pub down: Option<DownCause>,
 }
 
 /// The decision for a pool.
@@ -20,93 +20,83 @@ pub struct Backend<'a> {
 pub enum PoolDecision {
     /// These backends get no new flows. The set is often empty.
     Out(BTreeSet<String>),
-    /// Panic mode: too few backends are healthy, so all of them are used. The rest could not handle the load, or the
-    /// fault is probably this node's own. Holds the healthy share of the weight in per cent, and the backends that get no
-    /// new flows all the same: they refuse connections, while another one accepts them.
+    /// Panic mode: too few backends are healthy, so those in doubt are used too. The rest could not handle the load, or
+    /// the checks are wrong. Holds the healthy share of the weight in per cent, and the backends that get no new flows
+    /// all the same.
     Panic(u8, BTreeSet<String>),
 }
 
-/// Decides for a pool. Panic mode starts when less than `panic` per cent of the weight is healthy. Backends that refuse
-/// connections do not count for that, since using them would help nobody.
+/// Decides for a pool. Panic mode starts when less than `panic` per cent of the weight is healthy.
+///
+/// Panic mode is for doubt. A backend that refuses or is silent gets nothing while another one does better, and does
+/// not count for the threshold.
 pub fn judge<'a>(backends: impl IntoIterator<Item = Backend<'a>>, panic: u8) -> PoolDecision {
-    let (mut total, mut healthy, mut useless) = (0u64, 0u64, 0u64);
-    let (mut down, mut refusing) = (BTreeSet::new(), BTreeSet::new());
-    for Backend { name, weight, is_down, refuses } in backends {
+    let backends: Vec<Backend<'a>> = backends.into_iter().collect();
+    let best = backends.iter().filter(|backend| backend.weight > 0).map(|backend| backend.down).min().flatten();
+    let (mut total, mut healthy, mut usable) = (0u64, 0u64, 0u64);
+    let (mut out, mut useless) = (BTreeSet::new(), BTreeSet::new());
+    for Backend { name, weight, down } in backends {
         total += u64::from(weight);
-        if !is_down {
-            healthy += u64::from(weight);
-            continue;
+        match down {
+            None => healthy += u64::from(weight),
+            Some(_) => drop(out.insert(name.to_owned())),
         }
-        down.insert(name.to_owned());
-        if refuses {
-            useless += u64::from(weight);
-            refusing.insert(name.to_owned());
+        if down >= Some(DownCause::Refusing) && down > best {
+            useless.insert(name.to_owned());
+        } else {
+            usable += u64::from(weight);
         }
-    }
-    if healthy == 0 {
-        (useless, refusing) = (0, BTreeSet::new());
     }
     // 0 means that no backend is healthy.
     let share = (healthy * 100).checked_div(total).unwrap_or(100).max(u64::from(healthy > 0));
-    let is_too_little = healthy == 0 && total > 0 || healthy * 100 < (total - useless) * u64::from(panic);
-    if is_too_little && !down.is_empty() { PoolDecision::Panic(share as u8, refusing) } else { PoolDecision::Out(down) }
+    let is_too_little = share == 0 || healthy * 100 < usable * u64::from(panic);
+    if is_too_little { PoolDecision::Panic(share as u8, useless) } else { PoolDecision::Out(out) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn pool<'a>(backends: &[(&'a str, u32, bool)]) -> Vec<Backend<'a>> {
-        let backend = |&(name, weight, is_down): &(&'a str, _, _)| Backend {
-            name,
-            weight,
-            is_down,
-            refuses: name.starts_with("refusing"),
+    /// The first letter of a name is the backend's state: healthy, unwell, refusing or silent. The last digit is its
+    /// weight.
+    fn backend(name: &str) -> Backend<'_> {
+        let down = match &name[..1] {
+            "h" => None,
+            "u" => Some(DownCause::Unwell),
+            "r" => Some(DownCause::Refusing),
+            _ => Some(DownCause::Silent),
         };
-        backends.iter().map(backend).collect()
-    }
-
-    fn out(names: &[&str]) -> PoolDecision {
-        PoolDecision::Out(names.iter().map(|name| (*name).to_owned()).collect())
-    }
-
-    fn panic(share: u8, out: &[&str]) -> PoolDecision {
-        PoolDecision::Panic(share, out.iter().map(|name| (*name).to_owned()).collect())
+        Backend { name, weight: name[name.len() - 1..].parse().unwrap(), down }
     }
 
     #[test]
     fn down_backends_are_out_unless_too_few_remain() {
-        for (label, backends, panic, verdict) in [
-            ("all are alive", pool(&[("a", 1, false), ("b", 1, false)]), 50, out(&[])),
-            ("one of two is down", pool(&[("a", 1, true), ("b", 1, false)]), 50, out(&["a"])),
-            ("two of three are down", pool(&[("a", 1, true), ("b", 1, true), ("c", 1, false)]), 50, panic(33, &[])),
-            (
-                "two of three are down, panic mode off",
-                pool(&[("a", 1, true), ("b", 1, true), ("c", 1, false)]),
-                0,
-                out(&["a", "b"]),
-            ),
-            ("by weight", pool(&[("a", 9, true), ("b", 1, false)]), 50, panic(10, &[])),
-            ("by weight", pool(&[("a", 1, true), ("b", 9, false)]), 50, out(&["a"])),
-            ("all are down", pool(&[("a", 1, true), ("b", 1, true)]), 0, panic(0, &[])),
-            ("a draining backend is down", pool(&[("a", 0, true), ("b", 1, false)]), 100, out(&["a"])),
-            ("only a draining backend is alive", pool(&[("a", 1, true), ("b", 0, false)]), 0, panic(0, &[])),
-            (
-                "two of three refuse",
-                pool(&[("refusing1", 1, true), ("refusing2", 1, true), ("c", 1, false)]),
-                50,
-                out(&["refusing1", "refusing2"]),
-            ),
-            (
-                "one refuses, two are silent",
-                pool(&[("refusing", 1, true), ("b", 1, true), ("c", 1, true), ("d", 1, false)]),
-                50,
-                panic(25, &["refusing"]),
-            ),
-            ("one refuses, and no other is healthy", pool(&[("refusing", 1, true), ("b", 1, true)]), 50, panic(0, &[])),
-            ("empty pool", pool(&[]), 50, out(&[])),
+        // Backends, threshold, the healthy share in panic mode, and the backends that are out.
+        for (backends, threshold, panic, out) in [
+            ("", 50, None, ""),
+            ("h1 h2", 50, None, ""),
+            ("u1 h1", 50, None, "u1"),
+            ("u1 uu1 h1", 50, Some(33), ""),
+            ("u1 uu1 h1", 0, None, "u1 uu1"),
+            ("u9 h1", 50, Some(10), ""),
+            ("u1 h9", 50, None, "u1"),
+            ("u1 u2", 0, Some(0), ""),
+            ("u0 h1", 100, None, "u0"),
+            ("u1 h0", 0, Some(0), ""),
+            ("r1 r2 h1", 50, None, "r1 r2"),
+            ("s1 s2 h1", 50, None, "s1 s2"),
+            ("r1 u2 h1", 50, Some(25), "r1"),
+            ("r1 s1 u1", 50, Some(0), "r1 s1"),
+            ("r1 s1", 50, Some(0), "s1"),
+            ("r1 r2", 50, Some(0), ""),
+            ("s1 s2", 50, Some(0), ""),
         ] {
-            assert_eq!(judge(backends, panic), verdict, "{label}");
+            let out = out.split_whitespace().map(str::to_owned).collect();
+            let expected = match panic {
+                Some(share) => PoolDecision::Panic(share, out),
+                None => PoolDecision::Out(out),
+            };
+            assert_eq!(judge(backends.split_whitespace().map(backend), threshold), expected, "{backends}");
         }
     }
 }

@@ -6,6 +6,7 @@
 mod client;
 mod flow_stats;
 mod http;
+mod kept;
 mod load;
 mod long;
 mod realtime;
@@ -20,6 +21,7 @@ use anyhow::Result;
 
 pub use client::{Response, fetch, upload};
 pub use flow_stats::FlowReport;
+pub use kept::KeptConnection;
 pub use load::{Load, LoadReport};
 pub use long::{LongConnections, LongReport};
 pub use realtime::CpuTime;

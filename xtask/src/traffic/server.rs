@@ -21,7 +21,7 @@ const CONNECTIONS_MAX: usize = 8192;
 const BACKLOG: i32 = 4096;
 const STACK_BYTES: usize = 128 << 10;
 /// Time after which an idle connection is closed.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 const LINE_BYTES_MAX: u64 = 4096;
 
 /// A running server. Dropping it ends its threads.

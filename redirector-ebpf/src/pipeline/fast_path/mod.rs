@@ -64,8 +64,8 @@ fn serve<F: Frame, T: Subprograms>(
 
     let (path, backend, rank) = match decision {
         Decision::Forward(node) => (tables.peer(node)?, 0, 0),
-        // Its backend depends on whether it can be recorded.
-        Decision::New(..) if lookup.maglev_entry.is_migrating() => return None,
+        // Its backend depends on whether it can be recorded, and on the diversion.
+        Decision::New(..) if lookup.maglev_entry.is_migrating() || service.is_diverted() => return None,
         Decision::Untracked(id) | Decision::New(_, id, _) => backend(tables, &service, packet, id)?,
         Decision::Known(_, found) => backend(tables, &service, packet, found.entry.backend())?,
         Decision::Reopened(..) | Decision::ForwardFinal(_) | Decision::Reset(_) => return None,
@@ -125,6 +125,7 @@ fn backend<'a, T: Tables>(tables: &'a T, service: &Service, packet: &Packet, id:
     // Most backends are active. Then the packet is not looked at.
     if id == 0
         || backend.pool != service.pool
+        || backend.is_closed_for(service)
         || backend.state != 0 && old_flow::may_leave(backend.state, packet.is_syn())
     {
         return None;

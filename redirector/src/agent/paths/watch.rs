@@ -1,16 +1,19 @@
 //! One path, with the results of its checks.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use redirector_ebpf::abi::PATHS;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path_monitor::{NO_MONITOR, TrackedPath};
 
 use crate::agent::passive_checks::Flows;
 use crate::dataplane::desired::DesiredTables;
 use crate::dataplane::paths::PathMaps;
-use crate::paths::down_cause::CheckFailure;
-use crate::paths::path_state::{CheckResult, PathFault, PathStateMachine, RecoveryPolicy};
+use crate::paths::down_cause::{CheckFailure, DownCause};
+use crate::paths::path_state::{CheckResult, PathFault, PathState, PathStateMachine, RecoveryPolicy};
 use crate::paths::probes::ProbeResults;
+use crate::paths::service_check::ServiceResults;
 
 /// One path.
 pub(super) struct Watch {
@@ -25,7 +28,11 @@ pub(super) struct Watch {
     pub(super) session_has_reported: bool,
     pub(super) rules: RecoveryPolicy,
     pub(super) health: PathStateMachine,
-    pub(super) services: Option<Arc<ProbeResults>>,
+    /// Its backend, and all paths of that.
+    pub(super) backend: (u16, [u16; PATHS]),
+    pub(super) services: ServiceResults,
+    /// The services that fail while the path is used.
+    pub(super) closed: BTreeSet<u16>,
     pub(super) probed: Option<Arc<ProbeResults>>,
     /// Whether the probe goes the way of the packets. One to the backend's own address bypasses a tunnel.
     pub(super) probe_uses_path: bool,
@@ -42,9 +49,45 @@ pub(super) fn name(desired: &DesiredTables, backend: u16, interface: u8) -> Stri
 }
 
 impl Watch {
-    /// Returns the result of a check. Until the first one, a path that is out stays out.
-    pub(super) fn result(&self, check: Option<&ProbeResults>) -> CheckResult {
-        match check {
+    /// Returns the result of the service checks. Until the first one, a path that is out stays out.
+    pub(super) fn service_result(&self) -> CheckResult {
+        match self.services.result() {
+            CheckResult::Unknown if !self.health.admitted && self.services.is_pending() => CheckResult::Unhealthy,
+            result => result,
+        }
+    }
+
+    /// Returns whether its host answers no service check. Silence may say nothing to this agent, but a host that has
+    /// fallen silent under an earlier one must answer again.
+    pub(super) fn is_host_silent(&self) -> bool {
+        match self.services.result() {
+            CheckResult::Healthy => false,
+            CheckResult::Unknown if !self.services.has_failure() => {
+                !self.services.is_empty() && self.health.is_out_for(PathFault::HostSilent)
+            }
+            CheckResult::Unknown => false,
+            CheckResult::Unhealthy => self.services.failure().is_some_and(|failure| failure.cause == DownCause::Silent),
+        }
+    }
+
+    /// Returns whether it is used, and all its checks have had their first result.
+    pub(super) fn is_verified(&self) -> bool {
+        let is_pending = self.services.is_pending() || self.probed.as_ref().is_some_and(|probe| probe.is_pending());
+        self.health.admitted && !is_pending && !self.results().contains(&CheckResult::Unhealthy)
+    }
+
+    /// Returns why it is out.
+    pub(super) fn down_cause(&self) -> DownCause {
+        match self.health.state {
+            // It answers, and only waits for the end of its hold-down.
+            PathState::Recovering => DownCause::Unwell,
+            _ => DownCause::of_path(self.health.why, self.failure().as_ref(), self.is_usable()),
+        }
+    }
+
+    /// Returns the result of the probe. Until the first one, a path that is out stays out.
+    pub(super) fn probe_result(&self) -> CheckResult {
+        match self.probed.as_deref() {
             Some(check) if !self.health.admitted && check.is_pending() => CheckResult::Unhealthy,
             check => check.map(ProbeResults::sign).unwrap_or_default(),
         }
@@ -66,7 +109,7 @@ impl Watch {
 
     /// Returns the results of the service checks and of the probe.
     pub(super) fn results(&self) -> [CheckResult; 2] {
-        [&self.services, &self.probed].map(|check| check.as_ref().map(|check| check.sign()).unwrap_or_default())
+        [self.services.result(), self.probed.as_ref().map(|probe| probe.sign()).unwrap_or_default()]
     }
 
     /// Returns whether the last check succeeded that goes the way of the packets.
@@ -77,7 +120,9 @@ impl Watch {
 
     /// Returns whether only a new result, a passive check or the loss of a carrier can change its state.
     pub(super) fn is_steady(&self) -> bool {
-        let is_well = !self.seen_results.contains(&CheckResult::Unhealthy);
+        let is_well = !self.seen_results.contains(&CheckResult::Unhealthy)
+            && !self.services.has_failure()
+            && self.closed.is_empty();
         self.health.admitted && self.monitor.is_none() && is_well && self.session.is_none()
     }
 
@@ -93,12 +138,11 @@ impl Watch {
 
     /// Returns how the check failed that took it out.
     pub(super) fn failure(&self) -> Option<CheckFailure> {
-        let check = match self.health.why? {
-            PathFault::ProbesFail => &self.probed,
-            PathFault::ServiceFails => &self.services,
-            _ => return None,
-        };
-        check.as_ref().and_then(|check| check.failure())
+        match self.health.why? {
+            PathFault::ProbesFail => self.probed.as_ref()?.failure(),
+            PathFault::ServiceFails | PathFault::HostSilent => self.services.failure(),
+            _ => None,
+        }
     }
 }
 

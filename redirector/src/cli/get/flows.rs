@@ -144,7 +144,7 @@ impl Flows {
         let single = all(view.maps.services.iter(), "SERVICES")?.into_iter().map(|(_, line)| line);
         let lines = single.chain(ranges(&view.maps)?.into_iter().map(|(_, _, line)| line));
         let mut shared: Vec<_> =
-            lines.filter(|line| line.stateful == 0).map(|line| view.names.service(line.id)).collect();
+            lines.filter(|line| line.tracking == 0).map(|line| view.names.service(line.id)).collect();
         shared.sort_unstable();
         shared.dedup();
         shared.retain(|name| self.service.as_ref().is_none_or(|wanted| wanted == name));

@@ -21,6 +21,8 @@ pub(super) struct Service {
     pool: String,
     /// Whether the pool is in panic mode: too few of its backends are healthy, so all are used.
     is_panic_mode: bool,
+    /// Whether its flows are tracked for now, since some are not where the pool's table puts them.
+    is_diverted: bool,
     packets: u64,
     bytes: u64,
 }
@@ -36,7 +38,12 @@ impl Row for Service {
             self.protocol.to_owned(),
             ports,
             self.priority.to_owned(),
-            if self.stateful { "yes" } else { "no" }.to_owned(),
+            match (self.stateful, self.is_diverted) {
+                (true, _) => "yes",
+                (false, true) => "diverted",
+                (false, false) => "no",
+            }
+            .to_owned(),
             if self.is_panic_mode { format!("{} (PANIC)", self.pool) } else { self.pool.clone() },
             self.packets.to_string(),
             self.bytes.to_string(),
@@ -67,7 +74,8 @@ pub(super) fn list(view: &View) -> Result<Vec<Service>, MapsError> {
             protocol,
             ports: if protocol == "icmp" { Vec::new() } else { merged(ports) },
             priority: class(line.class),
-            stateful: line.stateful != 0,
+            stateful: line.is_stateful(),
+            is_diverted: line.is_diverted(),
             pool: view.names.pool(line.pool),
             is_panic_mode: pool.is_panic_mode != 0,
             packets: traffic.packets,

@@ -14,8 +14,8 @@ use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::{alive, kind as carried};
 use redirector_ebpf::tables::service_cache::ServiceCacheEntry;
 use redirector_ebpf::tables::{
-    AliveNodes, Backend, BackendState, ForwardedBy, FragmentKey, LocalNode, MaglevEntry, NeighbourKey, Path, Pool,
-    Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
+    AliveNodes, Backend, BackendState, Diversion, ForwardedBy, FragmentKey, LocalNode, MaglevEntry, NeighbourKey, Path,
+    Pool, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
 };
 use serde_json::{Value, json};
 
@@ -103,6 +103,11 @@ impl Decoder {
                     .into_iter()
                     .map(|(key, bits, line)| entry(self.service_key(&key, bits), self.service(&line))),
             ),
+            "DIVERSIONS" => array("DIVERSIONS", maps.diversions.iter(), |index, row: Diversion| {
+                let substitutes: Vec<_> = row.substitutes.into_iter().filter_map(|id| names.backend_if(id)).collect();
+                let (service, home) = (names.service(index as u16), names.pool(row.home_pool));
+                (row.home_pool != 0).then(|| json!({"service": service, "home_pool": home, "substitutes": substitutes}))
+            })?,
             "POOLS" => array("POOLS", maps.pools.iter(), |index, pool: Pool| {
                 let name = names.pool(index as u16);
                 let left = pool.migrating_until.saturating_sub(now()) / 1_000_000_000;
@@ -295,7 +300,7 @@ impl Decoder {
     fn service(&self, line: &Service) -> Value {
         json!({
             "name": self.names.service(line.id), "id": line.id, "pool": self.names.pool(line.pool),
-            "class": class(line.class), "stateful": line.stateful != 0,
+            "class": class(line.class), "stateful": line.is_stateful(), "diverted": line.is_diverted(),
         })
     }
 

@@ -126,7 +126,7 @@ mod tests {
         };
         PacketContext {
             packet: Packet { tuple, l3_len: 60, ..Packet::default() },
-            service: Some(Service { id: 2, pool: 3, stateful: 1, ..Service::default() }),
+            service: Some(Service { id: 2, pool: 3, tracking: 1, ..Service::default() }),
             forwarded_by: ForwardedBy::forwarded(3),
             slot: 777,
             owner: 1,

@@ -128,7 +128,7 @@ impl Explanation {
         let service = context.service;
         let entry_hash = service
             .map_or(hash, |service| maglev::entry_hash(&service, &node.hash_key, &query.tuple(), query.v6(), hash));
-        let lookup = service.and_then(|service| maglev::find(tables, &service, entry_hash).ok());
+        let lookup = service.and_then(|service| maglev::find_with_home(tables, &service, entry_hash).ok());
         let rows = service.and_then(|service| tables.pool(service.pool)).map_or(0, |pool| pool.maglev_entries);
         let is_forwarded = matches!(verdict.reason, Reason::Forwarded | Reason::ForwardedFinal)
             || context.owner != 0 && context.owner != node.id;
@@ -163,7 +163,7 @@ impl Explanation {
             priority: service.map(|service| class(admission::class(&service, &context.packet))),
             service_priority: service.map(|service| class(service.class)),
             dscp: query.dscp,
-            stateful: service.map(|service| service.stateful != 0),
+            stateful: service.map(|service| service.is_stateful()),
             pool: service.map(|service| names.pool(service.pool)),
             maglev_entry: lookup.map(|lookup| Row {
                 index: entry_hash.maglev_index(rows),
@@ -255,8 +255,11 @@ fn resets_old_flows(tables: &MemoryTables, lookup: &maglev::MaglevLookup) -> boo
 fn owner_why(tables: &MemoryTables, slot: &Slot, context: &PacketContext, lookup: &maglev::MaglevLookup) -> String {
     let (me, alive) = (tables.desired.node.id, &tables.desired.alive);
     let first = owner::first_alive(slot, alive);
-    let needed =
-        if lookup.maglev_entry.is_migrating() { "the Maglev entry is migrating" } else { "the service is stateful" };
+    let needed = match context.service {
+        Some(service) if service.is_diverted() => "the service is diverted",
+        _ if lookup.maglev_entry.is_migrating() => "the Maglev entry is migrating",
+        _ => "the service is stateful",
+    };
     if context.verdict.reason == Reason::ForwardedFinal && context.path != 0 {
         return "a detour: no path from this node to the backend is alive".to_owned();
     }

@@ -32,11 +32,16 @@ pub(super) fn read(maps: &Maps, names: &Names, query: &Query) -> Result<MemoryTa
     let packet = Packet { v6: query.v6(), tuple: query.tuple(), ..Packet::default() };
     let vip = service::find_vip(&tables, &packet).ok();
     let Some(service) = vip.and_then(|vip| service::find(&tables, &vip, &packet)) else { return Ok(tables) };
-    let pool = maps.pools.get(&u32::from(service.pool), 0).map_err(reading("POOLS"))?;
-    tables.tables.insert(pool.table, maps.maglev_entries(&pool)?);
-    tables.pools.insert(service.pool, pool);
+    let diversion = maps.diversions.get(&u32::from(service.id), 0).map_err(reading("DIVERSIONS"))?;
+    tables.desired.diversions.insert(service.id, diversion);
+    let pools = [service.pool, diversion.home_pool];
+    for id in pools {
+        let pool = maps.pools.get(&u32::from(id), 0).map_err(reading("POOLS"))?;
+        tables.tables.insert(pool.table, maps.maglev_entries(&pool)?);
+        tables.pools.insert(id, pool);
+    }
     let backends = names.registry.backends.iter();
-    let backends = backends.filter(|(id, backend)| backend.pool == service.pool || tracked.contains(id));
+    let backends = backends.filter(|(id, backend)| pools.contains(&backend.pool) || tracked.contains(id));
     for path in backends.flat_map(|(_, backend)| backend.paths).filter(|path| *path != 0) {
         let word = maps.path_alive.get(&u32::from(path), 0).map_err(reading("PATH_ALIVE"))?;
         tables.paths_off.insert(path, word);

@@ -49,14 +49,14 @@ fn tables(slot: Slot, row: MaglevEntry) -> MemoryTables {
         interfaces,
         vips: [("10.77.0.1".parse().unwrap(), Vip { id: 1, ..Vip::default() })].into(),
         services: [
-            (key(80), Service { id: 1, pool: 1, stateful: 1, ..Service::default() }),
-            (key(81), Service { id: 2, pool: 1, stateful: 0, ..Service::default() }),
+            (key(80), Service { id: 1, pool: 1, tracking: 1, ..Service::default() }),
+            (key(81), Service { id: 2, pool: 1, tracking: 0, ..Service::default() }),
         ]
         .into(),
         backends: Arc::new(
             [
-                (1, Backend { pool: 1, paths: [1, 2, 0], state: 0 }),
-                (2, Backend { pool: 1, paths: [3, 0, 0], state: 0 }),
+                (1, Backend { pool: 1, paths: [1, 2, 0], ..Backend::default() }),
+                (2, Backend { pool: 1, paths: [3, 0, 0], ..Backend::default() }),
             ]
             .into(),
         ),

@@ -42,6 +42,8 @@ pub struct PlannerConfig {
     pub awaits_confirmation: bool,
     /// Desired holders of each VIP, in order of rank.
     pub vips: BTreeMap<String, Vec<u8>>,
+    /// The pool of each service.
+    pub service_pools: BTreeMap<String, String>,
     /// Times for slow start and drains.
     pub times: PoolTimers,
 }
@@ -147,7 +149,7 @@ impl<D: Disk, A> Coordinator<D, A> {
         self.send_report(&status, now);
         self.yield_leadership(&status, now);
         let state = self.machine.state();
-        let PlannerConfig { version, allowed_members, awaits_confirmation, vips, times } = &self.config;
+        let PlannerConfig { version, allowed_members, awaits_confirmation, vips, service_pools, times } = &self.config;
         // Another version may list more members.
         let may_leave = *version == state.specification.version && !awaits_confirmation;
         let is_removed = |id: &&u8| may_leave && **id != self.node && !allowed_members.contains(id);
@@ -158,6 +160,7 @@ impl<D: Disk, A> Coordinator<D, A> {
             strangers: self.machine.strangers().collect(),
             allowed_members: if *awaits_confirmation { &BTreeSet::new() } else { allowed_members },
             vips,
+            service_pools: (*version == state.specification.version).then_some(service_pools),
             times,
         };
         for (concern, command) in self.planner.plan(&view, now) {

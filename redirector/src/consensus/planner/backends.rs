@@ -8,14 +8,37 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{NodeReport, Planner, PlannerInput, note};
 use crate::consensus::state::{ClusterState, Command, DRAIN_PARTS, MigrationPhase, Pool, WARMTH};
+use crate::paths::down_cause::DownCause;
 use crate::paths::pool_health::{Backend, PoolDecision, judge};
 
 impl Planner {
+    /// Returns the nodes that have a say about backends: the present ones, unless they are known to be unable to report.
+    fn judges(&self, state: &ClusterState, now: u64) -> Vec<u8> {
+        let is_away = |id: &u8| self.suspected_since.contains_key(id) || self.silent_since.contains_key(id);
+        let present = state.members.keys().copied().filter(|id| state.is_present(*id));
+        present.filter(|id| self.report(*id, now).is_some() || !is_away(id)).collect()
+    }
+
+    /// Admits the added backends that at least half of the nodes have found healthy.
+    pub(super) fn joining(&self, state: &ClusterState, now: u64) -> Option<Command> {
+        let judges = self.judges(state, now);
+        let mut votes: BTreeMap<(&String, &String), usize> = BTreeMap::new();
+        for (pool, backends) in judges.iter().filter_map(|id| self.report(*id, now)).flat_map(|one| &one.verified) {
+            backends.iter().for_each(|backend| *votes.entry((pool, backend)).or_default() += 1);
+        }
+        let mut admitted: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+        for ((pool, backend), votes) in votes {
+            if votes * 2 >= judges.len() && state.pools.get(pool).is_some_and(|pool| pool.joining.contains(backend)) {
+                admitted.entry(pool.clone()).or_default().insert(backend.clone());
+            }
+        }
+        (!admitted.is_empty()).then_some(Command::Admit(admitted))
+    }
+
     /// Updates the pools in panic mode. If these are unchanged, updates the backends that are out.
     pub(super) fn backends(&mut self, view: &PlannerInput<'_>, now: u64) -> Option<Command> {
         let state = view.state;
-        let present: Vec<u8> =
-            state.members.iter().filter(|(_, member)| member.is_present()).map(|(&id, _)| id).collect();
+        let present = self.judges(state, now);
         let fresh: Vec<u8> = present.iter().copied().filter(|&id| self.report(id, now).is_some()).collect();
         if fresh.len() * 2 <= present.len() {
             return None;
@@ -40,7 +63,7 @@ impl Planner {
         let new = quiet.iter().filter(|(name, pool)| !is_known(name, pool));
         let new: Vec<_> = new.copied().collect();
         for &(name, pool) in busy.iter().chain(&new) {
-            let (mut out, mut refusing) = (BTreeSet::new(), BTreeSet::new());
+            let mut down = BTreeMap::new();
             let removed = fresh.iter().filter_map(|&id| self.report(id, now)?.removed.get(name)).flatten();
             let watched: BTreeSet<String> = pool.configured.0.keys().chain(removed).chain(&pool.out).cloned().collect();
             for backend in &watched {
@@ -53,23 +76,28 @@ impl Planner {
                 let is_configured = pool.configured.0.contains_key(backend);
                 let voters = if is_configured { present.len() } else { count(|report| &report.removed) };
                 let is_down = count(|report| &report.dead) * 2 > voters;
-                let refuses = count(|report| &report.refusing) * 2 > voters;
+                // A backend that is back and only waits is no reason for panic mode either.
+                let is_back = !is_down && pool.out.contains(backend) && !state.panicking.contains_key(name);
+                let cause = if is_back || count(|report| &report.refusing) * 2 > voters {
+                    DownCause::Refusing
+                } else if count(|report| &report.unreachable) == fresh.len() {
+                    DownCause::Silent
+                } else {
+                    DownCause::Uncertain
+                };
                 if self.should_be_out(view, name, backend, is_down, now) {
-                    out.insert(backend.clone());
-                    refusing.extend(refuses.then(|| backend.clone()));
+                    down.insert(backend, cause);
                 }
             }
             let panic = view.times.panics.get(name).copied().unwrap_or(0);
-            let backends = watched.iter().map(|backend| {
-                let weight = pool.configured.0.get(backend).copied().unwrap_or(0);
-                Backend { name: backend, weight, is_down: out.contains(backend), refuses: refusing.contains(backend) }
-            });
+            let backends =
+                watched.iter().map(|name| Backend { name, weight: pool.weight(name), down: down.get(name).copied() });
             let out = match judge(backends, panic) {
                 PoolDecision::Out(out) => out,
-                PoolDecision::Panic(healthy, refusing) => {
+                PoolDecision::Panic(healthy, useless) => {
                     // Keep the share from the start of panic mode, so that each change of it needs no commit. But 0 means
                     // that the backup pool serves. A new leader does not know yet which backends are healthy.
-                    let mut active = pool.configured.0.iter().filter(|(_, weight)| **weight > 0);
+                    let mut active = pool.configured.0.iter().filter(|(backend, _)| pool.weight(backend) > 0);
                     let are_dead = active.all(|(backend, _)| self.dead.contains(&(name.clone(), backend.clone())));
                     let share = match (are_dead, healthy, state.panicking.get(name).copied()) {
                         (true, ..) => 0,
@@ -78,7 +106,7 @@ impl Planner {
                         (false, ..) => healthy,
                     };
                     panicking.insert(name.clone(), share);
-                    refusing
+                    useless
                 }
             };
             if out != pool.out && pool.takes_change() {

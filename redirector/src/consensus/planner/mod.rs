@@ -11,6 +11,8 @@
 //! | packets have been forwarded to a slot's previous owner for long enough | clear the previous owner |
 //! | a draining node has owned nothing for long enough, and holds no VIP | mark it drained |
 //! | a majority has found a backend down for a while, or no longer does | take it out of the pool, or put it back |
+//! | half of the nodes have found an added backend healthy | give it its share |
+//! | a node diverts a service, or no node needs to any more | divert it on all nodes, or end that |
 //! | too few healthy backends would remain in a pool, or no longer | start panic mode, or end it |
 //! | a backend in slow start is out, or had its present weight for long enough | set the first step, or the next one |
 //! | another part of a backend's drain time has passed | count it |
@@ -32,6 +34,7 @@
 //! leader needs nothing from the planner of the old one: it gets the same reports and reaches the same decisions.
 
 mod backends;
+mod homes;
 mod members;
 mod pools;
 mod report;
@@ -110,6 +113,10 @@ pub enum ProposalKind {
     Vips,
     /// Backends that are out, and panic mode.
     Backends,
+    /// Added backends.
+    Joining,
+    /// Diversions of services.
+    Homes,
     /// Slow start of backends.
     Warmth,
     /// Drain time of backends.
@@ -126,13 +133,15 @@ pub enum ProposalKind {
 
 impl ProposalKind {
     /// All kinds, in the order in which they are planned.
-    const ALL: [Self; 12] = [
+    const ALL: [Self; 14] = [
         Self::Standing,
         Self::Slots,
         Self::Forwarding,
         Self::Draining,
         Self::Vips,
         Self::Backends,
+        Self::Joining,
+        Self::Homes,
         Self::Warmth,
         Self::Deadlines,
         Self::Pools,
@@ -156,6 +165,8 @@ pub struct PlannerInput<'a> {
     pub removed_members: BTreeSet<u8>,
     /// Desired holders of each VIP by the configuration, in order of rank.
     pub vips: &'a BTreeMap<String, Vec<u8>>,
+    /// The pool of each service. `None` unless this node has the committed configuration in force.
+    pub service_pools: Option<&'a BTreeMap<String, String>>,
     /// Times from the configuration.
     pub times: &'a PoolTimers,
 }
@@ -194,6 +205,8 @@ pub struct Planner {
     settled_at: BTreeMap<String, u64>,
     /// Version of the last state in which no pool migrated.
     settled_version: u64,
+    /// Version of the last configuration whose services all had their homes.
+    homes_version: u64,
     /// By pool: the log index of its last step, and when this planner learned of it.
     stepped_at: BTreeMap<String, (u64, u64)>,
     /// Whether a report has other backends that are down than the one before.
@@ -237,6 +250,7 @@ impl Planner {
             voters: voters::Voters::default(),
             settled_at: BTreeMap::new(),
             settled_version: 0,
+            homes_version: 0,
             stepped_at: BTreeMap::new(),
             dead: BTreeSet::new(),
             has_news: false,
@@ -300,6 +314,8 @@ impl Planner {
                 ProposalKind::Draining => self.draining(view.state, now),
                 ProposalKind::Vips => self.vips(view, now),
                 ProposalKind::Backends => self.backends(view, now),
+                ProposalKind::Joining => self.joining(view.state, now),
+                ProposalKind::Homes => self.homes(view, now),
                 ProposalKind::Warmth => self.plan_slow_start(view, now),
                 ProposalKind::Deadlines => self.deadlines(view, now),
                 ProposalKind::Pools => self.pools(view.state, now),

@@ -74,9 +74,10 @@ impl Planner {
     /// Returns whether new flows follow a change although some nodes have not installed it for `waited` ms.
     fn goes_on_without(&self, late: &[u8], pool: &Pool, waited: u64) -> bool {
         let are_suspect = late.iter().all(|id| self.suspected_since.contains_key(id));
-        let timeout = match are_suspect || pool.removes_failed_backend() {
-            true => self.timeouts.late_at_failure,
-            false => self.timeouts.late,
+        let timeout = match (are_suspect, pool.removes_failed_backend()) {
+            (true, true) => 0,
+            (true, false) | (false, true) => self.timeouts.late_at_failure,
+            (false, false) => self.timeouts.late,
         };
         pool.phase() == MigrationPhase::Announced && waited >= timeout
     }

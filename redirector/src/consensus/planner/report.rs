@@ -36,6 +36,12 @@ pub struct NodeReport {
     pub name: String,
     /// The backends in `dead` whose hosts refuse connections.
     pub refusing: BTreeMap<String, BTreeSet<String>>,
+    /// The backends in `dead` whose hosts answer nothing.
+    pub unreachable: BTreeMap<String, BTreeSet<String>>,
+    /// Joining backends that have passed their first checks, by pool.
+    pub verified: BTreeMap<String, BTreeSet<String>>,
+    /// The services that it diverts, and whether it could stop that.
+    pub diverted: BTreeMap<String, bool>,
     /// Removed backends that may still have flows on this node, by pool.
     pub removed: BTreeMap<String, BTreeSet<String>>,
 }
@@ -55,6 +61,9 @@ impl Default for NodeReport {
             has_withdrawn: false,
             name: String::new(),
             refusing: BTreeMap::new(),
+            unreachable: BTreeMap::new(),
+            verified: BTreeMap::new(),
+            diverted: BTreeMap::new(),
             removed: BTreeMap::new(),
         }
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::command::{Command, CommandError, MigrationStep, PoolStep};
 use super::pool::{Pool, PoolWeights};
-use super::{ClusterState, Member, RaftMembership, ServingState, slots};
+use super::{ClusterState, Member, RaftMembership, ServiceHome, ServingState, slots};
 use crate::ownership::Ranks;
 
 /// Applies a command as a whole, or changes nothing.
@@ -38,6 +38,26 @@ pub(super) fn apply(state: &mut ClusterState, index: u64, command: &Command) -> 
                 if let Some(pool) = state.pools.get_mut(name).map(Arc::make_mut) {
                     pool.set_out(out, warming(&state.warming, name), index);
                 }
+            }
+            Ok(())
+        }
+        Command::Admit(pools) => {
+            for (name, backends) in pools {
+                if let Some(pool) = state.pools.get_mut(name).map(Arc::make_mut) {
+                    pool.joining.retain(|backend| !backends.contains(backend));
+                    pool.lead(warming(&state.warming, name), index);
+                }
+            }
+            Ok(())
+        }
+        Command::SetHomes { version, .. } if *version != state.specification.version => Err(CommandError::OutOfTurn),
+        Command::SetHomes { homes, .. } => {
+            let all = Arc::make_mut(&mut state.homes);
+            for (service, home) in homes.clone() {
+                match home {
+                    Some((pool, is_diverted)) => all.insert(service, ServiceHome { pool, is_diverted, since: index }),
+                    None => all.remove(&service),
+                };
             }
             Ok(())
         }

@@ -76,6 +76,11 @@ pub enum Command {
         /// The disk's UUID.
         disk: u128,
     },
+    /// Sets the home pools of these services, and whether they are diverted. `None` removes a service. `version` is that
+    /// of the configuration.
+    SetHomes { version: u64, homes: BTreeMap<String, Option<(String, bool)>> },
+    /// Gives added backends their share, by pool, since they have passed their first checks.
+    Admit(BTreeMap<String, BTreeSet<String>>),
 }
 
 /// A step of one pool in [`Command::PoolSteps`].

@@ -38,6 +38,8 @@ pub struct ClusterState {
     /// The definition and migration of each pool's Maglev table, by pool name. Two states share the pools that are the same
     /// in both: there may be thousands.
     pub pools: BTreeMap<String, Arc<Pool>>,
+    /// Where the untracked flows of each service are, by its name.
+    pub homes: Arc<BTreeMap<String, ServiceHome>>,
     /// The nodes that may hold each VIP, in order of rank.
     pub vips: BTreeMap<String, Vec<u8>>,
     /// UUIDs of the disks that an operator has removed. Their nodes must join with a new log.
@@ -63,6 +65,17 @@ pub struct SharedConfig {
     pub version: u64,
     /// The configuration in TOML.
     pub text: String,
+}
+
+/// The committed part of a service's [`Diversion`](redirector_ebpf::tables::Diversion).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceHome {
+    /// The pool that has its untracked flows. It follows the configured pool when none can be left.
+    pub pool: String,
+    /// Whether all nodes track its flows.
+    pub is_diverted: bool,
+    /// Log index of the last change.
+    pub since: u64,
 }
 
 /// A member of the cluster.

@@ -42,6 +42,8 @@ pub struct Pool {
     /// Backends that are down on a majority of the nodes. They get no new flows, like draining ones, unless no other
     /// backend is left. Removed backends may be among them: then their old flows leave them.
     pub out: BTreeSet<String>,
+    /// Added backends before their first good check. They get no flows either.
+    pub joining: BTreeSet<String>,
     /// The table before the first unfinished change.
     pub base: PoolWeights,
     /// Size of that table in entries. It never shrinks.
@@ -162,8 +164,8 @@ impl FromIterator<usize> for EntrySet {
 impl Pool {
     /// Creates a pool without migrating entries.
     pub fn settled(definition: PoolWeights, since: u64) -> Self {
-        let (configured, out) = (definition.clone(), BTreeSet::new());
-        Self { configured, out, size: definition.size() as u32, base: definition, steps: Vec::new(), since }
+        let (configured, out, joining) = (definition.clone(), BTreeSet::new(), BTreeSet::new());
+        Self { configured, out, joining, size: definition.size() as u32, base: definition, steps: Vec::new(), since }
     }
 
     /// Returns the state of its migration.
@@ -187,10 +189,7 @@ impl Pool {
     }
 
     /// Filters `backends`: returns those that no entry uses for new flows, now or after the present change.
-    pub(super) fn unnamed<'a>(
-        &'a self,
-        backends: impl Iterator<Item = &'a String>,
-    ) -> impl Iterator<Item = &'a String> {
+    pub fn unnamed<'a>(&'a self, backends: impl Iterator<Item = &'a String>) -> impl Iterator<Item = &'a String> {
         let (mut current, mut next) = (&self.base, &self.base);
         for step in &self.steps {
             match step {
@@ -261,8 +260,13 @@ impl Pool {
 
     /// Sets the configured backends. Starts a migration if the table changes.
     pub(super) fn change(&mut self, definition: &PoolWeights, warming: &BTreeMap<String, u8>, index: u64) {
+        self.joining.extend(definition.0.keys().filter(|backend| !self.configured.0.contains_key(*backend)).cloned());
         self.configured.clone_from(definition);
         self.out.retain(|backend| definition.0.contains_key(backend));
+        self.joining.retain(|backend| definition.0.contains_key(backend));
+        if definition.0.iter().all(|(backend, weight)| *weight == 0 || self.joining.contains(backend)) {
+            self.joining.clear();
+        }
         self.lead(warming, index);
     }
 
@@ -278,7 +282,7 @@ impl Pool {
         let has_full_weight = |name: &String| !warming.contains_key(name) || self.out.contains(name);
         let scale = if self.configured.0.keys().all(has_full_weight) { 1 } else { u32::from(WARMTH) };
         let weight = |name: &String, own: u32| match warming.get(name) {
-            _ if self.out.contains(name) => 0,
+            _ if self.out.contains(name) || self.joining.contains(name) => 0,
             Some(&step) if scale > 1 => own.saturating_mul(step.clamp(1, WARMTH).into()),
             _ => own.saturating_mul(scale),
         };
@@ -294,6 +298,11 @@ impl Pool {
             self.steps.push(PoolChange::Announce(target));
             self.since = index;
         }
+    }
+
+    /// Returns the configured weight of a backend; 0 if it is joining or removed.
+    pub fn weight(&self, backend: &str) -> u32 {
+        self.configured.0.get(backend).copied().filter(|_| !self.joining.contains(backend)).unwrap_or(0)
     }
 
     /// Returns whether a backend is configured and draining.

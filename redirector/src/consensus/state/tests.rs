@@ -164,6 +164,8 @@ fn pool_migration_takes_its_steps_in_order() {
 
     apply_pools(&mut state, 4, &[("a", 1), ("ccc", 1)]);
     assert_eq!(state.pools["web"].phase(), MigrationPhase::Announced);
+    assert_eq!(state.pools["web"].latest().0["ccc"], 0, "an added backend waits for its first check");
+    state.apply(5, &Command::Admit([("web".to_owned(), ["ccc".to_owned()].into())].into())).unwrap();
     assert_eq!(step(&mut state, 5, MigrationStep::Settle), Err(CommandError::OutOfTurn));
     step(&mut state, 6, MigrationStep::Switch).unwrap();
     let switched = state.pools["web"].maglev_entries(id);

@@ -183,7 +183,16 @@ impl Net {
             let (state, status, strangers) = (machine.state(), &machine.status(), machine.strangers().collect());
             let (allowed_members, removed_members) = (&allowed_members, BTreeSet::new());
             let (vips, times) = (&vips, &times);
-            let input = PlannerInput { state, status, strangers, allowed_members, removed_members, vips, times };
+            let input = PlannerInput {
+                state,
+                status,
+                strangers,
+                allowed_members,
+                removed_members,
+                vips,
+                service_pools: None,
+                times,
+            };
             for (concern, command) in planner.plan(&input, self.now * TICK) {
                 planner.finished(concern);
                 if command.changes_seats() {

@@ -17,7 +17,8 @@ use crate::config::{
     PathConfig, PoolConfig, ProbeKind, Protocol, ServiceConfig,
 };
 use crate::dataplane::address::address;
-use crate::paths::service_check::{CheckedService, Expected, SERVICES_MAX, ServiceChecks};
+use crate::dataplane::registry::Registry;
+use crate::paths::service_check::{CheckedHost, CheckedService, Expected, SERVICES_MAX, ServiceChecks};
 use crate::pool::{self, Member};
 
 /// All flows that are not idle show up within this time after a change.
@@ -35,25 +36,25 @@ fn check_command(config: &Config, pool: &PoolConfig) -> Result<(), CompileError>
 /// What the checks of a pool's backends ask for.
 #[derive(Clone, Debug, PartialEq)]
 struct PoolChecks {
-    /// The services. Their answers go to any address so far.
-    services: Vec<CheckedService>,
+    /// The ports of the services, each with its service's id. Their answers go to any address so far.
+    services: Vec<(u16, CheckedService)>,
     /// The VIPs that the probe goes to. `None` if it goes to the backends' own addresses.
     vips: Option<Vec<IpAddr>>,
 }
 
 impl PoolChecks {
-    fn of(pool: &PoolConfig, services: &[&ServiceConfig]) -> Self {
-        Self { services: checked_services(services), vips: vips(pool, services) }
+    fn of(pool: &PoolConfig, services: &[&ServiceConfig], registry: &Registry) -> Self {
+        Self { services: checked_services(services, registry), vips: vips(pool, services) }
     }
 }
 
 /// Returns what to check of these services.
-fn checked_services(services: &[&ServiceConfig]) -> Vec<CheckedService> {
+fn checked_services(services: &[&ServiceConfig], registry: &Registry) -> Vec<(u16, CheckedService)> {
     /// The discard service. At a port where nobody listens, a host resets the connection.
     const DISCARD: u16 = 9;
     let mut checked = Vec::new();
     for service in services {
-        let vip = service.vip.address();
+        let (id, vip) = (registry.id(named::SERVICE, &service.name).unwrap_or(0) as u16, service.vip.address());
         for range in &service.ports {
             let (port, expected) = match service.protocol {
                 Protocol::Icmp => (DISCARD, Expected::Answer),
@@ -61,7 +62,7 @@ fn checked_services(services: &[&ServiceConfig]) -> Vec<CheckedService> {
                 Protocol::Tcp => (range.first, Expected::Connection),
                 Protocol::Udp => (range.first, Expected::OpenUdpPort),
             };
-            checked.push(CheckedService { source: vip, vip, port, expected });
+            checked.push((id, CheckedService { source: vip, vip, port, expected }));
         }
     }
     checked.truncate(SERVICES_MAX);
@@ -120,7 +121,14 @@ impl DesiredTables {
                 (known.backends.clone(), known.paths.clone(), known.watched.clone());
         }
         self.pool_inputs.shared = shared;
-        let services = services_by_pool(config);
+        let mut services = services_by_pool(config);
+        for service in &config.services {
+            let id = self.registry.assign(named::SERVICE, &service.name, config.map_sizes.services)? as u16;
+            // A pool that the service has left still has its flows, and needs some service for its checks.
+            if let Some(home) = before.home_pool(id).and_then(|home| before.registry.name(named::POOL, home.into())) {
+                services.entry(home).or_insert_with(|| vec![service]);
+            }
+        }
         let (mut pools, mut computed) = (BTreeMap::new(), HashMap::new());
         for pool in &config.pools {
             let services = services.get(pool.name.as_str()).map_or(&[][..], Vec::as_slice);
@@ -128,7 +136,11 @@ impl DesiredTables {
             let has_tcp = services.is_empty() || services.iter().any(|service| service.protocol == Protocol::Tcp);
             let idle_time = if has_tcp { config.flow_timeouts.tcp_established } else { Duration::ZERO };
             let migration_time = pool.min_migration_time.unwrap_or(idle_time.max(SETTLE_TIME));
-            let input = PoolInput { config: pool.clone(), checks: PoolChecks::of(pool, services), migration_time };
+            let input = PoolInput {
+                config: pool.clone(),
+                checks: PoolChecks::of(pool, services, &self.registry),
+                migration_time,
+            };
             let id = self.registry.assign(named::POOL, &pool.name, config.map_sizes.pools)? as u16;
             let target = known.and_then(|known| known.pools.get(&id));
             let target = match target.filter(|_| before.pool_inputs.own.get(&id) == Some(&input)) {
@@ -178,7 +190,7 @@ impl DesiredTables {
                 let checks = self.path_checks(config, input, &path_entry, (&path.interface, path.next_hop), links);
                 put(&mut self.watched, paths[rank], checks);
             }
-            let entry = Backend { pool: id, paths, state: 0 };
+            let entry = Backend { pool: id, paths, ..Backend::default() };
             put(&mut self.backends, number, entry);
             if self.registry.backends.get(&number) != Some(&entry) {
                 Arc::make_mut(&mut self.registry.backends).insert(number, entry);
@@ -196,6 +208,8 @@ impl DesiredTables {
         let desired = DesiredPool {
             members,
             maglev_entries: pool::maglev_entries(pool.backends.len()),
+            reset_after: pool.health.reset_after,
+            panic_threshold: pool.health.panic_threshold,
             on_down: pool.health.on_down,
             on_drain_timeout: pool.health.drain.map_or(DownAction::Keep, |deadline| deadline.action),
             out,
@@ -286,27 +300,26 @@ impl DesiredTables {
         pool: &PoolConfig,
         path_entry: &Path,
         (interface, next_hop): (&str, IpAddr),
-        services: &[CheckedService],
+        services: &[(u16, CheckedService)],
         links: &Links,
     ) -> Option<ServiceChecks> {
         let timing = pool.health.service_check?;
-        let with_source = |service: &CheckedService| {
+        let with_source = |(id, service): &(u16, CheckedService)| {
             // Without an address of the VIP's family, there is nowhere to answer to.
             let source = source(links, interface, service.vip).ok()?;
-            Some(CheckedService { source, ..*service })
+            Some((*id, CheckedService { source, ..*service }))
         };
-        let services: Vec<CheckedService> = services.iter().filter_map(with_source).collect();
+        let services: Vec<_> = services.iter().filter_map(with_source).collect();
         let XdpInterface { ifindex, mac, .. } = self.interfaces[usize::from(path_entry.interface)];
-        let checks = ServiceChecks {
+        let host = CheckedHost {
             path: Path { mtu: 0, ..*path_entry },
             next_hop,
             interface: interface.to_owned(),
             ifindex,
             mac,
             timing,
-            services,
         };
-        (!checks.services.is_empty()).then_some(checks)
+        (!services.is_empty()).then_some(ServiceChecks { host, services })
     }
 
     fn path(&mut self, pool: &PoolConfig, path: &PathConfig, links: &Links) -> Result<Path, CompileError> {

@@ -1,11 +1,11 @@
 //! Desired entries of VIPs and services.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use redirector_ebpf::flow_hash::hash_by;
 use redirector_ebpf::tables::names::kind as named;
-use redirector_ebpf::tables::service::{echo, unmatched};
-use redirector_ebpf::tables::{Service, ServiceKey, Vip};
+use redirector_ebpf::tables::service::{echo, tracking, unmatched};
+use redirector_ebpf::tables::{Diversion, Service, ServiceKey, Vip};
 
 use super::{CompileError, DesiredTables, Links, protocol_number};
 use crate::config::{Config, DefaultAction, Echo, HashBy, PortRange, Prefix, Protocol};
@@ -18,23 +18,37 @@ pub fn own_addresses(config: &Config, links: &Links) -> BTreeSet<Prefix> {
 }
 
 impl DesiredTables {
-    /// Lets the backups of these pools serve instead, and all other pools serve themselves. Returns whether any service has
-    /// changed.
-    pub fn use_backups(&mut self, exhausted: &BTreeSet<u16>) -> bool {
-        let mut has_changed = false;
+    /// Sets the diversions, and the services whose backups serve.
+    pub fn divert(&mut self, diversions: BTreeMap<u16, Diversion>, on_backup: &BTreeSet<u16>) {
         for service in self.services.values_mut().chain(self.ranges.values_mut()) {
             let Some(own) = self.service_pools.get(&service.id) else { continue };
-            let backup = self.backups.get(own).filter(|_| exhausted.contains(own));
-            let pool = *backup.unwrap_or(own);
-            has_changed |= service.pool != pool;
-            service.pool = pool;
+            service.pool = *self.backups.get(own).filter(|_| on_backup.contains(&service.id)).unwrap_or(own);
+            service.tracking &= !tracking::DIVERTED;
+            if diversions.contains_key(&service.id) {
+                service.tracking |= tracking::DIVERTED;
+            }
         }
-        has_changed
+        self.diversions = diversions;
+    }
+
+    /// Returns the services whose backups serve.
+    pub fn services_on_backup(&self) -> BTreeSet<u16> {
+        let services = self.services.values().chain(self.ranges.values());
+        let moved = services.filter(|service| self.service_pools.get(&service.id) != Some(&service.pool));
+        moved.map(|service| service.id).collect()
+    }
+
+    /// Returns the pool that has a service's untracked flows.
+    pub fn home_pool(&self, service: u16) -> Option<u16> {
+        match self.diversions.get(&service) {
+            Some(diversion) => Some(diversion.home_pool),
+            None => self.service_pools.get(&service).copied(),
+        }
     }
 
     /// Returns by which parts of a flow each service chooses backends, if not by all.
     pub fn hash_by(&self) -> HashMap<u16, u8> {
-        let services = self.services.values().map(|service| (service.id, service.hash_by));
+        let services = self.services.values().chain(self.ranges.values()).map(|service| (service.id, service.hash_by));
         services.filter(|(_, by)| *by != hash_by::FLOW).collect()
     }
 
@@ -77,7 +91,7 @@ impl DesiredTables {
                 id,
                 pool: pool as u16,
                 class: service.priority as u8,
-                stateful: u8::from(service.stateful),
+                tracking: if service.stateful { tracking::STATEFUL } else { 0 },
                 dscp: u8::from(service.priority_from_dscp),
                 hash_by: match service.hash {
                     HashBy::Flow => hash_by::FLOW,

@@ -1,7 +1,7 @@
 //! Turns the results of a probe into a check result: a state machine without sockets, clocks and randomness.
 //!
 //! ```text
-//!             rise successes in a row            fall failures in a row
+//!                a first success                 fall failures in a row
 //! unknown ────────────────────────────► healthy ◄──────────────────────► unhealthy
 //!     └───────────────── fall failures in a row ─────────────────────────────┘
 //! ```
@@ -18,7 +18,7 @@ pub struct Rules {
     pub interval: Duration,
     /// Maximum random shift of a start, in per cent of the interval.
     pub jitter: u8,
-    /// Successes in a row until the path is healthy.
+    /// Successes in a row until the path is healthy, if a probe has failed before.
     pub rise: u32,
     /// Failures in a row until the path is unhealthy.
     pub fall: u32,
@@ -38,6 +38,8 @@ pub struct ProbeStateMachine {
     pub due: Duration,
     /// Why the last failed probe failed.
     pub failure: Option<CheckFailure>,
+    /// When it ended.
+    pub failed_at: Duration,
     /// Duration of the last successful probe.
     pub took: Option<Duration>,
     /// Number of successful probes.
@@ -60,6 +62,7 @@ impl ProbeStateMachine {
             since: now,
             due: now + Duration::from_nanos(random % spread.max(1)),
             failure: None,
+            failed_at: Duration::ZERO,
             took: None,
             succeeded: 0,
             failed: 0,
@@ -85,7 +88,7 @@ impl ProbeStateMachine {
                 self.succeeded += 1;
             }
             Err(failure) => {
-                self.failure = Some(failure);
+                (self.failure, self.failed_at) = (Some(failure), now);
                 self.failed += 1;
             }
         }
@@ -93,8 +96,16 @@ impl ProbeStateMachine {
         self.last = Some(is_good);
         let (sign, needed) =
             if is_good { (CheckResult::Healthy, self.rules.rise) } else { (CheckResult::Unhealthy, self.rules.fall) };
-        if self.streak >= needed && self.sign != sign {
+        if (self.streak >= needed || self.failure.is_none()) && self.sign != sign {
             (self.sign, self.since) = (sign, now);
+        }
+    }
+
+    /// Makes the result unhealthy without a probe.
+    pub fn fail(&mut self, now: Duration, failure: CheckFailure) {
+        (self.failure, self.last) = (Some(failure), None);
+        if self.sign != CheckResult::Unhealthy {
+            (self.sign, self.since) = (CheckResult::Unhealthy, now);
         }
     }
 }
@@ -127,9 +138,9 @@ mod tests {
             Unhealthy => "---",
         };
         for (from, tries, expected) in [
-            (Unknown, "+", Unknown),
-            (Unknown, "++", Healthy),
-            (Unknown, "+-+", Unknown),
+            (Unknown, "+", Healthy),
+            (Unknown, "-++", Healthy),
+            (Unknown, "-+-+", Unknown),
             (Unknown, "--", Unknown),
             (Unknown, "---", Unhealthy),
             (Unknown, "--+--", Unknown),

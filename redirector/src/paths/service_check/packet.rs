@@ -9,8 +9,8 @@ use crate::liveness::frame::{FrameAddresses, Payload, write_payload};
 use crate::paths::ip_packet::{IpPacket, port, word};
 use crate::paths::reserved_port::BLOCK;
 
-/// By what answers are recognised: the ports that requests come from, and a random number. Together with a path's id, it
-/// gives the sequence numbers and IP identifications of the path's requests.
+/// By what answers are recognised: the ports that requests come from, and a random number. Together with a host's id, it
+/// gives the sequence numbers and IP identifications of the host's requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Secret {
     pub(super) first_port: u16,
@@ -18,29 +18,29 @@ pub(super) struct Secret {
 }
 
 impl Secret {
-    /// Returns the port that a path's requests come from. A host with several paths gets them from different ports, since
+    /// Returns the port that a host's requests come from. A host that several paths reach gets them from different ports, since
     /// it takes two SYNs from one port for the same connection.
-    pub(super) fn port(self, path: u16) -> u16 {
-        self.first_port + path % BLOCK
+    pub(super) fn port(self, host: u16) -> u16 {
+        self.first_port + host % BLOCK
     }
 
-    fn sequence(self, path: u16) -> u32 {
-        self.number ^ u32::from(path)
+    fn sequence(self, host: u16) -> u32 {
+        self.number ^ u32::from(host)
     }
 
-    fn path_of_sequence(self, sequence: u32) -> Option<u16> {
+    fn host_of_sequence(self, sequence: u32) -> Option<u16> {
         u16::try_from(sequence ^ self.number).ok()
     }
 
-    fn identification(self, path: u16) -> u16 {
-        (self.number >> 16) as u16 ^ path
+    fn identification(self, host: u16) -> u16 {
+        (self.number >> 16) as u16 ^ host
     }
 }
 
 /// A packet to a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Request {
-    /// Asks for a connection. All SYNs of a path have the same sequence number: if a RST was lost, the server takes the
+    /// Asks for a connection. All SYNs of a host have the same sequence number: if a RST was lost, the server takes the
     /// next SYN for a repeated one, and answers it again.
     Syn,
     /// Ends the half-open connection.
@@ -53,21 +53,21 @@ pub(super) enum Request {
 /// backend that forwards packets to a VIP that it does not have would else get another backend's answer.
 const TTL: u8 = 2;
 
-/// Writes the frame of a request over a path into `frame`, and replaces its contents.
+/// Writes the frame of a request to a host into `frame`, and replaces its contents.
 pub(super) fn write(
     frame: &mut Vec<u8>,
     request: Request,
     secret: Secret,
-    path: u16,
+    host: u16,
     service: &CheckedService,
     addresses: &FrameAddresses,
 ) {
     /// The maximum segment size of an ordinary client.
     const MSS: [u8; 4] = [2, 4, 0x05, 0xb4];
     let mut bytes = Vec::with_capacity(24);
-    bytes.extend(secret.port(path).to_be_bytes());
+    bytes.extend(secret.port(host).to_be_bytes());
     bytes.extend(service.port.to_be_bytes());
-    let sequence = secret.sequence(path);
+    let sequence = secret.sequence(host);
     let mut tcp = |sequence: u32, words: u8, flags: u8| {
         bytes.extend(sequence.to_be_bytes());
         bytes.extend([0, 0, 0, 0, words << 4, flags, 0xfa, 0xf0, 0, 0, 0, 0]);
@@ -81,7 +81,7 @@ pub(super) fn write(
         Request::Datagram => bytes.extend([0, 8, 0, 0]),
     }
     let (protocol, checksum_at) = if request == Request::Datagram { (protocol::UDP, 6) } else { (protocol::TCP, 16) };
-    let identification = secret.identification(path);
+    let identification = secret.identification(host);
     write_payload(
         frame,
         addresses,
@@ -92,7 +92,7 @@ pub(super) fn write(
 /// An answer to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Answer {
-    pub(super) path: u16,
+    pub(super) host: u16,
     pub(super) vip: IpAddr,
     pub(super) port: u16,
     pub(super) kind: AnswerKind,
@@ -123,8 +123,8 @@ pub(super) fn read(packet: &[u8], secret: Secret) -> Option<Answer> {
                 flags if flags == tcp::RST | tcp::ACK => AnswerKind::Refused,
                 _ => return None,
             };
-            let path = secret.path_of_sequence(acknowledged.wrapping_sub(1))?;
-            (target == secret.port(path)).then_some(Answer { path, vip: packet.source, port: source, kind })
+            let host = secret.host_of_sequence(acknowledged.wrapping_sub(1))?;
+            (target == secret.port(host)).then_some(Answer { host, vip: packet.source, port: source, kind })
         }
         protocol::ICMP | ICMPV6 => unreachable(&packet, secret),
         _ => None,
@@ -143,12 +143,12 @@ fn unreachable(error: &IpPacket<'_>, secret: Secret) -> Option<Answer> {
         _ => kind == 3 && CODES.contains(&code),
     };
     let quoted = IpPacket::read(error.bytes.get(8..)?).filter(|_| is_refusal)?;
-    let path = quoted.identification ^ secret.identification(0);
+    let host = quoted.identification ^ secret.identification(0);
     let kind = match quoted.protocol {
         protocol::UDP => AnswerKind::DatagramRefused,
-        protocol::TCP if word(quoted.bytes, 4)? == secret.sequence(path) => AnswerKind::Refused,
+        protocol::TCP if word(quoted.bytes, 4)? == secret.sequence(host) => AnswerKind::Refused,
         _ => return None,
     };
     let [source, target] = [port(quoted.bytes, 0)?, port(quoted.bytes, 2)?];
-    (source == secret.port(path)).then_some(Answer { path, vip: quoted.target, port: target, kind })
+    (source == secret.port(host)).then_some(Answer { host, vip: quoted.target, port: target, kind })
 }

@@ -1,4 +1,4 @@
-//! Checks of a path under virtual time, and packets of both IP versions.
+//! Checks of a host under virtual time, and packets of both IP versions.
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -7,17 +7,16 @@ use std::time::Duration;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::Path;
 
+use super::host_check::{HostCheck, HostResults, new_results};
 use super::packet::{Answer, AnswerKind, Request, Secret, read, write};
-use super::path_check::PathCheck;
-use super::{CheckedService, Expected};
+use super::{CheckedService, Expected, ServiceResults};
 use crate::config::ServiceCheckTiming;
 use crate::liveness::frame::FrameAddresses;
 use crate::paths::down_cause::DownCause;
 use crate::paths::path_state::CheckResult;
-use crate::paths::probes::ProbeStateMachine;
 
 const TIMING: ServiceCheckTiming = ServiceCheckTiming::DEFAULT;
-/// Time between two looks at the path.
+/// Time between two looks at the host.
 const STEP: Duration = Duration::from_millis(10);
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -25,18 +24,31 @@ fn service(port: u16, expected: Expected) -> CheckedService {
     CheckedService { source: [10, 0, 0, 1].into(), vip: [192, 0, 2, 10].into(), port, expected }
 }
 
-/// A path and the time.
+/// A host and the time. Each port is a service, whose id is the port.
 struct Simulation {
     now: Duration,
-    results: ProbeStateMachine,
-    path: PathCheck,
+    results: ServiceResults,
+    host: HostCheck,
+    answers_arp: bool,
+    drops: bool,
+    asked: usize,
 }
 
 impl Simulation {
     fn new(services: &[CheckedService]) -> Self {
+        Self::of(HostCheck::new(TIMING, false), services)
+    }
+
+    fn of(mut host: HostCheck, services: &[CheckedService]) -> Self {
         let now = 1000 * SECOND;
-        let results = ProbeStateMachine::new(PathCheck::rules(services.len(), TIMING), now, 0);
-        Self { now, results, path: PathCheck::new(services, TIMING, now) }
+        let all: HostResults = services.iter().map(|service| (*service, new_results(TIMING, now))).collect();
+        let results = ServiceResults(all.iter().map(|(service, results)| (service.port, results.clone())).collect());
+        host.configure(all, Duration::ZERO, 0.0, now);
+        Self { now, results, host, answers_arp: false, drops: false, asked: 0 }
+    }
+
+    fn closed(&self) -> Vec<u16> {
+        self.results.closed(self.now).into_iter().collect()
     }
 
     /// Runs for this time, or until the result is `until`. `answer` gives the host's answers to a request.
@@ -47,16 +59,20 @@ impl Simulation {
         answer: impl Fn(&CheckedService) -> Vec<AnswerKind>,
     ) -> Duration {
         let began = self.now;
-        while self.now - began < limit && until != Some(self.results.sign) {
-            let service = self.path.next(self.now, &mut self.results);
-            let others = if service.is_some() { self.path.others() } else { Vec::new() };
-            for service in service.into_iter().chain(others) {
-                for kind in answer(&service) {
-                    let answer = Answer { path: 1, vip: service.vip, port: service.port, kind };
-                    self.path.answered(self.now, &answer, &mut self.results);
+        while self.now - began < limit && until != Some(self.results.result()) {
+            let dropped_at = self.drops.then_some(self.now);
+            let questions: Vec<_> = std::iter::from_fn(|| self.host.next(self.now, dropped_at)).collect();
+            self.now += STEP;
+            self.asked += questions.len();
+            for question in questions {
+                let CheckedService { vip, port, .. } = question.service;
+                for kind in answer(&question.service) {
+                    self.host.answered(self.now, &Answer { host: 1, vip, port, kind });
+                }
+                if question.asks_neighbour && self.answers_arp {
+                    self.host.neighbour_answered(self.now);
                 }
             }
-            self.now += STEP;
         }
         self.now - began
     }
@@ -84,9 +100,9 @@ fn dead_process_and_dead_host_are_noticed_within_a_second() {
         for moment in (0..500).step_by(10).map(ms) {
             let mut simulation = Simulation::new(&[service(80, expected)]);
             simulation.run(2 * SECOND + moment, None, |_| good.to_vec());
-            assert_eq!(simulation.results.sign, CheckResult::Healthy, "{name}");
+            assert_eq!(simulation.results.result(), CheckResult::Healthy, "{name}");
             let took = simulation.run(5 * SECOND, Some(CheckResult::Unhealthy), |_| bad.to_vec());
-            let cause = simulation.results.failure.map(|failure| failure.cause);
+            let cause = simulation.results.failure().map(|failure| failure.cause);
             assert_eq!(cause, Some(if bad == SILENT { DownCause::Silent } else { DownCause::Refusing }), "{name}");
             let seen = seen.get_or_insert(took..took);
             (seen.start, seen.end) = (seen.start.min(took), seen.end.max(took));
@@ -105,62 +121,59 @@ fn lost_packets_do_no_harm() {
         asked.set(asked.get() + 1);
         if asked.get() % 3 == 0 { ACCEPTS.to_vec() } else { SILENT.to_vec() }
     });
-    assert_eq!(simulation.results.sign, CheckResult::Healthy);
+    assert_eq!(simulation.results.result(), CheckResult::Healthy);
 }
 
 #[test]
-fn every_service_must_answer() {
-    let services = [80, 443, 8080].map(|port| service(port, Expected::Connection));
-    let mut simulation = Simulation::new(&services);
-    let all_but = |closed: u16| {
-        move |service: &CheckedService| if service.port == closed { REFUSES.to_vec() } else { ACCEPTS.to_vec() }
-    };
-    simulation.run(3 * SECOND, None, all_but(0));
-    assert_eq!(simulation.results.sign, CheckResult::Healthy);
-    let took = simulation.run(10 * SECOND, Some(CheckResult::Unhealthy), all_but(443));
-    assert!(took <= 2 * SECOND, "one of three closed ports is found after {took:?}");
-    assert_eq!(
-        simulation.results.failure.as_ref().map(|failure| failure.to_string()).as_deref(),
-        Some("tcp 192.0.2.10:443: connection refused")
-    );
-    simulation.run(60 * SECOND, Some(CheckResult::Healthy), all_but(443));
-    assert_eq!(simulation.results.sign, CheckResult::Unhealthy, "a closed port keeps it out");
-    simulation.run(60 * SECOND, Some(CheckResult::Healthy), all_but(80));
-    assert_eq!(simulation.results.sign, CheckResult::Unhealthy, "so does another one that has closed since");
-    let took = simulation.run(10 * SECOND, Some(CheckResult::Healthy), all_but(0));
-    assert!(took <= 2 * SECOND, "back after {took:?}");
-}
-
-/// A new VIP is often missing on some backends. The other services' connections go on there.
-#[test]
-fn host_with_silent_services_is_not_silent() {
-    let services: Vec<_> = (80..85).map(|port| service(port, Expected::Connection)).collect();
-    let cause = |simulation: &Simulation| simulation.results.failure.as_ref().map(|failure| failure.cause);
-    for missing in (1..5).flat_map(|count| [80..80 + count, 85 - count..85]) {
-        let answers = |missing: Range<u16>| {
-            move |service: &CheckedService| {
-                if missing.contains(&service.port) { SILENT.to_vec() } else { ACCEPTS.to_vec() }
-            }
-        };
+fn each_service_has_its_own_result() {
+    let services: Vec<_> = (80..90).map(|port| service(port, Expected::Connection)).collect();
+    for (failing, answer) in [(83..84, REFUSES), (83..84, SILENT), (80..89, REFUSES), (81..90, SILENT)] {
         let mut simulation = Simulation::new(&services);
-        simulation.run(10 * SECOND, Some(CheckResult::Unhealthy), answers(missing.clone()));
-        // The operator adds the VIPs one by one.
-        for missing in missing.clone().map(|first| first..missing.end) {
-            for step in 0..300 {
-                assert_eq!(cause(&simulation), Some(DownCause::Unwell), "{missing:?} are missing, step {step}");
-                simulation.run(STEP, None, answers(missing.clone()));
-            }
-        }
-        simulation.run(SECOND, None, |_| SILENT.to_vec());
-        assert_eq!(
-            cause(&simulation),
-            Some(DownCause::Silent),
-            "{missing:?} were missing, and the host has died since"
-        );
+        simulation.run(SECOND, None, |_| ACCEPTS.to_vec());
+        simulation.run(2 * SECOND, Some(CheckResult::Unhealthy), |service| {
+            if failing.contains(&service.port) { answer.to_vec() } else { ACCEPTS.to_vec() }
+        });
+        assert_eq!((simulation.results.result(), simulation.closed()), (CheckResult::Healthy, failing.collect()));
+        simulation.run(SECOND, None, |_| ACCEPTS.to_vec());
+        assert_eq!(simulation.closed(), [0; 0]);
     }
-    let mut simulation = Simulation::new(&services);
-    simulation.run(10 * SECOND, Some(CheckResult::Unhealthy), |_| SILENT.to_vec());
-    assert_eq!(cause(&simulation), Some(DownCause::Silent), "a dead host");
+}
+
+#[test]
+fn death_of_a_host_is_noticed_within_a_second_with_any_number_of_services() {
+    for count in [2, 3, 16, 700, 2_300] {
+        let services: Vec<_> = (1..=count).map(|port| service(port, Expected::Connection)).collect();
+        let mut simulation = Simulation::new(&services);
+        simulation.run(20 * SECOND, None, |_| ACCEPTS.to_vec());
+        assert!(simulation.asked <= 20 * 200, "{} checks of {count} services", simulation.asked);
+        let took = simulation.run(20 * SECOND, Some(CheckResult::Unhealthy), |_| SILENT.to_vec());
+        assert!(took < SECOND, "{took:?} with {count} services");
+        assert_eq!(simulation.results.failure().map(|failure| failure.cause), Some(DownCause::Silent));
+        assert_eq!(simulation.closed(), [0; 0], "a service seemed to fail by itself");
+    }
+}
+
+#[test]
+fn no_service_is_closed_by_a_silence_of_the_whole_host() {
+    for steps in (20..200).step_by(5) {
+        let mut simulation = Simulation::new(&[service(7, Expected::OpenUdpPort), service(80, Expected::Connection)]);
+        simulation.run(SECOND, None, |_| ACCEPTS.to_vec());
+        for step in 0..400 {
+            simulation.run(STEP, None, |_| if step < steps { SILENT.to_vec() } else { ACCEPTS.to_vec() });
+            assert_eq!(simulation.closed(), [0; 0], "step {step}, silent for {steps}");
+        }
+    }
+}
+
+#[test]
+fn answers_that_this_node_drops_do_not_count() {
+    let mut simulation = Simulation::new(&[service(80, Expected::Connection)]);
+    simulation.run(SECOND, None, |_| ACCEPTS.to_vec());
+    for (drops, result) in [(true, CheckResult::Healthy), (false, CheckResult::Unhealthy)] {
+        simulation.drops = drops;
+        simulation.run(5 * SECOND, None, |_| SILENT.to_vec());
+        assert_eq!(simulation.results.result(), result);
+    }
 }
 
 #[test]
@@ -172,31 +185,25 @@ fn silence_of_what_never_answered_says_nothing_without_an_open_port() {
     ] {
         let mut simulation = Simulation::new(&[service(53, expected)]);
         simulation.run(10 * SECOND, None, |_| SILENT.to_vec());
-        assert_eq!(simulation.results.sign, sign, "{expected:?}");
-        assert_eq!(simulation.results.is_inconclusive, sign == CheckResult::Unknown, "{expected:?}");
+        assert_eq!(simulation.results.result(), sign, "{expected:?}");
+        assert!(!simulation.results.is_pending(), "{expected:?}");
     }
     // Behind a firewall that drops SYNs, the closed UDP port is still seen, and its end too.
     let mut simulation = Simulation::new(&[service(53, Expected::OpenUdpPort)]);
     let refused = [AnswerKind::DatagramRefused];
     simulation.run(5 * SECOND, Some(CheckResult::Unhealthy), |_| refused.to_vec());
-    assert_eq!(simulation.results.sign, CheckResult::Unhealthy);
+    assert_eq!(simulation.results.result(), CheckResult::Unhealthy);
     simulation.run(5 * SECOND, Some(CheckResult::Healthy), |_| SILENT.to_vec());
-    assert_eq!(simulation.results.sign, CheckResult::Healthy);
+    assert_eq!(simulation.results.result(), CheckResult::Healthy);
 }
 
 #[test]
 fn next_hop_tells_about_a_host_whose_firewall_drops_syns() {
-    let mut simulation = Simulation::new(&[service(53, Expected::OpenUdpPort)]);
-    for (answers, sign) in [(true, CheckResult::Healthy), (false, CheckResult::Unhealthy), (true, CheckResult::Healthy)]
-    {
-        let end = simulation.now + 3 * SECOND;
-        while simulation.now < end {
-            simulation.run(STEP, None, |_| SILENT.to_vec());
-            if answers && simulation.path.needs_neighbour() {
-                simulation.path.neighbour_answered();
-            }
-        }
-        assert_eq!(simulation.results.sign, sign);
+    let mut simulation = Simulation::of(HostCheck::new(TIMING, true), &[service(53, Expected::OpenUdpPort)]);
+    for (answers, sign) in [(false, CheckResult::Unhealthy), (true, CheckResult::Healthy)].repeat(2) {
+        simulation.answers_arp = answers;
+        simulation.run(3 * SECOND, None, |_| SILENT.to_vec());
+        assert_eq!(simulation.results.result(), sign);
     }
 }
 
@@ -234,7 +241,7 @@ fn answers_are_recognised() {
             tcp[13] = flags;
             back(&syn, protocol::TCP, &tcp)
         };
-        let answer = |kind| Some(Answer { path: 4711, vip, port: 80, kind });
+        let answer = |kind| Some(Answer { host: 4711, vip, port: 80, kind });
         let next = sequence.wrapping_add(1);
         assert_eq!(read(&reply(0x12, next), SECRET), answer(AnswerKind::Accepted));
         assert_eq!(read(&reply(0x14, next), SECRET), answer(AnswerKind::Refused));

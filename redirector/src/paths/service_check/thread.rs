@@ -1,8 +1,7 @@
-//! The thread that sends the checks of all paths and reads the answers.
+//! The thread that sends the checks of all hosts and reads the answers.
 
-use std::cmp::Reverse;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::{self, Read as _};
 use std::net::IpAddr;
 use std::path::{Path as FilePath, PathBuf};
@@ -15,9 +14,9 @@ use aya::maps::{Array, MapData};
 use redirector_ebpf::tables::path::{RESOLVED, kind};
 use socket2::Socket;
 
+use super::host_check::{HostCheck, HostResults, Question, new_results};
 use super::packet::{self, AnswerKind, Request, Secret};
-use super::path_check::PathCheck;
-use super::{CheckedService, Expected, ServiceChecks};
+use super::{CheckedHost, CheckedService, Expected, ServiceChecks, ServiceResults};
 use crate::config::ServiceCheckTiming;
 use crate::dataplane::address::ip;
 use crate::dataplane::flows::now;
@@ -25,13 +24,17 @@ use crate::dataplane::maps::{self, MapsError};
 use crate::liveness::frame::{FrameAddresses, octets};
 use crate::liveness::{PacketSocket, sleep_until};
 use crate::paths::answers::{self, Ports};
-use crate::paths::probes::{ProbeResults, ProbeStateMachine, clock};
+use crate::paths::probes::clock;
 use crate::paths::reserved_port::{BLOCK, ReservedPorts};
 use crate::vip::announce;
 use crate::vip::segment::Segment;
 
 /// How often the thread sends and reads. A fixed pace costs less than waking up for each answer.
 const ROUND: Duration = Duration::from_millis(50);
+
+/// Most checks in one round, and most of them for one host. This leaves room for repeated checks.
+const ROUND_CHECKS_MAX: usize = 400;
+const HOST_CHECKS_MAX: usize = 64;
 
 /// Greatest length of an answer that is read: an ICMP error quotes the headers of the request.
 const ANSWER_MAX: usize = 160;
@@ -50,7 +53,7 @@ pub enum StartError {
 /// All service checks of this node. Dropping it ends the thread.
 pub struct ServiceChecker {
     directory: PathBuf,
-    checks: BTreeMap<u16, (ServiceChecks, Arc<ProbeResults>)>,
+    checks: Plan,
     thread: Option<Running>,
 }
 
@@ -66,30 +69,32 @@ struct Shared {
     stop: AtomicBool,
 }
 
-type Plan = BTreeMap<u16, (ServiceChecks, Arc<ProbeResults>)>;
+type Plan = HashMap<CheckedHost, HostResults>;
 
 impl ServiceChecker {
     /// Creates a checker without checks. `directory` has the pinned maps.
     pub fn new(directory: &FilePath) -> Self {
-        Self { directory: directory.to_owned(), checks: BTreeMap::new(), thread: None }
+        Self { directory: directory.to_owned(), checks: Plan::new(), thread: None }
     }
 
     /// Replaces the checks, which are given by path id. Checks that stay the same keep their results.
     ///
     /// # Errors
     /// [`StartError`], with the first checks.
-    pub fn configure(
+    pub fn configure<'a>(
         &mut self,
-        checks: BTreeMap<u16, ServiceChecks>,
-    ) -> Result<BTreeMap<u16, Arc<ProbeResults>>, StartError> {
-        let mut before = std::mem::take(&mut self.checks);
-        for (path, checks) in checks {
-            let kept = before.remove(&path).filter(|(known, _)| *known == checks).map(|(_, results)| results);
-            let results = kept.unwrap_or_else(|| {
-                let rules = PathCheck::rules(checks.services.len(), checks.timing);
-                Arc::new(ProbeResults::new("service", ProbeStateMachine::new(rules, clock(), 0)))
-            });
-            self.checks.insert(path, (checks, results));
+        checks: impl Iterator<Item = (u16, &'a ServiceChecks)>,
+    ) -> Result<BTreeMap<u16, ServiceResults>, StartError> {
+        let (before, now, mut paths) = (std::mem::take(&mut self.checks), clock(), BTreeMap::new());
+        for (path, ServiceChecks { host, services }) in checks {
+            let (known, shared) = (before.get(host), self.checks.entry(host.clone()).or_default());
+            let mut results = Vec::new();
+            for (id, service) in services {
+                let kept = known.and_then(|known| known.get(service)).cloned();
+                let new = || kept.unwrap_or_else(|| new_results(host.timing, now));
+                results.push((*id, shared.entry(*service).or_insert_with(new).clone()));
+            }
+            paths.insert(path, ServiceResults(results));
         }
         if self.thread.is_none() && !self.checks.is_empty() {
             self.thread = Some(Running::start(&self.directory)?);
@@ -97,7 +102,7 @@ impl ServiceChecker {
         if let Some(running) = &self.thread {
             *running.shared.plan.lock().unwrap_or_else(PoisonError::into_inner) = Some(self.checks.clone());
         }
-        Ok(self.checks.iter().map(|(path, (_, results))| (*path, results.clone())).collect())
+        Ok(paths)
     }
 }
 
@@ -116,8 +121,9 @@ impl Running {
             answers: answers::sockets(Ports { value: secret.first_port, mask: !(BLOCK - 1) }, ANSWER_MAX as u32)?,
             interfaces: BTreeMap::new(),
             segments: BTreeMap::new(),
-            paths: BTreeMap::new(),
-            schedule: BinaryHeap::new(),
+            hosts: BTreeMap::new(),
+            first_host: 0,
+            dropped_at: None,
         };
         let handle = thread::Builder::new().name("service-checks".to_owned()).spawn(move || work.run())?;
         Ok(Self { shared, handle: Some(handle) })
@@ -155,11 +161,10 @@ impl Frames {
     }
 }
 
-/// A path and the state of its checks.
-struct CheckedPath {
-    checks: ServiceChecks,
-    results: Arc<ProbeResults>,
-    state: PathCheck,
+/// A host and the state of its checks.
+struct Host {
+    checks: CheckedHost,
+    state: HostCheck,
     mac: [u8; 6],
 }
 
@@ -172,9 +177,12 @@ struct Work {
     interfaces: Interfaces,
     /// The interfaces on which next hops are asked by ARP or neighbour discovery.
     segments: BTreeMap<u32, Segment>,
-    paths: BTreeMap<u16, CheckedPath>,
-    /// When to look at each path next, or earlier. It is not necessary to look at all of them in each round.
-    schedule: BinaryHeap<Reverse<(Duration, u16)>>,
+    /// By the id in their packets.
+    hosts: BTreeMap<u16, Host>,
+    /// The host with which the next round begins.
+    first_host: u16,
+    /// When this node last dropped requests or answers.
+    dropped_at: Option<Duration>,
 }
 
 impl Work {
@@ -183,31 +191,30 @@ impl Work {
         while !self.shared.stop.load(Ordering::Relaxed) {
             sleep_until(due);
             self.take_plan();
+            // With the real time, a request would often miss its round by some microseconds.
+            let time = Duration::from_nanos(due).max(clock().saturating_sub(ROUND / 2));
             // First the answers: if this thread was late, they have waited, and must not count as missing.
-            self.read_answers();
-            self.send_requests(Duration::from_nanos(due));
-            due = (due + ROUND.as_nanos() as u64).max(now());
+            self.read_answers(time);
+            self.send_requests(time);
+            due = (time + ROUND).max(clock() + ROUND / 2).as_nanos() as u64;
         }
     }
 
     fn take_plan(&mut self) {
-        let Some(plan) = self.shared.plan.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
-        let mut before = std::mem::take(&mut self.paths);
-        let (now, count) = (clock(), plan.len().max(1) as u32);
-        let least = ServiceCheckTiming::least_interval(plan.len());
-        for (position, (id, (checks, results))) in (0..).zip(plan) {
-            let known = before.remove(&id).filter(|known| Arc::ptr_eq(&known.results, &results));
-            let mut path = known.unwrap_or_else(|| {
-                // Spread over the interval, so that requests do not leave all at once.
-                let due = now + checks.timing.interval.max(least) / count * position;
-                let state = PathCheck::new(&checks.services, checks.timing, due);
-                CheckedPath { checks, results, state, mac: [0; 6] }
-            });
-            path.state.set_least_interval(least);
-            self.open_socket(path.checks.ifindex);
-            self.paths.insert(id, path);
+        let Some(mut plan) = self.shared.plan.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
+        let (now, count) = (clock(), plan.len() as f64);
+        let least = ServiceCheckTiming::least_interval(plan.values().map(HostResults::len).sum());
+        self.hosts.retain(|_, host| plan.contains_key(&host.checks));
+        for host in self.hosts.values_mut() {
+            host.state.configure(plan.remove(&host.checks).unwrap_or_default(), least, 0.0, now);
         }
-        self.schedule = self.paths.iter().map(|(&id, path)| Reverse((path.state.due(), id))).collect();
+        let free: Vec<u16> = (0..=u16::MAX).filter(|id| !self.hosts.contains_key(id)).take(plan.len()).collect();
+        for (position, (id, (checks, services))) in free.into_iter().zip(plan).enumerate() {
+            let mut state = HostCheck::new(checks.timing, is_neighbour(&checks));
+            state.configure(services, least, position as f64 / count, now);
+            self.open_socket(checks.ifindex);
+            self.hosts.insert(id, Host { checks, state, mac: [0; 6] });
+        }
     }
 
     /// Opens a missing socket. They are never closed, since the interfaces are fixed at start and few.
@@ -221,77 +228,77 @@ impl Work {
         }
     }
 
-    fn read_answers(&mut self) {
-        let now = clock();
+    fn read_answers(&mut self, now: Duration) {
         let mut packet = [0; ANSWER_MAX];
-        for socket in 0..self.answers.len() {
-            while let Ok(length) = (&self.answers[socket]).read(&mut packet) {
+        for mut socket in &self.answers {
+            while let Ok(length) = socket.read(&mut packet) {
                 let Some(answer) = packet::read(&packet[..length], self.secret) else { continue };
-                let Some(path) = self.paths.get_mut(&answer.path) else { continue };
-                path.state.answered(now, &answer, &mut path.results.machine());
-                if answer.kind == AnswerKind::Accepted
-                    && let Some(service) = path.state.service(answer.vip, answer.port)
+                let Some(host) = self.hosts.get_mut(&answer.host) else { continue };
+                if let Some(service) = host.state.answered(now, &answer)
+                    && answer.kind == AnswerKind::Accepted
                 {
-                    path.queue(answer.path, Request::Rst, &service, self.secret, &mut self.interfaces);
+                    host.queue(answer.host, Request::Rst, &service, self.secret, &mut self.interfaces);
                 }
+            }
+            if answers::has_dropped(socket) {
+                self.dropped_at = Some(now);
             }
         }
         for (ifindex, segment) in &self.segments {
-            let hosts: BTreeSet<IpAddr> = segment.claimed_addresses().into_iter().collect();
-            let is_there = |path: &&mut CheckedPath| {
-                let ServiceChecks { ifindex: own, next_hop, .. } = &path.checks;
-                own == ifindex && hosts.contains(next_hop) && path.leads_to_neighbour()
-            };
-            self.paths.values_mut().filter(is_there).for_each(|path| path.state.neighbour_answered());
+            let claimed: BTreeSet<IpAddr> = segment.claimed_addresses().into_iter().collect();
+            let is_there =
+                |host: &&mut Host| host.checks.ifindex == *ifindex && claimed.contains(&host.checks.next_hop);
+            self.hosts.values_mut().filter(is_there).for_each(|host| host.state.neighbour_answered(now));
         }
-        self.send_frames();
+        self.send_frames(now);
     }
 
-    /// Sends all requests that are due. `now` is the planned time of this round: with the real one, a request would often
-    /// miss its round by some microseconds.
+    /// Sends the requests that are due. If they are too many, the next round goes on with the other hosts.
     fn send_requests(&mut self, now: Duration) {
-        while let Some(&Reverse((due, id))) = self.schedule.peek()
-            && due <= now
-        {
-            self.schedule.pop();
-            let Some(path) = self.paths.get_mut(&id) else { continue };
-            if let Some(service) = path.state.next(now, &mut path.results.machine()) {
+        let mut sent = 0;
+        for (&id, host) in self.hosts.range_mut(std::mem::take(&mut self.first_host)..) {
+            if sent >= ROUND_CHECKS_MAX {
+                self.first_host = id;
+                break;
+            }
+            let mut next_hop = None;
+            for _ in 0..HOST_CHECKS_MAX {
+                let Some(question) = host.state.next(now, self.dropped_at) else { break };
+                let read = || self.neighbours.get(&host.checks.path.neighbour, 0).unwrap_or(0);
+                let word = *next_hop.get_or_insert_with(read);
+                host.mac = octets(word);
                 // An unresolved next hop gets no frame. Then the check fails, since clients' packets would be lost, too.
-                let word = self.neighbours.get(&path.checks.path.neighbour, 0).unwrap_or(0);
-                path.mac = octets(word);
                 if word & RESOLVED != 0 {
-                    path.send_request(id, &service, self.secret, &mut self.segments, &mut self.interfaces);
-                    for other in path.state.others() {
-                        path.queue(id, Request::Syn, &other, self.secret, &mut self.interfaces);
-                    }
+                    host.send_request(id, &question, self.secret, &mut self.segments, &mut self.interfaces);
+                    sent += 1;
                 }
             }
-            self.schedule.push(Reverse((path.state.due(), id)));
         }
-        self.send_frames();
+        self.send_frames(now);
     }
 
-    fn send_frames(&mut self) {
+    fn send_frames(&mut self, now: Duration) {
         for (socket, frames) in self.interfaces.values_mut().filter(|(_, frames)| frames.count > 0) {
-            // A frame that the kernel does not accept counts as lost.
-            socket.send(&mut frames.buffers[..frames.count]);
+            // If the interface accepts no frame at all, clients' packets would be lost, too.
+            if (1..frames.count).contains(&socket.send(&mut frames.buffers[..frames.count])) {
+                self.dropped_at = Some(now);
+            }
             frames.count = 0;
         }
     }
 }
 
-impl CheckedPath {
-    /// Returns whether the backend itself is the next hop, and answers ARP or ND. The kernel cannot receive these answers
-    /// from a VLAN that it is not in.
-    fn leads_to_neighbour(&self) -> bool {
-        let ServiceChecks { path, next_hop, .. } = &self.checks;
-        path.vlan == 0 && (path.kind == kind::L2 || ip(&path.remote, path.outer_v6 != 0) == *next_hop)
-    }
+/// Returns whether the backend itself is the next hop, and answers ARP or ND. The kernel cannot receive these answers
+/// from a VLAN that it is not in.
+fn is_neighbour(CheckedHost { path, next_hop, .. }: &CheckedHost) -> bool {
+    path.vlan == 0 && (path.kind == kind::L2 || ip(&path.remote, path.outer_v6 != 0) == *next_hop)
+}
 
+impl Host {
     fn send_request(
         &self,
         id: u16,
-        service: &CheckedService,
+        Question { service, asks_neighbour }: &Question,
         secret: Secret,
         segments: &mut BTreeMap<u32, Segment>,
         interfaces: &mut Interfaces,
@@ -300,14 +307,14 @@ impl CheckedPath {
         if service.expected == Expected::OpenUdpPort {
             self.queue(id, Request::Datagram, service, secret, interfaces);
         }
-        if self.state.needs_neighbour() && self.leads_to_neighbour() {
+        if *asks_neighbour {
             self.queue_neighbour_request(segments, interfaces);
         }
     }
 
     /// Asks the next hop whether it is there. Only this host gets the request.
     fn queue_neighbour_request(&self, segments: &mut BTreeMap<u32, Segment>, interfaces: &mut Interfaces) {
-        let ServiceChecks { ifindex, interface, mac, next_hop, .. } = &self.checks;
+        let CheckedHost { ifindex, interface, mac, next_hop, .. } = &self.checks;
         if let Entry::Vacant(missing) = segments.entry(*ifindex) {
             match Segment::open(interface, octets(*mac)) {
                 Ok(segment) => drop(missing.insert(segment)),

@@ -313,6 +313,7 @@ fn follower_does_not_count_drain_time() {
         allowed_members: &welcome,
         removed_members: BTreeSet::new(),
         vips: &vips,
+        service_pools: None,
         times: &times,
     };
     assert!(world.planner.plan(&view, world.now + 60_000).is_empty());

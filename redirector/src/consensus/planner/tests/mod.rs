@@ -72,8 +72,16 @@ impl World {
         let status = self.status();
         let (welcome, vips, times) = (BTreeSet::new(), &self.vips, &self.times);
         let (state, strangers, removed_members) = (&self.state, BTreeMap::new(), self.removed.clone());
-        let view =
-            PlannerInput { state, status: &status, strangers, allowed_members: &welcome, removed_members, vips, times };
+        let view = PlannerInput {
+            state,
+            status: &status,
+            strangers,
+            allowed_members: &welcome,
+            removed_members,
+            vips,
+            service_pools: None,
+            times,
+        };
         let plans = self.planner.plan(&view, self.now);
         for (concern, command) in &plans {
             self.state.apply(self.state.version + 1, command).unwrap();
@@ -289,8 +297,16 @@ fn lost_disk_is_replaced_and_unknown_node_is_not_added() {
             vec![crate::consensus::raft_node::Peer { id, votes: false, matched: Some(status.last), is_heard: true }];
         let (strangers, vips, times) = (BTreeMap::from([(id, &stranger)]), &BTreeMap::new(), &PoolTimers::default());
         let removed_members = BTreeSet::new();
-        let view =
-            PlannerInput { state, status: &status, strangers, allowed_members: &welcome, removed_members, vips, times };
+        let view = PlannerInput {
+            state,
+            status: &status,
+            strangers,
+            allowed_members: &welcome,
+            removed_members,
+            vips,
+            service_pools: None,
+            times,
+        };
         voters::Voters::default().step(&view, 0, 0)
     };
     let mut state = world.state.clone();
