@@ -20,7 +20,7 @@ use super::{HOSTS, MS, SECOND};
 const MAX_COPY_DELAY: u64 = SECOND;
 /// Time limit for flow sync, in ns. After it, a syncing node serves without the missing flows.
 const SYNC_TIMEOUT: u64 = 10 * SECOND;
-/// Longest time without a VIP holder or a serving node after the last disturbance, in ns.
+/// Longest time without a serving node after the last disturbance, in ns.
 const MAX_OUTAGE: u64 = 8 * SECOND;
 
 /// A sent heartbeat.
@@ -61,8 +61,7 @@ pub(crate) struct Checks {
     acknowledged: BTreeMap<u64, String>,
     /// Digest of all events.
     pub digest: u64,
-    unserved_since: Option<u64>,
-    unheld_since: Option<u64>,
+    served_at: u64,
 }
 
 impl Checks {
@@ -136,6 +135,7 @@ impl World {
         }
         if self.now.is_multiple_of(100 * MS) {
             self.check_service_is_up();
+            self.check_vip_is_served();
             if !self.has_faults && !self.recovered && self.has_recovered() {
                 self.recovered = true;
                 self.guarantee();
@@ -341,27 +341,16 @@ impl World {
         self.hosts.iter().filter(|host| host.forwards()).filter(holds).map(|host| host.id).collect()
     }
 
-    /// Checks that a node serves and a node holds the VIP, as long as one node runs.
+    /// Checks that a node serves, as long as one runs.
     fn check_service_is_up(&mut self) {
         let lives = self.hosts.iter().any(Host::is_agent_running);
         let serves = self.hosts.iter().any(|host| host.forwards() && host.is_serving);
-        let holds = !self.holders().is_empty();
         let formed = self.checks.last.0 > 0;
-        let since = self.last_disturbance;
-        let mut check = |holds: bool, place: fn(&mut super::checks::Checks) -> &mut Option<u64>, what: &str| {
-            let now = self.now;
-            let begun = place(&mut self.checks);
-            if holds || !lives || !formed {
-                *begun = None;
-                return;
-            }
-            let begun = (*begun.get_or_insert(now)).max(since);
-            if now - begun > MAX_OUTAGE {
-                self.checks.fail(format_args!("{what} for {} s", MAX_OUTAGE / SECOND));
-            }
-        };
-        check(serves, |checks| &mut checks.unserved_since, "no node has served");
-        check(holds, |checks| &mut checks.unheld_since, "no node has held the VIP");
+        if serves || !lives || !formed {
+            self.checks.served_at = self.now;
+        } else if self.now - self.checks.served_at.max(self.last_disturbance) > MAX_OUTAGE {
+            self.checks.fail(format_args!("no node has served for {} s", MAX_OUTAGE / SECOND));
+        }
     }
 
     /// Returns whether there is one leader, one slot table, and two owners of each slot.

@@ -1,6 +1,7 @@
 //! Random faults of hosts and of the network.
 
 use redirector::consensus::raft_node::Role;
+use redirector_ebpf::tables::path::alive;
 use suite::random::Random;
 
 use super::host::Host;
@@ -40,9 +41,15 @@ pub enum Fault {
     Storm,
     /// All hosts except one fail.
     KillAllButOne,
+    /// The agent of the VIP holder's successor is killed, and the holder fails.
+    KillHolderAndNextAgent,
+    /// The VIP holder's card towards the clients is dead. Its heartbeats go on.
+    DeadCard,
+    /// A node reaches no backend, and its checks have noticed that.
+    CutFromBackends,
 }
 
-const ALL: [Fault; 15] = [
+const ALL: [Fault; 18] = [
     Fault::Kill,
     Fault::KillLeaderAndHolder,
     Fault::KillAgent,
@@ -58,6 +65,9 @@ const ALL: [Fault; 15] = [
     Fault::NonTransitive,
     Fault::Storm,
     Fault::KillAllButOne,
+    Fault::KillHolderAndNextAgent,
+    Fault::DeadCard,
+    Fault::CutFromBackends,
 ];
 
 /// A series of faults, then recovery.
@@ -79,7 +89,7 @@ impl Episode {
         if random.once_in(2) {
             faults.push((20 * MS + random.number() % (2_500 * MS), random.pick(&ALL)));
         }
-        let back = 100 * MS + random.number() % (2_500 * MS);
+        let back = 100 * MS + random.number() % (4_000 * MS);
         Self { faults, back, healed: 100 * MS + random.number() % (1_500 * MS) }
     }
 }
@@ -106,6 +116,20 @@ impl World {
                 let leader = self.hosts.iter().position(leads);
                 for at in [holder, leader].into_iter().flatten() {
                     self.hosts[at].power_off(self.now);
+                }
+            }
+            Fault::KillHolderAndNextAgent => {
+                let plan = self.hosts[at].seen.vips.values().next().cloned().unwrap_or_default();
+                if let [holder, next, ..] = plan[..] {
+                    self.hosts[usize::from(next) - 1].kill_agent();
+                    self.hosts[usize::from(holder) - 1].power_off(self.now);
+                }
+            }
+            Fault::DeadCard => self.segment.dead_card = self.segment.dead_card.or(self.holders().first().copied()),
+            Fault::CutFromBackends => {
+                if let Some(plane) = &mut self.hosts[at].plane {
+                    let memory = &mut plane.tables.memory;
+                    memory.paths_off = memory.desired.paths.keys().map(|path| (*path, alive::OFF)).collect();
                 }
             }
             Fault::KillAgent => self.hosts[at].kill_agent(),
@@ -159,9 +183,11 @@ impl World {
 
     pub(super) fn heal(&mut self) {
         self.network.heal();
+        self.segment.dead_card = None;
         for at in 0..self.hosts.len() {
             let host = &mut self.hosts[at];
             host.disk.set_full(false);
+            host.plane.iter_mut().for_each(|plane| plane.tables.memory.paths_off.clear());
             (host.paused, host.agent_paused) = (false, false);
             let waiting = std::mem::take(&mut host.waiting);
             let id = host.id;

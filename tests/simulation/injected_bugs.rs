@@ -21,11 +21,13 @@ pub enum InjectedBug {
     SameIncarnation,
     /// A change is acknowledged before it is committed.
     EarlyAcknowledgement,
+    /// No node checks whether the VIP holder answers.
+    UnwatchedHolder,
 }
 
 impl InjectedBug {
     /// All bugs.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::ForgetfulDisk,
         Self::EarlyDelivery,
         Self::StaleSlots,
@@ -33,5 +35,6 @@ impl InjectedBug {
         Self::LostCopies,
         Self::SameIncarnation,
         Self::EarlyAcknowledgement,
+        Self::UnwatchedHolder,
     ];
 }

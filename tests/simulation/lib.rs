@@ -21,6 +21,7 @@ pub mod fault;
 pub mod host;
 pub mod injected_bugs;
 pub mod network;
+mod segment;
 mod split_brain;
 mod traffic;
 mod workload;

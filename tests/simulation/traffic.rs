@@ -49,6 +49,10 @@ impl World {
             };
             let done = plane.run(&frame, time);
             match done.reason {
+                Reason::Served if !plane.tables.memory.paths_off.is_empty() => {
+                    self.summary.lost += 1;
+                    return self.check_detour(&visited);
+                }
                 Reason::Served => {
                     let backend = plane.backend(done.context.backend).unwrap_or_default().to_owned();
                     self.check_route(connection, &visited);
@@ -79,6 +83,14 @@ impl World {
         }
     }
 
+    /// Checks that a node without a path to the backend sends the packets of clients on a detour, if all peers are well.
+    fn check_detour(&mut self, visited: &[u8]) {
+        let is_only_fault = self.hosts.iter().all(Host::is_agent_running) && self.has_recovered();
+        if is_only_fault && visited.len() == 1 {
+            self.checks.fail(format_args!("n{} sent a packet over a dead path", visited[0]));
+        }
+    }
+
     /// Records when the flow became assured at the node that served it.
     pub(super) fn record_assured_flow(&mut self, connection: usize, node: u8) {
         let connection = &self.connections[connection];
@@ -91,13 +103,15 @@ impl World {
         }
     }
 
-    /// Checks that a packet is forwarded at most twice, and never back to a node.
+    /// Checks that a packet is forwarded at most twice, and back to a node only on a detour.
     pub(super) fn check_route(&mut self, connection: usize, visited: &[u8]) {
         let visits_node_twice = (1..visited.len()).any(|at| visited[..at].contains(&visited[at]));
         for node in visited {
             self.checks.mix(u64::from(*node) << 24 | connection as u64);
         }
-        if visited.len() > 3 || visits_node_twice {
+        let mut planes = visited.iter().filter_map(|node| self.hosts[usize::from(*node) - 1].plane.as_ref());
+        let has_detour = planes.any(|plane| !plane.tables.memory.paths_off.is_empty());
+        if visited.len() > 3 || visits_node_twice && !has_detour {
             self.checks.fail(format_args!("a packet took the route {visited:?}"));
         }
     }

@@ -17,6 +17,7 @@ use super::fault::Episode;
 use super::host::Host;
 use super::injected_bugs::InjectedBug;
 use super::network::{Content, Network};
+use super::segment::Segment;
 use super::workload::{self, Connection, configuration};
 use super::{Failure, HOSTS, MS, SECOND, Summary, VIP};
 
@@ -40,6 +41,7 @@ pub(crate) struct World {
     pub(super) random: Random,
     pub(super) hosts: Vec<Host>,
     pub(super) network: Network,
+    pub(super) segment: Segment,
     pub(super) connections: Vec<Connection>,
     pub(super) checks: Checks,
     pub(super) changes: BTreeMap<u64, Change>,
@@ -78,6 +80,7 @@ impl World {
             random,
             hosts,
             network: Network::default(),
+            segment: Segment::default(),
             connections: Vec::new(),
             checks: Checks::default(),
             changes: BTreeMap::new(),
@@ -344,20 +347,8 @@ impl World {
                 AgentOutput::SendFlows { to, sequence, bytes } => {
                     self.network.send(id, to, Content::Batch(sequence, bytes), now, &mut self.random);
                 }
-                AgentOutput::Probe(vip) => {
-                    let answers = |host: &Host| {
-                        let holds = |plane: &super::data_plane::Plane| plane.tables.memory.held.contains_key(&vip);
-                        let reached = self.network.is_open(id, host.id) && self.network.is_open(host.id, id);
-                        host.id != id && host.forwards() && reached && host.plane.as_ref().is_some_and(holds)
-                    };
-                    if self.hosts.iter().any(answers) {
-                        let host = &mut self.hosts[at];
-                        if let (Some(plane), Some(agent)) = (&mut host.plane, &mut host.agent) {
-                            agent.handle_arp_reply(plane, vip, time);
-                        }
-                    }
-                }
-                AgentOutput::Announce(vip) => self.log(format_args!("n{id} announces {vip}")),
+                AgentOutput::Probe(vip) => self.probe(at, vip),
+                AgentOutput::Announce(vip) => self.announce(at, vip),
                 AgentOutput::ProposalResult(change, answer) => self.handle_proposal_result(at, change, answer),
             }
         }

@@ -29,7 +29,7 @@ mod schedule;
 pub(crate) mod segment;
 pub mod state_machine;
 mod thread;
-mod watch;
+pub mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

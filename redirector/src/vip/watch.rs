@@ -16,16 +16,16 @@ const BATCH: usize = 25;
 
 /// The result of a round.
 #[derive(Debug, Default)]
-pub(super) struct Round {
+pub struct Round {
     /// VIPs to probe for now.
-    pub(super) probes: Vec<IpAddr>,
+    pub probes: Vec<IpAddr>,
     /// VIPs for which no node answers.
-    pub(super) silent: Vec<IpAddr>,
+    pub silent: Vec<IpAddr>,
 }
 
 /// The open probes of a node.
 #[derive(Debug)]
-pub(super) struct HolderWatch {
+pub struct HolderWatch {
     /// Number of probes since the last answer.
     unanswered: BTreeMap<IpAddr, u8>,
     /// Position of the next VIP to ask for.
@@ -34,22 +34,23 @@ pub(super) struct HolderWatch {
 }
 
 impl HolderWatch {
-    pub(super) fn new(now: Instant) -> Self {
+    /// Creates a watch without open probes.
+    pub fn new(now: Instant) -> Self {
         Self { unanswered: BTreeMap::new(), turn: 0, due: now }
     }
 
     /// Returns when the next round is due.
-    pub(super) fn due(&self) -> Instant {
+    pub fn due(&self) -> Instant {
         self.due
     }
 
     /// Forgets the open probes of a VIP: a node has answered, or they could not be sent.
-    pub(super) fn forget(&mut self, vip: IpAddr) {
+    pub fn forget(&mut self, vip: IpAddr) {
         self.unanswered.remove(&vip);
     }
 
     /// Runs a round for the VIPs that this node watches now.
-    pub(super) fn run_round(&mut self, watched: &BTreeSet<IpAddr>, now: Instant) -> Round {
+    pub fn run_round(&mut self, watched: &BTreeSet<IpAddr>, now: Instant) -> Round {
         self.due = now + INTERVAL;
         self.unanswered.retain(|vip, _| watched.contains(vip));
         let further = if self.unanswered.values().any(|probes| *probes > 1) { BATCH } else { 1 };

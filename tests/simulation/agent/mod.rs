@@ -31,6 +31,7 @@ use redirector::replication::sender::{self as copying, SendLimits};
 use redirector::replication::store::Mapped;
 use redirector::vip::plan;
 use redirector::vip::state_machine as vip;
+use redirector::vip::watch::HolderWatch;
 use redirector_ebpf::packet::headers::Mac;
 use suite::node;
 use suite::random::Random;
@@ -81,6 +82,7 @@ pub struct Agent {
     scheduler: HeartbeatScheduler,
     replication: FlowReplication,
     vips: vip::VipStateMachine,
+    watch: HolderWatch,
     vip_view: vip::ClusterLiveness,
     /// Base for state machines that use [`Instant`].
     origin: Instant,
@@ -215,6 +217,7 @@ impl Agent {
             scheduler,
             replication,
             vips,
+            watch: HolderWatch::new(origin),
             vip_view,
             origin,
             due,
@@ -290,6 +293,14 @@ impl Agent {
             self.due.pulse = now + AGENT_TICK;
             self.update_peers(plane, now);
         }
+        if self.watch.due() <= self.instant(now) && self.replication.bug != InjectedBug::UnwatchedHolder {
+            let round = self.watch.run_round(&self.vips.watched(), self.instant(now));
+            self.outputs.extend(round.probes.into_iter().map(AgentOutput::Probe));
+            for vip in round.silent {
+                let actions = self.vips.handle_silence(vip, self.instant(now));
+                self.hold(plane, actions);
+            }
+        }
         if self.vips.due().is_some_and(|due| due <= self.instant(now)) {
             let actions = self.vips.handle_time(self.instant(now));
             self.hold(plane, actions);
@@ -356,8 +367,9 @@ impl Agent {
         }
     }
 
-    /// Handles an ARP reply of another VIP holder.
+    /// Handles an ARP reply or announcement of another VIP holder.
     pub fn handle_arp_reply(&mut self, plane: &mut Plane, vip: IpAddr, now: u64) {
+        self.watch.forget(vip);
         let actions = self.vips.handle_answer(vip, self.instant(now));
         self.hold(plane, actions);
     }

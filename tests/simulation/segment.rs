@@ -1,0 +1,74 @@
+//! The segment of the VIP: ARP between the nodes, the address that clients have, and the invariant that it works.
+
+use std::net::IpAddr;
+
+use super::SECOND;
+use super::host::Host;
+use super::world::World;
+
+/// Longest time without service after the last disturbance, in ns.
+const MAX_OUTAGE: u64 = 2 * SECOND;
+
+/// The state of the segment.
+#[derive(Default)]
+pub(crate) struct Segment {
+    /// The node whose card in this segment is dead. Its heartbeats use another one.
+    pub dead_card: Option<u8>,
+    /// The node that clients send to: the last one whose announcement they got.
+    announcer: Option<u8>,
+    /// When the VIP was last served, or could not be.
+    served_at: u64,
+}
+
+impl World {
+    fn is_on_segment(&self, host: &Host) -> bool {
+        host.forwards() && self.segment.dead_card != Some(host.id)
+    }
+
+    fn hears(&self, from: usize, to: usize) -> bool {
+        let (from, to) = (&self.hosts[from], &self.hosts[to]);
+        from.id != to.id && self.is_on_segment(from) && self.is_on_segment(to) && self.network.is_open(from.id, to.id)
+    }
+
+    /// Sends an ARP probe of a host, which gets the answer at once.
+    pub(super) fn probe(&mut self, at: usize, vip: IpAddr) {
+        let mut holders = self.holders().into_iter().map(|id| usize::from(id) - 1);
+        if holders.any(|holder| self.hears(at, holder) && self.hears(holder, at)) {
+            self.deliver_claim(at, vip);
+        }
+    }
+
+    /// Sends an announcement of a host to the clients and the other hosts.
+    pub(super) fn announce(&mut self, at: usize, vip: IpAddr) {
+        self.log(format_args!("n{} announces {vip}", at + 1));
+        if self.is_on_segment(&self.hosts[at]) {
+            self.segment.announcer = Some(self.hosts[at].id);
+        }
+        for other in 0..self.hosts.len() {
+            if self.hears(at, other) {
+                self.deliver_claim(other, vip);
+            }
+        }
+    }
+
+    fn deliver_claim(&mut self, at: usize, vip: IpAddr) {
+        let host = &mut self.hosts[at];
+        let (time, is_running) = (host.time(self.now), host.is_agent_running());
+        if let (Some(plane), Some(agent), true) = (&mut host.plane, &mut host.agent, is_running) {
+            agent.handle_arp_reply(plane, vip, time);
+        }
+    }
+
+    /// Checks that a VIP which can be served is served: a node answers ARP, and clients send to a live node.
+    pub(super) fn check_vip_is_served(&mut self) {
+        let works = |id: u8| self.is_on_segment(&self.hosts[usize::from(id) - 1]);
+        let can_be_served = self.hosts.iter().any(|host| host.is_agent_running() && host.is_serving && works(host.id));
+        let is_served = self.holders().into_iter().any(works) && self.segment.announcer.is_some_and(works);
+        if is_served || !can_be_served {
+            self.segment.served_at = self.now;
+        } else if self.now - self.segment.served_at.max(self.last_disturbance) > MAX_OUTAGE {
+            let (announcer, status) = (self.segment.announcer, self.cluster_status());
+            self.checks.fail(format_args!("the VIP is not served: clients send to {announcer:?}\n{status}"));
+        }
+    }
+}
