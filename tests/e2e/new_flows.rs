@@ -8,7 +8,6 @@ use std::{fs, thread};
 
 use anyhow::{Result, ensure};
 use xtask::lab::{Config, Fabric, Json, Lab, Pool, Role, Service, Topology, VIPS4, VIPS6, Vip, vip4};
-use xtask::step;
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, Load, Stream, ask, fetch};
 
 use crate::agent::restart_all_agents;
@@ -106,12 +105,6 @@ fn dead_udp_backend_stays_out_when_agents_restart() -> Result<()> {
     Ok(())
 }
 
-/// Lets a backend refuse packets that match.
-fn close(cluster: &Cluster, backend: &str, packets: &str) -> Result<()> {
-    let chain = "add table inet wall; add chain inet wall in { type filter hook input priority 0; }";
-    step::run(cluster.lab.host(backend)?.command("nft").arg(format!("{chain}; add rule inet wall in {packets}")))
-}
-
 const WEB: &str = "tcp dport 80 reject with tcp reset";
 
 #[test]
@@ -120,10 +113,10 @@ fn closed_service_does_not_touch_another_of_its_pool() -> Result<()> {
     let cluster = Cluster::up(&topology, all_service_kinds(&topology, &["l2"]))?;
     let calls = cluster.lab.client().run(|| Stream::new(200, &cluster.config.targets(ECHO_PORT), 48).start())??;
     for (closed, open) in [("b1", &["b2", "b3"][..]), ("b2", &["b3"])] {
-        close(&cluster, closed, WEB)?;
+        cluster.lab.refuse(closed, WEB)?;
         wait_for_port(&cluster, HTTP_PORT, open)?;
     }
-    close(&cluster, "b3", WEB)?;
+    cluster.lab.refuse("b3", WEB)?;
     wait_for_state(&cluster, "b3", "partial")?;
     wait_for_port(&cluster, ECHO_PORT, &["b1", "b2", "b3"])?;
     let calls = calls.finish()?;
@@ -141,7 +134,7 @@ fn backup_serves_only_the_closed_service() -> Result<()> {
     let mut idle = Idle::open(&cluster, &cluster.config.targets(HTTP_PORT), 100)?;
     let calls = cluster.lab.client().run(|| Stream::new(200, &cluster.config.targets(ECHO_PORT), 24).start())??;
     for (closed, open) in [("b1", "b2"), ("b2", "b3")] {
-        close(&cluster, closed, "udp dport 7 reject")?;
+        cluster.lab.refuse(closed, "udp dport 7 reject")?;
         wait_for_port(&cluster, ECHO_PORT, &[open])?;
         wait_until("all calls go on", || Ok(calls.silence() < TRY))?;
     }

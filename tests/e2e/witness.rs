@@ -1,44 +1,16 @@
 //! Two nodes and a witness: if any one of them fails, configuration changes still work, and `get nodes` shows the right
 //! state.
 
-use std::fs;
-use std::process::Command;
-
 use anyhow::{Context, Result, ensure};
-use xtask::lab::{Config, Json, Topology, binary};
+use xtask::lab::{Config, Json, Lab, Topology};
 
 use crate::consensus::{committed_state, nodes, slot_tables_match};
 use crate::disk::{apply_change, consensus_status, have_applied_config};
-use crate::harness::{Cluster, all_service_kinds, output_text, wait_until};
+use crate::harness::{Cluster, all_service_kinds, wait_until};
 use crate::node_failures::{Traffic, ensure_unbroken};
 
-/// Host of the witness. It has no data plane.
-const HOST: &str = "c1";
+const HOST: &str = Lab::WITNESS_HOST;
 const ID: u8 = 9;
-
-/// Writes the witness's certificate and configuration. The configuration is that of a node with another `[node]`
-/// section.
-fn create_witness_files(cluster: &Cluster) -> Result<()> {
-    let pki = cluster.lab.directory().join("pki");
-    // `Lab::redirector` adds `--config`, which `pki issue` does not accept.
-    let issue = format!("redirector pki issue --node {ID} --dir {}", pki.display());
-    let issued = Command::new(binary()?).args(issue.split(' ').skip(1)).output()?;
-    ensure!(issued.status.success(), "{}", output_text(&issued));
-    let file = fs::read_to_string(cluster.lab.config_file("n1"))?;
-    let own = cluster.lab.config_file(HOST);
-    let directory = own.parent().context("a directory")?;
-    fs::create_dir_all(directory.join("data"))?;
-    let (node, rest) = file.split_once("[cluster]").context("a [cluster]")?;
-    let home = |name: &str| cluster.lab.config_file(name).parent().map(|path| path.display().to_string());
-    let (theirs, ours) = (home("n1").context("a directory")?, home(HOST).context("a directory")?);
-    let node = node.replace("id = 1", &format!("id = {ID}")).replace("\"n1\"", "\"w9\"").replace(&theirs, &ours);
-    let rest = rest.replacen("node-1.crt", "node-9.crt", 1).replacen("node-1.key", "node-9.key", 1);
-    Ok(fs::write(own, format!("{node}[cluster]{rest}"))?)
-}
-
-fn start_witness(cluster: &Cluster) -> Result<()> {
-    cluster.lab.spawn(HOST, "agent", cluster.lab.redirector(HOST, &["witness"])?).map(drop)
-}
 
 fn witness(cluster: &Cluster, by: &str) -> Result<Json> {
     let all = nodes(cluster, by)?;
@@ -65,16 +37,15 @@ fn is_whole(cluster: &Cluster) -> Result<bool> {
 #[test]
 fn cluster_with_witness_survives_any_single_failure() -> Result<()> {
     let topology = Topology { nodes: 2, ..Topology::for_test("witness") };
-    let more = format!("[[witness]]\nid = {ID}\naddress = \"10.77.3.1\"\n");
     let config = all_service_kinds(&topology, &["l2", "ipip"]).with_holders();
-    let mut cluster = Cluster::without_agents(&topology, Config { down_after: Some("2s".into()), more, ..config })?;
+    let mut cluster =
+        Cluster::without_agents(&topology, Config { down_after: Some("2s".into()), has_witness: true, ..config })?;
     cluster.lab.route_vips_on_link()?;
-    create_witness_files(&cluster)?;
     let rejected = cluster.run_err(HOST, &["run"])?;
     ensure!(rejected.contains("redirector witness"), "{rejected}");
     let rejected = cluster.run_err("n1", &["witness"])?;
     ensure!(rejected.contains("redirector run"), "{rejected}");
-    start_witness(&cluster)?;
+    cluster.lab.start_witness()?;
     cluster.lab.start_agents()?;
     wait_until("the witness votes", || Ok(witness(&cluster, "n1")?["cluster_state"]["raft_role"] == "voter"))?;
     wait_until("all members are present", || is_whole(&cluster))?;
@@ -123,7 +94,7 @@ fn cluster_with_witness_survives_any_single_failure() -> Result<()> {
     ensure_output_contains(&cluster, "n1", "not redundant for changes")?;
     let status = apply_change(&mut cluster, "n1", seconds)?;
     ensure!(status.contains("durable on 2 of 3"), "{status}");
-    start_witness(&cluster)?;
+    cluster.lab.start_witness()?;
     wait_until("the witness is back", || is_whole(&cluster))?;
     wait_until("the witness has the whole log", || {
         Ok(consensus_status(&cluster, HOST)?["last_index"] == consensus_status(&cluster, "n1")?["last_index"]

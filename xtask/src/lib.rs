@@ -3,6 +3,7 @@
 pub mod bench;
 pub mod budget;
 pub mod cards;
+pub mod chaos;
 pub mod demo;
 pub mod ebpf;
 pub mod kernel;

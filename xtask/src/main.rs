@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Parser;
-use xtask::{bench, demo, lab, setup, sim, test, traffic};
+use xtask::{bench, chaos, demo, lab, setup, sim, test, traffic};
 
 /// Development of Redirector.
 #[derive(Parser)]
@@ -23,6 +23,8 @@ enum Command {
     Bench(bench::Args),
     /// Simulate five nodes with virtual time and random faults. Prints how to replay a failed seed.
     Sim(sim::Args),
+    /// Inject random faults into real clusters, and check what clients see. Prints how to replay a failure.
+    Chaos(chaos::Args),
     /// Run a cluster in network namespaces: up, down, exec, status, fault, heal.
     Lab(lab::Args),
     /// Start a cluster, send requests, and show their routes. Installs tools and builds first.
@@ -39,6 +41,7 @@ fn main() -> ExitCode {
         Command::Test(args) => test::command(&args),
         Command::Bench(args) => bench::command(args),
         Command::Sim(args) => sim::command(&args),
+        Command::Chaos(args) => chaos::command(&args),
         Command::Lab(args) => lab::command(args),
         Command::Demo(args) => demo::command(args),
         Command::Serve(args) => traffic::serve(args),

@@ -8,7 +8,7 @@ use std::{env, fs, thread};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::config::{CLUSTER, PKI};
+use super::config::{CLUSTER, PKI, WITNESS};
 use super::{Config, Json, Lab, Process, Role, Vip};
 use crate::step;
 
@@ -24,9 +24,17 @@ const POLL: Duration = Duration::from_millis(20);
 const PRELOAD: &str = "preload";
 
 impl Lab {
+    /// The host of the witness. It has no data plane.
+    pub const WITNESS_HOST: &str = "c1";
+
     /// Writes the configuration of every node and backend, and puts the VIPs on the backends' `lo`.
     pub fn configure(&self, config: &Config) -> Result<()> {
-        self.create_certificates()?;
+        self.create_certificates(config)?;
+        if config.has_witness {
+            let file = config.file(&self.topology, &self.directory, WITNESS)?;
+            let file = file.replace(&format!("/n{WITNESS}/"), &format!("/{}/", Self::WITNESS_HOST));
+            self.write_config(Self::WITNESS_HOST, &file)?;
+        }
         for node in 1..=self.topology.nodes {
             let file = config.file(&self.topology, &self.directory, node)?;
             self.write_config(&Role::Node(node).name(self.topology.fabric), &file)?;
@@ -51,7 +59,7 @@ impl Lab {
     }
 
     /// Creates the certificates with which the agents authenticate each other, unless they exist.
-    fn create_certificates(&self) -> Result<()> {
+    fn create_certificates(&self, config: &Config) -> Result<()> {
         let directory = self.directory.join(PKI);
         if directory.exists() {
             return Ok(());
@@ -63,7 +71,9 @@ impl Lab {
             step::read(&mut command).map(drop)
         };
         pki("init", "--cluster", CLUSTER)?;
-        (1..=self.topology.nodes).try_for_each(|node| pki("issue", "--node", u32::from(node)))
+        (1..=self.topology.nodes)
+            .chain(config.has_witness.then_some(WITNESS))
+            .try_for_each(|node| pki("issue", "--node", u32::from(node)))
     }
 
     fn write_config(&self, host: &str, text: &str) -> Result<()> {
@@ -170,6 +180,11 @@ impl Lab {
         let agent = self.spawn_agent(node)?;
         self.wait_until_ready(node, &agent, &[])?;
         Ok(agent)
+    }
+
+    /// Starts the witness, labelled as the agent of its host.
+    pub fn start_witness(&self) -> Result<()> {
+        self.spawn(Self::WITNESS_HOST, "agent", self.redirector(Self::WITNESS_HOST, &["witness"])?).map(drop)
     }
 
     /// Starts the decapsulator of every backend, labelled `BACKEND-decap`, and waits until its program is attached.

@@ -12,6 +12,9 @@ use crate::traffic::{ECHO_PORT, HTTP_PORT};
 
 pub(super) const CLUSTER: u32 = 7;
 
+/// Id of the witness.
+pub(super) const WITNESS: u8 = 9;
+
 const PATH_KEY: &str = "f0f1f2f3f4f5f6f7f8f9fafbfcfdfeff";
 
 /// Directory of the nodes' certificates, below the lab's directory.
@@ -33,6 +36,9 @@ pub struct Config {
     pub unreplicated: bool,
     #[serde(skip)]
     pub path_heartbeat_key: bool,
+    /// Whether the client's host is a witness too.
+    #[serde(skip)]
+    pub has_witness: bool,
     /// Fabrics that connect the nodes in addition to the shared segment.
     #[serde(skip)]
     pub links: Vec<Between>,
@@ -307,6 +313,9 @@ private_key = "{lab}/{PKI}/node-{node}.key"
                 let (address, interface) = (Role::Node(id).addresses_on(*between)[0], between.interface());
                 text += &format!("\n[[member.link]]\naddress = \"{address}\"\ninterface = \"{interface}\"\n");
             }
+        }
+        if self.has_witness {
+            text += &format!("\n[[witness]]\nid = {WITNESS}\naddress = \"{}\"\n", Role::Client.v4());
         }
         let shared =
             toml::to_string(self).with_context(|| format!("cannot write the configuration of {name} as TOML"))?;

@@ -52,10 +52,19 @@ impl Lab {
         }
         nft(self, &lines)
     }
+
+    /// Adds a rule of nftables to the input of a backend, until [`Lab::heal`].
+    pub fn refuse(&self, backend: &str, rule: &str) -> Result<()> {
+        let chain = format!("add chain inet {CUTS} in {{ type filter hook input priority 0; }}");
+        let lines = format!("add table inet {CUTS}\n{chain}\nadd rule inet {CUTS} in {rule}");
+        self.host(backend)?.feed("nft", "nftables", &["-f", "-"], &lines)
+    }
 }
 
 pub(super) fn end_partitions(lab: &Lab) -> Result<()> {
-    remove(lab, CUTS)
+    remove(lab, CUTS)?;
+    let lines = format!("add table inet {CUTS}\ndelete table inet {CUTS}");
+    lab.backends().iter().try_for_each(|backend| lab.host(backend)?.feed("nft", "nftables", &["-f", "-"], &lines))
 }
 
 /// Drops packets to these prefixes on their way to a host, until [`unblock_delivery`].

@@ -1,0 +1,162 @@
+//! Faults, and the operator's actions.
+
+use std::time::Duration;
+use std::{fmt, thread};
+
+use anyhow::Result;
+use clap::ValueEnum;
+use fastrand::Rng;
+
+use super::router;
+use super::site::{BACKENDS, POOLS, Shape, Site};
+use crate::lab::{Cut, Impairment, Lab, Place, Role};
+use crate::step;
+
+/// What happens.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum Kind {
+    Kill,
+    KillAgent,
+    Pause,
+    Unplug,
+    Cut,
+    /// The node's link loses everything for 450 ms.
+    ShortCut,
+    Loss,
+    Corrupt,
+    Delay,
+    Cpu,
+    FrozenDisk,
+    FullDisk,
+    /// From all other nodes.
+    Partition,
+    /// From one other node.
+    PartitionFromOne,
+    PartitionOneWay,
+    PartitionHeartbeats,
+    PartitionFromBackends,
+    Drain,
+    Restart,
+    KillWitness,
+    DeadBackend,
+    /// The backend's link loses everything for a second.
+    ShortCutBackend,
+    /// The backend refuses new TCP connections.
+    ClosedPort,
+    DrainBackend,
+    Weight,
+    AddBackend,
+    MoveService,
+}
+
+/// A fault or an action, until the end of its episode.
+#[derive(Clone, Debug)]
+pub(super) struct Fault {
+    pub(super) kind: Kind,
+    /// The node, backend or service.
+    pub(super) target: String,
+}
+
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.kind.to_possible_value().unwrap_or_default().get_name(), self.target)
+    }
+}
+
+/// Draws one fault, or two with different targets.
+pub(super) fn draw(shape: Shape, random: &mut Rng) -> Vec<Fault> {
+    // Deaths are the most common faults.
+    let mut kinds = [Kind::value_variants(), &[Kind::Kill, Kind::DeadBackend].repeat(3)].concat();
+    kinds.retain(|kind| shape.has_witness || *kind != Kind::KillWitness);
+    let mut faults: Vec<Fault> = Vec::new();
+    for _ in 0..random.usize(1..=3).min(2) {
+        let kind = kinds[random.usize(..kinds.len())];
+        let target = match kind {
+            Kind::DeadBackend | Kind::ShortCutBackend | Kind::ClosedPort | Kind::DrainBackend | Kind::Weight => {
+                format!("b{}", random.u8(1..BACKENDS))
+            }
+            Kind::AddBackend => format!("b{BACKENDS}"),
+            Kind::KillWitness => Lab::WITNESS_HOST.to_owned(),
+            Kind::MoveService => ["stateless4", "stateless4-echo", "stateful6"][random.usize(..3)].to_owned(),
+            _ => format!("n{}", random.u8(1..=shape.nodes)),
+        };
+        if faults.iter().all(|other| other.target != target) {
+            faults.push(Fault { kind, target });
+        }
+    }
+    faults
+}
+
+impl Fault {
+    pub(super) fn inject(&self, site: &Site) -> Result<()> {
+        let (lab, target) = (&site.lab, self.target.as_str());
+        let link = || target.parse::<Place>().map_err(anyhow::Error::msg);
+        let partition = |others: &[String], cut| {
+            lab.partition(&[target], &others.iter().map(String::as_str).collect::<Vec<_>>(), cut)
+        };
+        let others: Vec<String> = lab.nodes().into_iter().filter(|node| node != target).collect();
+        let backend = format!("{}/{target}", POOLS[0]);
+        match self.kind {
+            Kind::Kill => kill(site, target),
+            Kind::KillAgent | Kind::KillWitness => lab.process(&format!("{target}-agent"))?.kill(),
+            Kind::Pause => lab.pause(target),
+            Kind::Unplug | Kind::DeadBackend => lab.unplug(target).map(drop),
+            Kind::Cut => lab.cut(&link()?).map(drop),
+            Kind::ShortCut => cut_for(lab, &link()?, Duration::from_millis(450)),
+            Kind::ShortCutBackend => cut_for(lab, &link()?, Duration::from_secs(1)),
+            Kind::Loss => lab.impair(&link()?, Impairment::Loss(2.0)),
+            Kind::Corrupt => lab.impair(&link()?, Impairment::Corrupt(2.0)),
+            Kind::Delay => {
+                if lab.impair(&link()?, Impairment::Delay(10)).is_err() {
+                    println!("  skipped {self}: this kernel has no netem");
+                }
+                Ok(())
+            }
+            Kind::Cpu => lab.load_cpu(target, 2),
+            Kind::FrozenDisk => lab.freeze(target),
+            Kind::FullDisk => lab.fill(target),
+            Kind::Partition => partition(&others, Cut::BothWays),
+            Kind::PartitionFromOne => partition(&others[..1], Cut::BothWays),
+            Kind::PartitionOneWay => partition(&others, Cut::OneWay),
+            Kind::PartitionHeartbeats => partition(&others, Cut::Heartbeats),
+            Kind::PartitionFromBackends => partition(&lab.backends(), Cut::BothWays),
+            Kind::Drain => site.operate(&["drain", target]),
+            Kind::Restart => {
+                lab.process(&format!("{target}-agent"))?.stop().and_then(|()| lab.start_agent(target).map(drop))
+            }
+            Kind::ClosedPort => lab.refuse(target, "tcp dport 80 tcp flags syn reject with tcp reset"),
+            Kind::DrainBackend => site.operate(&["set", "backend", &backend, "state=draining"]),
+            Kind::Weight => site.operate(&["set", "backend", &backend, "weight=3"]),
+            Kind::AddBackend => {
+                site.operate(&["add", "backend", &backend, &format!("address={}", Role::Backend(BACKENDS).v4())])
+            }
+            Kind::MoveService => site.operate(&["set", "service", target, &format!("pool={}", POOLS[1])]),
+        }
+    }
+
+    /// Ends what [`Lab::heal`] does not. Changes of weights and pools stay.
+    pub(super) fn undo(&self, site: &Site) -> Result<()> {
+        let target = self.target.as_str();
+        match self.kind {
+            Kind::KillWitness => site.lab.start_witness(),
+            Kind::Drain => site.insist(&["undrain", target]),
+            Kind::DrainBackend => site.insist(&["set", "backend", &format!("{}/{target}", POOLS[0]), "state=active"]),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Kills a node. Its routes end too, as they do in a power failure.
+fn kill(site: &Site, node: &str) -> Result<()> {
+    site.lab.kill(node)?;
+    if site.shape.is_routed {
+        step::run(site.lab.host(node)?.command("ip").args(["route", "flush", "table", router::TABLE]))?;
+    }
+    Ok(())
+}
+
+fn cut_for(lab: &Lab, link: &Place, time: Duration) -> Result<()> {
+    lab.cut(link)?;
+    thread::sleep(time);
+    lab.repair(link).map(drop)
+}

@@ -1,0 +1,131 @@
+//! The clusters that chaos runs on. All settings have their defaults.
+
+use std::time::{Duration, Instant};
+use std::{fmt, thread};
+
+use anyhow::{Context as _, Result, ensure};
+
+use super::router::Router;
+use crate::lab::{Config, Json, Lab, Pool, Topology};
+use crate::step;
+
+/// Time limit for the recovery. A node that has failed often is held out for half a minute.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Number of backends. Each pool begins with three of them.
+pub(super) const BACKENDS: u8 = 4;
+
+/// Names of the pools. All services begin in the first.
+pub(super) const POOLS: [&str; 2] = ["blue", "green"];
+
+/// The kind of a site.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Shape {
+    pub(super) nodes: u8,
+    pub(super) has_witness: bool,
+    /// Whether a router spreads the flows. Otherwise one node holds each VIP.
+    pub(super) is_routed: bool,
+}
+
+impl Shape {
+    /// Returns the eight shapes in turn.
+    pub(super) fn nth(number: u64) -> Self {
+        let (nodes, has_witness) = [(2, false), (2, true), (3, false), (5, false)][number as usize % 4];
+        Self { nodes, has_witness, is_routed: number % 8 >= 4 }
+    }
+}
+
+impl fmt::Display for Shape {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let witness = if self.has_witness { " and a witness" } else { "" };
+        write!(f, "{} nodes{witness}, {}", self.nodes, if self.is_routed { "ECMP" } else { "ARP" })
+    }
+}
+
+/// A running cluster.
+pub(super) struct Site {
+    pub(super) shape: Shape,
+    /// Before the lab, so that it stops first.
+    _router: Option<Router>,
+    pub(super) lab: Lab,
+    pub(super) config: Config,
+}
+
+impl Site {
+    /// Starts TCP and UDP services for both IP versions. Half of them are stateful.
+    pub(super) fn up(shape: Shape) -> Result<Self> {
+        let topology = Topology { nodes: shape.nodes, backends: BACKENDS, ..Topology::for_test("chaos") };
+        let mut config = Config { has_witness: shape.has_witness, ..Config::standard(&topology).with_echo() };
+        config.pool = POOLS.map(|name| Pool::of_all(&topology, name, "l2", false)).into();
+        config.pool[0].backend.pop();
+        config.pool[1].backend.remove(0);
+        config.service.iter_mut().for_each(|service| service.pool = POOLS[0].into());
+        config.vip.iter_mut().for_each(|vip| vip.advertise = if shape.is_routed { "route" } else { "arp" }.into());
+        let mut lab = Lab::up(&topology)?;
+        lab.serve()?;
+        lab.nodes().iter().try_for_each(|node| lab.give_disk(node))?;
+        lab.configure(&config)?;
+        if shape.has_witness {
+            lab.start_witness()?;
+        }
+        lab.start_agents()?;
+        if !shape.is_routed {
+            lab.route_vips_on_link()?;
+        }
+        let router = shape.is_routed.then(|| Router::start(&lab)).transpose()?;
+        let site = Self { shape, _router: router, lab, config };
+        site.wait_until_whole()?;
+        Ok(site)
+    }
+
+    /// Ends all faults of the lab, and the operator's commands that still wait.
+    pub(super) fn heal(&self) -> Result<()> {
+        let mut commands = self.lab.processes()?.into_iter().filter(|process| process.label.contains("-operator"));
+        commands.try_for_each(|command| command.kill())?;
+        self.lab.heal()
+    }
+
+    /// Starts a command on the first node with an agent. It may fail, for example without a majority.
+    pub(super) fn operate(&self, args: &[&str]) -> Result<()> {
+        let has_agent = |node: &String| self.lab.process(&format!("{node}-agent")).is_ok_and(|agent| agent.alive());
+        let Some(node) = self.lab.nodes().into_iter().find(has_agent) else { return Ok(()) };
+        let label = format!("operator{}", self.lab.processes()?.len());
+        self.lab.spawn(&node, &label, self.lab.redirector(&node, args)?).map(drop)
+    }
+
+    /// Repeats a command until it succeeds.
+    pub(super) fn insist(&self, args: &[&str]) -> Result<()> {
+        retry(|| step::read(&mut self.lab.redirector("n1", args)?).map(drop))
+    }
+
+    /// Waits until every node says that the cluster is redundant, all members are up and all backends are well.
+    pub(super) fn wait_until_whole(&self) -> Result<()> {
+        retry(|| self.lab.nodes().iter().try_for_each(|node| self.ensure_whole_at(node)))
+    }
+
+    fn ensure_whole_at(&self, node: &str) -> Result<()> {
+        for one in self.lab.ask::<Vec<Json>>(node, &["get", "nodes"])? {
+            let (name, state) = (&one["name"], &one["cluster_state"]["state"]);
+            ensure!(*state == "up" && one["alive"] == true || *state == "witness", "{name} does not serve for {node}");
+            if one["self"] == true {
+                ensure!(one["consensus"]["redundant"] == true, "{node} is not redundant: {}", one["consensus"]);
+            }
+        }
+        for one in self.lab.ask::<Vec<Json>>(node, &["get", "backends"])? {
+            let state = &one["health"]["state"];
+            ensure!(*state == "alive" || *state == "unwatched", "{} is {state} for {node}", one["name"]);
+        }
+        Ok(())
+    }
+}
+
+fn retry(attempt: impl Fn() -> Result<()>) -> Result<()> {
+    let started = Instant::now();
+    while started.elapsed() < RECOVERY_TIMEOUT {
+        if attempt().is_ok() {
+            return Ok(());
+        }
+        thread::sleep(Duration::from_millis(300));
+    }
+    attempt().with_context(|| format!("the cluster has not recovered within {RECOVERY_TIMEOUT:?}"))
+}
