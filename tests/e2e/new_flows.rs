@@ -84,6 +84,25 @@ fn last_of_three_nodes_follows_its_own_checks() -> Result<()> {
     ensure_last_node_follows_its_checks("oneofthree", 3)
 }
 
+/// Both nodes hear each other, but they can commit nothing.
+#[test]
+fn nodes_follow_their_own_checks_while_a_disk_fails() -> Result<()> {
+    let topology = Topology { nodes: 2, ..Topology::for_test("nocommit") };
+    let config = all_service_kinds(&topology, &["l2"]);
+    let cluster = Cluster::without_agents(&topology, config)?;
+    cluster.lab.give_disk("n2")?;
+    cluster.lab.start_agents()?;
+    for break_disk in [Lab::freeze, Lab::fill] {
+        wait_until_redundant(&cluster)?;
+        break_disk(&cluster.lab, "n2")?;
+        cluster.lab.unplug("b1")?;
+        wait_for_backends(&cluster, &["b2", "b3"])?;
+        cluster.lab.heal()?;
+        wait_for_backends(&cluster, &["b1", "b2", "b3"])?;
+    }
+    Ok(())
+}
+
 #[test]
 fn dead_udp_backend_stays_out_when_agents_restart() -> Result<()> {
     for (fabric, mode) in [(Fabric::Switched, "l2"), (Fabric::Routed, "gue")] {

@@ -138,9 +138,9 @@ impl ConsensusClient {
         self.handle.refetch(from);
     }
 
-    /// Returns whether this node reaches a majority of the voters.
+    /// Returns whether this node is part of a majority that can commit.
     pub(super) fn has_majority(&self) -> bool {
-        self.handle.overview().borrow().status.has_quorum
+        self.handle.can_commit()
     }
 
     /// Returns the Raft status and the counters.

@@ -15,6 +15,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use crossbeam::atomic::AtomicCell;
 use crossbeam::channel::{TrySendError, bounded};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
@@ -35,6 +36,9 @@ use crate::transport::{self, Channel, Incoming, Transport};
 use crate::waker::{ThreadWaker, WakingSender};
 use coordinator::{Coordinator, PlannerConfig};
 use thread::{Call, Thread};
+
+/// Consensus has stalled if an entry waits for this long.
+const STALL: Duration = Duration::from_millis(600);
 
 /// Length of a Raft tick.
 pub const TICK: Duration = Duration::from_millis(20);
@@ -97,6 +101,7 @@ pub struct Handle {
     state: watch::Receiver<Arc<ClusterState>>,
     overview: watch::Receiver<ConsensusOverview>,
     events: broadcast::Sender<Event>,
+    progress: Arc<AtomicCell<std::time::Instant>>,
     /// Events since the start, for the first caller of [`Handle::events`].
     first: Arc<Mutex<Option<broadcast::Receiver<Event>>>>,
 }
@@ -118,6 +123,7 @@ pub fn start(
     let overview = ConsensusOverview { me, status: machine.status(), counters: machine.counters().clone() };
     let (publish_overview, overview) = watch::channel(overview);
     let (events, first) = broadcast::channel(64);
+    let progress = Arc::new(AtomicCell::new(std::time::Instant::now()));
     let thread = Thread {
         coordinator: Coordinator::new(machine, timeouts, planner),
         transport: transport.clone(),
@@ -125,12 +131,13 @@ pub fn start(
         overview: publish_overview,
         events: events.clone(),
         started: std::time::Instant::now(),
+        progress: Arc::clone(&progress),
         ended: None,
     };
     let calls = WakingSender::new(calls, waker.clone());
     std::thread::Builder::new().name("consensus".to_owned()).spawn(move || thread.run(&waiting, &waker))?;
     let first = Arc::new(Mutex::new(Some(first)));
-    let handle = Handle { calls, transport, cluster, state, overview, events, first };
+    let handle = Handle { calls, transport, cluster, state, overview, events, progress, first };
     if let (Some(inbox), Some(transport)) = (inbox, &handle.transport) {
         transport.runtime().spawn(receive(inbox, handle.clone()));
     }
@@ -180,6 +187,11 @@ fn may_ask(state: &ClusterState, from: u8, command: &Command) -> bool {
 }
 
 impl Handle {
+    /// Returns whether the cluster can decide, and this node learns of it. That takes a majority with disks that work.
+    pub fn can_commit(&self) -> bool {
+        self.overview.borrow().status.has_quorum && self.progress.load().elapsed() < STALL
+    }
+
     /// Returns the committed state, with all changes.
     pub fn state(&self) -> watch::Receiver<Arc<ClusterState>> {
         self.state.clone()

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use crossbeam::atomic::AtomicCell;
 use crossbeam::channel::{Receiver, TryRecvError};
 use tokio::sync::{broadcast, oneshot, watch};
 
@@ -29,6 +30,8 @@ pub(super) struct Thread {
     pub(super) overview: watch::Sender<ConsensusOverview>,
     pub(super) events: broadcast::Sender<Event>,
     pub(super) started: Instant,
+    /// When an entry was last applied, or none was waiting.
+    pub(super) progress: Arc<AtomicCell<Instant>>,
     /// Set to stop the thread. It is notified after the log is closed.
     pub(super) ended: Option<oneshot::Sender<()>>,
 }
@@ -99,7 +102,7 @@ impl Thread {
 
     fn publish(&mut self) {
         let state = self.coordinator.state();
-        self.state.send_if_modified(|published| {
+        let has_new_state = self.state.send_if_modified(|published| {
             let has_changed = !Arc::ptr_eq(published, state);
             if has_changed {
                 *published = Arc::clone(state);
@@ -107,6 +110,9 @@ impl Thread {
             has_changed
         });
         let overview = self.coordinator.overview();
+        if has_new_state || overview.status.applied >= overview.status.last {
+            self.progress.store(Instant::now());
+        }
         self.overview.send_if_modified(|published| {
             let has_changed = *published != overview;
             *published = overview;
