@@ -292,6 +292,12 @@ impl VipStateMachine {
     /// Handles the timers that are due. Call it at the time that [`VipStateMachine::due`] returns.
     pub fn handle_time(&mut self, now: Instant) -> Vec<VipAction> {
         let mut actions = Vec::new();
+        for (vip, (_, state)) in self.vips.iter().filter(|_| self.give_up.is_none()) {
+            // The node that should take over does not answer, and clients may have its address.
+            if matches!(state, VipState::Releasing(0, at) if *at <= now) && self.standing_in.insert(*vip) {
+                actions.push(VipAction::Announce(*vip));
+            }
+        }
         self.update_all(|machine, vip, ranks, state| match state.due() {
             Some(at) if at <= now => machine.after_timeout(vip, ranks, state, now, &mut actions),
             _ => state,

@@ -181,7 +181,7 @@ const TABLE: [(Event, [(Named, &str); 8]); 9] = [
             (Probing, "P"),
             (Held, ""),
             (YieldAsked, "P"),
-            (Releasing, ""),
+            (Releasing, "A"),
         ],
     ),
 ];
@@ -309,9 +309,9 @@ fn holder_keeps_the_vip_until_the_better_ranked_node_answers() {
     let begin = now;
     assert_eq!(wait(&mut machine, &mut now), "P");
     assert_eq!(now - begin, 2 * TIMING.damping);
-    assert_eq!([(); 3].map(|()| wait(&mut machine, &mut now)), ["P", "P", ""]);
+    assert_eq!([(); 3].map(|()| wait(&mut machine, &mut now)), ["P", "P", "A"]);
     assert!(machine.vips[&VIP].1.holds(), "no node answers");
-    assert_eq!(wait(&mut machine, &mut now), "P");
+    assert_eq!(wait(&mut machine, &mut now), "AP");
     assert_eq!(initials(&machine.handle_answer(VIP, now)), "R");
 }
 
