@@ -10,6 +10,7 @@
 
 pub mod flow;
 pub mod flow_event;
+mod fragment;
 pub mod liveness;
 pub mod names;
 pub mod passive_check;
@@ -24,7 +25,8 @@ use crate::atomic::SharedU64;
 use crate::flow_hash::HashKey;
 use crate::packet::Address;
 use crate::reason::Reason;
-pub use flow::{Bucket, FlowRecord4, FlowRecord6, FragmentKey};
+pub use flow::{Bucket, FlowRecord4, FlowRecord6};
+pub use fragment::FragmentKey;
 pub use liveness::{HeartbeatConfig, LinkRx, LinkTx, LocalStatus};
 pub use passive_check::PathTcpStats;
 pub use path::{Backend, BackendState, NeighbourKey, Path, XdpInterface};
