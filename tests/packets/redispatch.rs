@@ -230,6 +230,18 @@ fn node_without_a_path_forwards_to_another_owner() {
 }
 
 #[test]
+fn previous_owner_without_a_path_returns_an_unknown_flow_once() {
+    let mut tables = owner_without(&ALL);
+    ranks([2, 3, 1, 0])(&mut tables);
+    tables.desired.slots.iter_mut().for_each(|slot| slot.previous = 1);
+    let packet = sip_of(&tables, "l2/a", 0).from(node::final_mac(2, 0)).bytes();
+    for expected in [(Reason::ForwardedFinal, 2), (Reason::Served, 1)] {
+        let done = send(&tables, &packet);
+        assert_eq!((done.verdict.reason, done.context.owner), expected);
+    }
+}
+
+#[test]
 fn flow_that_opens_on_a_detour_keeps_its_backend_afterwards() {
     let mut tables = owner_without(&["l2/a"]);
     ranks([1, 2, 0, 0])(&mut tables);

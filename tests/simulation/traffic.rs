@@ -103,7 +103,7 @@ impl World {
         }
     }
 
-    /// Checks that a packet is forwarded at most twice, and back to a node only on a detour.
+    /// Checks that a packet is forwarded at most twice. Only a detour may add a hop, or lead back to a node.
     pub(super) fn check_route(&mut self, connection: usize, visited: &[u8]) {
         let visits_node_twice = (1..visited.len()).any(|at| visited[..at].contains(&visited[at]));
         for node in visited {
@@ -111,7 +111,7 @@ impl World {
         }
         let mut planes = visited.iter().filter_map(|node| self.hosts[usize::from(*node) - 1].plane.as_ref());
         let has_detour = planes.any(|plane| !plane.tables.memory.paths_off.is_empty());
-        if visited.len() > 3 || visits_node_twice && !has_detour {
+        if visited.len() > 3 + usize::from(has_detour) || visits_node_twice && !has_detour {
             self.checks.fail(format_args!("a packet took the route {visited:?}"));
         }
     }

@@ -2,6 +2,9 @@
 //!
 //! The cluster takes a backend out only if a majority cannot reach it. Until then, the fault may be this node's own.
 //! The packet goes to another owner of its slot, which has a copy of the flow. It is final, so it cannot circle.
+//!
+//! A final packet takes a detour in one case: the slot's previous owner has just recorded its flow. The packet returns to
+//! the owner that asked. That cannot circle either, since a node records a flow once.
 
 use super::context::PacketContext;
 use crate::abi::RANKS;
@@ -25,11 +28,11 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
         return None;
     }
     let forwarded_by = context.forwarded_by(tables);
-    if forwarded_by.is_final() {
-        return None;
-    }
     let (node, alive) = (tables.node()?, tables.alive()?);
     let slot = tables.slot(context.hash.slot(node.slot_mask))?;
+    if forwarded_by.is_final() {
+        return (slot.previous == node.id && context.has_new_entry).then_some(forwarded_by.sender());
+    }
     let mut rank = 0;
     while rank < RANKS {
         let other = slot.ranks[rank];

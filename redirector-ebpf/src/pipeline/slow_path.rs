@@ -184,6 +184,7 @@ fn serve<T: Subprograms>(
         Ok(is_recorded) => is_recorded,
         Err(deny_reason) => return deny(node, context, deny_reason),
     };
+    context.has_new_entry = is_recorded && matches!(decision, Decision::New(..));
     let backend = match decision {
         Decision::New(..) if !is_recorded && context.packet.is_syn() => backend_without_entry(tables, &lookup),
         Decision::Untracked(backend) | Decision::Reopened(_, _, backend) | Decision::New(_, backend, _) => backend,
