@@ -43,6 +43,10 @@ impl AuditLoop {
         maps: &mut Maps,
         event_log: &EventLog,
     ) {
+        // The maps then have old slots, and perhaps new pools. A repair would undo the pools' migrations.
+        if consensus.reconciler.awaited().is_some() {
+            return;
+        }
         let version = consensus.reconciler.followed().map_or(0, |state| state.version);
         self.count = self.count.wrapping_add(1);
         if version != self.version || self.count.is_multiple_of(MAP_AUDIT_EVERY) {
