@@ -37,8 +37,8 @@ use crate::waker::{ThreadWaker, WakingSender};
 use coordinator::{Coordinator, PlannerConfig};
 use thread::{Call, Thread};
 
-/// Consensus has stalled if an entry waits for this long.
-const STALL: Duration = Duration::from_millis(600);
+/// Consensus has stalled after this time without progress. By then, a node that has lost its link has found that out.
+const STALL: Duration = Duration::from_millis(750);
 
 /// Length of a Raft tick.
 pub const TICK: Duration = Duration::from_millis(20);
@@ -189,7 +189,7 @@ fn may_ask(state: &ClusterState, from: u8, command: &Command) -> bool {
 impl Handle {
     /// Returns whether the cluster can decide, and this node learns of it. That takes a majority with disks that work.
     pub fn can_commit(&self) -> bool {
-        self.overview.borrow().status.has_quorum && self.progress.load().elapsed() < STALL
+        self.progress.load().elapsed() < STALL
     }
 
     /// Returns the committed state, with all changes.

@@ -30,7 +30,7 @@ pub(super) struct Thread {
     pub(super) overview: watch::Sender<ConsensusOverview>,
     pub(super) events: broadcast::Sender<Event>,
     pub(super) started: Instant,
-    /// When an entry was last applied, or none was waiting.
+    /// When this node last had a majority, and applied an entry or had none waiting.
     pub(super) progress: Arc<AtomicCell<Instant>>,
     /// Set to stop the thread. It is notified after the log is closed.
     pub(super) ended: Option<oneshot::Sender<()>>,
@@ -110,7 +110,8 @@ impl Thread {
             has_changed
         });
         let overview = self.coordinator.overview();
-        if has_new_state || overview.status.applied >= overview.status.last {
+        let status = &overview.status;
+        if status.has_quorum && (has_new_state || status.applied >= status.last) {
             self.progress.store(Instant::now());
         }
         self.overview.send_if_modified(|published| {
