@@ -172,6 +172,14 @@ impl HostCheck {
         }
     }
 
+    /// Takes back a request that was not sent. It is due again at this time.
+    pub(super) fn postpone(&mut self, question: &Question, due: Duration) {
+        if let Ok(index) = self.services.binary_search_by_key(&question.service, |service| service.checked) {
+            self.services[index].is_open = false;
+            self.set_due(index, due);
+        }
+    }
+
     /// Processes an answer to ARP or ND.
     pub(super) fn neighbour_answered(&mut self, now: Duration) {
         self.neighbour_answered_at = now;

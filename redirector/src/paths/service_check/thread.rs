@@ -1,7 +1,7 @@
 //! The thread that sends the checks of all hosts and reads the answers.
 
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::io::{self, Read as _};
 use std::net::IpAddr;
 use std::path::{Path as FilePath, PathBuf};
@@ -255,9 +255,9 @@ impl Work {
 
     /// Sends the requests that are due. If they are too many, the next round goes on with the other hosts.
     fn send_requests(&mut self, now: Duration) {
-        let mut sent = 0;
+        let mut sent = HashSet::new();
         for (&id, host) in self.hosts.range_mut(std::mem::take(&mut self.first_host)..) {
-            if sent >= ROUND_CHECKS_MAX {
+            if sent.len() >= ROUND_CHECKS_MAX {
                 self.first_host = id;
                 break;
             }
@@ -268,9 +268,16 @@ impl Work {
                 let word = *next_hop.get_or_insert_with(read);
                 host.mac = octets(word);
                 // An unresolved next hop gets no frame. Then the check fails, since clients' packets would be lost, too.
-                if word & RESOLVED != 0 {
+                if word & RESOLVED == 0 {
+                    continue;
+                }
+                // A machine with several addresses would take two SYNs from one port for the same connection.
+                let CheckedService { vip, port, .. } = question.service;
+                let behind_router = (!is_neighbour(&host.checks)).then_some(host.checks.path.remote);
+                if sent.insert((host.mac, behind_router, self.secret.port(id), vip, port)) {
                     host.send_request(id, &question, self.secret, &mut self.segments, &mut self.interfaces);
-                    sent += 1;
+                } else {
+                    host.state.postpone(&question, now + ROUND);
                 }
             }
         }
