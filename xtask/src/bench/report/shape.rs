@@ -205,7 +205,7 @@ pub(super) const ALL: &[Shape] = &[
     Shape {
         name: "sites",
         title: "Many services",
-        how: "Starts real agents with this many services and backends, without health checks, and times the commands that \
+        how: "Starts real agents with this many services and backends, with default checks, and times the commands that \
               an operator runs. In a cluster, a change counts as done when it is in force on all nodes.",
         keys: &["nodes", "services", "backends_each"],
         figures: &[
