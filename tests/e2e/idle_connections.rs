@@ -110,6 +110,25 @@ fn idle_connections_survive_the_return_of_a_backend() -> Result<()> {
     idle.ensure_on(&["b1", "b2"])
 }
 
+/// Each slot has four owners, so the fifth node needs spare copies.
+#[test]
+fn isolated_node_of_five_knows_the_connections_of_changed_services() -> Result<()> {
+    let topology = Topology { nodes: 5, ..Topology::for_test("spare") };
+    let mut config = all_service_kinds(&topology, &["l2"]);
+    without_b3(&mut config);
+    let web = config.targets(HTTP_PORT);
+    let cluster = Cluster::up(&topology, config)?;
+    wait_until_redundant(&cluster)?;
+    let mut before = Idle::open(&cluster, &web, 200)?;
+    add_b3(&cluster)?;
+    let mut after = Idle::open(&cluster, &web, 400)?;
+    wait_until_redundant(&cluster)?;
+    cluster.lab.partition(&["n5"], &["n1", "n2", "n3", "n4"], Cut::BothWays)?;
+    [VIPS4, VIPS6].iter().try_for_each(|vips| cluster.lab.steer(vips, &["n5"]))?;
+    before.ensure_on(&["b1", "b2"])?;
+    after.ensure_on(&["b1", "b2", "b3"])
+}
+
 #[test]
 fn full_flow_table_breaks_no_connection() -> Result<()> {
     let (cluster, _) = start("fulltable", |config| {

@@ -109,7 +109,12 @@ impl Node {
     fn update_replication_view(&self) {
         let desired = &self.host.desired;
         let to_all_ranks = self.nodes > 2;
-        self.replication.set_view(View { slots: desired.slots.clone(), alive: desired.alive, to_all_ranks });
+        self.replication.set_view(View {
+            slots: desired.slots.clone(),
+            alive: desired.alive,
+            to_all_ranks,
+            ..View::default()
+        });
     }
 
     /// Gives two nodes each other's addresses, so that they connect.

@@ -2,9 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use redirector_ebpf::abi::RANKS;
+use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::{AliveNodes, Slot};
 
-use crate::consensus::state::ClusterState;
+use crate::consensus::state::{ClusterState, MigrationPhase};
+use crate::dataplane::desired::DesiredTables;
 use crate::replication::{PeerCounters, SyncState, View};
 
 /// The committed state, as far as this node knows it.
@@ -41,10 +44,36 @@ impl FlowSyncStatus {
     }
 }
 
+/// What decides which nodes need copies of flows.
+pub struct SyncInput<'a> {
+    /// The slot table.
+    pub slots: &'a [Slot],
+    /// Its digest.
+    pub digest: u64,
+    /// The nodes that this node considers alive.
+    pub alive: AliveNodes,
+    /// The committed state.
+    pub committed: CommittedView<'a>,
+    /// See [`View::spare_services`].
+    pub spare_services: BTreeSet<u16>,
+}
+
+/// Returns the services that are diverted, or whose pool migrates. None in a cluster whose nodes all fit into the ranks.
+pub fn spare_services(committed: CommittedView<'_>, desired: &DesiredTables) -> BTreeSet<u16> {
+    let CommittedView::On(state) = committed else { return BTreeSet::new() };
+    if desired.peers.len() < RANKS {
+        return BTreeSet::new();
+    }
+    let migrating = state.pools.iter().filter(|(_, pool)| pool.phase() != MigrationPhase::Settled);
+    let pools: BTreeSet<u32> = migrating.filter_map(|(name, _)| desired.registry.id(kind::POOL, name)).collect();
+    let services = desired.service_pools.iter().filter(|(_, pool)| pools.contains(&u32::from(**pool)));
+    services.map(|(service, _)| service).chain(desired.diversions.keys()).copied().collect()
+}
+
 /// The agent's interface to flow sync.
 pub trait FlowSync {
-    /// Sets the slot table with its digest, the alive nodes, and the committed state.
-    fn set_slots(&mut self, slots: &[Slot], alive: AliveNodes, digest: u64, committed: CommittedView<'_>);
+    /// Updates which nodes need copies of flows.
+    fn set_targets(&mut self, input: SyncInput<'_>);
 
     /// Returns which peers are in sync. `None` without flow replication.
     fn delivered(&self) -> Option<FlowSyncStatus>;
@@ -53,7 +82,7 @@ pub trait FlowSync {
 /// Decides which nodes need copies of flows, and remembers the last decision.
 #[derive(Debug, Default)]
 pub struct SyncTargets {
-    seen: Option<(AliveNodes, u64, bool)>,
+    seen: Option<(AliveNodes, u64, bool, BTreeSet<u16>)>,
 }
 
 impl SyncTargets {
@@ -67,24 +96,19 @@ impl SyncTargets {
     /// With committed state, all ranks of a slot that are members need its flows, since slots may move. Without a
     /// cluster, the first two `alive` ranks need them. Until this node knows the committed state, it assumes all ranks.
     /// Otherwise it could report a peer as in sync too early.
-    pub fn view(
-        &mut self,
-        slots: &[Slot],
-        alive: AliveNodes,
-        digest: u64,
-        committed: CommittedView<'_>,
-    ) -> Option<View> {
+    pub fn view(&mut self, input: SyncInput<'_>) -> Option<View> {
+        let SyncInput { slots, digest, alive, committed, spare_services } = input;
         let (alive, to_all_ranks) = match committed {
             CommittedView::Nothing => (alive, false),
             CommittedView::Unknown => (alive, true),
             CommittedView::On(state) => (present(state), true),
         };
-        let view = Some((alive, digest, to_all_ranks));
+        let view = Some((alive, digest, to_all_ranks, spare_services.clone()));
         if self.seen == view {
             return None;
         }
         self.seen = view;
-        Some(View { slots: slots.to_vec(), alive, to_all_ranks })
+        Some(View { slots: slots.to_vec(), alive, to_all_ranks, spare_services })
     }
 }
 

@@ -4,7 +4,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use redirector_ebpf::tables::Slot;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -216,12 +215,12 @@ impl Liveness {
     /// Runs one tick: updates paths, peers and flow sync. Returns the report for the leader.
     pub(super) fn tick(
         &mut self,
-        slots: &[Slot],
+        desired: &DesiredTables,
         flow_sync: Option<&mut PeerMessaging>,
         reconciler: Option<&mut Reconciler>,
     ) -> Option<NodeReport> {
         self.paths.step();
-        tick::run_tick(&mut self.controller, &self.maps, slots, flow_sync, reconciler, now())
+        tick::run_tick(&mut self.controller, &self.maps, desired, flow_sync, reconciler, now())
     }
 
     /// Sends the keepalive to XDP, and updates the paths.

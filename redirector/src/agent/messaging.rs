@@ -6,12 +6,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use redirector_ebpf::tables::{AliveNodes, Slot};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use super::drain_counts::{DrainFlowCounts, PeerDrainCounts};
-use super::flow_sync::{CommittedView, FlowSync, FlowSyncStatus, SyncTargets};
+use super::flow_sync::{FlowSync, FlowSyncStatus, SyncInput, SyncTargets};
 use crate::config::Config;
 use crate::consensus::state::ClusterState;
 use crate::dataplane::host_addresses;
@@ -170,10 +169,8 @@ impl PeerMessaging {
 }
 
 impl FlowSync for PeerMessaging {
-    fn set_slots(&mut self, slots: &[Slot], alive: AliveNodes, digest: u64, committed: CommittedView<'_>) {
-        if let (Some(view), Some(replication)) =
-            (self.sync_targets.view(slots, alive, digest, committed), &self.replication)
-        {
+    fn set_targets(&mut self, input: SyncInput<'_>) {
+        if let (Some(view), Some(replication)) = (self.sync_targets.view(input), &self.replication) {
             replication.set_view(view);
         }
     }

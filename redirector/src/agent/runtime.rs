@@ -54,7 +54,7 @@ impl Agent {
         let holds_none = || vip::held(&data_plane.maps).is_ok_and(|held| held.is_empty());
         let has_withdrawn = liveness.controller.drains() && !announces && holds_none();
         let reconciler = consensus.as_mut().map(|consensus| &mut consensus.reconciler);
-        let report = liveness.tick(&data_plane.desired.slots, messaging.as_mut(), reconciler);
+        let report = liveness.tick(&data_plane.desired, messaging.as_mut(), reconciler);
         let (mut is_quiet, reported) = (liveness.controller.all_serve(), backends.checked());
         if let (Some(consensus), Some(report)) = (consensus, report) {
             is_quiet &= report.resynced == report.installed;

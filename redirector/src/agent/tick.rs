@@ -1,12 +1,11 @@
 //! One agent tick. The order matters: flow sync must get the slot table in force before the controller asks whether
 //! peers are in sync.
 
-use redirector_ebpf::tables::Slot;
-
-use super::flow_sync::{CommittedView, FlowSync};
+use super::flow_sync::{CommittedView, FlowSync, SyncInput, spare_services};
 use super::liveness_controller::LivenessController;
 use super::reconciler::Reconciler;
 use crate::consensus::planner::NodeReport;
+use crate::dataplane::desired::DesiredTables;
 use crate::dataplane::liveness::LivenessTables;
 
 /// Runs one tick: sends the agent's keepalive to XDP, updates flow sync, and updates the alive bits. Returns the report
@@ -14,7 +13,7 @@ use crate::dataplane::liveness::LivenessTables;
 pub fn run_tick(
     controller: &mut LivenessController,
     maps: &impl LivenessTables,
-    slots: &[Slot],
+    desired: &DesiredTables,
     mut flow_sync: Option<&mut impl FlowSync>,
     reconciler: Option<&mut Reconciler>,
     time: u64,
@@ -22,8 +21,11 @@ pub fn run_tick(
     let committed = reconciler.as_ref().map_or(CommittedView::Nothing, |reconciler| reconciler.committed());
     if let Some(flow_sync) = &mut flow_sync {
         let awaited = reconciler.as_ref().and_then(|reconciler| reconciler.awaited());
-        let (slots, digest, committed) = awaited.unwrap_or_else(|| (slots, maps.condition().slots.load(), committed));
-        flow_sync.set_slots(slots, maps.alive(), digest, committed);
+        // A node that returns from isolation is in no rank of its table for flow sync.
+        let spare_services = if awaited.is_some() { Default::default() } else { spare_services(committed, desired) };
+        let (slots, digest, committed) =
+            awaited.unwrap_or_else(|| (&desired.slots, maps.condition().slots.load(), committed));
+        flow_sync.set_targets(SyncInput { slots, digest, alive: maps.alive(), committed, spare_services });
     }
     maps.condition().agent.store(time);
     let mut delivered = flow_sync.and_then(|flow_sync| flow_sync.delivered());

@@ -1,6 +1,9 @@
 //! Decides which nodes need a copy of a flow, and which of two conflicting claims on a flow wins. Pure functions.
 
+use std::collections::BTreeSet;
+
 use redirector_ebpf::abi::RANKS;
+use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::tables::{AliveNodes, Slot};
 
 /// Seconds by which two nodes' times for the same last packet may differ. Each node truncates its clock to seconds.
@@ -20,12 +23,27 @@ pub struct View {
     /// Whether all ranks of a slot need its flows, instead of the first two. While slots move, a later rank may need
     /// them to become the owner.
     pub to_all_ranks: bool,
+    /// Services whose flows also go to nodes outside the ranks, as spare copies. A node that hears no owner serves all
+    /// packets itself, and the Maglev tables do not tell the backends of these flows.
+    pub spare_services: BTreeSet<u16>,
 }
 
 impl View {
     /// Returns the log index of the last change of the slot table.
     pub fn version(&self) -> u64 {
         self.slots.iter().map(|slot| slot.version).max().unwrap_or(0)
+    }
+
+    /// Returns whether a slot has all its owners without `node`. Its copies of the slot's flows are spare copies.
+    pub fn is_outside(&self, slot: u32, node: u8) -> bool {
+        let Some(slot) = self.slots.get(slot as usize) else { return false };
+        slot.previous != node && slot.ranks.iter().all(|rank| ![0, node].contains(rank))
+    }
+
+    /// Returns whether a full sync of `node` includes the spare copy of a flow. One sender is enough.
+    pub fn sends_spare(&self, node: u8, slot: u32, service: u16) -> bool {
+        self.spare_services.contains(&service)
+            && self.slots.get(slot as usize).is_some_and(|slot| first_alive(slot, &self.alive) == node)
     }
 
     /// Returns how many live ranks of a slot need its flows.

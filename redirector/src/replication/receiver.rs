@@ -14,7 +14,7 @@ use super::key::FlowKey;
 use super::placement::{FlowClaim, MergeDecision, View, merge, needs_copy};
 use super::replicated_flows::{PeerCopy, ReplicatedFlows};
 use super::store::Flows;
-use super::wire::{Answer, Batch, BatchError, BatchStatus, FlowCopy};
+use super::wire::{Answer, Batch, BatchError, BatchStatus, FlowCopy, Header};
 use crate::consensus::frame::FrameError;
 use crate::dataplane::flows::{Flow, InsertResult};
 use crate::dataplane::registry::Registry;
@@ -124,9 +124,11 @@ impl FlowReceiver {
         let services: Vec<_> = batch.services.iter().map(|name| id(kind::SERVICE, name)).collect();
         let backends: Vec<_> = batch.backends.iter().map(|name| id(kind::BACKEND, name)).collect();
         let (mut missed, mut decided) = (Vec::new(), Vec::new());
+        let refuses_spares = self.refuses_spares(&header, flows);
         for (place, copy) in batch.flows.iter().enumerate() {
             let names = (services[usize::from(copy.service)], backends[usize::from(copy.backend)]);
             let outcome = match names {
+                _ if refuses_spares && self.is_new_spare(copy, flows) => FlowOutcome::Missed,
                 (Some(service), Some(backend)) => self.apply_flow(from, copy, service, backend, flows, now),
                 _ => {
                     self.counters.unknown_names += 1;
@@ -143,6 +145,19 @@ impl FlowReceiver {
         let complete = (header.complete && header.receiver == self.own.incarnation).then_some(header.as_of);
         self.senders.insert(from, Sender { incarnation: header.incarnation, sequence: header.sequence, complete });
         BatchOutcome { answer: self.answer(BatchStatus::Taken, header.sequence, missed), decided, rejected: None }
+    }
+
+    /// Returns whether this node needs the rest of its flow table for its own slots. Only with the sender's slot table
+    /// does it know which those are.
+    fn refuses_spares(&self, header: &Header, flows: &impl Flows) -> bool {
+        !self.view.spare_services.is_empty()
+            && self.live.len() as u64 > flows.places() / 4
+            && header.as_of == self.view.version()
+    }
+
+    fn is_new_spare(&self, copy: &FlowCopy, flows: &impl Flows) -> bool {
+        let slot = copy.key.slot(&self.own.hash_key, (self.view.slots.len() as u32).saturating_sub(1));
+        self.view.is_outside(slot, self.own.node) && flows.find(&copy.key).is_none()
     }
 
     fn reject(&mut self, rejected: BatchError) -> BatchOutcome {

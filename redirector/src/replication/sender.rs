@@ -96,13 +96,14 @@ impl FlowSender {
         key.slot(&self.own.hash_key, self.mask())
     }
 
-    /// Applies a slot table and the alive nodes. Starts a full sync of each peer that now needs more slots.
+    /// Applies a slot table and the alive nodes. Starts a full sync of each peer that now needs more flows.
     pub fn handle_view(&mut self, view: View) {
         self.as_of = view.version();
+        let has_more_spares = !view.spare_services.is_subset(&self.view.spare_services);
         for (&id, peer) in &mut self.peers {
             let wanted = SlotSet::wanted(&view, self.own.node, id);
             let before = std::mem::replace(&mut peer.wanted, wanted);
-            if peer.wanted.exceeds(&before) {
+            if has_more_spares || peer.wanted.exceeds(&before) {
                 peer.resynchronise();
             }
         }
@@ -137,7 +138,9 @@ impl FlowSender {
     pub fn handle_event(&mut self, key: FlowKey, backend: u16, changed: u64, now: u64) {
         let slot = self.slot(&key);
         self.live.seen(key, backend);
-        for peer in self.peers.values_mut().filter(|peer| peer.is_connected() && peer.wanted.holds(slot)) {
+        // The flow's service is not known before its batch is written.
+        let may_need = |peer: &Peer| peer.wanted.holds(slot) || !self.view.spare_services.is_empty();
+        for peer in self.peers.values_mut().filter(|peer| peer.is_connected() && may_need(peer)) {
             peer.push(Pending { key, changed: Some(changed), queued: now, is_correction: false });
         }
     }
@@ -177,6 +180,7 @@ impl FlowSender {
         peer.incarnation = answer.incarnation;
         self.live.note_incarnation(from, answer.incarnation);
         self.restart_outdated_syncs();
+        let mask = self.mask();
         let Some(peer) = self.peers.get_mut(&from) else { return };
         if answer.verdict == BatchStatus::Taken && answer.sequence == sequence {
             peer.batch_delivered(flight.sync_status, now);
@@ -184,10 +188,13 @@ impl FlowSender {
             for (place, (flow, held)) in flight.flows.iter().enumerate() {
                 if missed.contains(&(place as u16)) {
                     peer.counters.missed += 1;
-                } else {
-                    self.live.holds(&flow.key, from, *held, now);
-                    peer.acknowledge(flow, now);
+                    continue;
                 }
+                // A record of a spare copy would replace that of an owner.
+                if flow.is_correction || peer.wanted.holds(flow.key.slot(&self.own.hash_key, mask)) {
+                    self.live.holds(&flow.key, from, *held, now);
+                }
+                peer.acknowledge(flow, now);
             }
             return peer.finish_sync_if_delivered();
         }
@@ -227,7 +234,8 @@ impl FlowSender {
             let end = (full_sync.place + PLACES_A_TICK).min(flows.places());
             while full_sync.place < end && peer.pending.len() < pace.pending / 2 {
                 if let Some((key, flow)) = find_assured(flows, full_sync.place, now)
-                    && peer.wanted.holds(key.slot(&own.hash_key, mask))
+                    && let slot = key.slot(&own.hash_key, mask)
+                    && (peer.wanted.holds(slot) || self.view.sends_spare(own.node, slot, flow.record.service))
                 {
                     live.seen(key, flow.entry.backend());
                     if needs_update(flows, &flow, live.held(&key, id), now) {
@@ -258,17 +266,7 @@ impl FlowSender {
         let positions = (dividend / u128::from(round_ns)).min(u128::from(flows.places())) as u64;
         for _ in 0..positions {
             if let Some((key, flow)) = find_assured(flows, self.place, now) {
-                let slot = self.slot(&key);
-                let wants = |peer: &Peer| peer.state() == SyncState::InSync && peer.wanted.holds(slot);
-                let live = &self.live;
-                if self.peers.values().any(|peer| peer.wanted.holds(slot)) {
-                    live.seen(key, flow.entry.backend());
-                }
-                for (&id, peer) in self.peers.iter_mut().filter(|(_, peer)| wants(peer)) {
-                    if needs_update(flows, &flow, live.held(&key, id), now) {
-                        peer.push(Pending { key, changed: None, queued: now, is_correction: false });
-                    }
-                }
+                self.refresh_flow(flows, key, &flow, now);
             }
             self.place += 1;
             if self.place >= flows.places() {
@@ -281,6 +279,31 @@ impl FlowSender {
         self.collect_garbage_until(
             (u128::from(self.place) * ReplicatedFlows::PARTS as u128 / u128::from(flows.places().max(1))) as usize,
         );
+    }
+
+    /// Queues a flow for the owners whose copies are outdated. Its spare copies are as old as theirs.
+    fn refresh_flow(&mut self, flows: &impl Flows, key: FlowKey, flow: &Flow, now: u64) {
+        let slot = self.slot(&key);
+        if !self.peers.values().any(|peer| peer.wanted.holds(slot)) {
+            return;
+        }
+        self.live.seen(key, flow.entry.backend());
+        if self.view.is_outside(slot, self.own.node) && self.live.origin(&key) != self.own.node {
+            return;
+        }
+        let pending = || Pending { key, changed: None, queued: now, is_correction: false };
+        let mut is_outdated = false;
+        for (&id, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.state() == SyncState::InSync) {
+            if peer.wanted.holds(slot) && needs_update(flows, flow, self.live.held(&key, id), now) {
+                peer.push(pending());
+                is_outdated = true;
+            }
+        }
+        if is_outdated && self.view.spare_services.contains(&flow.record.service) {
+            for peer in self.peers.values_mut().filter(|peer| peer.is_connected() && !peer.wanted.holds(slot)) {
+                peer.push(pending());
+            }
+        }
     }
 
     fn collect_garbage_until(&mut self, part: usize) {
@@ -345,7 +368,9 @@ impl FlowSender {
         while let Some(waiting) = peer.pending.pop_front() {
             let key = waiting.key;
             let Some(flow) = flows.find(&key).filter(|flow| is_replicated(flows, flow, now)) else { continue };
-            let wanted = waiting.is_correction || peer.wanted.holds(self.slot(&key));
+            let wanted = waiting.is_correction
+                || peer.wanted.holds(self.slot(&key))
+                || self.view.spare_services.contains(&flow.record.service);
             let (held, origin) = self.live.known(&key, to);
             if !wanted || !needs_update(flows, &flow, held, now) {
                 continue;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use redirector::agent::flow_sync::CommittedView;
+use redirector::agent::flow_sync::SyncInput;
 use redirector::agent::flow_sync::{FlowSync, FlowSyncStatus, SyncTargets};
 use redirector::dataplane::flows::{Flow, InsertResult};
 use redirector::replication::key::FlowKey;
@@ -12,7 +12,6 @@ use redirector::replication::store::{Flows, Mapped};
 use redirector::replication::wire::Answer;
 use redirector::replication::{self, PeerCounters};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord};
-use redirector_ebpf::tables::{AliveNodes, Slot};
 
 use super::super::data_plane::Plane;
 use super::super::injected_bugs::InjectedBug;
@@ -32,8 +31,8 @@ pub(super) struct FlowReplication {
 }
 
 impl FlowSync for FlowReplication {
-    fn set_slots(&mut self, slots: &[Slot], alive: AliveNodes, digest: u64, committed: CommittedView<'_>) {
-        if let Some(view) = self.sync_targets.view(slots, alive, digest, committed) {
+    fn set_targets(&mut self, input: SyncInput<'_>) {
+        if let Some(view) = self.sync_targets.view(input) {
             self.view_version = view.version();
             replication::outdate(&mut self.peers);
             self.next_view = Some(view);

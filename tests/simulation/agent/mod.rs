@@ -340,7 +340,7 @@ impl Agent {
 
     fn update_peers(&mut self, plane: &mut Plane, now: u64) {
         let Self { controller, desired, replication, reconciler, .. } = self;
-        let report = run_tick(controller, &plane.board, &desired.slots, Some(replication), Some(reconciler), now);
+        let report = run_tick(controller, &plane.board, desired, Some(replication), Some(reconciler), now);
         if let Some(report) = report {
             self.coordinator.handle_report(report, now / MS);
         }

@@ -51,6 +51,35 @@ fn reconnected_peer_is_in_sync_only_after_full_sync() {
 }
 
 #[test]
+fn spare_copies_reach_all_nodes_once() {
+    let mut world = World::new(6);
+    world.copy_to_all();
+    (0..100).for_each(|port| world.record(1, port, 1, FlowState::Established));
+    world.run(2 * SECOND);
+    assert!(world.node(6).flows.len() < 100);
+    world.give_spares();
+    world.run(2 * SECOND);
+    world.record(1, 100, 2, FlowState::Established);
+    world.run(100 * MILLISECOND);
+    assert!(world.nodes.values().all(|node| node.flows.len() == 101));
+    world.run(25 * SECOND);
+    let sent = world.counters(6, 5).sent;
+    world.run(25 * SECOND);
+    assert_eq!(world.counters(6, 5).sent, sent, "idle flows are sent again");
+}
+
+#[test]
+fn spare_copies_leave_room_for_own_slots() {
+    let mut world = World::new(6);
+    world.copy_to_all();
+    world.give_spares();
+    (0..3_000).for_each(|port| world.record(1, port, 1, FlowState::Established));
+    world.run(15 * SECOND);
+    world.assert_same();
+    assert!(world.node(6).flows.len() < 3_000);
+}
+
+#[test]
 fn restarted_peer_gets_all_flows() {
     let mut world = World::new(2);
     (0..200).for_each(|port| world.record(1, port, 1, FlowState::Established));

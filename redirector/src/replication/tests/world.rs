@@ -350,6 +350,12 @@ impl World {
         self.set_view();
     }
 
+    /// Nodes outside the ranks now get spare copies.
+    pub(super) fn give_spares(&mut self) {
+        self.view.spare_services = self.nodes.keys().map(|id| 100 + u16::from(*id)).collect();
+        self.set_view();
+    }
+
     /// The node fails, and all others notice it.
     pub(super) fn kill(&mut self, id: u8) {
         self.node_mut(id).alive = false;
