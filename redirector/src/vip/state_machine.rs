@@ -7,7 +7,8 @@
 //! VIP must also stay unanswered.
 //!
 //! A node without an agent has no vote, since its view is frozen. It cannot take a VIP over, but may still hold one. So
-//! it is out if probes stay unanswered. A draining node holds unanswered VIPs while no other node can take them.
+//! it is out if probes stay unanswered, or if another better node has failed. A draining node holds unanswered VIPs while
+//! no other node can take them.
 //!
 //! | state | left when |
 //! |---|---|
@@ -217,7 +218,13 @@ impl VipStateMachine {
         self.update_all(|machine, vip, ranks, state| {
             let next = machine.after_change(vip, ranks, state, lost, now, &mut actions);
             // Clients may have the address of a node that was away, has just failed, or has suspected this one.
-            if (gained || lost || was_suspected) && next == VipState::Held && state.holds() {
+            let must_announce = match (state, next) {
+                (VipState::Held, VipState::Held) => gained || lost || was_suspected,
+                // This node still answers probes, so the successor of a failed holder may not take over.
+                (VipState::Releasing(..), VipState::Releasing(..)) => lost && !draining,
+                _ => false,
+            };
+            if must_announce {
                 actions.push(VipAction::Announce(vip));
             }
             next
@@ -357,7 +364,11 @@ impl VipStateMachine {
         }
         match (state, self.should_hold(ranks)) {
             (VipState::Held, ShouldHold::Other) => VipState::Releasing(all, now + 2 * self.timing.damping),
-            (VipState::Releasing(..), ShouldHold::Perhaps | ShouldHold::Mine) => VipState::Held,
+            (VipState::Releasing(..), ShouldHold::Perhaps | ShouldHold::Mine) => {
+                // Clients may have the address of the node that was about to take over.
+                actions.push(VipAction::Announce(vip));
+                VipState::Held
+            }
             (VipState::Held | VipState::Releasing(..), _) => state,
             (_, ShouldHold::Other) => VipState::Standby,
             // This node saw the holder before, and knows that it is out now.
@@ -426,19 +437,21 @@ impl VipStateMachine {
         let Some(rank) = ranks.iter().position(|node| *node == self.me) else { return ShouldHold::Other };
         let Some(better) = ranks.get(..rank) else { return ShouldHold::Other };
         let quorum = self.has_quorum();
-        let mut is_sure = quorum;
+        let (mut all_are_out, mut one_has_failed) = (true, false);
         for &node in better.iter().filter(|node| self.view.members.contains(node)) {
-            let is_out = self.view.unwilling.is_alive(node)
-                || match quorum {
-                    true => self.is_majority(|member| self.suspects(member, node)),
-                    false => !self.view.alive.is_alive(node),
-                };
+            let has_failed = match quorum {
+                true => self.is_majority(|member| self.suspects(member, node)),
+                false => !self.view.alive.is_alive(node),
+            };
+            let is_out = has_failed || self.view.unwilling.is_alive(node);
             if !is_out && !self.view.without_agent.is_alive(node) {
                 return ShouldHold::Other;
             }
-            is_sure &= is_out;
+            all_are_out &= is_out;
+            one_has_failed |= has_failed;
         }
-        if is_sure { ShouldHold::Mine } else { ShouldHold::Perhaps }
+        // Clients may have the address of the failed node, and a node without an agent announces nothing.
+        if quorum && (all_are_out || one_has_failed) { ShouldHold::Mine } else { ShouldHold::Perhaps }
     }
 
     /// Returns whether a member is known to suspect a node.

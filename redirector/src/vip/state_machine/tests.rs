@@ -131,8 +131,8 @@ const TABLE: [(Event, [(Named, &str); 8]); 9] = [
             (Standby, ""),
             (Standby, ""),
             (Releasing, ""),
-            (Releasing, ""),
-            (YieldAsked, ""),
+            (Releasing, "A"),
+            (YieldAsked, "A"),
         ],
     ),
     (
@@ -383,6 +383,23 @@ fn only_nodes_that_can_act_keep_this_one_from_holding() {
     }
 }
 
+/// Node 4 may still answer for the VIP, but clients have the address of node 1.
+#[test]
+fn failed_holder_is_replaced_although_a_node_without_an_agent_answers() {
+    let now = Instant::now();
+    let mut machine = machine(Standby, now);
+    machine.vips.insert(VIP, (vec![1, 4, ME, 3, 5], VipState::Standby));
+    let alive = nodes(2..=5);
+    let view = ClusterLiveness {
+        members: (1..=5).collect(),
+        alive,
+        peers: [(3, alive), (4, alive), (5, alive)].into(),
+        without_agent: nodes([4]),
+        ..view(&[], &[])
+    };
+    assert_eq!(initials(&machine.handle_view(view, now)), "HA");
+}
+
 #[test]
 fn holder_announces_again_whenever_another_may_have() {
     let now = Instant::now();
@@ -393,6 +410,15 @@ fn holder_announces_again_whenever_another_may_have() {
     assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "", "nothing has changed");
     let claims = [now, now, now + TIMING.damping].map(|at| initials(&machine.handle_answer(VIP, at)));
     assert_eq!(claims, ["A", "", "A"], "another node announces it");
+}
+
+/// After a partition, node 2 still answers for the VIP. Clients have the address of node 1.
+#[test]
+fn node_that_has_not_yet_released_a_vip_announces_it_when_the_holder_fails() {
+    let now = Instant::now();
+    let mut machine = machine(Releasing, now);
+    assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[1, 2, 3]), now)), "A", "only this node suspects it");
+    assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), now)), "A", "the majority suspects it");
 }
 
 #[test]
