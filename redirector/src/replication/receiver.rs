@@ -238,7 +238,7 @@ impl FlowReceiver {
             }
         }
         let held = PeerCopy { backend, state: copy.state as u8, stamp: (last / SECOND % STAMPS) as u16 };
-        self.live.holds(&copy.key, from, held, now);
+        self.live.holds(&copy.key, from, held);
         if matches!(merged.get(), MergeDecision::ConflictWon | MergeDecision::ConflictLost) {
             FlowOutcome::ConflictResolved
         } else {

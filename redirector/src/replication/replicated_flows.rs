@@ -13,7 +13,7 @@ use redirector_ebpf::tables::flow::{FlowEntry, stamps_between};
 
 use super::key::FlowKey;
 
-/// Nodes per flow whose copies are recorded: two other owners, and one node that may be syncing.
+/// Nodes per flow whose copies are recorded: the other owners of its slot.
 const MAX_COPIES: usize = 3;
 
 /// Shards of each of [`ReplicatedFlows::PARTS`]. A shard is locked while it grows, so it must stay small. With the
@@ -56,6 +56,7 @@ struct NodeCopy {
 
 #[derive(Clone, Copy, Debug)]
 struct Flow {
+    /// The oldest record first.
     copies: [NodeCopy; MAX_COPIES],
     /// Backend that `origin` chose.
     backend: u16,
@@ -152,24 +153,16 @@ impl ReplicatedFlows {
         (held, flow.origin)
     }
 
-    /// Records the copy that `node` has. If too many nodes have copies, the one with the oldest packet time is dropped.
-    /// At worst that node gets the flow once more.
-    pub fn holds(&self, key: &FlowKey, node: u8, held: PeerCopy, now: u64) {
+    /// Records the copy that `node` has. If too many nodes have copies, the oldest record is dropped, and that node may
+    /// get the flow once more. So records of nodes that need no copy soon make room for those of the owners.
+    pub fn holds(&self, key: &FlowKey, node: u8, held: PeerCopy) {
         let epoch = self.generation(node);
         let Some(mut flow) = self.part(key).get_mut(key) else { return };
-        // Replaces the node's earlier copy, else an unused or outdated one, else the one with the oldest packet time.
-        let age = |copy: &NodeCopy| {
-            if copy.node == node {
-                u64::MAX
-            } else if copy.node == 0 || copy.epoch != self.generation(copy.node) {
-                u64::MAX - 1
-            } else {
-                PeerCopy { backend: copy.backend, state: copy.state, stamp: copy.stamp }.idle(now)
-            }
-        };
-        if let Some(oldest) = flow.copies.iter_mut().max_by_key(|copy| age(copy)) {
-            *oldest = NodeCopy { node, state: held.state, backend: held.backend, stamp: held.stamp, epoch };
-        }
+        let earlier = flow.copies.iter().position(|copy| copy.node == node);
+        let unused = flow.copies.iter().position(|copy| copy.node == 0 || copy.epoch != self.generation(copy.node));
+        flow.copies[earlier.or(unused).unwrap_or(0)..].rotate_left(1);
+        flow.copies[MAX_COPIES - 1] =
+            NodeCopy { node, state: held.state, backend: held.backend, stamp: held.stamp, epoch };
     }
 
     /// Returns a counter that changes when the copies of `node` are forgotten. The full sync of that node must then
@@ -231,8 +224,8 @@ mod tests {
     fn renew_forgets_copies_of_one_node() {
         let live = ReplicatedFlows::new(1);
         live.seen(key(1), 4);
-        live.holds(&key(1), 2, HELD, 0);
-        live.holds(&key(1), 3, HELD, 0);
+        live.holds(&key(1), 2, HELD);
+        live.holds(&key(1), 3, HELD);
         assert_eq!((live.held(&key(1), 2), live.held(&key(1), 3)), (Some(HELD), Some(HELD)));
         live.renew(2);
         assert_eq!((live.held(&key(1), 2), live.held(&key(1), 3)), (None, Some(HELD)));
@@ -240,17 +233,16 @@ mod tests {
     }
 
     #[test]
-    fn oldest_copy_is_dropped_when_full() {
+    fn oldest_record_is_dropped_when_full() {
         let live = ReplicatedFlows::new(1);
         live.seen(key(1), 4);
-        let second = 1_000_000_000;
-        for (node, stamp) in [(2, 100), (3, 50), (4, 90), (5, 101)] {
-            live.holds(&key(1), node, PeerCopy { stamp, ..HELD }, 110 * second);
-        }
-        let known = |node| live.held(&key(1), node).is_some();
-        assert_eq!([2, 3, 4, 5].map(known), [true, false, true, true]);
-        live.holds(&key(1), 5, PeerCopy { stamp: 105, ..HELD }, 110 * second);
-        assert_eq!([2, 3, 4, 5].map(known), [true, false, true, true]);
+        let known_after = |nodes: &[u8]| {
+            nodes.iter().for_each(|node| live.holds(&key(1), *node, HELD));
+            [2, 3, 4, 5].map(|node| live.held(&key(1), node).is_some())
+        };
+        assert_eq!(known_after(&[2, 3, 4, 2, 5]), [true, false, true, true]);
+        assert_eq!(known_after(&[5, 5]), [true, false, true, true]);
+        assert_eq!(known_after(&[3]), [true, true, false, true]);
     }
 
     #[test]

@@ -192,7 +192,7 @@ impl FlowSender {
                 }
                 // A record of a spare copy would replace that of an owner.
                 if flow.is_correction || peer.wanted.holds(flow.key.slot(&self.own.hash_key, mask)) {
-                    self.live.holds(&flow.key, from, *held, now);
+                    self.live.holds(&flow.key, from, *held);
                 }
                 peer.acknowledge(flow, now);
             }
