@@ -4,17 +4,16 @@
 
 use divan::counter::ItemsCount;
 use divan::{Bencher, black_box};
-use redirector::ownership;
-use redirector::pool::{self, Member};
-use redirector::replication::key::FlowKey;
-use redirector::replication::wire::{Batch, BatchWriter, FlowCopy, Header};
+use redirector::cluster::flow_sync::key::FlowKey;
+use redirector::cluster::flow_sync::wire::{Batch, BatchWriter, FlowCopy, Header};
+use redirector::dataplane::maglev::Member;
+use redirector::dataplane::{maglev, slots};
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
 use redirector_ebpf::heartbeat::{Heartbeat, HeartbeatKind};
 use redirector_ebpf::packet::{Address, Tuple, protocol};
-use redirector_ebpf::tables::AliveNodes;
-use redirector_ebpf::tables::HeartbeatConfig;
 use redirector_ebpf::tables::flow::FlowState;
 use redirector_ebpf::tables::liveness::NodeStatus;
+use redirector_ebpf::tables::{AliveNodes, HeartbeatConfig};
 
 const SLOTS: usize = 16_384;
 const CLUSTER: u32 = 7;
@@ -40,26 +39,26 @@ fn flow_hash(bencher: Bencher<'_, '_>, v6: bool) {
 /// Builds the Maglev table of a pool.
 #[divan::bench(args = [2, 16, 256, 4_096])]
 fn maglev(bencher: Bencher<'_, '_>, backends: u16) {
-    let member = |id: u16| Member { hash: pool::stable_hash(&format!("backend-{id}")), weight: 1, id };
+    let member = |id: u16| Member { hash: maglev::stable_hash(&format!("backend-{id}")), weight: 1, id };
     let members: Vec<Member> = (0..backends).map(member).collect();
-    let rows = pool::maglev_entries(members.len());
-    bencher.counter(ItemsCount::new(rows)).bench(|| pool::build(black_box(&members), rows));
+    let rows = maglev::maglev_entries(members.len());
+    bencher.counter(ItemsCount::new(rows)).bench(|| maglev::build(black_box(&members), rows));
 }
 
 /// Computes the owners of all slots.
 #[divan::bench(args = [3, 8, 64])]
 fn slot_target(bencher: Bencher<'_, '_>, nodes: u8) {
     let members: Vec<(u8, u32)> = (1..=nodes).map(|id| (id, 1)).collect();
-    bencher.counter(ItemsCount::new(SLOTS)).bench(|| ownership::target(black_box(&members), SLOTS, 1));
+    bencher.counter(ItemsCount::new(SLOTS)).bench(|| slots::target(black_box(&members), SLOTS, 1));
 }
 
 /// Computes the owners of all slots after one node went down.
 #[divan::bench]
 fn slot_promotion(bencher: Bencher<'_, '_>) {
-    let ranks = ownership::target(&[(1, 1), (2, 1), (3, 1), (4, 1), (5, 1)], SLOTS, 1).unwrap_or_default();
+    let ranks = slots::target(&[(1, 1), (2, 1), (3, 1), (4, 1), (5, 1)], SLOTS, 1).unwrap_or_default();
     bencher
         .counter(ItemsCount::new(SLOTS))
-        .bench(|| black_box(&ranks).iter().map(|&ranks| ownership::promote(ranks, 3)).collect::<Vec<_>>());
+        .bench(|| black_box(&ranks).iter().map(|&ranks| slots::promote(ranks, 3)).collect::<Vec<_>>());
 }
 
 fn copy(number: u32) -> FlowCopy {

@@ -4,7 +4,8 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use redirector::config::DecapConfig;
-use redirector::doctor::{self, Facts, Finding, Interface, Level, TestMode, backend};
+use redirector::health::doctor;
+use redirector::health::doctor::{Facts, Finding, Interface, Level, TestMode, backend};
 use xtask::lab::{Config, Lab, Topology};
 
 fn gather_facts(lab: &Lab, host: &str, mode: TestMode) -> Result<Facts> {

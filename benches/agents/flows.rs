@@ -9,10 +9,11 @@ use aya::programs::xdp::XdpMode;
 use aya::programs::{TestRun as _, TestRunOptions, Xdp, loaded_programs};
 use aya::{Ebpf, EbpfLoader};
 use etherparse::PacketBuilder;
-use redirector::agent::control::{self, Answer, Request, Status};
+use redirector::api;
+use redirector::api::{Answer, Request, Status};
+use redirector::cluster::flow_sync::Counters;
 use redirector::config::{self, Config};
-use redirector::dataplane::load;
-use redirector::replication::Counters;
+use redirector::dataplane::program::load;
 use redirector_ebpf::bench::{Run, TEMPLATE};
 use xtask::lab::{Lab, Role, vip4};
 use xtask::traffic::HTTP_PORT;
@@ -91,7 +92,7 @@ impl Node {
 
     /// The Raft commit index that the node knows, and whether the cluster survives the loss of any one node.
     pub(crate) fn consensus(&self) -> Result<(u64, bool)> {
-        match control::ask(&control::path(&self.config.node), &Request::Get { status: Status::Nodes })? {
+        match api::ask(&api::path(&self.config.node), &Request::Get { status: Status::Nodes })? {
             Answer::Nodes { consensus: Some(status), .. } => Ok((status.commit, status.redundant)),
             Answer::Nodes { .. } => bail!("the agent does not run Raft"),
             other => bail!("unexpected reply from the agent: {other:?}"),
@@ -100,7 +101,7 @@ impl Node {
 
     /// The agent's replication counters.
     pub(crate) fn counters(&self) -> Result<Counters> {
-        match control::ask(&control::path(&self.config.node), &Request::Get { status: Status::Replication })? {
+        match api::ask(&api::path(&self.config.node), &Request::Get { status: Status::Replication })? {
             Answer::Replication { counters } => {
                 serde_json::from_value(counters).context("invalid replication counters from the agent")
             }

@@ -2,11 +2,10 @@
 //! the same changes in a cluster of three, and a node that dies during one.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::net::SocketAddr;
 use std::process::Stdio;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use anyhow::{Context as _, Result, ensure};
 use redirector::config::{CLUSTER_FILE, text};

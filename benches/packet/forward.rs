@@ -11,17 +11,15 @@
 //! One core generates, carries, processes and counts its frames. With all cores, each has its own stream. Rates count
 //! the frames that came back. The veth pair is in a network namespace that ends with the benchmark.
 
-use std::fs;
 use std::process::Command;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use anyhow::{Context as _, Result, ensure};
-use aya::Ebpf;
-use aya::EbpfLoader;
 use aya::maps::{MapData, PerCpuArray, PerCpuValues};
 use aya::programs::xdp::XdpMode;
 use aya::programs::{TestRun as _, TestRunAttrs, TestRunOptions, Xdp};
+use aya::{Ebpf, EbpfLoader};
 use redirector_ebpf::bench::{Run, TEMPLATE};
 use serde::Serialize;
 use xtask::bench::machine::{Disturbance, DisturbanceMeter, Slices, stolen, undisturbed};

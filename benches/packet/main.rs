@@ -27,14 +27,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use cells::Cell;
+use measure::Bench;
 use serde::Serialize;
 use xtask::bench::machine::{Disturbance, DisturbanceMeter, Slices};
 use xtask::bench::percentiles::{Ratios, median};
-
 use xtask::bench::rows::Rows;
-
-use cells::Cell;
-use measure::Bench;
 
 /// The result of one cell with one number of flows.
 #[derive(Debug, Serialize)]

@@ -6,11 +6,12 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context as _, Result};
 use redirector::config::{self, Config};
-use redirector::dataplane::address::mac_word;
+use redirector::dataplane::bpf::batch;
 use redirector::dataplane::desired::{self, DesiredTables, HostInterface};
-use redirector::dataplane::flows::now;
-use redirector::dataplane::maps::Maps;
-use redirector::dataplane::{attach, batch, install, load};
+use redirector::dataplane::maps::address::mac_word;
+use redirector::dataplane::maps::{Maps, install};
+use redirector::dataplane::program::{attach, load};
+use redirector_base::clock::now;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::{PathMonitorConfig, Slot};
 

@@ -12,9 +12,10 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use aya::maps::{Array, Map, MapData};
-use redirector::consensus::state::{ClusterState, Command, Member, ServingState};
-use redirector::dataplane::cluster_tables;
-use redirector::ownership::{self, Ranks};
+use redirector::cluster::state::{ClusterState, Command, Member, ServingState};
+use redirector::dataplane::maps::committed;
+use redirector::dataplane::slots;
+use redirector::dataplane::slots::Ranks;
 use serde::Serialize;
 use xtask::bench::machine::{Disturbance, DisturbanceMeter};
 use xtask::bench::percentiles::Percentiles;
@@ -144,7 +145,7 @@ impl Rewrite {
 
     /// Computes the owners of all slots, as a leader does.
     fn ranks(&self) -> Result<Vec<Ranks>> {
-        Ok(ownership::target(&self.state.weights(), SLOTS, 1)?)
+        Ok(slots::target(&self.state.weights(), SLOTS, 1)?)
     }
 
     /// Commits a command, or new owners if there is none, and writes the slots to the maps.
@@ -198,7 +199,7 @@ impl Rewrite {
             }
         };
         self.node.desired.slots = self.state.slots.iter().map(|slot| (*slot).into()).collect();
-        cluster_tables::follow(&mut self.node.maps, &self.node.desired)?;
+        committed::follow(&mut self.node.maps, &self.node.desired)?;
         Ok((committed, ranks, now()))
     }
 }

@@ -11,7 +11,6 @@ use aya::maps::MapData;
 use serde::Serialize;
 use xtask::bench::machine::{Disturbance, DisturbanceMeter, Slices};
 use xtask::bench::percentiles::{Ratios, median};
-
 use xtask::bench::rows::Rows;
 
 use crate::Options;

@@ -2,8 +2,8 @@
 
 use std::collections::HashSet;
 
-use redirector::dataplane::liveness::LivenessTables as _;
-use redirector::dataplane::memory::MemoryTables;
+use redirector::dataplane::maps::in_memory::MemoryTables;
+use redirector::dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::heartbeat::{Heartbeat, HeartbeatKind, WORDS};
 use redirector_ebpf::reason::{Reason, XdpAction};

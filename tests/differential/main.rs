@@ -15,7 +15,8 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-use redirector::dataplane::memory::MemoryTables;
+use kernel::Kernel;
+use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::abi::PATHS;
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::flow::FlowEntry;
@@ -24,8 +25,6 @@ use redirector_ebpf::tables::{BackendState, MaglevEntry};
 use suite::generate::{REQUESTED4, REQUESTED6, Source};
 use suite::node::{self, Family};
 use suite::random::Random;
-
-use kernel::Kernel;
 
 const SEEDS: u64 = 8;
 const PACKETS: usize = 15_000;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use aya::maps::MapInfo;
-use redirector::dataplane::load;
+use redirector::dataplane::program::load;
 use redirector_ebpf::tables::flow::FlowEntry;
 use redirector_ebpf::tables::names::NameKey;
 use xtask::lab::{Backend, Topology};

@@ -1,8 +1,8 @@
 //! Damaged tables of a running node are found, repaired and logged, without effect on other nodes.
 
 use anyhow::{Context, Result, ensure};
-use redirector::dataplane::batch;
-use redirector::dataplane::liveness::LivenessTables as _;
+use redirector::dataplane::bpf::batch;
+use redirector::dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::tables::{MaglevEntry, Slot};
 use xtask::lab::{Config, Json, Topology};
 

@@ -1,14 +1,13 @@
 //! BIRD announces the VIPs' routes: a router with ECMP must send flows only to nodes that are ready.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use redirector::vip::route::TABLE;
+use redirector::vip::advertise::route::TABLE;
 use serde_json::Value;
 use xtask::lab::{Config, Fabric, Host, Role, Topology, VIPS4, VIPS6, vip4, vip6};
 use xtask::traffic::{HTTP_PORT, Load};
@@ -98,7 +97,7 @@ fn node_without_data_plane_withdraws_its_routes() -> Result<()> {
     configure(&cluster, "route", &[])?;
     cluster.lab.start_agent("n1")?;
     wait_until("the routes are announced", || Ok(announced(&cluster, "n1")?.len() == 4))?;
-    fs::remove_file(redirector::dataplane::load::directory(&cluster.pins("n1")?).join("link-eth0"))?;
+    fs::remove_file(redirector::dataplane::program::load::directory(&cluster.pins("n1")?).join("link-eth0"))?;
     wait_until("the routes are withdrawn", || Ok(announced(&cluster, "n1")?.is_empty()))
 }
 

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use aya::maps::{Map, MapData, ProgramArray};
-use redirector::dataplane::load;
+use redirector::dataplane::program::load;
 use redirector_ebpf::abi::program;
 use redirector_ebpf::reason::Reason;
 use xtask::lab::{Config, Topology, vip4};

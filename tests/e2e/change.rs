@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use redirector::netlink;
+use redirector_base::netlink;
 use redirector_ebpf::tables::names::kind;
 use xtask::lab::{Backend, Config, Role, Topology};
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, LongReport, Response, Stream};

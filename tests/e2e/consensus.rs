@@ -5,7 +5,7 @@ use std::process::Output;
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use redirector::dataplane::liveness::LivenessTables as _;
+use redirector::dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::tables::Slot;
 use xtask::lab::{Config, Json, Topology};

@@ -4,8 +4,9 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use redirector::consensus::frame::{self, Kind};
-use redirector::consensus::wire::{Entry, Snapshot};
+use redirector::cluster::codec;
+use redirector::cluster::codec::Kind;
+use redirector::cluster::raft::message::{Entry, Snapshot};
 use xtask::lab::{Config, Json, Topology};
 
 use crate::consensus::slot_tables_match;
@@ -58,10 +59,10 @@ fn flip_bit(cluster: &Cluster, node: &str, kind: Kind) -> Result<usize> {
     let is_record = |at: usize| {
         let length = u32::from_le_bytes(bytes[at + 4..at + 8].try_into().ok()?) as usize;
         let frame = bytes.get(at..at + 16 + length + 4)?;
-        let index = frame::key(frame)?;
+        let index = codec::key(frame)?;
         let is_whole = match kind {
-            Kind::Snapshot => frame::open::<Snapshot>(kind, index, frame).is_ok(),
-            _ => frame::open::<Entry>(kind, index, frame).is_ok(),
+            Kind::Snapshot => codec::open::<Snapshot>(kind, index, frame).is_ok(),
+            _ => codec::open::<Entry>(kind, index, frame).is_ok(),
         };
         is_whole.then_some((index, at + 16 + length / 2))
     };

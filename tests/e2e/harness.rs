@@ -7,8 +7,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
-use redirector::dataplane::load;
 use redirector::dataplane::maps::Maps;
+use redirector::dataplane::program::load;
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::MaglevEntry;
 use redirector_ebpf::tables::names::kind;

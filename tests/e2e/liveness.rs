@@ -5,8 +5,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use redirector::dataplane::liveness::LivenessTables as _;
-use redirector::liveness::LatencySummary;
+use redirector::dataplane::maps::peers::LivenessTables as _;
+use redirector::health::heartbeat::LatencySummary;
 use redirector_ebpf::reason::Reason;
 use serde::Deserialize;
 use xtask::lab::{Config, Topology};

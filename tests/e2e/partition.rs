@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use redirector::dataplane::flows::now;
+use redirector_base::clock::now;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::{MaglevEntry, Slot};

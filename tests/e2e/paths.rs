@@ -1,10 +1,9 @@
 //! Failures of paths under traffic. Each backend has paths over fabric A, fabric B and the shared segment.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::net::{IpAddr, SocketAddr};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;

@@ -1,14 +1,13 @@
 //! Rejected configurations must not change anything.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 use std::path::Path;
+use std::{fs, io};
 
 use anyhow::{Context, Result, ensure};
 use aya::maps::MapData;
-use redirector::dataplane::load;
+use redirector::dataplane::program::load;
 use xtask::lab::{Config, Topology};
 
 use crate::harness::Cluster;

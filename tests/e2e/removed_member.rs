@@ -1,8 +1,7 @@
 //! Nodes that the configuration cuts off or removes can return, and never form a second cluster.
 
-use std::fs;
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use anyhow::{Context as _, Result, ensure};
 use xtask::lab::{Config, Cut, Topology};

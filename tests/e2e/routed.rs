@@ -8,8 +8,7 @@ use redirector_ebpf::reason::Reason;
 use xtask::lab::{Fabric, Role, Topology};
 
 use crate::harness::{Cluster, all_service_kinds, wait_until};
-use crate::services::ports_without_service_are_rejected;
-use crate::services::{check_datagrams, check_icmp_echo, check_requests};
+use crate::services::{check_datagrams, check_icmp_echo, check_requests, ports_without_service_are_rejected};
 
 #[test]
 fn all_services_reply_across_routers() -> Result<()> {

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use redirector::vip::announce::{Mac, announcement, claimed_address};
+use redirector_base::net::arp_nd::packet::{Mac, announcement, claimed_address};
 
 use crate::harness::{Cluster, wait_until};
 use crate::raw_frames::Tap;

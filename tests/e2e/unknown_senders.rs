@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use aya::maps::{Map, MapData, PerCpuArray};
-use redirector::dataplane::load;
+use redirector::dataplane::program::load;
 use redirector_ebpf::abi::GUE_PORT;
 use redirector_ebpf::reason::Reason;
 use xtask::lab::{Config, Role, Topology, vip4};

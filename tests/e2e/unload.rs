@@ -8,7 +8,7 @@ use std::{fs, io};
 use anyhow::{Context, Result, ensure};
 use aya::maps::{MapInfo, loaded_maps};
 use aya::programs::loaded_programs;
-use redirector::dataplane::load;
+use redirector::dataplane::program::load;
 use redirector_ebpf::abi::ABI_VERSION;
 use xtask::lab::{Config, Topology, binary};
 use xtask::traffic::{HTTP_PORT, fetch};

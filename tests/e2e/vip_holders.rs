@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use redirector::config;
-use redirector::vip::announce::{group_mac, solicited_node};
 use redirector::vip::held;
 use redirector::vip::plan::{self, HolderPlan};
+use redirector_base::net::arp_nd::packet::{group_mac, solicited_node};
 use redirector_ebpf::reason::Reason;
 use toml::{Table, Value};
 use xtask::lab::{Config, Json, Role, Topology, VIPS4, VIPS6};

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use redirector::dataplane::address::{ip, mac_word};
-use redirector::dataplane::memory::MemoryFrame;
+use redirector::dataplane::maps::address::{ip, mac_word};
+use redirector::dataplane::maps::in_memory::MemoryFrame;
 use redirector_ebpf::abi::GUE_PORT;
 use redirector_ebpf::decap::{self, DecapParams, DecapTables};
 use redirector_ebpf::heartbeat::Heartbeat;

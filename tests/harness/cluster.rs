@@ -1,7 +1,7 @@
 //! A cluster in memory: several nodes and the network between them.
 
 use redirector::config::Config;
-use redirector::dataplane::memory::MemoryTables;
+use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::{Reason, XdpAction};
 
 use super::node::{self, Done, mac};

@@ -2,9 +2,9 @@
 
 use std::sync::LazyLock;
 
-use redirector::dataplane::address::mac_word;
 use redirector::dataplane::desired::DesiredTables;
-use redirector::dataplane::memory::{MemoryFrame, MemoryTables};
+use redirector::dataplane::maps::address::mac_word;
+use redirector::dataplane::maps::in_memory::{MemoryFrame, MemoryTables};
 use redirector_ebpf::packet::{Frame, Head, HeadMut, Wire};
 use redirector_ebpf::pipeline::parse;
 use redirector_ebpf::reason::{Reason, XdpAction};

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use etherparse::{ArpPacket, EtherType, Ethernet2Header, Icmpv6Type};
-use redirector::dataplane::memory::MemoryTables;
+use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::path::kind;
 

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use redirector::dataplane::memory::MemoryTables;
+use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::abi::HEARTBEAT_PORT;
 use redirector_ebpf::heartbeat::{BYTES, Heartbeat, HeartbeatKind, WORDS};
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, LinkRx, NodeStatus, link, slot};

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use redirector::config::{self, Config, Forward};
-use redirector::dataplane::address::{address, mac_word};
+use redirector::dataplane::desired::ids::Registry;
 use redirector::dataplane::desired::{DesiredTables, HostInterface, Links, compile};
-use redirector::dataplane::memory::{MemoryFrame, MemoryTables};
-use redirector::dataplane::registry::Registry;
+use redirector::dataplane::maps::address::{address, mac_word};
+use redirector::dataplane::maps::in_memory::{MemoryFrame, MemoryTables};
 use redirector_ebpf::packet::Tuple;
 use redirector_ebpf::pipeline::{self, PacketContext};
 use redirector_ebpf::reason::{Reason, Verdict};

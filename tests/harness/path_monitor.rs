@@ -2,11 +2,10 @@
 
 use std::net::SocketAddr;
 
-use redirector::dataplane::memory::MemoryTables;
+use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::abi::{GUE_PORT, HEARTBEAT_PORT};
 use redirector_ebpf::heartbeat::Heartbeat;
 use redirector_ebpf::tables::liveness::slot;
-
 use redirector_ebpf::tables::path_monitor::PathMonitorConfig;
 
 use super::backend::PATH_KEY;

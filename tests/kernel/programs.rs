@@ -7,7 +7,7 @@ use aya::Ebpf;
 use aya::programs::{TestRun as _, TestRunOptions, Xdp};
 use etherparse::PacketBuilder;
 use object::{Object as _, ObjectSection as _, ObjectSymbol as _};
-use redirector::dataplane::load;
+use redirector::dataplane::program::load;
 use xtask::budget::{self, Cost, Costs};
 
 use crate::object::Code;

@@ -1,6 +1,6 @@
 //! Admission control: which packets are denied at each shed level, the reply to the client, and the counters.
 
-use redirector::dataplane::memory::MemoryTables;
+use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::packet::Packet as Parsed;
 use redirector_ebpf::pipeline::admission::{class, is_shed};
 use redirector_ebpf::reason::Reason;

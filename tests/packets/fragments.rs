@@ -1,6 +1,6 @@
 //! Fragments: all fragments of a packet go to one node. It applies the first fragment's decision to the others.
 
-use redirector::dataplane::memory::MemoryTables;
+use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::reason::Reason;
 use suite::decode::{Body, decode};

@@ -1,6 +1,6 @@
 //! Heartbeats between two nodes: which get a reply, which update the peer's state, and which are dropped.
 
-use redirector::dataplane::memory::MemoryTables;
+use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::abi::HEARTBEAT_PORT;
 use redirector_ebpf::heartbeat::{BYTES, Heartbeat};
 use redirector_ebpf::reason::Reason;

@@ -1,7 +1,7 @@
 //! ICMP echo requests and errors.
 
 use etherparse::{Icmpv4Type, Icmpv6Type};
-use redirector::dataplane::memory::MemoryTables;
+use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::{LocalNode, service};
 use suite::decode::Body;

@@ -17,7 +17,7 @@ mod services;
 mod transmit;
 mod vips;
 
-use redirector::dataplane::memory::MemoryTables;
+use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::{Reason, XdpAction};
 use suite::decode::{Seen, decode};
 use suite::node::{self, Done};

@@ -4,8 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use etherparse::{ArpHardwareId, ArpOperation, ArpPacket, EtherType, Ethernet2Header, Icmpv6Type};
-use redirector::dataplane::address::mac_word;
-use redirector::dataplane::memory::MemoryTables;
+use redirector::dataplane::maps::address::mac_word;
+use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::path::RESOLVED;
 use suite::node::{self, mac, mac_of, send};

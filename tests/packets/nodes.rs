@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use redirector::dataplane::memory::MemoryTables;
+use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::trace::switch;
 use suite::decode::{Body, decode};
@@ -224,8 +224,8 @@ fn reply_to_forwarded_packet_uses_kernel_route() {
     let via_kernel = send(&tables, &long.bytes());
     assert_eq!(via_kernel.verdict.reason, Reason::ReplyViaKernel);
     assert_eq!(decode(&via_kernel.bytes).to, mac(2, 0), "the kernel accepts only frames with its own MAC address");
-    let client = redirector::dataplane::address::address("192.0.2.7".parse().unwrap());
-    let next_hop = redirector::dataplane::address::mac_word([2, 5, 5, 5, 5, 5]);
+    let client = redirector::dataplane::maps::address::address("192.0.2.7".parse().unwrap());
+    let next_hop = redirector::dataplane::maps::address::mac_word([2, 5, 5, 5, 5, 5]);
     tables.routes.insert(client, (1, next_hop));
     let done = send(&tables, &long.bytes());
     assert_eq!((done.verdict.reason, done.verdict.interface), (Reason::IcmpTooBigSent, 1));

@@ -1,6 +1,6 @@
 //! Flows that only the slot's owner may serve: stateful services, migrating Maglev entries, and flow entries.
 
-use redirector::dataplane::memory::MemoryTables;
+use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState};
 use redirector_ebpf::tables::{BackendState, MaglevEntry};

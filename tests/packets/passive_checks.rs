@@ -1,6 +1,6 @@
 //! Passive checks: XDP counts new SYNs, retransmitted SYNs and resets for each path.
 
-use redirector::dataplane::memory::MemoryTables;
+use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::tables::path::alive;
 use suite::node::{self, backend, send};
 use suite::packet::{Packet, tcp};

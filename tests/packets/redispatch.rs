@@ -1,6 +1,6 @@
 //! Redispatch: a new flow gets another backend while its own backend is suspect, i.e. has no alive path.
 
-use redirector::dataplane::memory::MemoryTables;
+use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::packet::{Tuple, protocol};
 use redirector_ebpf::reason::Reason;

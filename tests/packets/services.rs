@@ -1,7 +1,7 @@
 //! Choice of the service by address and port, and the default action for packets without one.
 
 use etherparse::{Icmpv4Type, Icmpv6Type};
-use redirector::dataplane::memory::MemoryTables;
+use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::{MaglevEntry, service};
 use suite::decode::{Body, Ip, Seen};

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use etherparse::{Icmpv4Type, Icmpv6Type};
-use redirector::dataplane::memory::MemoryTables;
+use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::path::alive;
 use suite::decode::{Body, decode};

@@ -1,6 +1,6 @@
 //! The fast path: it handles a packet exactly as the slow path does, or leaves it unchanged.
 
-use redirector::dataplane::memory::{MemoryFrame, MemoryTables};
+use redirector::dataplane::maps::in_memory::{MemoryFrame, MemoryTables};
 use redirector_ebpf::pipeline::{self, PacketContext};
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::path::alive;

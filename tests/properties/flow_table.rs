@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use redirector::dataplane::flows::is_over;
-use redirector::dataplane::memory::MemoryTables;
+use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState, LASTING, WAYS};
 use redirector_ebpf::tables::{BackendState, MaglevEntry};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use redirector::pool::{Member, build, migration, stable_hash};
+use redirector::dataplane::maglev::{Member, build, migration, stable_hash};
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::MaglevEntry;

@@ -11,12 +11,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use aya::Ebpf;
 use aya::programs::{TestRun as _, TestRunOptions, Xdp};
+use redirector::cluster::flow_sync::{Replication, ReplicationSettings, View};
+use redirector::cluster::transport::{Identity, Incoming, Transport};
+use redirector::cluster::{flow_sync, transport};
 use redirector::config::{Config, IdentityFiles, PoolConfig, PortRange};
-use redirector::dataplane::maps::Maps;
-use redirector::dataplane::memory::MemoryTables;
-use redirector::dataplane::{attach, batch, install, load};
-use redirector::replication::{self, Replication, ReplicationSettings, View};
-use redirector::transport::{self, Identity, Incoming, Transport};
+use redirector::dataplane::bpf::batch;
+use redirector::dataplane::maps::in_memory::MemoryTables;
+use redirector::dataplane::maps::{Maps, install};
+use redirector::dataplane::program::{attach, load};
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::RESOLVED;
 use redirector_ebpf::tables::{MaglevEntry, Pool};
@@ -100,7 +102,7 @@ impl Node {
         let (transport, inboxes) = transport::start(identity, id, 0, Vec::new())?;
         let inbox = damage_batches(inboxes.flows, damages.clone());
         let settings = ReplicationSettings { flush_interval: Duration::from_millis(50), resync_rate: 50_000 };
-        let replication = replication::start(settings, &directory, transport.clone(), inbox)?;
+        let replication = flow_sync::start(settings, &directory, transport.clone(), inbox)?;
         let node = Self { id, nodes, ebpf, maps, directory, host, transport, replication };
         node.update_replication_view();
         Ok(node)
@@ -207,14 +209,14 @@ impl Authority {
     pub(crate) fn new(name: &str) -> Result<Self> {
         let directory = std::env::temp_dir().join(format!("redirector-replication-{name}-{}", std::process::id()));
         std::fs::create_dir_all(&directory)?;
-        redirector::pki::init(&directory, 7, false)?;
+        redirector::cluster::pki::init(&directory, 7, false)?;
         Ok(Self(directory))
     }
 
     pub(crate) fn identity(&self, node: u8) -> Result<Identity> {
         let out = self.0.join(format!("n{node}"));
         std::fs::create_dir_all(&out)?;
-        let issued = redirector::pki::issue(&self.0, node.into(), &out, 30)?;
+        let issued = redirector::cluster::pki::issue(&self.0, node.into(), &out, 30)?;
         let ca = self.0.join("ca.crt");
         Ok(Identity::read(&IdentityFiles { ca, certificate: issued.certificate, private_key: issued.key })?)
     }

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
-use redirector::dataplane::flows::{FlowInsert, InsertResult, now};
-use redirector::dataplane::load;
+use redirector::dataplane::flows::{FlowInsert, InsertResult};
 use redirector::dataplane::maps::Maps;
+use redirector::dataplane::program::load;
+use redirector_base::clock::now;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
 use suite::cluster::{self, ForwardMode};

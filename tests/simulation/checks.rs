@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use redirector::agent::liveness_controller::digest;
-use redirector::consensus::disk::key;
-use redirector::consensus::frame::{self, Kind};
-use redirector::consensus::raft_node::Role;
-use redirector::dataplane::liveness::LivenessTables as _;
-use redirector::replication::key::FlowKey;
+use redirector::cluster::codec;
+use redirector::cluster::codec::Kind;
+use redirector::cluster::flow_sync::key::FlowKey;
+use redirector::cluster::peers::digest;
+use redirector::cluster::raft::log::disk::key;
+use redirector::cluster::raft::node::Role;
+use redirector::dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::tables::Slot;
 
@@ -211,7 +212,7 @@ impl World {
         };
         // The format of the log: term, vote, commit, base, snapshot, last.
         type Position = (u64, u64, u64, (u64, u64), (u64, u64), u64);
-        let Ok((term, vote, ..)) = frame::open::<Position>(Kind::Position, 0, &position) else { return };
+        let Ok((term, vote, ..)) = codec::open::<Position>(Kind::Position, 0, &position) else { return };
         let before = self.checks.votes.insert((*id, identity), (term, vote)).unwrap_or_default();
         if term < before.0 || term == before.0 && before.1 != 0 && vote != before.1 {
             let what = format!("n{id} changed its vote from {before:?} to {:?}", (term, vote));

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use redirector::config::Config;
-use redirector::dataplane::cluster_tables::{self, MaglevChange};
 use redirector::dataplane::desired::DesiredTables;
-use redirector::dataplane::liveness::LivenessTables;
-use redirector::dataplane::maps::MapsError;
-use redirector::dataplane::memory::{MemoryFrame, MemoryTables};
-use redirector::dataplane::registry::Registry;
+use redirector::dataplane::desired::ids::Registry;
+use redirector::dataplane::maps::committed::MaglevChange;
+use redirector::dataplane::maps::in_memory::{MemoryFrame, MemoryTables};
+use redirector::dataplane::maps::peers::LivenessTables;
+use redirector::dataplane::maps::{MapsError, committed};
 use redirector_ebpf::abi::NODES;
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::flow_hash::HashKey;
@@ -207,7 +207,7 @@ impl Plane {
         let memory = &mut self.tables.memory;
         let (slots, alive) = (std::mem::take(&mut memory.desired.slots), memory.desired.alive);
         memory.desired = DesiredTables { slots, alive, ..desired.clone() };
-        cluster_tables::follow(&mut self.tables, desired).expect("writes to memory do not fail");
+        committed::follow(&mut self.tables, desired).expect("writes to memory do not fail");
     }
 
     /// Returns the name of a backend.
@@ -240,7 +240,7 @@ impl Plane {
     }
 }
 
-impl cluster_tables::ClusterTables for SimulatedTables {
+impl committed::ClusterTables for SimulatedTables {
     fn slots(&self) -> Result<Vec<Slot>, MapsError> {
         self.memory.slots()
     }
@@ -257,7 +257,7 @@ impl cluster_tables::ClusterTables for SimulatedTables {
     }
 
     fn maglev_entries(&self, pool: &Pool) -> Result<Vec<MaglevEntry>, MapsError> {
-        cluster_tables::ClusterTables::maglev_entries(&self.memory, pool)
+        committed::ClusterTables::maglev_entries(&self.memory, pool)
     }
 
     fn set_maglev_entries(&mut self, changes: &[MaglevChange]) -> Result<(), MapsError> {

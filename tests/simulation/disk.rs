@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
 
-use redirector::consensus::disk::{Batch, Disk, Key, Memory};
+use redirector::cluster::raft::log::disk::{Batch, Disk, Key, Memory};
 use suite::random::Random;
 
 /// The saved configuration.

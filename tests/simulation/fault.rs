@@ -1,6 +1,6 @@
 //! Random faults of hosts and of the network.
 
-use redirector::consensus::raft_node::Role;
+use redirector::cluster::raft::node::Role;
 use redirector_ebpf::tables::path::alive;
 use suite::random::Random;
 

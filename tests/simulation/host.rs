@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use redirector::consensus::state::ClusterState;
+use redirector::cluster::state::ClusterState;
 use suite::random::Random;
 
 use super::SECOND;

@@ -1,7 +1,7 @@
 //! Tests how a restarted agent continues with the data plane of the previous one.
 
-use redirector::dataplane::liveness::LivenessTables as _;
-use redirector::liveness::{HeartbeatPlan, HeartbeatScheduler, LinkPlan};
+use redirector::dataplane::maps::peers::LivenessTables as _;
+use redirector::health::heartbeat::{HeartbeatPlan, HeartbeatScheduler, LinkPlan};
 use redirector_ebpf::peer_liveness::ROUND;
 use redirector_ebpf::tables::Path;
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, TrackedPeer, slot};

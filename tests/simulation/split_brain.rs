@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use redirector::consensus::state::ServingState;
+use redirector::cluster::state::ServingState;
 
 use super::workload::Connection;
 use super::world::World;

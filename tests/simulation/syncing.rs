@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use redirector::agent::flow_sync::CommittedView;
-use redirector::agent::flow_sync::FlowSyncStatus;
-use redirector::agent::liveness_controller::{Host, LivenessController, heartbeat_key};
-use redirector::consensus::state::{ClusterState, Member, ServingState};
+use redirector::cluster::flow_sync::targets::{CommittedView, FlowSyncStatus};
+use redirector::cluster::peers::{Host, LivenessController, heartbeat_key};
+use redirector::cluster::state::{ClusterState, Member, ServingState};
 use redirector::dataplane::desired::compile;
-use redirector::dataplane::liveness::LivenessTables as _;
-use redirector::liveness::SelfState;
+use redirector::dataplane::maps::peers::LivenessTables as _;
+use redirector::health::heartbeat::SelfState;
 use redirector_ebpf::tables::AliveNodes;
 use redirector_ebpf::tables::liveness::{NodeStatus, slot, state};
 use simulation::data_plane::Plane;

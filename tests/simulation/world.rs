@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use redirector::agent::consensus_config;
+use redirector::agent::member::commands;
+use redirector::cluster::raft::driver::ProposeError;
+use redirector::cluster::raft::node::ProposalError;
 use redirector::config;
-use redirector::consensus::driver::ProposeError;
-use redirector::consensus::raft_node::ProposalError;
-use redirector::dataplane::liveness::LivenessTables as _;
+use redirector::dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::heartbeat::{Heartbeat, WORDS};
 use redirector_ebpf::reason::Reason;
 use suite::random::Random;
@@ -193,7 +193,7 @@ impl World {
         let (Some(agent), Some(plane)) = (&mut host.agent, &host.plane) else { return };
         let text = configuration(1, &self.heartbeats.0, self.down_after, 0);
         let sizes = agent.sizes(plane);
-        let genesis = consensus_config::genesis(agent.config(), &text, 1, sizes, agent.reconciler.incarnation());
+        let genesis = commands::genesis(agent.config(), &text, 1, sizes, agent.reconciler.incarnation());
         agent.coordinator.with_node(|node| node.bootstrap(genesis)).expect("the log is empty and the disk works");
     }
 
@@ -359,7 +359,7 @@ impl World {
         &mut self,
         at: usize,
         number: u64,
-        answer: Result<redirector::consensus::driver::CommitResult, ProposeError>,
+        answer: Result<redirector::cluster::raft::driver::CommitResult, ProposeError>,
     ) {
         let Some(mut change) = self.changes.remove(&number) else { return };
         let id = self.hosts[at].id;
@@ -387,7 +387,7 @@ impl World {
         let time = host.time(self.now);
         let (Some(plane), Some(agent)) = (&mut host.plane, &mut host.agent) else { return };
         let merged = config::merge("change", &change.text, agent.config()).unwrap_or_else(|wrong| panic!("{wrong}"));
-        let command = consensus_config::apply(&merged, String::new(), &change.text, None);
+        let command = commands::apply(&merged, String::new(), &change.text, None);
         self.changes.insert(number, change);
         agent.propose(plane, &command, number, time);
         self.execute_outputs(at);

@@ -1,12 +1,11 @@
 //! The kernel matrix: runs one test executable under qemu on Debian's kernels, from the oldest supported to the newest.
 
 use std::collections::VecDeque;
-use std::env;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{env, thread};
 
 use anyhow::{Context as _, Result, ensure};
 

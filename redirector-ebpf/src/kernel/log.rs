@@ -7,8 +7,9 @@
 //! XDP only records an error, since it has no stack to spare for a line. The timer writes the lines: the first at once,
 //! and then one per [`INTERVAL_NS`] for each kind of error.
 
-use aya_ebpf::helpers::generated::bpf_loop;
 use core::ffi::c_void;
+
+use aya_ebpf::helpers::generated::bpf_loop;
 
 use super::maps::{self, ERROR_KINDS};
 

@@ -12,13 +12,12 @@ mod trace;
 use aya_ebpf::bindings::xdp_action::{XDP_ABORTED, XDP_DROP, XDP_PASS, XDP_TX};
 use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
+use frame::XdpFrame;
+use log::ErrorKind;
 use redirector_ebpf::abi::program;
 use redirector_ebpf::reason::{Reason, Verdict, XdpAction};
 use redirector_ebpf::tables::Tables as _;
 use redirector_ebpf::{decap, pipeline};
-
-use frame::XdpFrame;
-use log::ErrorKind;
 use tables::{BackendTables, MapTables};
 
 /// The data plane of a node: the fast path, with a tail call to the slow path.

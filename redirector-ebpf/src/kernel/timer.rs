@@ -1,7 +1,8 @@
 //! The timer that writes the alive bits. It runs every millisecond until its map is removed, with or without the agent.
 
-use aya_ebpf::helpers::generated::{bpf_loop, bpf_timer_init, bpf_timer_set_callback, bpf_timer_start};
 use core::ffi::c_void;
+
+use aya_ebpf::helpers::generated::{bpf_loop, bpf_timer_init, bpf_timer_set_callback, bpf_timer_start};
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::path_liveness::{self, PathLivenessTables};
 use redirector_ebpf::peer_liveness::{self, PeerLivenessTables, ROUND};

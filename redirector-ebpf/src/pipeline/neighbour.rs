@@ -8,6 +8,8 @@
 mod messages;
 mod vip_reply;
 
+use messages::{ARP_REPLY, ARP_REQUEST, Advertisement, Arp, TARGET_ADDRESS, join};
+
 use super::subprograms::{NeighbourRequest, Subprograms};
 use crate::packet::headers::icmpv6::ADVERTISEMENT;
 use crate::packet::headers::{Ethernet, Mac, ethertype};
@@ -15,7 +17,6 @@ use crate::packet::{Address, Frame, Packet, protocol};
 use crate::reason::Reason;
 use crate::tables::path::RESOLVED;
 use crate::tables::{NeighbourKey, Tables, XdpInterface};
-use messages::{ARP_REPLY, ARP_REQUEST, Advertisement, Arp, TARGET_ADDRESS, join};
 
 /// Handles ARP and neighbour discovery in frames that are not for VIPs: broadcasts, multicasts, ARP, and neighbour
 /// discovery to a VIP.

@@ -20,11 +20,6 @@ pub mod service;
 pub mod service_cache;
 pub mod trace;
 
-use crate::abi::{NODES, RANKS};
-use crate::atomic::SharedU64;
-use crate::flow_hash::HashKey;
-use crate::packet::Address;
-use crate::reason::Reason;
 pub use flow::{Bucket, FlowRecord4, FlowRecord6};
 pub use fragment::FragmentKey;
 pub use liveness::{HeartbeatConfig, LinkRx, LinkTx, LocalStatus};
@@ -33,6 +28,12 @@ pub use path::{Backend, BackendState, NeighbourKey, Path, XdpInterface};
 pub use path_monitor::{PathMonitorConfig, PathMonitorRx, PathMonitorTx};
 pub use service::{Diversion, MaglevEntry, Pool, Service, ServiceKey, Vip};
 pub use service_cache::ServiceCacheSet;
+
+use crate::abi::{NODES, RANKS};
+use crate::atomic::SharedU64;
+use crate::flow_hash::HashKey;
+use crate::packet::Address;
+use crate::reason::Reason;
 
 /// The tables that the stages read. The XDP programs implement it with maps, tests and `why` with ordinary memory.
 pub trait Tables {

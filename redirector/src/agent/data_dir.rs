@@ -6,7 +6,7 @@ use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::time::Duration;
 
-use crate::breaker::Policy;
+use redirector_base::breaker::Policy;
 
 /// Circuit breaker for the data directory. Callers retry with each tick. A disk that hangs gets only one or two calls,
 /// so a hanging call opens the breaker.

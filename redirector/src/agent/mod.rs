@@ -7,268 +7,237 @@
 //! ```
 //!
 //! When the agent stops, the data plane keeps forwarding. The next agent adopts it.
-mod active_config;
-pub mod audit;
-mod audit_loop;
-mod backend_drains;
-mod backend_states;
-mod backend_verdicts;
-mod backends;
-pub mod backup;
-mod change_rules;
-mod cluster;
-mod config_change;
-mod config_writer;
-mod confirmation;
-mod consensus;
-pub mod consensus_config;
-mod consensus_status;
-pub mod control;
-mod data_dir;
-mod data_plane;
-mod diversions;
-mod drain_counts;
-mod event_recorder;
-mod flow_scanner;
-pub mod flow_sync;
-mod health;
-pub mod history;
-mod interface_stats;
-mod invalid_input;
-mod liveness;
-pub mod liveness_controller;
-mod load_shedding;
-mod messaging;
-mod next_hops;
-mod passive_checks;
-mod path_status;
-mod paths;
-mod paths_input;
-mod peer_config;
-mod programs;
-mod proposals;
-mod reconcile;
-pub mod reconciler;
-mod requests;
-mod runtime;
-mod saved_config;
-mod start;
-pub mod tick;
-mod unconfirmed;
-pub mod witness;
 
-use std::path::Path;
+mod backends;
+pub(crate) mod change;
+mod data_dir;
+mod event_loop;
+mod events;
+mod handle;
+mod host;
+pub(crate) mod logging;
+pub mod member;
+pub mod reconcile;
+mod start;
+pub(crate) mod witness;
+
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
-use tokio::sync::mpsc;
-use tokio::time::{MissedTickBehavior, interval};
-
-pub use backend_drains::DrainStatus;
 pub use backends::BackendStatus;
-pub use config_change::{Applied, ApplyError, summary};
-pub use consensus::Durability;
-pub use consensus_status::{ConsensusStatus, LogStatus, MemberStatus};
-use control::Snapshot;
-pub use health::HealthStatus;
-pub use invalid_input::InvalidInputStats;
-pub use liveness::{LinkStatus, LivenessStatus, PeerStatus};
-pub use load_shedding::LoadStatus;
-use messaging::PeerMessaging;
-pub use passive_checks::PassiveCheckStatus;
-pub use path_status::PathStatus;
-pub use peer_config::LaggingNode;
-use runtime::Agent;
+use backends::BackendTracker;
+use backends::drain::BackendDrains;
+pub use backends::drain::DrainStatus;
+use change::active::ActiveConfig;
+pub use change::outcome::{Applied, ApplyError, summary};
+pub use change::preflight::LaggingNode;
+pub use event_loop::run;
+use events::EventRecorder;
+pub use host::HealthStatus;
+use host::HostHealth;
+use member::Cluster;
+pub use member::heartbeats::{LinkStatus, LivenessStatus, PeerStatus};
+pub use member::invalid_input::InvalidInputStats;
+use member::raft_client::ConsensusClient;
+pub use member::raft_client::Durability;
+pub use member::status::{ConsensusStatus, LogStatus, MemberStatus};
+use reconcile::installer::DataPlane;
+use redirector_base::clock::now;
+use redirector_base::netlink;
+use redirector_ebpf::tables::AliveNodes;
 pub use start::load_alone;
 
-use crate::config::{ConfigFiles, XdpMode};
-use crate::event_log::Kind;
-use crate::netlink::{self, Event};
-use crate::process_signals::{ProcessSignal, ProcessSignals};
-use crate::transport::Incoming;
-use crate::vip::{self, Vips};
+use crate::cluster::peers::ClusterLiveness;
+use crate::cluster::planner::NodeReport;
+use crate::dataplane::maps::peers::LivenessTables as _;
+pub use crate::health::backend::checker::status::PathStatus;
+pub use crate::health::backend::passive::counters::PassiveCheckStatus;
+pub use crate::health::shedding::shedder::LoadStatus;
+use crate::vip;
 
-/// Interval of checks that repair what an event may have missed.
-const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
+/// How often to check the peers while all nodes serve. Changes of alive bits and of the peers' states wake the agent at
+/// once.
+const PEERS_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Interval of the agent tick: sends the keepalive to XDP, and checks peers and backends. The peers are also checked as
-/// soon as their alive bit or incarnation changes, and less often while all of them serve.
-const TICK_INTERVAL: Duration = Duration::from_millis(40);
+/// A running agent.
+struct Agent {
+    config: ActiveConfig,
+    data_plane: DataPlane,
+    host: HostHealth,
+    cluster: Cluster,
+    backends: BackendTracker,
+    drains: BackendDrains,
+    events: EventRecorder,
+    /// When the peers were last checked, and how many changes of paths the leader knew then. `None`: the next tick
+    /// checks the peers.
+    quiet_since: Option<(Instant, Option<u64>)>,
+}
 
-/// Interval of audits and checks of counters.
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+impl Agent {
+    /// Runs one agent tick: measures this host, sends the keepalive to XDP, updates the alive bits, reports to the leader,
+    /// and checks the backends. `announces` says whether this node may still announce routes to VIPs.
+    fn update_peers(&mut self, announces: bool) {
+        self.measure_host();
+        let Self { data_plane, cluster, backends, .. } = self;
+        let Cluster { liveness, messaging, consensus, .. } = cluster;
+        // If the maps cannot be read, a VIP may still be there.
+        let holds_none = || vip::held(&data_plane.maps).is_ok_and(|held| held.is_empty());
+        let has_withdrawn = liveness.controller.drains() && !announces && holds_none();
+        let reconciler = consensus.as_mut().map(|consensus| &mut consensus.reconciler);
+        let report = liveness.tick(&data_plane.desired, messaging.as_mut(), reconciler);
+        let (mut is_quiet, reported) = (liveness.controller.all_serve(), backends.checked());
+        if let (Some(consensus), Some(report)) = (consensus, report) {
+            is_quiet &= report.resynced == report.installed;
+            is_quiet &= !consensus.report(backends.report(&data_plane.desired, NodeReport { has_withdrawn, ..report }));
+        }
+        self.quiet_since = is_quiet.then(|| (Instant::now(), reported));
+        self.update_backends();
+    }
 
-/// Time limit for closing the connections to peers at the end.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+    /// Returns whether the next agent tick can skip the peers.
+    fn is_quiet(&self) -> bool {
+        let changes = Some(self.cluster.liveness.paths.changes());
+        self.quiet_since.is_some_and(|(at, reported)| at.elapsed() < PEERS_INTERVAL && reported == changes)
+    }
 
-/// Interval for refreshing next hops that the kernel does not refresh itself.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(20);
+    /// Runs one agent tick without the peers.
+    fn run_quiet_tick(&mut self) {
+        self.measure_host();
+        self.cluster.liveness.update_paths();
+        self.update_backends();
+    }
 
-/// Runs the agent until it receives SIGINT or SIGTERM. `mode` overrides the XDP mode in the configuration file.
-///
-/// # Errors
-/// Fails if the agent cannot start. Later errors are only logged.
-pub async fn run(path: &Path, mode: Option<XdpMode>) -> Result<()> {
-    let mut signals = ProcessSignals::listen()?;
-    data_dir::create_private_files();
-    tracing::info!(config = %path.display(), "agent starting");
-    let files = ConfigFiles::read(path)?;
-    let mut watch = netlink::watch()?;
-    let mut node = Agent::start(&files, mode).await?;
-    // Changes while no agent ran were not reported.
-    node.read_interfaces().await;
-    node.data_plane.read_next_hops().await;
-    let mut sessions = node.cluster.liveness.start_bfd(&node.config.in_force)?;
-    node.follow().await;
-    let mut questions = node.cluster.messaging.as_mut().and_then(PeerMessaging::take_requests);
-    let (mut liveness_changes, mut decisions) = (node.cluster.liveness.changes(), node.cluster.decisions());
-    let mut vips = Vips::start(&node.config.in_force, &node.host.breakers, node.events.event_log.clone())?;
-    update_vips(&mut vips, &mut node).await;
-    let (requests, mut requested) = mpsc::channel(16);
-    let (snapshot, mut publish_at) = (Snapshot::default(), Instant::now());
-    let _socket = control::listen(&node.config.in_force, requests, snapshot.clone())?;
-    let (mut repair, mut refresh) = (interval(REPAIR_INTERVAL), interval(REFRESH_INTERVAL));
-    let (mut tick, mut checks) = (interval(TICK_INTERVAL), interval(CHECK_INTERVAL));
-    checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    repair.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    tracing::info!(node = node.config.in_force.node.name, version = node.config.saved.version, "agent started");
-    node.events.event_log.note(Kind::Agent, None, "the agent has started");
+    fn measure_host(&mut self) {
+        let Self { config, data_plane, host, cluster, .. } = self;
+        let Cluster { liveness, messaging, .. } = cluster;
+        let condition = host.measure(&config.in_force, data_plane, messaging.as_ref(), || liveness.heard_first());
+        liveness.controller.set_condition(condition);
+    }
 
-    loop {
-        tokio::select! {
-            event = watch.next() => match event {
-                Some(event) => handle_netlink_event(&mut node, event).await,
-                None => {
-                    tracing::warn!("the netlink socket failed, opening it again");
-                    watch = netlink::watch()?;
-                    handle_netlink_event(&mut node, Event::Missed).await;
-                }
-            },
-            Some(query) = requested.recv() => {
-                requests::answer(&mut node, query).await;
-                update_vips(&mut vips, &mut node).await;
+    /// Checks the backends, and applies their states.
+    fn update_backends(&mut self) {
+        let has_majority = self.cluster.consensus.as_ref().is_some_and(ConsensusClient::has_majority);
+        let (state, paths) = (self.cluster.state(), &self.cluster.liveness.paths);
+        let DataPlane { desired, maps, .. } = &mut self.data_plane;
+        self.backends.update(desired, paths, state.as_deref(), has_majority, maps, &self.events);
+    }
+
+    /// Returns what this node knows about the cluster, for VIP failover.
+    fn view(&self) -> ClusterLiveness {
+        self.cluster.liveness.view(&self.config.in_force, self.host.is_attached)
+    }
+
+    /// Describes what works only by a detour or a stand-in. The cluster is not redundant then.
+    fn half_failures(&self) -> Vec<String> {
+        let mut failures = Vec::new();
+        let unreached = self.backends.unreached();
+        if !unreached.is_empty() {
+            failures.push(format!("does not reach {}", summary(&unreached)));
+        }
+        let (view, me) = (self.view(), self.config.in_force.node.id);
+        let held = vip::held(&self.data_plane.maps).unwrap_or_default();
+        let mut stood_in = Vec::new();
+        for (vip, ranks) in self.cluster.followed().iter().flat_map(|state| &state.vips) {
+            let holder = ranks.iter().find(|node| view.can_take_over(**node));
+            if holder.is_some_and(|holder| *holder != me) && vip.parse().is_ok_and(|vip| held.contains(&vip)) {
+                stood_in.push(vip.clone());
             }
-            Some(question) = next_question(&mut questions) => node.answer_peer(question).await,
-            Ok(()) = sessions.changed() => {
-                let results = sessions.borrow_and_update().clone();
-                node.cluster.liveness.set_sessions(results);
-            }
-            Ok(()) = decisions.changed() => {
-                let before = (node.config.saved.version, node.cluster.planned_vips());
-                node.follow().await;
-                if (node.config.saved.version, node.cluster.planned_vips()) != before {
-                    update_vips(&mut vips, &mut node).await;
-                }
-            }
-            _ = repair.tick() => {
-                node.follow().await;
-                node.update_interfaces().await;
-                node.data_plane.read_next_hops().await;
-                node.update_consensus();
-                update_vips(&mut vips, &mut node).await;
-                if Instant::now() >= publish_at {
-                    publish_at = requests::publish(&node, &snapshot);
-                }
-            }
-            _ = tick.tick() => match node.is_quiet() {
-                true => node.run_quiet_tick(),
-                false => update_peers(&mut vips, &mut node).await,
-            },
-            _ = checks.tick() => {
-                node.host.breakers.look();
-                node.audit();
-                node.update_drains();
-                node.update_flow_scan();
-                node.check_programs().await;
-                node.check_confirmation().await;
-                node.cluster.update_membership();
-                node.cluster.update_peer_versions(&node.config.in_force, &node.events.event_log);
-                node.log_events(true);
-            }
-            Ok(()) = liveness_changes.changed() => update_peers(&mut vips, &mut node).await,
-            _ = refresh.tick() => node.data_plane.refresh_next_hops().await,
-            signal = signals.next() => match signal {
-                ProcessSignal::Stop => break,
-                ProcessSignal::Reload => {
-                    reload(&mut node, path).await;
-                    update_vips(&mut vips, &mut node).await;
-                }
-            },
+        }
+        if !stood_in.is_empty() {
+            failures.push(format!("holds {} until the planned holder answers", summary(&stood_in)));
+        }
+        failures
+    }
+
+    /// Lets the heartbeat thread notify the VIP thread directly.
+    fn notify_vip_thread(&self, vips: vip::Handle) {
+        let mut base = self.view();
+        base.alive = AliveNodes::default();
+        base.alive.set(self.config.in_force.node.id, true);
+        self.cluster.liveness.notify_vip_thread(vips, base);
+    }
+
+    /// Records the state of the configured interfaces.
+    fn set_links(&mut self, links: Option<vip::Links>) {
+        // The list has an empty place for each unused interface id.
+        let indices = self.data_plane.desired.interfaces.iter().map(|interface| interface.ifindex);
+        let indices = indices.filter(|index| *index != 0).collect();
+        self.host.set_interfaces(self.config.in_force.interfaces.len(), indices, links);
+    }
+
+    /// Handles a change of an interface: records whether it has a carrier, and checks its XDP program soon.
+    fn interface_changed(&mut self, index: u32, carrier: bool) {
+        if let Some(interface) = self.data_plane.interface_changed(index) {
+            self.cluster.liveness.carrier(interface, carrier);
         }
     }
-    vips.end().await;
-    // If this takes too long, peers detect the end of the connection themselves.
-    let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, node.end()).await;
-    node.events.event_log.note(Kind::Agent, None, "the agent stops; the data plane keeps forwarding");
-    node.events.event_log.flush();
-    tracing::info!("agent stopped; the data plane keeps forwarding");
-    Ok(())
-}
 
-/// Waits for a question of another agent. A node without peers gets none.
-async fn next_question(questions: &mut Option<mpsc::Receiver<Incoming>>) -> Option<Incoming> {
-    match questions {
-        Some(questions) => questions.recv().await,
-        None => None,
-    }
-}
-
-/// Runs one agent tick, and passes changes to the VIP thread.
-async fn update_peers(vips: &mut Vips, node: &mut Agent) {
-    node.update_peers(vips.announces());
-    if node.cluster.keeps_old_slots() {
-        node.follow().await;
-    }
-    node.log_events(false);
-    let view = node.view();
-    if vips.is_news(&view) {
-        node.notify_vip_thread(vips.handle());
-        vips.view(view).await;
-    }
-}
-
-/// Updates the VIPs from the configuration, and whether this node can hold them from the state of its interfaces.
-async fn update_vips(vips: &mut Vips, node: &mut Agent) {
-    node.set_links(vip::links(&node.config.in_force).await);
-    vips.configure(&node.config.in_force, &node.cluster.planned_vips()).await;
-    update_peers(vips, node).await;
-}
-
-async fn handle_netlink_event(node: &mut Agent, event: Event) {
-    match event {
-        Event::Neighbour(neighbour) => node.data_plane.neighbour(&neighbour),
-        Event::NeighbourGone { index, address } => node.data_plane.neighbour_gone(index, address),
-        Event::Link { index, carrier: false, .. } => node.interface_changed(index, false),
-        // The kernel deletes managed neighbour entries when the link goes down or the address is removed, and does not
-        // restore them.
-        Event::Link { .. } | Event::AddressesChanged | Event::Missed => {
-            match event {
-                Event::Link { index, .. } => node.interface_changed(index, true),
-                Event::AddressesChanged => {}
-                _ => node.read_interfaces().await,
-            }
-            node.update_interfaces().await;
-            node.data_plane.keep_next_hops().await;
-            node.data_plane.read_next_hops().await;
+    /// Reads the state of all interfaces from the kernel.
+    async fn read_interfaces(&mut self) {
+        match netlink::interfaces().await {
+            Ok(all) => all.iter().for_each(|interface| self.interface_changed(interface.index, interface.carrier)),
+            Err(error) => tracing::error!(%error, "cannot read the kernel's list of interfaces"),
         }
-        other => tracing::debug!(?other, "event ignored"),
     }
-}
 
-/// Handles `SIGHUP`: reads the certificates again, and the configuration file.
-async fn reload(node: &mut Agent, path: &Path) {
-    node.cluster.renew_certificate(&node.config.in_force);
-    let change = match ConfigFiles::read(path) {
-        Ok(files) => node.reload_files(&files).await,
-        Err(error) => Err(error.into()),
-    };
-    match change {
-        Ok(change) => drop(tokio::spawn(change.log("configuration reloaded"))),
-        Err(error) => {
+    /// Checks whether changed interfaces still run their XDP programs.
+    async fn check_programs(&mut self) {
+        if let Some(frames) = self.host.frames() {
+            self.data_plane.check_programs(&frames, &self.events.event_log).await;
+        }
+    }
+
+    /// Compares the tables with the committed state, and with those of the peers.
+    fn audit(&mut self) {
+        if let Some(consensus) = &self.cluster.consensus {
+            self.data_plane.audit(consensus, &self.cluster.liveness, &self.events.event_log);
+        }
+    }
+
+    /// Updates the progress of draining backends.
+    fn update_drains(&mut self) {
+        let Some(state) = self.cluster.state() else { return };
+        let (alive, messaging) = (self.cluster.liveness.maps.alive(), self.cluster.messaging.as_ref());
+        let (config, desired) = (&self.config.in_force, &self.data_plane.desired);
+        self.drains.update(config, desired, &state, &alive, messaging, &self.events.event_log);
+    }
+
+    /// Uses the result of the last scan of the flow tables, and requests the next one.
+    fn update_flow_scan(&mut self) {
+        let (draining, alive) = (self.drains.countable().collect(), self.cluster.liveness.maps.alive());
+        let is_migrating = self.cluster.consensus.as_ref().is_some_and(ConsensusClient::is_migrating);
+        let Some(scan) = self.data_plane.scan_flows(draining, is_migrating, &alive) else { return };
+        self.quiet_since = None;
+        if let Some(consensus) = &mut self.cluster.consensus
+            && let Err(error) =
+                consensus.reconciler.set_old_flows(&scan, &self.data_plane.maps, &self.data_plane.desired)
+        {
+            tracing::error!("cannot check migrating Maglev entries for old flows: {:#}", anyhow::Error::new(error));
+        }
+        self.backends.diversions.note_scan(&scan, &self.data_plane.desired, Duration::from_nanos(now()));
+        if self.data_plane.collect_garbage(&scan) {
+            // Removed backends need no checks after their last flow.
+            self.backends.forget();
+            if let Err(error) = self.cluster.configure(&self.config, &self.data_plane.desired) {
+                tracing::error!("cannot end the checks of removed backends: {error:#}");
+            }
+        }
+        self.drains.set_served(scan.served);
+    }
+
+    /// Writes changes to the event log, and logs errors of the BPF programs. `all` includes counters that need no check in
+    /// each tick.
+    fn log_events(&mut self, all: bool) {
+        self.data_plane.log.flush();
+        self.cluster.log_events(&mut self.events, all);
+        self.data_plane.log_events(&mut self.events, all);
+    }
+
+    /// Stops load shedding, BFD, consensus and the connections to peers.
+    async fn end(&mut self) {
+        if let Err(error) = self.host.load_shedder.relieve(&self.config.in_force, &mut self.data_plane.maps) {
             let error = anyhow::Error::new(error);
-            tracing::error!("cannot apply the files, keeping the configuration in force: {error:#}");
+            tracing::error!("cannot reset the shed level, the kernel timer will do it: {error:#}");
         }
+        self.cluster.end().await;
     }
 }

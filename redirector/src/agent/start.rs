@@ -4,24 +4,23 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
+use redirector_base::breaker::{Breaker, Breakers};
+use redirector_base::event_log::EventLog;
+use redirector_base::netlink;
 
-use super::active_config::ActiveConfig;
-use super::backend_drains::BackendDrains;
+use super::Agent;
 use super::backends::BackendTracker;
-use super::cluster::Cluster;
+use super::backends::drain::BackendDrains;
+use super::change::active::ActiveConfig;
+use super::change::store;
 use super::data_dir::{self, DISK};
-use super::data_plane::DataPlane;
-use super::event_recorder::EventRecorder;
-use super::health::HostHealth;
-use super::messaging;
-use super::runtime::Agent;
-use super::saved_config;
-use crate::breaker::{Breaker, Breakers};
+use super::events::EventRecorder;
+use super::host::HostHealth;
+use super::member::{Cluster, connections};
+use super::reconcile::installer::DataPlane;
 use crate::config::{ConfigFiles, XdpMode};
-use crate::dataplane::host_addresses;
-use crate::doctor::latency_check;
-use crate::event_log::EventLog;
-use crate::netlink;
+use crate::dataplane::desired::host_addresses;
+use crate::health::doctor::latency_check;
 
 impl Agent {
     /// Starts a node from its configuration files. If there is a committed configuration, a node with peers
@@ -29,7 +28,7 @@ impl Agent {
     ///
     /// # Errors
     /// Fails if the data plane cannot be loaded, or a thread cannot start.
-    pub(super) async fn start(files: &ConfigFiles, mode: Option<XdpMode>) -> Result<Self> {
+    pub(crate) async fn start(files: &ConfigFiles, mode: Option<XdpMode>) -> Result<Self> {
         let breakers = Breakers::default();
         let disk = breakers.breaker("data directory", DISK);
         let (config, data_plane, event_log) = load(files, mode, &breakers, &disk).await?;
@@ -73,12 +72,12 @@ async fn load(
     let data = parsed.node.data_dir.clone();
     data_dir::prepare(&data).with_context(|| format!("cannot prepare the data directory {}", data.display()))?;
     let event_log = EventLog::start(&data, breakers.breaker("event log", DISK));
-    let on_disk = saved_config::read(&data, &event_log)
+    let on_disk = store::read(&data, &event_log)
         .with_context(|| format!("cannot read what is committed in {}", data.display()))?;
     let was_committed = on_disk.as_ref().is_some_and(|on_disk| on_disk.is_committed);
     let mut config = ActiveConfig::start(parsed, files.shared(), on_disk.clone(), mode, disk.clone())?;
     if was_committed {
-        messaging::wait_for_place(&config.in_force).await?;
+        connections::wait_for_place(&config.in_force).await?;
     } else {
         // With another node's file, it would take that node's place in the cluster.
         host_addresses::check_member(&config.in_force, &netlink::interfaces().await?)

@@ -11,24 +11,27 @@ use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use redirector_base::breaker::Breakers;
+use redirector_base::event_log::{EventLog, Kind};
+use redirector_base::node_name;
+use redirector_base::signals::{ProcessSignal, ProcessSignals};
 use tokio::sync::mpsc;
 use tokio::time::interval;
 
-use super::backup::Backup;
-use super::consensus_config;
-use super::consensus_status::ConsensusStatus;
-use super::control::{self, Answer, Request, Snapshot, Status, rejected};
 use super::data_dir::{self, DISK};
-use super::event_recorder::EventRecorder;
-use super::messaging::members;
-use crate::breaker::Breakers;
+use super::events::EventRecorder;
+use super::member::commands;
+use super::member::connections::members;
+use super::member::status::ConsensusStatus;
+use crate::api;
+use crate::api::{Answer, Request, Snapshot, Status, rejected};
+use crate::cluster::raft::driver;
+use crate::cluster::raft::driver::{ConsensusSettings, Handle};
+use crate::cluster::state::backup::Backup;
+use crate::cluster::state::{ClusterState, SharedConfig};
+use crate::cluster::transport;
+use crate::cluster::transport::{Identity, Transport};
 use crate::config::{self, Config};
-use crate::consensus::driver::{self, ConsensusSettings, Handle};
-use crate::consensus::state::{ClusterState, SharedConfig};
-use crate::event_log::{EventLog, Kind};
-use crate::node_names;
-use crate::process_signals::{ProcessSignal, ProcessSignals};
-use crate::transport::{self, Identity, Transport};
 
 /// Interval of checks for new events.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -49,7 +52,7 @@ struct Witness {
 ///
 /// # Errors
 /// Fails if the witness cannot start. Later errors are only logged.
-pub async fn run(path: &Path) -> Result<()> {
+pub(crate) async fn run(path: &Path) -> Result<()> {
     let mut signals = ProcessSignals::listen()?;
     data_dir::create_private_files();
     let config = config::load(path)?;
@@ -66,7 +69,7 @@ pub async fn run(path: &Path) -> Result<()> {
     let data = &config.node.data_dir;
     data_dir::prepare(data).with_context(|| format!("cannot prepare the data directory {}", data.display()))?;
     let (requests, mut queries) = mpsc::channel(16);
-    let _socket = control::listen(&config, requests, Snapshot::default())?;
+    let _socket = api::listen(&config, requests, Snapshot::default())?;
     let breakers = Breakers::default();
     let mut recorder = EventRecorder::new(EventLog::start(&config.node.data_dir, breakers.breaker("event log", DISK)));
     let mut witness = Witness::start(config, identity, breakers)?;
@@ -108,11 +111,11 @@ impl Witness {
         getrandom::fill(&mut seed)
             .map_err(|error| anyhow::anyhow!("cannot get random bytes from the kernel: {error}"))?;
         let settings = ConsensusSettings {
-            machine: consensus_config::machine(&config, 0, u128::from_le_bytes(seed)),
+            machine: commands::machine(&config, 0, u128::from_le_bytes(seed)),
             file: config.node.data_dir.join("raft.redb"),
             breaker: breakers.breaker("data directory", DISK),
-            timeouts: consensus_config::timeouts(&config),
-            planner: consensus_config::planner(&config, 0),
+            timeouts: commands::timeouts(&config),
+            planner: commands::planner(&config, 0),
         };
         let handle = driver::start(settings, Some((transport.clone(), inboxes.consensus)))?;
         let mut witness = Self { config, handle, transport, breakers, version: 0 };
@@ -127,12 +130,12 @@ impl Witness {
         if *version == 0 {
             return;
         }
-        node_names::set(&state.names);
+        node_name::set(&state.names);
         if *version != self.version {
             self.version = *version;
             match config::merge(&format!("version {version}"), text, &self.config) {
                 Ok(next) => {
-                    self.handle.configure(consensus_config::planner(&next, *version));
+                    self.handle.configure(commands::planner(&next, *version));
                     self.config = next;
                 }
                 Err(mistakes) => {

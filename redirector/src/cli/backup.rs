@@ -4,12 +4,13 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use redirector_base::file;
+use redirector_base::file::SECRET;
 
-use super::node_agent::UNEXPECTED;
+use super::connect::UNEXPECTED;
 use super::target::Node;
-use crate::agent::backup;
-use crate::agent::control::{Answer, Request};
-use crate::file::{self, SECRET};
+use crate::api::{Answer, Request};
+use crate::cluster::state::backup;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Backup {

@@ -6,13 +6,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-use super::node_agent::{Done, NodeAgent};
+use super::connect::{Done, NodeAgent};
 use super::run::runtime;
 use super::set;
 use super::target::Node;
-use crate::agent::control::Request;
-use crate::agent::{self, MemberStatus};
-use crate::logging;
+use crate::agent::{self, MemberStatus, logging};
+use crate::api::Request;
 
 /// How often `join` and `drain` ask for the current state.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

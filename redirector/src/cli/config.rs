@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use redirector_base::netlink;
 
-use super::node_agent::{Done, NodeAgent};
+use super::connect::{Done, NodeAgent};
 use super::target::Node;
-use super::{output, versions};
+use super::{history, output};
+use crate::cluster::transport::Identity;
 use crate::config::{self, Config, ConfigFiles, Diagnostics, NamedText};
-use crate::doctor::latency_check;
-use crate::netlink;
-use crate::paths::probes::authorities;
-use crate::transport::Identity;
+use crate::health::backend::probe::authorities;
+use crate::health::doctor::latency_check;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Check {
@@ -136,10 +136,10 @@ impl Diff {
         let version = self.new.to_str().and_then(|text| text.parse().ok());
         let new = NewFile { file: self.new, node: self.node };
         let done = match (version, self.to) {
-            (Some(from), Some(to)) => return versions::compare(&new.node, from, to),
+            (Some(from), Some(to)) => return history::compare(&new.node, from, to),
             (None, Some(_)) => bail!("{} is no version: see `redirector history`", new.file.display()),
             (Some(version), None) => {
-                let text = versions::read(&new.node, version)?;
+                let text = history::read(&new.node, version)?;
                 new.node.agent()?.diff(&format!("version {version}"), &text)?
             }
             (None, None) => {

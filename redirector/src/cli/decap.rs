@@ -5,18 +5,20 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use aya::maps::{Array, LpmTrie};
+use redirector_base::boot::boot_id;
+use redirector_base::netlink;
+use redirector_base::signals::ProcessSignals;
 use redirector_ebpf::decap::DecapParams as Own;
 
 use super::run::runtime;
 use super::target::{CONFIG, interface_pins, require_root};
+use crate::agent::logging;
 use crate::config::{self, DecapConfig as Settings, Prefix, XdpMode};
-use crate::dataplane::address::{mac_word, mapped};
-use crate::dataplane::link::Mode;
-use crate::dataplane::{attach, install, load, pin_lock};
-use crate::liveness::boot_id;
-use crate::logging;
-use crate::netlink;
-use crate::process_signals::ProcessSignals;
+use crate::dataplane::bpf::link::Mode;
+use crate::dataplane::bpf::pin_lock;
+use crate::dataplane::maps::address::{mac_word, mapped};
+use crate::dataplane::maps::install;
+use crate::dataplane::program::{attach, load};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Decap {

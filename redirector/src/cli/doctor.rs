@@ -5,7 +5,8 @@ use anyhow::{Context as _, Result, bail};
 use super::output::{Format, Output};
 use super::target::{Node, require_root};
 use crate::config::{Config, DecapConfig};
-use crate::doctor::{self, Finding, Level, TestMode, backend};
+use crate::health::doctor;
+use crate::health::doctor::{Finding, Level, TestMode, backend};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Doctor {

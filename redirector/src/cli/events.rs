@@ -3,14 +3,15 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result};
+use redirector_base::event_log;
+use redirector_base::event_log::Entry;
 use serde::Serialize;
 
 use super::output::{Names, Output, Row, cell};
 use super::target::Node;
-use crate::dataplane::load;
+use crate::dataplane::desired::ids::Registry;
 use crate::dataplane::maps::Maps;
-use crate::dataplane::registry::Registry;
-use crate::event_log::{self, Entry};
+use crate::dataplane::program::load;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Events {

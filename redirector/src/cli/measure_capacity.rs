@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail};
 use redirector_ebpf::reason::Reason;
 
-use super::node_agent::NodeAgent;
+use super::connect::NodeAgent;
 use super::output::{Output, text_pairs};
 use super::target::{Node, require_root};
-use crate::agent::control::Request;
+use crate::api::Request;
 use crate::config::Config;
-use crate::dataplane::load;
 use crate::dataplane::maps::Maps;
-use crate::shedding::capacity::{Capacity, Reading, learn};
-use crate::shedding::cpu_times;
+use crate::dataplane::program::load;
+use crate::health::shedding::capacity::{Capacity, Reading, learn};
+use crate::health::shedding::cpu_times;
 
 /// The kernel counts CPU time in steps of 10 ms. A shorter measurement would be too coarse.
 const MIN_DURATION: Duration = Duration::from_secs(1);

@@ -3,31 +3,31 @@
 //!
 //! Exit status: 0 success, 1 failure, 2 wrong arguments, 3 a change is committed but not in force on all live nodes.
 
-mod output;
-mod target;
-
 mod backup;
 mod cluster;
 mod config;
+mod connect;
 mod decap;
 mod doctor;
 mod events;
 mod get;
+mod history;
 mod maps;
 mod measure_capacity;
-mod node_agent;
+mod output;
 mod pki;
 mod run;
 mod set;
 mod supervise;
+mod target;
 mod trace;
-mod versions;
 mod why;
 
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use supervise::command;
 
 /// Exit status if a committed change is not in force on all live nodes.
 const NOT_IN_FORCE: u8 = 3;
@@ -65,9 +65,9 @@ enum Command {
     /// Change the configuration in force in an editor.
     Edit(target::Node),
     /// Show earlier versions of the configuration.
-    History(versions::History),
+    History(history::History),
     /// Return to an earlier version of the configuration, as a new version.
-    Rollback(versions::Rollback),
+    Rollback(history::Rollback),
     /// Create a cluster with this node. Run this once, on one node: the other members join by themselves.
     Bootstrap(target::Node),
     /// Run a witness: a voter without a data plane, for clusters of two nodes. Its configuration is that of the nodes, but
@@ -108,7 +108,7 @@ enum Command {
     /// Remove tunnel headers on a backend.
     Decap(decap::Decap),
     /// Run an application and restart it if it fails. If it keeps failing, take its node or backend out of service.
-    Supervise(supervise::Supervise),
+    Supervise(command::Supervise),
     /// Create and show the certificates by which agents identify each other.
     #[command(subcommand)]
     Pki(pki::Pki),
@@ -156,7 +156,7 @@ pub fn main(arguments: Arguments) -> ExitCode {
         Err(error) => {
             // `eprintln!` would panic if the reader closes the pipe early.
             let _ = writeln!(io::stderr(), "redirector: {error:#}");
-            if error.is::<node_agent::NotInForce>() { ExitCode::from(NOT_IN_FORCE) } else { ExitCode::FAILURE }
+            if error.is::<connect::NotInForce>() { ExitCode::from(NOT_IN_FORCE) } else { ExitCode::FAILURE }
         }
     }
 }

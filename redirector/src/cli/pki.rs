@@ -8,7 +8,8 @@ use clap::Subcommand;
 use serde::Serialize;
 
 use super::output::{Output, Row, cell};
-use crate::pki::{self, Certificate};
+use crate::cluster::pki;
+use crate::cluster::pki::Certificate;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Pki {

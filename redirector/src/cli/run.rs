@@ -1,13 +1,15 @@
 //! `run`, `load`, `unload`: start and remove the data plane.
 
 use anyhow::{Context as _, Result, bail};
+use redirector_base::netlink;
 
 use super::target::{Node, Target, interface_pins, require_root};
 use crate::agent;
+use crate::agent::logging;
 use crate::config::XdpMode;
-use crate::dataplane::offloads::Restored;
-use crate::dataplane::{attach, load, pin_lock};
-use crate::{logging, netlink};
+use crate::dataplane::bpf::pin_lock;
+use crate::dataplane::program::offloads::Restored;
+use crate::dataplane::program::{attach, load};
 
 /// Creates a single-threaded runtime, because the commands mostly wait.
 pub(super) fn runtime() -> Result<tokio::runtime::Runtime> {

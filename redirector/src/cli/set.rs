@@ -9,8 +9,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 
 use super::target::Node;
-use crate::config::text;
-use crate::config::{EditAction, ObjectEdit, ObjectKind};
+use crate::config::{EditAction, ObjectEdit, ObjectKind, text};
 
 #[derive(Debug, clap::Args)]
 struct Object {

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use super::node_agent::NodeAgent;
-use crate::agent::control::{Answer, Status};
+use super::connect::NodeAgent;
+use crate::api::{Answer, Status};
 use crate::config::{self, Config, NodeConfig};
-use crate::dataplane::load;
 use crate::dataplane::maps::Maps;
+use crate::dataplane::program::load;
 
 /// Default path of the configuration.
 pub(super) const CONFIG: &str = "/etc/redirector/node.toml";

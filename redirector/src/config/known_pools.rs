@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use foldhash::fast::RandomState;
 
+use super::parse::sections;
 use super::text::{OWN, Part, parts};
-use super::{Config, PoolConfig, checked, sections, validate};
+use super::{Config, PoolConfig, checked, validate};
 
 /// Reads the tables that all nodes share, and takes the others from `own`, which has `own_text`. Returns `None` if the
 /// text has an error, a table of a single node, or an unusual layout: then it has to be read as a whole.

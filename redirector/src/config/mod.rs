@@ -12,52 +12,42 @@
 //! `sections` replaces a wrong or missing field by a placeholder and reports the error. `validate` then checks the
 //! whole. It skips fields that already have an error, so each error is reported once.
 
-mod bfd;
-mod decap;
-mod detection;
-mod diagnostic;
-mod diff;
+pub(crate) mod diff;
 mod edit;
-mod files;
 mod known_pools;
-mod node_health;
-mod pool_health;
-mod prefix;
-mod probe;
-mod reserved;
-mod schema;
-mod sections;
-mod service;
-mod table_reader;
+pub(crate) mod model;
+pub mod parse;
 #[cfg(test)]
 mod tests;
 pub mod text;
-mod validate;
-mod values;
-mod warnings;
+pub(crate) mod validate;
 
-use std::{fs::File, io::Read as _, path::Path as FilePath};
+use std::fs::File;
+use std::io::Read as _;
+use std::path::Path as FilePath;
 
-use toml::de::DeTable;
-
-pub use bfd::BfdConfig;
-pub use decap::DecapConfig;
-pub use detection::detection_times;
-pub use diagnostic::{Diagnostic, Diagnostics};
 pub use diff::{Change, Kind, What, diff};
 pub use edit::{EditAction, EditError, ObjectEdit, ObjectKind};
-pub use files::{CLUSTER_FILE, ConfigFiles, NamedText};
 pub use known_pools::read_changes;
-pub use node_health::{DenyAction, HealthConfig, SheddingConfig};
-pub use pool_health::{DownAction, DrainTimeout, PassiveCheckMode, PoolHealthConfig, ServiceCheckTiming};
-pub use prefix::Prefix;
-pub use probe::{Bytes, ProbeConfig, ProbeKind, ProbeTarget, QueryType, ResponseCode, StatusRange, Statuses};
-pub use schema::*;
-pub use service::*;
-pub use warnings::warnings;
+pub use model::bfd::{BfdAuthKind, BfdConfig, BfdKey, KEY_MAX};
+pub use model::checks::{DownAction, DrainTimeout, PassiveCheckMode, PoolHealthConfig, ServiceCheckTiming};
+use model::decap;
+pub use model::decap::DecapConfig;
+pub use model::host::{DenyAction, HealthConfig, SheddingConfig};
+pub use model::node::*;
+pub use model::prefix::Prefix;
+pub use model::probe::{Bytes, ProbeConfig, ProbeKind, ProbeTarget, QueryType, ResponseCode, StatusRange, Statuses};
+pub use model::service::*;
+use parse::diagnostic::DiagnosticCollector;
+pub use parse::diagnostic::{Diagnostic, Diagnostics};
+pub use parse::files::{CLUSTER_FILE, ConfigFiles, NamedText};
+use parse::reader::Reader;
+use parse::sections;
+use toml::de::DeTable;
+pub use validate::detection_time::detection_times;
+pub use validate::warnings::warnings;
 
-use diagnostic::DiagnosticCollector;
-use table_reader::Reader;
+pub use crate::config::model::thresholds::{Metric, Thresholds};
 
 /// Largest configuration that is read, in bytes. 32,767 backends with three paths each need half of it.
 const TEXT_BYTES_MAX: u64 = 64 << 20;

@@ -7,28 +7,10 @@
 //!
 //! All decisions about packets are made in `redirector_ebpf`, none here.
 
-pub mod address;
-pub mod attach;
-pub mod batch;
-pub mod bpf_log;
-pub mod cluster_tables;
+pub mod bpf;
 pub mod desired;
-pub mod flow_scan;
 pub mod flows;
-pub mod host_addresses;
-pub mod install;
-pub mod link;
-pub mod liveness;
-pub mod load;
-mod load_error;
-mod map_in_map;
+pub mod maglev;
 pub mod maps;
-pub mod memory;
-mod mmap;
-pub mod offloads;
-pub mod paths;
-pub mod pin_lock;
-pub mod pinned;
-pub mod registry;
-pub mod service_cache;
-mod syscall;
+pub mod program;
+pub mod slots;

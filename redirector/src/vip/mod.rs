@@ -22,12 +22,9 @@
 //!
 //! This module never decides which node is alive.
 
-pub mod announce;
+pub mod advertise;
+pub mod election;
 pub mod plan;
-pub mod route;
-mod schedule;
-pub(crate) mod segment;
-pub mod state_machine;
 mod thread;
 pub mod watch;
 
@@ -35,15 +32,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use advertise::route;
 use anyhow::{Context as _, Result};
-
-pub use state_machine::{ClusterLiveness, Eligibility};
+use redirector_base::breaker::{Breaker, Breakers, Policy};
+use redirector_base::event_log::EventLog;
+use redirector_base::netlink;
+use redirector_base::netlink::AttachedMode;
 pub use thread::{Handle, VipSettings, held};
 
-use crate::breaker::{Breaker, Breakers, Policy};
+use crate::cluster::peers::{ClusterLiveness, Eligibility};
 use crate::config::{Config, Prefix, XdpMode};
-use crate::event_log::EventLog;
-use crate::netlink::{self, AttachedMode};
 
 /// Circuit breaker for the kernel's routing table. It is checked every few seconds, and when the alive nodes change.
 const ROUTING: Policy = Policy {

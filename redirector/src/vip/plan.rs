@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use siphasher::sip::SipHasher24;
 
 use crate::config::{Advertise, Config};
-use crate::ownership;
+use crate::dataplane::slots;
 
 /// For each VIP the nodes that may hold it, best first.
 pub type HolderPlan = BTreeMap<IpAddr, Vec<u8>>;
@@ -23,7 +23,7 @@ pub fn plan(vips: impl IntoIterator<Item = IpAddr>, members: &[(u8, u32)]) -> Ho
     // Sorted by hash, so that the order of the arguments does not matter.
     let keyed: BTreeMap<(u64, IpAddr), ()> = vips.into_iter().map(|vip| ((hash(vip), vip), ())).collect();
     let keys: Vec<u64> = keyed.keys().map(|(key, _)| *key).collect();
-    let ranked = ownership::rank(members, &keys, members.len());
+    let ranked = slots::rank(members, &keys, members.len());
     keyed.into_keys().map(|(_, vip)| vip).zip(ranked).collect()
 }
 

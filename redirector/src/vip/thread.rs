@@ -13,19 +13,21 @@ use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use redirector_base::event_log::{EventLog, Kind};
+use redirector_base::net::arp_nd::socket;
+use redirector_base::net::arp_nd::socket::Segment;
+use redirector_base::real_time::be_real_time;
 use redirector_ebpf::packet::Address;
 
+use super::advertise::arp_nd::AnnouncementSchedule;
+use super::election::{Timing, VipAction, VipStateMachine};
 use super::plan::{self, HolderPlan};
-use super::schedule::AnnouncementSchedule;
-use super::segment::{self, Segment};
-use super::state_machine::{ClusterLiveness, Timing, VipAction, VipStateMachine};
 use super::watch::HolderWatch;
+use crate::cluster::peers::ClusterLiveness;
 use crate::config::{Advertise, Config};
-use crate::dataplane::address::{address, ip, mac_bytes};
-use crate::dataplane::load;
+use crate::dataplane::maps::address::{address, ip, mac_bytes};
 use crate::dataplane::maps::{Maps, MapsError, read, written};
-use crate::event_log::{EventLog, Kind};
-use crate::liveness::be_real_time;
+use crate::dataplane::program::load;
 
 /// Least time between two new sockets of a failing interface. Closing a packet socket takes many milliseconds.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
@@ -239,7 +241,7 @@ impl VipThread {
 
     fn hold(&mut self, vip: IpAddr) -> Result<(), MapsError> {
         let interface = self.settings.interfaces.get(&vip).map_or("", String::as_str);
-        let index = segment::index(interface).map_err(|source| MapsError::System {
+        let index = socket::index(interface).map_err(|source| MapsError::System {
             name: "HELD_VIPS4 or HELD_VIPS6",
             doing: "written",
             source,
@@ -319,7 +321,7 @@ impl VipThread {
     }
 
     fn open_segment(&mut self, name: &str) -> io::Result<()> {
-        let index = segment::index(name)?;
+        let index = socket::index(name)?;
         let xdp_interface =
             self.maps.interfaces.iter().filter_map(Result::ok).find(|xdp_interface| xdp_interface.ifindex == index);
         let xdp_interface = xdp_interface.ok_or_else(|| io::Error::other("XDP is not attached to it"))?;

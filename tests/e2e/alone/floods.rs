@@ -6,7 +6,7 @@ use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use redirector::dataplane::flows::now;
+use redirector_base::clock::now;
 use redirector_ebpf::reason::Reason;
 use suite::packet::{tcp_between, udp_between};
 use xtask::lab::{Ports, Role, Service, Topology, Vip, vip4};

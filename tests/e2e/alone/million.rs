@@ -1,12 +1,12 @@
 //! A million flows: `get flows` lists them, and migrations do not stall the agent.
 
-use std::fs;
 use std::net::Ipv4Addr;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use redirector::dataplane::flows::{FlowInsert, InsertResult, now};
+use redirector::dataplane::flows::{FlowInsert, InsertResult};
+use redirector_base::clock::now;
 use redirector_ebpf::packet::{Address, Tuple, protocol};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
 use redirector_ebpf::tables::names::kind;

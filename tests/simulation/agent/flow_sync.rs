@@ -2,15 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use redirector::agent::flow_sync::SyncInput;
-use redirector::agent::flow_sync::{FlowSync, FlowSyncStatus, SyncTargets};
+use redirector::cluster::flow_sync;
+use redirector::cluster::flow_sync::key::FlowKey;
+use redirector::cluster::flow_sync::receiver::FlowReceiver;
+use redirector::cluster::flow_sync::store::{Flows, Mapped};
+use redirector::cluster::flow_sync::targets::{FlowSync, FlowSyncStatus, SyncInput, SyncTargets};
+use redirector::cluster::flow_sync::wire::Answer;
+use redirector::cluster::flow_sync::{PeerCounters, sender as copying};
 use redirector::dataplane::flows::{Flow, InsertResult};
-use redirector::replication::key::FlowKey;
-use redirector::replication::receiver::FlowReceiver;
-use redirector::replication::sender as copying;
-use redirector::replication::store::{Flows, Mapped};
-use redirector::replication::wire::Answer;
-use redirector::replication::{self, PeerCounters};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord};
 
 use super::super::data_plane::Plane;
@@ -22,7 +21,7 @@ pub(super) struct FlowReplication {
     pub(super) sender: copying::FlowSender,
     pub(super) receiver: FlowReceiver,
     pub(super) sync_targets: SyncTargets,
-    pub(super) next_view: Option<replication::View>,
+    pub(super) next_view: Option<flow_sync::View>,
     pub(super) view_version: u64,
     pub(super) peers: BTreeMap<u8, PeerCounters>,
     pub(super) connected: Vec<u8>,
@@ -34,7 +33,7 @@ impl FlowSync for FlowReplication {
     fn set_targets(&mut self, input: SyncInput<'_>) {
         if let Some(view) = self.sync_targets.view(input) {
             self.view_version = view.version();
-            replication::outdate(&mut self.peers);
+            flow_sync::outdate(&mut self.peers);
             self.next_view = Some(view);
         }
     }

@@ -8,35 +8,37 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use redirector::agent::consensus_config;
-use redirector::agent::flow_sync::SyncTargets;
-use redirector::agent::liveness_controller::{Host as HostInfo, LivenessController, heartbeat_key};
-use redirector::agent::reconciler::{self, Reconciler};
-use redirector::agent::tick::run_tick;
+use flow_sync::FlowReplication;
+use redirector::agent::member::commands;
+use redirector::agent::member::tick::run_tick;
+use redirector::agent::reconcile::tables;
+use redirector::agent::reconcile::tables::Reconciler;
+use redirector::cluster::flow_sync::identity::Identity;
+use redirector::cluster::flow_sync::receiver::FlowReceiver;
+use redirector::cluster::flow_sync::replicated_flows::ReplicatedFlows;
+use redirector::cluster::flow_sync::sender::SendLimits;
+use redirector::cluster::flow_sync::store::Mapped;
+use redirector::cluster::flow_sync::targets::SyncTargets;
+use redirector::cluster::flow_sync::{SyncState, sender as copying};
+use redirector::cluster::peers::{ClusterLiveness, Host as HostInfo, LivenessController, heartbeat_key};
+use redirector::cluster::raft::driver::coordinator::{Coordinator, Effect, PlannerConfig};
+use redirector::cluster::raft::driver::{CommitResult as Done, ProposeError, ROUND, TICK};
+use redirector::cluster::raft::node::{RaftNode, RaftStatus};
+use redirector::cluster::state::{ClusterState, Command};
 use redirector::config::{self, Config};
-use redirector::consensus::driver::coordinator::{Coordinator, Effect, PlannerConfig};
-use redirector::consensus::driver::{CommitResult as Done, ProposeError, ROUND, TICK};
-use redirector::consensus::raft_node::{RaftNode, RaftStatus};
-use redirector::consensus::state::{ClusterState, Command};
-use redirector::dataplane::cluster_tables::{self, ClusterTables as _};
 use redirector::dataplane::desired::DesiredTables;
-use redirector::dataplane::flow_scan::{FlowScan, ScanTask};
-use redirector::dataplane::liveness::LivenessTables as _;
-use redirector::liveness::frame::{self, FrameAddresses};
-use redirector::liveness::{HeartbeatScheduler, SelfState};
-use redirector::replication;
-use redirector::replication::receiver::FlowReceiver;
-use redirector::replication::replicated_flows::ReplicatedFlows;
-use redirector::replication::sender::{self as copying, SendLimits};
-use redirector::replication::store::Mapped;
-use redirector::vip::plan;
-use redirector::vip::state_machine as vip;
+use redirector::dataplane::flows::scan::{FlowScan, ScanTask};
+use redirector::dataplane::maps::committed;
+use redirector::dataplane::maps::committed::ClusterTables as _;
+use redirector::dataplane::maps::peers::LivenessTables as _;
+use redirector::health::heartbeat::{HeartbeatScheduler, SelfState};
+use redirector::health::path_frame;
+use redirector::health::path_frame::FrameAddresses;
 use redirector::vip::watch::HolderWatch;
+use redirector::vip::{election as vip, plan};
 use redirector_ebpf::packet::headers::Mac;
 use suite::node;
 use suite::random::Random;
-
-use flow_sync::FlowReplication;
 
 use super::data_plane::Plane;
 use super::disk::{Committed, SimulatedDisk};
@@ -83,7 +85,7 @@ pub struct Agent {
     replication: FlowReplication,
     vips: vip::VipStateMachine,
     watch: HolderWatch,
-    vip_view: vip::ClusterLiveness,
+    vip_view: ClusterLiveness,
     /// Base for state machines that use [`Instant`].
     origin: Instant,
     due: Due,
@@ -138,7 +140,7 @@ impl Agent {
         };
         let mut desired = compile(&config, plane);
         let present = plane.tables.slots().expect("reads from memory do not fail");
-        reconciler::adopt(committed.is_some(), &mut desired, present, &mut plane.board)
+        tables::adopt(committed.is_some(), &mut desired, present, &mut plane.board)
             .expect("writes to memory do not fail");
         plane.tables.memory.now.set(now);
         plane.install(&desired);
@@ -158,15 +160,15 @@ impl Agent {
         scheduler.set_plan(&plane.board, plan, now);
         let incarnation = u64::from(plane.board.watch().expect("reads from memory do not fail").incarnation);
         let seed = u128::from(random.number()) << 64 | u128::from(random.number());
-        let raft_node = RaftNode::new(consensus_config::machine(&config, incarnation, seed), disk.clone())
+        let raft_node = RaftNode::new(commands::machine(&config, incarnation, seed), disk.clone())
             .unwrap_or_else(|error| panic!("node {me} cannot open its log: {error}"));
-        let planner = PlannerConfig { allowed_members: consensus_config::others(&config), ..PlannerConfig::default() };
-        let coordinator = Coordinator::new(raft_node, consensus_config::timeouts(&config), planner);
+        let planner = PlannerConfig { allowed_members: commands::others(&config), ..PlannerConfig::default() };
+        let coordinator = Coordinator::new(raft_node, commands::timeouts(&config), planner);
         let active_version = committed.map_or(0, |known| known.version);
         let applied = plane.board.condition().applied.load();
         let reconciler = Reconciler::new(me, incarnation, Some(coordinator.state()), applied, active_version);
         let (origin, live) = (Instant::now(), Arc::new(ReplicatedFlows::new(me)));
-        let own = replication::identity::Identity {
+        let own = Identity {
             node: me,
             cluster: config.cluster.id,
             incarnation: random.number() | 1,
@@ -205,7 +207,7 @@ impl Agent {
             look: now,
         };
         let known = Arc::default();
-        let vip_view = vip::ClusterLiveness::default();
+        let vip_view = ClusterLiveness::default();
         let disk = disk.clone();
         let mut agent = Self {
             life,
@@ -246,8 +248,7 @@ impl Agent {
 
     /// Returns whether these peers are in sync.
     pub fn are_in_sync(&self, to: &[u8]) -> bool {
-        let current =
-            |id: &u8| self.replication.peers.get(id).is_some_and(|peer| peer.state == replication::SyncState::InSync);
+        let current = |id: &u8| self.replication.peers.get(id).is_some_and(|peer| peer.state == SyncState::InSync);
         to.iter().all(current)
     }
 
@@ -309,9 +310,10 @@ impl Agent {
 
     fn send_heartbeats(&mut self, plane: &mut Plane, now: u64) {
         let Self { scheduler, outputs, .. } = self;
-        let mut send = |link: &redirector::liveness::LinkPlan, heartbeat: &redirector_ebpf::heartbeat::Heartbeat| {
+        let mut send = |link: &redirector::health::heartbeat::LinkPlan,
+                        heartbeat: &redirector_ebpf::heartbeat::Heartbeat| {
             let octets = |word| Mac::from_word(word).0.map(u16::to_ne_bytes).concat().try_into().expect("six bytes");
-            let ip = |address| redirector::dataplane::address::ip(address, false);
+            let ip = |address| redirector::dataplane::maps::address::ip(address, false);
             let (source, target) = (ip(&link.path.local), ip(&link.path.remote));
             let way = FrameAddresses {
                 source_mac: octets(link.mac),
@@ -322,7 +324,7 @@ impl Agent {
                 tunnel: None,
             };
             let mut bytes = Vec::with_capacity(192);
-            assert!(frame::write(&mut bytes, &way, heartbeat), "one family");
+            assert!(path_frame::write(&mut bytes, &way, heartbeat), "one family");
             outputs.push(AgentOutput::Heartbeat { to: link.node, bytes });
         };
         if scheduler.round(now).is_some() {
@@ -424,7 +426,7 @@ impl Agent {
         let taken =
             self.reconciler.apply_state(&state, is_complete, &mut self.desired, &mut plane.tables, &plane.board);
         taken.expect("writes to memory do not fail");
-        self.coordinator.config.vips = consensus_config::vips(&self.config);
+        self.coordinator.config.vips = commands::vips(&self.config);
         let plan = plan::committed(&self.config, &state.vips);
         let actions = self.vips.handle_plan(&plan, self.instant(now));
         self.hold(plane, actions);
@@ -445,7 +447,7 @@ impl Agent {
         (self.config, self.desired) = (next, desired);
         self.replication.sync_targets.forget();
         self.reconciler.set_active_version(specification.version);
-        self.coordinator.config.allowed_members = consensus_config::others(&self.config);
+        self.coordinator.config.allowed_members = commands::others(&self.config);
         true
     }
 
@@ -464,7 +466,7 @@ impl Agent {
             let kind = redirector_ebpf::tables::names::kind::POOL;
             self.desired.registry.name(kind, u32::from(id)).map(str::to_owned)
         };
-        let sizes = cluster_tables::sizes(&plane.tables, &self.desired).expect("reads from memory do not fail");
+        let sizes = committed::sizes(&plane.tables, &self.desired).expect("reads from memory do not fail");
         sizes.into_iter().filter_map(|(id, rows)| Some((name(id)?, rows))).collect()
     }
 }

@@ -15,13 +15,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::ValueEnum;
+use report::{Results, Summary};
+use rows::Rows;
+use suite::Suite;
 
 use crate::setup::{self, Purpose};
 use crate::step::{self, Report};
 use crate::{lab, user};
-use report::{Results, Summary};
-use rows::Rows;
-use suite::Suite;
 
 /// Options of `cargo xtask bench`.
 #[derive(clap::Args)]

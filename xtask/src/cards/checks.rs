@@ -1,10 +1,9 @@
 //! What the product must do with each card.
 
-use std::fmt;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fmt, thread};
 
 use anyhow::{Context as _, Result, bail, ensure};
 

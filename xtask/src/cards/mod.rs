@@ -4,19 +4,18 @@
 mod checks;
 mod testbed;
 
-use std::env;
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::thread;
 use std::time::Instant;
+use std::{env, thread};
 
 use anyhow::{Context as _, Result, ensure};
+use checks::{Outcome, check_mode};
+use testbed::Testbed;
 
 use crate::kernel::KERNEL_ENV;
 use crate::vm::{Archive, Kernel, QEMU};
-use checks::{Outcome, check_mode};
-use testbed::Testbed;
 
 /// Kernel of the machines. Debian's kernels for virtual machines lack most drivers.
 const SERIES: &[&str] = &["6.12"];

@@ -17,9 +17,8 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use anyhow::{Context as _, Result, ensure};
-use fastrand::Rng;
-
 use clients::Clients;
+use fastrand::Rng;
 use fault::Fault;
 use site::{Shape, Site};
 use verdict::Episode;

@@ -21,15 +21,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use failover::FailoverReport;
+use flow_routes::{Check, FlowRoutes};
+use maps::Maps;
 use serde::Serialize;
 
 use crate::lab::{self, Config, Lab, Topology};
 use crate::setup::{self, Purpose};
 use crate::traffic::{HTTP_PORT, Load, LoadReport, Response};
 use crate::{step, user};
-use failover::FailoverReport;
-use flow_routes::{Check, FlowRoutes};
-use maps::Maps;
 
 const LAB: &str = "demo";
 /// 10 ms × 3.

@@ -41,10 +41,9 @@ use std::process::Command;
 use std::time::Duration;
 use std::{env, fs};
 
-use anyhow::{Context, Result, bail, ensure};
-
 pub(crate) use agents::BUILT_BINARY;
 pub use agents::binary;
+use anyhow::{Context, Result, bail, ensure};
 pub use command::{Args, command};
 pub use config::{Backend, BackendPath, Config, Health, Pool, Ports, Service, Vip};
 pub use fabric::{Impairment, Place};

@@ -1,10 +1,9 @@
 //! Background processes on a lab's hosts. They are recorded on disk, so that only they are stopped.
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use std::{fs, thread};
+use std::{fs, io, thread};
 
 use anyhow::{Context, Result, bail};
 

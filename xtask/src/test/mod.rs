@@ -9,14 +9,14 @@ use std::path::PathBuf;
 use std::{env, fs, thread};
 
 use anyhow::{Context as _, Result};
+use built::Built;
 use clap::{Args as ClapArgs, ValueEnum};
+use nextest::Runner;
 
 use crate::kernel::{self, Matrix};
 use crate::setup::{self, Purpose};
 use crate::step::{self, Report};
 use crate::{cards, ebpf, sim, user};
-use built::Built;
-use nextest::Runner;
 
 /// Seeds of the simulation, besides those that its tests use.
 const SEEDS: u64 = 50;

@@ -18,7 +18,6 @@ mod users;
 use std::thread;
 
 use anyhow::Result;
-
 pub use client::{Response, fetch, upload};
 pub use flow_stats::FlowReport;
 pub use kept::KeptConnection;

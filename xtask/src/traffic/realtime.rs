@@ -1,8 +1,7 @@
 //! Real-time priority and timers for measuring threads, and the CPU time that the hypervisor took.
 
-use std::fs;
-use std::io;
 use std::time::Duration;
+use std::{fs, io};
 
 /// Above all normal threads, below the kernel's own real-time threads.
 const PRIORITY: i32 = 10;

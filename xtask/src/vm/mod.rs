@@ -14,7 +14,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-
 pub use debian::Archive;
 pub use initramfs::Initramfs;
 pub use kernel::Kernel;

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::{View, sum, while_asking};
 use crate::agent::BackendStatus;
-use crate::agent::control::{Answer, Status};
+use crate::api::{Answer, Status};
 use crate::cli::output::{Output, Row, cell};
 use crate::cli::target::Target;
 use crate::dataplane::maps::{MapsError, read};
@@ -65,7 +65,7 @@ pub(super) fn show(view: &View, target: &Target, output: Output) -> anyhow::Resu
 }
 
 /// Asks the agent for the state of backends, by backend id. Returns an empty map if it does not answer.
-pub(in crate::cli) fn ask(target: &Target) -> HashMap<u16, BackendStatus> {
+pub(crate) fn ask(target: &Target) -> HashMap<u16, BackendStatus> {
     let Some(Answer::Backends { backends }) = target.status_soon(Status::Backends) else { return HashMap::new() };
     backends.into_iter().map(|status| (status.backend, status)).collect()
 }

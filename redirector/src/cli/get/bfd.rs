@@ -2,11 +2,11 @@
 
 use anyhow::{Result, bail};
 
-use crate::agent::control::{Answer, Status};
-use crate::bfd::BfdStatus;
-use crate::cli::node_agent::UNEXPECTED;
+use crate::api::{Answer, Status};
+use crate::cli::connect::UNEXPECTED;
 use crate::cli::output::{Output, Row, ago, cell, name};
 use crate::cli::target::Target;
+use crate::health::bfd::BfdStatus;
 
 /// Formats a time in microseconds.
 fn time(us: u64) -> String {

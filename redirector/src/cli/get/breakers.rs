@@ -1,11 +1,11 @@
 //! `get breakers`: the circuit breakers for the agent's dependencies. The agent answers.
 
 use anyhow::{Result, bail};
+use redirector_base::breaker::{BreakerCounters, BreakerStatus, PastTransition};
 use serde::Serialize;
 
-use crate::agent::control::{Answer, Status};
-use crate::breaker::{BreakerCounters, BreakerStatus, PastTransition};
-use crate::cli::node_agent::UNEXPECTED;
+use crate::api::{Answer, Status};
+use crate::cli::connect::UNEXPECTED;
 use crate::cli::output::{Format, Output, Row, ago, cell, name};
 use crate::cli::target::Target;
 

@@ -4,9 +4,9 @@ use anyhow::{Result, bail};
 use serde::Serialize;
 
 use super::View;
-use crate::agent::control::{Answer, Status};
 use crate::agent::{BackendStatus, DrainStatus};
-use crate::cli::node_agent::UNEXPECTED;
+use crate::api::{Answer, Status};
+use crate::cli::connect::UNEXPECTED;
 use crate::cli::output::{Output, Row, ago, cell};
 use crate::cli::target::Target;
 

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 
 use anyhow::Result;
+use redirector_base::clock::now;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::pipeline::{owner, path};
 use redirector_ebpf::tables::flow::WAYS;
@@ -16,9 +17,9 @@ use crate::cli::output::{Output, Row, cell, protocol, state, yes};
 use crate::cli::target::Target;
 use crate::config::Prefix;
 use crate::dataplane::desired::DesiredTables;
-use crate::dataplane::flows::{Flow, now};
+use crate::dataplane::flows::Flow;
+use crate::dataplane::maps::in_memory::MemoryTables;
 use crate::dataplane::maps::{MapsError, read};
-use crate::dataplane::memory::MemoryTables;
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Flows {

@@ -2,9 +2,9 @@
 
 use anyhow::{Result, bail};
 
-use crate::agent::control::{Answer, Status};
 use crate::agent::{HealthStatus, LoadStatus};
-use crate::cli::node_agent::UNEXPECTED;
+use crate::api::{Answer, Status};
+use crate::cli::connect::UNEXPECTED;
 use crate::cli::output::{Output, ago, name, text_pairs, text_table, yes};
 use crate::cli::target::Target;
 

@@ -19,19 +19,18 @@ use std::thread;
 
 use anyhow::Result;
 use aya::maps::MapError;
-use clap::Subcommand;
-use redirector_ebpf::tables::{LocalNode, Traffic};
-
-use super::output::{Names, Output};
-use super::target::{Node, Target};
-use super::versions;
-use crate::dataplane::maps::{Maps, MapsError, read};
-
 pub(super) use backends::ask as backend_statuses;
+use clap::Subcommand;
 pub(super) use paths::ask as path_statuses;
+use redirector_ebpf::tables::{LocalNode, Traffic};
 pub(super) use services::ranges;
 pub(super) use stats::{DeniedPackets, denied};
 pub(super) use vips::lines as vip_lines;
+
+use super::history;
+use super::output::{Names, Output};
+use super::target::{Node, Target};
+use crate::dataplane::maps::{Maps, MapsError, read};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Get {
@@ -84,7 +83,7 @@ pub(super) struct Plain {
 impl Get {
     pub(super) fn run(self) -> Result<()> {
         match self {
-            Self::Config { version, node } => versions::print(version, &node),
+            Self::Config { version, node } => history::print(version, &node),
             Self::Nodes(Plain { target, output }) => nodes::show(&target, output),
             Self::Services(Plain { target, output }) => output.list(services::list(&View::open(&target)?)?),
             Self::Backends(Plain { target, output }) => backends::show(&View::open(&target)?, &target, output),

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Result, bail};
+use redirector_base::clock::now;
 use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::liveness::{NodeStatus, TrackedPeer, answered_at, slot, state};
@@ -13,15 +14,14 @@ use redirector_ebpf::tables::{AliveNodes, Path};
 use serde::Serialize;
 
 use super::View;
-use crate::agent::control::{Answer, Status};
 use crate::agent::{ConsensusStatus, LinkStatus, LivenessStatus, MemberStatus, PeerStatus};
+use crate::api::{Answer, Status};
 use crate::cli::output::{Format, Output, Row, cell, yes};
 use crate::cli::target::Target;
-use crate::dataplane::address::ip;
-use crate::dataplane::flows::now;
-use crate::dataplane::liveness::LivenessTables as _;
+use crate::dataplane::maps::address::ip;
+use crate::dataplane::maps::peers::LivenessTables as _;
 use crate::dataplane::maps::{MapsError, read};
-use crate::liveness::{AGENT_SILENT, LatencySummary};
+use crate::health::heartbeat::{AGENT_SILENT, LatencySummary};
 
 #[derive(Default, Serialize)]
 pub(super) struct Node {

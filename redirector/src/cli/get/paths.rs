@@ -8,13 +8,13 @@ use redirector_ebpf::tables::path::{alive, kind};
 use serde::Serialize;
 
 use super::{View, while_asking};
-use crate::agent::control::{Answer, Status};
 use crate::agent::{PassiveCheckStatus, PathStatus};
+use crate::api::{Answer, Status};
 use crate::cli::output::{Output, Row, cell, mode, name, yes};
 use crate::cli::target::Target;
-use crate::dataplane::address::ip;
 use crate::dataplane::maps::MapsError;
-use crate::paths::passive_check::Counts;
+use crate::dataplane::maps::address::ip;
+use crate::dataplane::maps::paths::Counts;
 
 #[derive(Serialize)]
 pub(super) struct Path {
@@ -73,7 +73,7 @@ pub(super) fn show(view: &View, target: &Target, output: Output) -> anyhow::Resu
 }
 
 /// Asks the agent for its checks of paths, by path id. Returns an empty map if it does not answer.
-pub(in crate::cli) fn ask(target: &Target) -> HashMap<u16, PathStatus> {
+pub(crate) fn ask(target: &Target) -> HashMap<u16, PathStatus> {
     let Some(Answer::Paths { paths }) = target.status_soon(Status::Paths) else { return HashMap::new() };
     paths.into_iter().map(|status| (status.path, status)).collect()
 }

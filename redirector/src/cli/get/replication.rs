@@ -4,11 +4,11 @@ use anyhow::{Context as _, Result, bail};
 use serde::Serialize;
 
 use super::View;
-use crate::agent::control::{Answer, Status};
-use crate::cli::node_agent::UNEXPECTED;
+use crate::api::{Answer, Status};
+use crate::cli::connect::UNEXPECTED;
 use crate::cli::output::{Format, Output, Row};
 use crate::cli::target::Target;
-use crate::replication::{Counters, PeerCounters, SyncState};
+use crate::cluster::flow_sync::{Counters, PeerCounters, SyncState};
 
 #[derive(Serialize)]
 struct Line {

@@ -86,7 +86,7 @@ pub(super) fn list(view: &View) -> Result<Vec<Service>, MapsError> {
 }
 
 /// Returns the services on ranges of ports: key, prefix length of the key, service.
-pub(in crate::cli) fn ranges(maps: &Maps) -> Result<Vec<(ServiceKey, u32, Line)>, MapsError> {
+pub(crate) fn ranges(maps: &Maps) -> Result<Vec<(ServiceKey, u32, Line)>, MapsError> {
     let key = |[vip, rest]: [u32; 2]| {
         let [protocol, pad, a, b] = rest.to_ne_bytes();
         ServiceKey { vip, protocol, pad, port: u16::from_ne_bytes([a, b]) }

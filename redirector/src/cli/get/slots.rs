@@ -99,7 +99,7 @@ fn owners(names: &Names, slots: &[Line]) -> Vec<Owner> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dataplane::registry::Registry;
+    use crate::dataplane::desired::ids::Registry;
 
     #[test]
     fn slots_are_counted_by_rank() {

@@ -12,7 +12,7 @@ use super::View;
 use crate::cli::output::{Names, Output, Reader, class, ordered, text_table};
 use crate::cli::target::Target;
 use crate::dataplane::maps::{Maps, MapsError};
-use crate::doctor::driver_drops;
+use crate::health::doctor::driver_drops;
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Stats {
@@ -43,12 +43,12 @@ struct Counters {
 
 /// Packets of one service denied because of load or rate limits.
 #[derive(Debug, Serialize)]
-pub(in crate::cli) struct DeniedPackets {
-    pub(in crate::cli) service: String,
+pub(crate) struct DeniedPackets {
+    pub(crate) service: String,
     /// Their priority, which can differ from their service's.
-    pub(in crate::cli) priority: &'static str,
-    pub(in crate::cli) reason: &'static str,
-    pub(in crate::cli) packets: u64,
+    pub(crate) priority: &'static str,
+    pub(crate) reason: &'static str,
+    pub(crate) packets: u64,
 }
 
 #[derive(Serialize)]
@@ -149,7 +149,7 @@ fn counters(view: &View) -> Result<Counters, MapsError> {
 }
 
 /// Returns the denied packets so far, by service, priority and reason.
-pub(in crate::cli) fn denied(maps: &Maps, names: &Names) -> Result<Vec<DeniedPackets>, MapsError> {
+pub(crate) fn denied(maps: &Maps, names: &Names) -> Result<Vec<DeniedPackets>, MapsError> {
     let denied = maps.denied()?.into_iter().map(|(key, packets)| {
         let (service, kind, why) = key.parts();
         DeniedPackets { service: names.service(service), priority: class(kind), reason: why.reason().name(), packets }

@@ -8,11 +8,11 @@ use redirector_ebpf::tables::Vip as Line;
 use serde::Serialize;
 
 use super::{View, all, ranges};
-use crate::agent::control::{Answer, Status};
+use crate::api::{Answer, Status};
 use crate::cli::output::{Output, Row, echo, unmatched};
 use crate::cli::target::Target;
 use crate::config::Prefix;
-use crate::dataplane::address::ip;
+use crate::dataplane::maps::address::ip;
 use crate::dataplane::maps::{Maps, MapsError};
 use crate::vip;
 use crate::vip::plan::{self, HolderPlan};
@@ -78,7 +78,7 @@ fn holders(target: &Target) -> anyhow::Result<HolderPlan> {
 }
 
 /// Returns all VIPs and prefixes of VIPs, in order.
-pub(in crate::cli) fn lines(maps: &Maps) -> Result<BTreeMap<Prefix, Line>, MapsError> {
+pub(crate) fn lines(maps: &Maps) -> Result<BTreeMap<Prefix, Line>, MapsError> {
     let v4 = |word: u32| IpAddr::from(word.to_ne_bytes());
     let v6 = |words: [u32; 4]| ip(&Address { words }, true);
     let mut lines = BTreeMap::new();

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, bail};
 use aya::Pod;
 use aya::maps::{Array, Map, MapData, MapError, PerCpuArray};
+use redirector_base::clock::now;
 use redirector_ebpf::abi::{INTERFACES_MAX, program};
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::reason::Reason;
@@ -24,15 +25,14 @@ use super::{liveness, paths};
 use crate::cli::get::{ranges, vip_lines};
 use crate::cli::output::{Names, class, echo, mac, mode, protocol, state, unmatched};
 use crate::cli::target::Target;
-use crate::dataplane::address::ip;
-use crate::dataplane::batch::read_array;
-use crate::dataplane::flows::{Flow, now};
-use crate::dataplane::load;
+use crate::dataplane::bpf::batch::read_array;
+use crate::dataplane::desired::ids::word;
+use crate::dataplane::flows::Flow;
+use crate::dataplane::maps::address::ip;
 use crate::dataplane::maps::{Maps, name_text, read};
-use crate::dataplane::registry::word;
-
+use crate::dataplane::program::load;
 /// Names of all pinned maps.
-pub(super) use crate::dataplane::load::PINNED as NAMES;
+pub(super) use crate::dataplane::program::load::PINNED as NAMES;
 
 /// An iterator over decoded entries.
 type Entries<'a> = Box<dyn Iterator<Item = Entry> + 'a>;

@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::decode::{Decoder, NAMES};
 use crate::cli::output::{Row, cell};
 use crate::cli::target::Target;
-use crate::dataplane::load;
+use crate::dataplane::program::load;
 
 #[derive(Serialize)]
 pub(super) struct Line {

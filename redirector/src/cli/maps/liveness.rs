@@ -1,5 +1,6 @@
 //! Decodes the maps of node liveness.
 
+use redirector_base::clock::now;
 use redirector_ebpf::abi::{INTERFACES_MAX, NODES};
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::tables::AliveNodes;
@@ -8,9 +9,8 @@ use serde_json::{Value, json};
 
 use super::entry::{Entry, entry};
 use crate::cli::output::Names;
-use crate::dataplane::flows::now;
-use crate::dataplane::liveness::{LivenessMaps, LivenessTables as _};
 use crate::dataplane::maps::MapsError;
+use crate::dataplane::maps::peers::{LivenessMaps, LivenessTables as _};
 
 /// Returns the entries of one of these maps. Hides the heartbeat keys, which are secret. The map of the timer has no
 /// readable content.

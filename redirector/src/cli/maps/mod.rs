@@ -8,11 +8,11 @@ mod paths;
 
 use anyhow::{Result, bail};
 use clap::Subcommand;
+use decode::Decoder;
+use entry::fields;
 
 use super::output::Output;
 use super::target::Target;
-use decode::Decoder;
-use entry::fields;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Maps {

@@ -1,5 +1,6 @@
 //! Decodes the maps of path monitors and passive checks.
 
+use redirector_base::clock::now;
 use redirector_ebpf::abi::PATHS;
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::tables::names::kind;
@@ -8,10 +9,8 @@ use serde_json::json;
 
 use super::entry::{Entry, entry};
 use crate::cli::output::Names;
-use crate::dataplane::flows::now;
 use crate::dataplane::maps::MapsError;
-use crate::dataplane::paths::PathMaps;
-use crate::paths::passive_check::Counts;
+use crate::dataplane::maps::paths::{Counts, PathMaps};
 
 /// Returns the entries of one of these maps. Hides the heartbeat key, which is secret.
 pub(super) fn entries(maps: &PathMaps, names: &Names, name: &str) -> Result<Vec<Entry>, MapsError> {

@@ -14,10 +14,9 @@ use anyhow::Result;
 use clap::ValueEnum;
 use comfy_table::presets::NOTHING;
 use comfy_table::{ColumnConstraint, ContentArrangement, Table, Width};
+pub(super) use names::{Names, class, echo, mac, mode, protocol, state, unmatched};
 use serde::ser::SerializeSeq as _;
 use serde::{Serialize, Serializer};
-
-pub(super) use names::{Names, class, echo, mac, mode, protocol, state, unmatched};
 
 /// The format argument of all commands that print.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]

@@ -8,22 +8,22 @@ use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::{RESOLVED, kind as carried};
 use redirector_ebpf::tables::service::{echo as ping, unmatched as policy};
 
+use crate::dataplane::desired::ids::{Registry, word};
 use crate::dataplane::maps::{Maps, MapsError};
-use crate::dataplane::registry::{Registry, word};
 
 /// Names of all objects that have a number in the maps.
 #[derive(Debug)]
-pub(in crate::cli) struct Names {
+pub(crate) struct Names {
     /// The names and objects that were read from the maps.
-    pub(in crate::cli) registry: Registry,
+    pub(crate) registry: Registry,
 }
 
 impl Names {
-    pub(in crate::cli) fn new(registry: Registry) -> Self {
+    pub(crate) fn new(registry: Registry) -> Self {
         Self { registry }
     }
 
-    pub(in crate::cli) fn read(maps: &Maps) -> Result<Self, MapsError> {
+    pub(crate) fn read(maps: &Maps) -> Result<Self, MapsError> {
         Ok(Self::new(maps.registry()?))
     }
 
@@ -33,37 +33,37 @@ impl Names {
     }
 
     /// Returns the name of a node, or `n` and its id if it has no name.
-    pub(in crate::cli) fn node(&self, id: u8) -> String {
+    pub(crate) fn node(&self, id: u8) -> String {
         self.registry.name(kind::NODE, u32::from(id)).map_or_else(|| format!("n{id}"), str::to_owned)
     }
 
     /// Returns the name of a node. 0 means none.
-    pub(in crate::cli) fn node_if(&self, id: u8) -> Option<String> {
+    pub(crate) fn node_if(&self, id: u8) -> Option<String> {
         (id != 0).then(|| self.node(id))
     }
 
     /// Returns the id of a node by its name.
-    pub(in crate::cli) fn node_id(&self, name: &str) -> Result<u8> {
+    pub(crate) fn node_id(&self, name: &str) -> Result<u8> {
         match (1..=254).find(|id| self.node(*id) == name) {
             Some(id) => Ok(id),
             None => bail!("no node is called `{name}`; `redirector get nodes` lists them"),
         }
     }
 
-    pub(in crate::cli) fn vip(&self, id: u32) -> String {
+    pub(crate) fn vip(&self, id: u32) -> String {
         self.name(kind::VIP, id)
     }
 
-    pub(in crate::cli) fn service(&self, id: u16) -> String {
+    pub(crate) fn service(&self, id: u16) -> String {
         self.name(kind::SERVICE, u32::from(id))
     }
 
-    pub(in crate::cli) fn pool(&self, id: u16) -> String {
+    pub(crate) fn pool(&self, id: u16) -> String {
         self.name(kind::POOL, u32::from(id))
     }
 
     /// Returns a backend's pool and its name in the pool.
-    pub(in crate::cli) fn backend(&self, id: u16) -> (String, String) {
+    pub(crate) fn backend(&self, id: u16) -> (String, String) {
         let full_name = self.name(kind::BACKEND, u32::from(id));
         match full_name.split_once('/') {
             Some((pool, backend)) => (pool.to_owned(), backend.to_owned()),
@@ -72,32 +72,32 @@ impl Names {
     }
 
     /// Returns a backend's name with its pool. 0 means none.
-    pub(in crate::cli) fn backend_if(&self, id: u16) -> Option<String> {
+    pub(crate) fn backend_if(&self, id: u16) -> Option<String> {
         (id != 0).then(|| self.name(kind::BACKEND, u32::from(id)))
     }
 
-    pub(in crate::cli) fn path(&self, id: u16) -> String {
+    pub(crate) fn path(&self, id: u16) -> String {
         self.name(kind::PATH, u32::from(id))
     }
 
     /// Returns the name of a backend's path with this rank.
-    pub(in crate::cli) fn path_of(&self, backend: u16, rank: u8) -> String {
+    pub(crate) fn path_of(&self, backend: u16, rank: u8) -> String {
         format!("{}/{}", self.name(kind::BACKEND, u32::from(backend)), rank + 1)
     }
 
     /// Returns the name of an interface. Interfaces count from 0, and their names from 1.
-    pub(in crate::cli) fn interface(&self, number: u8) -> String {
+    pub(crate) fn interface(&self, number: u8) -> String {
         self.name(kind::INTERFACE, u32::from(number) + 1)
     }
 
     /// Returns a next hop's address.
-    pub(in crate::cli) fn neighbour(&self, id: u32) -> String {
+    pub(crate) fn neighbour(&self, id: u32) -> String {
         let name = self.name(kind::NEIGHBOUR, id);
         name.split_once('%').map_or(name.clone(), |(address, _)| address.to_owned())
     }
 
     /// Returns the id of an object, or an error if there is none with this kind and name.
-    pub(in crate::cli) fn require(&self, kind: u32, name: &str) -> Result<u32> {
+    pub(crate) fn require(&self, kind: u32, name: &str) -> Result<u32> {
         match self.registry.id(kind, name) {
             Some(id) => Ok(id),
             None => bail!("no {0} is called `{name}`; `redirector get {0}s` lists them", word(kind)),
@@ -106,7 +106,7 @@ impl Names {
 }
 
 /// Returns the name of an IP protocol.
-pub(in crate::cli) fn protocol(protocol: u8) -> &'static str {
+pub(crate) fn protocol(protocol: u8) -> &'static str {
     match protocol {
         number::TCP => "tcp",
         number::UDP => "udp",
@@ -117,7 +117,7 @@ pub(in crate::cli) fn protocol(protocol: u8) -> &'static str {
 }
 
 /// Returns the name of a flow's state.
-pub(in crate::cli) fn state(state: FlowState) -> &'static str {
+pub(crate) fn state(state: FlowState) -> &'static str {
     match state {
         FlowState::SynSent => "syn-sent",
         FlowState::Established => "established",
@@ -130,7 +130,7 @@ pub(in crate::cli) fn state(state: FlowState) -> &'static str {
 }
 
 /// Returns the name of the mode in which a path sends packets.
-pub(in crate::cli) fn mode(kind: u8) -> &'static str {
+pub(crate) fn mode(kind: u8) -> &'static str {
     match kind {
         carried::L2 => "l2",
         carried::IPIP => "ipip",
@@ -140,7 +140,7 @@ pub(in crate::cli) fn mode(kind: u8) -> &'static str {
 }
 
 /// Returns the name of a priority.
-pub(in crate::cli) fn class(class: u8) -> &'static str {
+pub(crate) fn class(class: u8) -> &'static str {
     match class {
         0 => "critical",
         1 => "high",
@@ -150,7 +150,7 @@ pub(in crate::cli) fn class(class: u8) -> &'static str {
 }
 
 /// Returns the name of a VIP's action for packets that match no service.
-pub(in crate::cli) fn unmatched(value: u8) -> &'static str {
+pub(crate) fn unmatched(value: u8) -> &'static str {
     match value {
         policy::PASS => "pass",
         policy::REJECT => "reject",
@@ -159,7 +159,7 @@ pub(in crate::cli) fn unmatched(value: u8) -> &'static str {
 }
 
 /// Returns the name of a VIP's action for echo requests.
-pub(in crate::cli) fn echo(value: u8) -> &'static str {
+pub(crate) fn echo(value: u8) -> &'static str {
     match value {
         ping::ANSWER => "answer",
         ping::PASS => "pass",
@@ -168,7 +168,7 @@ pub(in crate::cli) fn echo(value: u8) -> &'static str {
 }
 
 /// Formats a MAC address from the maps. `None`: it is not resolved.
-pub(in crate::cli) fn mac(word: u64) -> Option<String> {
+pub(crate) fn mac(word: u64) -> Option<String> {
     if word & !RESOLVED == 0 {
         return None;
     }

@@ -8,10 +8,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context as _, Result};
 use pcap_file::pcap::{PcapHeader, PcapPacket, PcapWriter};
 use pcap_file::{DataLink, TsResolution};
+use redirector_base::clock::now;
 use redirector_ebpf::tables::trace::{CAPTURE_BYTES, CapturedPacket};
 
 use super::records::Records;
-use crate::dataplane::flows::now;
 
 /// Copies packets from the data plane to a file.
 pub(super) struct Capture {

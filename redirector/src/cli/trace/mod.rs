@@ -12,18 +12,18 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail};
+use capture::Capture;
+use filter::{AddressFilter, Filter};
+use record::TraceRecord;
+use records::Records;
+use redirector_base::signals::ProcessSignals;
 use redirector_ebpf::tables::trace::{PackedTrace, switch};
 
 use super::output::{Names, Output, Reader};
 use super::run::runtime;
 use super::target::Target;
-use crate::dataplane::load;
 use crate::dataplane::maps::{Maps, MapsError, read, written};
-use crate::process_signals::ProcessSignals;
-use capture::Capture;
-use filter::{AddressFilter, Filter};
-use record::TraceRecord;
-use records::Records;
+use crate::dataplane::program::load;
 
 /// Interval for reading the ring buffer. It holds 2,000 decisions; more are lost.
 const READ_INTERVAL: Duration = Duration::from_millis(5);

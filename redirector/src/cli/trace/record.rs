@@ -10,7 +10,7 @@ use redirector_ebpf::tables::trace::PackedTrace;
 use serde::Serialize;
 
 use crate::cli::output::{Names, protocol};
-use crate::dataplane::address::ip;
+use crate::dataplane::maps::address::ip;
 
 /// A decision about one packet.
 #[derive(Debug, Serialize)]
@@ -114,7 +114,7 @@ mod tests {
     use redirector_ebpf::tables::{ForwardedBy, Service};
 
     use super::*;
-    use crate::dataplane::registry::Registry;
+    use crate::dataplane::desired::ids::Registry;
 
     fn context() -> PacketContext {
         let tuple = Tuple {

@@ -20,9 +20,9 @@ use super::query::Query;
 use crate::agent::{BackendStatus, PathStatus};
 use crate::cli::get::DeniedPackets;
 use crate::cli::output::{self, Names, class, mac, mode, state};
-use crate::dataplane::address::ip;
-use crate::dataplane::memory::MemoryTables;
-use crate::paths::path_state::PathState as Health;
+use crate::dataplane::maps::address::ip;
+use crate::dataplane::maps::in_memory::MemoryTables;
+use crate::health::backend::path_state::PathState as Health;
 
 /// Where a flow goes, and why.
 #[derive(Debug, Serialize)]

@@ -11,12 +11,12 @@ mod tests;
 mod text;
 
 use anyhow::Result;
+use explanation::Explanation;
+use query::{End, Protocol, Query};
 
 use super::get;
 use super::output::{Names, Output};
 use super::target::Target;
-use explanation::Explanation;
-use query::{End, Protocol, Query};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Why {

@@ -10,8 +10,8 @@ use redirector_ebpf::packet::headers::{
 };
 use redirector_ebpf::packet::{Frame as _, Tuple, checksum, protocol, tcp};
 
-use crate::dataplane::address::address;
-use crate::dataplane::memory::MemoryFrame;
+use crate::dataplane::maps::address::address;
+use crate::dataplane::maps::in_memory::MemoryFrame;
 
 /// Protocols of flows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use redirector_base::clock::now;
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::packet::Packet;
 use redirector_ebpf::pipeline::flow::tuple_index;
@@ -14,9 +15,8 @@ use super::query::Query;
 use crate::cli::get::{ranges, vip_lines};
 use crate::cli::output::Names;
 use crate::dataplane::desired::DesiredTables;
-use crate::dataplane::flows::now;
+use crate::dataplane::maps::in_memory::MemoryTables;
 use crate::dataplane::maps::{Maps, MapsError, read as reading};
-use crate::dataplane::memory::MemoryTables;
 
 /// Copies the tables. Of the flow table, copies only the flow's buckets. Of the pools, copies only the service's.
 pub(super) fn read(maps: &Maps, names: &Names, query: &Query) -> Result<MemoryTables, MapsError> {

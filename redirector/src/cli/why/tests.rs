@@ -15,8 +15,8 @@ use super::query::{End, Protocol, Query};
 use crate::cli::get::DeniedPackets;
 use crate::cli::output::Names;
 use crate::dataplane::desired::DesiredTables;
-use crate::dataplane::memory::MemoryTables;
-use crate::dataplane::registry::Registry;
+use crate::dataplane::desired::ids::Registry;
+use crate::dataplane::maps::in_memory::MemoryTables;
 
 const MAC: u64 = 0x0605_0403_0202;
 

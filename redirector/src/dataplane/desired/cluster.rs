@@ -10,8 +10,8 @@ use siphasher::sip128::SipHasher24;
 
 use super::{CompileError, DesiredTables, Links, NextHop, source};
 use crate::config::{Config, DenyAction, Forward, MemberLinkConfig};
-use crate::dataplane::address::address;
-use crate::ownership;
+use crate::dataplane::maps::address::address;
+use crate::dataplane::slots;
 
 impl DesiredTables {
     pub(super) fn node(&mut self, config: &Config, key: [u8; 16]) {
@@ -101,7 +101,7 @@ impl DesiredTables {
             }
         }
         weights.sort_unstable();
-        let ranks = ownership::target(&weights, config.cluster.slots as usize, 1).unwrap_or_default();
+        let ranks = slots::target(&weights, config.cluster.slots as usize, 1).unwrap_or_default();
         self.slots = ranks.into_iter().map(|ranks| Slot { ranks, version: 1, ..Slot::default() }).collect();
         debug_assert!(usize::from(u8::MAX) < NODES);
         Ok(())

@@ -16,10 +16,11 @@ use crate::config::{
     BackendState, BfdConfig, ClusterConfig, Config, DownAction, HeartbeatTiming, MapSizesConfig, Mode, NodeConfig,
     PathConfig, PoolConfig, ProbeKind, Protocol, ServiceConfig,
 };
-use crate::dataplane::address::address;
-use crate::dataplane::registry::Registry;
-use crate::paths::service_check::{CheckedHost, CheckedService, Expected, SERVICES_MAX, ServiceChecks};
-use crate::pool::{self, Member};
+use crate::dataplane::desired::checks::{CheckedHost, CheckedService, Expected, SERVICES_MAX, ServiceChecks};
+use crate::dataplane::desired::ids::Registry;
+use crate::dataplane::maglev;
+use crate::dataplane::maglev::Member;
+use crate::dataplane::maps::address::address;
 
 /// All flows that are not idle show up within this time after a change.
 const SETTLE_TIME: Duration = Duration::from_secs(60);
@@ -198,7 +199,7 @@ impl DesiredTables {
             backends.insert(number);
             match backend.state {
                 BackendState::Active => {
-                    let hash = pool::stable_hash(&backend.name);
+                    let hash = maglev::stable_hash(&backend.name);
                     members.push(Member { hash, weight: backend.weight, id: number });
                 }
                 BackendState::Out => drop(out.insert(number)),
@@ -207,7 +208,7 @@ impl DesiredTables {
         }
         let desired = DesiredPool {
             members,
-            maglev_entries: pool::maglev_entries(pool.backends.len()),
+            maglev_entries: maglev::maglev_entries(pool.backends.len()),
             reset_after: pool.health.reset_after,
             panic_threshold: pool.health.panic_threshold,
             on_down: pool.health.on_down,

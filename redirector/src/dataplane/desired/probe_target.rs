@@ -8,8 +8,8 @@ use redirector_ebpf::tables::{Path, XdpInterface};
 
 use super::{CompileError, DesiredTables, Links, source};
 use crate::config::{Config, PoolConfig, ProbeTarget, Protocol, ServiceConfig};
-use crate::dataplane::address::ip;
-use crate::paths::probes::{ProbedVip, Target, VipPath};
+use crate::dataplane::desired::checks::{ProbedVip, Target, VipPath};
+use crate::dataplane::maps::address::ip;
 
 /// The services that the backends of each pool must serve, also as a backup, by the pool's name.
 pub(super) type PoolServices<'a> = HashMap<&'a str, Vec<&'a ServiceConfig>>;

@@ -13,16 +13,16 @@ mod servers;
 mod workload;
 
 use anyhow::{Context as _, Result};
+use balancer::Balancer;
+pub(super) use balancer::start_haproxy;
 use serde::Serialize;
 use serde_json::json;
+use workload::{Sample, Workload};
 
 use super::machine::{Disturbance, DisturbanceMeter};
 use super::percentiles::{Ratios, median};
 use super::rows::{ROUNDS_MIN, Rows};
 use crate::lab::{Lab, Topology};
-use balancer::Balancer;
-pub(super) use balancer::start_haproxy;
-use workload::{Sample, Workload};
 
 /// Rounds of the full version, and the seconds of each run.
 const FULL: (usize, u32) = (7, 2);

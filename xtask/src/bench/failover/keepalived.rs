@@ -4,10 +4,9 @@
 //! rewrites the destination MAC at ingress. So no state is lost with a node, and the gap is only that of VRRP. With
 //! HAProxy, only the UDP stream takes this way.
 
-use std::fs;
 use std::net::SocketAddr;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use anyhow::{Result, bail, ensure};
 use fastrand::Rng;

@@ -15,14 +15,14 @@ use std::io;
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum as _;
-use fastrand::Rng;
-
-use super::name_of;
-use super::rows::Rows;
 use cluster::Cluster;
+use fastrand::Rng;
 use fault::{Fault, Testbed};
 use figures::{Kill, Outcome};
 use keepalived::{Keepalived, TcpBalancer, Vrrp};
+
+use super::name_of;
+use super::rows::Rows;
 
 /// Options of `bench failover`.
 #[derive(clap::Args, Debug)]

@@ -16,11 +16,11 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
+use shape::Shape;
+pub(super) use summary::Summary;
 
 use super::rows::ROUNDS_MIN;
 use crate::user;
-use shape::Shape;
-pub(super) use summary::Summary;
 
 /// The rows of each measurement by its name, and the description of the run under [`RUN`].
 #[derive(Clone, Debug, Default, PartialEq)]

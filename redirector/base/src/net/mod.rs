@@ -1,0 +1,7 @@
+//! Sockets and packets below TCP and UDP, and settings of network cards.
+
+pub mod arp_nd;
+pub mod ethtool;
+pub mod packet;
+pub mod packet_socket;
+pub mod reserved_port;

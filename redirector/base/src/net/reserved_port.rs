@@ -1,0 +1,61 @@
+//! Ports from which checks are sent. The kernel must neither use them for something else nor answer what arrives there:
+//! it would reset the connections that it did not open, and its resets would go to any backend.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use socket2::{Domain, SockFilter, Socket, Type};
+
+/// How many ports are tried.
+const ATTEMPTS: usize = 16;
+
+/// Number of ports in a block. It is a power of two.
+pub const BLOCK: u16 = 16;
+
+/// A TCP and a UDP socket at each port of a block. Their filters drop everything, so the kernel never answers.
+#[derive(Debug)]
+pub struct ReservedPorts {
+    /// The first port, a multiple of [`BLOCK`].
+    pub first: u16,
+    _sockets: Vec<Socket>,
+}
+
+impl ReservedPorts {
+    /// Reserves ports near one that the kernel chooses. They are a secret: nobody else can send valid answers without them.
+    pub fn reserve() -> io::Result<Self> {
+        // Without IPv6 on this host, there are only IPv4 services.
+        let any = [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()];
+        let mut last = io::Error::from(io::ErrorKind::AddrInUse);
+        for address in any.into_iter().flat_map(|address| [address; ATTEMPTS]) {
+            match Self::at(address) {
+                Ok(reserved) => return Ok(reserved),
+                Err(error) => last = error,
+            }
+        }
+        Err(last)
+    }
+
+    fn at(address: IpAddr) -> io::Result<Self> {
+        let any = mute(Type::STREAM, SocketAddr::new(address, 0))?;
+        let first = any.local_addr()?.as_socket().map_or(0, |own| own.port()) / BLOCK * BLOCK;
+        drop(any);
+        let sockets = (first..=first + (BLOCK - 1))
+            .flat_map(|port| [Type::STREAM, Type::DGRAM].map(|kind| mute(kind, SocketAddr::new(address, port))));
+        Ok(Self { first, _sockets: sockets.collect::<io::Result<_>>()? })
+    }
+}
+
+/// Opens a socket that drops everything. It keeps its port from other uses, and the kernel from answers.
+pub fn mute(kind: Type, address: SocketAddr) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(address), kind, None)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(false)?;
+    }
+    let drop_all = SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, 0);
+    socket.attach_filter(&[drop_all])?;
+    socket.bind(&address.into())?;
+    if kind == Type::STREAM {
+        socket.listen(1)?;
+    }
+    Ok(socket)
+}

@@ -1,0 +1,99 @@
+//! Netlink access to the kernel's interfaces, neighbours, routes and XDP features.
+//!
+//! This module reads and watches them, maintains neighbour entries, and adds routes with its own protocol number to its
+//! own table. It never changes interfaces, addresses or other routes of the host. `private` sets up a namespace of this
+//! process.
+//!
+//! ```text
+//! interfaces, neighbours, routes, features ─► Request ─► Connection ─► kernel
+//!                                    Watch ◄── Event ◄── (link and neighbour groups)
+//! ```
+//!
+//! A socket belongs to the network namespace of the thread that opens it. That is the thread that first polls one of
+//! these functions, or that calls [`watch`].
+//!
+//! Built on `netlink-sys` instead of `rtnetlink`. `rtnetlink` decodes every attribute, so one attribute that a newer
+//! kernel changed fails the whole dump. It also queues events without limit. Here the kernel's socket buffer is the
+//! limit, and [`Event::Missed`] reports its overflow.
+
+mod connection;
+mod features;
+pub mod interface;
+mod link_setup;
+pub mod link_stats;
+mod neighbour;
+mod own_route;
+mod route;
+#[cfg(test)]
+mod tests;
+pub mod veth_peer;
+pub mod watch;
+mod wire;
+
+use std::io;
+
+pub use features::{XdpFeatures, xdp_features};
+pub use interface::{Attached, AttachedMode, Interface, interface, interface_name, interfaces};
+pub use link_setup::{add_address, start_interface};
+pub use link_stats::{Received, received};
+pub use neighbour::{Kept, Neighbour, NeighbourState, drop_neighbour, keep_neighbour, neighbours};
+pub use own_route::{drop_route, owned_routes, put_route};
+pub use route::{DefaultRoute, Routes, routes};
+pub use veth_peer::{Place, VethPeer, far_end};
+pub use watch::{Event, Watch, watch};
+
+/// A netlink request failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The socket cannot be opened or used.
+    #[error("netlink: cannot {doing}")]
+    Socket {
+        /// The step that failed.
+        doing: &'static str,
+        /// The system's error.
+        #[source]
+        source: io::Error,
+    },
+    /// The kernel rejected the request.
+    #[error("the kernel cannot {request}{}", explanation(message))]
+    Rejected {
+        /// The request, as an infinitive.
+        request: &'static str,
+        /// The kernel's explanation, if it sent one.
+        message: Option<String>,
+        /// The error code.
+        #[source]
+        source: io::Error,
+    },
+    /// The tables changed during every attempt to read them.
+    #[error("cannot {0}: the kernel's tables change faster than they can be read")]
+    Inconsistent(
+        /// The request, as an infinitive.
+        &'static str,
+    ),
+    /// The interface does not exist.
+    #[error("there is no interface `{name}`{}", alternatives(near, others))]
+    NoInterface {
+        /// The requested name.
+        name: String,
+        /// Similar names.
+        near: Vec<String>,
+        /// All the other names.
+        others: Vec<String>,
+    },
+}
+
+fn explanation(message: &Option<String>) -> String {
+    message.as_ref().map(|message| format!(" ({message})")).unwrap_or_default()
+}
+
+fn alternatives(near: &[String], others: &[String]) -> String {
+    // Hosts with many containers have hundreds of interfaces; `ip link` shows those.
+    const LISTED_MAX: usize = 8;
+    match (near, others) {
+        ([], []) => String::new(),
+        ([], all) if all.len() <= LISTED_MAX => format!("; there are {}", all.join(", ")),
+        ([], _) => "; run `ip link` to list interfaces".to_owned(),
+        (near, _) => format!("; did you mean {}?", near.join(" or ")),
+    }
+}

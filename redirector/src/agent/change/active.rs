@@ -1,0 +1,411 @@
+//! The configuration of this node: the one in force, its copy on disk, and the file that may replace it.
+//!
+//! In a cluster of one, the file counts as soon as it is edited. In a larger cluster, `apply` alone changes the
+//! configuration, and the file is only compared.
+
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use anyhow::{Context as _, Result};
+use redirector_base::breaker::Breaker;
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio::sync::oneshot::{self};
+
+use super::confirm::Confirmation;
+use super::outcome::ApplyError;
+use super::store::{SavedConfig, digest};
+use super::writer::ConfigWriter;
+use super::{history, store};
+use crate::agent::member::commands::is_alone;
+use crate::cluster::peers;
+use crate::cluster::state::ClusterState;
+use crate::config::{self, Config, ConfigFiles, Diagnostics, Key, NamedText, XdpMode};
+
+/// The configuration of this node.
+pub(crate) struct ActiveConfig {
+    pub(crate) in_force: Config,
+    /// Its text and version, as on disk.
+    pub(crate) saved: SavedConfig,
+    /// The key from which the cluster's other keys are derived.
+    pub(crate) key: [u8; 16],
+    /// Replaces the XDP mode of all configurations.
+    mode: Option<XdpMode>,
+    /// A change is read again when it is committed, and a large one takes long.
+    last_read: Mutex<Option<LastRead>>,
+    /// The last comparison, for the same reason.
+    last_diff: Mutex<Option<LastDiff>>,
+    pub(crate) writer: ConfigWriter,
+    /// Why the committed configuration is not in force.
+    pub(crate) problem: Option<String>,
+    pub(crate) confirmation: Confirmation,
+    /// Path of the configuration file with the shared tables.
+    pub(crate) file: PathBuf,
+    /// Content of that file, if it was edited and is not yet committed. Also a text that the Raft log has lost.
+    pub(crate) edited: Option<String>,
+    /// Whether this node has learned the committed state since it started.
+    knows_cluster: bool,
+    /// Tells whether the cluster has committed the edited file.
+    pub(super) pending_proposal: Option<oneshot::Receiver<bool>>,
+}
+
+/// The last text that was read.
+struct LastRead {
+    text: String,
+    config: Config,
+    /// Whether the text is known to have only shared tables.
+    is_shared: bool,
+}
+
+/// What a configuration would change.
+struct LastDiff {
+    now: Config,
+    next: Config,
+    changes: Vec<String>,
+}
+
+impl ActiveConfig {
+    /// Selects the configuration with which a node starts. `parsed` is the one in its files, and `shared` the text with
+    /// the shared tables. `on_disk` was in force before.
+    ///
+    /// # Errors
+    /// The files have no cluster key, and none can be kept in the data directory.
+    pub(crate) fn start(
+        parsed: Config,
+        shared: &NamedText,
+        on_disk: Option<SavedConfig>,
+        mode: Option<XdpMode>,
+        disk: Arc<Breaker>,
+    ) -> Result<Self> {
+        let was_committed = on_disk.as_ref().is_some_and(|on_disk| on_disk.is_committed);
+        let (mut in_force, saved) = at_start(parsed, shared, on_disk);
+        override_mode(&mut in_force, mode);
+        Ok(Self {
+            key: key_of(&in_force)?,
+            mode,
+            last_read: Mutex::default(),
+            last_diff: Mutex::default(),
+            writer: ConfigWriter::new(&in_force.node.data_dir, disk),
+            problem: None,
+            confirmation: Confirmation::resume(history::age(&in_force.node.data_dir, saved.version)),
+            file: PathBuf::from(&shared.name),
+            // Only a node that was alone uses its file instead of what is committed.
+            edited: (was_committed && !saved.is_committed).then(|| shared.text.clone()),
+            knows_cluster: false,
+            pending_proposal: None,
+            in_force,
+            saved,
+        })
+    }
+
+    /// Returns the heartbeat keys that this node accepts. It sends with the first one.
+    pub(crate) fn heartbeat_keys(&self) -> Vec<Key> {
+        let salts = self.saved.heartbeat_keys.salts();
+        salts.map(|salt| peers::heartbeat_key(self.key, salt)).collect()
+    }
+
+    /// Reads a configuration. If it has no table of a single node, this node's own apply.
+    pub(crate) fn parse(&self, name: &str, text: &str) -> Result<Config, Diagnostics> {
+        self.read(text, || config::parse_any(name, text, &self.in_force))
+    }
+
+    /// Reads the shared tables of a configuration. The others are those in force.
+    pub(crate) fn merge(&self, name: &str, text: &str) -> Result<Config, Diagnostics> {
+        self.read(text, || Ok((config::merge(name, text, &self.in_force)?, false)))
+    }
+
+    /// Reads a text, unless it is the last one.
+    fn read(
+        &self,
+        text: &str,
+        read: impl FnOnce() -> Result<(Config, bool), Diagnostics>,
+    ) -> Result<Config, Diagnostics> {
+        let mut last_read = self.last_read.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(last) = last_read.as_ref().filter(|last| last.text == text) {
+            return Ok(last.config.clone());
+        }
+        let (mut config, is_shared) = match config::read_changes(text, &self.in_force, &self.saved.text) {
+            Some(config) => (config, true),
+            None => read()?,
+        };
+        override_mode(&mut config, self.mode);
+        *last_read = Some(LastRead { text: text.to_owned(), config: config.clone(), is_shared });
+        Ok(config)
+    }
+
+    /// Returns the shared tables of a text that was read before.
+    pub(super) fn shared_text(&self, text: &str) -> String {
+        let last_read = self.last_read.lock().unwrap_or_else(PoisonError::into_inner);
+        match last_read.as_ref().is_some_and(|last| last.is_shared && last.text == text) {
+            true => config::text::without_version(text.trim_start()).to_owned(),
+            // The text is valid TOML, since it was parsed.
+            false => config::text::shared(text).unwrap_or_default(),
+        }
+    }
+
+    /// Returns what a configuration would change.
+    pub(crate) fn changes_to(&self, next: &Config) -> Vec<String> {
+        let mut last_diff = self.last_diff.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(last) = last_diff.as_ref().filter(|last| last.now == self.in_force && last.next == *next) {
+            return last.changes.clone();
+        }
+        let changes: Vec<String> = config::diff(&self.in_force, next).iter().map(ToString::to_string).collect();
+        *last_diff = Some(LastDiff { now: self.in_force.clone(), next: next.clone(), changes: changes.clone() });
+        changes
+    }
+
+    /// Checks that a configuration has the same tables of this node as the one in force.
+    pub(super) fn check_own_tables(&self, next: &Config) -> Result<(), ApplyError> {
+        let now = &self.in_force;
+        let own = [
+            ("node", now.node == next.node),
+            ("cluster", now.cluster == next.cluster),
+            ("map_sizes", now.map_sizes == next.map_sizes),
+            ("interface", now.interfaces == next.interfaces),
+            ("bfd", now.bfds == next.bfds),
+        ];
+        own.into_iter().find(|(_, same)| !same).map_or(Ok(()), |(part, _)| Err(ApplyError::Own(part)))
+    }
+
+    /// Checks that the files of this node have the same tables of this node as the configuration in force.
+    pub(super) fn check_own_files(&self, files: &ConfigFiles) -> Result<(), ApplyError> {
+        let mut next = files.parse()?;
+        override_mode(&mut next, self.mode);
+        self.check_own_tables(&next)
+    }
+
+    /// Names who changed the configuration file, whom nobody knows.
+    pub(super) fn editor(&self) -> String {
+        format!("file on {}", self.in_force.node.name)
+    }
+
+    /// Returns whether this node has started with an edited file that the cluster of one has not committed. `committed` is
+    /// the text that it has committed.
+    pub(crate) fn has_uncommitted_file(&self, committed: &str) -> bool {
+        self.edited.is_some() && !self.saved.is_committed && self.saved.text != committed
+    }
+
+    /// Forgets the edited file if other nodes vote when this node first learns the committed state: the file may be older
+    /// than what they have committed.
+    pub(crate) fn check_edited_file(&mut self, state: &ClusterState) {
+        let is_first = !std::mem::replace(&mut self.knows_cluster, true);
+        let is_shared = state.voters().any(|id| id != self.in_force.node.id);
+        if is_first && is_shared && self.has_uncommitted_file(&state.specification.text) {
+            tracing::warn!(
+                file = %self.file.display(),
+                "the file differs from the cluster's configuration, which comes in force: to change that, run \
+                 `redirector apply`"
+            );
+            self.edited = None;
+        }
+    }
+
+    /// Proposes the configuration in force again, since the log of this node without peers has lost it.
+    pub(crate) fn propose_again(&mut self) {
+        let version = self.saved.version;
+        tracing::warn!(version, "the Raft log has lost the configuration in force, which is committed again");
+        self.saved.is_committed = false;
+        self.edited = Some(self.saved.text.clone());
+    }
+
+    /// Returns the edited file, unless the cluster has committed it or still decides.
+    pub(super) fn file_to_propose(&mut self) -> Option<String> {
+        if let Some(pending_proposal) = &mut self.pending_proposal {
+            match pending_proposal.try_recv() {
+                Err(TryRecvError::Empty) => return None,
+                Ok(true) => self.edited = None,
+                Ok(false) | Err(TryRecvError::Closed) => {}
+            }
+            self.pending_proposal = None;
+        }
+        self.edited.clone()
+    }
+
+    /// Returns the version before the one in force, if that awaits its confirmation.
+    pub(super) fn before_unconfirmed(&self) -> Option<Config> {
+        if self.in_force.confirm_within.is_zero() {
+            return None;
+        }
+        let before = history::before(&self.in_force.node.data_dir, self.saved.version).ok()?.1;
+        self.merge("the version before", &before).ok()
+    }
+
+    /// Returns the text of the configuration file. Only a node without peers uses it.
+    fn file_text(&self) -> Option<String> {
+        if is_alone(&self.in_force) { std::fs::read_to_string(&self.file).ok() } else { None }
+    }
+
+    /// Returns the content of a configuration file with this node's own tables, or `None` if its text is invalid.
+    fn content(&self, text: &str) -> Option<Config> {
+        config::merge(&self.file.display().to_string(), text, &self.in_force).ok()
+    }
+
+    /// Returns the text and content of the configuration file, if it was edited since it was last read.
+    fn edited_file(&self) -> Option<(String, Option<Config>)> {
+        // The digest of a large text takes longer.
+        let text = self.file_text().filter(|text| *text != self.saved.text && digest(text) != self.saved.file)?;
+        let content = self.content(&text);
+        Some((text, content))
+    }
+
+    /// Returns the digest of the configuration file if it can be replaced: it was not edited since it was last read, or has
+    /// the same content as the configuration in force, or as `next`, whose text is `shared`.
+    pub(crate) fn digest_of_known_file(&self, next: &Config, shared: &str) -> Option<u64> {
+        let text = self.file_text().filter(|_| is_alone(next))?;
+        let digest = digest(&text);
+        let has_known_content = || {
+            let content = self.content(&text)?;
+            Some(config::diff(next, &content).is_empty() || config::diff(&self.in_force, &content).is_empty())
+        };
+        let is_known = digest == self.saved.file || text == self.saved.text || text == shared;
+        (is_known || has_known_content() == Some(true)).then_some(digest)
+    }
+
+    /// Returns the text in force, to change something in it. If only comments were edited in the file, it has them.
+    pub(super) fn text_to_edit(&self) -> String {
+        match self.edited_file() {
+            Some((text, Some(content))) if config::diff(&self.in_force, &content).is_empty() => {
+                config::text::shared(&text).unwrap_or_else(|_| self.saved.text.clone())
+            }
+            _ => self.saved.text.clone(),
+        }
+    }
+
+    /// Returns a warning if the configuration file will not get the change to `next`, since it was edited or cannot be
+    /// written.
+    pub(super) fn warning_about_file(&self, next: &Config) -> Option<String> {
+        let file = self.file.display();
+        let Some((_, content)) = self.edited_file() else {
+            let needs_file = is_alone(next) && !config::diff(&self.in_force, next).is_empty();
+            let error = needs_file.then(|| store::check_replace_text(&self.file))?.err()?;
+            return Some(format!("cannot write this change to {file}: {error}. The next edit of that file undoes it"));
+        };
+        let is_same = |known| content.as_ref().is_some_and(|content| config::diff(known, content).is_empty());
+        (!is_same(next) && !is_same(&self.in_force)).then(|| {
+            format!(
+                "{file} has other changes that are not in force: the next reload or start of the agent undoes this one"
+            )
+        })
+    }
+
+    /// Writes the configuration in force to the file of a node without peers. Otherwise the next edit of that file would
+    /// undo it. A file that was edited since it was last read stays as it is. Returns the digest of the new file.
+    pub(crate) fn update_file(&self) -> Option<u64> {
+        let (file, version) = (self.file.display(), self.saved.version);
+        let old = std::fs::read_to_string(&self.file).ok()?;
+        if !is_alone(&self.in_force) || digest(&old) != self.saved.file {
+            return None;
+        }
+        let is_cluster_file = self.file.ends_with(config::CLUSTER_FILE);
+        let text = match is_cluster_file {
+            true => self.saved.text.clone(),
+            false => config::text::with_shared(&old, &self.saved.text).ok()?,
+        };
+        let is_same = |parsed: Config| self.changes_to(&parsed).is_empty();
+        if text == old || !is_cluster_file && !self.parse(&file.to_string(), &text).is_ok_and(is_same) {
+            return None;
+        }
+        if let Err(error) = store::replace_text(&self.file, &text) {
+            tracing::warn!(%file, version, %error, "cannot write the configuration file: its next edit undoes the version");
+            return None;
+        }
+        tracing::info!(%file, version, "wrote the new version to the configuration file");
+        Some(digest(&text))
+    }
+}
+
+/// Returns whether the text of a configuration file replaces the version in force: on a node without peers, if it was
+/// edited since it was last read. So a start or a reload never undoes what `apply` has changed.
+pub(super) fn replaces(text: &str, in_force: &Config, saved: &SavedConfig) -> bool {
+    is_alone(in_force) && saved.file != digest(text)
+}
+
+/// Decides with which configuration a node starts. `parsed` is the one in its files.
+fn at_start(parsed: Config, shared: &NamedText, on_disk: Option<SavedConfig>) -> (Config, SavedConfig) {
+    let NamedText { name, text } = shared;
+    let from_file = |version| SavedConfig {
+        version,
+        file: digest(text),
+        // The text is valid TOML, since it was parsed.
+        text: config::text::shared(text).unwrap_or_default(),
+        ..SavedConfig::default()
+    };
+    let Some(saved) = on_disk else { return (parsed, from_file(1)) };
+    if !saved.is_committed {
+        let version = saved.version + u64::from(saved.file != digest(text));
+        return (parsed, from_file(version));
+    }
+    match config::merge(&format!("{name}, as committed"), &saved.text, &parsed) {
+        // Nobody else uses the committed configuration. The file is committed as soon as possible.
+        Ok(committed) if replaces(text, &committed, &saved) => (parsed, from_file(saved.version + 1)),
+        Ok(committed) => (committed, saved),
+        Err(mistakes) => {
+            tracing::error!(%mistakes, "the committed configuration does not fit this node, using the file for now");
+            let saved = if is_alone(&parsed) { from_file(saved.version + 1) } else { saved };
+            (parsed, saved)
+        }
+    }
+}
+
+/// Returns the configured cluster key, or this node's own.
+fn key_of(config: &Config) -> Result<[u8; 16]> {
+    match config.cluster.key {
+        Some(key) => Ok(key.0),
+        None => store::own_key(&config.node.data_dir).with_context(|| {
+            format!("no cluster key is configured and none can be kept in {}", config.node.data_dir.display())
+        }),
+    }
+}
+
+/// Overrides the XDP mode of all interfaces.
+fn override_mode(config: &mut Config, mode: Option<XdpMode>) {
+    if let Some(mode) = mode {
+        config.interfaces.iter_mut().for_each(|interface| interface.mode = mode);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NODE: &str = "[node]\nid = 1\n[cluster]\nkey = \"000102030405060708090a0b0c0d0e0f\"\nca = \"ca.crt\"\n\
+                        certificate = \"node.crt\"\nprivate_key = \"node.key\"\n[[interface]]\nname = \"eth0\"\n";
+    const PEERS: &str = "[[member]]\nid = 1\naddress = \"10.0.0.1\"\ninterface = \"eth0\"\n\
+                         [[member]]\nid = 2\naddress = \"10.0.0.2\"\ninterface = \"eth0\"\n";
+    const IN_FILE: &str = "[[vip]]\naddress = \"192.0.2.1\"\n";
+    const SAVED: &str = "[[vip]]\naddress = \"192.0.2.2\"\n";
+    const INVALID: &str = "[[vip]]\naddress = 7\n";
+
+    #[test]
+    fn node_starts_with_the_committed_configuration_unless_it_is_alone_and_its_file_was_edited() {
+        // Members; the configuration on disk, whether it was committed, and whether the file was edited since. Then the
+        // VIP in force, the version, and whether it counts as committed.
+        let cases = [
+            ("", None, (IN_FILE, 1, false)),
+            ("", Some((SAVED, false, false)), (IN_FILE, 7, false)),
+            ("", Some((SAVED, false, true)), (IN_FILE, 8, false)),
+            ("", Some((SAVED, true, false)), (SAVED, 7, true)),
+            ("", Some((SAVED, true, true)), (IN_FILE, 8, false)),
+            ("", Some((INVALID, true, false)), (IN_FILE, 8, false)),
+            (PEERS, Some((SAVED, false, true)), (IN_FILE, 8, false)),
+            (PEERS, Some((SAVED, true, false)), (SAVED, 7, true)),
+            (PEERS, Some((SAVED, true, true)), (SAVED, 7, true)),
+            (PEERS, Some((INVALID, true, true)), (IN_FILE, 7, true)),
+        ];
+        for (members, on_disk, expected) in cases {
+            let shared = NamedText { name: "redirector.toml".to_owned(), text: [NODE, members, IN_FILE].concat() };
+            let parse = |vip| config::parse("test", &[NODE, members, vip].concat()).unwrap();
+            let saved = on_disk.map(|(vip, is_committed, is_edited)| SavedConfig {
+                version: 7,
+                file: if is_edited { 0 } else { digest(&shared.text) },
+                text: [members, vip].concat(),
+                is_committed,
+                ..SavedConfig::default()
+            });
+            let (config, saved) = at_start(parse(IN_FILE), &shared, saved);
+            let (vip, version, is_committed) = expected;
+            let case = format!("{members} {on_disk:?}");
+            assert_eq!(config.vips, parse(vip).vips, "{case}");
+            assert_eq!((saved.version, saved.is_committed), (version, is_committed), "{case}");
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Returns from a configuration that nobody has confirmed in time, as `apply --confirm` asks for. Without I/O.
+//!
+//! The leader proposes the version before it again. A node without a majority may have been cut off by the change, so it
+//! returns by itself. It takes what the cluster has committed since when it is back. If that is still the unconfirmed
+//! version, all nodes have returned, and the leader proposes the version that they use.
+
+use std::time::{Duration, Instant};
+
+/// How long nodes wait for the leader's proposal, before they return by themselves.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Limits how long `apply` waits for one of its two steps, so that the operator can still confirm in time. `within` is the
+/// time for the confirmation; zero: the change needs none.
+pub(crate) fn limit_wait(usual: Duration, within: Duration) -> Duration {
+    if within.is_zero() { usual } else { usual.min(within / 3) }
+}
+
+/// What to do about an unconfirmed configuration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// Nothing yet.
+    Wait,
+    /// Propose the version before it.
+    Propose,
+    /// Put the version before it in force on this node alone.
+    Return,
+}
+
+/// The time since an unconfirmed configuration is in force.
+#[derive(Debug, Default)]
+pub(crate) struct Confirmation {
+    since: Option<Instant>,
+    has_proposed: bool,
+    /// When this node has last proposed a version to which nodes had returned by themselves.
+    returned_proposed_at: Option<Instant>,
+}
+
+impl Confirmation {
+    /// Goes on for a version that has been in force for this long. So a restart of the agent does not extend the time.
+    pub(super) fn resume(age: Option<Duration>) -> Self {
+        Self { since: age.and_then(|age| Instant::now().checked_sub(age)), ..Self::default() }
+    }
+
+    /// Returns the time that is left for the confirmation. `None`: the configuration is confirmed.
+    pub(crate) fn time_left(&self, within: Duration, now: Instant) -> Option<Duration> {
+        let elapsed = self.since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since));
+        (!within.is_zero()).then(|| within.saturating_sub(elapsed))
+    }
+
+    /// Returns the next step. `within` is the time for the confirmation; zero: the configuration is confirmed.
+    pub(crate) fn step(&mut self, within: Duration, now: Instant, has_quorum: bool, leads: bool) -> Step {
+        if within.is_zero() {
+            (self.since, self.has_proposed) = (None, false);
+            return Step::Wait;
+        }
+        let elapsed = now.saturating_duration_since(*self.since.get_or_insert(now));
+        if elapsed < within {
+            Step::Wait
+        } else if !has_quorum || elapsed >= within + PROPOSAL_TIMEOUT {
+            Step::Return
+        } else if leads && !self.has_proposed {
+            self.has_proposed = true;
+            Step::Propose
+        } else {
+            Step::Wait
+        }
+    }
+
+    /// Returns whether to propose the version to which nodes have returned by themselves: not while an earlier proposal
+    /// may still be decided.
+    pub(super) fn may_propose_returned(&mut self, now: Instant) -> bool {
+        let waits = self.returned_proposed_at.is_some_and(|at| now.saturating_duration_since(at) < PROPOSAL_TIMEOUT);
+        if !waits {
+            self.returned_proposed_at = Some(now);
+        }
+        !waits
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WITHIN: Duration = Duration::from_secs(60);
+
+    #[test]
+    fn leader_proposes_the_old_version_once() {
+        let (mut leader, mut follower, start) = (Confirmation::default(), Confirmation::default(), Instant::now());
+        assert_eq!(leader.step(WITHIN, start, true, true), Step::Wait);
+        assert_eq!(follower.step(WITHIN, start, true, false), Step::Wait);
+        assert_eq!(leader.step(WITHIN, start + WITHIN, true, true), Step::Propose);
+        assert_eq!(leader.step(WITHIN, start + WITHIN, true, true), Step::Wait);
+        assert_eq!(follower.step(WITHIN, start + WITHIN, true, false), Step::Wait);
+        assert_eq!(follower.step(WITHIN, start + WITHIN + PROPOSAL_TIMEOUT, true, false), Step::Return);
+    }
+
+    #[test]
+    fn node_without_majority_returns_by_itself() {
+        let (mut node, start) = (Confirmation::default(), Instant::now());
+        assert_eq!(node.step(WITHIN, start, false, false), Step::Wait);
+        assert_eq!(node.step(WITHIN, start + WITHIN, false, false), Step::Return);
+        let left = |within, after| node.time_left(within, start + after);
+        assert_eq!((left(WITHIN, WITHIN / 4), left(WITHIN, 2 * WITHIN)), (Some(WITHIN * 3 / 4), Some(Duration::ZERO)));
+        assert_eq!(left(Duration::ZERO, Duration::ZERO), None);
+        let mut restarted = Confirmation::resume(Some(WITHIN));
+        assert_eq!(restarted.step(WITHIN, Instant::now(), false, false), Step::Return);
+        // The confirmation comes first.
+        assert_eq!(node.step(Duration::ZERO, start + WITHIN, false, false), Step::Wait);
+        assert_eq!(node.step(WITHIN, start + WITHIN, false, false), Step::Wait);
+    }
+}

@@ -1,0 +1,12 @@
+//! Changes of the configuration: from the operator's request to the version in force.
+
+pub(crate) mod active;
+pub(crate) mod confirm;
+pub(crate) mod history;
+pub(crate) mod outcome;
+pub(crate) mod preflight;
+mod propose;
+mod revert;
+mod rules;
+pub(crate) mod store;
+mod writer;

@@ -1,0 +1,215 @@
+//! Result of a configuration change: applied, or rejected with a reason.
+
+use redirector_base::netlink;
+use serde::{Deserialize, Serialize};
+
+use super::preflight::{ConfigPeers, LaggingNode};
+use crate::agent::member::raft_client::{Durability, Proposal};
+use crate::cluster::raft::driver::ProposeError;
+use crate::cluster::raft::node::BootstrapError;
+use crate::cluster::state::CommandError;
+use crate::config::{Diagnostics, EditError};
+use crate::dataplane::desired::CompileError;
+use crate::dataplane::maps::MapsError;
+use crate::health::backend::probe::authorities::AuthorityError;
+use crate::health::doctor::latency_check::LatencyCheckError;
+
+/// A change that is applied.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Applied {
+    /// The version in force now.
+    pub version: u64,
+    /// The changes, one text each.
+    pub changes: Vec<String>,
+    /// Number of voters that have it on disk. `None` if nothing had to be committed.
+    #[serde(default)]
+    pub durability: Option<Durability>,
+    /// Live nodes on which it is not in force.
+    #[serde(default)]
+    pub lagging: Vec<LaggingNode>,
+}
+
+impl Applied {
+    /// The result if nothing had to change.
+    pub(super) fn unchanged(version: u64) -> Self {
+        Self { version, changes: Vec::new(), durability: None, lagging: Vec::new() }
+    }
+}
+
+/// The result of a request for a change.
+pub(crate) enum Change {
+    /// The change is applied.
+    Done(Applied),
+    /// The cluster has to decide.
+    Asked(Box<PendingChange>),
+}
+
+impl Change {
+    /// Waits for the decision, and logs it. `what` describes a success.
+    pub(crate) async fn log(self, what: &'static str) {
+        let applied = match self {
+            Self::Done(applied) => Ok(applied),
+            Self::Asked(pending) => pending.decide().await,
+        };
+        match applied {
+            Ok(applied) => tracing::info!(version = applied.version, changes = applied.changes.len(), "{what}"),
+            Err(error) => {
+                let error = anyhow::Error::new(error);
+                tracing::error!("the change is not applied, keeping the configuration in force: {error:#}");
+            }
+        }
+    }
+}
+
+/// A change that waits for the cluster's decision.
+pub(crate) struct PendingChange {
+    pub(crate) proposal: Proposal,
+    pub(crate) changes: Vec<String>,
+    /// The text of a new configuration, and the nodes that must be able to use it.
+    pub(crate) configuration: Option<(String, ConfigPeers)>,
+}
+
+impl PendingChange {
+    /// A change that is no configuration.
+    pub(crate) fn of(proposal: Proposal, change: String) -> Self {
+        Self { proposal, changes: vec![change], configuration: None }
+    }
+
+    /// Waits for the decision. Asks the other nodes before whether they could use a new configuration, and afterwards
+    /// whether they do.
+    pub(crate) async fn decide(self) -> Result<Applied, ApplyError> {
+        if let Some((text, peers)) = &self.configuration {
+            let (unfit, silent) = peers.check(text).await;
+            if let Some(LaggingNode { node, reason, .. }) = unfit {
+                return Err(ApplyError::Unfit { node, reason });
+            }
+            // This node stays too.
+            if peers.removes_voter && silent.len() * 2 > peers.nodes.len() {
+                return Err(ApplyError::LosesMajority(silent.join(" and ")));
+            }
+        }
+        let (version, durability, problem) = self.proposal.decide().await?;
+        let own = problem.map(|reason| LaggingNode { node: "this node".to_owned(), reason, is_down: false });
+        let mut lagging: Vec<LaggingNode> = own.into_iter().collect();
+        if let Some((_, peers)) = &self.configuration {
+            lagging.extend(peers.wait_for(version).await);
+            lagging.extend(peers.wait_for_removal().await);
+        }
+        Ok(Applied { version, changes: self.changes, durability, lagging })
+    }
+}
+
+/// Returns one of the changes, and the number of others. A removal matters most.
+pub fn summary(changes: &[String]) -> String {
+    let removal = changes.iter().find(|change| change.starts_with('-'));
+    match (removal.or(changes.first()), changes.len()) {
+        (None, _) => "no changes".to_owned(),
+        (Some(only), 1) => only.clone(),
+        (Some(first), many) => format!("{first}, and {} more", many - 1),
+    }
+}
+
+/// Why a change was not applied. The maps are unchanged, except after a failed write to a map.
+#[derive(Debug, thiserror::Error)]
+pub enum ApplyError {
+    /// The configuration is invalid.
+    #[error(transparent)]
+    Mistakes(#[from] Diagnostics),
+    /// An object cannot be changed.
+    #[error(transparent)]
+    Edit(#[from] EditError),
+    /// Another change came first.
+    #[error("the configuration in force is version {present}, not {expected}: check `redirector diff` again")]
+    Version {
+        /// Version in force.
+        present: u64,
+        /// Version that the client expected.
+        expected: u64,
+    },
+    /// The configuration would dissolve the cluster.
+    #[error(
+        "the file has no [[member]], but this node is in a cluster: add its members, or start from `redirector get config`"
+    )]
+    NoMembers,
+    /// Several nodes would stop to serve at the same time.
+    #[error(
+        "the file has no [[member]] for {0}, which serve: remove one node at a time. After `redirector drain`, several \
+         can be removed at once"
+    )]
+    RemovesNodes(String),
+    /// The configuration would leave the voters without a majority.
+    #[error(
+        "the other voters would have no majority without it, since {0} does not answer: remove that one first, or bring \
+         it back. If several are lost for good, run `redirector unsafe-recover`"
+    )]
+    LosesMajority(String),
+    /// A node that should be lost answers.
+    #[error(
+        "nothing was changed: {0} answers heartbeats, so it is not lost: `redirector get nodes` says what is wrong"
+    )]
+    NotLost(String),
+    /// This node cannot ask the others.
+    #[error("{0}: correct this, and restart the agent")]
+    NoMessaging(String),
+    /// There is a cluster already.
+    #[error(transparent)]
+    Bootstrap(#[from] BootstrapError),
+    /// This node has been removed.
+    #[error("this node is not a member of the cluster any more: run the command on another node")]
+    NotAMember,
+    /// The time limit of the version in force would undo the change.
+    #[error("the version in force awaits its confirmation: run `redirector confirm` or `redirector rollback` first")]
+    Unconfirmed,
+    /// A section that only `run` reads has changed.
+    #[error("`[{0}]` cannot change while the node runs: edit the file that `run` reads, and restart")]
+    Own(&'static str),
+    /// The configuration does not fit this host.
+    #[error(transparent)]
+    Compile(#[from] CompileError),
+    /// The heartbeats need more precise timers than this host has.
+    #[error("`heartbeat` needs precise timers: measure them with `redirector doctor`, or set it to \"fast\"")]
+    Timers(#[from] LatencyCheckError),
+    /// This host lacks a file that a probe needs.
+    #[error(transparent)]
+    Authority(#[from] AuthorityError),
+    /// A map cannot be read or written.
+    #[error(transparent)]
+    Maps(#[from] MapsError),
+    /// The kernel's list of interfaces cannot be read.
+    #[error(transparent)]
+    Netlink(#[from] netlink::Error),
+    /// The heartbeat configuration cannot be written.
+    #[error(transparent)]
+    Liveness(#[from] anyhow::Error),
+    /// The data directory cannot be written.
+    #[error("the change is not applied: cannot write it to the data directory")]
+    Disk(#[from] std::io::Error),
+    /// The configuration does not fit another node.
+    #[error("nothing was changed: the configuration does not fit {node}: {reason}")]
+    Unfit {
+        /// Name of the node.
+        node: String,
+        /// Why not.
+        reason: String,
+    },
+    /// The cluster rejected the change, or did not decide.
+    #[error(transparent)]
+    Consensus(#[from] ProposeError),
+    /// Nobody can commit the change.
+    #[error(
+        "this node is not in a cluster yet: run `redirector bootstrap` on one of its nodes. If there is a cluster, the \
+         agent's log says why this node cannot join"
+    )]
+    NoCluster,
+}
+
+impl ApplyError {
+    /// Returns the version in force, if the client expected another one.
+    pub(crate) fn present(&self) -> Option<u64> {
+        match self {
+            Self::Version { present, .. } => Some(*present),
+            Self::Consensus(ProposeError::Rejected(CommandError::Version { present, .. })) => Some(*present),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! Asks other nodes about configurations: whether a new one fits them, and which version they have in force.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use redirector_base::event_log;
+use redirector_base::event_log::EventLog;
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio::sync::oneshot::{self};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::cluster::codec;
+use crate::cluster::codec::{FrameError, Kind};
+use crate::cluster::raft::driver;
+use crate::cluster::raft::node::BootstrapError;
+use crate::cluster::state::ClusterState;
+use crate::cluster::transport::{Channel, Transport};
+
+/// How long a node may take to check a configuration. A silent one does not prevent a change.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// [`ConfigPeers::install_timeout`] of a change that needs no confirmation.
+pub(crate) const INSTALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long removed nodes may take to leave the cluster, before they are reported.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Least interval at which a node asks all others for their versions.
+const ASK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The same for each node that answers, so that a large cluster costs an agent no more than a small one.
+const ASK_INTERVAL_PER_NODE: Duration = Duration::from_millis(250);
+
+/// A question to another node.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum ConfigRequest {
+    /// Whether the node could put this configuration in force.
+    Check(String),
+    /// Which version is in force.
+    Version,
+}
+
+/// The answer of a node.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct ConfigAnswer {
+    /// The version in force.
+    pub(crate) version: u64,
+    /// Why the configuration does not fit, or why a newer version is not in force.
+    pub(crate) problem: Option<String>,
+    /// Whether its vote does not count for changes: it cannot write to its disk, or consensus does not run.
+    pub(crate) cannot_vote: bool,
+    /// Nodes that it does not reach by heartbeats.
+    pub(crate) suspects: BTreeSet<u8>,
+    /// Faults that another node, or this one, makes up for. Each continues a sentence that starts with its name.
+    pub(crate) half_failures: Vec<String>,
+    /// Whether some nodes lack flows that it must send them.
+    pub(crate) has_unsynced_flows: bool,
+}
+
+/// A node that has not put a committed version in force.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LaggingNode {
+    /// Name of the node.
+    pub node: String,
+    /// Why the version is not in force there.
+    pub reason: String,
+    /// Whether the node is down. It gets the version when it is back.
+    #[serde(default)]
+    pub is_down: bool,
+}
+
+impl ConfigRequest {
+    /// Decodes a request.
+    pub(crate) fn open(cluster: u32, bytes: &[u8]) -> Result<Self, FrameError> {
+        codec::open(Kind::ConfigRequest, cluster.into(), bytes)
+    }
+}
+
+impl ConfigAnswer {
+    /// Encodes the answer.
+    pub(crate) fn seal(&self, cluster: u32) -> Vec<u8> {
+        codec::seal(Kind::ConfigAnswer, cluster.into(), self)
+    }
+}
+
+/// The other nodes of a configuration.
+#[derive(Clone, Debug)]
+pub(crate) struct ConfigPeers {
+    pub(crate) transport: Transport,
+    pub(crate) cluster: u32,
+    /// Their names, by id.
+    pub(crate) nodes: BTreeMap<u8, String>,
+    /// Those that are down: the cluster has committed it, or they do not reply to heartbeats. Their agents may still
+    /// answer.
+    pub(crate) down: BTreeSet<u8>,
+    /// Whether the configuration lacks a present voter.
+    pub(crate) removes_voter: bool,
+    /// Names of the nodes that the configuration removes as soon as it is in force, by id.
+    pub(crate) leaving: BTreeMap<u8, String>,
+    /// The committed state.
+    pub(crate) decisions: watch::Receiver<Arc<ClusterState>>,
+    /// How long a node may take to put the configuration in force, before it is reported.
+    pub(crate) install_timeout: Duration,
+}
+
+impl ConfigPeers {
+    /// Asks all nodes whether a configuration fits them. Returns the first that it does not fit, and the names of those that
+    /// do not answer.
+    pub(crate) async fn check(&self, text: &str) -> (Option<LaggingNode>, Vec<String>) {
+        let request = ConfigRequest::Check(text.to_owned());
+        let (mut unfit, mut silent) = (None, Vec::new());
+        for (id, answer) in self.ask(&self.nodes, &request).await {
+            match answer {
+                Ok(answer) => unfit = unfit.or_else(|| Some(self.lagging(id, answer.problem?))),
+                Err(_) => silent.push(self.nodes[&id].clone()),
+            }
+        }
+        (unfit, silent)
+    }
+
+    /// Checks that no node has a newer version in force.
+    ///
+    /// # Errors
+    /// [`BootstrapError::Outdated`], or those of [`driver::wait_for_peers`].
+    pub(super) async fn check_newest(&self, version: u64) -> Result<(), BootstrapError> {
+        driver::wait_for_peers(&self.transport).await?;
+        for (node, answer) in self.ask(&self.nodes, &ConfigRequest::Version).await {
+            if let Some(newer) = answer.ok().map(|answer| answer.version).filter(|newer| *newer > version) {
+                return Err(BootstrapError::Outdated { node, newer, version });
+            }
+        }
+        Ok(())
+    }
+
+    fn lagging(&self, id: u8, reason: String) -> LaggingNode {
+        LaggingNode { node: self.nodes[&id].clone(), reason, is_down: self.down.contains(&id) }
+    }
+
+    /// Waits until a version is in force on all nodes that are not down. Returns the nodes on which it is not.
+    pub(crate) async fn wait_for(&self, version: u64) -> Vec<LaggingNode> {
+        let deadline = Instant::now() + self.install_timeout;
+        let mut waiting = self.nodes.clone();
+        loop {
+            let mut lagging = Vec::new();
+            for (id, answer) in self.ask(&waiting, &ConfigRequest::Version).await {
+                match reason(answer, version) {
+                    Some(reason) => lagging.push(self.lagging(id, reason)),
+                    None => drop(waiting.remove(&id)),
+                }
+            }
+            if lagging.iter().all(|node| node.is_down) || Instant::now() > deadline {
+                return lagging;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until the removed nodes have left the cluster. Returns those that have not.
+    pub(super) async fn wait_for_removal(&self) -> Vec<LaggingNode> {
+        let mut decisions = self.decisions.clone();
+        let has_left = |state: &Arc<ClusterState>| self.leaving.keys().all(|id| !state.members.contains_key(id));
+        // If the time is over, the state says which nodes are still there.
+        let _ = timeout(REMOVAL_TIMEOUT, decisions.wait_for(has_left)).await;
+        let state = decisions.borrow();
+        let remaining = self.leaving.iter().filter(|(id, _)| state.members.contains_key(id));
+        let reason = "it still votes: let it run until `redirector get nodes` shows no role for it";
+        remaining
+            .map(|(_, node)| LaggingNode { node: node.clone(), reason: reason.to_owned(), is_down: false })
+            .collect()
+    }
+
+    /// Asks nodes at the same time.
+    async fn ask(
+        &self,
+        nodes: &BTreeMap<u8, String>,
+        request: &ConfigRequest,
+    ) -> Vec<(u8, Result<ConfigAnswer, String>)> {
+        let request = codec::seal(Kind::ConfigRequest, self.cluster.into(), request);
+        let mut answers = JoinSet::new();
+        for &node in nodes.keys() {
+            let (transport, cluster, request) = (self.transport.clone(), self.cluster, request.clone());
+            answers.spawn(async move {
+                let answer = transport.request(node, Channel::Control, request, CHECK_TIMEOUT).await;
+                let answer = answer.map_err(|error| error.to_string());
+                let open = |bytes: Vec<u8>| codec::open(Kind::ConfigAnswer, cluster.into(), &bytes);
+                (node, answer.and_then(|bytes| open(bytes).map_err(|error| error.to_string())))
+            });
+        }
+        answers.join_all().await
+    }
+}
+
+/// The versions that the other nodes have in force, as they last answered.
+#[derive(Debug, Default)]
+pub(crate) struct PeerVersions {
+    answers: BTreeMap<u8, ConfigAnswer>,
+    asked_at: Option<Instant>,
+    waiting: Option<oneshot::Receiver<BTreeMap<u8, ConfigAnswer>>>,
+}
+
+impl PeerVersions {
+    /// Returns the last answer of a node.
+    pub(crate) fn of(&self, node: u8) -> Option<&ConfigAnswer> {
+        self.answers.get(&node)
+    }
+
+    /// Returns whether to ask the nodes again.
+    pub(crate) fn is_due(&self) -> bool {
+        let interval = ASK_INTERVAL.max(ASK_INTERVAL_PER_NODE * self.answers.len() as u32);
+        self.waiting.is_none() && self.asked_at.is_none_or(|at| at.elapsed() >= interval)
+    }
+
+    /// Asks all nodes for their versions.
+    pub(crate) fn ask(&mut self, peers: ConfigPeers) {
+        let (answer, waiting) = oneshot::channel();
+        (self.asked_at, self.waiting) = (Some(Instant::now()), Some(waiting));
+        tokio::spawn(async move {
+            let answers = peers.ask(&peers.nodes, &ConfigRequest::Version).await.into_iter();
+            // The agent may have stopped.
+            let _ = answer.send(answers.filter_map(|(node, answer)| Some((node, answer.ok()?))).collect());
+        });
+    }
+
+    /// Takes new answers, and logs which nodes cannot use the newest version any more, or can again.
+    pub(crate) fn take_answers(&mut self, event_log: &EventLog) {
+        let Some(waiting) = &mut self.waiting else { return };
+        let answers = match waiting.try_recv() {
+            Err(TryRecvError::Empty) => return,
+            answers => answers.unwrap_or_default(),
+        };
+        self.waiting = None;
+        for (node, answer) in &answers {
+            let had_problem = self.of(*node).is_some_and(|before| before.problem.is_some());
+            let what = match &answer.problem {
+                Some(problem) if !had_problem => format!("it stays at version {}: {problem}", answer.version),
+                None if had_problem => format!("it uses version {} now", answer.version),
+                _ => continue,
+            };
+            event_log.note(event_log::Kind::Change, Some(*node), what);
+        }
+        self.answers = answers;
+    }
+}
+
+/// Returns why a version is not in force on the node that answered. `None` if it is.
+fn reason(answer: Result<ConfigAnswer, String>, version: u64) -> Option<String> {
+    match answer {
+        Ok(answer) if answer.version >= version => None,
+        Ok(answer) => Some(answer.problem.unwrap_or_else(|| format!("it still uses version {}", answer.version))),
+        Err(error) => Some(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_lags_until_it_has_the_version() {
+        let answer = |version, problem: Option<&str>| {
+            Ok(ConfigAnswer { version, problem: problem.map(str::to_owned), ..ConfigAnswer::default() })
+        };
+        assert_eq!(reason(answer(7, None), 7), None);
+        assert_eq!(reason(answer(6, None), 7).unwrap(), "it still uses version 6");
+        assert_eq!(reason(answer(6, Some("no interface `eth9`")), 7).unwrap(), "no interface `eth9`");
+        assert_eq!(reason(Err("no answer".to_owned()), 7).unwrap(), "no answer");
+    }
+}

@@ -1,0 +1,157 @@
+//! What a valid configuration must not do to a running cluster.
+
+use std::collections::HashSet;
+use std::net::IpAddr;
+
+use redirector_base::netlink::Interface;
+use redirector_base::node_name::name;
+use redirector_ebpf::tables::names::kind;
+
+use super::outcome::ApplyError;
+use crate::cluster::state::{ClusterState, MemberState};
+use crate::config::{self, Config, MemberConfig};
+use crate::dataplane::desired::DesiredTables;
+
+/// Checks which members a change removes. `now` is in force.
+///
+/// # Errors
+/// [`ApplyError::NoMembers`], [`ApplyError::RemovesNodes`].
+pub(super) fn check_members(now: &Config, next: &Config, state: Option<&ClusterState>) -> Result<(), ApplyError> {
+    if next.members.is_empty() && !now.members.is_empty() {
+        return Err(ApplyError::NoMembers);
+    }
+    // A removed node goes on alone with its flows. The others take its slots over, but not those of several nodes.
+    let Some(state) = state else { return Ok(()) };
+    let serves = |member: MemberState| matches!(member, MemberState::Up | MemberState::Draining | MemberState::Syncing);
+    let removed = state
+        .members
+        .iter()
+        .filter(|(id, member)| serves(member.state()) && !next.members.iter().any(|member| member.id == **id));
+    let removed: Vec<String> = removed.map(|(&id, _)| state.name(id)).collect();
+    if removed.len() > 1 { Err(ApplyError::RemovesNodes(removed.join(" and "))) } else { Ok(()) }
+}
+
+/// Returns the next hops of other nodes that a change adds, by interface index and address, with the node's name. The
+/// kernel cannot ask them in a VLAN.
+pub(super) fn new_next_hops(now: &Config, next: &Config, interfaces: &[Interface]) -> Vec<((u32, IpAddr), String)> {
+    let hop = |member: &MemberConfig| (member.interface.clone(), member.next_hop);
+    let known: Vec<_> = now.members.iter().map(hop).collect();
+    let is_new =
+        |member: &&MemberConfig| member.id != next.node.id && member.vlan == 0 && !known.contains(&hop(member));
+    let of_interface = |member: &MemberConfig| {
+        let interface = interfaces.iter().find(|interface| interface.name == member.interface)?;
+        Some(((interface.index, member.next_hop), name(member.id)))
+    };
+    next.members.iter().filter(is_new).filter_map(of_interface).collect()
+}
+
+/// Returns what an operator has to do for each node that a change removes. A change that removes all is refused.
+pub(super) fn removals(now: &Config, next: &Config) -> Vec<String> {
+    if next.members.is_empty() {
+        return Vec::new();
+    }
+    let removed = now.voters().filter(|(id, _)| next.voters().all(|(next, _)| next != *id));
+    let advice = |(id, _)| {
+        let node = name(id);
+        format!("once {node} has left the cluster, stop its agent, and run `redirector unload` there")
+    };
+    removed.map(advice).collect()
+}
+
+/// Returns a warning for each service that stays, while a change removes the pool with its open connections.
+pub(super) fn lost_pools(now: &DesiredTables, next: &Config) -> Vec<String> {
+    let pools: HashSet<&str> = next.pools.iter().map(|pool| pool.name.as_str()).collect();
+    let warning = |service: &String| {
+        let home = now.home_pool(now.registry.id(kind::SERVICE, service)? as u16)?;
+        let pool = now.registry.name(kind::POOL, home.into()).filter(|pool| !pools.contains(pool))?;
+        Some(format!(
+            "open connections of service {service} in pool {pool} may end: keep the pool until they are closed"
+        ))
+    };
+    next.services.iter().filter_map(|service| warning(&service.name)).collect()
+}
+
+/// Checks that a version that awaits its confirmation is only confirmed or undone: the deadline would undo any other
+/// change too. `before` is the version before it.
+///
+/// # Errors
+/// [`ApplyError::Unconfirmed`].
+pub(crate) fn check_confirmation(now: &Config, next: &Config, before: Option<&Config>) -> Result<(), ApplyError> {
+    if now.confirm_within.is_zero() {
+        return Ok(());
+    }
+    let is_same = |one: &Config, other: &Config| config::diff(one, other).is_empty();
+    let confirmed = Config { confirm_within: next.confirm_within, ..now.clone() };
+    let confirms = next.confirm_within.is_zero() && is_same(&confirmed, next);
+    if confirms || is_same(now, next) || before.is_some_and(|before| is_same(before, next)) {
+        return Ok(());
+    }
+    Err(ApplyError::Unconfirmed)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::cluster::state::{Member, ServingState};
+
+    /// Returns the configuration of node 1 with these members.
+    fn config(members: &[u8]) -> Config {
+        let files = "ca = \"a\"\ncertificate = \"b\"\nprivate_key = \"c\"\nkey = \"000102030405060708090a0b0c0d0e0f\"";
+        let mut text = format!("[node]\nid = 1\n[cluster]\n{files}\n[[interface]]\nname = \"eth0\"\n");
+        for id in members {
+            text += &format!("[[member]]\nid = {id}\naddress = \"192.0.2.{id}\"\ninterface = \"eth0\"\n");
+        }
+        config::parse("redirector.toml", &text).unwrap()
+    }
+
+    /// Returns the state of a cluster with these nodes.
+    fn state(nodes: &[(u8, ServingState)]) -> ClusterState {
+        let member = |standing| Member {
+            address: String::new(),
+            weight: 1,
+            seat: None,
+            standing,
+            draining: false,
+            drained: false,
+            incarnation: 1,
+        };
+        let members: BTreeMap<u8, Member> = nodes.iter().map(|&(id, standing)| (id, member(standing))).collect();
+        ClusterState { members, ..ClusterState::default() }
+    }
+
+    #[test]
+    fn only_one_node_that_serves_can_be_removed_at_a_time() {
+        use ServingState::{Down, Up};
+        let all_up = state(&[(1, Up), (2, Up), (3, Up)]);
+        let one_down = state(&[(1, Up), (2, Down), (3, Up)]);
+        let check = |members: &[u8], state| check_members(&config(&[1, 2, 3]), &config(members), Some(state));
+        check(&[1, 2], &all_up).unwrap();
+        check(&[1], &one_down).unwrap();
+        let rejected = check(&[1], &all_up).unwrap_err().to_string();
+        assert!(rejected.contains("n2 and n3"), "{rejected}");
+        assert!(matches!(check(&[], &all_up), Err(ApplyError::NoMembers)));
+    }
+
+    #[test]
+    fn unconfirmed_version_can_only_be_confirmed_or_undone() {
+        let before = config(&[1, 2]);
+        let with = |vip: &str, seconds| {
+            let mut config = before.clone();
+            config.vips = config::parse("vips", &format!("[[interface]]\nname = \"eth0\"\n{vip}")).unwrap().vips;
+            config.confirm_within = Duration::from_secs(seconds);
+            config
+        };
+        let (first, other) = ("[[vip]]\naddress = \"192.0.2.91\"\n", "[[vip]]\naddress = \"192.0.2.92\"\n");
+        let unconfirmed = with(first, 60);
+        let check = |next: Config| check_confirmation(&unconfirmed, &next, Some(&before));
+        check(with(first, 0)).unwrap();
+        check(before.clone()).unwrap();
+        check(unconfirmed.clone()).unwrap();
+        assert!(matches!(check(with(other, 0)), Err(ApplyError::Unconfirmed)));
+        assert!(matches!(check(with(other, 60)), Err(ApplyError::Unconfirmed)));
+        check_confirmation(&with(first, 0), &with(other, 0), None).unwrap();
+    }
+}

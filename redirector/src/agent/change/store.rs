@@ -1,0 +1,354 @@
+//! Files in the data directory: the configuration in force with its version, the last incarnation, and the key of a node
+//! whose configuration has none. Each file is written under a second name and then renamed, and has a checksum. A damaged
+//! file is reported and not used.
+//!
+//! The text of the configuration has a file of its own, named after its digest. So a large text is written once for each
+//! version, and not when only the record changes.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use redirector_base::event_log::{EventLog, Kind};
+use redirector_base::file;
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::state::HeartbeatKeys;
+
+/// The configuration in force.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SavedConfig {
+    /// Increases by one with each change.
+    pub(crate) version: u64,
+    /// Digest of the file that `run` last read. Shows whether the file was edited since.
+    pub(crate) file: u64,
+    /// Text of the configuration.
+    #[serde(skip)]
+    pub(crate) text: String,
+    /// Whether a cluster has committed it. If so, the version is the cluster's, and only the shared sections of the
+    /// text count.
+    #[serde(default)]
+    pub(crate) is_committed: bool,
+    /// Who asked for this version, as `USER on NODE`.
+    #[serde(default)]
+    pub(crate) changed_by: String,
+    /// The heartbeat keys in use. A node needs them before it has read the cluster's state.
+    #[serde(default)]
+    pub(crate) heartbeat_keys: HeartbeatKeys,
+    /// The earlier version whose text this is, if the node has returned to it by itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) returned_to: Option<u64>,
+}
+
+impl SavedConfig {
+    /// Returns the version whose text is in force.
+    pub(crate) fn version_in_force(&self) -> u64 {
+        self.returned_to.unwrap_or(self.version)
+    }
+}
+
+/// File format.
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    format: u32,
+    checksum: u32,
+    /// Digest of the text.
+    text: u64,
+    record: SavedConfig,
+}
+
+const FORMAT: u32 = 6;
+
+/// File modes: readable by all, or by the owner only.
+const PUBLIC: u32 = 0o644;
+const SECRET: u32 = 0o600;
+
+/// The format field, which all versions can read.
+#[derive(Deserialize)]
+struct Format {
+    format: u32,
+}
+
+fn path(data: &Path) -> PathBuf {
+    data.join("committed.json")
+}
+
+/// Name of the files with texts, before the digest.
+const TEXT: &str = "committed-";
+
+/// Returns the path of a text.
+fn text_path(data: &Path, digest: u64) -> PathBuf {
+    data.join(format!("{TEXT}{digest:016x}.toml"))
+}
+
+fn checksum(text: u64, record: &SavedConfig) -> io::Result<u32> {
+    Ok(crc32c::crc32c(&serde_json::to_vec(&(text, record))?))
+}
+
+/// Replaces a file atomically. After a crash, either the old or the new file is there.
+fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    let directory = path.parent().unwrap_or(Path::new("."));
+    fs::create_dir_all(directory)?;
+    let next = path.with_extension("next");
+    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&next)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    fs::rename(&next, path)?;
+    File::open(directory)?.sync_all()
+}
+
+/// Replaces the text of a file atomically, and keeps its mode and owner. If it is a link, changes the linked file.
+pub(super) fn replace_text(path: &Path, text: &str) -> io::Result<()> {
+    let path = fs::canonicalize(path)?;
+    let before = fs::metadata(&path)?;
+    replace(&path, text.as_bytes(), SECRET)?;
+    // The agent's umask would reduce the mode of a new file.
+    fs::set_permissions(&path, before.permissions())?;
+    std::os::unix::fs::chown(&path, Some(before.uid()), Some(before.gid()))
+}
+
+/// Checks whether [`replace_text`] can write its new file.
+///
+/// # Errors
+/// It cannot.
+pub(super) fn check_replace_text(path: &Path) -> io::Result<()> {
+    file::check_replace(&fs::canonicalize(path)?)
+}
+
+/// Returns the last line of a small file: the checksum of everything before it.
+fn checksum_line(content: &[u8]) -> String {
+    format!("\ncrc32c {:08x}\n", crc32c::crc32c(content))
+}
+
+/// Returns the content of a small file, or `None` if its checksum is missing or wrong.
+fn content(bytes: &[u8]) -> Option<&[u8]> {
+    let (content, line) = bytes.split_at(bytes.len().checked_sub(checksum_line(&[]).len())?);
+    (line == checksum_line(content).as_bytes()).then_some(content)
+}
+
+/// Writes a small file with its checksum.
+fn write_with_checksum(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+    replace(path, &[content, checksum_line(content).as_bytes()].concat(), mode)
+}
+
+/// Returns the digest of a file's text.
+pub(crate) fn digest(text: &str) -> u64 {
+    siphasher::sip::SipHasher24::new_with_keys(0, 0).hash(text.as_bytes())
+}
+
+/// Reads the saved configuration. Returns `None` if there is none or it is damaged.
+///
+/// # Errors
+/// Fails if the disk fails, or if a newer version wrote the file. That file stays as it is.
+pub(crate) fn read(data: &Path, event_log: &EventLog) -> io::Result<Option<SavedConfig>> {
+    let path = path(data);
+    let bytes = match fs::read(&path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    let format = serde_json::from_slice::<Format>(&bytes).map_or(FORMAT, |stored| stored.format);
+    if format > FORMAT {
+        let message = format!(
+            "{} is of format {format}, but this version reads formats up to {FORMAT}: upgrade this node",
+            path.display()
+        );
+        return Err(io::Error::new(io::ErrorKind::Unsupported, message));
+    }
+    if format < FORMAT {
+        tracing::warn!(file = %path.display(), format, "an older version saved this configuration: it is not used");
+        return Ok(None);
+    }
+    match valid(data, &bytes) {
+        Some(record) => Ok(Some(record)),
+        None => {
+            let aside = path.with_extension("damaged");
+            tracing::error!(file = %path.display(), moved_to = %aside.display(), "the saved configuration is damaged");
+            event_log.note(Kind::Damage, None, "the saved configuration is damaged and was moved aside");
+            fs::rename(&path, aside)?;
+            // Else the next version with this text would use the damaged file.
+            texts(data)?.into_iter().try_for_each(|text| fs::rename(text, path.with_extension("damaged.toml")))?;
+            Ok(None)
+        }
+    }
+}
+
+/// Decodes a record, and reads its text. `None` if one of them is damaged.
+fn valid(data: &Path, bytes: &[u8]) -> Option<SavedConfig> {
+    let Stored { format, checksum: expected, text: text_digest, record } = serde_json::from_slice(bytes).ok()?;
+    let is_valid = format == FORMAT && checksum(text_digest, &record).ok()? == expected;
+    let text = fs::read_to_string(text_path(data, text_digest)).ok()?;
+    (is_valid && digest(&text) == text_digest).then_some(SavedConfig { text, ..record })
+}
+
+/// Writes the saved configuration atomically.
+///
+/// # Errors
+/// Fails if the disk fails. The old configuration is still there.
+pub(crate) fn write(data: &Path, record: &SavedConfig) -> io::Result<()> {
+    let text = digest(&record.text);
+    let text_path = text_path(data, text);
+    if !text_path.exists() {
+        file::replace(&text_path, record.text.as_bytes(), SECRET)?;
+    }
+    let stored = Stored { format: FORMAT, checksum: checksum(text, record)?, text, record: record.clone() };
+    replace(&path(data), &serde_json::to_vec(&stored)?, SECRET)?;
+    let old = |texts: Vec<PathBuf>| texts.into_iter().filter(|text| *text != text_path).try_for_each(fs::remove_file);
+    if let Err(error) = texts(data).and_then(old) {
+        tracing::warn!(data = %data.display(), %error, "cannot remove the text of an older configuration");
+    }
+    Ok(())
+}
+
+/// Returns the files with texts.
+fn texts(data: &Path) -> io::Result<Vec<PathBuf>> {
+    let files = fs::read_dir(data)?.collect::<io::Result<Vec<_>>>()?;
+    let is_text = |file: &fs::DirEntry| file.file_name().as_encoded_bytes().starts_with(TEXT.as_bytes());
+    Ok(files.iter().filter(|file| is_text(file)).map(fs::DirEntry::path).collect())
+}
+
+/// Returns an incarnation greater than all earlier ones of this host. It is the time in seconds, or the last
+/// incarnation plus one if the clock was set back.
+///
+/// # Errors
+/// Fails if the disk fails.
+pub(crate) fn next_incarnation(data: &Path, event_log: &EventLog) -> io::Result<u32> {
+    let path = data.join("incarnation");
+    let parse = |bytes: &[u8]| str::from_utf8(content(bytes)?).ok()?.trim().parse().ok();
+    let last = match fs::read(&path) {
+        Ok(bytes) => parse(&bytes).unwrap_or_else(|| {
+            let what = "the stored incarnation is damaged: the next one depends on the clock alone";
+            tracing::error!(file = %path.display(), "{what}");
+            event_log.note(Kind::Damage, None, what);
+            0
+        }),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => 0u32,
+        Err(error) => return Err(error),
+    };
+    let clock = std::time::UNIX_EPOCH.elapsed().map_or(1, |time| time.as_secs() as u32);
+    let next = clock.max(last.saturating_add(1));
+    write_with_checksum(&path, next.to_string().as_bytes(), PUBLIC)?;
+    Ok(next)
+}
+
+/// Returns the key of a node whose configuration has none. The first call creates it.
+///
+/// # Errors
+/// Fails if the disk fails or the stored key is damaged.
+pub(super) fn own_key(data: &Path) -> io::Result<[u8; 16]> {
+    let path = data.join("key");
+    match fs::read(&path) {
+        Ok(bytes) => content(&bytes).and_then(|key| key.try_into().ok()).ok_or_else(|| {
+            let file = path.display();
+            let message = format!("{file} is damaged: remove it, and run `redirector unload` before the next start");
+            io::Error::new(io::ErrorKind::InvalidData, message)
+        }),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let mut key = [0; 16];
+            getrandom::fill(&mut key).map_err(io::Error::other)?;
+            write_with_checksum(&path, &key, SECRET)?;
+            Ok(key)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record() -> SavedConfig {
+        let heartbeat_keys = HeartbeatKeys { current: u128::MAX, previous: Some(7), ..HeartbeatKeys::default() };
+        let (text, changed_by) = ("[node]\nid = 1\n".to_owned(), "root on n1".to_owned());
+        SavedConfig { version: 3, file: 4, text, is_committed: true, changed_by, heartbeat_keys, returned_to: None }
+    }
+
+    fn scratch(name: &str) -> PathBuf {
+        let path = std::env::temp_dir().join(format!("redirector-{name}-{}", std::process::id()));
+        fs::create_dir_all(&path).unwrap();
+        path
+    }
+
+    #[test]
+    fn saved_configuration_is_read_back() {
+        let data = scratch("committed");
+        assert_eq!(read(&data, &EventLog::none()).unwrap(), None);
+        write(&data, &record()).unwrap();
+        assert_eq!(read(&data, &EventLog::none()).unwrap(), Some(record()));
+        fs::remove_dir_all(data).unwrap();
+    }
+
+    #[test]
+    fn incarnations_increase_after_clock_is_set_back() {
+        let data = scratch("incarnation");
+        let next = || next_incarnation(&data, &EventLog::none()).unwrap();
+        let first = next();
+        assert!(next() > first);
+        write_with_checksum(&data.join("incarnation"), (u32::MAX - 9).to_string().as_bytes(), PUBLIC).unwrap();
+        assert_eq!((next(), next()), (u32::MAX - 8, u32::MAX - 7));
+        fs::remove_dir_all(data).unwrap();
+    }
+
+    #[test]
+    fn newer_format_is_rejected_and_kept() {
+        let data = scratch("newer");
+        write(&data, &record()).unwrap();
+        let newer = fs::read_to_string(path(&data))
+            .unwrap()
+            .replace(&format!("\"format\":{FORMAT}"), &format!("\"format\":{}", FORMAT + 1));
+        fs::write(path(&data), &newer).unwrap();
+        let rejected = read(&data, &EventLog::none()).unwrap_err();
+        let expected = format!("is of format {}", FORMAT + 1);
+        assert!(rejected.to_string().contains(&expected) && rejected.to_string().contains("upgrade"), "{rejected}");
+        assert_eq!(fs::read_to_string(path(&data)).unwrap(), newer);
+        fs::remove_dir_all(data).unwrap();
+    }
+
+    #[test]
+    fn flipped_bit_is_detected() {
+        let data = scratch("flipped");
+        write(&data, &record()).unwrap();
+        for path in [path(&data), text_path(&data, digest(&record().text))] {
+            write(&data, &record()).unwrap();
+            let valid = fs::read(&path).unwrap();
+            for bit in 0..valid.len() * 8 {
+                write(&data, &record()).unwrap();
+                fs::write(&path, flipped(&valid, bit)).unwrap();
+                // The flipped bit may change the format field. That file is not used either.
+                let found = read(&data, &EventLog::none()).unwrap_or(None);
+                assert!(found.is_none() || found == Some(record()), "bit {bit} was flipped and {found:?} was read");
+            }
+        }
+        fs::remove_dir_all(data).unwrap();
+    }
+
+    fn flipped(valid: &[u8], bit: usize) -> Vec<u8> {
+        let mut damaged = valid.to_vec();
+        damaged[bit / 8] ^= 1 << (bit % 8);
+        damaged
+    }
+
+    #[test]
+    fn flipped_bit_in_key_or_incarnation_is_detected() {
+        let data = scratch("flips");
+        let key = own_key(&data).unwrap();
+        assert_eq!(own_key(&data).unwrap(), key);
+        next_incarnation(&data, &EventLog::none()).unwrap();
+        for file in ["key", "incarnation"] {
+            let valid = fs::read(data.join(file)).unwrap();
+            for bit in 0..valid.len() * 8 {
+                assert_eq!(content(&flipped(&valid, bit)), None, "bit {bit} of {file}");
+            }
+        }
+        let (path, valid) = (data.join("key"), fs::read(data.join("key")).unwrap());
+        fs::write(&path, flipped(&valid, 3)).unwrap();
+        assert!(own_key(&data).unwrap_err().to_string().contains("is damaged"));
+        let path = data.join("incarnation");
+        fs::write(&path, [b"4294967290".as_slice(), b"\ncrc32c 00000000\n"].concat()).unwrap();
+        let next = next_incarnation(&data, &EventLog::none()).unwrap();
+        assert!(next < u32::MAX - 9, "a damaged incarnation was used");
+        assert_eq!(content(&fs::read(&path).unwrap()), Some(next.to_string().as_bytes()));
+        fs::remove_dir_all(data).unwrap();
+    }
+}

@@ -1,0 +1,134 @@
+//! Writes the saved configuration to disk. A separate thread does it behind a circuit breaker, so that a slow disk does
+//! not block the agent's main task.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use redirector_base::breaker::Breaker;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+
+use super::store::SavedConfig;
+use super::{history, store};
+
+/// Time limit for a write.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Writes the saved configuration in a data directory.
+pub(crate) struct ConfigWriter {
+    data: PathBuf,
+    disk: Arc<Breaker>,
+    /// The write in progress. There is only one, so that an older configuration never replaces a newer one.
+    writing: Option<Writing>,
+}
+
+struct Writing {
+    what: SavedConfig,
+    until: Instant,
+    written: oneshot::Receiver<io::Result<()>>,
+}
+
+impl ConfigWriter {
+    /// Creates the writer for a data directory.
+    pub(crate) fn new(data: &Path, disk: Arc<Breaker>) -> Self {
+        Self { data: data.to_owned(), disk, writing: None }
+    }
+
+    /// Writes a configuration and waits until it is on disk.
+    ///
+    /// # Errors
+    /// Fails if the disk fails or its circuit breaker is open. The old file is still there. After the time limit
+    /// ([`io::ErrorKind::TimedOut`]), the result is unknown; a second call with the same configuration returns it once
+    /// it is known.
+    pub(crate) async fn commit(&mut self, committed: &SavedConfig) -> io::Result<()> {
+        loop {
+            let writing = match &mut self.writing {
+                Some(writing) => writing,
+                none => none.insert(Writing::begin(&self.data, &self.disk, committed)?),
+            };
+            let Ok(written) = timeout_at(writing.until, &mut writing.written).await else {
+                let message = format!(
+                    "the disk did not finish the write within {WRITE_TIMEOUT:?}; the change may still be saved"
+                );
+                return Err(io::Error::new(io::ErrorKind::TimedOut, message));
+            };
+            let is_this = writing.what == *committed;
+            self.writing = None;
+            if is_this {
+                return written
+                    .unwrap_or_else(|_| Err(io::Error::other("the thread that writes the configuration failed")));
+            }
+        }
+    }
+}
+
+impl Writing {
+    fn begin(data: &Path, disk: &Arc<Breaker>, what: &SavedConfig) -> io::Result<Self> {
+        let (tell, written) = oneshot::channel();
+        let (data, disk, record) = (data.to_owned(), disk.clone(), what.clone());
+        std::thread::Builder::new().name("record".into()).spawn(move || {
+            // The agent may have stopped.
+            let _ = tell.send(disk.call(|| store::write(&data, &record)));
+            if let Err(error) = history::store(&data, &record) {
+                tracing::warn!(version = record.version, %error, "cannot keep the version for `rollback`");
+            }
+        })?;
+        Ok(Self { what: what.clone(), until: Instant::now() + WRITE_TIMEOUT, written })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, File};
+    use std::process::Command;
+
+    use redirector_base::event_log::EventLog;
+
+    use super::*;
+    use crate::agent::data_dir::DISK;
+
+    fn version(version: u64) -> SavedConfig {
+        SavedConfig { version, file: 4, text: "[node]\nid = 1\n".to_owned(), ..SavedConfig::default() }
+    }
+
+    #[tokio::test]
+    async fn stalled_disk_times_out_and_writes_stay_in_order() {
+        let data = std::env::temp_dir().join(format!("redirector-record-{}", std::process::id()));
+        fs::create_dir_all(&data).unwrap();
+        let mut record = ConfigWriter::new(&data, Arc::new(Breaker::new("disk", DISK)));
+        let on_disk = || store::read(&data, &EventLog::none()).unwrap();
+        record.commit(&version(1)).await.unwrap();
+        assert_eq!(on_disk(), Some(version(1)));
+
+        // The next write opens this file first. Opening a pipe blocks until there is a reader.
+        let stalls = data.join("committed.next");
+        assert!(Command::new("mkfifo").arg(&stalls).status().unwrap().success());
+        for _ in 0..2 {
+            let late = record.commit(&version(2)).await.unwrap_err();
+            assert_eq!(late.kind(), io::ErrorKind::TimedOut, "{late}");
+        }
+        let late = record.commit(&version(3)).await.unwrap_err();
+        assert_eq!(late.kind(), io::ErrorKind::TimedOut, "the write before it has not finished: {late}");
+        assert_eq!(on_disk(), Some(version(1)));
+
+        // The write continues, and fails since a pipe cannot be synced.
+        let reader = File::open(&stalls).unwrap();
+        let answered = async {
+            loop {
+                match record.commit(&version(2)).await {
+                    Err(error) if error.kind() == io::ErrorKind::TimedOut => tokio::task::yield_now().await,
+                    other => break other,
+                }
+            }
+        };
+        let failed = tokio::time::timeout(Duration::from_secs(30), answered).await.unwrap();
+        assert!(failed.is_err());
+        drop(reader);
+        fs::remove_file(&stalls).unwrap();
+        record.commit(&version(3)).await.unwrap();
+        assert_eq!(on_disk(), Some(version(3)));
+        fs::remove_dir_all(data).unwrap();
+    }
+}

@@ -1,0 +1,294 @@
+//! Finds events for the event log. The agent reports its current state again and again; only changes are logged.
+//! Without I/O.
+
+use std::collections::BTreeMap;
+
+use redirector_base::event_log::{EventLog, Kind};
+
+use crate::cluster::flow_sync::Received;
+use crate::cluster::raft::driver::ConsensusOverview;
+use crate::cluster::raft::node::Event;
+use crate::cluster::transport;
+use crate::health::heartbeat::{FailureDetector, PeerState, SelfState};
+
+/// Calls without a pause of detection until detection counts as resumed.
+const RESUMED_AFTER: u32 = 50;
+
+/// Calls between two lines about the same counter. Without this, a sender of bad packets could push all other events
+/// out of the log.
+const REPEAT_AFTER: u32 = 20;
+
+/// The last reported state.
+#[derive(Default)]
+pub(crate) struct EventRecorder {
+    pub(super) event_log: EventLog,
+    peers: BTreeMap<u8, (PeerState, u64)>,
+    own: Option<SelfState>,
+    quorum: Option<bool>,
+    frozen: Option<u64>,
+    /// A pause of detection: its timer rounds so far, and the calls since the last of them.
+    freeze: Option<(u64, u32)>,
+    heartbeats: Option<u64>,
+    counts: BTreeMap<(&'static str, Option<u8>), Count>,
+    /// Peers that packets do not reach over the preferred interface, and the interface in use.
+    detours: BTreeMap<u8, String>,
+}
+
+/// A counter as it was last logged.
+#[derive(Default)]
+struct Count {
+    noted: u64,
+    /// Calls until it may be logged again.
+    pause: u32,
+}
+
+impl EventRecorder {
+    pub(crate) fn new(event_log: EventLog) -> Self {
+        Self { event_log, ..Self::default() }
+    }
+
+    /// Reports the states of the peers and of this node.
+    pub(crate) fn states(&mut self, detector: &FailureDetector, own: SelfState) {
+        self.peers.retain(|id, _| detector.peers().contains_key(id));
+        for (&id, peer) in detector.peers() {
+            let Some((state, false_before)) = self.peers.insert(id, (peer.state, peer.false_suspicions)) else {
+                continue;
+            };
+            if state == peer.state {
+                continue;
+            }
+            let what = match peer.state {
+                PeerState::Unknown => "no state known any more",
+                PeerState::Disabled => "disabled in the configuration",
+                PeerState::Syncing => "it replies, and receives flows before it serves",
+                PeerState::Alive if peer.false_suspicions > false_before => "it serves again: the suspicion was false",
+                PeerState::Alive => "it serves",
+                PeerState::AgentSilent => "it serves, but its agent is inactive",
+                PeerState::Suspect => "suspected: the next owners serve its slots",
+            };
+            self.event_log.note(Kind::Peer, Some(id), what);
+        }
+        if self.own.replace(own).is_some_and(|before| before != own) {
+            let what = match own {
+                SelfState::Syncing => "this node is syncing: it serves after it has received its flows",
+                SelfState::Active => "this node serves",
+                SelfState::Isolated => "no peer replies: this node is isolated, or the last one",
+            };
+            self.event_log.note(Kind::Own, None, what);
+        }
+    }
+
+    /// Reports the interface for packets to a peer, and whether it is the preferred one.
+    pub(super) fn peer_interface(&mut self, node: u8, interface: &str, is_preferred: bool) {
+        let what = match is_preferred {
+            true if self.detours.remove(&node).is_some() => format!("packets to it use {interface} again"),
+            false if self.detours.get(&node).is_none_or(|before| before != interface) => {
+                self.detours.insert(node, interface.to_owned());
+                format!("packets to it use {interface}, since it does not reply on the preferred interface")
+            }
+            _ => return,
+        };
+        self.event_log.note(Kind::Peer, Some(node), what);
+    }
+
+    /// Reports the number of timer rounds in which detection was paused, since the maps were created.
+    pub(super) fn paused_rounds(&mut self, rounds: u64) {
+        let new = self.frozen.replace(rounds).map_or(0, |before| rounds.saturating_sub(before));
+        self.freeze = match (self.freeze, new) {
+            (None, 0) => None,
+            (None, new) => {
+                let what = "detection paused: this host stalled, or most peers became silent at once";
+                self.event_log.note(Kind::DetectionPaused, None, what);
+                Some((new, 0))
+            }
+            (Some((rounds, RESUMED_AFTER)), 0) => {
+                self.event_log.note(Kind::DetectionPaused, None, format!("detection resumed after {rounds} ms"));
+                None
+            }
+            (Some((rounds, calls)), 0) => Some((rounds, calls + 1)),
+            (Some((rounds, _)), new) => Some((rounds + new, 0)),
+        };
+    }
+
+    /// Reports the status and the counters of consensus.
+    pub(crate) fn consensus(&mut self, overview: &ConsensusOverview) {
+        let quorum = overview.status.has_quorum;
+        if self.quorum.replace(quorum).is_some_and(|before| before != quorum) {
+            let what = match quorum {
+                true => "quorum reached: changes are possible",
+                false => "quorum lost: no changes are possible",
+            };
+            self.event_log.note(Kind::Consensus, None, what);
+        }
+        let counters = &overview.counters;
+        for (kind, what, count) in [
+            (Kind::Damage, "consensus messages with a wrong checksum", counters.bad_checksums),
+            (Kind::Damage, "invalid consensus messages", counters.implausible),
+            (Kind::InvalidInput, "consensus messages of another cluster, or with invalid content", counters.foreign),
+            (Kind::InvalidInput, "consensus messages without Raft membership", counters.wrong_seat),
+            (Kind::InvalidInput, "unexpected consensus messages", counters.out_of_turn),
+        ] {
+            self.log_growth(kind, None, what, count);
+        }
+    }
+
+    /// Reports the number of heartbeats of an unknown version that XDP has dropped since the maps were created.
+    pub(crate) fn heartbeats(&mut self, unknown: u64) {
+        let what = "heartbeats of an unknown version were dropped: upgrade this node or their sender";
+        // An earlier agent has logged those before.
+        let before = *self.heartbeats.get_or_insert(unknown);
+        let more = self.log_growth(Kind::InvalidInput, None, what, unknown.saturating_sub(before));
+        if more > 0 {
+            tracing::warn!("{more} {what}");
+        }
+    }
+
+    /// Reports the counters of the transport.
+    pub(super) fn transport(&mut self, counters: &transport::Counters) {
+        self.log_growth(
+            Kind::InvalidInput,
+            None,
+            "connections from non-members were rejected",
+            counters.unknown_senders,
+        );
+        self.log_growth(
+            Kind::InvalidInput,
+            None,
+            "connections were closed, since too many handshakes were open",
+            counters.over_limit,
+        );
+        for (&node, peer) in &counters.peers {
+            let certificates = "connections failed the certificate check on either side";
+            self.log_growth(Kind::InvalidInput, Some(node), certificates, peer.rejected_certificates);
+            self.log_growth(Kind::Damage, Some(node), "damaged or unreadable frames", peer.damaged_frames);
+        }
+    }
+
+    /// Reports the counters of flows from peers.
+    pub(super) fn received_flows(&mut self, received: &Received) {
+        self.log_growth(Kind::Conflict, None, "flows had different backends on two nodes", received.conflicts);
+        self.log_growth(Kind::Damage, None, "damaged batches of flows, which will be resent", received.damaged);
+        self.log_growth(Kind::Damage, None, "rejected batches of flows", received.rejected);
+    }
+
+    /// Logs an event of consensus.
+    pub(super) fn consensus_event(&mut self, event: &Event) {
+        let kind = match event {
+            Event::Role { .. } => Kind::Role,
+            Event::OtherCluster(_) | Event::Recovered(_) | Event::Removed(_) => Kind::Consensus,
+            Event::Damaged { .. } | Event::Rejoining { .. } | Event::Stopped(_) => Kind::Damage,
+            Event::Newer { .. } | Event::Refused(_) => Kind::InvalidInput,
+            Event::Repaired { .. } | Event::Refetched { .. } => Kind::Repair,
+            Event::DiskFails(_) | Event::DiskWorks => Kind::Disk,
+        };
+        let about = match event {
+            Event::OtherCluster(node)
+            | Event::Removed(node)
+            | Event::Refused(node)
+            | Event::Newer { from: node, .. } => Some(*node),
+            _ => None,
+        };
+        self.event_log.note(kind, about, event.to_string());
+    }
+
+    /// Logs by how much a counter has grown since its last line, unless that line is recent. Returns the logged growth.
+    fn log_growth(&mut self, kind: Kind, node: Option<u8>, what: &'static str, count: u64) -> u64 {
+        let known = self.counts.entry((what, node)).or_default();
+        known.pause = known.pause.saturating_sub(1);
+        // The counter of a node starts again if the node leaves and rejoins.
+        known.noted = known.noted.min(count);
+        let more = count - known.noted;
+        if more == 0 || known.pause > 0 {
+            return 0;
+        }
+        *known = Count { noted: count, pause: REPEAT_AFTER };
+        self.event_log.note(kind, node, format!("{more} {what}"));
+        more
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use redirector_base::breaker::Breakers;
+
+    use super::*;
+    use crate::agent::data_dir::DISK;
+
+    /// Returns the event log after `record`.
+    fn logged(name: &str, record: impl FnOnce(&mut EventRecorder)) -> String {
+        let directory = std::env::temp_dir().join(format!("redirector-events-{name}-{}", std::process::id()));
+        std::fs::create_dir_all(&directory).unwrap();
+        let breaker = Breakers::default().breaker("event log", DISK);
+        let mut events = EventRecorder::new(EventLog::start(&directory, breaker));
+        record(&mut events);
+        events.event_log.flush();
+        let text = std::fs::read_to_string(directory.join("events.log")).unwrap();
+        std::fs::remove_dir_all(directory).unwrap();
+        text
+    }
+
+    fn lines(text: &str, what: &str) -> usize {
+        text.lines().filter(|line| line.contains(what)).count()
+    }
+
+    #[test]
+    fn damaged_batches_are_logged_once_and_again_after_a_pause() {
+        let text = logged("damage", |events| {
+            let mut received = Received::default();
+            for (damaged, conflicts) in [(0, 0), (2, 0), (2, 0), (3, 1)] {
+                (received.damaged, received.conflicts) = (damaged, conflicts);
+                events.received_flows(&received);
+            }
+            (0..2 * REPEAT_AFTER).for_each(|_| events.received_flows(&received));
+        });
+        assert_eq!(lines(&text, "2 damaged batches of flows"), 1, "{text}");
+        assert_eq!(lines(&text, "\"1 damaged batches of flows"), 1, "{text}");
+        assert_eq!((lines(&text, "damaged batches of flows"), lines(&text, "different backends")), (2, 1), "{text}");
+    }
+
+    #[test]
+    fn endless_events_are_logged_at_intervals() {
+        let text = logged("endless", |events| {
+            for strangers in 1..=10 * u64::from(REPEAT_AFTER) {
+                events.transport(&transport::Counters { unknown_senders: strangers, ..transport::Counters::default() });
+            }
+        });
+        let about = "connections from non-members were rejected";
+        assert_eq!(lines(&text, about), 10, "{text}");
+        assert_eq!(lines(&text, &format!("\"{REPEAT_AFTER} {about}")), 9, "{text}");
+    }
+
+    #[test]
+    fn newer_versions_are_logged_with_peer_and_remedy() {
+        let text = logged("newer", |events| {
+            [7, 7, 9].into_iter().for_each(|unknown| events.heartbeats(unknown));
+            events.consensus_event(&Event::Newer { from: 2, found: 9, known: 2 });
+        });
+        assert_eq!(lines(&text, "\"2 heartbeats of an unknown version"), 1, "{text}");
+        assert_eq!((lines(&text, "in format 9"), lines(&text, "\"node\":2")), (1, 1), "{text}");
+        assert_eq!((lines(&text, "upgrade this node"), lines(&text, "")), (2, 2), "{text}");
+    }
+
+    #[test]
+    fn invalid_input_is_logged_with_its_peer() {
+        let text = logged("invalid-input", |events| {
+            let peer = |damaged_frames, rejected_certificates| transport::PeerCounters {
+                damaged_frames,
+                rejected_certificates,
+                ..transport::PeerCounters::default()
+            };
+            let peers = [(2, peer(4, 0)), (3, peer(0, 1))].into();
+            events.transport(&transport::Counters { peers, ..transport::Counters::default() });
+        });
+        let about = |node: u8, what: &str| {
+            let node = format!("\"node\":{node}");
+            text.lines().filter(|line| line.contains(&node) && line.contains(what)).count()
+        };
+        assert_eq!(
+            (about(2, "4 damaged or unreadable frames"), about(3, "1 connections failed the certificate check")),
+            (1, 1),
+            "{text}"
+        );
+        assert_eq!(text.lines().count(), 2, "{text}");
+    }
+}

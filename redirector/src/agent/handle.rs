@@ -1,0 +1,189 @@
+//! Answers requests from the control socket.
+
+use std::sync::mpsc::SyncSender;
+use std::time::Instant;
+
+use redirector_base::event_log::Kind;
+
+use super::Agent;
+use super::change::outcome::{Applied, ApplyError, Change, PendingChange, summary};
+use super::member::connections::PeerMessaging;
+use super::member::status::ConsensusStatus;
+use crate::api::{Answer, Query, Request, Snapshot, Status, rejected, wrong};
+use crate::cluster::raft::driver::ProposeError;
+use crate::cluster::state::backup::Backup;
+
+/// Pause before the next snapshot, as a multiple of the time that the last one took. So they take half a percent of a core.
+const PUBLISH_PAUSE: u32 = 200;
+
+fn status(node: &Agent, status: Status) -> Answer {
+    let (config, liveness) = (&node.config, &node.cluster.liveness);
+    match status {
+        Status::Version => done(node, config.saved.version, Vec::new()),
+        Status::Configuration => {
+            Answer::Configuration { version: config.saved.version_in_force(), text: config.saved.text.clone() }
+        }
+        Status::Nodes => Answer::Nodes {
+            liveness: Some(liveness.status()),
+            consensus: node.cluster.consensus_status(config.in_force.node.id, &node.config_answer()).map(|status| {
+                let time_left = config.confirmation.time_left(config.in_force.confirm_within, Instant::now());
+                Box::new(ConsensusStatus { unconfirmed_s: time_left.map(|left| left.as_secs()), ..status })
+            }),
+        },
+        Status::Replication => match node.cluster.messaging.as_ref().and_then(PeerMessaging::counters) {
+            Some(counters) => Answer::Replication { counters: serde_json::to_value(counters).unwrap_or_default() },
+            None => rejected("this node does not replicate flows".to_owned()),
+        },
+        Status::Health => {
+            Answer::Health { health: node.host.status(&config.in_force, liveness.controller.hands_over()) }
+        }
+        Status::Breakers => Answer::Breakers { breakers: node.host.breakers.statuses() },
+        Status::Bfd => Answer::Bfd { sessions: liveness.sessions() },
+        Status::Paths => Answer::Paths { paths: liveness.path_status() },
+        Status::Backends => {
+            let backends = node.backends.status(&node.data_plane.desired, &liveness.paths, &node.drains);
+            Answer::Backends { backends }
+        }
+    }
+}
+
+/// Stores the agent's state, for clients that ask while the agent is busy. Returns when to do that again.
+pub(super) fn publish(node: &Agent, snapshot: &Snapshot) -> Instant {
+    let started = Instant::now();
+    Status::ALL.into_iter().for_each(|kind| snapshot.store(kind, status(node, kind)));
+    started + started.elapsed() * PUBLISH_PAUSE
+}
+
+fn done(node: &Agent, version: u64, changes: Vec<String>) -> Answer {
+    let node = node.config.in_force.node.name.clone();
+    Answer::Done { node, version, changes, warnings: Vec::new(), durable: None, lagging: Vec::new() }
+}
+
+/// Answers a request. If the cluster has to decide, a separate task answers later.
+pub(crate) async fn answer(node: &mut Agent, query: Query) {
+    let Query { request, user, answer } = query;
+    let by = format!("{user} on {}", node.config.in_force.node.name);
+    let version = node.config.saved.version;
+    let cluster = &node.cluster;
+    let now = match request {
+        Request::Get { status: kind } => status(node, kind),
+        Request::Learn => {
+            node.host.load_shedder.learn(&node.config.in_force);
+            done(node, version, Vec::new())
+        }
+        Request::Diff { name, text } => match node.review(&name, &text).await {
+            Ok((changes, warnings)) => {
+                let node = node.config.in_force.node.name.clone();
+                Answer::Done { node, version, changes, warnings, durable: None, lagging: Vec::new() }
+            }
+            Err(error) => wrong(error),
+        },
+        Request::Apply { name, text, expect, confirm } => match node.apply(&name, &text, expect, confirm, &by).await {
+            Ok(Change::Done(applied)) => done(node, applied.version, applied.changes),
+            Ok(Change::Asked(asked)) => return answer_when_committed(node, Ok(*asked), Vec::new(), by, answer),
+            Err(error) => not_applied(error),
+        },
+        Request::Edit { edits } => match node.edit(&edits, &by).await {
+            Ok((Change::Done(applied), _)) => done(node, applied.version, applied.changes),
+            Ok((Change::Asked(asked), warnings)) => {
+                return answer_when_committed(node, Ok(*asked), warnings, by, answer);
+            }
+            Err(error) => not_applied(error),
+        },
+        Request::Draining { node: id } => match cluster.state() {
+            Some(state) => Answer::Draining { drains: state.members.get(&id).is_some_and(|member| member.draining) },
+            None => wrong(ApplyError::NoCluster),
+        },
+        Request::Drain { unless_last: true, .. } if !cluster.liveness.others_serve() => {
+            rejected("cannot drain the last node: no other node is alive and serves".to_owned())
+        }
+        Request::Drain { node: id, .. } => {
+            return answer_when_committed(node, cluster.drain(id, true), Vec::new(), by, answer);
+        }
+        Request::Undrain { node: id } => {
+            return answer_when_committed(node, cluster.drain(id, false), Vec::new(), by, answer);
+        }
+        Request::RotateHeartbeatKey => {
+            return answer_when_committed(node, node.rotate_heartbeat_key(), Vec::new(), by, answer);
+        }
+        Request::Bootstrap => match node.bootstrap() {
+            Ok(bootstrap) => {
+                let mut done = done(node, version, Vec::new());
+                if let Answer::Done { warnings, .. } = &mut done {
+                    warnings.extend(cluster.bootstrap_warning(&node.config.in_force));
+                }
+                return answer_when_done(bootstrap, done, answer);
+            }
+            Err(error) => wrong(error),
+        },
+        Request::Restore { backup } => match node.restore(&backup).await {
+            Ok(restore) => {
+                let version = backup.version.max(version) + 1;
+                return answer_when_done(restore, done(node, version, Vec::new()), answer);
+            }
+            Err(error) => wrong(error),
+        },
+        Request::Backup => match cluster.state() {
+            Some(state) => Answer::Backup { backup: Backup::of(node.config.in_force.cluster.id, &state) },
+            None => wrong(ApplyError::NoCluster),
+        },
+        Request::Recover { lost, only_check } => match cluster.check_lost(&lost).and_then(|()| cluster.consensus()) {
+            Ok(consensus) => {
+                let recovery = consensus.recover(lost, only_check);
+                return answer_when_done(recovery, done(node, version, Vec::new()), answer);
+            }
+            Err(error) => wrong(error),
+        },
+    };
+    // The client may have disconnected.
+    let _ = answer.send(now);
+}
+
+/// Answers when `work` is done.
+fn answer_when_done<E: std::error::Error + Send + Sync + 'static>(
+    work: impl Future<Output = Result<(), E>> + Send + 'static,
+    done: Answer,
+    answer: SyncSender<Answer>,
+) {
+    tokio::spawn(async move {
+        // The client may have disconnected.
+        let _ = answer.send(work.await.map_or_else(wrong, |()| done));
+    });
+}
+
+/// Answers when the cluster has decided.
+fn answer_when_committed(
+    node: &Agent,
+    asked: Result<PendingChange, ApplyError>,
+    warnings: Vec<String>,
+    by: String,
+    answer: SyncSender<Answer>,
+) {
+    let (node, event_log) = (node.config.in_force.node.name.clone(), node.events.event_log.clone());
+    tokio::spawn(async move {
+        let decided = match asked {
+            Ok(asked) => asked.decide().await,
+            Err(error) => Err(error),
+        };
+        if let Ok(Applied { version, changes, .. }) = &decided {
+            event_log.note(Kind::Change, None, format!("{by} asked for: {}; version {version}", summary(changes)));
+        }
+        // The client may have disconnected.
+        let _ = answer.send(decided.map_or_else(
+            not_applied,
+            |Applied { version, changes, durability: durable, lagging }| Answer::Done {
+                node,
+                version,
+                changes,
+                warnings,
+                durable,
+                lagging,
+            },
+        ));
+    });
+}
+
+fn not_applied(error: ApplyError) -> Answer {
+    let (present, is_unsure) = (error.present(), matches!(error, ApplyError::Consensus(ProposeError::Unknown)));
+    Answer::Rejected { reason: format!("{:#}", anyhow::Error::new(error)), present, is_unsure }
+}

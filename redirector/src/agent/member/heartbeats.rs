@@ -1,0 +1,292 @@
+//! Connects the [`LivenessController`] with the maps and with the thread that sends heartbeats.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use redirector_base::boot::boot_id;
+use redirector_base::breaker::Breakers;
+use redirector_base::clock::now;
+use redirector_base::event_log::EventLog;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use super::connections::PeerMessaging;
+use super::tick;
+use crate::agent::change::store;
+use crate::agent::reconcile::tables::Reconciler;
+use crate::cluster::peers;
+use crate::cluster::peers::{ClusterLiveness, Host, LivenessController};
+use crate::cluster::planner::NodeReport;
+use crate::config::{Config, Key};
+use crate::dataplane::desired::DesiredTables;
+use crate::dataplane::maps::peers::{LivenessMaps, LivenessTables};
+use crate::health::backend::checker::Paths;
+use crate::health::backend::checker::status::PathStatus;
+use crate::health::backend::path_state::CheckResult;
+use crate::health::bfd::{BfdStatus, Speaker};
+use crate::health::heartbeat::{FailureDetector, HeartbeatSender, LatencySummary, SelfState};
+use crate::vip;
+
+/// Liveness of peers and paths.
+pub(crate) struct Liveness {
+    pub(crate) maps: LivenessMaps,
+    sender: HeartbeatSender,
+    pub(crate) controller: LivenessController,
+    pub(crate) paths: Paths,
+    /// The thread that runs BFD sessions, if any is configured.
+    speaker: Option<Speaker>,
+    event_log: EventLog,
+    started: Duration,
+}
+
+/// Heartbeat statistics of one link.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct LinkStatus {
+    /// The peer.
+    pub node: u8,
+    /// The interface id.
+    pub interface: u8,
+    /// Heartbeats that measured the round trip since the agent started: one in eight.
+    pub sent: u64,
+    /// Replies to them.
+    pub answered: u64,
+    /// Round-trip times, in µs.
+    pub round_trip_us: LatencySummary,
+    /// Times between two answers, in µs.
+    pub gap_us: LatencySummary,
+}
+
+/// State of a peer, for `get nodes`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct PeerStatus {
+    /// Node id.
+    pub node: u8,
+    /// Name of the state.
+    pub state: String,
+    /// Time in this state, in ms.
+    pub state_age_ms: u64,
+    /// How often the peer was suspected since the agent started.
+    pub suspicions: u64,
+    /// How often it came back with the same incarnation, so that the suspicion was false.
+    pub false_suspicions: u64,
+}
+
+/// Liveness for `get nodes`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct LivenessStatus {
+    /// State of this node.
+    pub own: String,
+    /// All peers.
+    pub peers: Vec<PeerStatus>,
+    /// All links.
+    pub links: Vec<LinkStatus>,
+    /// How late the heartbeat thread woke up, in µs.
+    pub lateness_us: LatencySummary,
+    /// Heartbeat rounds that were skipped because the thread woke up too late.
+    pub skipped: u64,
+    /// Whether the heartbeat thread has real-time priority.
+    pub real_time: bool,
+    /// Hours since the agent started.
+    pub hours: f64,
+}
+
+impl Liveness {
+    /// Starts sending heartbeats. Keeps the state of peers from an earlier agent's maps.
+    pub(crate) fn start(
+        directory: &Path,
+        config: &Config,
+        keys: &[Key],
+        desired: &DesiredTables,
+        breakers: &Breakers,
+        event_log: &EventLog,
+    ) -> Result<Self> {
+        let maps = LivenessMaps::open(directory)?;
+        let sender = HeartbeatSender::start(directory)?;
+        let paths = Paths::open(directory, breakers)?;
+        let mut liveness = Self {
+            maps,
+            sender,
+            controller: LivenessController::new(config.node.id),
+            paths,
+            speaker: None,
+            event_log: event_log.clone(),
+            started: Duration::from_nanos(now()),
+        };
+        liveness.configure(config, keys, desired)?;
+        liveness.controller.adopt(&liveness.maps);
+        liveness.maps.condition().agent.store(now());
+        Ok(liveness)
+    }
+
+    /// Applies a configuration.
+    pub(crate) fn configure(&mut self, config: &Config, keys: &[Key], desired: &DesiredTables) -> Result<()> {
+        let next_incarnation = || {
+            let data = &config.node.data_dir;
+            store::next_incarnation(data, &self.event_log)
+                .with_context(|| format!("cannot store the incarnation in {}", data.display()))
+        };
+        let host = Host { boot_id: boot_id(), next_incarnation, time: now() };
+        let plan = self.controller.configure(&mut self.maps, config, keys, desired, host)?;
+        self.sender.set_plan(plan);
+        if let Some(plan) = self.paths.configure(config, desired)? {
+            self.sender.set_far(plan);
+        }
+        Ok(())
+    }
+
+    /// Returns the version of the committed state in the maps.
+    pub(crate) fn applied(&self) -> u64 {
+        self.maps.condition().applied.load()
+    }
+
+    /// Returns the incarnation of this node's maps.
+    pub(crate) fn incarnation(&self) -> Result<u64> {
+        Ok(self.maps.watch()?.incarnation.into())
+    }
+
+    /// Returns a receiver that changes with the alive bits and with the peers' view of them.
+    pub(crate) fn changes(&self) -> watch::Receiver<u64> {
+        self.sender.changes()
+    }
+
+    /// Returns whether a heartbeat from this time is still valid.
+    pub(crate) fn hears(&self, at: u64) -> bool {
+        now().saturating_sub(at) <= self.controller.timeout()
+    }
+
+    /// Returns the failure detector and the state of this node.
+    pub(crate) fn states(&self) -> (&FailureDetector, SelfState) {
+        (self.controller.detector(), self.controller.own())
+    }
+
+    /// Returns the alive peers and their incarnations.
+    pub(crate) fn alive(&self) -> Vec<(u8, u64)> {
+        self.controller.alive(&self.maps, now())
+    }
+
+    /// Returns the peers that have applied committed state.
+    pub(crate) fn begun_peers(&self) -> Vec<u8> {
+        self.controller.begun_peers(&self.maps, now())
+    }
+
+    /// Among the peers that reply and have several links, returns how many reply on the preferred link, and how many
+    /// there are.
+    pub(crate) fn heard_first(&self) -> (usize, usize) {
+        self.controller.heard_first(&self.maps, now())
+    }
+
+    /// Returns whether a peer is alive and serves.
+    pub(crate) fn others_serve(&self) -> bool {
+        self.controller.serving(&self.maps).next().is_some()
+    }
+
+    /// Records whether an interface has a carrier.
+    pub(crate) fn carrier(&mut self, interface: u8, carrier: bool) {
+        self.paths.carrier(interface, carrier);
+        self.controller.carrier(&self.maps, interface, carrier);
+    }
+
+    /// Starts the configured BFD sessions. Returns a receiver of their states.
+    ///
+    /// # Errors
+    /// Fails if the BFD thread cannot start.
+    pub(crate) fn start_bfd(&mut self, config: &Config) -> Result<watch::Receiver<Vec<CheckResult>>> {
+        if config.bfds.is_empty() {
+            return Ok(watch::channel(Vec::new()).1);
+        }
+        let speaker = Speaker::start(&config.bfds, self.event_log.clone())?;
+        Ok(self.speaker.insert(speaker).results())
+    }
+
+    /// Stops the BFD sessions.
+    pub(super) fn stop_bfd(&mut self) {
+        drop(self.speaker.take());
+    }
+
+    /// Returns the BFD sessions for `get bfd`.
+    pub(crate) fn sessions(&self) -> Vec<BfdStatus> {
+        self.speaker.as_ref().map(Speaker::statuses).unwrap_or_default()
+    }
+
+    /// Applies new states of the BFD sessions.
+    pub(crate) fn set_sessions(&mut self, results: Vec<CheckResult>) {
+        self.paths.set_sessions(results);
+    }
+
+    /// Runs one tick: updates paths, peers and flow sync. Returns the report for the leader.
+    pub(crate) fn tick(
+        &mut self,
+        desired: &DesiredTables,
+        flow_sync: Option<&mut PeerMessaging>,
+        reconciler: Option<&mut Reconciler>,
+    ) -> Option<NodeReport> {
+        self.paths.step();
+        tick::run_tick(&mut self.controller, &self.maps, desired, flow_sync, reconciler, now())
+    }
+
+    /// Sends the keepalive to XDP, and updates the paths.
+    pub(crate) fn update_paths(&mut self) {
+        self.maps.condition().agent.store(now());
+        self.paths.step();
+    }
+
+    /// Returns what this node knows about the cluster, for VIP failover.
+    pub(crate) fn view(&self, config: &Config, attached: bool) -> ClusterLiveness {
+        self.controller.view(&self.maps, config, attached, now())
+    }
+
+    /// Lets the heartbeat thread send changes of the alive bits to the VIP thread directly. `base` has the other fields
+    /// of the view.
+    pub(crate) fn notify_vip_thread(&self, vips: vip::Handle, base: ClusterLiveness) {
+        let (links, timeout) = (self.controller.links().to_vec(), self.controller.timeout());
+        self.sender.set_watcher(Box::new(move |maps| {
+            let seen = peers::voices(maps, &links, timeout, now());
+            let mut view = ClusterLiveness { members: base.members.clone(), eligibility: base.eligibility, ..seen };
+            view.alive.words.iter_mut().zip(base.alive.words).for_each(|(word, own)| *word |= own);
+            vips.view(view);
+        }));
+    }
+
+    /// Returns the paths for `get paths`.
+    pub(crate) fn path_status(&self) -> Vec<PathStatus> {
+        self.paths.status(&self.sender.figures().monitors)
+    }
+
+    /// Returns the state of peers and links for `get nodes`.
+    pub(crate) fn status(&self) -> LivenessStatus {
+        let (figures, time) = (self.sender.figures(), Duration::from_nanos(now()));
+        let peers = self.controller.detector().peers().iter().map(|(&node, peer)| PeerStatus {
+            node,
+            state: words(&peer.state),
+            state_age_ms: time.saturating_sub(peer.since).as_millis() as u64,
+            suspicions: peer.suspicions,
+            false_suspicions: peer.false_suspicions,
+        });
+        let links = figures.links.iter().map(|((node, interface), link)| LinkStatus {
+            node: *node,
+            interface: *interface,
+            sent: link.sent,
+            answered: link.answered,
+            round_trip_us: LatencySummary::of(&link.round_trip),
+            gap_us: LatencySummary::of(&link.gap),
+        });
+        LivenessStatus {
+            own: words(&self.controller.own()),
+            peers: peers.collect(),
+            links: links.collect(),
+            lateness_us: LatencySummary::of(&figures.sender.lateness),
+            skipped: figures.sender.skipped,
+            real_time: figures.sender.real_time,
+            hours: time.saturating_sub(self.started).as_secs_f64() / 3600.0,
+        }
+    }
+}
+
+/// Returns the serialized name of a state.
+fn words(state: &impl Serialize) -> String {
+    match serde_json::to_value(state) {
+        Ok(serde_json::Value::String(text)) => text,
+        _ => String::new(),
+    }
+}

@@ -1,0 +1,207 @@
+//! The status of consensus, for `get nodes`.
+
+use std::collections::BTreeMap;
+
+use redirector_base::node_name::name;
+use serde::{Deserialize, Serialize};
+
+use super::invalid_input::InvalidInputStats;
+use crate::cluster::raft::driver::ConsensusOverview;
+use crate::cluster::raft::node::Role;
+use crate::cluster::state::{ClusterState, Member, MemberState};
+use crate::cluster::transport::Counters;
+
+/// A member in the committed state.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct MemberStatus {
+    /// Node id.
+    pub node: u8,
+    /// Its name.
+    #[serde(default)]
+    pub name: String,
+    /// `up`, `draining`, `drained`, `syncing`, `down`, or `witness`.
+    pub state: String,
+    /// Address of its agent.
+    #[serde(default)]
+    pub address: String,
+    /// Whether this node is connected to its agent.
+    #[serde(default)]
+    pub is_connected: bool,
+    /// Connections of this node to its agent that failed the certificate check on either side.
+    #[serde(default)]
+    pub rejected_certificates: u64,
+    /// Frames of its agent that were truncated, too long, corrupted, or of an unknown version.
+    #[serde(default)]
+    pub damaged_frames: u64,
+    /// `voter` or `learner`. `None` without a Raft membership.
+    pub raft_role: Option<String>,
+    /// Index up to which it has the log. Only the leader knows it.
+    pub log_index: Option<u64>,
+    /// The version of the configuration that it has in force. `None` if it has not answered.
+    #[serde(default)]
+    pub config_version: Option<u64>,
+    /// Why it does not use the newest version, or could not use the next one.
+    #[serde(default)]
+    pub problem: Option<String>,
+}
+
+/// Status of consensus, as this node sees it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct ConsensusStatus {
+    /// Raft role of this node.
+    pub role: Role,
+    /// The leader, if there is one.
+    pub leader: Option<u8>,
+    /// Raft term.
+    pub term: u64,
+    /// Index of the last committed log entry.
+    pub commit: u64,
+    /// Index of the last log entry that this node's data plane has applied.
+    pub applied: u64,
+    /// Index of the last log entry.
+    pub last_index: u64,
+    /// Version of the committed configuration; 0 without one.
+    pub version: u64,
+    /// Seconds that are left to confirm that version. `None`: it needs no confirmation.
+    #[serde(default)]
+    pub unconfirmed_s: Option<u64>,
+    /// Whether a majority of the voters is reachable, as far as this node knows.
+    pub quorum: bool,
+    /// Whether any one node may fail without an outage or lost flows, as far as this node knows.
+    pub redundant: bool,
+    /// Whether all alive nodes have the flows that this node must send them.
+    #[serde(default)]
+    pub flows_in_sync: bool,
+    /// Pairs of live nodes of which the first suspects the second. They could not serve each other's flows.
+    #[serde(default)]
+    pub broken_pairs: Vec<(String, String)>,
+    /// Faults of live nodes that a detour or a stand-in makes up for, one sentence each.
+    pub half_failures: Vec<String>,
+    /// Why this node cannot talk to others, or take part in consensus.
+    #[serde(default)]
+    pub problem: Option<String>,
+    /// Why its disk keeps this node from joining.
+    #[serde(default)]
+    pub disk_problem: Option<String>,
+    /// Nodes that refuse connections, since their cluster has no such member as this node.
+    #[serde(default)]
+    pub refused_by: Vec<String>,
+    /// Nodes that try to connect, but are no members.
+    #[serde(default)]
+    pub unlisted: Vec<String>,
+    /// Nodes in a cluster without this node.
+    #[serde(default)]
+    pub rivals: Vec<String>,
+    /// Whether the voters keep a majority if any one of them fails.
+    #[serde(default)]
+    pub has_spare_voter: bool,
+    /// Damage and repairs of the log since the agent started.
+    #[serde(default)]
+    pub log: LogStatus,
+    /// Invalid input since the agent started.
+    #[serde(default)]
+    pub invalid_input: InvalidInputStats,
+    /// Whether the heartbeat key is being rotated.
+    #[serde(default)]
+    pub rotates_heartbeat_key: bool,
+    /// All members.
+    pub members: Vec<MemberStatus>,
+    /// Nodes that should hold each VIP, in order of preference.
+    #[serde(default)]
+    pub vips: BTreeMap<String, Vec<u8>>,
+}
+
+/// Damage and repairs of the log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogStatus {
+    /// Number of damaged records.
+    pub damaged: usize,
+    /// How often all damaged records were replaced from peers.
+    pub repaired: usize,
+    /// How often the log was lost, so that this node rejoined as a learner.
+    pub rejoins: usize,
+    /// How often an operator had recovered the cluster without this node, so that it rejoined as a learner.
+    #[serde(default)]
+    pub removed: usize,
+    /// Number of failed writes to disk.
+    pub disk_failures: u64,
+}
+
+impl ConsensusStatus {
+    /// Builds the status from its parts.
+    pub(crate) fn of(
+        overview: ConsensusOverview,
+        state: &ClusterState,
+        transport: &Counters,
+        is_alive: impl Fn(u8) -> bool,
+        copied: bool,
+        can_vote: impl Fn(u8) -> bool,
+    ) -> Self {
+        let ConsensusOverview { me, status, counters } = overview;
+        let peer = |id: u8| transport.peers.get(&id);
+        let is_reached = |id: u8| id == me || peer(id).is_some_and(|peer| peer.connected);
+        // The connection to a failed node can stay open for a while.
+        let is_down = |id: u8| state.members.get(&id).is_some_and(|member| member.state() == MemberState::Down);
+        let counts = |id: &u8| is_reached(*id) && !is_down(*id) && can_vote(*id);
+        let (voters, reachable) = (state.voters().count(), state.voters().filter(counts).count());
+        let refused_by = transport.peers.iter().filter(|(_, peer)| peer.refuses_this_node);
+        let refused_by: Vec<String> = refused_by.map(|(node, _)| name(*node)).collect();
+        let member = |(&node, member): (&u8, &Member)| MemberStatus {
+            node,
+            name: state.name(node),
+            state: match member.state() {
+                MemberState::Up => "up",
+                MemberState::Draining => "draining",
+                MemberState::Drained => "drained",
+                MemberState::Syncing => "syncing",
+                MemberState::Down => "down",
+                MemberState::Witness => "witness",
+            }
+            .to_owned(),
+            address: member.address.clone(),
+            is_connected: is_reached(node),
+            rejected_certificates: peer(node).map_or(0, |peer| peer.rejected_certificates),
+            damaged_frames: peer(node).map_or(0, |peer| peer.damaged_frames),
+            raft_role: member.seat.map(|seat| if seat.votes { "voter" } else { "learner" }.to_owned()),
+            log_index: status.peers.iter().find(|peer| peer.id == node).and_then(|peer| peer.matched),
+            config_version: None,
+            problem: None,
+        };
+        Self {
+            role: status.role,
+            leader: status.leader,
+            term: status.term,
+            commit: status.commit,
+            applied: status.applied,
+            last_index: status.last,
+            version: state.specification.version,
+            unconfirmed_s: None,
+            quorum: status.has_quorum,
+            redundant: status.is_redundant
+                && state.has_two_owners_of(is_alive)
+                && copied
+                && status.rivals.is_empty()
+                && refused_by.is_empty(),
+            problem: None,
+            disk_problem: None,
+            refused_by,
+            unlisted: transport.unlisted.iter().map(|node| name(*node)).collect(),
+            rivals: status.rivals.iter().map(|node| name(*node)).collect(),
+            flows_in_sync: copied,
+            broken_pairs: Vec::new(),
+            half_failures: Vec::new(),
+            has_spare_voter: status.has_quorum && reachable.saturating_sub(1) * 2 > voters,
+            log: LogStatus {
+                damaged: counters.damaged,
+                repaired: counters.repaired,
+                rejoins: counters.rejoins,
+                removed: counters.given_up,
+                disk_failures: counters.disk_failures,
+            },
+            invalid_input: InvalidInputStats::of(transport, &counters),
+            rotates_heartbeat_key: state.heartbeat_keys.is_changing(),
+            members: state.members.iter().map(member).collect(),
+            vips: state.vips.clone(),
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! MAC addresses of next hops. The kernel resolves them, and the agent copies them to the maps.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use redirector_base::netlink;
+use redirector_base::netlink::{Kept, Neighbour};
+use redirector_ebpf::tables::names::kind;
+
+use crate::config::Config;
+use crate::dataplane::desired::{DesiredTables, NextHop};
+use crate::dataplane::maps::address::mac_word;
+use crate::dataplane::maps::{Maps, install};
+use crate::health::host::{Hop, Neighbours};
+
+/// Time limit for resolving next hops during a configuration change.
+const RESOLVE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Asks the kernel to resolve the next hops that are not in `known`, and copies their MAC addresses before XDP uses
+/// them. Returns those that the agent must refresh itself.
+pub(crate) async fn learn(maps: &mut Maps, desired: &DesiredTables, known: &BTreeMap<u32, NextHop>) -> Vec<NextHop> {
+    let new: BTreeMap<u32, &NextHop> =
+        desired.neighbours.iter().filter(|(id, hop)| known.get(id) != Some(hop)).map(|(id, hop)| (*id, hop)).collect();
+    let by_agent = keep(new.values().copied()).await;
+    let deadline = Instant::now() + RESOLVE_TIMEOUT;
+    loop {
+        if new.is_empty() || take_over_all(maps, &new, &kernel_table().await) >= new.len() || Instant::now() > deadline
+        {
+            return by_agent;
+        }
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+/// Asks the kernel to keep next hops resolved. Returns those that it does not keep.
+pub(crate) async fn keep(hops: impl Iterator<Item = &NextHop>) -> Vec<NextHop> {
+    let mut by_agent = Vec::new();
+    for hop in hops {
+        match netlink::keep_neighbour(hop.interface, hop.address).await {
+            Ok(Kept::NotKept) => by_agent.push(hop.clone()),
+            Ok(_) => {}
+            Err(error) => {
+                tracing::warn!(next_hop = %hop.address, %error, "the kernel does not keep this next hop resolved");
+                by_agent.push(hop.clone());
+            }
+        }
+    }
+    by_agent
+}
+
+/// Returns those of these hosts, with the indices of their interfaces, that do not answer ARP or neighbour discovery.
+pub(crate) async fn silent(mut hosts: BTreeSet<(u32, IpAddr)>) -> BTreeSet<(u32, IpAddr)> {
+    if hosts.is_empty() {
+        return hosts;
+    }
+    let place = |neighbour: &Neighbour| (neighbour.index, neighbour.address);
+    let kept: BTreeSet<_> = kernel_table().await.iter().filter(|neighbour| neighbour.managed).map(place).collect();
+    let mut asked = Vec::new();
+    for &(interface, address) in &hosts {
+        match netlink::keep_neighbour(interface, address).await {
+            Ok(Kept::ByOperator) => {}
+            Ok(_) => asked.extend((!kept.contains(&(interface, address))).then_some((interface, address))),
+            Err(error) => tracing::debug!(%address, %error, "cannot ask this next hop"),
+        }
+    }
+    let deadline = Instant::now() + RESOLVE_TIMEOUT;
+    while !hosts.is_empty() && Instant::now() < deadline {
+        for neighbour in kernel_table().await.iter().filter(|neighbour| neighbour.state.is_usable()) {
+            hosts.remove(&place(neighbour));
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    // The configuration may never come in force.
+    for (interface, address) in asked {
+        if let Err(error) = netlink::drop_neighbour(interface, address).await {
+            tracing::debug!(%address, %error, "cannot delete this neighbour entry");
+        }
+    }
+    hosts
+}
+
+/// Deletes the kernel's entries of next hops that are no longer used. Otherwise it would resolve them forever.
+pub(super) async fn release(before: &BTreeMap<u32, NextHop>, now: &BTreeMap<u32, NextHop>) {
+    let addresses = |hops: &BTreeMap<u32, NextHop>| -> BTreeSet<_> {
+        hops.values().map(|hop| (hop.interface, hop.address)).collect()
+    };
+    let unused: BTreeSet<_> = addresses(before).difference(&addresses(now)).copied().collect();
+    if unused.is_empty() {
+        return;
+    }
+    // An operator's permanent entry is not managed, and stays.
+    for Neighbour { index, address, managed, .. } in kernel_table().await {
+        if managed
+            && unused.contains(&(index, address))
+            && let Err(error) = netlink::drop_neighbour(index, address).await
+        {
+            tracing::warn!(next_hop = %address, %error, "the kernel keeps this unused next hop resolved");
+        }
+    }
+}
+
+/// Copies the MAC addresses of all next hops from the kernel's neighbour table.
+pub(crate) async fn read(maps: &mut Maps, desired: &DesiredTables, neighbours: &mut Neighbours, now: Duration) {
+    let all = kernel_table().await;
+    take_over_all(maps, &desired.neighbours.iter().map(|(id, hop)| (*id, hop)).collect(), &all);
+    let hops = desired.neighbours.values().map(|hop| (hop.interface, hop.address));
+    neighbours.read(hops, all.iter(), now);
+}
+
+/// Returns the kernel's neighbour table.
+async fn kernel_table() -> Vec<Neighbour> {
+    netlink::neighbours().await.unwrap_or_else(|error| {
+        tracing::error!(%error, "cannot read the kernel's neighbour table");
+        Vec::new()
+    })
+}
+
+/// Returns all next hops for the health score, and whether each is a cluster node.
+pub(crate) fn judged(config: &Config, desired: &DesiredTables) -> Vec<Hop> {
+    let links = config.members.iter().flat_map(|member| member.links.iter().map(|link| link.address));
+    let members: BTreeSet<IpAddr> = config.members.iter().map(|member| member.address).chain(links).collect();
+    let hop = |hop: &NextHop| {
+        let interface = desired.interfaces.iter().position(|interface| interface.ifindex == hop.interface);
+        let name = interface.and_then(|interface| desired.registry.name(kind::INTERFACE, interface as u32 + 1));
+        Hop {
+            interface: hop.interface,
+            name: name.unwrap_or("an interface that no longer exists").to_owned(),
+            address: hop.address,
+            is_peer: hop.peer.is_some() || members.contains(&hop.address),
+        }
+    };
+    desired.neighbours.values().map(hop).collect()
+}
+
+/// Copies the MAC address of one neighbour entry to the maps.
+pub(super) fn take_over(maps: &mut Maps, desired: &DesiredTables, neighbour: &Neighbour) {
+    let fits = |hop: &NextHop| hop.interface == neighbour.index && hop.address == neighbour.address;
+    let hops = desired.neighbours.iter().filter(|(_, hop)| fits(hop)).map(|(id, hop)| (*id, hop)).collect();
+    take_over_all(maps, &hops, std::slice::from_ref(neighbour));
+}
+
+/// Copies the MAC addresses of next hops from neighbour entries to the maps. Returns how many are resolved. An unresolved
+/// next hop keeps its last address, since path monitors decide whether a path is alive.
+fn take_over_all(maps: &mut Maps, hops: &BTreeMap<u32, &NextHop>, neighbours: &[Neighbour]) -> usize {
+    let usable = neighbours.iter().filter(|neighbour| neighbour.state.is_usable());
+    let macs: HashMap<(u32, IpAddr), [u8; 6]> =
+        usable.filter_map(|neighbour| Some(((neighbour.index, neighbour.address), neighbour.mac?))).collect();
+    let mut resolved = 0;
+    for (&id, hop) in hops {
+        let Some(mac) = macs.get(&(hop.interface, hop.address)) else { continue };
+        resolved += 1;
+        if let Err(error) = install::set_neighbour(maps, id, mac_word(*mac), hop.peer) {
+            let error = anyhow::Error::new(error);
+            tracing::error!("cannot write the MAC address of {}: {error:#}", hop.address);
+        }
+    }
+    resolved
+}

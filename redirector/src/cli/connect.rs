@@ -1,0 +1,241 @@
+//! The agent of a node, as commands use it.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail, ensure};
+
+use super::output;
+use crate::agent::change::history;
+use crate::agent::{ConsensusStatus, Durability, LaggingNode};
+use crate::api;
+use crate::api::{Answer, Request, Status};
+use crate::config::{NodeConfig, ObjectEdit, text};
+
+/// How long a node may take to apply a version that the cluster has committed.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Interval between two questions while another change comes in force.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How long to wait for a status that a command can do without.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The agent and this program are of different versions.
+pub(super) const UNEXPECTED: &str = "unexpected answer: restart the agent, since it is of another version";
+
+/// The agent of the node with this configuration.
+pub(super) struct NodeAgent(pub(super) NodeConfig);
+
+/// The changes that the agent has made, or would make.
+pub(super) struct Done {
+    pub(super) node: String,
+    pub(super) version: u64,
+    pub(super) changes: Vec<String>,
+    pub(super) warnings: Vec<String>,
+    pub(super) durable: Option<Durability>,
+    lagging: Vec<LaggingNode>,
+}
+
+/// Why the agent has not made the changes.
+struct Rejected {
+    reason: String,
+    /// The version in force, if the request expected another one.
+    present: Option<u64>,
+}
+
+impl From<Rejected> for anyhow::Error {
+    fn from(rejected: Rejected) -> Self {
+        Self::msg(rejected.reason)
+    }
+}
+
+/// A change is committed, but some live nodes do not use it.
+#[derive(Debug, thiserror::Error)]
+#[error("version {version} is not in force everywhere:{nodes}")]
+pub(super) struct NotInForce {
+    version: u64,
+    /// A line for each such node.
+    nodes: String,
+}
+
+impl NodeAgent {
+    /// Returns a part of the agent's state.
+    pub(super) fn status(&self, status: Status) -> Result<Answer> {
+        self.ask(&Request::Get { status })
+    }
+
+    /// As [`NodeAgent::status`], with a short time limit, for commands that also work without the agent.
+    pub(super) fn status_soon(&self, status: Status) -> Option<Answer> {
+        api::ask_within(STATUS_TIMEOUT, &api::path(&self.0), &Request::Get { status }).ok()
+    }
+
+    pub(super) fn ask(&self, request: &Request) -> Result<Answer> {
+        api::ask(&api::path(&self.0), request)
+    }
+
+    /// Returns the state of consensus.
+    pub(super) fn consensus(&self) -> Result<ConsensusStatus> {
+        match self.status(Status::Nodes)? {
+            Answer::Nodes { consensus: Some(consensus), .. } => Ok(*consensus),
+            _ => bail!("consensus does not run on this node: the agent's log says why"),
+        }
+    }
+
+    /// Returns the version in force, and its text.
+    pub(super) fn configuration(&self) -> Result<(u64, String)> {
+        let Answer::Configuration { version, text } = self.status(Status::Configuration)? else { bail!(UNEXPECTED) };
+        Ok((version, text))
+    }
+
+    /// Asks what a text would change, and which version is in force. Prints warnings.
+    pub(super) fn diff(&self, name: &str, text: &str) -> Result<Done> {
+        let done = self.compare(name, text)?;
+        done.print_warnings();
+        Ok(done)
+    }
+
+    fn compare(&self, name: &str, text: &str) -> Result<Done> {
+        self.change(&Request::Diff { name: name.to_owned(), text: text.to_owned() })
+    }
+
+    /// Applies a text if `version` is in force, and prints the changes. `confirm` is the time limit for a confirmation.
+    ///
+    /// # Errors
+    /// The change is rejected, or not in force everywhere: [`NotInForce`].
+    pub(super) fn apply(&self, name: &str, text: &str, version: u64, confirm: Option<Duration>) -> Result<()> {
+        self.diff(name, text)?;
+        self.try_apply(name, text, version, confirm)??.print()
+    }
+
+    /// Changes objects of the configuration in force, and prints the changes. If another change comes first, changes that
+    /// version instead.
+    ///
+    /// # Errors
+    /// As [`NodeAgent::apply`].
+    pub(super) fn edit(&self, edits: Vec<ObjectEdit>) -> Result<()> {
+        let (request, deadline) = (Request::Edit { edits }, Instant::now() + APPLY_TIMEOUT);
+        loop {
+            match self.try_change(&request)? {
+                Err(Rejected { present: Some(_), .. }) if Instant::now() < deadline => thread::sleep(POLL_INTERVAL),
+                done => return done?.print(),
+            }
+        }
+    }
+
+    /// Applies a text to the version in force. If another change comes first, it succeeds only if the configuration is
+    /// then what the text says.
+    ///
+    /// # Errors
+    /// As [`NodeAgent::apply`], and if the text would undo changes that it does not know.
+    pub(super) fn apply_reviewed(&self, name: &str, text: &str, confirm: Option<Duration>) -> Result<()> {
+        let now = self.diff(name, text)?;
+        self.check_base(name, text, &now)?;
+        match self.try_apply(name, text, now.version, confirm)? {
+            Err(Rejected { present: Some(present), .. }) => self.handle_conflict(name, text, present)?.print(),
+            done => done?.print(),
+        }
+    }
+
+    /// Requests a change.
+    pub(super) fn change(&self, request: &Request) -> Result<Done> {
+        Ok(self.try_change(request)??)
+    }
+
+    fn try_apply(
+        &self,
+        name: &str,
+        text: &str,
+        version: u64,
+        confirm: Option<Duration>,
+    ) -> Result<Result<Done, Rejected>> {
+        let (name, text, expect) = (name.to_owned(), text.to_owned(), Some(version));
+        self.try_change(&Request::Apply { name, text, expect, confirm })
+    }
+
+    fn try_change(&self, request: &Request) -> Result<Result<Done, Rejected>> {
+        match api::answer_of(&api::path(&self.0), request)? {
+            Answer::Done { node, version, changes, warnings, durable, lagging } => {
+                Ok(Ok(Done { node, version, changes, warnings, durable, lagging }))
+            }
+            Answer::Rejected { reason, present, .. } => Ok(Err(Rejected { reason, present })),
+            _ => bail!(UNEXPECTED),
+        }
+    }
+
+    /// Checks that a copy of an earlier version undoes nothing that was changed since. `now` is what it would change.
+    fn check_base(&self, name: &str, text: &str, now: &Done) -> Result<()> {
+        let Some(base) = text::version_of(text).filter(|base| *base < now.version) else { return Ok(()) };
+        let advice = format!(
+            "to apply it nevertheless, use `--expect-version {}`, or remove its first line for good",
+            now.version
+        );
+        let old = history::read(&self.0.data_dir, base).with_context(|| {
+            format!(
+                "{name} is a copy of version {base}, which this node does not have: check `redirector diff`; {advice}"
+            )
+        })?;
+        let back = self.compare(&format!("version {base}"), &old.text)?.changes;
+        let undone: String =
+            now.changes.iter().filter(|change| back.contains(change)).map(|change| format!("{change}\n")).collect();
+        ensure!(
+            undone.is_empty(),
+            "{name} is a copy of version {base}, and would undo what was changed since:\n{undone}\
+             `redirector get config` has these changes; {advice}"
+        );
+        Ok(())
+    }
+
+    /// Handles a change that was committed first. Nobody has reviewed what the text would undo.
+    fn handle_conflict(&self, name: &str, text: &str, present: u64) -> Result<Done> {
+        let deadline = Instant::now() + APPLY_TIMEOUT;
+        let done = loop {
+            let done = self.compare(name, text)?;
+            if done.version >= present || Instant::now() > deadline {
+                break done;
+            }
+            thread::sleep(POLL_INTERVAL);
+        };
+        if done.version >= present && done.changes.is_empty() {
+            return Ok(done);
+        }
+        let changes = match done.version >= present {
+            true => format!("the file would now change:\n{}\n", done.changes.join("\n")),
+            false => String::new(),
+        };
+        bail!(
+            "another change came first: version {present} is in force; {changes}check `redirector diff`, then apply \
+             again"
+        )
+    }
+}
+
+impl Done {
+    fn print_warnings(&self) {
+        self.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    }
+
+    /// Prints the changes, and where they are not in force.
+    fn print(self) -> Result<()> {
+        self.print_warnings();
+        let Self { version, changes, durable, lagging, .. } = self;
+        let durable = durable.map_or_else(String::new, |durable| format!(", {durable}"));
+        let (down, lagging): (Vec<_>, Vec<_>) = lagging.into_iter().partition(|node| node.is_down);
+        let in_force = if lagging.is_empty() { " is in force on all live nodes" } else { "" };
+        let mut lines: String = changes.iter().map(|change| format!("{change}\n")).collect();
+        let count = match changes.len() {
+            1 => "1 change".to_owned(),
+            count => format!("{count} changes"),
+        };
+        lines += &format!("committed: {count}, version {version}{in_force}{durable}\n");
+        lines.extend(
+            down.iter().map(|LaggingNode { node, .. }| format!("{node} is down, and gets it when it is back\n")),
+        );
+        output::print(lines)?;
+        if lagging.is_empty() {
+            return Ok(());
+        }
+        let nodes = lagging.iter().map(|LaggingNode { node, reason, .. }| format!("\n  {node}: {reason}")).collect();
+        Err(NotInForce { version, nodes }.into())
+    }
+}

@@ -1,0 +1,49 @@
+//! Flow replication: the other live owner of a slot has a copy of each assured flow, so that a node failure breaks no
+//! connection.
+//!
+//! ```text
+//! XDP ─ ring ─► events ─ bounded queue ─► sender ─ batch ─► transport ═══► receiver ─► flow tables, ready for packets
+//!                                          │   ▲                              │
+//!                         flow tables ─────┘   └─────────── answer ◄══════════┘
+//!                          (scanned for missing and outdated copies)
+//! ```
+//!
+//! [`replicated_flows`] records per flow what each peer has acknowledged. Everything else is sent again. So the system tolerates
+//! lost events, full queues, damaged batches and reconnecting peers: a scan of the flow table finds what is missing.
+//! Until the scan is done, the sender does not report the peer as in sync.
+//!
+//! - [`placement`] decides which node needs a copy, and which of two conflicting claims on a flow wins.
+//! - [`sender`] sends and [`receiver`] receives, both without I/O.
+//! - `threads` connects them with the maps and the transport.
+//!
+//! The agent calls [`start`] after it has installed the maps, with the transport and the
+//! transport's inbox for flows. Later it calls:
+//!
+//! - [`Replication::set_view`] when it applies a slot table or when alive bits change,
+//! - [`Replication::names_changed`] after each configuration change,
+//! - [`Replication::complete_from`] before it lets this node own slots again.
+//!
+//! XDP emits flow events only if [`redirector_ebpf::tables::Node::emit_flow_events`] is set.
+
+mod counters;
+mod events;
+pub mod identity;
+pub mod key;
+mod peer;
+mod placement;
+pub mod receiver;
+pub mod replicated_flows;
+pub mod sender;
+mod sender_thread;
+mod shared;
+pub mod store;
+pub mod targets;
+#[cfg(test)]
+mod tests;
+mod threads;
+pub mod wire;
+
+pub use counters::{Counters, FlowBytes, Lag, PeerCounters, Received, SyncState, outdate};
+pub use placement::View;
+pub use shared::ReplicationSettings;
+pub use threads::{Replication, StartError, start};

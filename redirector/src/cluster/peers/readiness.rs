@@ -1,0 +1,182 @@
+//! Decides when this node may serve, and when peers may mark it alive again.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use redirector_ebpf::tables::AliveNodes;
+use redirector_ebpf::tables::liveness::{LinkRx, NodeStatus};
+
+use super::{CommittedView, LivenessController};
+use crate::cluster::flow_sync::targets::FlowSyncStatus;
+use crate::cluster::state::{ClusterState, ServingState};
+use crate::dataplane::maps::peers::LivenessTables;
+use crate::health::heartbeat::{AGENT_SILENT, SelfState};
+
+/// Time limit for flow sync. After it, a syncing node serves without the missing flows.
+pub(super) const FLOWS: Duration = Duration::from_secs(10);
+
+/// How long a node keeps its slots and VIPs although it gets no new committed state, while a peer does.
+const OUTDATED_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Memory of the decisions between calls.
+#[derive(Debug, Default)]
+pub(super) struct Readiness {
+    /// When the agent sent its first heartbeat with new maps.
+    pub(super) starting_since: Option<u64>,
+    /// Whether the node could serve at the last call, also of an earlier agent.
+    pub(super) served: bool,
+    /// Since when the node has waited to learn the committed state.
+    unaware_since: Option<u64>,
+    /// Since when the node has waited for flows of its peers.
+    owed_since: Option<u64>,
+    /// Version of the applied state while a peer has a newer one, and since when.
+    outdated: Option<(u64, u64)>,
+    /// The same of peers with an older state than this node.
+    outdated_peers: BTreeMap<u8, (u64, u64)>,
+}
+
+impl LivenessController {
+    /// Returns two flags: this node must not serve yet; peers that suspect it must not mark it alive yet.
+    ///
+    /// The second is also set if other nodes may have served its flows in the meantime. The node needs these flows
+    /// first. While the cluster lists it as `up`, it still serves packets that reach it.
+    pub(super) fn missing_before_serving(
+        &mut self,
+        maps: &impl LivenessTables,
+        delivered: Option<&FlowSyncStatus>,
+        committed: CommittedView<'_>,
+        time: u64,
+    ) -> (bool, bool) {
+        let needs_flows = self.waits_for_flows(maps, delivered, time);
+        let has_begun = self.has_begun(maps, time);
+        if !has_begun || !matches!(committed, CommittedView::Unknown) {
+            self.readiness.unaware_since = None;
+        }
+        let must_wait = match committed {
+            CommittedView::On(state) => {
+                let serves = is_up_as(state, self.me, self.incarnation);
+                !serves && (self.is_starting(time) || self.hears_serving_peer(maps, state, time))
+            }
+            CommittedView::Unknown if has_begun => self.waits_to_know(maps, time),
+            CommittedView::Unknown | CommittedView::Nothing => self.is_starting(time) || needs_flows,
+        };
+        self.readiness.served = !must_wait;
+        (must_wait, needs_flows)
+    }
+
+    /// Returns whether a peer that serves has applied newer committed state for long, while this node's tables stay the
+    /// same. Then its agent cannot reach the others.
+    pub(super) fn is_outdated(&mut self, maps: &impl LivenessTables, time: u64) -> bool {
+        let applied = maps.condition().applied.load();
+        let ahead = self.ahead(maps, Some(applied));
+        if applied == 0 || !self.serving(maps).any(|(node, _)| ahead.contains(&node)) {
+            self.readiness.outdated = None;
+            return false;
+        }
+        let since = match self.readiness.outdated {
+            Some((version, since)) if version == applied => since,
+            _ => time,
+        };
+        self.readiness.outdated = Some((applied, since));
+        time.saturating_sub(since) >= OUTDATED_TIMEOUT.as_nanos() as u64
+    }
+
+    /// Updates which peers have applied older state than this node.
+    pub(super) fn watch_peer_versions(&mut self, maps: &impl LivenessTables, time: u64) {
+        let own = maps.condition().applied.load();
+        if self.heard(maps, time).all(|(_, heard)| heard.applied.load() >= own) {
+            return self.readiness.outdated_peers.clear();
+        }
+        let mut applied: BTreeMap<u8, u64> = BTreeMap::new();
+        for (node, heard) in self.heard(maps, time) {
+            let version = applied.entry(node).or_default();
+            *version = heard.applied.load().max(*version);
+        }
+        applied.retain(|_, version| *version < own);
+        let known = std::mem::take(&mut self.readiness.outdated_peers);
+        let since = |node, version| known.get(&node).filter(|(known, _)| *known == version).map_or(time, |(_, at)| *at);
+        let outdated = applied.into_iter().map(|(node, version)| (node, (version, since(node, version))));
+        self.readiness.outdated_peers = outdated.collect();
+    }
+
+    /// Returns the peers whose agents have got no new state for long, and so cannot send their flows either.
+    pub fn outdated_peers(&self, time: u64) -> impl Iterator<Item = u8> + '_ {
+        let is_old = move |since: u64| time.saturating_sub(since) >= OUTDATED_TIMEOUT.as_nanos() as u64;
+        self.readiness.outdated_peers.iter().filter(move |(_, (_, since))| is_old(*since)).map(|(&node, _)| node)
+    }
+
+    /// Returns whether the maps are new and peers had no time to reply yet.
+    fn is_starting(&mut self, time: u64) -> bool {
+        let timeout = self.timeout;
+        let since = &mut self.readiness.starting_since;
+        *since = since.filter(|since| time.saturating_sub(*since) <= timeout);
+        since.is_some() && !self.links.is_empty()
+    }
+
+    /// Returns whether this node or a peer has applied committed state.
+    pub(super) fn has_begun(&self, maps: &impl LivenessTables, time: u64) -> bool {
+        maps.condition().applied.load() != 0 || !self.begun_peers(maps, time).is_empty()
+    }
+
+    /// Returns the reachable peers that have applied committed state.
+    pub fn begun_peers(&self, maps: &impl LivenessTables, time: u64) -> Vec<u8> {
+        let mut begun: Vec<u8> =
+            self.heard(maps, time).filter(|(_, heard)| heard.applied.load() != 0).map(|(node, _)| node).collect();
+        begun.dedup();
+        begun
+    }
+
+    /// Returns whether a peer that serves is reachable, or a peer that has applied a newer state. This node's state may
+    /// be old. If there is no such peer, this node serves.
+    fn hears_serving_peer(&self, maps: &impl LivenessTables, state: &ClusterState, time: u64) -> bool {
+        let serves = |node, heard: &LinkRx| is_up_as(state, node, heard.incarnation.load() as u32);
+        self.heard(maps, time).any(|(node, heard)| serves(node, heard) || heard.applied.load() > state.version)
+    }
+
+    /// Returns whether this node must wait until it knows the committed state.
+    fn waits_to_know(&mut self, maps: &impl LivenessTables, time: u64) -> bool {
+        let since = *self.readiness.unaware_since.get_or_insert(time);
+        let is_soon = time.saturating_sub(since) < FLOWS.as_nanos() as u64;
+        let is_from_file = maps.condition().applied.load() == 0;
+        match (is_from_file, self.readiness.served) {
+            // When a cluster begins, its nodes go on until they have joined. But the file may be old.
+            (true, served) => !served || !is_soon,
+            // It served under an earlier agent.
+            (false, true) => false,
+            (false, false) => is_soon,
+        }
+    }
+
+    /// Returns whether a reachable peer does not consider this node alive, and this node does not have all flows yet.
+    /// If all peers consider it alive, it has missed no flows, even with a new agent.
+    fn waits_for_flows(&mut self, maps: &impl LivenessTables, delivered: Option<&FlowSyncStatus>, time: u64) -> bool {
+        let has_agent =
+            |heard: &LinkRx| u128::from(NodeStatus::of(heard.node_status.load()).agent_age) < AGENT_SILENT.as_millis();
+        let voters = || self.heard(maps, time).filter(|(_, heard)| has_agent(heard));
+        let counts = |heard: &LinkRx| {
+            let view = AliveNodes { words: std::array::from_fn(|word| heard.view[word].load()) };
+            view.is_alive(self.me)
+        };
+        let is_out = voters().any(|(_, heard)| !counts(heard));
+        let missing = |delivered: &FlowSyncStatus| voters().any(|(node, _)| !delivered.from.contains(&node));
+        if !is_out || !delivered.is_some_and(missing) {
+            self.readiness.owed_since = None;
+            return false;
+        }
+        let since = *self.readiness.owed_since.get_or_insert(time);
+        if time.saturating_sub(since) < FLOWS.as_nanos() as u64 {
+            return true;
+        }
+        if self.own == SelfState::Syncing {
+            tracing::warn!("flow sync took longer than {FLOWS:?}: serving without the missing flows");
+        }
+        false
+    }
+}
+
+/// Returns whether the committed state lists a node as up, with this incarnation. With a newer incarnation, it has lost
+/// its flows.
+pub(super) fn is_up_as(committed: &ClusterState, node: u8, incarnation: u32) -> bool {
+    let member = committed.members.get(&node);
+    member.is_some_and(|member| member.standing == ServingState::Up && member.incarnation == u64::from(incarnation))
+}

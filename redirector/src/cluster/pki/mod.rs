@@ -1,0 +1,81 @@
+//! Certificates for the agents of a cluster: creates the certificate authority (CA), issues the nodes' certificates,
+//! and reads them.
+//!
+//! ```text
+//! DIR/ca.crt  DIR/ca.key          the authority; its key stays on the host that issues certificates
+//! node-ID.crt node-ID.key ca.crt  the files for each node
+//! ```
+//!
+//! A node's certificate contains only the names of the node and its cluster ([`NodeName`]), so addresses can change
+//! without a new one. The authority may sign only names of its own cluster. All files are PEM (RFC 7468), and keys are
+//! ECDSA P-256.
+
+mod certificate;
+pub mod issue;
+mod name;
+#[cfg(test)]
+mod tests;
+
+use std::io;
+use std::path::PathBuf;
+
+pub use certificate::Certificate;
+pub(crate) use certificate::pem;
+pub(crate) use issue::CLOCKS_APART;
+pub use issue::{Issued, init, issue};
+pub use name::NodeName;
+
+/// Why a certificate cannot be created or read.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The directory does not exist.
+    #[error("directory {} does not exist: create it with `mkdir -m 700 {}`", .0.display(), .0.display())]
+    NoDirectory(PathBuf),
+    /// The directory already contains an authority.
+    #[error(
+        "{} exists, and replacing it invalidates all certificates that it signed: use another directory, or --force",
+        .0.display()
+    )]
+    Exists(PathBuf),
+    /// The directory contains no authority.
+    #[error("{} does not exist: create an authority with `redirector pki init --dir DIR --cluster ID`", .0.display())]
+    NoAuthority(PathBuf),
+    /// Other users can access the authority's key.
+    #[error("other users can access {} (mode {mode:03o}): run `chmod 600 {}`", .path.display(), .path.display())]
+    Exposed {
+        /// The key file.
+        path: PathBuf,
+        /// Its permissions.
+        mode: u32,
+    },
+    /// The node id is out of range.
+    #[error("{0} is not a valid node id: use 1 to 254")]
+    NodeId(u16),
+    /// The validity is out of range.
+    #[error("cannot issue a certificate for {asked} days: use 1 to {most}, the remaining validity of the authority")]
+    Days {
+        /// The requested number of days.
+        asked: u32,
+        /// The maximum number of days.
+        most: u32,
+    },
+    /// A file cannot be read or written.
+    #[error("{}: {source}", .path.display())]
+    File {
+        /// The file.
+        path: PathBuf,
+        /// The system's error.
+        source: io::Error,
+    },
+    /// The content of a file is invalid.
+    #[error("{}: {what}", .path.display())]
+    Content {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong.
+        what: String,
+    },
+    /// The cryptographic library returned an error.
+    #[error("cannot create the certificate: {0}")]
+    Make(#[from] rcgen::Error),
+}

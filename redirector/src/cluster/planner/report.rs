@@ -1,0 +1,86 @@
+//! What nodes report to the leader.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::codec;
+use crate::cluster::codec::{FrameError, Kind};
+use crate::cluster::state::EntrySet;
+use crate::health::host::FULL_SHARE;
+
+/// A node's report to the leader, sent periodically and after each change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeReport {
+    /// Incarnation of the node.
+    pub incarnation: u64,
+    /// The nodes that it suspects.
+    pub suspects: BTreeSet<u8>,
+    /// The nodes whose data plane replies, but whose agent has been silent for too long.
+    pub silent: BTreeSet<u8>,
+    /// The nodes whose heartbeats ask to move their slots away.
+    pub unhealthy_peers: BTreeSet<u8>,
+    /// The share of slots that its health allows, in quarters.
+    pub share: u8,
+    /// Version of the state in its data plane.
+    pub installed: u64,
+    /// It has the flows of all slots that list it and have not changed since this version.
+    pub resynced: u64,
+    /// Entries with flows that are not on their current backend, by pool. A missing pool has not been checked since the
+    /// installed version, or all its migrating entries may have such flows.
+    pub entries_with_old_flows: BTreeMap<String, EntrySet>,
+    /// Backends without a working path from this node, by pool.
+    pub dead: BTreeMap<String, BTreeSet<String>>,
+    /// Whether it is draining, and neither holds nor announces a VIP any more.
+    pub has_withdrawn: bool,
+    /// Its name.
+    pub name: String,
+    /// The backends in `dead` whose hosts refuse connections.
+    pub refusing: BTreeMap<String, BTreeSet<String>>,
+    /// The backends in `dead` whose hosts answer nothing.
+    pub unreachable: BTreeMap<String, BTreeSet<String>>,
+    /// Joining backends that have passed their first checks, by pool.
+    pub verified: BTreeMap<String, BTreeSet<String>>,
+    /// The services that it diverts, and whether it could stop that.
+    pub diverted: BTreeMap<String, bool>,
+    /// Removed backends that may still have flows on this node, by pool.
+    pub removed: BTreeMap<String, BTreeSet<String>>,
+}
+
+impl Default for NodeReport {
+    fn default() -> Self {
+        Self {
+            incarnation: 0,
+            suspects: BTreeSet::new(),
+            silent: BTreeSet::new(),
+            unhealthy_peers: BTreeSet::new(),
+            share: FULL_SHARE,
+            installed: 0,
+            resynced: 0,
+            entries_with_old_flows: BTreeMap::new(),
+            dead: BTreeMap::new(),
+            has_withdrawn: false,
+            name: String::new(),
+            refusing: BTreeMap::new(),
+            unreachable: BTreeMap::new(),
+            verified: BTreeMap::new(),
+            diverted: BTreeMap::new(),
+            removed: BTreeMap::new(),
+        }
+    }
+}
+
+impl NodeReport {
+    /// Encodes the report.
+    pub fn seal(&self, cluster: u32) -> Vec<u8> {
+        codec::seal(Kind::Report, cluster.into(), self)
+    }
+
+    /// Decodes a report.
+    ///
+    /// # Errors
+    /// [`FrameError`].
+    pub fn open(cluster: u32, bytes: &[u8]) -> Result<Self, FrameError> {
+        codec::open(Kind::Report, cluster.into(), bytes)
+    }
+}

@@ -1,0 +1,248 @@
+//! Runs consensus on one node, without I/O, threads or clocks. Feeds the Raft node and the planner, sends this node's
+//! report to the leader, and returns each result to its proposer. The thread carries inputs and outputs.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use super::{CommitResult, ConsensusOverview, ProposeError};
+use crate::cluster::codec;
+use crate::cluster::codec::Kind;
+use crate::cluster::planner::{NodeReport, Planner, PlannerInput, PlannerTimeouts, PoolTimers, ProposalKind};
+use crate::cluster::raft::log::disk::Disk;
+use crate::cluster::raft::node::{Action, Event, ProposalId, RaftNode, RaftStatus, Role};
+use crate::cluster::state::{ClusterState, Command};
+
+/// An output of the coordinator. `A` identifies the proposer that waits for an answer.
+#[expect(missing_docs, reason = "the names say it")]
+pub enum Effect<A> {
+    /// Send a message to a node, if it is reachable.
+    Send {
+        to: u8,
+        bytes: Vec<u8>,
+    },
+    Answer(A, Result<CommitResult, ProposeError>),
+    LogEvent(Event),
+    /// Publish state and status, since they may have changed.
+    Publish,
+}
+
+/// Time between a witness's attempts to pass leadership to a node, in ms.
+const YIELD: u64 = 10_000;
+
+/// Time between equal reports to the same leader, in ms. It is well below the time for which reports are valid.
+const REPORT: u64 = 200;
+
+/// What the planner takes from the configuration.
+#[derive(Clone, Debug, Default)]
+pub struct PlannerConfig {
+    /// Version of the configuration; 0 if it was not committed.
+    pub version: u64,
+    /// Nodes that may become members.
+    pub allowed_members: BTreeSet<u8>,
+    /// Whether the version awaits its confirmation. Until then, nobody joins or leaves.
+    pub awaits_confirmation: bool,
+    /// Desired holders of each VIP, in order of rank.
+    pub vips: BTreeMap<String, Vec<u8>>,
+    /// The pool of each service.
+    pub service_pools: BTreeMap<String, String>,
+    /// Times for slow start and drains.
+    pub times: PoolTimers,
+}
+
+enum Waiting<A> {
+    Proposer(A),
+    Planner(ProposalKind),
+}
+
+/// The Raft node and the planner of this node, with their inputs and outputs.
+pub struct Coordinator<D: Disk, A> {
+    machine: RaftNode<D>,
+    planner: Planner,
+    waiting: BTreeMap<ProposalId, Waiting<A>>,
+    /// Used while this node leads.
+    pub config: PlannerConfig,
+    report: NodeReport,
+    /// The leader that got the current report last, and when.
+    reported: Option<(u8, u64)>,
+    node: u8,
+    cluster: u32,
+    /// When this node, as a leading witness, last tried to pass leadership on.
+    yielded_at: Option<u64>,
+    outputs: VecDeque<Effect<A>>,
+}
+
+impl<D: Disk, A> Coordinator<D, A> {
+    /// Creates a coordinator. All its times are in ms of any monotonic clock.
+    pub fn new(machine: RaftNode<D>, timeouts: PlannerTimeouts, config: PlannerConfig) -> Self {
+        let (node, cluster) = (machine.config().node, machine.config().cluster);
+        let (incarnation, name) = (machine.config().incarnation, machine.config().name.clone());
+        let report = NodeReport { incarnation, name, ..NodeReport::default() };
+        let mut coordinator = Self {
+            machine,
+            planner: Planner::new(timeouts),
+            waiting: BTreeMap::new(),
+            config,
+            report,
+            reported: None,
+            node,
+            cluster,
+            yielded_at: None,
+            outputs: VecDeque::new(),
+        };
+        coordinator.act();
+        coordinator
+    }
+
+    /// Handles a message from another node's coordinator.
+    pub fn handle_message(&mut self, from: u8, payload: &[u8], now: u64) {
+        if codec::says(payload, Kind::Report) {
+            match NodeReport::open(self.cluster, payload) {
+                Ok(report) => self.planner.handle_report(from, report, now),
+                Err(error) => self.machine.reject(from, error),
+            }
+            self.act();
+            return self.plan_early(now);
+        }
+        self.machine.handle_message(from, payload);
+        self.act();
+    }
+
+    /// Proposes a command. The proposer gets exactly one answer.
+    pub fn propose(&mut self, command: &Command, proposer: A) {
+        let proposal = self.machine.propose(command);
+        self.waiting.insert(proposal, Waiting::Proposer(proposer));
+        self.act();
+    }
+
+    /// Sets this node's report. It stays valid until the next call.
+    pub fn handle_report(&mut self, report: NodeReport, now: u64) {
+        let report = NodeReport { name: self.machine.config().name.clone(), ..report };
+        if report != self.report {
+            self.report = report;
+            self.reported = None;
+            self.send_report(&self.machine.status(), now);
+            self.plan_early(now);
+        }
+    }
+
+    /// Plans at once if clients wait for the decision.
+    fn plan_early(&mut self, now: u64) {
+        if self.planner.take_news(self.machine.state()) {
+            self.round(now);
+        }
+    }
+
+    /// Calls the Raft node and handles its output.
+    pub fn with_node<T>(&mut self, call: impl FnOnce(&mut RaftNode<D>) -> T) -> T {
+        let result = call(&mut self.machine);
+        self.act();
+        result
+    }
+
+    /// Advances Raft by one tick.
+    pub fn tick(&mut self) {
+        self.with_node(RaftNode::tick);
+    }
+
+    /// Sends the report to the leader. If this node leads, also proposes the planner's steps. Call it periodically.
+    pub fn round(&mut self, now: u64) {
+        let status = self.machine.status();
+        self.send_report(&status, now);
+        self.yield_leadership(&status, now);
+        let state = self.machine.state();
+        let PlannerConfig { version, allowed_members, awaits_confirmation, vips, service_pools, times } = &self.config;
+        // Another version may list more members.
+        let may_leave = *version == state.specification.version && !awaits_confirmation;
+        let is_removed = |id: &&u8| may_leave && **id != self.node && !allowed_members.contains(id);
+        let view = PlannerInput {
+            state,
+            removed_members: state.members.keys().filter(is_removed).copied().collect(),
+            status: &status,
+            strangers: self.machine.strangers().collect(),
+            allowed_members: if *awaits_confirmation { &BTreeSet::new() } else { allowed_members },
+            vips,
+            service_pools: (*version == state.specification.version).then_some(service_pools),
+            times,
+        };
+        for (concern, command) in self.planner.plan(&view, now) {
+            let proposal = self.machine.propose(&command);
+            self.waiting.insert(proposal, Waiting::Planner(concern));
+        }
+        self.act();
+        self.outputs.push_back(Effect::Publish);
+    }
+
+    /// Returns the next output, if there is one.
+    pub fn poll(&mut self) -> Option<Effect<A>> {
+        self.outputs.pop_front()
+    }
+
+    /// Returns the committed state, as far as this node knows it.
+    pub fn state(&self) -> &Arc<ClusterState> {
+        self.machine.state()
+    }
+
+    /// Returns the status of consensus on this node.
+    pub fn overview(&self) -> ConsensusOverview {
+        ConsensusOverview { me: self.node, status: self.machine.status(), counters: self.machine.counters().clone() }
+    }
+
+    fn act(&mut self) {
+        let actions = self.machine.poll();
+        // Publish first, so that a proposer sees the effect of its command when it gets the answer.
+        if actions.iter().any(|action| matches!(action, Action::StateChanged)) {
+            self.outputs.push_back(Effect::Publish);
+        }
+        for action in actions {
+            match action {
+                Action::Send { to, bytes } => self.outputs.push_back(Effect::Send { to, bytes }),
+                Action::Applied { index, outcome, .. } => tracing::debug!(index, ?outcome, "committed"),
+                Action::Done { proposal, result } => self.answer(proposal, result),
+                Action::StateChanged => {}
+                Action::Event(event) => self.outputs.push_back(Effect::LogEvent(event)),
+            }
+        }
+    }
+
+    fn answer(&mut self, proposal: ProposalId, answer: Result<CommitResult, ProposeError>) {
+        match self.waiting.remove(&proposal) {
+            Some(Waiting::Proposer(proposer)) => self.outputs.push_back(Effect::Answer(proposer, answer)),
+            Some(Waiting::Planner(concern)) => {
+                if let Err(error) = answer {
+                    tracing::debug!(?concern, %error, "planned step failed");
+                }
+                self.planner.finished(concern);
+            }
+            None => {}
+        }
+    }
+
+    /// A witness passes leadership to a node as soon as it can, since it has no data plane to report for the planner.
+    fn yield_leadership(&mut self, status: &RaftStatus, now: u64) {
+        if !self.machine.config().witness || status.role != Role::Leader {
+            self.yielded_at = None;
+        } else if self.yielded_at.is_none_or(|at| now - at >= YIELD) {
+            self.yielded_at = Some(now);
+            self.machine.resign(&BTreeSet::new());
+        }
+    }
+
+    /// Sends the report to the leader, unless the leader got the same one less than [`REPORT`] ago. The leader may be
+    /// this node.
+    fn send_report(&mut self, status: &RaftStatus, now: u64) {
+        if self.reported.is_some_and(|(to, at)| Some(to) == status.leader && now - at < REPORT) {
+            return;
+        }
+        self.reported = status.leader.map(|leader| (leader, now));
+        match status.leader {
+            Some(leader) if leader == self.node && status.role == Role::Leader => {
+                self.planner.handle_report(self.node, self.report.clone(), now);
+            }
+            Some(leader) => {
+                let bytes = self.report.seal(self.cluster);
+                self.outputs.push_back(Effect::Send { to: leader, bytes });
+            }
+            None => {}
+        }
+    }
+}

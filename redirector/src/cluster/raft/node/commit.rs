@@ -1,0 +1,167 @@
+//! Applies committed entries, takes snapshots and compacts the log.
+
+use std::sync::Arc;
+
+use raft::Storage as _;
+use raft::eraftpb::{self, EntryType};
+
+use super::conf_change::change_of_seats;
+use super::running::{Pending, Running};
+use super::{Action, CommitResult, Event, NodeCommon, ProposalError, ProposeError};
+use crate::cluster::codec;
+use crate::cluster::codec::FrameError;
+use crate::cluster::raft::log::disk::Disk;
+use crate::cluster::raft::message::{Body, Snapshot, node_of};
+use crate::cluster::state::{ClusterState, Command, CommandError};
+
+impl<D: Disk> Running<D> {
+    /// Applies committed entries and reports the results of this node's proposals.
+    pub(super) fn apply(&mut self, own: &mut NodeCommon, entries: Vec<eraftpb::Entry>) {
+        for entry in entries {
+            if self.stopped.is_some() {
+                return;
+            }
+            let outcome = self.apply_one(own, &entry);
+            if let Some(Pending { term, proposal, .. }) = self.pending.remove(&entry.index) {
+                let result = match outcome {
+                    Some(outcome) if term == entry.term => outcome.map_err(ProposeError::Rejected),
+                    _ => Err(ProposeError::NotTaken(ProposalError::Dropped)),
+                };
+                let result = result.map(|()| CommitResult {
+                    version: own.state.specification.version,
+                    index: entry.index,
+                    durable_on: self.count_durable(entry.index),
+                    of: self.voters.len(),
+                });
+                own.out.push(Action::Done { proposal, result });
+            }
+        }
+    }
+
+    /// Applies an entry. Returns `None` if it has no command.
+    fn apply_one(&mut self, own: &mut NodeCommon, entry: &eraftpb::Entry) -> Option<Result<(), CommandError>> {
+        let changes_seats = entry.get_entry_type() != EntryType::EntryNormal;
+        let bytes = if changes_seats { &entry.context } else { &entry.data };
+        if bytes.is_empty() {
+            Arc::make_mut(&mut own.state).skip(entry.index);
+            return None;
+        }
+        let command = match Command::open(bytes) {
+            Ok(command) => command,
+            Err(error) => {
+                self.stopped = Some(format!("cannot apply log entry {}: {}", entry.index, explain(error)));
+                return None;
+            }
+        };
+        let change = change_of_seats(&own.state, &command);
+        let outcome = replay(Arc::make_mut(&mut own.state), entry.index, &command, changes_seats);
+        if let (Ok(()), Some(change)) = (&outcome, change) {
+            match self.raw.apply_conf_change(&change) {
+                Ok(seats) => {
+                    (self.voters, self.learners) = (seats.voters, seats.learners);
+                    self.voters.sort_unstable();
+                    self.learners.sort_unstable();
+                }
+                Err(error) => self.stopped = Some(format!("log entry {}: {error}", entry.index)),
+            }
+        }
+        own.out.push(Action::Applied { index: entry.index, command, outcome: outcome.clone() });
+        own.out.push(Action::StateChanged);
+        Some(outcome)
+    }
+
+    /// Requests the committed state from the node given to [`RaftNode::refetch`](super::RaftNode::refetch).
+    pub(super) fn ask_for_state(&mut self, own: &mut NodeCommon) {
+        if let Some((from, left)) = own.doubt {
+            own.doubt = left.checked_sub(1).map(|left| (from, left));
+            let body = Body::Fetch { entries: Vec::new(), snapshot: Some(own.state.version) };
+            own.send(from, self.log().identity.disk, body);
+        }
+    }
+
+    /// Replaces the committed state by that of another node, after applying this node's log up to its own index. Voters
+    /// and learners are Raft's and stay.
+    pub(super) fn take_state(&mut self, own: &mut NodeCommon, from: u8, sealed: &[u8]) {
+        let opened = codec::key(sealed).and_then(|index| Snapshot::open(index, sealed).ok());
+        let Some(Snapshot { mut state, .. }) = opened.filter(|theirs| theirs.index() <= own.state.version) else {
+            return;
+        };
+        for index in state.version + 1..=own.state.version {
+            match self.log().entry(index).map(|entry| replay_entry(&mut state, entry)) {
+                Some(Ok(())) => {}
+                _ => return,
+            }
+        }
+        own.doubt = None;
+        if state == *own.state {
+            return;
+        }
+        own.state = Arc::new(state);
+        if let Some(snapshot) = self.snapshot(&own.state)
+            && let Err(error) = self.raw.mut_store().compact(snapshot)
+        {
+            own.disk_fails(&error);
+        }
+        own.out.push(Action::Event(Event::Refetched { from, index: own.state.version }));
+        own.out.push(Action::StateChanged);
+    }
+
+    /// Returns how many voters are known to have a committed entry on disk: at least a majority.
+    fn count_durable(&self, index: u64) -> usize {
+        let has = |seat: &&u64| self.raft().prs().get(**seat).is_some_and(|progress| progress.matched >= index);
+        let known = self.voters.iter().filter(has).count();
+        known.max(self.voters.len() / 2 + 1)
+    }
+
+    pub(super) fn snapshot(&self, state: &Arc<ClusterState>) -> Option<Snapshot> {
+        let term = self.log().term(state.version).ok().filter(|&term| term > 0)?;
+        let (voters, learners) = (self.voters.clone(), self.learners.clone());
+        (!voters.is_empty()).then(|| Snapshot { term, voters, learners, state: ClusterState::clone(state) })
+    }
+
+    /// Takes a snapshot when one is due, and drops the entries well before it.
+    pub(super) fn compact(&mut self, own: &mut NodeCommon) {
+        let kept = self.log().snapshot().map_or(0, |(snapshot, _)| snapshot.index());
+        let is_due = own.state.version >= kept + own.config.snapshot_every
+            || self.log().needs_newer.get() && own.state.version > kept;
+        if self.held.is_some() || self.stopped.is_some() || !is_due {
+            return;
+        }
+        if let Some(snapshot) = self.snapshot(&own.state)
+            && let Err(error) = self.raw.mut_store().compact(snapshot)
+        {
+            own.disk_fails(&error);
+        }
+    }
+}
+
+pub(super) fn replay_entry(state: &mut ClusterState, entry: &eraftpb::Entry) -> Result<(), FrameError> {
+    let changes_seats = entry.get_entry_type() != EntryType::EntryNormal;
+    let bytes = if changes_seats { &entry.context } else { &entry.data };
+    if bytes.is_empty() {
+        state.skip(entry.index);
+    } else {
+        // An invalid command changes nothing, on every node.
+        drop(replay(state, entry.index, &Command::open(bytes)?, changes_seats));
+    }
+    Ok(())
+}
+
+/// Applies an entry's command to a state.
+fn replay(state: &mut ClusterState, index: u64, command: &Command, changes_seats: bool) -> Result<(), CommandError> {
+    match (change_of_seats(state, command), changes_seats) {
+        // The node became a voter or learner after the proposal, so Raft does not know of its removal.
+        (Some(change), false) => {
+            state.skip(index);
+            Err(CommandError::Stale(node_of(change.changes[0].node_id)))
+        }
+        _ => state.apply(index, command),
+    }
+}
+
+fn explain(error: FrameError) -> String {
+    match error {
+        FrameError::Damaged => "damaged, restart this node to fetch it from a peer".to_owned(),
+        error => error.to_string(),
+    }
+}

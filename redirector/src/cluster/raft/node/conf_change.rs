@@ -1,0 +1,33 @@
+//! Commands that change Raft's voters and learners.
+
+use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
+
+use crate::cluster::raft::message::number;
+use crate::cluster::state::{ClusterState, Command};
+
+/// Returns how a command changes voters and learners. `None` if it does not.
+pub(super) fn change_of_seats(state: &ClusterState, command: &Command) -> Option<ConfChangeV2> {
+    let seat = |id: &u8| state.members.get(id).and_then(|member| member.seat);
+    let (kind, seat) = match command {
+        Command::Join { id, disk, .. } | Command::Witness { id, disk, .. } => {
+            (ConfChangeType::AddLearnerNode, number(*id, *disk))
+        }
+        Command::Promote { id, disk } => (ConfChangeType::AddNode, number(*id, *disk)),
+        // raft-rs makes a voter a learner by this change too.
+        Command::Demote { id, disk } => (ConfChangeType::AddLearnerNode, number(*id, *disk)),
+        Command::Retire { id, disk } => (ConfChangeType::RemoveNode, number(*id, *disk)),
+        Command::Leave(id) => (ConfChangeType::RemoveNode, number(*id, seat(id)?.disk)),
+        _ => return None,
+    };
+    let mut single = ConfChangeSingle::default();
+    single.set_change_type(kind);
+    single.node_id = seat;
+    let mut change = ConfChangeV2::default();
+    change.set_changes(vec![single].into());
+    Some(change)
+}
+
+/// Returns whether a voter has no vote after a change.
+pub(super) fn ends_vote(change: &ConfChangeV2, voter: u64) -> bool {
+    change.changes.iter().any(|single| single.node_id == voter && single.get_change_type() != ConfChangeType::AddNode)
+}

@@ -1,0 +1,7 @@
+//! Tests with several Raft nodes.
+
+mod cluster;
+mod driver;
+pub(crate) mod net;
+mod recovery;
+mod voters;

@@ -1,0 +1,337 @@
+//! The effect of each command on the state.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::command::{Command, CommandError, MigrationStep, PoolStep};
+use super::pool::{Pool, PoolWeights};
+use super::{ClusterState, Member, RaftMembership, ServiceHome, ServingState, slots};
+use crate::dataplane::slots::Ranks;
+
+/// Applies a command as a whole, or changes nothing.
+pub(super) fn apply(state: &mut ClusterState, index: u64, command: &Command) -> Result<(), CommandError> {
+    match command {
+        Command::Apply { text, expect, pools } => specify(state, index, "", text, *expect, pools),
+        Command::ApplyBy { by, text, expect, pools } => specify(state, index, by, text, *expect, pools),
+        Command::PlanVips(vips) => plan_vips(state, vips),
+        Command::NodeDown { id, incarnation } => down(state, index, *id, *incarnation),
+        Command::NodeReturning { id, incarnation } => returning(state, index, *id, *incarnation),
+        Command::NodeUp { id, incarnation } => up(state, *id, *incarnation),
+        Command::Drain(id) => drain(state, *id),
+        Command::Undrain(id) => member(state, *id).map(|member| (member.draining, member.drained) = (false, false)),
+        Command::SetWeights(weights) => set_weights(state, weights),
+        Command::Move { first, ranks } => move_slots(state, index, *first, ranks),
+        Command::Forget { unchanged_since } => {
+            slots::forget(state, |slot| slot.version <= *unchanged_since, index);
+            Ok(())
+        }
+        Command::PoolStep { pool, since, advance } => pool_step(state, index, pool, *since, advance),
+        Command::PoolSteps(steps) => {
+            for PoolStep { pool, since, advance } in steps {
+                // The planner plans the next step from the new state.
+                let _ = pool_step(state, index, pool, *since, advance);
+            }
+            Ok(())
+        }
+        Command::SetOut(pools) => {
+            for (name, out) in pools {
+                if let Some(pool) = state.pools.get_mut(name).map(Arc::make_mut) {
+                    pool.set_out(out, warming(&state.warming, name), index);
+                }
+            }
+            Ok(())
+        }
+        Command::Admit(pools) => {
+            for (name, backends) in pools {
+                if let Some(pool) = state.pools.get_mut(name).map(Arc::make_mut) {
+                    pool.joining.retain(|backend| !backends.contains(backend));
+                    pool.lead(warming(&state.warming, name), index);
+                }
+            }
+            Ok(())
+        }
+        Command::SetHomes { version, .. } if *version != state.specification.version => Err(CommandError::OutOfTurn),
+        Command::SetHomes { homes, .. } => {
+            let all = Arc::make_mut(&mut state.homes);
+            for (service, home) in homes.clone() {
+                match home {
+                    Some((pool, is_diverted)) => all.insert(service, ServiceHome { pool, is_diverted, since: index }),
+                    None => all.remove(&service),
+                };
+            }
+            Ok(())
+        }
+        Command::Warm { pool, steps } => warm(state, index, pool, steps),
+        Command::Elapse { pool, version, parts } => elapse(state, pool, *version, parts),
+        Command::Panic(pools) => {
+            // A pool may have been removed after the proposal.
+            state.panicking = pools.clone();
+            state.panicking.retain(|name, _| state.pools.contains_key(name));
+            Ok(())
+        }
+        Command::RotateHeartbeatKey { salt } => state.heartbeat_keys.rotate(*salt, index),
+        Command::HeartbeatKeyStep { since } => state.heartbeat_keys.advance(*since, index),
+        Command::SetNames(names) => {
+            state.names.clone_from(names);
+            Ok(())
+        }
+        Command::Join { id, disk, address, weight, incarnation } => {
+            let seat = Some(RaftMembership { disk: *disk, votes: false });
+            let (address, weight, incarnation) = (address.clone(), *weight, *incarnation);
+            let standing = ServingState::Syncing;
+            join(state, *id, Member { address, weight, seat, standing, draining: false, drained: false, incarnation })
+        }
+        Command::Promote { id, disk } => {
+            let seat = member(state, *id)?.seat.as_mut().filter(|seat| seat.disk == *disk);
+            seat.map(|seat| seat.votes = true).ok_or(CommandError::Stale(*id))
+        }
+        Command::Demote { id, disk } => demote(state, *id, *disk),
+        Command::Retire { id, disk } => retire(state, *id, *disk),
+        Command::Leave(id) => leave(state, index, *id),
+        Command::Relieve(id) => relieve(state, index, *id),
+        Command::Witness { id, disk, address } => {
+            let seat = Some(RaftMembership { disk: *disk, votes: false });
+            let (address, standing) = (address.clone(), ServingState::Witness);
+            let new = Member { address, weight: 0, seat, standing, draining: false, drained: false, incarnation: 0 };
+            join(state, *id, new)
+        }
+    }
+}
+
+fn member(state: &mut ClusterState, id: u8) -> Result<&mut Member, CommandError> {
+    state.members.get_mut(&id).ok_or(CommandError::Unknown(id))
+}
+
+fn specify(
+    state: &mut ClusterState,
+    index: u64,
+    by: &str,
+    text: &str,
+    expect: Option<u64>,
+    pools: &BTreeMap<String, PoolWeights>,
+) -> Result<(), CommandError> {
+    let present = state.specification.version;
+    if let Some(expected) = expect.filter(|expected| *expected != present) {
+        return Err(CommandError::Version { present, expected });
+    }
+    let is_blocked = |(name, pool): &(&String, &Arc<Pool>)| {
+        !pool.takes_change() && pools.get(*name).is_some_and(|definition| *definition != pool.configured)
+    };
+    if let Some((name, _)) = state.pools.iter().find(is_blocked) {
+        return Err(CommandError::Unsettled(name.clone()));
+    }
+    state.pools.retain(|name, _| pools.contains_key(name));
+    state.warming.retain(|name, steps| {
+        steps.retain(|backend, _| pools.get(name).is_some_and(|pool| pool.0.contains_key(backend)));
+        !steps.is_empty()
+    });
+    state.panicking.retain(|name, _| pools.contains_key(name));
+    state.drains.retain(|name, parts| {
+        parts.retain(|backend, _| pools.get(name).is_some_and(|pool| pool.0.get(backend) == Some(&0)));
+        !parts.is_empty()
+    });
+    for (name, definition) in pools {
+        match state.pools.get_mut(name) {
+            Some(pool) if pool.follows(definition) && !state.warming.contains_key(name) => {}
+            Some(pool) => Arc::make_mut(pool).change(definition, warming(&state.warming, name), index),
+            None => drop(state.pools.insert(name.clone(), Pool::settled(definition.clone(), index).into())),
+        }
+    }
+    if state.specification.text != text {
+        state.specification.version += 1;
+        text.clone_into(&mut state.specification.text);
+        by.clone_into(&mut state.changed_by);
+    }
+    Ok(())
+}
+
+/// Returns the slow-start steps of a pool's backends.
+fn warming<'a>(all: &'a BTreeMap<String, BTreeMap<String, u8>>, pool: &str) -> &'a BTreeMap<String, u8> {
+    static NONE: BTreeMap<String, u8> = BTreeMap::new();
+    all.get(pool).unwrap_or(&NONE)
+}
+
+fn warm(state: &mut ClusterState, index: u64, name: &str, steps: &BTreeMap<String, u8>) -> Result<(), CommandError> {
+    let pool = state.pools.get_mut(name).map(Arc::make_mut).ok_or(CommandError::OutOfTurn)?;
+    if !pool.takes_change() {
+        return Err(CommandError::Unsettled(name.to_owned()));
+    }
+    // A backend may have been removed after the proposal.
+    let configured = steps.iter().filter(|(backend, _)| pool.configured.0.contains_key(*backend));
+    let steps: BTreeMap<String, u8> = configured.map(|(backend, step)| (backend.clone(), *step)).collect();
+    pool.lead(&steps, index);
+    if steps.is_empty() {
+        state.warming.remove(name);
+    } else {
+        state.warming.insert(name.to_owned(), steps);
+    }
+    Ok(())
+}
+
+fn elapse(
+    state: &mut ClusterState,
+    name: &str,
+    version: u64,
+    parts: &BTreeMap<String, u8>,
+) -> Result<(), CommandError> {
+    let pool = state.pools.get(name).ok_or(CommandError::OutOfTurn)?;
+    // A backend that starts another drain has its full time again.
+    if version != state.specification.version || !parts.keys().all(|backend| pool.drains(backend)) {
+        return Err(CommandError::OutOfTurn);
+    }
+    if parts.is_empty() {
+        state.drains.remove(name);
+    } else {
+        state.drains.insert(name.to_owned(), parts.clone());
+    }
+    Ok(())
+}
+
+fn plan_vips(state: &mut ClusterState, vips: &BTreeMap<String, Vec<u8>>) -> Result<(), CommandError> {
+    match vips.values().flatten().find(|id| !state.is_node(**id)) {
+        Some(&id) => Err(CommandError::Unknown(id)),
+        None => {
+            state.vips.clone_from(vips);
+            Ok(())
+        }
+    }
+}
+
+fn down(state: &mut ClusterState, index: u64, id: u8, incarnation: u64) -> Result<(), CommandError> {
+    let member = member(state, id)?;
+    if member.incarnation != incarnation || !member.is_present() {
+        return Err(CommandError::Stale(id));
+    }
+    member.standing = ServingState::Down;
+    slots::take_out(state, id, index);
+    Ok(())
+}
+
+fn returning(state: &mut ClusterState, index: u64, id: u8, incarnation: u64) -> Result<(), CommandError> {
+    let member = member(state, id)?;
+    if member.is_witness() {
+        return Err(CommandError::Witness(id));
+    }
+    let has_lost_its_maps = incarnation > member.incarnation;
+    let is_back = incarnation == member.incarnation && !member.is_present();
+    if !has_lost_its_maps && !is_back {
+        return Err(CommandError::Stale(id));
+    }
+    member.incarnation = incarnation;
+    if !state.members.iter().any(|(&other, member)| other != id && member.is_present()) {
+        // No other node has flows that it needs first.
+        return self::member(state, id).map(|member| member.standing = ServingState::Up);
+    }
+    self::member(state, id)?.standing = ServingState::Syncing;
+    slots::take_out(state, id, index);
+    Ok(())
+}
+
+fn up(state: &mut ClusterState, id: u8, incarnation: u64) -> Result<(), CommandError> {
+    let member = member(state, id)?;
+    if member.incarnation != incarnation || member.standing != ServingState::Syncing {
+        return Err(CommandError::Stale(id));
+    }
+    member.standing = ServingState::Up;
+    Ok(())
+}
+
+fn drain(state: &mut ClusterState, id: u8) -> Result<(), CommandError> {
+    if member(state, id)?.is_witness() {
+        return Err(CommandError::Witness(id));
+    }
+    if !state.members.iter().any(|(&other, member)| other != id && member.due() > 0) {
+        return Err(CommandError::LastOwner(id));
+    }
+    member(state, id).map(|member| member.draining = true)
+}
+
+fn relieve(state: &mut ClusterState, index: u64, id: u8) -> Result<(), CommandError> {
+    if !member(state, id)?.draining || !state.owns_nothing(id) {
+        return Err(CommandError::Stale(id));
+    }
+    slots::forget(state, |slot| slot.previous == id, index);
+    member(state, id).map(|member| member.drained = true)
+}
+
+fn set_weights(state: &mut ClusterState, weights: &BTreeMap<u8, u32>) -> Result<(), CommandError> {
+    if let Some(&id) = weights.keys().find(|id| !state.members.contains_key(id)) {
+        return Err(CommandError::Unknown(id));
+    }
+    for (id, &weight) in weights {
+        member(state, *id)?.weight = weight;
+    }
+    Ok(())
+}
+
+fn move_slots(state: &mut ClusterState, index: u64, first: u32, ranks: &[Ranks]) -> Result<(), CommandError> {
+    let present = slots::present(state);
+    let present = |id: u8| id == 0 || present[usize::from(id)];
+    let fits = (first as usize).checked_add(ranks.len()).is_some_and(|end| end <= state.slots.len());
+    if !fits || !ranks.iter().all(|&ranks| slots::are_ranks(ranks) && ranks.into_iter().all(present)) {
+        return Err(CommandError::Ranks { first });
+    }
+    slots::rank(state, first as usize, ranks, index);
+    Ok(())
+}
+
+fn pool_step(
+    state: &mut ClusterState,
+    index: u64,
+    name: &str,
+    since: u64,
+    advance: &MigrationStep,
+) -> Result<(), CommandError> {
+    let pool = state.pools.get_mut(name).filter(|pool| pool.since == since).ok_or(CommandError::OutOfTurn)?;
+    Arc::make_mut(pool).advance(advance, index)
+}
+
+fn join(state: &mut ClusterState, id: u8, new: Member) -> Result<(), CommandError> {
+    if id == 0 || id == u8::MAX {
+        return Err(CommandError::Unknown(id));
+    }
+    match state.members.get_mut(&id) {
+        Some(member) if member.seat.is_some() => return Err(CommandError::Seated(id)),
+        Some(member) if member.is_witness() != new.is_witness() => return Err(CommandError::OtherKind(id)),
+        Some(member) => (member.address, member.seat) = (new.address, new.seat),
+        None => drop(state.members.insert(id, new)),
+    }
+    Ok(())
+}
+
+fn others_vote(state: &ClusterState, id: u8) -> bool {
+    let votes = |member: &Member| member.seat.is_some_and(|seat| seat.votes);
+    state.members.iter().any(|(&other, member)| other != id && votes(member))
+}
+
+fn demote(state: &mut ClusterState, id: u8, disk: u128) -> Result<(), CommandError> {
+    if !others_vote(state, id) {
+        return Err(CommandError::LastVoter(id));
+    }
+    let seat = member(state, id)?.seat.as_mut().filter(|seat| seat.disk == disk && seat.votes);
+    seat.map(|seat| seat.votes = false).ok_or(CommandError::Stale(id))
+}
+
+fn retire(state: &mut ClusterState, id: u8, disk: u128) -> Result<(), CommandError> {
+    let member = member(state, id)?;
+    if member.seat.is_none_or(|seat| seat.disk != disk) {
+        return Err(CommandError::Stale(id));
+    }
+    if !others_vote(state, id) {
+        return Err(CommandError::LastVoter(id));
+    }
+    self::member(state, id)?.seat = None;
+    Ok(())
+}
+
+fn leave(state: &mut ClusterState, index: u64, id: u8) -> Result<(), CommandError> {
+    member(state, id)?;
+    if !others_vote(state, id) {
+        return Err(CommandError::LastVoter(id));
+    }
+    // Without this, the node would keep its old log, and could not join again.
+    state.given_up.extend(state.members.remove(&id).and_then(|member| member.seat).map(|seat| seat.disk));
+    slots::take_out(state, id, index);
+    state.vips.values_mut().for_each(|holders| holders.retain(|&holder| holder != id));
+    Ok(())
+}

@@ -1,0 +1,163 @@
+//! The commands in the Raft log.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use redirector_base::node_name::name;
+use serde::{Deserialize, Serialize};
+
+use super::pool::{EntrySelection, PoolWeights};
+use crate::cluster::codec;
+use crate::cluster::codec::{FrameError, Kind};
+use crate::dataplane::slots::Ranks;
+
+/// A proposed change. Log and wire format number the variants, so new ones go last.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the fields are those that the text names")]
+pub enum Command {
+    /// Sets a new configuration in TOML, with its pools. Fails if `expect` is another version than the present one.
+    Apply { text: String, expect: Option<u64>, pools: BTreeMap<String, PoolWeights> },
+    /// Sets the nodes that may hold each VIP, in order of rank.
+    PlanVips(BTreeMap<String, Vec<u8>>),
+    /// Marks a node down. In its slots the nodes behind it move up.
+    NodeDown { id: u8, incarnation: u64 },
+    /// Marks a node as syncing: it is back, or has lost its maps. It owns nothing until it has its flows.
+    NodeReturning { id: u8, incarnation: u64 },
+    /// Marks a node up, since it has the flows of its slots.
+    NodeUp { id: u8, incarnation: u64 },
+    /// Starts to drain a node.
+    Drain(u8),
+    /// Ends the drain of a node. It may own slots again.
+    Undrain(u8),
+    /// Sets the nodes' relative shares of the slots.
+    SetWeights(BTreeMap<u8, u32>),
+    /// Sets new ranks for consecutive slots, from `first` on.
+    Move { first: u32, ranks: Vec<Ranks> },
+    /// Clears the previous owners of slots that have not changed since this log index.
+    Forget { unchanged_since: u64 },
+    /// Takes a pool's migration one step further, if its last step was at log index `since`. Only in old logs, since
+    /// [`Command::PoolSteps`] replaces it.
+    PoolStep { pool: String, since: u64, advance: MigrationStep },
+    /// Adds a disk as a learner. Its node becomes a member if it is none.
+    Join { id: u8, disk: u128, address: String, weight: u32, incarnation: u64 },
+    /// Makes a learner a voter.
+    Promote { id: u8, disk: u128 },
+    /// Removes a lost disk from Raft. Its node stays a member.
+    Retire { id: u8, disk: u128 },
+    /// Removes a member.
+    Leave(u8),
+    /// Completes a drain: the node owns nothing, and is no longer the previous owner of any slot.
+    Relieve(u8),
+    /// Sets the backends, by pool, that get no new flows, since they are down on a majority of the nodes. All other
+    /// configured backends of these pools get new flows.
+    SetOut(BTreeMap<String, BTreeSet<String>>),
+    /// Adds a witness's disk as a learner. A witness votes and has no data plane.
+    Witness { id: u8, disk: u128, address: String },
+    /// Sets the slow-start steps of a pool's backends, out of [`WARMTH`](super::WARMTH). All others have their full
+    /// weight.
+    Warm { pool: String, steps: BTreeMap<String, u8> },
+    /// Sets how many of [`DRAIN_PARTS`](super::DRAIN_PARTS) of their drain time a pool's backends have used. All others
+    /// have used none. `version` is that of the configuration that drains them.
+    Elapse { pool: String, version: u64, parts: BTreeMap<String, u8> },
+    /// Sets the pools in panic mode, each with its share of healthy backends in per cent.
+    Panic(BTreeMap<String, u8>),
+    /// Like [`Command::Apply`], and says who asked for it, as `USER on NODE`.
+    ApplyBy { by: String, text: String, expect: Option<u64>, pools: BTreeMap<String, PoolWeights> },
+    /// Starts to rotate the heartbeat key. `salt` is that of the new key.
+    RotateHeartbeatKey { salt: u128 },
+    /// Takes the next step of the heartbeat key's rotation, if the last one was at log index `since`.
+    HeartbeatKeyStep { since: u64 },
+    /// Sets the names of nodes and witnesses.
+    SetNames(BTreeMap<u8, String>),
+    /// Takes the migrations of several pools one step further. A pool that has changed since is skipped.
+    PoolSteps(Vec<PoolStep>),
+    /// Makes a voter a learner.
+    Demote {
+        /// The node.
+        id: u8,
+        /// The disk's UUID.
+        disk: u128,
+    },
+    /// Sets the home pools of these services, and whether they are diverted. `None` removes a service. `version` is that
+    /// of the configuration.
+    SetHomes { version: u64, homes: BTreeMap<String, Option<(String, bool)>> },
+    /// Gives added backends their share, by pool, since they have passed their first checks.
+    Admit(BTreeMap<String, BTreeSet<String>>),
+}
+
+/// A step of one pool in [`Command::PoolSteps`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct PoolStep {
+    pub pool: String,
+    /// Log index of the step before this one.
+    pub since: u64,
+    pub advance: MigrationStep,
+}
+
+/// The next step of a pool's migration.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MigrationStep {
+    /// The entries name their new backends.
+    Switch,
+    /// All flows of these entries are on their current backend.
+    Agree(EntrySelection),
+    /// The migration of the entries in the last [`MigrationStep::Agree`] ends.
+    Settle,
+    /// All steps so far become one. No entry changes.
+    Fold,
+}
+
+/// Why a command is invalid and changes nothing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages say it")]
+pub enum CommandError {
+    #[error("the active version is {present}, not {expected}: check `redirector diff` again")]
+    Version { present: u64, expected: u64 },
+    #[error("{} is not a member of the cluster", name(*.0))]
+    Unknown(u8),
+    /// The command is outdated: the node has another incarnation, disk or state now.
+    #[error("the state of {} has changed since this was proposed", name(*.0))]
+    Stale(u8),
+    #[error("{} is the last voter: the cluster cannot work without it", name(*.0))]
+    LastVoter(u8),
+    #[error("{} is the last node that owns slots: undrain or add another one first", name(*.0))]
+    LastOwner(u8),
+    #[error("invalid ranks for the slots from {first} on")]
+    Ranks { first: u32 },
+    #[error("the pool has changed since this was proposed")]
+    OutOfTurn,
+    #[error("pool `{0}` has too many unfinished changes: wait until old flows have ended")]
+    Unsettled(String),
+    #[error("{} is in Raft with another disk, which must be removed first", name(*.0))]
+    Seated(u8),
+    #[error("member {0} cannot change between node and witness: remove it by `redirector leave` first")]
+    OtherKind(u8),
+    #[error("{} is a witness and cannot own slots", name(*.0))]
+    Witness(u8),
+    #[error("the heartbeat key is being rotated already: all nodes that are up must take each step")]
+    KeyIsChanging,
+}
+
+impl Command {
+    /// Encodes the command for the log.
+    pub fn seal(&self) -> Vec<u8> {
+        codec::seal(Kind::Command, 0, self)
+    }
+
+    /// Decodes a command.
+    pub fn open(bytes: &[u8]) -> Result<Self, FrameError> {
+        codec::open(Kind::Command, 0, bytes)
+    }
+
+    /// Returns whether an operator can ask for it. All others are the leader's own.
+    pub fn is_of_operator(&self) -> bool {
+        use Command::{Apply, ApplyBy, Drain, RotateHeartbeatKey, Undrain};
+        matches!(self, Apply { .. } | ApplyBy { .. } | Drain(_) | Undrain(_) | RotateHeartbeatKey { .. })
+    }
+
+    /// Returns whether it changes voters or learners.
+    pub fn changes_seats(&self) -> bool {
+        use Command::{Demote, Join, Leave, Promote, Retire, Witness};
+        matches!(self, Join { .. } | Witness { .. } | Promote { .. } | Demote { .. } | Retire { .. } | Leave(_))
+    }
+}

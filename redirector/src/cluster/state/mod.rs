@@ -1,0 +1,257 @@
+//! The committed state, and how each command changes it.
+//!
+//! The state is a pure function of the log: the same commands at the same indexes give the same bytes on every node. So
+//! the proposer does everything that needs a clock, a parser or an algorithm that may change, and puts the result into
+//! the command.
+
+mod apply;
+pub(crate) mod backup;
+mod command;
+mod heartbeat_keys;
+mod pool;
+mod slots;
+#[cfg(test)]
+mod tests;
+mod unsafe_recover;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+pub use command::{Command, CommandError, MigrationStep, PoolStep};
+pub use heartbeat_keys::HeartbeatKeys;
+pub use pool::{DRAIN_PARTS, EntrySelection, EntrySet, MigrationPhase, Pool, PoolChange, PoolWeights, WARMTH};
+use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher24;
+pub use slots::Slot;
+
+use crate::dataplane::slots::Ranks;
+
+/// The committed state as of one log index.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterState {
+    /// Index of the last applied log entry.
+    pub version: u64,
+    /// The members of the cluster, by id.
+    pub members: BTreeMap<u8, Member>,
+    /// The shared configuration.
+    pub specification: SharedConfig,
+    /// The owners of each slot.
+    pub slots: Vec<Slot>,
+    /// The definition and migration of each pool's Maglev table, by pool name. Two states share the pools that are the same
+    /// in both: there may be thousands.
+    pub pools: BTreeMap<String, Arc<Pool>>,
+    /// Where the untracked flows of each service are, by its name.
+    pub homes: Arc<BTreeMap<String, ServiceHome>>,
+    /// The nodes that may hold each VIP, in order of rank.
+    pub vips: BTreeMap<String, Vec<u8>>,
+    /// UUIDs of the disks that an operator has removed. Their nodes must join with a new log.
+    pub given_up: BTreeSet<u128>,
+    /// Backends in slow start, by pool, and how many of [`WARMTH`] steps of their weight they have.
+    pub warming: BTreeMap<String, BTreeMap<String, u8>>,
+    /// Draining backends with a timeout, by pool, and how many of [`DRAIN_PARTS`] of that time have passed.
+    pub drains: BTreeMap<String, BTreeMap<String, u8>>,
+    /// Pools in panic mode, with the share of healthy backends in per cent when it began.
+    pub panicking: BTreeMap<String, u8>,
+    /// The heartbeat keys.
+    pub heartbeat_keys: HeartbeatKeys,
+    /// Names of nodes and witnesses. All others are called `n` and their id.
+    pub names: BTreeMap<u8, String>,
+    /// Who has changed the configuration last, as `USER on NODE`.
+    pub changed_by: String,
+}
+
+/// The shared configuration.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedConfig {
+    /// Grows by one with each change.
+    pub version: u64,
+    /// The configuration in TOML.
+    pub text: String,
+}
+
+/// The committed part of a service's [`Diversion`](redirector_ebpf::tables::Diversion).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceHome {
+    /// The pool that has its untracked flows. It follows the configured pool when none can be left.
+    pub pool: String,
+    /// Whether all nodes track its flows.
+    pub is_diverted: bool,
+    /// Log index of the last change.
+    pub since: u64,
+}
+
+/// A member of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// Address of its agent.
+    pub address: String,
+    /// Its relative share of the slots.
+    pub weight: u32,
+    /// Its role in Raft. `None` until its disk has joined.
+    pub seat: Option<RaftMembership>,
+    /// Whether its data plane serves packets.
+    pub standing: ServingState,
+    /// Whether an operator is draining it.
+    pub draining: bool,
+    /// Whether the drain is complete: it owns nothing, and no packets are forwarded to it as owner.
+    pub drained: bool,
+    /// Grows when its maps are lost.
+    pub incarnation: u64,
+}
+
+/// A node's role in Raft. It is bound to a disk: without its log and vote, the node must join again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RaftMembership {
+    /// The disk's UUID.
+    pub disk: u128,
+    /// Whether it is a voter. A learner gets the log but does not count for majorities.
+    pub votes: bool,
+}
+
+/// Committed state of a node's data plane.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ServingState {
+    /// It serves packets.
+    Up,
+    /// It is back or new, and is still syncing flows.
+    Syncing,
+    /// It is down.
+    Down,
+    /// It has no data plane: a witness only votes.
+    Witness,
+}
+
+/// A node's state as shown to users.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names say it")]
+pub enum MemberState {
+    Up,
+    /// It serves packets, and its slots move to other nodes.
+    Draining,
+    /// It owns nothing. It is safe to stop it.
+    Drained,
+    Syncing,
+    Down,
+    Witness,
+}
+
+impl Member {
+    /// Returns the state as shown to users.
+    pub fn state(&self) -> MemberState {
+        match self.standing {
+            ServingState::Up if self.drained => MemberState::Drained,
+            ServingState::Up if self.draining => MemberState::Draining,
+            ServingState::Up => MemberState::Up,
+            ServingState::Syncing => MemberState::Syncing,
+            ServingState::Down => MemberState::Down,
+            ServingState::Witness => MemberState::Witness,
+        }
+    }
+
+    /// Returns whether other nodes may forward packets to it.
+    pub fn is_present(&self) -> bool {
+        matches!(self.standing, ServingState::Up | ServingState::Syncing)
+    }
+
+    /// Returns whether it is a witness, which only votes.
+    pub fn is_witness(&self) -> bool {
+        self.standing == ServingState::Witness
+    }
+
+    /// Returns the relative share of slots that it should own.
+    pub fn due(&self) -> u32 {
+        if self.is_present() && !self.draining { self.weight } else { 0 }
+    }
+}
+
+impl ClusterState {
+    /// Creates the first state of a cluster: one node, which owns every slot.
+    pub fn genesis(id: u8, member: Member, slots: u32, text: String, pools: BTreeMap<String, PoolWeights>) -> Self {
+        let ranks: Ranks = [id, 0, 0, 0];
+        Self {
+            version: 1,
+            members: BTreeMap::from([(id, member)]),
+            specification: SharedConfig { version: 1, text },
+            slots: vec![Slot { ranks, previous: 0, version: 1 }; slots as usize],
+            pools: pools.into_iter().map(|(name, definition)| (name, Pool::settled(definition, 1).into())).collect(),
+            ..Self::default()
+        }
+    }
+
+    /// Applies a log entry without a command.
+    pub fn skip(&mut self, index: u64) {
+        self.version = index;
+    }
+
+    /// Applies a command as a whole. An invalid one changes only the version.
+    ///
+    /// [`CommandError`]. Every node gets the same result.
+    pub fn apply(&mut self, index: u64, command: &Command) -> Result<(), CommandError> {
+        self.version = index;
+        apply::apply(self, index, command)
+    }
+
+    /// Returns the nodes that should own slots, with their relative shares.
+    pub fn weights(&self) -> Vec<(u8, u32)> {
+        self.members.iter().map(|(&id, member)| (id, member.due())).filter(|&(_, weight)| weight > 0).collect()
+    }
+
+    /// Returns the name of a node or witness.
+    pub fn name(&self, id: u8) -> String {
+        self.names.get(&id).cloned().unwrap_or_else(|| format!("n{id}"))
+    }
+
+    /// Returns whether other nodes may forward packets to a node.
+    pub fn is_present(&self, id: u8) -> bool {
+        self.members.get(&id).is_some_and(Member::is_present)
+    }
+
+    /// Returns whether a node serves and has its flows.
+    pub fn is_up(&self, id: u8) -> bool {
+        self.members.get(&id).is_some_and(|member| member.standing == ServingState::Up)
+    }
+
+    /// Returns whether a member has a data plane.
+    pub fn is_node(&self, id: u8) -> bool {
+        self.members.get(&id).is_some_and(|member| !member.is_witness())
+    }
+
+    /// Returns the backends of a pool whose drain has timed out, and that no Maglev entry uses for new flows.
+    pub fn drained(&self, pool: &str) -> impl Iterator<Item = &String> {
+        let over = self.drains.get(pool).into_iter().flatten().filter(|(_, parts)| **parts >= DRAIN_PARTS);
+        let pool = self.pools.get(pool);
+        pool.into_iter().flat_map(move |pool| pool.unnamed(over.clone().map(|(backend, _)| backend)))
+    }
+
+    /// Returns whether no slot lists a node in its ranks.
+    pub fn owns_nothing(&self, id: u8) -> bool {
+        !self.slots.iter().any(|slot| slot.ranks.contains(&id))
+    }
+
+    /// Returns whether every slot has two owners that serve.
+    pub fn has_two_owners_each(&self) -> bool {
+        self.has_two_owners_of(|_| true)
+    }
+
+    /// Returns whether every slot has two owners that serve and for which `counts` returns true.
+    pub fn has_two_owners_of(&self, counts: impl Fn(u8) -> bool) -> bool {
+        let mut up = [false; 256];
+        self.members.keys().for_each(|&id| up[usize::from(id)] = self.is_up(id) && counts(id));
+        self.slots.iter().all(|slot| slot.ranks.iter().filter(|&&id| up[usize::from(id)]).count() >= 2)
+    }
+
+    /// Returns a digest of the whole state.
+    pub fn digest(&self) -> u64 {
+        digest(self)
+    }
+
+    /// Returns a digest of the slot table.
+    pub fn slots_digest(&self) -> u64 {
+        digest(&self.slots)
+    }
+}
+
+fn digest(of: &impl Serialize) -> u64 {
+    let bytes = postcard::to_stdvec(of).expect("all parts of the state have known lengths");
+    SipHasher24::new_with_keys(0x7265_6469, 0x7374_6174).hash(&bytes)
+}

@@ -1,0 +1,45 @@
+//! Errors of the transport.
+
+use std::io;
+
+use redirector_base::node_name::name;
+
+use super::FrameError;
+
+/// The transport cannot start, or cannot use an identity.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages say it")]
+pub enum StartError {
+    #[error("the certificate is for node {certificate}, this is node {own}: run `redirector pki issue --node {own}`")]
+    NotMine { certificate: u8, own: u8 },
+    #[error("the certificate is for cluster {certificate}, but this is cluster {own}")]
+    Cluster { certificate: u32, own: u32 },
+    #[error("TLS rejects the certificate or its key: {0}")]
+    Tls(String),
+    #[error("cannot listen on UDP port {port}")]
+    Socket { port: u16, source: io::Error },
+    #[error("cannot start the thread of the transport")]
+    Thread(#[source] io::Error),
+}
+
+/// Why a request got no answer.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages say it")]
+pub enum RequestError {
+    #[error("{} is not a member", name(*.0))]
+    Unknown(u8),
+    #[error("{} is not connected", name(*.0))]
+    Away(u8),
+    #[error("too many requests to {} are waiting for an answer", name(*.0))]
+    Busy(u8),
+    #[error("{} did not answer in time", name(*.0))]
+    Late(u8),
+    #[error("lost the connection to {} before the answer", name(*.0))]
+    Lost(u8),
+    #[error("{} declined to answer", name(*.0))]
+    Declined(u8),
+    #[error("the request is too long: {0}")]
+    Oversized(FrameError),
+    #[error("{} answered with a bad frame: {error}", name(*peer))]
+    Damaged { peer: u8, error: FrameError },
+}

@@ -1,0 +1,221 @@
+//! State of one peer: its connections, send queues and counters.
+
+use std::net::SocketAddr;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::{Relaxed, Release};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use quinn::{Connection, VarInt};
+use tokio::sync::{Notify, watch};
+use tokio::task::AbortHandle;
+
+use super::counters::PeerCounters;
+use super::frame::Kind;
+use super::log_limiter::LogLimiter;
+use super::queue::SendQueue;
+use super::stream::FrameStream;
+use super::{Channel, code};
+
+/// How long a superseded connection stays open for reading.
+const GRACE: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(super) struct Peer {
+    pub(super) id: u8,
+    own: u8,
+    address: Mutex<SocketAddr>,
+    /// Tells that the address has changed.
+    pub(super) moved: Notify,
+    connections: Mutex<Connections>,
+    /// Connection used for sending.
+    current: watch::Sender<Option<Connection>>,
+    pub(super) lanes: [SendQueue; 3],
+    /// How many connections there were.
+    connections_made: AtomicU64,
+    /// Changes of the connections of all peers.
+    changes: Arc<AtomicU64>,
+    counters: Mutex<PeerCounters>,
+    /// Limits log lines about failed and lost connections and bad frames.
+    pub(super) pace: LogLimiter,
+}
+
+#[derive(Debug, Default)]
+struct Connections {
+    /// The last one is used for sending. All are read from.
+    open: Vec<Connection>,
+    tasks: Vec<AbortHandle>,
+    retired: bool,
+}
+
+impl Peer {
+    pub(super) fn new(
+        own: u8,
+        id: u8,
+        address: SocketAddr,
+        lanes: [SendQueue; 3],
+        changes: Arc<AtomicU64>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            id,
+            own,
+            address: Mutex::new(address),
+            moved: Notify::new(),
+            connections: Mutex::default(),
+            current: watch::Sender::new(None),
+            lanes,
+            connections_made: AtomicU64::new(0),
+            changes,
+            counters: Mutex::default(),
+            pace: LogLimiter::default(),
+        })
+    }
+
+    pub(super) fn address(&self) -> SocketAddr {
+        *self.address.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sets the address. If it is new, the peer is dialled there, also while it is connected.
+    pub(super) fn set_address(&self, address: SocketAddr) {
+        let before = std::mem::replace(&mut *self.address.lock().unwrap_or_else(PoisonError::into_inner), address);
+        if before != address {
+            self.moved.notify_one();
+        }
+    }
+
+    pub(super) fn lane(&self, channel: Channel) -> &SendQueue {
+        &self.lanes[usize::from(channel.byte())]
+    }
+
+    /// Returns whether this node dials at once, and the peer a little later. So both rarely dial at the same time.
+    pub(super) fn dials_first(&self) -> bool {
+        self.own < self.id
+    }
+
+    /// Returns the connection used for sending.
+    pub(super) fn connection(&self) -> Option<Connection> {
+        self.current.borrow().clone()
+    }
+
+    /// Returns whether there is a connection for sending, without copying it.
+    pub(super) fn is_connected(&self) -> bool {
+        self.current.borrow().is_some()
+    }
+
+    /// Returns whether the peer is connected from the address that the configuration gives it. Then another host that
+    /// connects with its certificate is not the peer.
+    pub(super) fn is_at_its_address(&self) -> bool {
+        self.connection().is_some_and(|connection| self.is_from_its_address(&connection))
+    }
+
+    /// Returns whether a connection comes from that address.
+    pub(super) fn is_from_its_address(&self, connection: &Connection) -> bool {
+        connection.remote_address().ip().to_canonical() == self.address().ip()
+    }
+
+    /// Returns a receiver that reports changes of that connection.
+    pub(super) fn watch(&self) -> watch::Receiver<Option<Connection>> {
+        self.current.subscribe()
+    }
+
+    fn connections(&self) -> MutexGuard<'_, Connections> {
+        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds a connection and uses it for sending. Returns the connections to end with [`close_superseded`], or `None`
+    /// if the peer is not a member any more.
+    ///
+    /// The newest connection is used, because a restarted peer leaves a dead one behind, which only a timeout detects.
+    /// If both nodes dialled at once, they may disagree about which connection is the newest. So only the node with the
+    /// lower id closes the others.
+    pub(super) fn add_connection(&self, connection: &Connection) -> Option<Vec<Connection>> {
+        let mut connections = self.connections();
+        if connections.retired {
+            connection.close(code::NOT_A_MEMBER, b"not a member any more");
+            return None;
+        }
+        let superseded = if self.dials_first() { connections.open.clone() } else { Vec::new() };
+        connections.open.push(connection.clone());
+        self.connections_made.fetch_add(1, Relaxed);
+        self.count(|counters| counters.refuses_this_node = false);
+        self.set_current(Some(connection.clone()));
+        Some(superseded)
+    }
+
+    /// Uses another connection for sending, if there is one.
+    pub(super) fn deprioritize(&self, connection: &Connection) {
+        let mut connections = self.connections();
+        let of = |open: &Connection| open.stable_id() == connection.stable_id();
+        if let Some(place) = connections.open.iter().position(of) {
+            connections.open[..=place].rotate_right(1);
+            self.update_current(&connections);
+        }
+    }
+
+    pub(super) fn remove_connection(&self, connection: &Connection) {
+        let mut connections = self.connections();
+        connections.open.retain(|open| open.stable_id() != connection.stable_id());
+        self.update_current(&connections);
+    }
+
+    /// Uses the last open connection for sending.
+    fn update_current(&self, connections: &Connections) {
+        let id = |connection: Option<&Connection>| connection.map(Connection::stable_id);
+        let last = connections.open.last();
+        let same = id(self.current.borrow().as_ref()) == id(last);
+        if !same {
+            self.set_current(last.cloned());
+        }
+    }
+
+    fn set_current(&self, connection: Option<Connection>) {
+        self.current.send_replace(connection);
+        // This comes last, so that a reader of the new number also sees the connection.
+        self.changes.fetch_add(1, Release);
+    }
+
+    /// Ties tasks to the peer: they are aborted when it is removed.
+    pub(super) fn own_tasks(&self, tasks: impl IntoIterator<Item = AbortHandle>) {
+        let mut connections = self.connections();
+        match connections.retired {
+            true => tasks.into_iter().for_each(|task| task.abort()),
+            false => connections.tasks.extend(tasks),
+        }
+    }
+
+    /// Closes all connections and aborts all tasks of a removed peer.
+    pub(super) fn retire(&self, code: VarInt, reason: &[u8]) {
+        let mut connections = self.connections();
+        connections.retired = true;
+        connections.tasks.drain(..).for_each(|task| task.abort());
+        connections.open.drain(..).for_each(|connection| connection.close(code, reason));
+        self.set_current(None);
+    }
+
+    pub(super) fn count(&self, update: impl FnOnce(&mut PeerCounters)) {
+        update(&mut self.counters.lock().unwrap_or_else(PoisonError::into_inner));
+    }
+
+    /// Returns how many connections there were.
+    pub(super) fn connections_made(&self) -> u64 {
+        self.connections_made.load(Relaxed)
+    }
+
+    pub(super) fn counters(&self) -> PeerCounters {
+        let rtt = self.connection().map(|connection| connection.rtt());
+        let counters = self.counters.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let (connections, rtt_us) = (self.connections_made(), rtt.map(|rtt| rtt.as_micros() as u64));
+        PeerCounters { connected: rtt.is_some(), connections, rtt_us, ..counters }
+    }
+}
+
+/// Closes a superseded connection without losing messages in flight. Asks the peer to use the newer connection, and
+/// gives it time.
+pub(super) async fn close_superseded(connection: Connection) {
+    if let Ok(stream) = connection.open_uni().await {
+        // If the write fails, the connection is closed already.
+        let _ = FrameStream::new(stream).write(Channel::Control, Kind::GoAway, &[]).await;
+    }
+    tokio::time::sleep(GRACE).await;
+    connection.close(code::SUPERSEDED, b"there is a newer connection");
+}

@@ -1,0 +1,133 @@
+//! Reads frames from streams, checks them, and puts them into the inbox of their channel.
+//!
+//! While an inbox is full, its streams are not read. QUIC flow control then stops their senders, but no other channel.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
+
+use quinn::{Connection, RecvStream, SendStream};
+use redirector_base::node_name::name;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+
+use super::frame::{self, FrameError, Kind};
+use super::peer::{Peer, close_superseded};
+use super::shared::Shared;
+use super::stream::{FrameReadError, FrameStream, read_frame, read_last_frame};
+use super::{Channel, Incoming, code};
+
+/// Number of bad frames after which the connection is closed.
+pub(super) const STRIKES: u32 = 16;
+
+struct PeerConnection {
+    shared: Arc<Shared>,
+    peer: Arc<Peer>,
+    connection: Connection,
+    strikes: AtomicU32,
+}
+
+/// Adds the connection to the peer, and reads from it until it is closed.
+pub(super) async fn read_connection(shared: Arc<Shared>, peer: Arc<Peer>, connection: Connection) {
+    let Some(superseded) = peer.add_connection(&connection) else { return };
+    superseded.into_iter().for_each(|old| drop(shared.runtime.spawn(close_superseded(old))));
+    tracing::info!(peer = name(peer.id), address = %connection.remote_address(), "connected");
+    let context = Arc::new(PeerConnection { shared, peer, connection, strikes: AtomicU32::new(0) });
+    let mut streams = JoinSet::new();
+    let error = loop {
+        tokio::select! {
+            stream = context.connection.accept_uni() => match stream {
+                Ok(stream) => drop(streams.spawn(read_messages(context.clone(), stream))),
+                Err(error) => break error,
+            },
+            request_streams = context.connection.accept_bi() => match request_streams {
+                Ok((answer, request)) => drop(streams.spawn(answer_request(context.clone(), request, answer))),
+                Err(error) => break error,
+            },
+            Some(_) = streams.join_next() => {}
+        }
+    };
+    context.peer.remove_connection(&context.connection);
+    if let Some(suppressed) = context.peer.pace.due() {
+        tracing::info!(peer = name(context.peer.id), %error, suppressed, "connection closed");
+    }
+}
+
+impl PeerConnection {
+    /// Counts a bad frame. Closes the connection if the peer has another version, or has sent too many bad frames.
+    fn count_bad_frame(&self, error: &FrameError) {
+        self.peer.count(|counters| counters.damaged_frames += 1);
+        if let Some(suppressed) = self.peer.pace.due() {
+            tracing::warn!(peer = name(self.peer.id), %error, suppressed, "frame rejected");
+        }
+        let strikes = self.strikes.fetch_add(1, Relaxed) + 1;
+        if let FrameError::Version { .. } = error {
+            self.connection.close(code::VERSION, error.to_string().as_bytes());
+        } else if strikes >= STRIKES {
+            self.connection.close(code::DAMAGED, format!("{strikes} bad frames, the last: {error}").as_bytes());
+        }
+    }
+
+    async fn deliver(&self, channel: Channel, payload: Vec<u8>, reply: Option<oneshot::Sender<Vec<u8>>>) {
+        self.peer.count(|counters| counters.count_received(&payload));
+        let incoming = Incoming { from: self.peer.id, payload, reply };
+        // If the inbox was dropped, `reply` is dropped with the message. The peer then learns that there is no answer.
+        let _ = self.shared.inbox(channel).send(incoming).await;
+    }
+}
+
+/// Reads one-way messages from the stream of a channel.
+async fn read_messages(context: Arc<PeerConnection>, mut stream: RecvStream) {
+    let mut stream_channel = None;
+    loop {
+        match read_frame(&mut stream, &[Kind::OneWay, Kind::GoAway], stream_channel).await {
+            Ok(Some((header, _))) if header.kind == Kind::GoAway => context.peer.deprioritize(&context.connection),
+            Ok(Some((header, payload))) => {
+                stream_channel = Some(header.channel);
+                context.deliver(header.channel, payload, None).await;
+            }
+            Err(FrameReadError::Frame(error)) => {
+                context.count_bad_frame(&error);
+                // The stream may have ended already.
+                let _ = stream.stop(code::DAMAGED);
+                return;
+            }
+            Ok(None) | Err(FrameReadError::Reset(_) | FrameReadError::Lost) => return,
+        }
+    }
+}
+
+async fn answer_request(context: Arc<PeerConnection>, mut request: RecvStream, mut answer: SendStream) {
+    let given_up = answer.stopped();
+    let (channel, payload) = match read_last_frame(&mut request, Kind::Request, None).await {
+        Ok(received) => received,
+        Err(rejected) => {
+            if let FrameReadError::Frame(error) = rejected {
+                context.count_bad_frame(&error);
+            }
+            // Both streams may have ended already.
+            let _ = (request.stop(code::DAMAGED), answer.reset(code::DAMAGED));
+            return;
+        }
+    };
+    let answered = async {
+        let (reply, replied) = oneshot::channel();
+        context.deliver(channel, payload, Some(reply)).await;
+        replied.await.ok()
+    };
+    let payload = tokio::select! {
+        payload = answered => payload,
+        _ = given_up => return,
+    };
+    let Some(payload) = payload else {
+        // The peer may have given up already.
+        let _ = answer.reset(code::DECLINED);
+        return;
+    };
+    if let Err(error) = frame::check_length(&payload) {
+        tracing::error!(peer = name(context.peer.id), ?channel, %error, "cannot send an answer");
+        let _ = answer.reset(code::DECLINED);
+    } else if FrameStream::new(answer).write(channel, Kind::Answer, &payload).await.is_ok() {
+        context.peer.count(|counters| counters.count_sent(&payload));
+    }
+}

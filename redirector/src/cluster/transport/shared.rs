@@ -1,0 +1,54 @@
+//! State that the tasks of the transport share.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+
+use quinn::{ClientConfig, Endpoint};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use super::log_limiter::LogLimiter;
+use super::peer::Peer;
+use super::{Channel, Incoming, code};
+use crate::cluster::pki::NodeName;
+
+pub(super) struct Shared {
+    pub(super) own: NodeName,
+    pub(super) endpoint: Endpoint,
+    pub(super) runtime: Handle,
+    /// Local port of the socket.
+    pub(super) port: u16,
+    pub(super) client: RwLock<ClientConfig>,
+    pub(super) peers: RwLock<BTreeMap<u8, Arc<Peer>>>,
+    /// How often a connection for sending has changed.
+    pub(super) connection_changes: Arc<AtomicU64>,
+    pub(super) inboxes: [mpsc::Sender<Incoming>; 3],
+    pub(super) strangers: AtomicU64,
+    pub(super) crowded: AtomicU64,
+    /// Nodes of this cluster that are not members here, and when they last tried to connect.
+    pub(super) unlisted: Mutex<BTreeMap<u8, Instant>>,
+    /// Limits log lines about connections from unknown nodes.
+    pub(super) pace: LogLimiter,
+}
+
+impl Shared {
+    pub(super) fn peer(&self, id: u8) -> Option<Arc<Peer>> {
+        self.peers.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
+    }
+
+    pub(super) fn client(&self) -> ClientConfig {
+        self.client.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(super) fn inbox(&self, channel: Channel) -> &mpsc::Sender<Incoming> {
+        &self.inboxes[usize::from(channel.byte())]
+    }
+
+    pub(super) fn end(&self) {
+        let peers = std::mem::take(&mut *self.peers.write().unwrap_or_else(PoisonError::into_inner));
+        peers.into_values().for_each(|peer| peer.retire(code::ENDED, b"the agent stops"));
+        self.endpoint.close(code::ENDED, b"the agent stops");
+    }
+}

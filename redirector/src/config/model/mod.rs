@@ -1,0 +1,11 @@
+//! The types of a configuration, with their defaults.
+
+pub(crate) mod bfd;
+pub(crate) mod checks;
+pub(crate) mod decap;
+pub(crate) mod host;
+pub(crate) mod node;
+pub(crate) mod prefix;
+pub(crate) mod probe;
+pub(crate) mod service;
+pub(crate) mod thresholds;

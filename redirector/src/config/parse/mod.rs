@@ -1,0 +1,7 @@
+//! Reads TOML into the types of a configuration, and reports each error with its place.
+
+pub(crate) mod diagnostic;
+pub(crate) mod files;
+pub(crate) mod reader;
+pub(crate) mod sections;
+pub(crate) mod values;

@@ -1,0 +1,172 @@
+//! BPF links that attach an XDP program to an interface.
+//!
+//! The BPF library's own links do not report their interface, and cannot be detached while they are pinned.
+
+use std::ffi::CString;
+use std::io;
+use std::os::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+
+use super::syscall::{bpf, bpf_fd};
+
+const PROG_LOAD: libc::c_long = 5;
+const OBJ_PIN: libc::c_long = 6;
+const OBJ_GET: libc::c_long = 7;
+const OBJ_GET_INFO_BY_FD: libc::c_long = 15;
+const LINK_CREATE: libc::c_long = 28;
+const LINK_UPDATE: libc::c_long = 29;
+const LINK_DETACH: libc::c_long = 34;
+
+const BPF_PROG_TYPE_XDP: u32 = 6;
+const BPF_XDP: u32 = 37;
+const BPF_F_XDP_HAS_FRAGS: u32 = 1 << 5;
+
+/// The XDP mode of a program.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// In the driver.
+    Native,
+    /// In the kernel's stack.
+    Generic,
+}
+
+impl Mode {
+    /// The kernel's flag, `XDP_FLAGS_…_MODE`.
+    fn flag(self) -> u32 {
+        match self {
+            Self::Generic => 1 << 1,
+            Self::Native => 1 << 2,
+        }
+    }
+}
+
+impl std::fmt::Display for Mode {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Native => "native",
+            Self::Generic => "generic",
+        })
+    }
+}
+
+/// A BPF link. Unless it is pinned, the program is detached when this is dropped.
+#[derive(Debug)]
+pub struct Link(OwnedFd);
+
+impl Link {
+    /// Attaches a program to the interface with this index.
+    pub(crate) fn attach(program: BorrowedFd<'_>, index: u32, mode: Mode) -> io::Result<Self> {
+        let mut attributes = [program.as_raw_fd() as u32, index, BPF_XDP, mode.flag()];
+        // SAFETY: the attributes point to nothing, and the command returns a file descriptor.
+        unsafe { bpf_fd(LINK_CREATE, &mut attributes) }.map(Self)
+    }
+
+    /// Opens a pinned link.
+    ///
+    /// # Errors
+    /// The kernel's.
+    pub fn open(pin: &Path) -> io::Result<Self> {
+        let path = CString::new(pin.as_os_str().as_bytes())?;
+        let mut attributes = [path.as_ptr() as u64, 0];
+        // SAFETY: the path outlives the call, and the command returns a file descriptor.
+        unsafe { bpf_fd(OBJ_GET, &mut attributes) }.map(Self)
+    }
+
+    /// Pins it, so that the program stays attached when this process ends.
+    pub(crate) fn pin(&self, pin: &Path) -> io::Result<()> {
+        #[repr(C)]
+        struct Attributes {
+            path: u64,
+            fd: u32,
+            flags: u32,
+        }
+        let path = CString::new(pin.as_os_str().as_bytes())?;
+        let mut attributes = Attributes { path: path.as_ptr() as u64, fd: self.fd(), flags: 0 };
+        // SAFETY: the path outlives the call.
+        unsafe { bpf(OBJ_PIN, &mut attributes) }.map(drop)
+    }
+
+    /// Replaces its program; no packet passes in between.
+    pub(crate) fn replace(&self, program: BorrowedFd<'_>) -> io::Result<()> {
+        let mut attributes = [self.fd(), program.as_raw_fd() as u32, 0, 0];
+        // SAFETY: the attributes point to nothing.
+        unsafe { bpf(LINK_UPDATE, &mut attributes) }.map(drop)
+    }
+
+    /// Detaches the program immediately, even if other processes hold this link. Dropping a pinned link does so a
+    /// little later.
+    ///
+    /// # Errors
+    /// The kernel's.
+    pub fn detach(&self) -> io::Result<()> {
+        // SAFETY: the attributes point to nothing.
+        unsafe { bpf(LINK_DETACH, &mut [self.fd()]) }.map(drop)
+    }
+
+    /// The index of its interface; `None`: the interface is gone, or the program was detached.
+    pub(crate) fn interface(&self) -> io::Result<Option<u32>> {
+        Ok(Some(self.info()?[4]).filter(|&index| index != 0))
+    }
+
+    /// The kernel's id of its program.
+    pub(crate) fn program(&self) -> io::Result<u32> {
+        Ok(self.info()?[2])
+    }
+
+    /// struct bpf_link_info: type, id, id of the program, padding, then for XDP the interface's index.
+    fn info(&self) -> io::Result<[u32; 16]> {
+        #[repr(C)]
+        struct Attributes {
+            fd: u32,
+            length: u32,
+            info: u64,
+        }
+        let mut info = [0; 16];
+        let mut attributes =
+            Attributes { fd: self.fd(), length: size_of_val(&info) as u32, info: info.as_mut_ptr() as u64 };
+        // SAFETY: the kernel writes at most the length in the attributes.
+        unsafe { bpf(OBJ_GET_INFO_BY_FD, &mut attributes) }?;
+        Ok(info)
+    }
+
+    fn fd(&self) -> u32 {
+        self.0.as_raw_fd() as u32
+    }
+}
+
+/// Loads a program that passes everything. It has two instructions and no map, so it needs no BPF object.
+pub(crate) fn passing_program() -> io::Result<OwnedFd> {
+    /// The head of `union bpf_attr` for this command.
+    #[repr(C)]
+    struct Attributes {
+        kind: u32,
+        instruction_count: u32,
+        instructions: u64,
+        license: u64,
+        log: [u32; 4],
+        kernel_version: u32,
+        flags: u32,
+        name: [u8; 16],
+        interface: u32,
+        attach_type: u32,
+    }
+    // r0 = XDP_PASS; exit
+    let instructions: [u64; 2] = [0x0000_0002_0000_00b7, 0x95];
+    let mut attributes = Attributes {
+        kind: BPF_PROG_TYPE_XDP,
+        instruction_count: instructions.len() as u32,
+        instructions: instructions.as_ptr() as u64,
+        license: c"GPL".as_ptr() as u64,
+        log: [0; 4],
+        kernel_version: 0,
+        // As the data plane's programs: some drivers reject others where the MTU is large.
+        flags: BPF_F_XDP_HAS_FRAGS,
+        name: *b"redirector_pass\0",
+        interface: 0,
+        // A link replaces its program by one of the same type only.
+        attach_type: BPF_XDP,
+    };
+    // SAFETY: what the attributes point to outlives the call, and the command returns a file descriptor.
+    unsafe { bpf_fd(PROG_LOAD, &mut attributes) }
+}

@@ -1,0 +1,114 @@
+//! Opens pinned maps. Errors name the map.
+
+use std::path::{Path as FilePath, PathBuf};
+
+use aya::maps::{Array, Map, MapData, MapError};
+
+/// A pinned map is missing or cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum MapsError {
+    /// The map cannot be opened.
+    #[error("no data plane is loaded at {directory} (map {name}); `redirector run` or `redirector load` loads it")]
+    Open {
+        /// The directory of the pins.
+        directory: PathBuf,
+        /// The map.
+        name: &'static str,
+        /// The cause.
+        #[source]
+        source: MapError,
+    },
+    /// The map cannot be read or written.
+    #[error("map {name} cannot be {doing}")]
+    Use {
+        /// The map.
+        name: &'static str,
+        /// `read` or `written`.
+        doing: &'static str,
+        /// The cause.
+        #[source]
+        source: MapError,
+    },
+    /// A system call that the BPF library does not offer failed.
+    #[error("map {name} cannot be {doing}")]
+    System {
+        /// The map.
+        name: &'static str,
+        /// The failed operation.
+        doing: &'static str,
+        /// The cause.
+        #[source]
+        source: std::io::Error,
+    },
+    /// The map is too small.
+    #[error("{needed} {what} are configured, but the data plane was loaded for {size}; see `[map_sizes]`")]
+    Full {
+        /// The kind of entries.
+        what: &'static str,
+        /// The required number of entries.
+        needed: usize,
+        /// The size of the map.
+        size: usize,
+    },
+}
+
+/// Opens a pinned map as a typed one.
+pub(crate) fn open<T>(directory: &FilePath, name: &'static str, wrap: fn(MapData) -> Map) -> Result<T, MapsError>
+where
+    T: TryFrom<Map, Error = MapError>,
+{
+    T::try_from(wrap(open_data(directory, name)?)).map_err(|source| MapsError::Open {
+        directory: directory.to_owned(),
+        name,
+        source,
+    })
+}
+
+/// Opens a pinned map without a type.
+pub(crate) fn open_data(directory: &FilePath, name: &'static str) -> Result<MapData, MapsError> {
+    let error = |source| MapsError::Open { directory: directory.to_owned(), name, source };
+    MapData::from_pin(directory.join(name)).map_err(error)
+}
+
+/// Opens a pinned array.
+///
+/// # Errors
+/// [`MapsError::Open`].
+pub fn open_array<V: aya::Pod>(directory: &FilePath, name: &'static str) -> Result<Array<MapData, V>, MapsError> {
+    open(directory, name, Map::Array)
+}
+
+/// Returns a converter for errors of reading a map.
+pub fn read(name: &'static str) -> impl Fn(MapError) -> MapsError {
+    move |source| MapsError::Use { name, doing: "read", source }
+}
+
+/// Returns a converter for errors of writing a map.
+pub fn written(name: &'static str) -> impl Fn(MapError) -> MapsError {
+    move |source| MapsError::Use { name, doing: "written", source }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_prints_its_cause_once() {
+        let syscall_error = || {
+            MapError::SyscallError(aya::sys::SyscallError {
+                call: "bpf_map_update_elem",
+                io_error: std::io::Error::from_raw_os_error(libc::E2BIG),
+            })
+        };
+        let open = MapsError::Open { directory: "/pins".into(), name: "LOCAL_NODE", source: syscall_error() };
+        let system =
+            MapsError::System { name: "LOCAL_NODE", doing: "mapped", source: std::io::ErrorKind::NotFound.into() };
+        for (error, cause) in
+            [(open, "os error 7"), (written("LOCAL_NODE")(syscall_error()), "os error 7"), (system, "not found")]
+        {
+            let printed = format!("{:#}", anyhow::Error::new(error));
+            assert_eq!(printed.matches(cause).count(), 1, "{printed}");
+            assert_eq!(printed.matches("bpf_map_update_elem").count(), usize::from(cause == "os error 7"), "{printed}");
+        }
+    }
+}

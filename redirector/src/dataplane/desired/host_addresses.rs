@@ -1,0 +1,104 @@
+//! Checks the VIPs of a configuration against the addresses of this host.
+
+use std::net::{IpAddr, UdpSocket};
+
+use redirector_base::netlink::Interface;
+
+use super::CompileError;
+use crate::config::{Config, DefaultAction, Echo};
+
+/// Checks that the addresses in a configuration fit this host.
+///
+/// # Errors
+/// [`CompileError::NotHere`], [`CompileError::OwnAddress`], [`CompileError::NotAccepted`].
+pub(crate) fn check(config: &Config, interfaces: &[Interface]) -> Result<(), CompileError> {
+    check_member(config, interfaces)?;
+    check_own(config, interfaces)?;
+    // A socket can bind to an address only if the kernel accepts packets to it.
+    check_accepted(config, |address| UdpSocket::bind((address, 0)).is_ok())
+}
+
+/// Returns whether packets from the network to the interface's addresses must reach this host. On a loopback or dummy
+/// interface, an address only makes the kernel accept a VIP's packets.
+pub(crate) fn is_reachable(interface: &Interface) -> bool {
+    interface.name != "lo" && interface.kind.as_deref() != Some("dummy")
+}
+
+/// Rejects another host's address for this node's own member: its agent could not listen there.
+///
+/// # Errors
+/// [`CompileError::NotHere`].
+pub(crate) fn check_member(config: &Config, interfaces: &[Interface]) -> Result<(), CompileError> {
+    let Some(own) = config.members.iter().find(|member| member.id == config.node.id) else { return Ok(()) };
+    let mut addresses = interfaces.iter().flat_map(|interface| &interface.addresses);
+    match addresses.any(|(address, _)| *address == own.address) {
+        true => Ok(()),
+        false => Err(CompileError::NotHere { node: own.id, address: own.address }),
+    }
+}
+
+/// Rejects VIPs that are addresses of this host, since XDP would then take all packets to them: heartbeats, those of
+/// the agent, and SSH.
+fn check_own(config: &Config, interfaces: &[Interface]) -> Result<(), CompileError> {
+    for interface in interfaces.iter().filter(|interface| is_reachable(interface)) {
+        for &(address, _) in &interface.addresses {
+            if let Some(vip) = config.vips.iter().find(|vip| vip.address.contains(address)) {
+                return Err(CompileError::OwnAddress { vip: vip.address, address, interface: interface.name.clone() });
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Rejects VIPs whose packets pass to the kernel although it does not accept them. It would send them back to the
+/// router, in circles until their TTL expires.
+fn check_accepted(config: &Config, accepts: impl Fn(IpAddr) -> bool) -> Result<(), CompileError> {
+    let passes =
+        config.vips.iter().filter(|vip| vip.default_action == DefaultAction::Pass || vip.icmp_echo == Echo::Pass);
+    match passes.map(|vip| vip.address).find(|vip| !accepts(vip.address())) {
+        Some(vip) => Err(CompileError::NotAccepted(vip)),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config;
+
+    fn config(vips: &str) -> Config {
+        let text = format!("[node]\nid = 1\nname = \"n1\"\n[[interface]]\nname = \"eth0\"\n{vips}");
+        config::parse("redirector.toml", &text).unwrap()
+    }
+
+    fn interface(name: &str, address: &str) -> Interface {
+        Interface { name: name.to_owned(), addresses: vec![(address.parse().unwrap(), 24)], ..Interface::default() }
+    }
+
+    #[test]
+    fn vip_that_covers_an_address_of_the_host_is_rejected() {
+        let config = config("[[vip]]\naddress = \"192.0.2.0/24\"\n");
+        check_own(&config, &[interface("eth0", "198.51.100.1"), interface("lo", "192.0.2.7")]).unwrap();
+        let rejected = check_own(&config, &[interface("eth1", "192.0.2.7")]).unwrap_err().to_string();
+        assert!(rejected.contains("192.0.2.0/24") && rejected.contains("192.0.2.7 on eth1"), "{rejected}");
+    }
+
+    #[test]
+    fn member_has_an_address_of_its_own_host() {
+        let member = |id, last| format!("[[member]]\nid = {id}\naddress = \"192.0.2.{last}\"\ninterface = \"eth0\"\n");
+        let files = "ca = \"a\"\ncertificate = \"b\"\nprivate_key = \"c\"\nkey = \"000102030405060708090a0b0c0d0e0f\"";
+        let swapped = config(&format!("[cluster]\n{files}\n{}{}", member(1, 2), member(2, 1)));
+        let rejected = check_member(&swapped, &[interface("eth0", "192.0.2.1")]).unwrap_err().to_string();
+        assert!(rejected.contains("192.0.2.2") && rejected.contains("node 1"), "{rejected}");
+        check_member(&swapped, &[interface("eth0", "192.0.2.1"), interface("eth1", "192.0.2.2")]).unwrap();
+    }
+
+    #[test]
+    fn kernel_must_accept_passed_vips() {
+        let passed = config("[[vip]]\naddress = \"192.0.2.1\"\nicmp_echo = \"pass\"\n");
+        check_accepted(&passed, |address| address == IpAddr::from([192, 0, 2, 1])).unwrap();
+        let rejected = check_accepted(&passed, |_| false).unwrap_err().to_string();
+        assert!(rejected.contains("ip address add 192.0.2.1 dev lo"), "{rejected}");
+        check_accepted(&config("[[vip]]\naddress = \"192.0.2.1\"\n"), |_| false).unwrap();
+    }
+}

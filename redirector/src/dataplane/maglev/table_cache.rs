@@ -1,0 +1,57 @@
+//! Keeps the last tables. Each phase of a migration needs the same ones again, and so does the audit.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use super::table::{Member, build};
+
+/// Greatest number of entries in all tables together: enough for all backends that the maps can hold. They take 16 MiB.
+const ENTRIES_MAX: usize = 1 << 23;
+
+/// Tables by their members and size.
+#[derive(Debug, Default)]
+pub struct TableCache(Mutex<Tables>);
+
+#[derive(Debug, Default)]
+struct Tables {
+    tables: HashMap<(Vec<Member>, usize), Arc<[u16]>>,
+    entries: usize,
+}
+
+impl TableCache {
+    /// Returns the table that [`build`] returns.
+    pub fn get(&self, mut members: Vec<Member>, size: usize) -> Arc<[u16]> {
+        // Neither members without weight nor the order of the others change the table.
+        members.retain(|member| member.weight > 0);
+        members.sort_unstable_by_key(|member| (member.hash, member.id));
+        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let key = (members, size);
+        if let Some(table) = cache.tables.get(&key) {
+            return table.clone();
+        }
+        let table: Arc<[u16]> = build(&key.0, size).into();
+        if cache.entries + size > ENTRIES_MAX {
+            *cache = Tables::default();
+        }
+        cache.entries += size;
+        cache.tables.insert(key, table.clone());
+        table
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tables_are_built_once_while_there_is_room() {
+        let cache = TableCache::default();
+        let members = |id| vec![Member { hash: 7, weight: 1, id }, Member { hash: 8, weight: 2, id: id + 1 }];
+        let first = cache.get(members(1), 1024);
+        assert_eq!(*first, build(&members(1), 1024)[..]);
+        assert!(Arc::ptr_eq(&first, &cache.get(members(1), 1024)));
+        assert_eq!(*cache.get(members(3), 1024), build(&members(3), 1024)[..]);
+        (0..17).for_each(|id| drop(cache.get(members(id), 1 << 19)));
+        assert!(!Arc::ptr_eq(&first, &cache.get(members(1), 1024)));
+    }
+}

@@ -1,0 +1,7 @@
+//! Loads the XDP programs, and attaches them to interfaces.
+
+pub mod attach;
+pub(crate) mod error;
+pub mod load;
+pub(crate) mod log;
+pub(crate) mod offloads;

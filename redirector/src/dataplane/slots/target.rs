@@ -1,0 +1,134 @@
+//! The target ranking of nodes for each slot, and promotion after a failure.
+//!
+//! Weighted rendezvous hashing with bounded loads. Every node has a cost for every slot, and a slot ranks the nodes by
+//! cost. By chance alone, the shares of 16 nodes at 16,384 slots would be off by about 3 % (one standard deviation),
+//! and the shares of a failed node's slots by about 12 %. So a node takes slots only up to its exact share. A slot
+//! whose cheapest node is full takes the next one. Second ranks work the same way within the slots of each primary.
+//!
+//! Properties, with `W` the sum of the weights (tests check them):
+//! - The ranks of a slot are distinct. There are as many as nodes, up to four.
+//! - A node of weight `w` is primary of `slots × w / W` slots, rounded up or down.
+//! - Of a node's slots, another node of weight `v` is secondary in `share × v / (W - w)`, rounded up or down. So after
+//!   a failure no survivor gets more than its even share, rounded up.
+//! - Third and fourth ranks follow the cost alone. They are even on average.
+//! - The result depends neither on the order of the members nor on the platform's floating point.
+//!
+//! After one of 16 equal nodes left, a recomputation moves about 1 % of the primaries and 4 % of the secondaries
+//! without need (measured in the tests).
+
+#[cfg(test)]
+mod tests;
+
+use super::cost::cost;
+
+/// The nodes of a slot: primary, secondary and two more. 0 means none.
+pub type Ranks = [u8; 4];
+
+/// This version does not know the algorithm number. It must not guess, since all nodes must compute the same.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("ownership algorithm {0} is unknown to this version, which knows only 1: upgrade this node")]
+pub struct UnknownAlgorithm(
+    /// The unknown number.
+    pub u32,
+);
+
+/// Ranks the nodes for each slot. `members` are (node id, weight). A node with weight 0 owns nothing.
+pub fn target(members: &[(u8, u32)], slots: usize, algorithm: u32) -> Result<Vec<Ranks>, UnknownAlgorithm> {
+    if algorithm != 1 {
+        return Err(UnknownAlgorithm(algorithm));
+    }
+    let slots: Vec<u64> = (0..slots as u64).collect();
+    let ranked = rank(members, &slots, Ranks::default().len()).into_iter();
+    Ok(ranked.map(|nodes| std::array::from_fn(|rank| nodes.get(rank).copied().unwrap_or(0))).collect())
+}
+
+/// Ranks up to `ranks` nodes for each key. The order of the keys matters: the first ones find more free shares.
+pub(crate) fn rank(members: &[(u8, u32)], keys: &[u64], ranks: usize) -> Vec<Vec<u8>> {
+    let nodes = nodes_with_weight(members);
+    if nodes.is_empty() {
+        return vec![Vec::new(); keys.len()];
+    }
+    let (mut first, mut second) = free_places(keys.len(), &nodes);
+    let mut costs = vec![0.0; nodes.len()];
+    let ranked = keys.iter().map(|&key| {
+        for (of_node, &node) in costs.iter_mut().zip(&nodes) {
+            *of_node = cost(key, node);
+        }
+        let mut primary = 0;
+        let mut of_key = Vec::with_capacity(ranks.min(nodes.len()));
+        for rank in 0..ranks.min(nodes.len()) {
+            let node = match rank {
+                0 => take_cheapest(&costs, &mut first),
+                1 => take_cheapest(&costs, &mut second[primary]),
+                _ => cheapest(&costs, |_| true),
+            };
+            if rank == 0 {
+                primary = node;
+            }
+            of_key.push(nodes[node].0);
+            costs[node] = f64::INFINITY;
+        }
+        of_key
+    });
+    ranked.collect()
+}
+
+/// Takes a node that is down out of a slot's ranks. The nodes behind it move up.
+pub fn promote(ranks: Ranks, failed: u8) -> Ranks {
+    let mut promoted = [0; 4];
+    let survivors = ranks.into_iter().filter(|&id| id != failed && id != 0);
+    promoted.iter_mut().zip(survivors).for_each(|(rank, id)| *rank = id);
+    promoted
+}
+
+/// Returns the nodes with weight, sorted by id.
+fn nodes_with_weight(members: &[(u8, u32)]) -> Vec<(u8, u32)> {
+    let mut nodes: Vec<(u8, u32)> = members.iter().copied().filter(|&(id, weight)| id > 0 && weight > 0).collect();
+    nodes.sort();
+    nodes.dedup_by_key(|node| node.0);
+    nodes
+}
+
+/// Returns how many keys each node may be the first of, and for each first node, how many of its keys each other node
+/// may be the second of.
+fn free_places(keys: usize, nodes: &[(u8, u32)]) -> (Vec<usize>, Vec<Vec<usize>>) {
+    let first = shares(keys, nodes, None);
+    let second = (0..nodes.len()).map(|node| shares(first[node], nodes, Some(node))).collect();
+    (first, second)
+}
+
+/// Divides `places` by weight, without the node `except`. Each share is rounded down. Nodes with the greatest
+/// remainders get one more, the lower index first.
+fn shares(places: usize, nodes: &[(u8, u32)], except: Option<usize>) -> Vec<usize> {
+    let weight = |node: usize| if Some(node) == except { 0 } else { u64::from(nodes[node].1) };
+    let total: u64 = (0..nodes.len()).map(weight).sum();
+    if total == 0 {
+        return vec![0; nodes.len()];
+    }
+    // The product fits into 64 bits, since there are fewer than 2^32 places.
+    let due: Vec<u64> = (0..nodes.len()).map(|node| places as u64 * weight(node)).collect();
+    let mut shares: Vec<usize> = due.iter().map(|due| (due / total) as usize).collect();
+    let mut by_remainder: Vec<(u64, usize)> =
+        due.iter().zip(0..).map(|(due, node)| (total - due % total, node)).collect();
+    by_remainder.sort_unstable();
+    let left = places - shares.iter().sum::<usize>();
+    by_remainder.into_iter().take(left).for_each(|(_, node)| shares[node] += 1);
+    shares
+}
+
+/// Returns the cheapest node with a free place, and takes that place.
+fn take_cheapest(costs: &[f64], room: &mut [usize]) -> usize {
+    let node = cheapest(costs, |node| room[node] > 0);
+    room[node] -= 1;
+    node
+}
+
+fn cheapest(costs: &[f64], allowed: impl Fn(usize) -> bool) -> usize {
+    let mut best = (f64::INFINITY, 0);
+    for (node, &of_node) in costs.iter().enumerate() {
+        if of_node < best.0 && allowed(node) {
+            best = (of_node, node);
+        }
+    }
+    best.1
+}

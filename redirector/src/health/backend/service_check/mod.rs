@@ -1,0 +1,32 @@
+//! Service checks: ask each backend for the services that it must serve, through the very paths that clients' packets
+//! take. They need no configuration.
+//!
+//! ```text
+//! thread ─ SYN to VIP and port ─ path, with its tunnel ─► backend ─ SYN-ACK or RST ─► packet socket of the thread
+//!    └──── RST ends the half-open connection ──────────────►┘
+//! ```
+//!
+//! | answer to the SYN | meaning |
+//! |---|---|
+//! | SYN-ACK | the service is alive; the server never sees the connection |
+//! | RST | its port is closed |
+//! | none | the host is dead, or the VIP is missing on its `lo` |
+//!
+//! A UDP service cannot be asked in general. So it gets an empty datagram, and an ICMP error tells that its port is
+//! closed. A SYN beside it tells whether host and VIP are there: then even a RST is a good sign. If a firewall drops such
+//! SYNs, the host is asked by ARP or neighbour discovery, unless it is behind a router.
+//!
+//! Each service has its own result. Pools with the same host share the checks of that host.
+//!
+//! The answers come to this node's own address. XDP passes them to the kernel, where a packet socket sees them before
+//! firewalls and reverse path filters do. So the data plane has no part in this, and needs no maps for it.
+
+mod host_check;
+mod packet;
+mod results;
+#[cfg(test)]
+mod tests;
+mod thread;
+
+pub(crate) use results::ServiceResults;
+pub(crate) use thread::ServiceChecker;

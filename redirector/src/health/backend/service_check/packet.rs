@@ -1,0 +1,154 @@
+//! The packets of service checks: requests as frames, and answers as the kernel passes them on.
+
+use std::net::IpAddr;
+
+use redirector_base::net::packet::{IpPacket, port, word};
+use redirector_base::net::reserved_port::BLOCK;
+use redirector_ebpf::packet::{protocol, tcp};
+
+use crate::dataplane::desired::checks::CheckedService;
+use crate::health::path_frame::{FrameAddresses, Payload, write_payload};
+
+/// By what answers are recognised: the ports that requests come from, and a random number. Together with a host's id, it
+/// gives the sequence numbers and IP identifications of the host's requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Secret {
+    pub(super) first_port: u16,
+    pub(super) number: u32,
+}
+
+impl Secret {
+    /// Returns the port that a host's requests come from. A host that several paths reach gets them from different ports, since
+    /// it takes two SYNs from one port for the same connection.
+    pub(super) fn port(self, host: u16) -> u16 {
+        self.first_port + host % BLOCK
+    }
+
+    fn sequence(self, host: u16) -> u32 {
+        self.number ^ u32::from(host)
+    }
+
+    fn host_of_sequence(self, sequence: u32) -> Option<u16> {
+        u16::try_from(sequence ^ self.number).ok()
+    }
+
+    fn identification(self, host: u16) -> u16 {
+        (self.number >> 16) as u16 ^ host
+    }
+}
+
+/// A packet to a service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Request {
+    /// Asks for a connection. All SYNs of a host have the same sequence number: if a RST was lost, the server takes the
+    /// next SYN for a repeated one, and answers it again.
+    Syn,
+    /// Ends the half-open connection.
+    Rst,
+    /// An empty datagram.
+    Datagram,
+}
+
+/// The time to live of requests. It is enough for a container on the backend, but not for the way back to a node: a
+/// backend that forwards packets to a VIP that it does not have would else get another backend's answer.
+const TTL: u8 = 2;
+
+/// Writes the frame of a request to a host into `frame`, and replaces its contents.
+pub(super) fn write(
+    frame: &mut Vec<u8>,
+    request: Request,
+    secret: Secret,
+    host: u16,
+    service: &CheckedService,
+    addresses: &FrameAddresses,
+) {
+    /// The maximum segment size of an ordinary client.
+    const MSS: [u8; 4] = [2, 4, 0x05, 0xb4];
+    let mut bytes = Vec::with_capacity(24);
+    bytes.extend(secret.port(host).to_be_bytes());
+    bytes.extend(service.port.to_be_bytes());
+    let sequence = secret.sequence(host);
+    let mut tcp = |sequence: u32, words: u8, flags: u8| {
+        bytes.extend(sequence.to_be_bytes());
+        bytes.extend([0, 0, 0, 0, words << 4, flags, 0xfa, 0xf0, 0, 0, 0, 0]);
+    };
+    match request {
+        Request::Syn => {
+            tcp(sequence, 6, tcp::SYN);
+            bytes.extend(MSS);
+        }
+        Request::Rst => tcp(sequence.wrapping_add(1), 5, tcp::RST),
+        Request::Datagram => bytes.extend([0, 8, 0, 0]),
+    }
+    let (protocol, checksum_at) = if request == Request::Datagram { (protocol::UDP, 6) } else { (protocol::TCP, 16) };
+    let identification = secret.identification(host);
+    write_payload(
+        frame,
+        addresses,
+        &Payload { protocol, traffic_class: 0, ttl: TTL, identification, bytes: &bytes, checksum_at },
+    );
+}
+
+/// An answer to a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Answer {
+    pub(super) host: u16,
+    pub(super) vip: IpAddr,
+    pub(super) port: u16,
+    pub(super) kind: AnswerKind,
+}
+
+/// What an answer says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AnswerKind {
+    /// The port accepts the connection.
+    Accepted,
+    /// The port is closed, or a firewall rejects the connection.
+    Refused,
+    /// The UDP port is closed.
+    DatagramRefused,
+}
+
+const ICMPV6: u8 = protocol::ICMPV6;
+
+/// Reads a packet from its IP header on. `None` if it is no answer.
+pub(super) fn read(packet: &[u8], secret: Secret) -> Option<Answer> {
+    let packet = IpPacket::read(packet)?;
+    match packet.protocol {
+        protocol::TCP => {
+            let [source, target] = [port(packet.bytes, 0)?, port(packet.bytes, 2)?];
+            let (acknowledged, flags) = (word(packet.bytes, 8)?, *packet.bytes.get(13)?);
+            let kind = match flags & (tcp::SYN | tcp::ACK | tcp::RST) {
+                flags if flags == tcp::SYN | tcp::ACK => AnswerKind::Accepted,
+                flags if flags == tcp::RST | tcp::ACK => AnswerKind::Refused,
+                _ => return None,
+            };
+            let host = secret.host_of_sequence(acknowledged.wrapping_sub(1))?;
+            (target == secret.port(host)).then_some(Answer { host, vip: packet.source, port: source, kind })
+        }
+        protocol::ICMP | ICMPV6 => unreachable(&packet, secret),
+        _ => None,
+    }
+}
+
+/// Reads an ICMP error of the VIP's host, or of a firewall there. Errors of routers are ignored: then the host is silent.
+fn unreachable(error: &IpPacket<'_>, secret: Secret) -> Option<Answer> {
+    /// Protocol and port unreachable, and prohibited by a firewall.
+    const CODES: [u8; 5] = [2, 3, 9, 10, 13];
+    /// Prohibited by a firewall, and port unreachable.
+    const CODES_V6: [u8; 2] = [1, 4];
+    let [kind, code] = *error.bytes.first_chunk()?;
+    let is_refusal = match error.protocol {
+        ICMPV6 => kind == 1 && CODES_V6.contains(&code),
+        _ => kind == 3 && CODES.contains(&code),
+    };
+    let quoted = IpPacket::read(error.bytes.get(8..)?).filter(|_| is_refusal)?;
+    let host = quoted.identification ^ secret.identification(0);
+    let kind = match quoted.protocol {
+        protocol::UDP => AnswerKind::DatagramRefused,
+        protocol::TCP if word(quoted.bytes, 4)? == secret.sequence(host) => AnswerKind::Refused,
+        _ => return None,
+    };
+    let [source, target] = [port(quoted.bytes, 0)?, port(quoted.bytes, 2)?];
+    (source == secret.port(host)).then_some(Answer { host, vip: quoted.target, port: target, kind })
+}

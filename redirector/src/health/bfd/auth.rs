@@ -1,0 +1,128 @@
+//! Authentication of packets (RFC 5880, sections 4.2 to 4.4 and 6.7): a plain-text password, or a keyed SHA-1 of the
+//! packet. The protocol has nothing stronger. This keeps out unknown senders, but it is no strong protection.
+
+use std::time::Duration;
+
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA1_OUTPUT_LEN, digest};
+use serde::Serialize;
+
+use super::packet::LENGTH;
+use crate::config::{BfdAuthKind, BfdKey, KEY_MAX};
+
+/// Length of a SHA-1 authentication section in bytes.
+const SHA1_LENGTH: usize = 8 + SHA1_OUTPUT_LEN;
+
+impl BfdAuthKind {
+    fn number(self) -> u8 {
+        match self {
+            Self::Simple => 1,
+            Self::Sha1 => 4,
+            Self::MeticulousSha1 => 5,
+        }
+    }
+}
+
+/// Last sequence number of the peer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Numbers {
+    last: Option<u32>,
+    /// When the number is forgotten.
+    until: Duration,
+}
+
+impl Numbers {
+    /// Call this after the session has accepted a packet. `detection` is the session's detection time.
+    pub fn heard(&mut self, now: Duration, detection: Duration) {
+        self.until = now.saturating_add(detection.saturating_mul(2));
+    }
+
+    /// Forgets the last number after twice the detection time without a packet, and not earlier (section 6.8.1,
+    /// `bfd.AuthSeqKnown`). Otherwise an attacker could replay an old packet to a session that has just expired.
+    pub fn pass(&mut self, now: Duration) {
+        if now >= self.until {
+            self.last = None;
+        }
+    }
+}
+
+impl BfdKey {
+    /// Appends the authentication section to a packet whose authentication bit is set.
+    pub fn append(&self, bytes: &mut Vec<u8>, number: u32) {
+        bytes.extend([self.kind.number(), 0, self.id]);
+        match self.kind {
+            BfdAuthKind::Simple => bytes.extend(&self.secret),
+            BfdAuthKind::Sha1 | BfdAuthKind::MeticulousSha1 => {
+                bytes.push(0);
+                bytes.extend(number.to_be_bytes());
+                bytes.extend(self.padded());
+            }
+        }
+        let length = bytes.len();
+        bytes[3] = length as u8;
+        bytes[LENGTH + 1] = (length - LENGTH) as u8;
+        if self.kind != BfdAuthKind::Simple {
+            let sum = digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes);
+            bytes[length - SHA1_OUTPUT_LEN..].copy_from_slice(sum.as_ref());
+        }
+    }
+
+    /// Returns whether a packet is authentic and not replayed. `bytes` is the packet without trailing data.
+    /// `multiplier` is the peer's last detection multiplier; it limits how many sequence numbers may be missing.
+    pub fn admits(&self, bytes: &[u8], multiplier: u8, numbers: &mut Numbers) -> bool {
+        let Some(section) = bytes.get(LENGTH..) else { return false };
+        let [kind, length, id, ..] = *section else { return false };
+        if kind != self.kind.number() || usize::from(length) != section.len() || id != self.id {
+            return false;
+        }
+        if self.kind == BfdAuthKind::Simple {
+            return equal_constant_time(&section[3..], &self.secret);
+        }
+        if section.len() != SHA1_LENGTH {
+            return false;
+        }
+        let number = u32::from_be_bytes([section[4], section[5], section[6], section[7]]);
+        if numbers.last.is_some_and(|last| !self.follows(last, number, multiplier)) {
+            return false;
+        }
+        let (head, sum) = bytes.split_at(bytes.len() - SHA1_OUTPUT_LEN);
+        let expected = digest(&SHA1_FOR_LEGACY_USE_ONLY, &[head, &self.padded()].concat());
+        let is_valid = equal_constant_time(expected.as_ref(), sum);
+        if is_valid {
+            numbers.last = Some(number);
+        }
+        is_valid
+    }
+
+    /// Returns whether a sequence number is in the allowed window (section 6.7.4): from the last number, or the one
+    /// after it, to three multipliers later. Numbers wrap around.
+    fn follows(&self, last: u32, number: u32, multiplier: u8) -> bool {
+        let ahead = number.wrapping_sub(last);
+        let least = u32::from(self.kind == BfdAuthKind::MeticulousSha1);
+        (least..=3 * u32::from(multiplier.max(1))).contains(&ahead)
+    }
+
+    fn padded(&self) -> [u8; KEY_MAX] {
+        let mut key = [0; KEY_MAX];
+        key.iter_mut().zip(&self.secret).for_each(|(place, byte)| *place = *byte);
+        key
+    }
+}
+
+/// Compares two byte strings in constant time.
+fn equal_constant_time(a: &[u8], b: &[u8]) -> bool {
+    a.len() == b.len() && a.iter().zip(b).fold(0, |all, (a, b)| all | (a ^ b)) == 0
+}
+
+impl std::fmt::Debug for BfdKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "BfdKey({:?} {})", self.kind, self.id)
+    }
+}
+
+/// Serializes a fingerprint instead of the secret.
+impl Serialize for BfdKey {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let sum = siphasher::sip::SipHasher24::new().hash(&self.secret);
+        serializer.collect_str(&format!("{:?} {} fingerprint {:08x}", self.kind, self.id, sum >> 32))
+    }
+}

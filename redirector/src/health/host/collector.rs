@@ -1,0 +1,150 @@
+//! Collects the metrics of this host. The agent's main task calls it regularly, so it never blocks.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{fs, io};
+
+use redirector_base::breaker::Breakers;
+use redirector_base::netlink::Received;
+use redirector_base::proc::{available, pressure};
+
+use super::metric::MetricValue;
+use super::neighbours::Unresolved;
+use super::receive_drops::ReceiveDrops;
+use super::storage::Storage;
+use crate::config::model::thresholds::{Metric, Thresholds};
+use crate::health::shedding::cpu_times;
+
+/// What the agent already knows about its host.
+#[derive(Clone, Debug, Default)]
+pub struct Host {
+    /// Number of configured interfaces.
+    pub interfaces: usize,
+    /// How many of them have a carrier, and how many have XDP attached in the configured mode; `None` if not yet known.
+    pub links: Option<(usize, usize)>,
+    /// Next hops without a MAC address.
+    pub next_hops: Unresolved,
+    /// Received packets by interface index; `None` if they were not counted since the last call.
+    pub received: Option<BTreeMap<u32, Received>>,
+    /// Packets that XDP dropped on purpose.
+    pub denied: u64,
+    /// Peers that reply on their primary link, and all peers that reply. Only peers with several links count.
+    pub heard_first: (usize, usize),
+    /// The longest delay of the agent's main task since the last call.
+    pub delay: Duration,
+}
+
+/// Collects the metrics of this host.
+#[derive(Debug)]
+pub struct HostCollector {
+    storage: Storage,
+    cpus: Vec<[u64; 8]>,
+    arrivals: ReceiveDrops,
+    clocks: Option<(Duration, Duration)>,
+}
+
+struct Collected<'a> {
+    thresholds: &'a Thresholds,
+    readings: Vec<MetricValue>,
+}
+
+impl Collected<'_> {
+    fn add(&mut self, figure: Metric, value: f64) {
+        self.add_with_details(figure, value, String::new());
+    }
+
+    fn add_with_details(&mut self, figure: Metric, value: f64, words: String) {
+        self.readings.push(MetricValue { figure: self.thresholds.of(figure), value, words });
+    }
+}
+
+fn read(path: impl AsRef<Path>) -> Option<String> {
+    fs::read_to_string(path).ok()
+}
+
+impl HostCollector {
+    /// Starts to check the data directory. Its circuit breaker is added to `breakers`.
+    ///
+    /// # Errors
+    /// The thread cannot be started.
+    pub fn start(data: &Path, breakers: &Breakers) -> io::Result<Self> {
+        let storage = Storage::start(data, breakers)?;
+        Ok(Self { storage, cpus: Vec::new(), arrivals: ReceiveDrops::default(), clocks: None })
+    }
+
+    /// Collects all metrics. `now` is monotonic.
+    pub fn read(&mut self, host: &Host, thresholds: &Thresholds, now: Duration) -> Vec<MetricValue> {
+        let mut collected = Collected { thresholds, readings: Vec::new() };
+        self.cpu(host, now, &mut collected);
+        memory(&mut collected);
+        self.network(host, &mut collected);
+        self.storage(&mut collected);
+        collected.readings
+    }
+
+    /// Why the data directory fails; `None` if it works.
+    pub fn storage_failure(&self) -> Option<String> {
+        self.storage.found().failure
+    }
+
+    fn cpu(&mut self, host: &Host, now: Duration, collected: &mut Collected<'_>) {
+        let cpus = cpu_times(&read("/proc/stat").unwrap_or_default());
+        if cpus.len() == self.cpus.len() {
+            let share = |kind: usize, (before, after): (&[u64; 8], &[u64; 8])| {
+                let all: u64 = after.iter().zip(before).map(|(a, b)| a.saturating_sub(*b)).sum();
+                if all == 0 { 0.0 } else { after[kind].saturating_sub(before[kind]) as f64 * 100.0 / all as f64 }
+            };
+            let shares = |kind| self.cpus.iter().zip(&cpus).map(move |both| share(kind, both));
+            collected.add(Metric::STEAL, shares(7).sum::<f64>() / cpus.len().max(1) as f64);
+            collected.add(Metric::SOFTIRQ, shares(6).fold(0.0, f64::max));
+            let idle = shares(3).sum::<f64>() + shares(4).sum::<f64>();
+            collected.add(Metric::BUSY, 100.0 - idle / cpus.len().max(1) as f64);
+        }
+        self.cpus = cpus;
+        collected.add(Metric::LOOP_DELAY, host.delay.as_secs_f64() * 1000.0);
+        let real = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        if let Some((was_now, was_real)) = self.clocks.replace((now, real)) {
+            let step = (real.as_secs_f64() - was_real.as_secs_f64()) - (now.as_secs_f64() - was_now.as_secs_f64());
+            collected.add(Metric::CLOCK_STEP, step.abs() * 1000.0);
+        }
+    }
+
+    fn network(&mut self, host: &Host, collected: &mut Collected<'_>) {
+        let share = |count: usize, of: usize| count as f64 * 100.0 / of.max(1) as f64;
+        if let Some((carried, attached)) = host.links {
+            collected.add(Metric::CARRIER, share(carried, host.interfaces));
+            collected.add(Metric::ATTACHED, share(attached, host.interfaces));
+        }
+        if let Some(received) = &host.received {
+            self.arrivals.observe(received.clone(), host.denied);
+        }
+        if let Some(lost) = self.arrivals.lost() {
+            collected.add(Metric::RECEIVE_DROPS, lost);
+        }
+        // With a single peer, the fault may be on either side.
+        let (first, heard) = host.heard_first;
+        if heard > 1 {
+            collected.add(Metric::FIRST_LINK, share(first, heard));
+        }
+        let hops = &host.next_hops;
+        if hops.of > 0 {
+            collected.add_with_details(Metric::NEXT_HOPS, share(hops.own, hops.of), hops.words.clone());
+        }
+    }
+
+    fn storage(&self, collected: &mut Collected<'_>) {
+        let found = self.storage.found();
+        collected.add(Metric::FSYNC, found.fsync.map_or(f64::INFINITY, |time| time.as_secs_f64() * 1000.0));
+        collected.add(Metric::SPACE, found.free);
+    }
+}
+
+fn memory(collected: &mut Collected<'_>) {
+    if let Some(available) = read("/proc/meminfo").as_deref().and_then(available) {
+        collected.add(Metric::AVAILABLE, available);
+    }
+    if let Some(waiting) = read("/proc/pressure/memory").and_then(|text| pressure(&text, "full")) {
+        collected.add(Metric::PRESSURE, waiting);
+    }
+}

@@ -1,0 +1,207 @@
+//! Metrics of this host, their severity, and the health score.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+pub use crate::config::model::thresholds::Area;
+use crate::config::model::thresholds::Metric;
+
+/// Points of each area.
+const POINTS: f64 = 25.0;
+
+/// How bad the value of a metric is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// Up to the first threshold.
+    Good,
+    /// Between the two thresholds.
+    Poor,
+    /// At or beyond the second threshold.
+    Bad,
+}
+
+/// The measured value of a metric.
+#[derive(Clone, Debug, PartialEq)]
+pub struct MetricValue {
+    /// The metric, with the thresholds in force.
+    pub figure: Metric,
+    /// The value, in the unit that ends the metric's name.
+    pub value: f64,
+    /// Details, if the value alone does not explain the problem; else empty.
+    pub words: String,
+}
+
+impl MetricValue {
+    /// Returns 1 for a good value, 0 for a bad one, and a linear value in between.
+    pub fn grade(&self) -> f64 {
+        let grade = (self.figure.bad - self.value) / (self.figure.bad - self.figure.good);
+        if grade.is_nan() { 0.0 } else { grade.clamp(0.0, 1.0) }
+    }
+
+    fn verdict(&self) -> Severity {
+        match self.grade() {
+            1.0 => Severity::Good,
+            0.0 => Severity::Bad,
+            _ => Severity::Poor,
+        }
+    }
+}
+
+/// The status of a metric, for display.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct MetricStatus {
+    pub area: Area,
+    pub name: String,
+    /// The value, in the unit that ends the name. `None` if it is infinite, as for a write that fails.
+    pub value: Option<f64>,
+    /// The first threshold: values beyond it are not good.
+    pub good: f64,
+    /// The second threshold: values from here on are bad.
+    pub bad: f64,
+    pub severity: Severity,
+    pub state_age_ms: u64,
+    /// Details, if the value alone does not explain the problem.
+    #[serde(default)]
+    pub details: Option<String>,
+}
+
+/// The status of an area, for display.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AreaStatus {
+    /// The area.
+    pub area: Area,
+    /// Its points, 0 to 25: those of its worst metric.
+    pub points: u8,
+}
+
+/// The latest value of each metric.
+#[derive(Clone, Debug, Default)]
+pub struct Metrics {
+    readings: BTreeMap<(Area, &'static str), (MetricValue, Severity, Duration)>,
+}
+
+impl Metrics {
+    /// Replaces all values. Returns the metrics whose severity changed, with value and severity. Metrics without a new
+    /// value are removed.
+    pub fn observe(&mut self, readings: Vec<MetricValue>, now: Duration) -> Vec<(&'static str, f64, Severity)> {
+        let mut changed = Vec::new();
+        let mut before = std::mem::take(&mut self.readings);
+        for reading in readings {
+            let (figure, verdict) = (reading.figure, reading.verdict());
+            let key = (figure.area, figure.name);
+            let since = match before.remove(&key) {
+                Some((_, was, since)) if was == verdict => since,
+                None if verdict == Severity::Good => now,
+                _ => {
+                    changed.push((figure.name, reading.value, verdict));
+                    now
+                }
+            };
+            self.readings.insert(key, (reading, verdict, since));
+        }
+        changed
+    }
+
+    /// The details of a metric; empty if there are none.
+    pub fn words(&self, name: &str) -> &str {
+        let reading = self.readings.values().find(|(reading, ..)| reading.figure.name == name);
+        reading.map_or("", |(reading, ..)| &reading.words)
+    }
+
+    /// An area's points, 0 to 25: those of its worst metric. Metrics without a value do not count.
+    pub fn points(&self, area: Area) -> u8 {
+        let grades = self.readings.iter().filter(|((of, _), _)| *of == area).map(|(_, (reading, ..))| reading.grade());
+        (POINTS * grades.fold(1.0, f64::min)).round() as u8
+    }
+
+    /// The health score, 0 to 100.
+    pub fn score(&self) -> u8 {
+        Area::ALL.iter().map(|area| self.points(*area)).sum()
+    }
+
+    /// Whether a vital metric is bad. The node must not serve then.
+    pub fn has_failed(&self) -> bool {
+        self.readings.values().any(|(reading, verdict, _)| reading.figure.is_vital && *verdict == Severity::Bad)
+    }
+
+    /// All metrics, ordered by area.
+    pub fn statuses(&self, now: Duration) -> Vec<MetricStatus> {
+        let status = |(reading, verdict, since): &(MetricValue, Severity, Duration)| MetricStatus {
+            area: reading.figure.area,
+            name: reading.figure.name.to_owned(),
+            // JSON has no infinity.
+            value: reading.value.is_finite().then(|| (reading.value * 10.0).round() / 10.0),
+            good: reading.figure.good,
+            bad: reading.figure.bad,
+            severity: *verdict,
+            state_age_ms: now.saturating_sub(*since).as_millis() as u64,
+            details: Some(&reading.words).filter(|words| !words.is_empty()).cloned(),
+        };
+        self.readings.values().map(status).collect()
+    }
+
+    /// All areas with their points.
+    pub fn areas(&self) -> Vec<AreaStatus> {
+        Area::ALL.iter().map(|area| AreaStatus { area: *area, points: self.points(*area) }).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reading(area: Area, name: &'static str, value: f64, good: f64, bad: f64) -> MetricValue {
+        let figure = Metric { is_vital: area == Area::Storage, ..Metric::new(area, name, good, bad) };
+        MetricValue { figure, value, words: String::new() }
+    }
+
+    #[test]
+    fn grade_for_rising_and_falling_metrics() {
+        for (value, good, bad, grade) in [
+            (5.0, 10.0, 20.0, 1.0),
+            (10.0, 10.0, 20.0, 1.0),
+            (15.0, 10.0, 20.0, 0.5),
+            (20.0, 10.0, 20.0, 0.0),
+            (99.0, 10.0, 20.0, 0.0),
+            (50.0, 10.0, 2.0, 1.0),
+            (6.0, 10.0, 2.0, 0.5),
+            (0.0, 10.0, 2.0, 0.0),
+            (f64::NAN, 10.0, 20.0, 0.0),
+            (f64::INFINITY, 10.0, 20.0, 0.0),
+        ] {
+            assert_eq!(reading(Area::Cpu, "x", value, good, bad).grade(), grade, "{value} of {good} to {bad}");
+        }
+    }
+
+    #[test]
+    fn worst_metric_of_an_area_counts() {
+        let mut figures = Metrics::default();
+        assert_eq!((figures.score(), figures.has_failed()), (100, false), "no values yet");
+        let second = Duration::from_secs(1);
+        let fine = vec![
+            reading(Area::Cpu, "steal", 0.0, 10.0, 60.0),
+            reading(Area::Cpu, "loop", 500.0, 200.0, 2000.0),
+            reading(Area::Storage, "fsync", 10.0, 100.0, 2000.0),
+        ];
+        assert_eq!(figures.observe(fine.clone(), second), [("loop", 500.0, Severity::Poor)]);
+        assert_eq!((figures.points(Area::Cpu), figures.score()), (21, 96));
+        let mut failed = fine.clone();
+        failed[2].value = 3000.0;
+        assert_eq!(figures.observe(failed.clone(), 2 * second), [("fsync", 3000.0, Severity::Bad)]);
+        assert_eq!(figures.observe(failed, 5 * second), [], "a change is reported once");
+        assert_eq!((figures.score(), figures.has_failed()), (71, true));
+        let statuses = figures.statuses(6 * second);
+        assert_eq!(statuses.iter().map(|one| one.state_age_ms).collect::<Vec<_>>(), [5000, 5000, 4000]);
+        let endless = vec![reading(Area::Storage, "fsync", f64::INFINITY, 100.0, 2000.0)];
+        let mut other = figures.clone();
+        other.observe(endless, 6 * second);
+        let json = serde_json::to_string(&other.statuses(6 * second)).unwrap();
+        assert_eq!(serde_json::from_str::<Vec<MetricStatus>>(&json).unwrap()[0].value, None, "{json}");
+        assert_eq!(figures.observe(fine, 7 * second), [("fsync", 10.0, Severity::Good)]);
+        assert!(!figures.has_failed());
+    }
+}

@@ -1,0 +1,152 @@
+//! Checks the data directory on its own thread, which may block forever on a stalled disk.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use redirector_base::breaker::{Breakers, Policy};
+
+const INTERVAL: Duration = Duration::from_millis(500);
+
+/// Policy of the circuit breaker for these checks. It stays open only for one interval, so that recovery is noticed as
+/// fast as failure.
+const POLICY: Policy =
+    Policy { failures: 3, window: Duration::from_secs(60), timeout: INTERVAL, call_timeout: Duration::from_secs(5) };
+
+#[derive(Clone, Debug, Default)]
+struct LastCheck {
+    /// Start of the current check, if one is running.
+    trying: Option<Instant>,
+    /// Duration of the last check; `None` if it failed.
+    duration: Option<Duration>,
+    failure: Option<String>,
+    /// Free space of the file system in per cent, without blocks reserved for root.
+    free: f64,
+}
+
+/// The health of the data directory.
+#[derive(Clone, Debug)]
+pub(crate) struct Storage {
+    seen: Arc<Mutex<LastCheck>>,
+}
+
+/// The result of the latest check.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct StorageStatus {
+    /// Duration of a durable write, or of the one in progress if that is longer; `None` if it failed.
+    pub(crate) fsync: Option<Duration>,
+    pub(crate) free: f64,
+    pub(super) failure: Option<String>,
+}
+
+impl Storage {
+    /// Starts the checks. The thread ends soon after the last clone is dropped, unless the disk blocks it.
+    pub(super) fn start(data: &Path, breakers: &Breakers) -> io::Result<Self> {
+        let seen =
+            Arc::new(Mutex::new(LastCheck { duration: Some(Duration::ZERO), free: 100.0, ..LastCheck::default() }));
+        let (weak, data) = (Arc::downgrade(&seen), data.to_owned());
+        let breaker = breakers.breaker("storage probe", POLICY);
+        std::thread::Builder::new().name("storage".into()).spawn(move || {
+            while let Some(seen) = weak.upgrade() {
+                if let Ok(permit) = breaker.acquire() {
+                    let begun = Instant::now();
+                    lock(&seen).trying = Some(begun);
+                    let tried = check(&data);
+                    permit.report_result(&tried);
+                    let mut seen = lock(&seen);
+                    seen.trying = None;
+                    match tried {
+                        Ok(free) => (seen.duration, seen.failure, seen.free) = (Some(begun.elapsed()), None, free),
+                        Err(error) => (seen.duration, seen.failure) = (None, Some(error.to_string())),
+                    }
+                }
+                drop(seen);
+                std::thread::sleep(INTERVAL);
+            }
+        })?;
+        Ok(Self { seen })
+    }
+
+    pub(super) fn found(&self) -> StorageStatus {
+        let LastCheck { trying, duration, failure, free } = lock(&self.seen).clone();
+        let waited = trying.map_or(Duration::ZERO, |since| since.elapsed());
+        StorageStatus { fsync: duration.map(|duration| duration.max(waited)), free, failure }
+    }
+}
+
+fn lock(seen: &Mutex<LastCheck>) -> std::sync::MutexGuard<'_, LastCheck> {
+    seen.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Writes a small file durably and returns the free space in per cent. It writes a new file before it replaces the old
+/// one: overwriting would succeed even on a full file system.
+fn check(data: &Path) -> io::Result<f64> {
+    let (last, next): (PathBuf, PathBuf) = (data.join("health-probe"), data.join("health-probe.next"));
+    let free = free(data)?;
+    let written = File::create(&next).and_then(|mut file| {
+        file.write_all(&[0x5a; 4096])?;
+        file.sync_all()?;
+        fs::rename(&next, &last)
+    });
+    if written.is_err() {
+        // Free the space for others. If that fails too, the write error is already reported.
+        let _ = fs::remove_file(&next);
+    }
+    written.map(|()| free)
+}
+
+fn free(data: &Path) -> io::Result<f64> {
+    let path = std::ffi::CString::new(data.as_os_str().as_bytes())?;
+    let mut stats = std::mem::MaybeUninit::<libc::statvfs>::uninit();
+    // SAFETY: `path` ends with a zero byte. `stats` is read only if the call succeeded and filled it.
+    let stats = unsafe {
+        if libc::statvfs(path.as_ptr(), stats.as_mut_ptr()) != 0 {
+            return Err(io::Error::last_os_error());
+        }
+        stats.assume_init()
+    };
+    Ok(if stats.f_blocks == 0 { 100.0 } else { stats.f_bavail as f64 * 100.0 / stats.f_blocks as f64 })
+}
+
+#[cfg(test)]
+mod tests {
+    use redirector_base::breaker::BreakerState;
+
+    use super::*;
+
+    #[test]
+    fn missing_directory_fails_and_recovers() {
+        let data = std::env::temp_dir().join(format!("redirector-storage-{}", std::process::id()));
+        assert!(check(&data).is_err());
+        fs::create_dir_all(&data).unwrap();
+        let free = check(&data).unwrap();
+        assert!((0.0..=100.0).contains(&free), "{free}");
+        let breakers = Breakers::default();
+        let storage = Storage::start(&data, &breakers).unwrap();
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while storage.found().fsync == Some(Duration::ZERO) {
+            assert!(Instant::now() < deadline, "no check has finished");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        fs::remove_dir_all(&data).unwrap();
+        while storage.found().failure.is_none() {
+            assert!(Instant::now() < deadline, "the missing directory is not noticed");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        let state = || breakers.statuses().first().map(|one| one.state);
+        while state() != Some(BreakerState::Open) {
+            assert!(Instant::now() < deadline, "the breaker never opens");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        fs::create_dir_all(&data).unwrap();
+        while storage.found().failure.is_some() || state() != Some(BreakerState::Closed) {
+            assert!(Instant::now() < deadline, "the restored directory is not noticed");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        drop(storage);
+        fs::remove_dir_all(&data).unwrap();
+    }
+}

@@ -1,0 +1,220 @@
+//! When each VIP is announced. It uses no clock or socket.
+//!
+//! Switches drop bursts of ARP and neighbour discovery, so all VIPs of a node share one rate limit. Frames of VIPs that
+//! were announced less often go first: no VIP waits for the repetitions of another one.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use redirector_base::net::arp_nd::packet::announcement_len;
+
+/// Average interval between two frames. The CPUs of common switches accept 400 to 1,000 ARP packets per second. The
+/// manual of keepalived has the same interval as its example of `vrrp_garp_interval`.
+const FRAME_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Number of frames that may be sent at once. A few VIPs need no more, so they are never delayed: the pause after so
+/// many frames is as long as the one between two announcements of a VIP.
+const BATCH: usize = 25;
+
+/// Schedule of the announcements of all VIPs that a node holds.
+#[derive(Debug)]
+pub(crate) struct AnnouncementSchedule {
+    vips: BTreeMap<IpAddr, VipSchedule>,
+    /// When the rate limit allows the next frames.
+    next_batch: Instant,
+}
+
+/// Schedule of one VIP: five announcements within 100 ms, because frames may be lost; then one a second for ten seconds,
+/// for hosts that were not ready; then one a minute. The most urgent one is the least.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct VipSchedule {
+    /// Number of frames sent.
+    sent: usize,
+    /// When the next frame is due.
+    next: Instant,
+}
+
+impl AnnouncementSchedule {
+    /// Creates a schedule without VIPs.
+    pub(crate) fn new(now: Instant) -> Self {
+        Self { vips: BTreeMap::new(), next_batch: now }
+    }
+
+    /// Starts to announce a VIP, or starts again.
+    pub(crate) fn start(&mut self, vip: IpAddr, now: Instant) {
+        let schedule = self.vips.entry(vip).or_insert(VipSchedule { sent: 0, next: now });
+        // A VIP that still waits for its first announcement keeps its place.
+        if schedule.sent > 0 {
+            *schedule = VipSchedule { sent: 0, next: now };
+        }
+    }
+
+    /// Stops to announce a VIP.
+    pub(crate) fn stop(&mut self, vip: IpAddr) {
+        self.vips.remove(&vip);
+    }
+
+    /// Returns when [`AnnouncementSchedule::take_due`] must be called next.
+    pub(crate) fn due(&self) -> Option<Instant> {
+        self.vips.values().map(|schedule| schedule.next).min().map(|next| next.max(self.next_batch))
+    }
+
+    /// Returns the frames to send now, and counts them as sent. Each is a VIP and an index into its
+    /// [`announcement`](redirector_base::net::arp_nd::packet::announcement).
+    pub(crate) fn take_due(&mut self, now: Instant) -> Vec<(IpAddr, usize)> {
+        let mut frames = Vec::new();
+        if now < self.next_batch {
+            return frames;
+        }
+        let due = self.vips.iter().filter(|(_, schedule)| schedule.next <= now);
+        let mut due: BinaryHeap<_> = due.map(|(vip, schedule)| Reverse((*schedule, *vip))).collect();
+        while frames.len() < BATCH
+            && let Some(Reverse((schedule, vip))) = due.pop()
+        {
+            let len = announcement_len(vip);
+            frames.push((vip, schedule.sent % len));
+            let schedule = schedule.after_frame(len, now);
+            self.vips.insert(vip, schedule);
+            if schedule.next <= now {
+                due.push(Reverse((schedule, vip)));
+            }
+        }
+        self.next_batch = now + FRAME_INTERVAL * frames.len() as u32;
+        frames
+    }
+}
+
+impl VipSchedule {
+    /// Returns the schedule after another frame is sent. `len` is the number of frames in an announcement.
+    fn after_frame(self, len: usize, now: Instant) -> Self {
+        let sent = self.sent + 1;
+        let is_complete = sent.is_multiple_of(len);
+        let pause = match sent / len {
+            _ if !is_complete => Duration::ZERO,
+            ..5 => Duration::from_millis(25),
+            5..15 => Duration::from_secs(1),
+            _ => Duration::from_secs(60),
+        };
+        // Counted from now, so that a late announcement is not followed by two at once.
+        Self { sent, next: now + pause }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::net::{Ipv4Addr, Ipv6Addr};
+
+    use super::*;
+
+    const WINDOW: Duration = Duration::from_millis(10);
+
+    type Frames = Vec<(Duration, IpAddr, usize)>;
+
+    fn vips4(count: u32) -> Vec<IpAddr> {
+        (1..=count).map(|number| Ipv4Addr::from(0x0a00_0000 + number).into()).collect()
+    }
+
+    fn start(schedule: &mut AnnouncementSchedule, vips: &[IpAddr], now: Instant) {
+        vips.iter().for_each(|vip| schedule.start(*vip, now));
+    }
+
+    /// Takes all frames that are due within `time`. Their times count from `begin`.
+    fn run(schedule: &mut AnnouncementSchedule, begin: Instant, time: Duration) -> Frames {
+        let mut frames = Frames::new();
+        while let Some(now) = schedule.due().filter(|due| *due <= begin + time) {
+            let taken = schedule.take_due(now);
+            assert!(!taken.is_empty(), "woken up for nothing");
+            frames.extend(taken.into_iter().map(|(vip, frame)| (now - begin, vip, frame)));
+        }
+        frames
+    }
+
+    /// Returns when each frame of each VIP was sent, in milliseconds.
+    fn times(frames: &Frames) -> BTreeMap<(IpAddr, usize), Vec<u128>> {
+        let mut times: BTreeMap<_, Vec<u128>> = BTreeMap::new();
+        frames.iter().for_each(|(at, vip, frame)| times.entry((*vip, *frame)).or_default().push(at.as_millis()));
+        times
+    }
+
+    #[test]
+    fn announcements_start_with_a_burst_and_slow_down() {
+        let begin = Instant::now();
+        let mut vips = vips4(10);
+        vips.extend((1..=5).map(|number| IpAddr::V6(Ipv6Addr::from(number))));
+        let mut schedule = AnnouncementSchedule::new(begin);
+        start(&mut schedule, &vips, begin);
+        let times = times(&run(&mut schedule, begin, Duration::from_millis(130_100)));
+        assert_eq!(times.len(), 25, "two frames for each IPv4 address, and one for each IPv6 address");
+        for (frame, at) in times {
+            assert_eq!(at.len(), 17, "{frame:?}");
+            assert_eq!(at[..6], [0, 25, 50, 75, 100, 1_100], "{frame:?}");
+            assert_eq!(at[13..17], [9_100, 10_100, 70_100, 130_100], "{frame:?}");
+        }
+    }
+
+    #[test]
+    fn many_vips_share_the_rate_limit() {
+        let begin = Instant::now();
+        let vips = vips4(1_500);
+        let mut schedule = AnnouncementSchedule::new(begin);
+        start(&mut schedule, &vips, begin);
+        let frames = run(&mut schedule, begin, Duration::from_secs(60));
+
+        let within = |from: Duration| frames.iter().filter(|(at, ..)| (from..from + WINDOW).contains(at)).count();
+        let most = frames.chunk_by(|one, next| one.0 == next.0).map(|batch| within(batch[0].0)).max();
+        assert!(most <= Some(35), "{most:?} frames within {WINDOW:?}");
+
+        let times = times(&frames);
+        let last_first = vips.iter().map(|vip| times[&(*vip, 0)][0]).max();
+        assert!(last_first <= Some(1_500), "the last VIP was announced after {last_first:?} ms");
+        for (frame, at) in times {
+            assert!(at.len() >= 15, "{frame:?} was sent only at {at:?}");
+        }
+    }
+
+    #[test]
+    fn new_vip_does_not_wait_for_repetitions() {
+        let begin = Instant::now();
+        let (old, new) = (vips4(1_000), "192.0.2.1".parse().unwrap());
+        let mut schedule = AnnouncementSchedule::new(begin);
+        start(&mut schedule, &old, begin);
+        run(&mut schedule, begin, Duration::from_secs(3));
+        let now = begin + Duration::from_secs(3);
+        schedule.start(new, now);
+        let times = times(&run(&mut schedule, now, Duration::from_secs(1)));
+        assert!(times[&(new, 0)][0] <= 25, "{:?}", times[&(new, 0)]);
+    }
+
+    #[test]
+    fn restarted_vip_keeps_its_place_before_its_first_announcement() {
+        let begin = Instant::now();
+        let vips = vips4(1_000);
+        let mut schedule = AnnouncementSchedule::new(begin);
+        let mut announced = BTreeSet::new();
+        for ms in 0..1_000 {
+            let now = begin + Duration::from_millis(ms);
+            start(&mut schedule, &vips, now);
+            announced.extend(schedule.take_due(now).into_iter().map(|(vip, _)| vip));
+        }
+        assert_eq!(announced.len(), vips.len());
+    }
+
+    #[test]
+    fn released_vip_is_not_announced() {
+        let begin = Instant::now();
+        let vips = vips4(100);
+        let mut schedule = AnnouncementSchedule::new(begin);
+        start(&mut schedule, &vips, begin);
+        run(&mut schedule, begin, Duration::from_millis(50));
+        let (released, held) = vips.split_at(50);
+        released.iter().for_each(|vip| schedule.stop(*vip));
+        let times = times(&run(&mut schedule, begin, Duration::from_secs(5)));
+        assert!(released.iter().all(|vip| !times.contains_key(&(*vip, 0))));
+        assert!(held.iter().all(|vip| times.contains_key(&(*vip, 0))));
+        held.iter().for_each(|vip| schedule.stop(*vip));
+        assert_eq!(schedule.due(), None);
+    }
+}

@@ -1,0 +1,434 @@
+mod cluster;
+
+use std::net::Ipv4Addr;
+
+use super::*;
+
+const ME: u8 = 2;
+const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+const TIMING: Timing = Timing { probes: 3, answer: Duration::from_millis(10), damping: Duration::from_secs(1) };
+
+fn nodes(ids: impl IntoIterator<Item = u8>) -> AliveNodes {
+    let mut set = AliveNodes::default();
+    ids.into_iter().for_each(|id| set.set(id, true));
+    set
+}
+
+/// View of node 2 in a cluster of three: its alive nodes, and those that node 3 reports.
+fn view(alive: &[u8], seen_by_3: &[u8]) -> ClusterLiveness {
+    ClusterLiveness {
+        members: [1, 2, 3].into(),
+        alive: nodes(alive.iter().copied()),
+        peers: [(3, nodes(seen_by_3.iter().copied()))].into(),
+        unwilling: AliveNodes::default(),
+        without_agent: AliveNodes::default(),
+        eligibility: Eligibility::Ready,
+    }
+}
+
+/// Events of the table, for a VIP with the ranks 1, 2, 3.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Event {
+    /// All nodes see each other.
+    AllIn,
+    /// Nodes 2 and 3 suspect node 1.
+    Suspect,
+    /// Only node 2 suspects node 1.
+    SuspectToMe,
+    /// Node 1 is alive and drains.
+    Unwilling,
+    /// This node sees no other node.
+    Alone,
+    /// This node drains; all nodes see each other.
+    Drain,
+    /// This node is unhealthy; all nodes see each other.
+    Ineligible,
+    /// Another node answers a probe.
+    Answer,
+    /// The timer expires.
+    Due,
+}
+
+const EVENTS: [Event; 9] = [
+    Event::AllIn,
+    Event::Suspect,
+    Event::SuspectToMe,
+    Event::Unwilling,
+    Event::Alone,
+    Event::Drain,
+    Event::Ineligible,
+    Event::Answer,
+    Event::Due,
+];
+
+/// States without their times and counters, which have their own tests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Named {
+    Off,
+    Standby,
+    Probing,
+    Asked,
+    Contested,
+    Held,
+    Releasing,
+    YieldAsked,
+}
+use Named::*;
+
+const STATES: [Named; 8] = [Off, Standby, Probing, Asked, Contested, Held, Releasing, YieldAsked];
+
+fn named(state: VipState) -> Named {
+    match state {
+        VipState::Off => Off,
+        VipState::Standby => Standby,
+        VipState::Probing(0, _) => Asked,
+        VipState::Probing(..) => Probing,
+        VipState::Contested(..) => Contested,
+        VipState::Held => Held,
+        VipState::Releasing(3, _) => Releasing,
+        VipState::Releasing(..) => YieldAsked,
+    }
+}
+
+fn state(name: Named, at: Instant) -> VipState {
+    match name {
+        Off => VipState::Off,
+        Standby => VipState::Standby,
+        Probing => VipState::Probing(2, at),
+        Asked => VipState::Probing(0, at),
+        Contested => VipState::Contested(ShouldHold::Mine, at),
+        Held => VipState::Held,
+        Releasing => VipState::Releasing(3, at),
+        YieldAsked => VipState::Releasing(0, at),
+    }
+}
+
+/// Next state and initials of the actions for each event, in the order of [`STATES`]. All nodes saw each other before.
+const TABLE: [(Event, [(Named, &str); 8]); 9] = [
+    (
+        Event::AllIn,
+        [
+            (Standby, ""),
+            (Standby, ""),
+            (Standby, ""),
+            (Standby, ""),
+            (Standby, ""),
+            (Releasing, ""),
+            (Releasing, ""),
+            (YieldAsked, ""),
+        ],
+    ),
+    (
+        Event::Suspect,
+        [(Probing, "P"), (Held, "HA"), (Probing, ""), (Asked, ""), (Held, "HA"), (Held, "A"), (Held, "A"), (Held, "A")],
+    ),
+    (
+        Event::SuspectToMe,
+        [
+            (Standby, ""),
+            (Standby, ""),
+            (Standby, ""),
+            (Standby, ""),
+            (Standby, ""),
+            (Releasing, ""),
+            (Releasing, "A"),
+            (YieldAsked, "A"),
+        ],
+    ),
+    (
+        Event::Unwilling,
+        [(Probing, "P"), (Held, "HA"), (Probing, ""), (Asked, ""), (Held, "HA"), (Held, "A"), (Held, "A"), (Held, "A")],
+    ),
+    (
+        Event::Alone,
+        [
+            (Probing, "P"),
+            (Probing, "P"),
+            (Probing, ""),
+            (Asked, ""),
+            (Probing, "P"),
+            (Held, "A"),
+            (Held, "A"),
+            (Held, "A"),
+        ],
+    ),
+    (
+        Event::Drain,
+        [(Off, ""), (Off, ""), (Off, ""), (Off, ""), (Off, ""), (YieldAsked, "P"), (YieldAsked, "P"), (YieldAsked, "")],
+    ),
+    (Event::Ineligible, [(Off, ""), (Off, ""), (Off, ""), (Off, ""), (Off, ""), (Off, "R"), (Off, "R"), (Off, "R")]),
+    (
+        Event::Answer,
+        [
+            (Off, ""),
+            (Standby, ""),
+            (Contested, ""),
+            (Contested, ""),
+            (Contested, ""),
+            (Held, ""),
+            (Releasing, ""),
+            (Standby, "R"),
+        ],
+    ),
+    // All nodes see each other, so a node that waits for the VIP probes again.
+    (
+        Event::Due,
+        [
+            (Off, ""),
+            (Standby, ""),
+            (Probing, "P"),
+            (Held, "HA"),
+            (Probing, "P"),
+            (Held, ""),
+            (YieldAsked, "P"),
+            (Releasing, "A"),
+        ],
+    ),
+];
+
+fn initials(actions: &[VipAction]) -> String {
+    let initial = |action: &VipAction| match action {
+        VipAction::Hold(_) => 'H',
+        VipAction::Release(_) => 'R',
+        VipAction::Probe(_) => 'P',
+        VipAction::Announce(_) => 'A',
+    };
+    actions.iter().map(initial).collect()
+}
+
+fn machine(name: Named, now: Instant) -> VipStateMachine {
+    let plan = HolderPlan::from([(VIP, vec![1, ME, 3])]);
+    let mut machine = VipStateMachine::new(ME, TIMING, &plan, &BTreeSet::new());
+    machine.view = view(&[1, 2, 3], &[1, 2, 3]);
+    machine.vips.insert(VIP, (vec![1, ME, 3], state(name, now)));
+    machine
+}
+
+#[test]
+fn state_machine_matches_the_table() {
+    let now = Instant::now();
+    for (event, expected) in TABLE {
+        for (before, (after, actions)) in STATES.into_iter().zip(expected) {
+            let mut machine = machine(before, now);
+            let done = match event {
+                Event::AllIn => machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now),
+                Event::Suspect => machine.handle_view(view(&[2, 3], &[2, 3]), now),
+                Event::SuspectToMe => machine.handle_view(view(&[2, 3], &[1, 2, 3]), now),
+                Event::Unwilling => {
+                    machine.handle_view(ClusterLiveness { unwilling: nodes([1]), ..view(&[1, 2, 3], &[1, 2, 3]) }, now)
+                }
+                Event::Alone => machine.handle_view(view(&[2], &[1, 2, 3]), now),
+                Event::Drain => machine.handle_view(
+                    ClusterLiveness { eligibility: Eligibility::Draining, ..view(&[1, 2, 3], &[1, 2, 3]) },
+                    now,
+                ),
+                Event::Ineligible => machine.handle_view(
+                    ClusterLiveness { eligibility: Eligibility::Ineligible, ..view(&[1, 2, 3], &[1, 2, 3]) },
+                    now,
+                ),
+                Event::Answer => machine.handle_answer(VIP, now),
+                Event::Due => machine.handle_time(now),
+            };
+            let found = (named(machine.vips[&VIP].1), initials(&done));
+            assert_eq!(found, (after, actions.to_owned()), "{before:?} on {event:?}");
+        }
+    }
+    assert!(EVENTS.iter().all(|event| TABLE.iter().any(|(listed, _)| listed == event)));
+}
+
+/// Advances the time to the next timer.
+fn wait(machine: &mut VipStateMachine, now: &mut Instant) -> String {
+    *now = machine.due().expect("a timer is running");
+    initials(&machine.handle_time(*now))
+}
+
+#[test]
+fn without_majority_a_node_holds_the_vip_after_three_unanswered_probes() {
+    let mut now = Instant::now();
+    let mut machine = machine(Standby, now);
+    let begin = now;
+    assert_eq!(initials(&machine.handle_view(view(&[2], &[]), now)), "P");
+    assert_eq!([(); 3].map(|()| wait(&mut machine, &mut now)), ["P", "P", "HA"]);
+    assert_eq!(now - begin, 3 * TIMING.answer);
+}
+
+#[test]
+fn without_majority_a_node_leaves_an_answered_vip() {
+    let mut now = Instant::now();
+    let mut machine = machine(Standby, now);
+    machine.handle_view(view(&[2], &[]), now);
+    for _ in 0..3 {
+        assert_eq!(initials(&machine.handle_answer(VIP, now)), "");
+        assert_eq!(wait(&mut machine, &mut now), "P", "probes again after a while");
+    }
+}
+
+#[test]
+fn better_ranked_node_takes_the_vip_back_after_hold_down() {
+    let mut now = Instant::now();
+    let plan = HolderPlan::from([(VIP, vec![ME, 1, 3])]);
+    let mut machine = VipStateMachine::new(ME, TIMING, &plan, &BTreeSet::new());
+    assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "P");
+    machine.handle_answer(VIP, now);
+    let begin = now;
+    assert_eq!(wait(&mut machine, &mut now), "HA");
+    assert_eq!(now - begin, TIMING.damping);
+}
+
+#[test]
+fn new_majority_does_not_shorten_the_hold_down() {
+    let mut now = Instant::now();
+    let plan = HolderPlan::from([(VIP, vec![ME, 1, 3])]);
+    let mut machine = VipStateMachine::new(ME, TIMING, &plan, &BTreeSet::new());
+    assert_eq!(initials(&machine.handle_view(view(&[2], &[]), now)), "P");
+    machine.handle_answer(VIP, now);
+    let begin = now;
+    assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "");
+    assert_eq!(wait(&mut machine, &mut now), "P", "it was contested while there was no majority");
+    machine.handle_answer(VIP, now);
+    assert_eq!(wait(&mut machine, &mut now), "HA");
+    assert!(now - begin >= TIMING.damping);
+}
+
+#[test]
+fn holder_of_a_new_plan_waits_for_the_hold_down() {
+    let mut now = Instant::now();
+    let mut machine = machine(Standby, now);
+    assert_eq!(initials(&machine.handle_plan(&HolderPlan::from([(VIP, vec![ME, 1, 3])]), now)), "P");
+    machine.handle_answer(VIP, now);
+    let begin = now;
+    assert_eq!(wait(&mut machine, &mut now), "HA");
+    assert_eq!(now - begin, TIMING.damping);
+}
+
+#[test]
+fn holder_keeps_the_vip_until_the_better_ranked_node_answers() {
+    let mut now = Instant::now();
+    let mut machine = machine(Held, now);
+    machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now);
+    let begin = now;
+    assert_eq!(wait(&mut machine, &mut now), "P");
+    assert_eq!(now - begin, 2 * TIMING.damping);
+    assert_eq!([(); 3].map(|()| wait(&mut machine, &mut now)), ["P", "P", "A"]);
+    assert!(machine.vips[&VIP].1.holds(), "no node answers");
+    assert_eq!(wait(&mut machine, &mut now), "AP");
+    assert_eq!(initials(&machine.handle_answer(VIP, now)), "R");
+}
+
+#[test]
+fn draining_node_releases_the_vip_on_answer_or_timeout() {
+    let begin = Instant::now();
+    let drained = ClusterLiveness { eligibility: Eligibility::Draining, ..view(&[1, 2, 3], &[1, 2, 3]) };
+    let mut machine = machine(Held, begin);
+    assert_eq!(initials(&machine.handle_view(drained.clone(), begin)), "P");
+    assert_eq!(initials(&machine.handle_answer(VIP, begin)), "R");
+
+    let mut machine = self::machine(Held, begin);
+    let mut now = begin;
+    machine.handle_view(drained, now);
+    let last = std::iter::from_fn(|| machine.due().map(|_| wait(&mut machine, &mut now))).last();
+    assert_eq!(last.as_deref(), Some("R"));
+    assert!(now - begin >= TIMING.damping && now - begin < 2 * TIMING.damping);
+}
+
+#[test]
+fn holder_announces_again_when_a_node_returns() {
+    let now = Instant::now();
+    let mut machine = machine(Held, now);
+    machine.handle_view(view(&[2], &[]), now);
+    assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), now)), "A");
+}
+
+#[test]
+fn new_plan_moves_its_vips_and_releases_the_others() {
+    let now = Instant::now();
+    let mut machine = machine(Held, now);
+    machine.handle_view(view(&[2, 3], &[2, 3]), now);
+    let other = IpAddr::from([192, 0, 2, 2]);
+    assert_eq!(initials(&machine.handle_plan(&HolderPlan::from([(VIP, vec![3, ME]), (other, vec![ME])]), now)), "P");
+    assert_eq!(machine.states().map(|(_, state)| named(state)).collect::<Vec<_>>(), [Releasing, Probing]);
+    assert_eq!(initials(&machine.handle_plan(&HolderPlan::new(), now)), "R");
+}
+
+#[test]
+fn vip_held_before_the_start_stays_held() {
+    let now = Instant::now();
+    let plan = HolderPlan::from([(VIP, vec![1, ME])]);
+    let mut machine = VipStateMachine::new(ME, TIMING, &plan, &[VIP].into());
+    assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), now)), "A");
+    assert!(machine.vips[&VIP].1.holds());
+}
+
+#[test]
+fn only_nodes_that_can_act_keep_this_one_from_holding() {
+    use Eligibility::{Draining, LastResort, Ready};
+    let all = &[1, 2, 3][..];
+    // Node 3 always reports that all nodes are alive.
+    for (label, ranks, alive, without_agent, eligibility, expected) in [
+        ("the frozen view of node 3 has no vote", &[1, ME, 3][..], &[2, 3][..], Some(3), Ready, Probing),
+        ("node 3 cannot take over", &[1, 3, ME], &[2, 3], Some(3), Ready, Probing),
+        ("node 1 may still hold it", &[1, ME, 3], all, Some(1), Ready, Probing),
+        ("the holder is well", &[1, 3, ME], all, Some(3), Ready, Standby),
+        ("drained, and alone", &[1, 3], &[2], None, LastResort, Probing),
+        ("drained, and the last agent", &[1, 3], &[2, 3], Some(3), LastResort, Probing),
+        ("drained, and node 3 is well", &[1, 3], &[2, 3], None, LastResort, Off),
+        ("removed, and alone", &[1, 3], &[2], None, Draining, Off),
+    ] {
+        let now = Instant::now();
+        let mut machine = machine(Standby, now);
+        machine.vips.insert(VIP, (ranks.to_vec(), VipState::Standby));
+        machine
+            .handle_view(ClusterLiveness { without_agent: nodes(without_agent), eligibility, ..view(alive, all) }, now);
+        assert_eq!(named(machine.vips[&VIP].1), expected, "{label}");
+    }
+}
+
+/// Node 4 may still answer for the VIP, but clients have the address of node 1.
+#[test]
+fn failed_holder_is_replaced_although_a_node_without_an_agent_answers() {
+    let now = Instant::now();
+    let mut machine = machine(Standby, now);
+    machine.vips.insert(VIP, (vec![1, 4, ME, 3, 5], VipState::Standby));
+    let alive = nodes(2..=5);
+    let view = ClusterLiveness {
+        members: (1..=5).collect(),
+        alive,
+        peers: [(3, alive), (4, alive), (5, alive)].into(),
+        without_agent: nodes([4]),
+        ..view(&[], &[])
+    };
+    assert_eq!(initials(&machine.handle_view(view, now)), "HA");
+}
+
+#[test]
+fn holder_announces_again_whenever_another_may_have() {
+    let now = Instant::now();
+    let mut machine = machine(Held, now);
+    machine.vips.insert(VIP, (vec![ME, 1, 3], VipState::Held));
+    machine.handle_view(view(&[1, 2, 3], &[1, 3]), now);
+    assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "A", "it was suspected");
+    assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "", "nothing has changed");
+    let claims = [now, now, now + TIMING.damping].map(|at| initials(&machine.handle_answer(VIP, at)));
+    assert_eq!(claims, ["A", "", "A"], "another node announces it");
+}
+
+/// After a partition, node 2 still answers for the VIP. Clients have the address of node 1.
+#[test]
+fn node_that_has_not_yet_released_a_vip_announces_it_when_the_holder_fails() {
+    let now = Instant::now();
+    let mut machine = machine(Releasing, now);
+    assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[1, 2, 3]), now)), "A", "only this node suspects it");
+    assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), now)), "A", "the majority suspects it");
+}
+
+#[test]
+fn first_successor_stands_in_until_the_holder_answers() {
+    let mut now = Instant::now();
+    let mut machine = machine(Standby, now);
+    assert_eq!(machine.watched(), [VIP].into());
+    assert_eq!(initials(&machine.handle_silence(VIP, now)), "HA");
+    assert_eq!([(); 5].map(|()| wait(&mut machine, &mut now)), ["AP", "P", "P", "", "AP"]);
+    assert_eq!(initials(&machine.handle_answer(VIP, now)), "R");
+    machine.handle_plan(&HolderPlan::from([(VIP, vec![1, 3, ME])]), now);
+    assert_eq!(machine.watched(), [].into());
+}
