@@ -108,8 +108,8 @@ impl Rewrite {
         let member = || Member {
             address: String::new(),
             weight: 1,
-            seat: None,
-            standing: ServingState::Up,
+            membership: None,
+            serving_state: ServingState::Up,
             draining: false,
             drained: false,
             incarnation: 1,

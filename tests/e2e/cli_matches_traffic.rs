@@ -255,7 +255,7 @@ fn ensure_all_commands_match(cluster: &Cluster, live: &[String], victim: Option<
             with_stable_tables(cluster, by, || Ok((nodes(cluster, by)?, slots_by_owner(cluster, by)?)))?;
         for node in seen.values() {
             let expected = match victim {
-                Some((name, state, standing)) if name == node.name => (state, standing, false),
+                Some((name, state, serving_state)) if name == node.name => (state, serving_state, false),
                 _ => ("alive", "up", true),
             };
             let shown = (node.state.as_str(), committed_state(&seen, &node.name), node.alive);
@@ -307,12 +307,12 @@ fn commands_match_traffic_during_node_failure() -> Result<()> {
         for by in &others {
             let seen = nodes(&cluster, by)?;
             let node = &seen[victim];
-            let (state, standing) = (node.state.as_str(), committed_state(&seen, victim));
+            let (state, serving_state) = (node.state.as_str(), committed_state(&seen, victim));
             // The node's state and its committed state are read one after the other, so they may differ.
             ensure!(node.alive != (state == "syncing"), "{by} shows {victim} as {node:?}");
             ensure!(matches!(state, "syncing" | "alive"), "{by} shows {victim} as {node:?}");
-            ensure!(matches!(standing, "down" | "syncing" | "up"), "{by} shows {victim} as {node:?}");
-            if state == "syncing" && standing == "down" {
+            ensure!(matches!(serving_state, "down" | "syncing" | "up"), "{by} shows {victim} as {node:?}");
+            if state == "syncing" && serving_state == "down" {
                 ensure!(node.primary_slots == 0, "{victim} owns slots too early: {node:?}");
             }
         }

@@ -252,18 +252,18 @@ fn fallback_path_is_used_if_no_path_is_alive() -> Result<()> {
 fn unresolved_next_hops_are_reported(cluster: &Cluster) -> Result<()> {
     cluster.lab.cut(&Place::fabric(Between::A))?;
     wait_until("n1 reports the unresolved next hops", || {
-        let (figure, health) = unresolved(cluster, "n1")?;
-        let words = figure["details"].to_string();
+        let (metric, health) = unresolved(cluster, "n1")?;
+        let details = metric["details"].to_string();
         let network = health["areas"].as_array().and_then(|areas| areas.iter().find(|area| area["area"] == "network"));
         let points = network.and_then(|network| network["points"].as_u64()).context("the network's points")?;
-        let is_named = words.contains(" on eth1") && !words.contains(" on eth2");
-        Ok(is_named && figure["severity"] == "poor" && (10..25).contains(&points))
+        let is_named = details.contains(" on eth1") && !details.contains(" on eth2");
+        Ok(is_named && metric["severity"] == "poor" && (10..25).contains(&points))
     })?;
-    let (figure, health) = unresolved(cluster, "n1")?;
-    println!("of {}: {}", health["score"], figure["details"]);
+    let (counter, health) = unresolved(cluster, "n1")?;
+    println!("of {}: {}", health["score"], counter["details"]);
     let value = |name: &str| {
-        let figure = health["metrics"].as_array()?.iter().find(|figure| figure["name"] == name)?;
-        figure["value"].as_f64()
+        let counter = health["metrics"].as_array()?.iter().find(|counter| counter["name"] == name)?;
+        counter["value"].as_f64()
     };
     ensure!(value("carrier-%") == Some(100.0) && value("xdp-attached-%") == Some(100.0), "{health:#}");
     ensure!(value("receive-drops-%").is_some(), "{health:#}");
@@ -288,9 +288,9 @@ fn verify_neighbours_often(cluster: &Cluster, node: &str) -> Result<()> {
 /// Returns the metric for unresolved next hops, and the whole output of `get health`.
 fn unresolved(cluster: &Cluster, node: &str) -> Result<(Json, Json)> {
     let health: Json = cluster.lab.ask(node, &["get", "health"])?;
-    let figures = health["metrics"].as_array().context("figures")?;
-    let figure = figures.iter().find(|figure| figure["name"] == "next-hops-unresolved-%").context("next hops")?;
-    Ok((figure.clone(), health))
+    let metrics = health["metrics"].as_array().context("metrics")?;
+    let metric = metrics.iter().find(|metric| metric["name"] == "next-hops-unresolved-%").context("next hops")?;
+    Ok((metric.clone(), health))
 }
 
 #[test]

@@ -60,8 +60,8 @@ fn fail_and_repair_disk(cluster: &Cluster) -> Result<()> {
     cluster.lab.freeze("n3")?;
     wait_until("n3 has drained because its disk hangs", || has_drained(cluster))?;
     let health: Json = cluster.lab.ask("n3", &["get", "health"])?;
-    let figures = health["metrics"].as_array().context("figures")?;
-    let fsync = figures.iter().find(|figure| figure["name"] == "fsync-ms").context("a metric for the disk")?;
+    let metrics = health["metrics"].as_array().context("metrics")?;
+    let fsync = metrics.iter().find(|metric| metric["name"] == "fsync-ms").context("a metric for the disk")?;
     ensure!(fsync["severity"] == "bad" && health["is_draining"] == true, "{health:#}");
     wait_until("n3 shows the breakers of hanging disk accesses", || {
         let breakers: Vec<Json> = cluster.lab.ask("n3", &["get", "breakers"])?;

@@ -166,11 +166,11 @@ impl World {
             checks.fail(format_args!("n{id} has a different state {} than other nodes", state.version));
         }
         let (index, version) = checks.last;
-        if state.version >= index && state.specification.version < version {
+        if state.version >= index && state.config.version < version {
             checks.fail(format_args!("n{id} lost the acknowledged version {version} at {}", state.version));
         }
-        if checks.acknowledged.get(&state.specification.version).is_some_and(|text| *text != state.specification.text) {
-            let version = state.specification.version;
+        if checks.acknowledged.get(&state.config.version).is_some_and(|text| *text != state.config.text) {
+            let version = state.config.version;
             checks.fail(format_args!("n{id}: version {version} is not what was acknowledged"));
         }
         let applied = plane.board.condition().applied.load();
@@ -378,7 +378,13 @@ impl World {
             && self.hosts.iter().all(|host| {
                 let Some((agent, plane)) = host.agent.as_ref().zip(host.plane.as_ref()) else { return false };
                 let state = agent.coordinator.state();
-                let votes = |id| state.members.get(&id).and_then(|member| member.seat).is_some_and(|seat| seat.votes);
+                let votes = |id| {
+                    state
+                        .members
+                        .get(&id)
+                        .and_then(|member| member.membership)
+                        .is_some_and(|membership| membership.votes)
+                };
                 let others: Vec<u8> = (1..=HOSTS).filter(|id| *id != host.id).collect();
                 (1..=HOSTS).all(|id| state.is_up(id) && votes(id) && plane.tables.memory.desired.alive.is_alive(id))
                     && agent.reconciler.installed() == state.version

@@ -42,7 +42,7 @@ impl World {
             others.iter().all(|id| {
                 let agent = world.hosts[usize::from(*id) - 1].agent.as_ref();
                 let down = |id: &u8| {
-                    agent.is_some_and(|agent| agent.coordinator.state().members[id].standing == ServingState::Down)
+                    agent.is_some_and(|agent| agent.coordinator.state().members[id].serving_state == ServingState::Down)
                 };
                 minority.iter().all(down)
             })

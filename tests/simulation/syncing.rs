@@ -23,8 +23,8 @@ fn committed_state() -> ClusterState {
     let member = |incarnation| Member {
         address: String::new(),
         weight: 1,
-        seat: None,
-        standing: ServingState::Up,
+        membership: None,
+        serving_state: ServingState::Up,
         draining: false,
         drained: false,
         incarnation,

@@ -428,9 +428,9 @@ impl World {
                 .map(|(id, member)| {
                     format!(
                         "{id}:{:?}{}",
-                        member.standing,
-                        match member.seat {
-                            Some(seat) if seat.votes => "",
+                        member.serving_state,
+                        match member.membership {
+                            Some(membership) if membership.votes => "",
                             Some(_) => "/learns",
                             None => "/no seat",
                         }

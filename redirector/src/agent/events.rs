@@ -125,7 +125,7 @@ impl EventRecorder {
             (Kind::Damage, "consensus messages with a wrong checksum", counters.bad_checksums),
             (Kind::Damage, "invalid consensus messages", counters.implausible),
             (Kind::InvalidInput, "consensus messages of another cluster, or with invalid content", counters.foreign),
-            (Kind::InvalidInput, "consensus messages without Raft membership", counters.wrong_seat),
+            (Kind::InvalidInput, "consensus messages without Raft membership", counters.wrong_membership),
             (Kind::InvalidInput, "unexpected consensus messages", counters.out_of_turn),
         ] {
             self.log_growth(kind, None, what, count);

@@ -56,8 +56,8 @@ pub(super) struct HostHealth {
     /// Whether XDP is attached to all interfaces, as far as the agent knows.
     pub(super) is_attached: bool,
     probes: HostCollector,
-    figures: Metrics,
-    standing: SlotShare,
+    metrics: Metrics,
+    slot_share: SlotShare,
     /// Measurements that other parts of the agent provide.
     host: Host,
     counts: InterfaceStats,
@@ -80,8 +80,8 @@ impl HostHealth {
             disk,
             load_shedder: LoadShedder::new(config),
             is_attached: true,
-            figures: Metrics::default(),
-            standing: SlotShare::default(),
+            metrics: Metrics::default(),
+            slot_share: SlotShare::default(),
             host: Host::default(),
             received: counts.subscribe(),
             counts,
@@ -132,7 +132,7 @@ impl HostHealth {
             self.measure_health(&config.health, time);
         }
         SelfReport {
-            health: self.figures.score(),
+            health: self.metrics.score(),
             load: self.load_shedder.load(),
             shed: self.load_shedder.level(config),
             share: self.share(&config.health),
@@ -142,23 +142,23 @@ impl HostHealth {
     fn measure_health(&mut self, settings: &HealthConfig, now: Duration) {
         let readings = self.probes.read(&self.host, &settings.thresholds, now);
         (self.host.delay, self.host.received) = (Duration::ZERO, None);
-        for (figure, value, verdict) in self.figures.observe(readings, now) {
-            let words = self.figures.words(figure);
+        for (metric, value, verdict) in self.metrics.observe(readings, now) {
+            let details = self.metrics.details(metric);
             match verdict {
-                Severity::Good => tracing::info!(figure, value, "health metric is good again"),
-                Severity::Poor => tracing::warn!(figure, value, words, "health metric is poor"),
-                Severity::Bad => tracing::error!(figure, value, words, "health metric is bad"),
+                Severity::Good => tracing::info!(metric, value, "health metric is good again"),
+                Severity::Poor => tracing::warn!(metric, value, details, "health metric is poor"),
+                Severity::Bad => tracing::error!(metric, value, details, "health metric is bad"),
             }
         }
-        if self.standing.observe(self.figures.score(), self.figures.has_failed(), settings, now) {
-            let (share, score) = (self.standing.share(), self.figures.score());
+        if self.slot_share.observe(self.metrics.score(), self.metrics.has_failed(), settings, now) {
+            let (share, score) = (self.slot_share.share(), self.metrics.score());
             tracing::warn!(score, "slot share set to {share}/4 because of the health score");
         }
     }
 
     /// Returns this node's share of slots, in quarters.
     fn share(&self, settings: &HealthConfig) -> u8 {
-        if settings.drain_when_unhealthy { self.standing.share() } else { FULL_SHARE }
+        if settings.drain_when_unhealthy { self.slot_share.share() } else { FULL_SHARE }
     }
 
     /// Returns why this node cannot write what the cluster commits, if it cannot.
@@ -173,9 +173,9 @@ impl HostHealth {
     pub(crate) fn status(&self, config: &Config, hands_over: bool) -> HealthStatus {
         let time = Duration::from_nanos(now());
         HealthStatus {
-            score: self.figures.score(),
-            areas: self.figures.areas(),
-            metrics: self.figures.statuses(time),
+            score: self.metrics.score(),
+            areas: self.metrics.areas(),
+            metrics: self.metrics.statuses(time),
             slot_share: self.share(&config.health),
             is_draining: hands_over,
             storage_failure: self.probes.storage_failure(),

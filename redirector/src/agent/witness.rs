@@ -126,7 +126,7 @@ impl Witness {
     /// Applies the members of the committed configuration.
     fn apply_members(&mut self) {
         let state = self.state();
-        let SharedConfig { version, text } = &state.specification;
+        let SharedConfig { version, text } = &state.config;
         if *version == 0 {
             return;
         }

@@ -389,7 +389,7 @@ impl Agent {
             && self.status().leader == Some(self.config.node.id)
         {
             let state = self.coordinator.state();
-            let (version, index) = (state.specification.version + 1, state.version + 1);
+            let (version, index) = (state.config.version + 1, state.version + 1);
             let done = Done { version, index, durable_on: 1, of: 5 };
             self.outputs.push(AgentOutput::ProposalResult(change, Ok(done)));
         }
@@ -434,19 +434,18 @@ impl Agent {
 
     /// Applies a committed configuration.
     fn apply_configuration(&mut self, state: &ClusterState, plane: &mut Plane) -> bool {
-        let specification = &state.specification;
-        let next =
-            config::merge("committed", &specification.text, &self.config).unwrap_or_else(|wrong| panic!("{wrong}"));
+        let config = &state.config;
+        let next = config::merge("committed", &config.text, &self.config).unwrap_or_else(|wrong| panic!("{wrong}"));
         let mut desired = compile(&next, plane);
         desired.slots = state.slots.iter().map(|slot| (*slot).into()).collect();
         desired.committed_entries = Some(self.reconciler.maglev_entries(state, &desired, |_, _| true));
-        if !self.disk.commit(Committed { version: specification.version, text: specification.text.clone() }) {
+        if !self.disk.commit(Committed { version: config.version, text: config.text.clone() }) {
             return false;
         }
         plane.install(&desired);
         (self.config, self.desired) = (next, desired);
         self.replication.sync_targets.forget();
-        self.reconciler.set_active_version(specification.version);
+        self.reconciler.set_active_version(config.version);
         self.coordinator.config.allowed_members = commands::others(&self.config);
         true
     }

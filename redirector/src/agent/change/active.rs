@@ -189,7 +189,7 @@ impl ActiveConfig {
     pub(crate) fn check_edited_file(&mut self, state: &ClusterState) {
         let is_first = !std::mem::replace(&mut self.knows_cluster, true);
         let is_shared = state.voters().any(|id| id != self.in_force.node.id);
-        if is_first && is_shared && self.has_uncommitted_file(&state.specification.text) {
+        if is_first && is_shared && self.has_uncommitted_file(&state.config.text) {
             tracing::warn!(
                 file = %self.file.display(),
                 "the file differs from the cluster's configuration, which comes in force: to change that, run \

@@ -57,9 +57,8 @@ impl Agent {
     /// new node would get what is committed.
     fn propose_returned(&mut self) {
         let (saved, Some(state)) = (&self.config.saved, self.cluster.state()) else { return };
-        let has_returned = saved.returned_to.is_some()
-            && state.specification.version == saved.version
-            && state.specification.text != saved.text;
+        let has_returned =
+            saved.returned_to.is_some() && state.config.version == saved.version && state.config.text != saved.text;
         if !has_returned || !saved.is_committed || !self.config.confirmation.may_propose_returned(Instant::now()) {
             return;
         }

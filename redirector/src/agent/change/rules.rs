@@ -109,16 +109,17 @@ mod tests {
 
     /// Returns the state of a cluster with these nodes.
     fn state(nodes: &[(u8, ServingState)]) -> ClusterState {
-        let member = |standing| Member {
+        let member = |serving_state| Member {
             address: String::new(),
             weight: 1,
-            seat: None,
-            standing,
+            membership: None,
+            serving_state,
             draining: false,
             drained: false,
             incarnation: 1,
         };
-        let members: BTreeMap<u8, Member> = nodes.iter().map(|&(id, standing)| (id, member(standing))).collect();
+        let members: BTreeMap<u8, Member> =
+            nodes.iter().map(|&(id, serving_state)| (id, member(serving_state))).collect();
         ClusterState { members, ..ClusterState::default() }
     }
 

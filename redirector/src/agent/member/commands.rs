@@ -135,11 +135,18 @@ pub fn genesis(config: &Config, text: &str, version: u64, sizes: BTreeMap<String
     let (address, weight, text) = (address(config), weight(config), text.to_owned());
     let (me, slots, pools) = (config.node.id, config.cluster.slots, definitions(config));
     Box::new(move |disk| {
-        let seat = Some(RaftMembership { disk, votes: true });
-        let member =
-            Member { address, weight, seat, standing: ServingState::Up, draining: false, drained: false, incarnation };
+        let membership = Some(RaftMembership { disk, votes: true });
+        let member = Member {
+            address,
+            weight,
+            membership,
+            serving_state: ServingState::Up,
+            draining: false,
+            drained: false,
+            incarnation,
+        };
         let mut state = ClusterState::genesis(me, member, slots, text, pools);
-        state.specification.version = version;
+        state.config.version = version;
         // Another table size would move existing flows to other backends.
         for (name, pool) in &mut state.pools {
             let size = pool.size.max(sizes.get(name).copied().unwrap_or(0));
@@ -161,8 +168,11 @@ pub fn genesis_of(
     let member = |&(id, incarnation): &(u8, u64)| {
         let (_, address) = config.voters().find(|(voter, _)| *voter == id)?;
         let address = SocketAddr::new(address, config.cluster.agent_port).to_string();
-        let (weight, standing) = (weights.get(&id).copied()?, ServingState::Up);
-        Some((id, Member { address, weight, seat: None, standing, draining: false, drained: false, incarnation }))
+        let (weight, serving_state) = (weights.get(&id).copied()?, ServingState::Up);
+        Some((
+            id,
+            Member { address, weight, membership: None, serving_state, draining: false, drained: false, incarnation },
+        ))
     };
     let members: Vec<(u8, Member)> = peers.iter().filter_map(member).collect();
     let ranks: Vec<Ranks> = slots.iter().map(|slot| slot.ranks).collect();

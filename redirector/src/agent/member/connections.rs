@@ -40,7 +40,7 @@ pub(crate) fn members(config: &Config, state: Option<&ClusterState>) -> Vec<(u8,
     let configured = config.voters().map(|(id, address)| (id, SocketAddr::new(address, config.cluster.agent_port)));
     let mut members: BTreeMap<u8, SocketAddr> = BTreeMap::new();
     for (&id, member) in state.into_iter().flat_map(|state| &state.members) {
-        if let (Some(_), Ok(address)) = (member.seat, member.address.parse()) {
+        if let (Some(_), Ok(address)) = (member.membership, member.address.parse()) {
             members.insert(id, address);
         }
     }

@@ -250,20 +250,20 @@ impl Liveness {
 
     /// Returns the paths for `get paths`.
     pub(crate) fn path_status(&self) -> Vec<PathStatus> {
-        self.paths.status(&self.sender.figures().monitors)
+        self.paths.status(&self.sender.stats().monitors)
     }
 
     /// Returns the state of peers and links for `get nodes`.
     pub(crate) fn status(&self) -> LivenessStatus {
-        let (figures, time) = (self.sender.figures(), Duration::from_nanos(now()));
+        let (stats, time) = (self.sender.stats(), Duration::from_nanos(now()));
         let peers = self.controller.detector().peers().iter().map(|(&node, peer)| PeerStatus {
             node,
-            state: words(&peer.state),
+            state: serialized_name(&peer.state),
             state_age_ms: time.saturating_sub(peer.since).as_millis() as u64,
             suspicions: peer.suspicions,
             false_suspicions: peer.false_suspicions,
         });
-        let links = figures.links.iter().map(|((node, interface), link)| LinkStatus {
+        let links = stats.links.iter().map(|((node, interface), link)| LinkStatus {
             node: *node,
             interface: *interface,
             sent: link.sent,
@@ -272,19 +272,19 @@ impl Liveness {
             gap_us: LatencySummary::of(&link.gap),
         });
         LivenessStatus {
-            own: words(&self.controller.own()),
+            own: serialized_name(&self.controller.own()),
             peers: peers.collect(),
             links: links.collect(),
-            lateness_us: LatencySummary::of(&figures.sender.lateness),
-            skipped: figures.sender.skipped,
-            real_time: figures.sender.real_time,
+            lateness_us: LatencySummary::of(&stats.sender.lateness),
+            skipped: stats.sender.skipped,
+            real_time: stats.sender.real_time,
             hours: time.saturating_sub(self.started).as_secs_f64() / 3600.0,
         }
     }
 }
 
 /// Returns the serialized name of a state.
-fn words(state: &impl Serialize) -> String {
+fn serialized_name(state: &impl Serialize) -> String {
     match serde_json::to_value(state) {
         Ok(serde_json::Value::String(text)) => text,
         _ => String::new(),

@@ -42,7 +42,7 @@ impl InvalidInputStats {
             bad_checksums: consensus.bad_checksums,
             newer_formats: consensus.newer_formats,
             other_clusters: consensus.foreign,
-            no_membership: consensus.wrong_seat,
+            no_membership: consensus.wrong_membership,
             implausible: consensus.implausible,
             unexpected: consensus.out_of_turn,
         }

@@ -130,7 +130,7 @@ impl ConsensusClient {
     /// it on again.
     pub(crate) fn resign(&self) {
         let state = self.state.borrow().clone();
-        let is_leaving = |id: &u8| !config::text::lists_member(&state.specification.text, *id);
+        let is_leaving = |id: &u8| !config::text::lists_member(&state.config.text, *id);
         self.handle.resign(state.voters().filter(is_leaving).collect());
     }
 
@@ -169,7 +169,7 @@ impl ConsensusClient {
             None => (self.reconciler.followed().is_some() || counters.given_up > 0, false),
             // While its disk fails, a node without peers commits changes that its next start does not find.
             Some(state) if self.transport.is_none() && status.role == Role::Leader && status.applied == status.last => {
-                let lacks_config = state.specification.version < self.reconciler.in_force();
+                let lacks_config = state.config.version < self.reconciler.in_force();
                 (lacks_config || status.applied < self.reconciler.installed(), lacks_config)
             }
             Some(_) => (false, false),

@@ -162,7 +162,9 @@ impl ConsensusStatus {
             is_connected: is_reached(node),
             rejected_certificates: peer(node).map_or(0, |peer| peer.rejected_certificates),
             damaged_frames: peer(node).map_or(0, |peer| peer.damaged_frames),
-            raft_role: member.seat.map(|seat| if seat.votes { "voter" } else { "learner" }.to_owned()),
+            raft_role: member
+                .membership
+                .map(|membership| if membership.votes { "voter" } else { "learner" }.to_owned()),
             log_index: status.peers.iter().find(|peer| peer.id == node).and_then(|peer| peer.matched),
             config_version: None,
             problem: None,
@@ -174,7 +176,7 @@ impl ConsensusStatus {
             commit: status.commit,
             applied: status.applied,
             last_index: status.last,
-            version: state.specification.version,
+            version: state.config.version,
             unconfirmed_s: None,
             quorum: status.has_quorum,
             redundant: status.is_redundant

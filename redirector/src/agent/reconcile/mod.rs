@@ -94,12 +94,12 @@ impl Agent {
     /// Puts the committed configuration in force, if it is newer. Returns whether it is in force.
     async fn use_configuration(&mut self, state: &ClusterState) -> bool {
         self.config.check_edited_file(state);
-        if self.config.has_uncommitted_file(&state.specification.text) {
+        if self.config.has_uncommitted_file(&state.config.text) {
             return false;
         }
         let is_newer = self.cluster.consensus.as_ref().is_some_and(|consensus| consensus.reconciler.is_newer(state));
         let applied = if is_newer { self.apply_configuration(state).await } else { Ok(()) };
-        let SharedConfig { version, text } = &state.specification;
+        let SharedConfig { version, text } = &state.config;
         let is_removed = applied.is_err() && !config::text::lists_member(text, self.config.in_force.node.id);
         self.cluster.set_unlisted(is_removed);
         self.config.problem = match applied {
@@ -119,7 +119,7 @@ impl Agent {
 
     /// Applies a committed configuration.
     async fn apply_configuration(&mut self, state: &ClusterState) -> Result<(), ApplyError> {
-        let SharedConfig { version, text } = &state.specification;
+        let SharedConfig { version, text } = &state.config;
         let mut saved = SavedConfig {
             version: *version,
             file: self.config.saved.file,

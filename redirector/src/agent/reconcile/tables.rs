@@ -136,7 +136,7 @@ impl Reconciler {
 
     /// Returns whether a state has a newer configuration than the one in force.
     pub fn is_newer(&self, state: &ClusterState) -> bool {
-        state.specification.version > self.in_force
+        state.config.version > self.in_force
     }
 
     /// Returns whether to keep the current slot table although a newer one is committed.
@@ -150,7 +150,7 @@ impl Reconciler {
             return false;
         }
         let mut since = None;
-        if state.members.get(&self.me).is_some_and(|member| member.standing == ServingState::Syncing) {
+        if state.members.get(&self.me).is_some_and(|member| member.serving_state == ServingState::Syncing) {
             since = before.as_ref().and_then(|awaited| awaited.since).or(Some(time));
         }
         if since.is_some_and(|since| time.saturating_sub(since) >= SYNCING_TIMEOUT) {
@@ -169,10 +169,10 @@ impl Reconciler {
         let served = self
             .followed()
             .and_then(|followed| followed.members.get(&self.me))
-            .is_some_and(|member| member.standing == ServingState::Up && member.incarnation == self.incarnation);
+            .is_some_and(|member| member.serving_state == ServingState::Up && member.incarnation == self.incarnation);
         let has_owner = |ranks: Ranks| ranks.iter().any(|&id| id != 0 && (id == self.me || alive.is_alive(id)));
         let loses_owner = |(now, next): (&Slot, &state::Slot)| has_owner(now.ranks) && !has_owner(next.ranks);
-        match state.members.get(&self.me).map(|member| member.standing) {
+        match state.members.get(&self.me).map(|member| member.serving_state) {
             Some(ServingState::Down) => served,
             Some(ServingState::Syncing) => served && slots.iter().zip(&state.slots).any(loses_owner),
             Some(ServingState::Up | ServingState::Witness) | None => false,
@@ -265,7 +265,7 @@ impl Reconciler {
             let awaits_checks = !pool.joining.is_subset(&pool.out) && !self.followed.panicking.contains_key(name);
             pool.phase() == MigrationPhase::Announced || awaits_checks
         };
-        (is_complete && !self.followed.pools.iter().any(waits)).then_some(self.followed.specification.version)
+        (is_complete && !self.followed.pools.iter().any(waits)).then_some(self.followed.config.version)
     }
 
     /// Returns whether a pool's Maglev entries differ from those in the last applied state.
@@ -349,7 +349,7 @@ impl Reconciler {
             // A serving node may have flows that this node needs. A node that is down cannot send any.
             let me = self.me;
             let owes_flows = |(&id, member): (&u8, &Member)| {
-                let serves = id != me && member.standing == ServingState::Up && !unresponsive.contains(&id);
+                let serves = id != me && member.serving_state == ServingState::Up && !unresponsive.contains(&id);
                 serves && complete_from.is_some_and(|from| !from.contains(&id))
             };
             if !state.members.iter().any(owes_flows) {
@@ -389,12 +389,12 @@ fn sync_targets(now: Ranks, next: Ranks, me: u8) -> Ranks {
 mod tests {
     use super::*;
 
-    fn committed(version: u64, standing: ServingState, ranks: [Ranks; 2]) -> ClusterState {
+    fn committed(version: u64, serving_state: ServingState, ranks: [Ranks; 2]) -> ClusterState {
         let member = |id: u8| Member {
             address: String::new(),
             weight: 1,
-            seat: None,
-            standing: if id == 4 { standing } else { ServingState::Up },
+            membership: None,
+            serving_state: if id == 4 { serving_state } else { ServingState::Up },
             draining: false,
             drained: false,
             incarnation: 1,
@@ -413,7 +413,7 @@ mod tests {
         let before = committed(3, ServingState::Up, [[4, 1, 2, 3], [1, 2, 5, 3]]);
         let mut reconciler = Reconciler::new(4, 1, Some(&before), 3, 1);
         let slots: Vec<Slot> = before.slots.iter().map(|slot| (*slot).into()).collect();
-        let after = |standing| Arc::new(committed(9, standing, [[1, 2, 3, 0], [1, 2, 3, 0]]));
+        let after = |serving_state| Arc::new(committed(9, serving_state, [[1, 2, 3, 0], [1, 2, 3, 0]]));
         let sees = |nodes: &[u8]| {
             let mut alive = AliveNodes::default();
             nodes.iter().for_each(|node| alive.set(*node, true));
@@ -424,7 +424,7 @@ mod tests {
             "a node without state does not wait"
         );
         reconciler.set_followed(Arc::new(before.clone()), true);
-        for (standing, alive, should_wait) in [
+        for (serving_state, alive, should_wait) in [
             (ServingState::Down, &[5][..], true),
             (ServingState::Syncing, &[4, 5], true),
             (ServingState::Down, &[], true),
@@ -432,8 +432,8 @@ mod tests {
             (ServingState::Syncing, &[3, 5], false),
             (ServingState::Up, &[5], false),
         ] {
-            let waited = reconciler.should_defer(&after(standing), &slots, &sees(alive), 1);
-            assert_eq!(waited, should_wait, "{standing:?}, {alive:?} alive");
+            let waited = reconciler.should_defer(&after(serving_state), &slots, &sees(alive), 1);
+            assert_eq!(waited, should_wait, "{serving_state:?}, {alive:?} alive");
         }
         let no_nodes = sees(&[]);
         let (down, returning) = (after(ServingState::Down), after(ServingState::Syncing));

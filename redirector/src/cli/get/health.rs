@@ -50,15 +50,15 @@ fn text(health: &HealthStatus) -> String {
         ("dropped log lines", health.dropped_log_lines.to_string()),
     ];
     pairs.extend(health.storage_failure.iter().map(|why| ("storage fails", why.clone())));
-    let words = health.metrics.iter().filter_map(|one| one.details.as_deref());
-    let words: String = words.map(|words| format!("\n{words}")).collect();
+    let details = health.metrics.iter().filter_map(|one| one.details.as_deref());
+    let details: String = details.map(|details| format!("\n{details}")).collect();
     let rows = health.metrics.iter().map(|one| {
-        let figures = [one.value.map_or_else(|| "fails".to_owned(), number), number(one.good), number(one.bad)];
+        let numbers = [one.value.map_or_else(|| "fails".to_owned(), number), number(one.good), number(one.bad)];
         let head = [name(one.area), one.name.clone()].into_iter();
-        head.chain(figures).chain([name(one.severity), ago(one.state_age_ms)]).collect()
+        head.chain(numbers).chain([name(one.severity), ago(one.state_age_ms)]).collect()
     });
     let table = text_table("AREA METRIC VALUE GOOD BAD SEVERITY AGE", rows.collect());
-    format!("{}\n{table}{words}", text_pairs(pairs))
+    format!("{}\n{table}{details}", text_pairs(pairs))
 }
 
 pub(super) fn show(target: &Target, output: Output) -> Result<()> {

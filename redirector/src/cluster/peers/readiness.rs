@@ -178,5 +178,6 @@ impl LivenessController {
 /// its flows.
 pub(super) fn is_up_as(committed: &ClusterState, node: u8, incarnation: u32) -> bool {
     let member = committed.members.get(&node);
-    member.is_some_and(|member| member.standing == ServingState::Up && member.incarnation == u64::from(incarnation))
+    member
+        .is_some_and(|member| member.serving_state == ServingState::Up && member.incarnation == u64::from(incarnation))
 }

@@ -115,8 +115,8 @@ impl Planner {
         }
         busy.iter().for_each(|(name, _)| drop(self.healthy.remove(*name)));
         self.healthy.extend(new.into_iter().map(|(name, pool)| (name.clone(), pool.configured.clone())));
-        if self.cleaned_at != state.specification.version {
-            self.cleaned_at = state.specification.version;
+        if self.cleaned_at != state.config.version {
+            self.cleaned_at = state.config.version;
             self.forget_removed_backends(state);
         }
         if panicking != state.panicking {
@@ -241,7 +241,7 @@ impl Planner {
             }
             parts.retain(|_, passed| *passed > 0);
             if parts != before {
-                let version = state.specification.version;
+                let version = state.config.version;
                 return Some(Command::Elapse { pool: name.clone(), version, parts });
             }
         }

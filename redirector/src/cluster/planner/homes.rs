@@ -15,7 +15,7 @@ impl Planner {
     /// Plans the next step of each service.
     pub(super) fn homes(&mut self, view: &PlannerInput<'_>, now: u64) -> Option<Command> {
         let (state, pools) = (view.state, view.service_pools?);
-        let version = state.specification.version;
+        let version = state.config.version;
         if self.homes_version == version && self.reports.values().all(|(_, report)| report.diverted.is_empty()) {
             return None;
         }

@@ -104,7 +104,7 @@ impl Default for PlannerTimeouts {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ProposalKind {
     /// States of nodes.
-    Standing,
+    ServingState,
     /// Owners of slots.
     Slots,
     /// Previous owners of slots.
@@ -126,7 +126,7 @@ pub(crate) enum ProposalKind {
     /// Migrations of pools.
     Pools,
     /// Voters and learners.
-    Seats,
+    Memberships,
     /// The heartbeat key.
     HeartbeatKey,
     /// Names of nodes.
@@ -136,7 +136,7 @@ pub(crate) enum ProposalKind {
 impl ProposalKind {
     /// All kinds, in the order in which they are planned.
     const ALL: [Self; 14] = [
-        Self::Standing,
+        Self::ServingState,
         Self::Slots,
         Self::Forwarding,
         Self::Draining,
@@ -147,7 +147,7 @@ impl ProposalKind {
         Self::Warmth,
         Self::Deadlines,
         Self::Pools,
-        Self::Seats,
+        Self::Memberships,
         Self::HeartbeatKey,
         Self::Names,
     ];
@@ -307,7 +307,7 @@ impl Planner {
                 continue;
             }
             let command = match concern {
-                ProposalKind::Standing => self.standing(view.state, now),
+                ProposalKind::ServingState => self.serving_state(view.state, now),
                 ProposalKind::Slots => self.slots(view.state, now),
                 ProposalKind::Forwarding => {
                     let long = self.forwarding_time(view.state, view.times.new_flows);
@@ -321,7 +321,7 @@ impl Planner {
                 ProposalKind::Warmth => self.plan_slow_start(view, now),
                 ProposalKind::Deadlines => self.deadlines(view, now),
                 ProposalKind::Pools => self.pools(view.state, now),
-                ProposalKind::Seats => {
+                ProposalKind::Memberships => {
                     self.removal(view, now).or_else(|| self.voters.step(view, now, self.timeouts.voter))
                 }
                 ProposalKind::HeartbeatKey => self.heartbeat_key(view.state, now),
@@ -373,7 +373,7 @@ impl Planner {
         }
     }
 
-    fn standing(&mut self, state: &ClusterState, now: u64) -> Option<Command> {
+    fn serving_state(&mut self, state: &ClusterState, now: u64) -> Option<Command> {
         let for_long = |since: &BTreeMap<u8, u64>, id, long| since.get(&id).is_some_and(|&at| now - at >= long);
         self.set_target(state, now);
         let nodes = || state.members.iter().filter(|(_, member)| !member.is_witness());
@@ -388,11 +388,12 @@ impl Planner {
         nodes().find_map(|(&id, member)| {
             let incarnation = member.incarnation;
             let report = self.report(id, now)?;
-            let is_back = member.standing == ServingState::Down && for_long(&self.well_since, id, self.timeouts.back);
+            let is_back =
+                member.serving_state == ServingState::Down && for_long(&self.well_since, id, self.timeouts.back);
             if report.incarnation > incarnation || is_back && report.incarnation == incarnation {
                 return Some(Command::NodeReturning { id, incarnation: report.incarnation });
             }
-            let is_ready = member.standing == ServingState::Syncing && report.incarnation == incarnation;
+            let is_ready = member.serving_state == ServingState::Syncing && report.incarnation == incarnation;
             (is_ready && self.has_its_flows(state, id, report)).then_some(Command::NodeUp { id, incarnation })
         })
     }

@@ -50,11 +50,11 @@ impl Voters {
         let mut members = Vec::new();
         for peer in &status.peers {
             let Some(member) = view.state.members.get(&peer.id) else { continue };
-            let Some(seat) = member.seat else { continue };
+            let Some(membership) = member.membership else { continue };
             members.push(RaftMember {
                 id: peer.id,
-                disk: seat.disk,
-                votes: seat.votes,
+                disk: membership.disk,
+                votes: membership.votes,
                 is_witness: member.is_witness(),
                 is_leader: status.leader == Some(peer.id),
                 has_log: peer.matched.is_some_and(|matched| matched > 0 && matched + MAX_LAG >= status.last),
@@ -113,8 +113,8 @@ fn add_candidate(view: &PlannerInput<'_>, id: u8, candidate: &JoinCandidate) -> 
         None if !view.allowed_members.contains(&id) => return None,
         _ => {}
     }
-    if let Some(seat) = member.and_then(|member| member.seat) {
-        return Some(Command::Retire { id, disk: seat.disk });
+    if let Some(membership) = member.and_then(|member| member.membership) {
+        return Some(Command::Retire { id, disk: membership.disk });
     }
     let (disk, address) = (candidate.disk, candidate.address.clone());
     if candidate.witness {

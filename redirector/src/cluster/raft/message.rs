@@ -60,7 +60,7 @@ pub struct Entry {
     pub term: u64,
     pub index: u64,
     /// Whether it changes voters or learners. Then `context` holds the command, and `data` Raft's own encoding.
-    pub seats: bool,
+    pub is_conf_change: bool,
     pub data: Vec<u8>,
     pub context: Vec<u8>,
 }
@@ -142,7 +142,7 @@ impl Snapshot {
     }
 
     /// Returns whether a Raft id is a voter or learner in it.
-    pub fn seats(&self, number: u64) -> bool {
+    pub fn has_member(&self, number: u64) -> bool {
         self.voters.contains(&number) || self.learners.contains(&number)
     }
 
@@ -181,7 +181,7 @@ impl From<&eraftpb::Entry> for Entry {
         Self {
             term: entry.term,
             index: entry.index,
-            seats: entry.entry_type != EntryType::EntryNormal,
+            is_conf_change: entry.entry_type != EntryType::EntryNormal,
             data: entry.data.to_vec(),
             context: entry.context.to_vec(),
         }
@@ -193,7 +193,7 @@ impl From<Entry> for eraftpb::Entry {
         Self {
             term: entry.term,
             index: entry.index,
-            entry_type: if entry.seats { EntryType::EntryConfChangeV2 } else { EntryType::EntryNormal },
+            entry_type: if entry.is_conf_change { EntryType::EntryConfChangeV2 } else { EntryType::EntryNormal },
             data: entry.data.into(),
             context: entry.context.into(),
             ..Self::default()

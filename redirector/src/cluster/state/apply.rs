@@ -50,7 +50,7 @@ pub(super) fn apply(state: &mut ClusterState, index: u64, command: &Command) -> 
             }
             Ok(())
         }
-        Command::SetHomes { version, .. } if *version != state.specification.version => Err(CommandError::OutOfTurn),
+        Command::SetHomes { version, .. } if *version != state.config.version => Err(CommandError::OutOfTurn),
         Command::SetHomes { homes, .. } => {
             let all = Arc::make_mut(&mut state.homes);
             for (service, home) in homes.clone() {
@@ -76,23 +76,35 @@ pub(super) fn apply(state: &mut ClusterState, index: u64, command: &Command) -> 
             Ok(())
         }
         Command::Join { id, disk, address, weight, incarnation } => {
-            let seat = Some(RaftMembership { disk: *disk, votes: false });
+            let membership = Some(RaftMembership { disk: *disk, votes: false });
             let (address, weight, incarnation) = (address.clone(), *weight, *incarnation);
-            let standing = ServingState::Syncing;
-            join(state, *id, Member { address, weight, seat, standing, draining: false, drained: false, incarnation })
+            let serving_state = ServingState::Syncing;
+            join(
+                state,
+                *id,
+                Member { address, weight, membership, serving_state, draining: false, drained: false, incarnation },
+            )
         }
         Command::Promote { id, disk } => {
-            let seat = member(state, *id)?.seat.as_mut().filter(|seat| seat.disk == *disk);
-            seat.map(|seat| seat.votes = true).ok_or(CommandError::Stale(*id))
+            let membership = member(state, *id)?.membership.as_mut().filter(|membership| membership.disk == *disk);
+            membership.map(|membership| membership.votes = true).ok_or(CommandError::Stale(*id))
         }
         Command::Demote { id, disk } => demote(state, *id, *disk),
         Command::Retire { id, disk } => retire(state, *id, *disk),
         Command::Leave(id) => leave(state, index, *id),
         Command::Relieve(id) => relieve(state, index, *id),
         Command::Witness { id, disk, address } => {
-            let seat = Some(RaftMembership { disk: *disk, votes: false });
-            let (address, standing) = (address.clone(), ServingState::Witness);
-            let new = Member { address, weight: 0, seat, standing, draining: false, drained: false, incarnation: 0 };
+            let membership = Some(RaftMembership { disk: *disk, votes: false });
+            let (address, serving_state) = (address.clone(), ServingState::Witness);
+            let new = Member {
+                address,
+                weight: 0,
+                membership,
+                serving_state,
+                draining: false,
+                drained: false,
+                incarnation: 0,
+            };
             join(state, *id, new)
         }
     }
@@ -110,7 +122,7 @@ fn specify(
     expect: Option<u64>,
     pools: &BTreeMap<String, PoolWeights>,
 ) -> Result<(), CommandError> {
-    let present = state.specification.version;
+    let present = state.config.version;
     if let Some(expected) = expect.filter(|expected| *expected != present) {
         return Err(CommandError::Version { present, expected });
     }
@@ -137,9 +149,9 @@ fn specify(
             None => drop(state.pools.insert(name.clone(), Pool::settled(definition.clone(), index).into())),
         }
     }
-    if state.specification.text != text {
-        state.specification.version += 1;
-        text.clone_into(&mut state.specification.text);
+    if state.config.text != text {
+        state.config.version += 1;
+        text.clone_into(&mut state.config.text);
         by.clone_into(&mut state.changed_by);
     }
     Ok(())
@@ -176,7 +188,7 @@ fn elapse(
 ) -> Result<(), CommandError> {
     let pool = state.pools.get(name).ok_or(CommandError::OutOfTurn)?;
     // A backend that starts another drain has its full time again.
-    if version != state.specification.version || !parts.keys().all(|backend| pool.drains(backend)) {
+    if version != state.config.version || !parts.keys().all(|backend| pool.drains(backend)) {
         return Err(CommandError::OutOfTurn);
     }
     if parts.is_empty() {
@@ -202,7 +214,7 @@ fn down(state: &mut ClusterState, index: u64, id: u8, incarnation: u64) -> Resul
     if member.incarnation != incarnation || !member.is_present() {
         return Err(CommandError::Stale(id));
     }
-    member.standing = ServingState::Down;
+    member.serving_state = ServingState::Down;
     slots::take_out(state, id, index);
     Ok(())
 }
@@ -220,19 +232,19 @@ fn returning(state: &mut ClusterState, index: u64, id: u8, incarnation: u64) -> 
     member.incarnation = incarnation;
     if !state.members.iter().any(|(&other, member)| other != id && member.is_present()) {
         // No other node has flows that it needs first.
-        return self::member(state, id).map(|member| member.standing = ServingState::Up);
+        return self::member(state, id).map(|member| member.serving_state = ServingState::Up);
     }
-    self::member(state, id)?.standing = ServingState::Syncing;
+    self::member(state, id)?.serving_state = ServingState::Syncing;
     slots::take_out(state, id, index);
     Ok(())
 }
 
 fn up(state: &mut ClusterState, id: u8, incarnation: u64) -> Result<(), CommandError> {
     let member = member(state, id)?;
-    if member.incarnation != incarnation || member.standing != ServingState::Syncing {
+    if member.incarnation != incarnation || member.serving_state != ServingState::Syncing {
         return Err(CommandError::Stale(id));
     }
-    member.standing = ServingState::Up;
+    member.serving_state = ServingState::Up;
     Ok(())
 }
 
@@ -291,16 +303,16 @@ fn join(state: &mut ClusterState, id: u8, new: Member) -> Result<(), CommandErro
         return Err(CommandError::Unknown(id));
     }
     match state.members.get_mut(&id) {
-        Some(member) if member.seat.is_some() => return Err(CommandError::Seated(id)),
+        Some(member) if member.membership.is_some() => return Err(CommandError::AlreadyJoined(id)),
         Some(member) if member.is_witness() != new.is_witness() => return Err(CommandError::OtherKind(id)),
-        Some(member) => (member.address, member.seat) = (new.address, new.seat),
+        Some(member) => (member.address, member.membership) = (new.address, new.membership),
         None => drop(state.members.insert(id, new)),
     }
     Ok(())
 }
 
 fn others_vote(state: &ClusterState, id: u8) -> bool {
-    let votes = |member: &Member| member.seat.is_some_and(|seat| seat.votes);
+    let votes = |member: &Member| member.membership.is_some_and(|membership| membership.votes);
     state.members.iter().any(|(&other, member)| other != id && votes(member))
 }
 
@@ -308,19 +320,20 @@ fn demote(state: &mut ClusterState, id: u8, disk: u128) -> Result<(), CommandErr
     if !others_vote(state, id) {
         return Err(CommandError::LastVoter(id));
     }
-    let seat = member(state, id)?.seat.as_mut().filter(|seat| seat.disk == disk && seat.votes);
-    seat.map(|seat| seat.votes = false).ok_or(CommandError::Stale(id))
+    let membership =
+        member(state, id)?.membership.as_mut().filter(|membership| membership.disk == disk && membership.votes);
+    membership.map(|membership| membership.votes = false).ok_or(CommandError::Stale(id))
 }
 
 fn retire(state: &mut ClusterState, id: u8, disk: u128) -> Result<(), CommandError> {
     let member = member(state, id)?;
-    if member.seat.is_none_or(|seat| seat.disk != disk) {
+    if member.membership.is_none_or(|membership| membership.disk != disk) {
         return Err(CommandError::Stale(id));
     }
     if !others_vote(state, id) {
         return Err(CommandError::LastVoter(id));
     }
-    self::member(state, id)?.seat = None;
+    self::member(state, id)?.membership = None;
     Ok(())
 }
 
@@ -330,7 +343,9 @@ fn leave(state: &mut ClusterState, index: u64, id: u8) -> Result<(), CommandErro
         return Err(CommandError::LastVoter(id));
     }
     // Without this, the node would keep its old log, and could not join again.
-    state.given_up.extend(state.members.remove(&id).and_then(|member| member.seat).map(|seat| seat.disk));
+    state
+        .given_up
+        .extend(state.members.remove(&id).and_then(|member| member.membership).map(|membership| membership.disk));
     slots::take_out(state, id, index);
     state.vips.values_mut().for_each(|holders| holders.retain(|&holder| holder != id));
     Ok(())

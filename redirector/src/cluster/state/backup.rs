@@ -77,10 +77,10 @@ impl Backup {
         };
         Self {
             cluster,
-            version: state.specification.version,
+            version: state.config.version,
             index: state.version,
             members: state.members.iter().map(member).collect(),
-            text: state.specification.text.clone(),
+            text: state.config.text.clone(),
         }
     }
 

@@ -129,7 +129,7 @@ pub enum CommandError {
     #[error("pool `{0}` has too many unfinished changes: wait until old flows have ended")]
     Unsettled(String),
     #[error("{} is in Raft with another disk, which must be removed first", name(*.0))]
-    Seated(u8),
+    AlreadyJoined(u8),
     #[error("member {0} cannot change between node and witness: remove it by `redirector leave` first")]
     OtherKind(u8),
     #[error("{} is a witness and cannot own slots", name(*.0))]
@@ -156,7 +156,7 @@ impl Command {
     }
 
     /// Returns whether it changes voters or learners.
-    pub fn changes_seats(&self) -> bool {
+    pub fn changes_membership(&self) -> bool {
         use Command::{Demote, Join, Leave, Promote, Retire, Witness};
         matches!(self, Join { .. } | Witness { .. } | Promote { .. } | Demote { .. } | Retire { .. } | Leave(_))
     }

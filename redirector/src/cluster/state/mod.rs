@@ -34,7 +34,7 @@ pub struct ClusterState {
     /// The members of the cluster, by id.
     pub members: BTreeMap<u8, Member>,
     /// The shared configuration.
-    pub specification: SharedConfig,
+    pub config: SharedConfig,
     /// The owners of each slot.
     pub slots: Vec<Slot>,
     /// The definition and migration of each pool's Maglev table, by pool name. Two states share the pools that are the same
@@ -88,9 +88,9 @@ pub struct Member {
     /// Its relative share of the slots.
     pub weight: u32,
     /// Its role in Raft. `None` until its disk has joined.
-    pub seat: Option<RaftMembership>,
+    pub membership: Option<RaftMembership>,
     /// Whether its data plane serves packets.
-    pub standing: ServingState,
+    pub serving_state: ServingState,
     /// Whether an operator is draining it.
     pub draining: bool,
     /// Whether the drain is complete: it owns nothing, and no packets are forwarded to it as owner.
@@ -138,7 +138,7 @@ pub enum MemberState {
 impl Member {
     /// Returns the state as shown to users.
     pub fn state(&self) -> MemberState {
-        match self.standing {
+        match self.serving_state {
             ServingState::Up if self.drained => MemberState::Drained,
             ServingState::Up if self.draining => MemberState::Draining,
             ServingState::Up => MemberState::Up,
@@ -150,12 +150,12 @@ impl Member {
 
     /// Returns whether other nodes may forward packets to it.
     pub fn is_present(&self) -> bool {
-        matches!(self.standing, ServingState::Up | ServingState::Syncing)
+        matches!(self.serving_state, ServingState::Up | ServingState::Syncing)
     }
 
     /// Returns whether it is a witness, which only votes.
     pub fn is_witness(&self) -> bool {
-        self.standing == ServingState::Witness
+        self.serving_state == ServingState::Witness
     }
 
     /// Returns the relative share of slots that it should own.
@@ -171,7 +171,7 @@ impl ClusterState {
         Self {
             version: 1,
             members: BTreeMap::from([(id, member)]),
-            specification: SharedConfig { version: 1, text },
+            config: SharedConfig { version: 1, text },
             slots: vec![Slot { ranks, previous: 0, version: 1 }; slots as usize],
             pools: pools.into_iter().map(|(name, definition)| (name, Pool::settled(definition, 1).into())).collect(),
             ..Self::default()
@@ -208,7 +208,7 @@ impl ClusterState {
 
     /// Returns whether a node serves and has its flows.
     pub fn is_up(&self, id: u8) -> bool {
-        self.members.get(&id).is_some_and(|member| member.standing == ServingState::Up)
+        self.members.get(&id).is_some_and(|member| member.serving_state == ServingState::Up)
     }
 
     /// Returns whether a member has a data plane.

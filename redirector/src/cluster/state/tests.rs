@@ -9,8 +9,8 @@ fn member(disk: u128) -> Member {
     Member {
         address: format!("192.0.2.{disk}:7400"),
         weight: 1,
-        seat: Some(RaftMembership { disk, votes: true }),
-        standing: ServingState::Up,
+        membership: Some(RaftMembership { disk, votes: true }),
+        serving_state: ServingState::Up,
         draining: false,
         drained: false,
         incarnation: 1,
@@ -88,9 +88,9 @@ fn apply_fails_if_version_differs() {
     let apply = |text: &str, expect| Command::Apply { text: text.to_owned(), expect, pools: BTreeMap::new() };
     state.apply(3, &apply("a", Some(1))).unwrap();
     assert_eq!(state.apply(4, &apply("b", Some(1))), Err(CommandError::Version { present: 2, expected: 1 }));
-    assert_eq!(state.specification, SharedConfig { version: 2, text: "a".to_owned() });
+    assert_eq!(state.config, SharedConfig { version: 2, text: "a".to_owned() });
     state.apply(5, &apply("a", None)).unwrap();
-    assert_eq!(state.specification.version, 2, "the same text keeps the version");
+    assert_eq!(state.config.version, 2, "the same text keeps the version");
     assert_eq!(state.version, 5);
 }
 
@@ -138,18 +138,18 @@ fn drain_completes_only_when_node_owns_nothing() {
 fn raft_role_is_bound_to_disk() {
     let mut state = cluster(3);
     let join = Command::Join { id: 2, disk: 22, address: "b".to_owned(), weight: 9, incarnation: 5 };
-    assert_eq!(state.apply(5, &join), Err(CommandError::Seated(2)));
+    assert_eq!(state.apply(5, &join), Err(CommandError::AlreadyJoined(2)));
     assert_eq!(state.apply(6, &Command::Retire { id: 2, disk: 7 }), Err(CommandError::Stale(2)));
     state.apply(7, &Command::Retire { id: 2, disk: 2 }).unwrap();
     state.apply(8, &join).unwrap();
-    assert_eq!(state.members[&2].seat, Some(RaftMembership { disk: 22, votes: false }));
+    assert_eq!(state.members[&2].membership, Some(RaftMembership { disk: 22, votes: false }));
     assert_eq!(state.members[&2].weight, 1, "a member keeps its weight");
     assert_eq!(state.apply(9, &Command::Promote { id: 2, disk: 2 }), Err(CommandError::Stale(2)));
     state.apply(10, &Command::Promote { id: 2, disk: 22 }).unwrap();
-    assert!(state.members[&2].seat.unwrap().votes);
+    assert!(state.members[&2].membership.unwrap().votes);
     assert_eq!(state.apply(11, &Command::Demote { id: 2, disk: 2 }), Err(CommandError::Stale(2)));
     state.apply(12, &Command::Demote { id: 2, disk: 22 }).unwrap();
-    assert_eq!(state.members[&2].seat, Some(RaftMembership { disk: 22, votes: false }));
+    assert_eq!(state.members[&2].membership, Some(RaftMembership { disk: 22, votes: false }));
     state.apply(13, &Command::Demote { id: 3, disk: 3 }).unwrap();
     assert_eq!(state.apply(14, &Command::Demote { id: 1, disk: 1 }), Err(CommandError::LastVoter(1)));
 }
@@ -281,14 +281,14 @@ fn drain_time_restarts_with_each_drain() {
         let parts = parts.iter().map(|(name, part)| ((*name).to_owned(), *part)).collect();
         Command::Elapse { pool: "web".to_owned(), version, parts }
     };
-    let version = state.specification.version;
+    let version = state.config.version;
     assert_eq!(
         state.apply(4, &elapse(version, &[("bb", 1)])),
         Err(CommandError::OutOfTurn),
         "the backend is not draining"
     );
     apply_pools(&mut state, 5, &[("a", 2), ("bb", 0)]);
-    let version = state.specification.version;
+    let version = state.config.version;
     let drained = |state: &ClusterState| state.drained("web").cloned().collect::<Vec<_>>();
     state.apply(6, &elapse(version, &[("bb", DRAIN_PARTS)])).unwrap();
     assert!(drained(&state).is_empty(), "entries still name it");
@@ -301,9 +301,9 @@ fn drain_time_restarts_with_each_drain() {
     apply_pools(&mut state, 10, &[("a", 3), ("bb", 0)]);
     let late = state.apply(11, &elapse(version, &[("bb", DRAIN_PARTS)]));
     assert_eq!(late, Err(CommandError::OutOfTurn), "the command belongs to the drain before");
-    state.apply(12, &elapse(state.specification.version, &[("bb", 3)])).unwrap();
+    state.apply(12, &elapse(state.config.version, &[("bb", 3)])).unwrap();
     assert_eq!(state.drains["web"]["bb"], 3);
-    state.apply(13, &elapse(state.specification.version, &[])).unwrap();
+    state.apply(13, &elapse(state.config.version, &[])).unwrap();
     assert!(state.drains.is_empty());
 }
 
@@ -412,7 +412,7 @@ proptest! {
             if outcome.is_err() {
                 prop_assert_eq!(&ClusterState { version: before.version, ..state.clone() }, &before);
             }
-            prop_assert!(state.specification.version >= before.specification.version);
+            prop_assert!(state.config.version >= before.config.version);
             for (number, (old, new)) in before.slots.iter().zip(&state.slots).enumerate() {
                 let mut ids: Vec<u8> = new.ranks.into_iter().filter(|&id| id != 0).collect();
                 prop_assert!(ids.iter().all(|&id| state.is_present(id)));

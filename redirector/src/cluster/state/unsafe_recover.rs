@@ -12,23 +12,24 @@ impl ClusterState {
     /// others stay members but must join Raft again, since their disks hold votes and acknowledgements from before.
     pub fn recover(&mut self, index: u64, me: u8, disk: u128, lost: &BTreeSet<u8>) {
         self.version = index;
-        self.specification.version += GAP;
+        self.config.version += GAP;
         self.changed_by = "unsafe-recover".to_owned();
-        let seats = self.members.values().filter_map(|member| member.seat);
-        self.given_up.extend(seats.map(|seat| seat.disk));
+        let memberships = self.members.values().filter_map(|member| member.membership);
+        self.given_up.extend(memberships.map(|membership| membership.disk));
         for &id in lost.iter().filter(|id| **id != me) {
             self.members.remove(&id);
             slots::take_out(self, id, index);
             self.vips.values_mut().for_each(|holders| holders.retain(|&holder| holder != id));
         }
         for (&id, member) in &mut self.members {
-            member.seat = (id == me).then_some(RaftMembership { disk, votes: true });
+            member.membership = (id == me).then_some(RaftMembership { disk, votes: true });
         }
     }
 
     /// Returns the members that vote.
     pub fn voters(&self) -> impl Iterator<Item = u8> {
-        let votes = |(&id, member): (&u8, &Member)| member.seat.is_some_and(|seat| seat.votes).then_some(id);
+        let votes =
+            |(&id, member): (&u8, &Member)| member.membership.is_some_and(|membership| membership.votes).then_some(id);
         self.members.iter().filter_map(votes)
     }
 }

@@ -148,23 +148,23 @@ pub(crate) fn health(mut r: Reader<'_>) -> HealthConfig {
 /// Reads `[health.thresholds]`: for each metric, where its good values end and where its bad ones begin.
 fn thresholds(mut r: Reader<'_>) -> Thresholds {
     let mut thresholds = Thresholds::default();
-    for figure in Metric::ALL {
-        let order = if figure.rises() { "greater" } else { "smaller" };
-        let example = if figure.rises() { "[20, 80]" } else { "[20, 5]" };
+    for metric in Metric::ALL {
+        let order = if metric.rises() { "greater" } else { "smaller" };
+        let example = if metric.rises() { "[20, 80]" } else { "[20, 5]" };
         let fix = format!("write where good values end and where bad ones begin, as in {example}");
-        let Some(numbers) = r.item(figure.name).and_then(|item| item.elements(&fix)) else { continue };
+        let Some(numbers) = r.item(metric.name).and_then(|item| item.elements(&fix)) else { continue };
         let count = numbers.len();
         let numbers: Vec<u32> = numbers.iter().filter_map(|item| item.number(0..=u32::MAX)).collect();
         let wrong = match <[u32; 2]>::try_from(numbers) {
-            Ok([good, bad]) if good != bad && (good < bad) == figure.rises() => {
-                thresholds.set(&figure, [good, bad]);
+            Ok([good, bad]) if good != bad && (good < bad) == metric.rises() => {
+                thresholds.set(&metric, [good, bad]);
                 continue;
             }
             Ok([good, bad]) => format!("the bad value {bad} must be {order} than the good value {good}"),
             Err(_) if count == 2 => continue,
             Err(_) => format!("there are 2 thresholds, not {count}"),
         };
-        r.wrong(figure.name, InvalidValue::new(wrong, fix));
+        r.wrong(metric.name, InvalidValue::new(wrong, fix));
     }
     r.done();
     thresholds

@@ -105,15 +105,15 @@ pub struct Thresholds(BTreeMap<&'static str, [u32; 2]>);
 
 impl Thresholds {
     /// Sets the thresholds of a metric.
-    pub fn set(&mut self, figure: &Metric, good_and_bad: [u32; 2]) {
-        self.0.insert(figure.name, good_and_bad);
+    pub fn set(&mut self, metric: &Metric, good_and_bad: [u32; 2]) {
+        self.0.insert(metric.name, good_and_bad);
     }
 
     /// Returns the metric with the thresholds in force.
-    pub fn of(&self, figure: Metric) -> Metric {
-        match self.0.get(figure.name) {
-            Some(&[good, bad]) => Metric { good: good.into(), bad: bad.into(), ..figure },
-            None => figure,
+    pub fn of(&self, metric: Metric) -> Metric {
+        match self.0.get(metric.name) {
+            Some(&[good, bad]) => Metric { good: good.into(), bad: bad.into(), ..metric },
+            None => metric,
         }
     }
 }

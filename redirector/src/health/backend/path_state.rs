@@ -246,7 +246,7 @@ fn has_replied(seen: &Observation) -> bool {
 
 /// The reason of the first check that fails.
 fn first_failure(seen: &Observation) -> Option<PathFault> {
-    let signs = [
+    let faults = [
         (!seen.carrier, PathFault::NoCarrier),
         (seen.is_host_silent, PathFault::HostSilent),
         (seen.services == CheckResult::Unhealthy, PathFault::ServiceFails),
@@ -254,7 +254,7 @@ fn first_failure(seen: &Observation) -> Option<PathFault> {
         (seen.session == CheckResult::Unhealthy, PathFault::SessionDown),
         (seen.flows == CheckResult::Unhealthy, PathFault::PassiveCheckFails),
     ];
-    signs.into_iter().find(|(is_bad, _)| *is_bad).map(|(_, why)| why)
+    faults.into_iter().find(|(is_bad, _)| *is_bad).map(|(_, why)| why)
 }
 
 #[cfg(test)]

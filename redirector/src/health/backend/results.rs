@@ -58,7 +58,7 @@ impl DerefMut for LockedMachine<'_> {
 
 impl Drop for LockedMachine<'_> {
     fn drop(&mut self) {
-        if self.published.swap(self.machine.sign) != self.machine.sign {
+        if self.published.swap(self.machine.check_result) != self.machine.check_result {
             CHANGES.fetch_add(1, Ordering::Release);
         }
     }
@@ -86,18 +86,18 @@ pub struct ProbeStatus {
 impl ProbeResults {
     /// Starts with this state.
     pub(crate) fn new(kind: &'static str, machine: ProbeStateMachine) -> Self {
-        Self { kind, published: AtomicCell::new(machine.sign), machine: Mutex::new(machine) }
+        Self { kind, published: AtomicCell::new(machine.check_result), machine: Mutex::new(machine) }
     }
 
     /// The current result.
-    pub(crate) fn sign(&self) -> CheckResult {
+    pub(crate) fn check_result(&self) -> CheckResult {
         self.published.load()
     }
 
     /// Whether the first result is still to come.
     pub(crate) fn is_pending(&self) -> bool {
         let machine = self.machine();
-        machine.sign == CheckResult::Unknown && !machine.is_inconclusive
+        machine.check_result == CheckResult::Unknown && !machine.is_inconclusive
     }
 
     /// Why the last failed probe failed.
@@ -110,7 +110,7 @@ impl ProbeResults {
         let machine = self.machine();
         ProbeStatus {
             kind: self.kind.to_owned(),
-            result: machine.sign,
+            result: machine.check_result,
             state_age_ms: clock().saturating_sub(machine.since).as_millis() as u64,
             last_failure: machine.failure.as_ref().map(CheckFailure::to_string),
             took_us: machine.took.map(|took| took.as_micros() as u64),

@@ -29,7 +29,7 @@ pub(crate) struct Rules {
 pub(crate) struct ProbeStateMachine {
     rules: Rules,
     /// The current result; none before enough probes have finished.
-    pub sign: CheckResult,
+    pub check_result: CheckResult,
     /// Whether a check has ended that says nothing. Then a result may never come.
     pub is_inconclusive: bool,
     /// When the result last changed.
@@ -57,7 +57,7 @@ impl ProbeStateMachine {
         let spread = rules.interval.min(Duration::from_secs(1)).as_nanos() as u64;
         Self {
             rules,
-            sign: CheckResult::Unknown,
+            check_result: CheckResult::Unknown,
             is_inconclusive: false,
             since: now,
             due: now + Duration::from_nanos(random % spread.max(1)),
@@ -94,18 +94,18 @@ impl ProbeStateMachine {
         }
         self.streak = if self.last == Some(is_good) { self.streak.saturating_add(1) } else { 1 };
         self.last = Some(is_good);
-        let (sign, needed) =
+        let (check_result, needed) =
             if is_good { (CheckResult::Healthy, self.rules.rise) } else { (CheckResult::Unhealthy, self.rules.fall) };
-        if (self.streak >= needed || self.failure.is_none()) && self.sign != sign {
-            (self.sign, self.since) = (sign, now);
+        if (self.streak >= needed || self.failure.is_none()) && self.check_result != check_result {
+            (self.check_result, self.since) = (check_result, now);
         }
     }
 
     /// Makes the result unhealthy without a probe.
     pub(crate) fn fail(&mut self, now: Duration, failure: CheckFailure) {
         (self.failure, self.last) = (Some(failure), None);
-        if self.sign != CheckResult::Unhealthy {
-            (self.sign, self.since) = (CheckResult::Unhealthy, now);
+        if self.check_result != CheckResult::Unhealthy {
+            (self.check_result, self.since) = (CheckResult::Unhealthy, now);
         }
     }
 }
@@ -124,7 +124,7 @@ mod tests {
             .chars()
             .map(|c| {
                 machine.ended(Duration::from_secs(1), ends(c));
-                machine.sign
+                machine.check_result
             })
             .collect()
     }
@@ -132,7 +132,7 @@ mod tests {
     #[test]
     fn every_sequence_in_every_state() {
         use CheckResult::{Healthy, Unhealthy, Unknown};
-        let to = |sign| match sign {
+        let to = |check_result| match check_result {
             Unknown => "",
             Healthy => "++",
             Unhealthy => "---",
@@ -153,7 +153,7 @@ mod tests {
         ] {
             let mut machine = ProbeStateMachine::new(RULES, Duration::ZERO, 0);
             feed(&mut machine, to(from));
-            assert_eq!(machine.sign, from);
+            assert_eq!(machine.check_result, from);
             assert_eq!(feed(&mut machine, tries).last(), Some(&expected), "{from:?} on {tries}");
         }
     }

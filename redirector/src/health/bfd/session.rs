@@ -156,7 +156,7 @@ impl Session {
     /// Returns the check result for paths to the peer. It is unknown if the session was never up, because the peer may
     /// not support BFD. It is also unknown if the peer's administrator has disabled the session (RFC 5882, section
     /// 4.2).
-    pub(super) fn sign(&self) -> CheckResult {
+    pub(super) fn check_result(&self) -> CheckResult {
         match self.state {
             BfdState::Up if self.detection().is_some_and(|time| time > USEFUL) => CheckResult::Unknown,
             BfdState::Up => CheckResult::Healthy,

@@ -259,7 +259,7 @@ impl Peer {
             remote_discriminator: remote.discriminator,
             interval_us: session.interval().map(|time| time.as_micros() as u64),
             detection_us: session.detection().map(|time| time.as_micros() as u64),
-            check_result: session.sign(),
+            check_result: session.check_result(),
             ups: counts.ups,
             downs: counts.downs,
             sent: counts.sent,
@@ -400,7 +400,7 @@ impl Work {
                 }
             }
         }
-        let results: Vec<CheckResult> = self.peers.iter().map(|peer| peer.session.sign()).collect();
+        let results: Vec<CheckResult> = self.peers.iter().map(|peer| peer.session.check_result()).collect();
         self.results_sender.send_if_modified(|results_sender| {
             let differs = *results_sender != results;
             *results_sender = results;

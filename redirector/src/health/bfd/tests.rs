@@ -211,7 +211,7 @@ fn extreme_timers_are_handled() {
         let detection = session.detection().unwrap();
         assert!(detection >= TIMERS.min_rx * u32::from(multiplier));
         // A detection time of days gives no check result.
-        assert_eq!(session.sign() == CheckResult::Healthy, detection <= USEFUL);
+        assert_eq!(session.check_result() == CheckResult::Healthy, detection <= USEFUL);
         session.handle_timeout(T + detection);
         assert_eq!(session.state(), BfdState::Down);
     }
@@ -220,20 +220,20 @@ fn extreme_timers_are_handled() {
 #[test]
 fn check_result_follows_the_session() {
     assert_eq!(
-        [BfdState::AdminDown, BfdState::Down, BfdState::Init].map(|state| in_state(state).sign()),
+        [BfdState::AdminDown, BfdState::Down, BfdState::Init].map(|state| in_state(state).check_result()),
         [CheckResult::Unknown; 3]
     );
     let mut session = in_state(BfdState::Up);
-    assert_eq!(session.sign(), CheckResult::Healthy);
+    assert_eq!(session.check_result(), CheckResult::Healthy);
     session.handle_timeout(T + Duration::from_secs(1));
-    assert_eq!(session.sign(), CheckResult::Unhealthy);
+    assert_eq!(session.check_result(), CheckResult::Unhealthy);
     session.handle_packet(&packet_in_state(BfdState::Down), T + Duration::from_secs(2)).unwrap();
-    assert_eq!((session.state(), session.sign()), (BfdState::Init, CheckResult::Unhealthy));
+    assert_eq!((session.state(), session.check_result()), (BfdState::Init, CheckResult::Unhealthy));
     session.handle_packet(&packet_in_state(BfdState::Up), T + Duration::from_secs(2)).unwrap();
-    assert_eq!(session.sign(), CheckResult::Healthy);
+    assert_eq!(session.check_result(), CheckResult::Healthy);
     // A session that the peer's administrator disables is not a failure.
     session.handle_packet(&packet_in_state(BfdState::AdminDown), T + Duration::from_secs(2)).unwrap();
-    assert_eq!((session.state(), session.sign()), (BfdState::Down, CheckResult::Unknown));
+    assert_eq!((session.state(), session.check_result()), (BfdState::Down, CheckResult::Unknown));
 }
 
 /// Runs two sessions over a network with a delay of 1 ms. `lost` returns whether a packet is lost.

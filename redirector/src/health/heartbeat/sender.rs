@@ -60,7 +60,7 @@ pub struct HeartbeatSender {
 struct Shared {
     plan: Mutex<Option<HeartbeatPlan>>,
     far: Mutex<Option<PathMonitorPlan>>,
-    figures: Mutex<HeartbeatStats>,
+    stats: Mutex<HeartbeatStats>,
     watcher: Mutex<Option<Watcher>>,
     stop: AtomicBool,
 }
@@ -81,7 +81,7 @@ impl HeartbeatSender {
         let shared = Arc::new(Shared {
             plan: Mutex::new(None),
             far: Mutex::new(None),
-            figures: Mutex::new(HeartbeatStats::default()),
+            stats: Mutex::new(HeartbeatStats::default()),
             watcher: Mutex::new(None),
             stop: AtomicBool::new(false),
         });
@@ -127,8 +127,8 @@ impl HeartbeatSender {
     }
 
     /// Returns the statistics.
-    pub fn figures(&self) -> HeartbeatStats {
-        self.shared.figures.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub fn stats(&self) -> HeartbeatStats {
+        self.shared.stats.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
@@ -331,7 +331,7 @@ impl Work {
     /// Updates the statistics. `lateness` is how late the thread woke, in µs. Does nothing while the agent reads them,
     /// since this thread never waits. The next call then adds the answers.
     fn record(&mut self, lateness: u64) {
-        let Ok(mut stats) = self.shared.figures.try_lock() else { return };
+        let Ok(mut stats) = self.shared.stats.try_lock() else { return };
         if std::mem::take(&mut self.has_old_stats) {
             let is_planned = |key: &(u8, u8)| self.links.iter().any(|link| link.key() == *key);
             stats.links.retain(|key, _| is_planned(key));

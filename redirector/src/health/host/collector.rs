@@ -50,12 +50,12 @@ struct Collected<'a> {
 }
 
 impl Collected<'_> {
-    fn add(&mut self, figure: Metric, value: f64) {
-        self.add_with_details(figure, value, String::new());
+    fn add(&mut self, metric: Metric, value: f64) {
+        self.add_with_details(metric, value, String::new());
     }
 
-    fn add_with_details(&mut self, figure: Metric, value: f64, words: String) {
-        self.readings.push(MetricValue { figure: self.thresholds.of(figure), value, words });
+    fn add_with_details(&mut self, metric: Metric, value: f64, details: String) {
+        self.readings.push(MetricValue { metric: self.thresholds.of(metric), value, details });
     }
 }
 
@@ -129,7 +129,7 @@ impl HostCollector {
         }
         let hops = &host.next_hops;
         if hops.of > 0 {
-            collected.add_with_details(Metric::NEXT_HOPS, share(hops.own, hops.of), hops.words.clone());
+            collected.add_with_details(Metric::NEXT_HOPS, share(hops.own, hops.of), hops.details.clone());
         }
     }
 

@@ -27,17 +27,17 @@ pub enum Severity {
 #[derive(Clone, Debug, PartialEq)]
 pub struct MetricValue {
     /// The metric, with the thresholds in force.
-    pub figure: Metric,
+    pub metric: Metric,
     /// The value, in the unit that ends the metric's name.
     pub value: f64,
     /// Details, if the value alone does not explain the problem; else empty.
-    pub words: String,
+    pub details: String,
 }
 
 impl MetricValue {
     /// Returns 1 for a good value, 0 for a bad one, and a linear value in between.
     pub fn grade(&self) -> f64 {
-        let grade = (self.figure.bad - self.value) / (self.figure.bad - self.figure.good);
+        let grade = (self.metric.bad - self.value) / (self.metric.bad - self.metric.good);
         if grade.is_nan() { 0.0 } else { grade.clamp(0.0, 1.0) }
     }
 
@@ -91,13 +91,13 @@ impl Metrics {
         let mut changed = Vec::new();
         let mut before = std::mem::take(&mut self.readings);
         for reading in readings {
-            let (figure, verdict) = (reading.figure, reading.verdict());
-            let key = (figure.area, figure.name);
+            let (metric, verdict) = (reading.metric, reading.verdict());
+            let key = (metric.area, metric.name);
             let since = match before.remove(&key) {
                 Some((_, was, since)) if was == verdict => since,
                 None if verdict == Severity::Good => now,
                 _ => {
-                    changed.push((figure.name, reading.value, verdict));
+                    changed.push((metric.name, reading.value, verdict));
                     now
                 }
             };
@@ -107,9 +107,9 @@ impl Metrics {
     }
 
     /// The details of a metric; empty if there are none.
-    pub fn words(&self, name: &str) -> &str {
-        let reading = self.readings.values().find(|(reading, ..)| reading.figure.name == name);
-        reading.map_or("", |(reading, ..)| &reading.words)
+    pub fn details(&self, name: &str) -> &str {
+        let reading = self.readings.values().find(|(reading, ..)| reading.metric.name == name);
+        reading.map_or("", |(reading, ..)| &reading.details)
     }
 
     /// An area's points, 0 to 25: those of its worst metric. Metrics without a value do not count.
@@ -125,21 +125,21 @@ impl Metrics {
 
     /// Whether a vital metric is bad. The node must not serve then.
     pub fn has_failed(&self) -> bool {
-        self.readings.values().any(|(reading, verdict, _)| reading.figure.is_vital && *verdict == Severity::Bad)
+        self.readings.values().any(|(reading, verdict, _)| reading.metric.is_vital && *verdict == Severity::Bad)
     }
 
     /// All metrics, ordered by area.
     pub fn statuses(&self, now: Duration) -> Vec<MetricStatus> {
         let status = |(reading, verdict, since): &(MetricValue, Severity, Duration)| MetricStatus {
-            area: reading.figure.area,
-            name: reading.figure.name.to_owned(),
+            area: reading.metric.area,
+            name: reading.metric.name.to_owned(),
             // JSON has no infinity.
             value: reading.value.is_finite().then(|| (reading.value * 10.0).round() / 10.0),
-            good: reading.figure.good,
-            bad: reading.figure.bad,
+            good: reading.metric.good,
+            bad: reading.metric.bad,
             severity: *verdict,
             state_age_ms: now.saturating_sub(*since).as_millis() as u64,
-            details: Some(&reading.words).filter(|words| !words.is_empty()).cloned(),
+            details: Some(&reading.details).filter(|details| !details.is_empty()).cloned(),
         };
         self.readings.values().map(status).collect()
     }
@@ -155,8 +155,8 @@ mod tests {
     use super::*;
 
     fn reading(area: Area, name: &'static str, value: f64, good: f64, bad: f64) -> MetricValue {
-        let figure = Metric { is_vital: area == Area::Storage, ..Metric::new(area, name, good, bad) };
-        MetricValue { figure, value, words: String::new() }
+        let metric = Metric { is_vital: area == Area::Storage, ..Metric::new(area, name, good, bad) };
+        MetricValue { metric, value, details: String::new() }
     }
 
     #[test]
@@ -179,29 +179,29 @@ mod tests {
 
     #[test]
     fn worst_metric_of_an_area_counts() {
-        let mut figures = Metrics::default();
-        assert_eq!((figures.score(), figures.has_failed()), (100, false), "no values yet");
+        let mut metrics = Metrics::default();
+        assert_eq!((metrics.score(), metrics.has_failed()), (100, false), "no values yet");
         let second = Duration::from_secs(1);
         let fine = vec![
             reading(Area::Cpu, "steal", 0.0, 10.0, 60.0),
             reading(Area::Cpu, "loop", 500.0, 200.0, 2000.0),
             reading(Area::Storage, "fsync", 10.0, 100.0, 2000.0),
         ];
-        assert_eq!(figures.observe(fine.clone(), second), [("loop", 500.0, Severity::Poor)]);
-        assert_eq!((figures.points(Area::Cpu), figures.score()), (21, 96));
+        assert_eq!(metrics.observe(fine.clone(), second), [("loop", 500.0, Severity::Poor)]);
+        assert_eq!((metrics.points(Area::Cpu), metrics.score()), (21, 96));
         let mut failed = fine.clone();
         failed[2].value = 3000.0;
-        assert_eq!(figures.observe(failed.clone(), 2 * second), [("fsync", 3000.0, Severity::Bad)]);
-        assert_eq!(figures.observe(failed, 5 * second), [], "a change is reported once");
-        assert_eq!((figures.score(), figures.has_failed()), (71, true));
-        let statuses = figures.statuses(6 * second);
+        assert_eq!(metrics.observe(failed.clone(), 2 * second), [("fsync", 3000.0, Severity::Bad)]);
+        assert_eq!(metrics.observe(failed, 5 * second), [], "a change is reported once");
+        assert_eq!((metrics.score(), metrics.has_failed()), (71, true));
+        let statuses = metrics.statuses(6 * second);
         assert_eq!(statuses.iter().map(|one| one.state_age_ms).collect::<Vec<_>>(), [5000, 5000, 4000]);
         let endless = vec![reading(Area::Storage, "fsync", f64::INFINITY, 100.0, 2000.0)];
-        let mut other = figures.clone();
+        let mut other = metrics.clone();
         other.observe(endless, 6 * second);
         let json = serde_json::to_string(&other.statuses(6 * second)).unwrap();
         assert_eq!(serde_json::from_str::<Vec<MetricStatus>>(&json).unwrap()[0].value, None, "{json}");
-        assert_eq!(figures.observe(fine, 7 * second), [("fsync", 10.0, Severity::Good)]);
-        assert!(!figures.has_failed());
+        assert_eq!(metrics.observe(fine, 7 * second), [("fsync", 10.0, Severity::Good)]);
+        assert!(!metrics.has_failed());
     }
 }

@@ -1,7 +1,7 @@
 //! Health of this host: metrics, the health score, and the share of slots that the node takes.
 //!
 //! ```text
-//! /proc, PSI, netlink, a timed fsync ─► metrics ─► areas (25 points each) ─► score ─► Standing ─► share of the slots
+//! /proc, PSI, netlink, a timed fsync ─► metrics ─► areas (25 points each) ─► score ─► SlotShare ─► share of the slots
 //! ```
 //!
 //! [`Metrics`] and [`SlotShare`] work without clock and kernel. [`HostCollector`] reads the host. It checks the disk on

@@ -86,7 +86,7 @@ pub struct Unresolved {
     /// Number of unresolved next hops for which this node is at fault.
     pub own: usize,
     /// Description of all unresolved next hops; empty if there are none.
-    pub words: String,
+    pub details: String,
 }
 
 impl Neighbours {
@@ -121,7 +121,7 @@ impl Neighbours {
         let failed: Vec<&Hop> =
             counted().filter(|hop| entry(hop).is_some_and(|entry| entry.is_unresolved(now))).collect();
         let own = failed.iter().filter(|hop| !works.contains(&hop.interface)).count();
-        Unresolved { of: counted().count(), own, words: describe(&failed, counted().count(), &works) }
+        Unresolved { of: counted().count(), own, details: describe(&failed, counted().count(), &works) }
     }
 }
 
@@ -253,7 +253,7 @@ mod tests {
         neighbours.read([key(&one), key(&other)].into_iter(), incomplete.iter(), T0 + 2 * REQUEST_TIMEOUT / 3);
         let found = neighbours.judge(&[one.clone(), other.clone()], T0 + REQUEST_TIMEOUT);
         assert_eq!((found.own, found.of), (1, 2));
-        assert_eq!(found.words, "unresolved next hops: 1 of 2: 10.0.1.1 on eth1");
+        assert_eq!(found.details, "unresolved next hops: 1 of 2: 10.0.1.1 on eth1");
         neighbours.read([key(&other)].into_iter(), [].iter(), T0 + REQUEST_TIMEOUT);
         assert_eq!(neighbours.entries.len(), 1, "removed next hops are forgotten");
         neighbours.observe(1, one.address, Some(NeighbourState::Failed), T0 + REQUEST_TIMEOUT);
@@ -265,9 +265,9 @@ mod tests {
         let hops: Vec<_> = (1..=9).map(|last| (hop(1, last, false), NeighbourState::Failed)).collect();
         let found = judged(&hops);
         assert_eq!((found.own, found.of), (9, 9));
-        assert!(found.words.ends_with("10.0.1.4 on eth1, and 5 more"), "{}", found.words);
+        assert!(found.details.ends_with("10.0.1.4 on eth1, and 5 more"), "{}", found.details);
         let excused = judged(&[(hop(1, 1, false), NeighbourState::Failed), (hop(1, 9, true), NeighbourState::Stale)]);
-        assert_eq!(excused.words, "unresolved next hops: 1 of 1: 10.0.1.1 on eth1 (others on it answer)");
-        assert_eq!(judged(&[]).words, "");
+        assert_eq!(excused.details, "unresolved next hops: 1 of 1: 10.0.1.1 on eth1 (others on it answer)");
+        assert_eq!(judged(&[]).details, "");
     }
 }

@@ -102,13 +102,13 @@ mod tests {
                 for (held, expected) in
                     [settings.dwell - MS, settings.dwell, 2 * settings.dwell].into_iter().zip(expected)
                 {
-                    let mut standing = SlotShare { share, range: Range::Between, since: Duration::ZERO };
-                    standing.observe(score, has_failed, &settings, T0);
-                    let before = standing.share();
+                    let mut slot_share = SlotShare { share, range: Range::Between, since: Duration::ZERO };
+                    slot_share.observe(score, has_failed, &settings, T0);
+                    let before = slot_share.share();
                     assert!(before == share || score == 84 || score == 80, "the share does not change at once");
-                    standing.observe(score, has_failed, &settings, T0 + held);
+                    slot_share.observe(score, has_failed, &settings, T0 + held);
                     let label = format!("{share} quarters, {score} points, failed: {has_failed}, held {held:?}");
-                    assert_eq!(standing.share(), expected, "{label}");
+                    assert_eq!(slot_share.share(), expected, "{label}");
                 }
             }
         }
@@ -117,25 +117,25 @@ mod tests {
     #[test]
     fn single_bad_metric_lowers_the_share_but_not_to_zero() {
         let settings = HealthConfig::default();
-        for worst in Metric::ALL.into_iter().filter(|figure| !figure.is_vital) {
-            let reading = |figure: Metric, value| MetricValue { figure, value, words: String::new() };
+        for worst in Metric::ALL.into_iter().filter(|metric| !metric.is_vital) {
+            let reading = |metric: Metric, value| MetricValue { metric, value, details: String::new() };
             let healthy: Vec<MetricValue> =
-                Metric::ALL.into_iter().map(|figure| reading(figure, figure.good)).collect();
-            let (mut figures, mut standing, mut now) = (Metrics::default(), SlotShare::default(), T0);
+                Metric::ALL.into_iter().map(|metric| reading(metric, metric.good)).collect();
+            let (mut metrics, mut slot_share, mut now) = (Metrics::default(), SlotShare::default(), T0);
             let mut shares = |readings: &[MetricValue]| {
-                let mut seen = vec![standing.share()];
+                let mut seen = vec![slot_share.share()];
                 for _ in 0..100 {
                     now += settings.dwell / 10;
-                    figures.observe(readings.to_vec(), now);
-                    if standing.observe(figures.score(), figures.has_failed(), &settings, now) {
-                        seen.push(standing.share());
+                    metrics.observe(readings.to_vec(), now);
+                    if slot_share.observe(metrics.score(), metrics.has_failed(), &settings, now) {
+                        seen.push(slot_share.share());
                     }
                 }
                 seen
             };
             assert_eq!(shares(&healthy), [4], "{}", worst.name);
             let mut unhealthy = healthy.clone();
-            unhealthy.retain(|one| one.figure.name != worst.name);
+            unhealthy.retain(|one| one.metric.name != worst.name);
             unhealthy.push(reading(worst, worst.bad));
             assert_eq!(shares(&unhealthy), [4, 3, 2, 1], "{}", worst.name);
             assert_eq!(shares(&healthy), [1, 2, 3, 4], "{}", worst.name);
@@ -144,13 +144,13 @@ mod tests {
 
     #[test]
     fn share_falls_step_by_step_and_rises_more_slowly() {
-        let (settings, mut standing, mut now) = (HealthConfig::default(), SlotShare::default(), T0);
+        let (settings, mut slot_share, mut now) = (HealthConfig::default(), SlotShare::default(), T0);
         let mut shares = |score: u8, steps: u32| {
-            let mut seen = vec![standing.share()];
+            let mut seen = vec![slot_share.share()];
             for _ in 0..steps {
                 now += settings.dwell / 10;
-                if standing.observe(score, false, &settings, now) {
-                    seen.push(standing.share());
+                if slot_share.observe(score, false, &settings, now) {
+                    seen.push(slot_share.share());
                 }
             }
             seen

@@ -24,8 +24,8 @@ impl World {
         let member = |id: u8| Member {
             address: String::new(),
             weight: 1,
-            seat: Some(RaftMembership { disk: id.into(), votes: true }),
-            standing: ServingState::Up,
+            membership: Some(RaftMembership { disk: id.into(), votes: true }),
+            serving_state: ServingState::Up,
             draining: false,
             drained: false,
             incarnation: 1,
@@ -136,7 +136,7 @@ fn member_that_the_configuration_does_not_list_is_removed() {
     world.settle();
     assert_eq!(world.state.members.keys().copied().collect::<Vec<_>>(), [1, 2]);
     world.removed.insert(2);
-    world.state.members.get_mut(&1).unwrap().seat = None;
+    world.state.members.get_mut(&1).unwrap().membership = None;
     for _ in 0..50 {
         assert!(!world.pass().contains(&Command::Leave(2)), "the last voter was removed");
     }
@@ -291,7 +291,7 @@ fn lost_disk_is_replaced_and_unknown_node_is_not_added() {
     net.machines.get_mut(&1).unwrap().bootstrap(|disk| crate::cluster::raft::tests::net::genesis(1, disk)).unwrap();
     net.run(60);
     let stranger = net.machines[&1].strangers().next().unwrap().1.clone();
-    let seats = |state: &ClusterState, id: u8, welcome: &[u8]| {
+    let next_command = |state: &ClusterState, id: u8, welcome: &[u8]| {
         let (mut status, welcome) = (world.status(), welcome.iter().copied().collect());
         status.peers =
             vec![crate::cluster::raft::node::Peer { id, votes: false, matched: Some(status.last), is_heard: true }];
@@ -310,14 +310,14 @@ fn lost_disk_is_replaced_and_unknown_node_is_not_added() {
         voters::Voters::default().step(&view, 0, 0)
     };
     let mut state = world.state.clone();
-    assert_eq!(seats(&state, 9, &[]), None);
-    assert!(matches!(seats(&state, 9, &[9]), Some(Command::Join { id: 9, .. })));
+    assert_eq!(next_command(&state, 9, &[]), None);
+    assert!(matches!(next_command(&state, 9, &[9]), Some(Command::Join { id: 9, .. })));
     for expected in ["Retire", "Join", "Promote"] {
-        let command = seats(&state, 2, &[]).unwrap();
+        let command = next_command(&state, 2, &[]).unwrap();
         assert!(format!("{command:?}").starts_with(expected), "{command:?}");
         state.apply(state.version + 1, &command).unwrap();
     }
-    assert_eq!(state.members[&2].seat, Some(RaftMembership { disk: stranger.disk, votes: true }));
+    assert_eq!(state.members[&2].membership, Some(RaftMembership { disk: stranger.disk, votes: true }));
 }
 
 #[test]

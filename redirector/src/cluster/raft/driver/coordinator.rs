@@ -152,7 +152,7 @@ impl<D: Disk, A> Coordinator<D, A> {
         let state = self.machine.state();
         let PlannerConfig { version, allowed_members, awaits_confirmation, vips, service_pools, times } = &self.config;
         // Another version may list more members.
-        let may_leave = *version == state.specification.version && !awaits_confirmation;
+        let may_leave = *version == state.config.version && !awaits_confirmation;
         let is_removed = |id: &&u8| may_leave && **id != self.node && !allowed_members.contains(id);
         let view = PlannerInput {
             state,
@@ -161,7 +161,7 @@ impl<D: Disk, A> Coordinator<D, A> {
             strangers: self.machine.strangers().collect(),
             allowed_members: if *awaits_confirmation { &BTreeSet::new() } else { allowed_members },
             vips,
-            service_pools: (*version == state.specification.version).then_some(service_pools),
+            service_pools: (*version == state.config.version).then_some(service_pools),
             times,
         };
         for (concern, command) in self.planner.plan(&view, now) {

@@ -181,7 +181,7 @@ async fn propose_for(handle: Handle, from: u8, payload: Vec<u8>, reply: oneshot:
 /// Returns whether a member may have this command proposed: a node passes on what an operator asked for. A witness only
 /// votes.
 fn may_ask(state: &ClusterState, from: u8, command: &Command) -> bool {
-    let is_witness = state.members.get(&from).is_some_and(|member| member.standing == ServingState::Witness);
+    let is_witness = state.members.get(&from).is_some_and(|member| member.serving_state == ServingState::Witness);
     command.is_of_operator() && !is_witness
 }
 

@@ -295,8 +295,8 @@ impl<D: Disk> raft::Storage for Log<D> {
         let mut hard_state = HardState::default();
         let Position { term, vote, commit, .. } = self.position;
         (hard_state.term, hard_state.vote, hard_state.commit) = (term, vote, commit);
-        let seats = |snapshot: &Snapshot| ConfState::from((snapshot.voters.clone(), snapshot.learners.clone()));
-        Ok(RaftState::new(hard_state, self.snapshot.as_ref().map(seats).unwrap_or_default()))
+        let conf_state = |snapshot: &Snapshot| ConfState::from((snapshot.voters.clone(), snapshot.learners.clone()));
+        Ok(RaftState::new(hard_state, self.snapshot.as_ref().map(conf_state).unwrap_or_default()))
     }
 
     fn entries(
@@ -335,7 +335,7 @@ impl<D: Disk> raft::Storage for Log<D> {
 
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<eraftpb::Snapshot> {
         match &self.snapshot {
-            Some(snapshot) if snapshot.index() >= request_index && snapshot.seats(to) => {
+            Some(snapshot) if snapshot.index() >= request_index && snapshot.has_member(to) => {
                 Ok(snapshot.to_raft(&self.sealed))
             }
             _ => {

@@ -87,7 +87,7 @@ pub enum ProposalError {
     #[error(
         "this node is not in a cluster: create one by `redirector bootstrap`, or add it to the configuration of one"
     )]
-    NoSeat,
+    NotJoined,
     #[error("writes to this node's disk fail")]
     Disk,
     #[error("another change of members is in progress: try again")]

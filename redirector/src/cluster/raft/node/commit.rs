@@ -5,7 +5,7 @@ use std::sync::Arc;
 use raft::Storage as _;
 use raft::eraftpb::{self, EntryType};
 
-use super::conf_change::change_of_seats;
+use super::conf_change::conf_change;
 use super::running::{Pending, Running};
 use super::{Action, CommitResult, Event, NodeCommon, ProposalError, ProposeError};
 use crate::cluster::codec;
@@ -28,7 +28,7 @@ impl<D: Disk> Running<D> {
                     _ => Err(ProposeError::NotTaken(ProposalError::Dropped)),
                 };
                 let result = result.map(|()| CommitResult {
-                    version: own.state.specification.version,
+                    version: own.state.config.version,
                     index: entry.index,
                     durable_on: self.count_durable(entry.index),
                     of: self.voters.len(),
@@ -40,8 +40,8 @@ impl<D: Disk> Running<D> {
 
     /// Applies an entry. Returns `None` if it has no command.
     fn apply_one(&mut self, own: &mut NodeCommon, entry: &eraftpb::Entry) -> Option<Result<(), CommandError>> {
-        let changes_seats = entry.get_entry_type() != EntryType::EntryNormal;
-        let bytes = if changes_seats { &entry.context } else { &entry.data };
+        let changes_membership = entry.get_entry_type() != EntryType::EntryNormal;
+        let bytes = if changes_membership { &entry.context } else { &entry.data };
         if bytes.is_empty() {
             Arc::make_mut(&mut own.state).skip(entry.index);
             return None;
@@ -53,12 +53,12 @@ impl<D: Disk> Running<D> {
                 return None;
             }
         };
-        let change = change_of_seats(&own.state, &command);
-        let outcome = replay(Arc::make_mut(&mut own.state), entry.index, &command, changes_seats);
+        let change = conf_change(&own.state, &command);
+        let outcome = replay(Arc::make_mut(&mut own.state), entry.index, &command, changes_membership);
         if let (Ok(()), Some(change)) = (&outcome, change) {
             match self.raw.apply_conf_change(&change) {
-                Ok(seats) => {
-                    (self.voters, self.learners) = (seats.voters, seats.learners);
+                Ok(conf_state) => {
+                    (self.voters, self.learners) = (conf_state.voters, conf_state.learners);
                     self.voters.sort_unstable();
                     self.learners.sort_unstable();
                 }
@@ -72,8 +72,8 @@ impl<D: Disk> Running<D> {
 
     /// Requests the committed state from the node given to [`RaftNode::refetch`](super::RaftNode::refetch).
     pub(super) fn ask_for_state(&mut self, own: &mut NodeCommon) {
-        if let Some((from, left)) = own.doubt {
-            own.doubt = left.checked_sub(1).map(|left| (from, left));
+        if let Some((from, left)) = own.refetch {
+            own.refetch = if left > 0 { Some((from, left - 1)) } else { None };
             let body = Body::Fetch { entries: Vec::new(), snapshot: Some(own.state.version) };
             own.send(from, self.log().identity.disk, body);
         }
@@ -92,7 +92,7 @@ impl<D: Disk> Running<D> {
                 _ => return,
             }
         }
-        own.doubt = None;
+        own.refetch = None;
         if state == *own.state {
             return;
         }
@@ -108,7 +108,8 @@ impl<D: Disk> Running<D> {
 
     /// Returns how many voters are known to have a committed entry on disk: at least a majority.
     fn count_durable(&self, index: u64) -> usize {
-        let has = |seat: &&u64| self.raft().prs().get(**seat).is_some_and(|progress| progress.matched >= index);
+        let has =
+            |membership: &&u64| self.raft().prs().get(**membership).is_some_and(|progress| progress.matched >= index);
         let known = self.voters.iter().filter(has).count();
         known.max(self.voters.len() / 2 + 1)
     }
@@ -136,20 +137,25 @@ impl<D: Disk> Running<D> {
 }
 
 pub(super) fn replay_entry(state: &mut ClusterState, entry: &eraftpb::Entry) -> Result<(), FrameError> {
-    let changes_seats = entry.get_entry_type() != EntryType::EntryNormal;
-    let bytes = if changes_seats { &entry.context } else { &entry.data };
+    let changes_membership = entry.get_entry_type() != EntryType::EntryNormal;
+    let bytes = if changes_membership { &entry.context } else { &entry.data };
     if bytes.is_empty() {
         state.skip(entry.index);
     } else {
         // An invalid command changes nothing, on every node.
-        drop(replay(state, entry.index, &Command::open(bytes)?, changes_seats));
+        drop(replay(state, entry.index, &Command::open(bytes)?, changes_membership));
     }
     Ok(())
 }
 
 /// Applies an entry's command to a state.
-fn replay(state: &mut ClusterState, index: u64, command: &Command, changes_seats: bool) -> Result<(), CommandError> {
-    match (change_of_seats(state, command), changes_seats) {
+fn replay(
+    state: &mut ClusterState,
+    index: u64,
+    command: &Command,
+    changes_membership: bool,
+) -> Result<(), CommandError> {
+    match (conf_change(state, command), changes_membership) {
         // The node became a voter or learner after the proposal, so Raft does not know of its removal.
         (Some(change), false) => {
             state.skip(index);

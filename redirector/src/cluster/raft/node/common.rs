@@ -18,13 +18,13 @@ impl NodeCommon {
 
     /// Returns whether a node votes or learns in this node's cluster. Others may be members by the configuration only.
     pub(super) fn has_joined(&self, node: u8) -> bool {
-        self.state.members.get(&node).is_some_and(|member| member.seat.is_some())
+        self.state.members.get(&node).is_some_and(|member| member.membership.is_some())
     }
 
     /// Returns whether a node has joined this node's cluster with this disk.
     pub(super) fn is_disk_of(&self, node: u8, disk: u128) -> bool {
-        let seat = self.state.members.get(&node).and_then(|member| member.seat);
-        seat.is_some_and(|seat| seat.disk == disk)
+        let membership = self.state.members.get(&node).and_then(|member| member.membership);
+        membership.is_some_and(|membership| membership.disk == disk)
     }
 
     /// Returns the nodes that are in a cluster without this node. Their disks are not those that have joined here.

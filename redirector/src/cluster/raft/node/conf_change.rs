@@ -6,9 +6,9 @@ use crate::cluster::raft::message::number;
 use crate::cluster::state::{ClusterState, Command};
 
 /// Returns how a command changes voters and learners. `None` if it does not.
-pub(super) fn change_of_seats(state: &ClusterState, command: &Command) -> Option<ConfChangeV2> {
-    let seat = |id: &u8| state.members.get(id).and_then(|member| member.seat);
-    let (kind, seat) = match command {
+pub(super) fn conf_change(state: &ClusterState, command: &Command) -> Option<ConfChangeV2> {
+    let membership = |id: &u8| state.members.get(id).and_then(|member| member.membership);
+    let (kind, membership) = match command {
         Command::Join { id, disk, .. } | Command::Witness { id, disk, .. } => {
             (ConfChangeType::AddLearnerNode, number(*id, *disk))
         }
@@ -16,12 +16,12 @@ pub(super) fn change_of_seats(state: &ClusterState, command: &Command) -> Option
         // raft-rs makes a voter a learner by this change too.
         Command::Demote { id, disk } => (ConfChangeType::AddLearnerNode, number(*id, *disk)),
         Command::Retire { id, disk } => (ConfChangeType::RemoveNode, number(*id, *disk)),
-        Command::Leave(id) => (ConfChangeType::RemoveNode, number(*id, seat(id)?.disk)),
+        Command::Leave(id) => (ConfChangeType::RemoveNode, number(*id, membership(id)?.disk)),
         _ => return None,
     };
     let mut single = ConfChangeSingle::default();
     single.set_change_type(kind);
-    single.node_id = seat;
+    single.node_id = membership;
     let mut change = ConfChangeV2::default();
     change.set_changes(vec![single].into());
     Some(change)

@@ -103,7 +103,7 @@ struct NodeCommon {
     /// Nodes in other clusters that were reported already.
     reported_rivals: BTreeSet<u8>,
     /// The node to fetch the committed state from, and the number of attempts left.
-    doubt: Option<(u8, u32)>,
+    refetch: Option<(u8, u32)>,
     /// Nodes that answered a survey: term and index of their last entry, and the tick of the answer.
     surveyed: BTreeMap<u8, ((u64, u64), u64)>,
     /// Peers reported for a newer format: the format, and the tick of the report.
@@ -242,7 +242,7 @@ impl<D: Disk> RaftNode<D> {
                 self.own.send(from, disk, body);
             }
             (Body::Fetched { snapshot: Some(snapshot), .. }, Phase::Running(running))
-                if self.own.doubt.is_some_and(|(doubted, _)| doubted == from) =>
+                if self.own.refetch.is_some_and(|(source, _)| source == from) =>
             {
                 running.take_state(&mut self.own, from, &snapshot);
             }
@@ -261,7 +261,7 @@ impl<D: Disk> RaftNode<D> {
         let proposal = ProposalId(self.own.proposals);
         match &mut self.phase {
             Phase::Running(running) => running.propose(&mut self.own, proposal, command),
-            _ => self.own.reject(proposal, ProposalError::NoSeat),
+            _ => self.own.reject(proposal, ProposalError::NotJoined),
         }
         self.check_stopped();
         proposal
@@ -286,7 +286,7 @@ impl<D: Disk> RaftNode<D> {
     /// Replaces the committed state by that of another node. The caller knows that most nodes have a different state.
     pub fn refetch(&mut self, from: u8) {
         if let Phase::Running(running) = &mut self.phase {
-            self.own.doubt = Some((from, REFETCH_ATTEMPTS));
+            self.own.refetch = Some((from, REFETCH_ATTEMPTS));
             running.ask_for_state(&mut self.own);
         }
     }
@@ -347,8 +347,9 @@ impl<D: Disk> RaftNode<D> {
     /// Returns the join candidates heard recently, by node.
     pub fn strangers(&self) -> impl Iterator<Item = (u8, &JoinCandidate)> {
         let is_one = |(id, stranger): &(&u8, &JoinCandidate)| {
-            let seat = self.own.state.members.get(id).and_then(|member| member.seat);
-            seat.is_none_or(|seat| seat.disk != stranger.disk) && self.own.tick - stranger.tick <= 4 * AGAIN
+            let membership = self.own.state.members.get(id).and_then(|member| member.membership);
+            membership.is_none_or(|membership| membership.disk != stranger.disk)
+                && self.own.tick - stranger.tick <= 4 * AGAIN
         };
         self.own.strangers.iter().filter(is_one).map(|(&id, stranger)| (id, stranger))
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use raft::eraftpb::{self, MessageType};
 use raft::{ProgressState, Raft, RawNode, Ready, SnapshotStatus, StateRole};
 
-use super::conf_change::{change_of_seats, ends_vote};
+use super::conf_change::{conf_change, ends_vote};
 use super::status::{Peer, Role};
 use super::{
     AGAIN, Action, COMMAND_BYTES, ELECTION, Event, HEARTBEAT, NodeCommon, PROPOSAL_TIMEOUT, ProposalError, ProposalId,
@@ -121,20 +121,20 @@ impl<D: Disk> Running<D> {
 
     pub(super) fn peers(&self, own: &NodeCommon) -> Vec<Peer> {
         let leads = self.raft().state == StateRole::Leader;
-        let peer = |&seat: &u64, votes| Peer {
-            id: node_of(seat),
+        let peer = |&membership: &u64, votes| Peer {
+            id: node_of(membership),
             votes,
-            matched: self.raft().prs().get(seat).filter(|_| leads).map(|progress| progress.matched),
-            is_heard: own.hears(node_of(seat)),
+            matched: self.raft().prs().get(membership).filter(|_| leads).map(|progress| progress.matched),
+            is_heard: own.hears(node_of(membership)),
         };
-        let voters = self.voters.iter().map(|seat| peer(seat, true));
-        voters.chain(self.learners.iter().map(|seat| peer(seat, false))).collect()
+        let voters = self.voters.iter().map(|membership| peer(membership, true));
+        voters.chain(self.learners.iter().map(|membership| peer(membership, false))).collect()
     }
 
     /// Returns whether a majority of the voters is reachable. A leader knows. Other nodes assume it while there is a
     /// leader, which check-quorum ensures.
     pub(super) fn has_quorum(&self, own: &NodeCommon) -> bool {
-        let heard = self.voters.iter().filter(|&&seat| own.hears(node_of(seat))).count();
+        let heard = self.voters.iter().filter(|&&membership| own.hears(node_of(membership))).count();
         match self.raft().state {
             StateRole::Leader => heard * 2 > self.voters.len(),
             _ => self.leader().is_some(),
@@ -143,7 +143,7 @@ impl<D: Disk> Running<D> {
 
     pub(super) fn handle(&mut self, own: &mut NodeCommon, from: u8, disk: u128, step: RaftMessage) {
         if step.from != number(from, disk) || step.to != self.raft().id {
-            own.counters.wrong_seat += 1;
+            own.counters.wrong_membership += 1;
             return;
         }
         let message = step.into_raft().filter(|message| validate::is_plausible(self.raft(), message));
@@ -196,7 +196,7 @@ impl<D: Disk> Running<D> {
             return Err(ProposalError::Disk);
         }
         if self.voters.is_empty() || self.has_left(own) {
-            return Err(ProposalError::NoSeat);
+            return Err(ProposalError::NotJoined);
         }
         if self.raft().state != StateRole::Leader {
             return Err(self.leader().map_or(ProposalError::NoQuorum, ProposalError::NotLeader));
@@ -208,7 +208,7 @@ impl<D: Disk> Running<D> {
         if sealed.len() > COMMAND_BYTES {
             return Err(ProposalError::TooLong);
         }
-        let proposed = match change_of_seats(&own.state, command) {
+        let proposed = match conf_change(&own.state, command) {
             Some(change) if ends_vote(&change, self.raft().id) && self.voters.len() > 1 => {
                 self.resign(own, &BTreeSet::new());
                 return Err(ProposalError::Leads);
@@ -228,12 +228,13 @@ impl<D: Disk> Running<D> {
     /// reachable, and never to a node that is `leaving`.
     pub(super) fn resign(&mut self, own: &mut NodeCommon, leaving: &BTreeSet<u8>) {
         let may_lead = |node: u8| own.hears(node) && !leaving.contains(&node);
-        let others = self.voters.iter().filter(|&&seat| seat != self.raft().id && may_lead(node_of(seat)));
-        let matched = |seat: u64| self.raft().prs().get(seat).map_or(0, |progress| progress.matched);
+        let others =
+            self.voters.iter().filter(|&&membership| membership != self.raft().id && may_lead(node_of(membership)));
+        let matched = |membership: u64| self.raft().prs().get(membership).map_or(0, |progress| progress.matched);
         if self.raft().state == StateRole::Leader
             && self.held.is_none()
-            && let Some(&successor) =
-                others.max_by_key(|&&seat| (own.state.is_node(node_of(seat)), matched(seat), seat))
+            && let Some(&successor) = others
+                .max_by_key(|&&membership| (own.state.is_node(node_of(membership)), matched(membership), membership))
         {
             self.raw.transfer_leader(successor);
             self.pump(own);

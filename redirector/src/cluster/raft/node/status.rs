@@ -39,7 +39,7 @@ pub struct Counters {
     /// Messages of another cluster, or that cannot be decoded.
     pub foreign: u64,
     /// Messages with a wrong Raft id as sender or receiver.
-    pub wrong_seat: u64,
+    pub wrong_membership: u64,
     /// Messages that no correct peer can have sent.
     pub implausible: u64,
     /// Messages that this node cannot handle in its present phase.

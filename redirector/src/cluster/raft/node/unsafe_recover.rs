@@ -61,7 +61,7 @@ impl<D: Disk> RaftNode<D> {
         self.phase = self.own.begin(log, Damage::default());
         written?;
         self.own.strangers.clear();
-        self.own.doubt = None;
+        self.own.refetch = None;
         self.own.out.push(Action::Event(Event::Recovered(lost.iter().copied().collect())));
         self.own.out.push(Action::StateChanged);
         Ok(())

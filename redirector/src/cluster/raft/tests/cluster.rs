@@ -25,7 +25,7 @@ fn single_node_cluster_commits_at_once() {
     net.kill(1);
     net.start(1);
     assert_eq!(net.machines[&1].status().role, Role::Leader);
-    assert_eq!(net.state(1).specification.text, "a");
+    assert_eq!(net.state(1).config.text, "a");
 }
 
 #[test]
@@ -35,7 +35,7 @@ fn node_with_peers_does_not_create_a_cluster() {
     for machine in net.machines.values() {
         assert_eq!((machine.status().role, machine.state().version), (Role::Learner, 0));
     }
-    assert_eq!(net.propose(1, &text("a")), Some(ProposalResult::Rejected(ProposalError::NoSeat)));
+    assert_eq!(net.propose(1, &text("a")), Some(ProposalResult::Rejected(ProposalError::NotJoined)));
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn three_nodes_commit_the_same_state() {
         panic!("{result:?}")
     };
     net.until_agreed();
-    assert!(net.machines.values().all(|machine| machine.state().specification.text == "a"));
+    assert!(net.machines.values().all(|machine| machine.state().config.text == "a"));
     let follower = (1..=3).find(|&id| id != leader).unwrap();
     assert_eq!(net.propose(follower, &text("b")), Some(ProposalResult::Rejected(ProposalError::NotLeader(leader))));
     let stale = Command::Apply { text: "b".to_owned(), expect: Some(1), pools: Default::default() };
@@ -69,7 +69,7 @@ fn proposal_without_majority_fails() {
     net.heal();
     net.until_agreed();
     assert!(net.state(leader).version >= index);
-    assert_eq!(net.state(leader).specification.text, "majority");
+    assert_eq!(net.state(leader).config.text, "majority");
 }
 
 #[test]
@@ -82,20 +82,20 @@ fn proposal_during_partition_is_never_reported_committed() {
     net.commit(&text("kept"));
     net.heal();
     net.until_agreed();
-    assert_eq!(net.state(leader).specification.text, "kept");
+    assert_eq!(net.state(leader).config.text, "kept");
 }
 
 #[test]
 fn node_with_lost_disk_rejoins_as_learner() {
     let mut net = Net::of(3, 6);
-    let old = net.state(1).members[&2].seat.unwrap();
+    let old = net.state(1).members[&2].membership.unwrap();
     *net.kill(2) = Default::default();
     net.start(2);
     net.run(200);
     assert_eq!(net.machines[&2].status().role, Role::Learner);
     assert_eq!(net.state(2).version, 0, "it has no state before it is a learner");
-    net.seat(2);
-    assert_ne!(net.state(2).members[&2].seat.unwrap().disk, old.disk);
+    net.add_voter(2);
+    assert_ne!(net.state(2).members[&2].membership.unwrap().disk, old.disk);
     net.until_agreed();
 }
 
@@ -110,7 +110,7 @@ fn node_with_damaged_vote_rejoins_as_learner() {
         assert!(matches!(net.events.last(), Some((3, Event::Role { .. }))));
         assert!(net.events.iter().any(|(id, event)| *id == 3 && matches!(event, Event::Rejoining { .. })));
         assert_eq!((net.machines[&3].status().role, net.state(3).version), (Role::Learner, 0));
-        net.seat(3);
+        net.add_voter(3);
         net.until_agreed();
     }
 }
@@ -124,7 +124,7 @@ fn damaged_record_is_fetched_from_a_peer() {
     net.until_agreed();
     let digest = net.state(1).digest();
     for kind in [Kind::Entry, Kind::Mark, Kind::Snapshot] {
-        let seat = net.state(3).members[&3].seat;
+        let membership = net.state(3).members[&3].membership;
         let disk = net.kill(3);
         let (_, record) = disk.records.range_mut((kind as u8, 0)..=(kind as u8, u64::MAX)).next_back().unwrap();
         let middle = record.len() / 2;
@@ -132,7 +132,7 @@ fn damaged_record_is_fetched_from_a_peer() {
         net.start(3);
         net.until("the repair", |net| net.machines[&3].status().role == Role::Follower);
         net.until_agreed();
-        assert_eq!(net.state(3).members[&3].seat, seat, "the node keeps its Raft id");
+        assert_eq!(net.state(3).members[&3].membership, membership, "the node keeps its Raft id");
         assert_eq!(net.state(3).digest(), digest);
         let counters = net.machines[&3].counters();
         let found = usize::from(kind != Kind::Mark);
@@ -157,7 +157,7 @@ fn damaged_nodes_repair_each_other() {
     (1..=3).for_each(|id| net.start(id));
     net.until_agreed();
     assert!(net.machines.values().all(|machine| machine.counters().repaired == 1 && machine.counters().rejoins == 0));
-    assert_eq!(net.state(1).specification.text, "19");
+    assert_eq!(net.state(1).config.text, "19");
     assert_eq!(net.state(1).slots_digest(), net.state(3).slots_digest());
     assert_ne!(net.state(1).digest(), digest, "a new leader has committed an empty entry");
 }
@@ -186,7 +186,7 @@ fn command_of_newer_format_stops_the_node() {
     net.run(1);
     let (_, Event::Stopped(why)) = net.events.last().unwrap() else { panic!("{:?}", net.events) };
     assert!(why.contains("format 9") && why.contains("upgrade this node"), "{why}");
-    assert_eq!(net.state(1).specification.text, "genesis", "no later entry is applied");
+    assert_eq!(net.state(1).config.text, "genesis", "no later entry is applied");
 }
 
 #[test]
@@ -200,7 +200,7 @@ fn node_with_full_disk_does_not_vote_until_disk_has_space() {
     net.commit(&text("without it"));
     net.machines.get_mut(&leader).unwrap().disk_mut().unwrap().is_full = false;
     net.until_agreed();
-    assert_eq!(net.state(leader).specification.text, "without it");
+    assert_eq!(net.state(leader).config.text, "without it");
     let events: Vec<&Event> = net.events.iter().filter(|(id, _)| *id == leader).map(|(_, event)| event).collect();
     assert!(events.iter().any(|event| matches!(event, Event::DiskFails(_))));
     assert!(events.contains(&&Event::DiskWorks));
@@ -216,7 +216,7 @@ fn node_far_behind_catches_up_by_snapshot() {
     net.heal();
     net.loss = 20;
     net.until_agreed();
-    assert_eq!(net.state(3).specification.text, "399");
+    assert_eq!(net.state(3).config.text, "399");
 }
 
 #[test]
@@ -243,8 +243,10 @@ fn invalid_messages_are_rejected_and_counted() {
     machine.handle_message(leader, b"short");
     machine.handle_message(leader, &[0; 100]);
     assert_eq!(machine.counters().bad_checksums, 2);
-    let seat = |id: u8| (machine.state().members[&id].seat.unwrap().disk, machine.state().members[&id].seat.unwrap());
-    let ((disk, _), (own, _)) = (seat(leader), seat(follower));
+    let membership = |id: u8| {
+        (machine.state().members[&id].membership.unwrap().disk, machine.state().members[&id].membership.unwrap())
+    };
+    let ((disk, _), (own, _)) = (membership(leader), membership(follower));
     let status = machine.status();
     let step = RaftMessage {
         to: number(follower, own),
@@ -254,7 +256,8 @@ fn invalid_messages_are_rejected_and_counted() {
     };
     let heartbeat = RaftMessage { kind: 6, commit: status.last + 5, ..step.clone() };
     let snapshot = RaftMessage { kind: 5, snapshot: Some(vec![1; 50]), ..step.clone() };
-    let entry = Entry { term: status.term, index: status.last + 1, seats: false, data: vec![7; 40], context: vec![] };
+    let entry =
+        Entry { term: status.term, index: status.last + 1, is_conf_change: false, data: vec![7; 40], context: vec![] };
     let damaged = RaftMessage {
         kind: 1,
         index: status.last,
@@ -272,7 +275,7 @@ fn invalid_messages_are_rejected_and_counted() {
     assert_eq!(machine.counters().implausible, 5);
     machine.handle_message(leader, &Envelope { disk: 5, body: Body::Raft(step.clone()) }.seal(7));
     machine.handle_message(leader, &Envelope { disk, body: Body::Raft(RaftMessage { to: 5, ..step.clone() }) }.seal(7));
-    assert_eq!(machine.counters().wrong_seat, 2);
+    assert_eq!(machine.counters().wrong_membership, 2);
     machine.handle_message(leader, &Envelope { disk, body: Body::Raft(step) }.seal(8));
     assert_eq!(machine.counters().foreign, 1);
     let mut newer = Envelope { disk, body: Body::Begun }.seal(7);

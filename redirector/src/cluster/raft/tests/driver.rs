@@ -132,7 +132,7 @@ async fn three_nodes_survive_loss_and_return_of_the_leader() {
         let done = handle.propose(text(&format!("from node {id}"))).await.unwrap();
         assert!(done.durable_on >= 2 && done.of == 3, "{done:?}");
     }
-    let version = cluster.nodes[&1].0.state().borrow().specification.version;
+    let version = cluster.nodes[&1].0.state().borrow().config.version;
     let stale = Command::Apply { text: "stale".to_owned(), expect: Some(1), pools: BTreeMap::new() };
     let rejected = cluster.nodes[&2].0.propose(stale).await;
     assert!(matches!(rejected, Err(ProposeError::Rejected(CommandError::Version { expected: 1, .. }))), "{rejected:?}");
@@ -164,7 +164,7 @@ async fn witness_gives_majority_and_lost_majority_is_recovered() {
     let is_whole = |handle: &Handle| {
         let state = handle.state().borrow().clone();
         let member = |id, is: MemberState| {
-            let votes = |one: &crate::cluster::state::Member| one.seat.is_some_and(|seat| seat.votes);
+            let votes = |one: &crate::cluster::state::Member| one.membership.is_some_and(|membership| membership.votes);
             state.members.get(&id).is_some_and(|one| one.state() == is && votes(one))
         };
         let leader = handle.overview().borrow().status.leader;
@@ -199,7 +199,7 @@ async fn witness_gives_majority_and_lost_majority_is_recovered() {
     handle.recover([2, 3].into(), false).await.unwrap();
     let done = handle.propose(text("alone")).await.unwrap();
     assert_eq!((done.durable_on, done.of), (1, 1));
-    let before = handle.state().borrow().specification.version;
+    let before = handle.state().borrow().config.version;
 
     // Both return with their old files.
     cluster.start(2, 3).await;
@@ -208,7 +208,7 @@ async fn witness_gives_majority_and_lost_majority_is_recovered() {
     for id in [2, 3] {
         let (handle, _) = &cluster.nodes[&id];
         assert_eq!(handle.overview().borrow().counters.given_up, 1);
-        assert_eq!(handle.state().borrow().specification.version, before);
+        assert_eq!(handle.state().borrow().config.version, before);
     }
     let done = cluster.nodes[&2].0.propose(text("together")).await.unwrap();
     assert_eq!(done.of, 3);

@@ -57,7 +57,7 @@ impl Net {
         let mut net = Self::empty(nodes, seed);
         net.machines.get_mut(&1).unwrap().bootstrap(|disk| genesis(1, disk)).unwrap();
         for id in 2..=nodes {
-            net.seat(id);
+            net.add_voter(id);
         }
         let ranks = target(&net.state(1).weights(), SLOTS as usize, 1).unwrap();
         net.commit(&Command::Move { first: 0, ranks });
@@ -195,7 +195,7 @@ impl Net {
             };
             for (concern, command) in planner.plan(&input, self.now * TICK) {
                 planner.finished(concern);
-                if command.changes_seats() {
+                if command.changes_membership() {
                     machine.propose(&command);
                 }
             }
@@ -312,14 +312,16 @@ impl Net {
     }
 
     /// Adds a join candidate as a learner and then as a voter.
-    pub(crate) fn seat(&mut self, id: u8) {
+    pub(crate) fn add_voter(&mut self, id: u8) {
         self.until("a join request", |net| {
             let greeted = |machine: &RaftNode<Memory>| machine.strangers().any(|(stranger, _)| stranger == id);
             net.leaders().iter().any(|(leader, _)| greeted(&net.machines[leader]))
         });
         let leader = self.leader();
         let stranger = self.machines[&leader].strangers().find(|(at, _)| *at == id).unwrap().1.clone();
-        if let Some(RaftMembership { disk, .. }) = self.state(leader).members.get(&id).and_then(|member| member.seat) {
+        if let Some(RaftMembership { disk, .. }) =
+            self.state(leader).members.get(&id).and_then(|member| member.membership)
+        {
             self.commit(&Command::Retire { id, disk });
         }
         let (disk, incarnation, address) = (stranger.disk, stranger.incarnation, stranger.address);
@@ -351,8 +353,8 @@ pub(crate) fn genesis(id: u8, disk: u128) -> ClusterState {
     let member = Member {
         address: format!("node{id}"),
         weight: 1,
-        seat: Some(RaftMembership { disk, votes: true }),
-        standing: ServingState::Up,
+        membership: Some(RaftMembership { disk, votes: true }),
+        serving_state: ServingState::Up,
         draining: false,
         drained: false,
         incarnation: 1,

@@ -19,7 +19,7 @@ fn recover(net: &mut Net, on: u8, lost: &[u8]) -> Result<(), RecoverError> {
 /// Adds join candidates until all of them vote, as the planner does.
 fn add_voters(net: &mut Net, ids: &[u8]) {
     for &id in ids {
-        net.seat(id);
+        net.add_voter(id);
     }
 }
 
@@ -51,9 +51,9 @@ fn recovered_cluster_accepts_changes_and_old_majority_rejoins() {
     recover(&mut net, 1, &[2, 3]).unwrap();
     let state = net.state(1).clone();
     assert!(state.version > before.version);
-    assert_eq!(state.specification.text, before.specification.text);
+    assert_eq!(state.config.text, before.config.text);
     // The removed nodes may still run, and commit configurations of their own until they learn of the recovery.
-    assert!(state.specification.version > before.specification.version + 100, "{:?}", state.specification);
+    assert!(state.config.version > before.config.version + 100, "{:?}", state.config);
     assert_eq!(state.members.keys().collect::<Vec<_>>(), [&1]);
     for (now, then) in state.slots.iter().zip(&slots) {
         assert!(now.version >= then.version && now.ranks == [1, 0, 0, 0], "{now:?}");
@@ -65,7 +65,7 @@ fn recovered_cluster_accepts_changes_and_old_majority_rejoins() {
     net.start(1);
     net.run(100);
     assert_eq!(net.leader(), 1);
-    assert_eq!(net.state(1).specification.text, "again");
+    assert_eq!(net.state(1).config.text, "again");
 
     // The old majority returns, sets its logs aside and joins again.
     net.is_divided = true;
@@ -80,7 +80,7 @@ fn recovered_cluster_accepts_changes_and_old_majority_rejoins() {
     net.is_divided = false;
     add_voters(&mut net, &[2, 3]);
     net.until_agreed();
-    assert_eq!(net.state(2).specification.text, "again");
+    assert_eq!(net.state(2).config.text, "again");
     assert_eq!(net.state(3).members[&3].state(), MemberState::Syncing);
 }
 
@@ -104,7 +104,7 @@ fn recovery_keeps_changes_acknowledged_by_lost_majority() {
     net.kill(leader);
     net.kill(other);
     recover(&mut net, left, &[leader, other]).unwrap();
-    assert_eq!(net.state(left).specification.text, "acknowledged");
+    assert_eq!(net.state(left).config.text, "acknowledged");
 }
 
 #[test]
@@ -115,15 +115,15 @@ fn other_survivors_keep_their_slots_and_rejoin_raft() {
         net.kill(id);
     }
     net.run(200);
-    let old = net.state(2).members[&2].seat;
+    let old = net.state(2).members[&2].membership;
     recover(&mut net, 1, &[3, 4, 5]).unwrap();
     assert_eq!(net.state(1).members[&2].state(), MemberState::Up, "its data plane still serves");
     assert!(net.state(1).slots.iter().all(|slot| slot.ranks.iter().all(|rank| [0, 1, 2].contains(rank))));
     assert!(net.state(1).slots.iter().any(|slot| slot.ranks[0] == 2));
     add_voters(&mut net, &[2]);
     net.until_agreed();
-    let seat = net.state(1).members[&2].seat;
-    assert!(seat.unwrap().votes && seat != old);
+    let membership = net.state(1).members[&2].membership;
+    assert!(membership.unwrap().votes && membership != old);
 }
 
 #[test]
@@ -242,7 +242,7 @@ fn witness_votes_and_owns_nothing() {
 fn unreadable_disk_is_retried_until_readable() {
     let mut net = Net::of(3, 80);
     net.until_agreed();
-    let seat = net.state(1).members[&3].seat;
+    let membership = net.state(1).members[&3].membership;
     let disk = net.kill(3);
     (disk.is_full, disk.is_unreadable) = (true, true);
     net.start(3);
@@ -254,7 +254,7 @@ fn unreadable_disk_is_retried_until_readable() {
     (disk.is_full, disk.is_unreadable) = (false, false);
     net.until("the node to follow the leader", |net| net.machines[&3].status().role == Role::Follower);
     net.until_agreed();
-    assert_eq!(net.state(1).members[&3].seat, seat, "the node keeps its Raft id");
+    assert_eq!(net.state(1).members[&3].membership, membership, "the node keeps its Raft id");
     assert!(net.events.contains(&(3, Event::DiskWorks)));
     assert_eq!(net.machines[&3].counters().rejoins, 0);
 }

@@ -37,8 +37,8 @@ async fn three_nodes_exchange_messages_on_all_channels() {
     for node in &nodes {
         for (peer, counts) in peer_counters(node) {
             assert!(counts.connected && counts.rtt_us.is_some(), "{peer}: {counts:?}");
-            let figures = (counts.frames_in, counts.bytes_in, counts.frames_out, counts.bytes_out, counts.dropped);
-            assert_eq!(figures, (3, 42, 3, 42, 0), "{peer}: {counts:?}");
+            let stats = (counts.frames_in, counts.bytes_in, counts.frames_out, counts.bytes_out, counts.dropped);
+            assert_eq!(stats, (3, 42, 3, 42, 0), "{peer}: {counts:?}");
         }
     }
 }

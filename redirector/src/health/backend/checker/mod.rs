@@ -259,11 +259,12 @@ impl Paths {
     }
 
     /// Applies new states of the BFD sessions at once.
-    pub(crate) fn set_sessions(&mut self, signs: Vec<CheckResult>) {
-        self.sessions = signs;
+    pub(crate) fn set_sessions(&mut self, check_results: Vec<CheckResult>) {
+        self.sessions = check_results;
         for watch in self.paths.values_mut() {
-            let sign = watch.session.and_then(|at| self.sessions.get(at));
-            watch.session_has_reported |= sign.is_some_and(|sign| *sign != CheckResult::Unknown);
+            let check_result = watch.session.and_then(|at| self.sessions.get(at));
+            watch.session_has_reported |=
+                check_result.is_some_and(|check_result| *check_result != CheckResult::Unknown);
         }
         self.has_news = true;
         self.step();
@@ -461,7 +462,7 @@ impl Paths {
     }
 
     /// Returns the state of all paths, for `get paths`.
-    pub(crate) fn status(&self, figures: &BTreeMap<u16, PathMonitorStats>) -> Vec<PathStatus> {
+    pub(crate) fn status(&self, stats: &BTreeMap<u16, PathMonitorStats>) -> Vec<PathStatus> {
         let clock = Duration::from_nanos(now());
         let statuses = self.paths.iter().map(|(&path, watch @ Watch { monitor, health, probed, .. })| PathStatus {
             path,
@@ -469,7 +470,7 @@ impl Paths {
             state_age_ms: clock.saturating_sub(health.since).as_millis() as u64,
             reason: watch.why(),
             failures: health.falls,
-            heartbeats: monitor.and_then(|monitor| figures.get(&monitor).copied()),
+            heartbeats: monitor.and_then(|monitor| stats.get(&monitor).copied()),
             services: watch.services.status(),
             probe: probed.as_ref().map(|probed| probed.status()),
             passive_check: watch.flows.status(self.rules.sampling),

@@ -89,16 +89,16 @@ impl Watch {
     pub(super) fn probe_result(&self) -> CheckResult {
         match self.probed.as_deref() {
             Some(check) if !self.health.admitted && check.is_pending() => CheckResult::Unhealthy,
-            check => check.map(ProbeResults::sign).unwrap_or_default(),
+            check => check.map(ProbeResults::check_result).unwrap_or_default(),
         }
     }
 
     /// Returns the BFD session's state. If the session took the path out under an earlier agent, the path stays out
     /// until the session reports a state.
-    pub(super) fn session(&self, signs: &[CheckResult]) -> CheckResult {
-        let sign = self.session.and_then(|at| signs.get(at).copied()).unwrap_or_default();
-        let waits = sign == CheckResult::Unknown && !self.session_has_reported && self.session.is_some();
-        if waits && self.health.is_out_for(PathFault::SessionDown) { CheckResult::Unhealthy } else { sign }
+    pub(super) fn session(&self, check_results: &[CheckResult]) -> CheckResult {
+        let check_result = self.session.and_then(|at| check_results.get(at).copied()).unwrap_or_default();
+        let waits = check_result == CheckResult::Unknown && !self.session_has_reported && self.session.is_some();
+        if waits && self.health.is_out_for(PathFault::SessionDown) { CheckResult::Unhealthy } else { check_result }
     }
 
     /// Returns how many heartbeats in a row were answered. A path that became silent stays out until some are.
@@ -109,7 +109,7 @@ impl Watch {
 
     /// Returns the results of the service checks and of the probe.
     pub(super) fn results(&self) -> [CheckResult; 2] {
-        [self.services.result(), self.probed.as_ref().map(|probe| probe.sign()).unwrap_or_default()]
+        [self.services.result(), self.probed.as_ref().map(|probe| probe.check_result()).unwrap_or_default()]
     }
 
     /// Returns whether the last check succeeded that goes the way of the packets.

@@ -226,7 +226,7 @@ impl HostCheck {
             Some(if is_answer(self.neighbour_answered_at) { Ok(()) } else { Err(Failure::NoNeighbour) })
         } else {
             // Only a closed UDP port can have made it unhealthy, and that is over.
-            (service.results.sign() != CheckResult::Unknown).then_some(Ok(()))
+            (service.results.check_result() != CheckResult::Unknown).then_some(Ok(()))
         }
     }
 
@@ -234,7 +234,7 @@ impl HostCheck {
     fn end(&mut self, index: usize, result: Option<Result<(), Failure>>, now: Duration) {
         let service = &mut self.services[index];
         service.is_open = false;
-        let (before, sent) = (service.results.sign(), service.sent);
+        let (before, sent) = (service.results.check_result(), service.sent);
         let Some(result) = result else {
             service.results.machine().is_inconclusive = true;
             return self.set_due(index, sent + self.interval);
@@ -244,7 +244,7 @@ impl HostCheck {
         }
         service.results.machine().ended(now, result.map(|()| None).map_err(|why| service.failure(why)));
         let found = if result.is_ok() { CheckResult::Healthy } else { CheckResult::Unhealthy };
-        if service.results.sign() != found {
+        if service.results.check_result() != found {
             self.set_due(index, sent + self.timing.retry());
             return self.hurry(index, before, now);
         }
@@ -260,15 +260,15 @@ impl HostCheck {
         self.set_due(index, sent + interval);
     }
 
-    /// Makes some services due that have the result `doubted`, since another one has just contradicted it.
-    fn hurry(&mut self, except: usize, doubted: CheckResult, now: Duration) {
+    /// Makes some services due that have the result `contradicted`, since another one has just contradicted it.
+    fn hurry(&mut self, except: usize, contradicted: CheckResult, now: Duration) {
         if now.saturating_sub(self.hurried_at) < self.timing.interval {
             return;
         }
         self.hurried_at = now;
         for index in (0..self.services.len()).step_by(self.services.len().div_ceil(SERVICES_MAX)) {
             let service = &self.services[index];
-            if index != except && !service.is_open && service.results.sign() == doubted {
+            if index != except && !service.is_open && service.results.check_result() == contradicted {
                 self.set_due(index, now);
             }
         }

@@ -17,7 +17,7 @@ pub(crate) struct ServiceResults(pub(super) Vec<(u16, Arc<ProbeResults>)>);
 
 impl ServiceResults {
     fn with_result(&self, result: CheckResult) -> impl Iterator<Item = &(u16, Arc<ProbeResults>)> {
-        self.0.iter().filter(move |(_, port)| port.sign() == result)
+        self.0.iter().filter(move |(_, port)| port.check_result() == result)
     }
 
     /// Returns whether the check of any port fails.

@@ -179,14 +179,14 @@ fn answers_that_this_node_drops_do_not_count() {
 
 #[test]
 fn silence_of_what_never_answered_says_nothing_without_an_open_port() {
-    for (expected, sign) in [
+    for (expected, check_result) in [
         (Expected::Connection, CheckResult::Unhealthy),
         (Expected::Answer, CheckResult::Unknown),
         (Expected::OpenUdpPort, CheckResult::Unknown),
     ] {
         let mut simulation = Simulation::new(&[service(53, expected)]);
         simulation.run(10 * SECOND, None, |_| SILENT.to_vec());
-        assert_eq!(simulation.results.result(), sign, "{expected:?}");
+        assert_eq!(simulation.results.result(), check_result, "{expected:?}");
         assert!(!simulation.results.is_pending(), "{expected:?}");
     }
     // Behind a firewall that drops SYNs, the closed UDP port is still seen, and its end too.
@@ -201,10 +201,10 @@ fn silence_of_what_never_answered_says_nothing_without_an_open_port() {
 #[test]
 fn next_hop_tells_about_a_host_whose_firewall_drops_syns() {
     let mut simulation = Simulation::of(HostCheck::new(TIMING, true), &[service(53, Expected::OpenUdpPort)]);
-    for (answers, sign) in [(false, CheckResult::Unhealthy), (true, CheckResult::Healthy)].repeat(2) {
+    for (answers, check_result) in [(false, CheckResult::Unhealthy), (true, CheckResult::Healthy)].repeat(2) {
         simulation.answers_arp = answers;
         simulation.run(3 * SECOND, None, |_| SILENT.to_vec());
-        assert_eq!(simulation.results.result(), sign);
+        assert_eq!(simulation.results.result(), check_result);
     }
 }
 

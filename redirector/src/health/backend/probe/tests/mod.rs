@@ -386,10 +386,10 @@ async fn command_probe_uses_the_exit_status_and_kills_all_processes() {
 }
 
 /// Waits until the probe has this result.
-async fn wait_for(probed: &ProbeResults, sign: CheckResult) {
+async fn wait_for(probed: &ProbeResults, check_result: CheckResult) {
     let deadline = Instant::now() + Duration::from_secs(30);
-    while probed.sign() != sign {
-        assert!(Instant::now() < deadline, "no result {sign:?}: {:?}", probed.status());
+    while probed.check_result() != check_result {
+        assert!(Instant::now() < deadline, "no result {check_result:?}: {:?}", probed.status());
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
