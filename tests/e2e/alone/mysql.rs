@@ -8,8 +8,8 @@ use std::process::Stdio;
 use anyhow::{Context as _, Result, ensure};
 use xtask::lab::{Role, Topology};
 
+use crate::harness::path_json::{Health, Path, paths};
 use crate::harness::{Cluster, REPLY_TIMEOUT, all_service_kinds, wait_until};
-use crate::path_json::{Health, Path, paths};
 
 const PORT: u16 = 3306;
 /// The server's default for `max_connect_errors`.

@@ -30,7 +30,7 @@ const CLUSTER_TESTS: &str = "binary(e2e) - test(/^alone::/)";
 const ALONE_TESTS: &str = "binary(e2e) & test(/^alone::/)";
 const SIMULATION_TESTS: &str = "package(simulation)";
 /// Tests that take minutes. The first checks the simulation itself, and the second measures a table for the guide.
-const LONG_TESTS: &str = "test(=known_bugs_are_found) | test(=failover_table::failover_table)";
+const LONG_TESTS: &str = "test(=known_bugs_are_found) | test(=backends::failover_table::failover_table)";
 
 /// What to check.
 #[derive(ClapArgs, Debug)]

@@ -1,0 +1,163 @@
+//! Jumps of the wall clock by years must not affect a cluster, since decisions use only monotonic time.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::process::Command;
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use xtask::lab::{Topology, VIPS4, VIPS6};
+
+use crate::cli::matches_traffic::holds_on_all;
+use crate::cluster::consensus::slot_tables_match;
+use crate::connections::replicated::is_in_sync;
+use crate::harness::{Cluster, all_service_kinds, output_text, wait_until};
+use crate::nodes::failures::{Traffic, ensure_no_suspicions, ensure_unbroken};
+
+/// A library that replaces the C library's wall clock functions. It adds an offset in seconds from a file.
+const SHIM: &str = r#"
+#define _GNU_SOURCE
+#include <fcntl.h>
+#include <sys/mman.h>
+#include <sys/syscall.h>
+#include <sys/time.h>
+#include <time.h>
+#include <unistd.h>
+
+static volatile long *offset;
+
+static __attribute__((constructor)) void begin(void) {
+    int file = open(OFFSET, O_RDONLY | O_CLOEXEC);
+    void *at = file < 0 ? MAP_FAILED : mmap(0, sizeof *offset, PROT_READ, MAP_SHARED, file, 0);
+    if (at != MAP_FAILED)
+        offset = at;
+}
+
+int clock_gettime(clockid_t clock, struct timespec *now) {
+    int failed = syscall(SYS_clock_gettime, clock, now);
+    if (!failed && offset && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE))
+        now->tv_sec += *offset;
+    return failed;
+}
+
+int gettimeofday(struct timeval *now, void *zone) {
+    int failed = syscall(SYS_gettimeofday, now, zone);
+    if (!failed && offset)
+        now->tv_sec += *offset;
+    return failed;
+}
+
+time_t time(time_t *now) {
+    struct timespec read;
+    clock_gettime(CLOCK_REALTIME, &read);
+    if (now)
+        *now = read.tv_sec;
+    return read.tv_sec;
+}
+"#;
+
+const YEAR: i64 = 365 * 86_400;
+
+/// Controls the wall clock of agents that start after its creation.
+struct WallClock(File);
+
+impl WallClock {
+    fn of(cluster: &Cluster) -> Result<Self> {
+        let path = |name: &str| cluster.lab.directory().join(name);
+        let (source, library, offset) = (path("clock.c"), path("clock.so"), path("clock.offset"));
+        fs::write(&source, SHIM)?;
+        let mut file = File::options().create(true).truncate(true).write(true).open(&offset)?;
+        file.write_all(&0_i64.to_ne_bytes())?;
+        let define = format!("-DOFFSET=\"{}\"", offset.display());
+        // `cc` is installed, since it has linked these tests.
+        let built = Command::new("cc").args(["-shared", "-fPIC", &define, "-o"]).arg(&library).arg(&source).output();
+        let built = built.context("cannot run `cc`")?;
+        ensure!(built.status.success(), "{}", output_text(&built));
+        cluster.lab.preload(&library)?;
+        Ok(Self(file))
+    }
+
+    fn jump(&self, years: i64) -> Result<()> {
+        Ok(self.0.write_all_at(&(years * YEAR).to_ne_bytes(), 0)?)
+    }
+}
+
+/// Returns whether the last line of an agent's log is from another year than `from`.
+fn has_jumped(cluster: &Cluster, node: &str, from: &str) -> Result<bool> {
+    let log = cluster.lab.process(&format!("{node}-agent"))?.log_tail();
+    Ok(log.lines().last().is_some_and(|line| !line.contains(from)))
+}
+
+#[test]
+fn jumps_of_the_wall_clock_affect_nothing() -> Result<()> {
+    let topology = Topology::for_test("clock");
+    let mut cluster = Cluster::without_agents(&topology, all_service_kinds(&topology, &["l2"]))?;
+    let clock = WallClock::of(&cluster)?;
+    cluster.lab.start_agents()?;
+    let nodes = cluster.lab.nodes();
+    let log = cluster.lab.process("n1-agent")?.log_tail();
+    let year = log.lines().last().and_then(|line| line.find("20").map(|at| line[at..at + 5].to_owned()));
+    let year = year.context("a line of the log with its time")?;
+    let traffic = Traffic::start(&cluster)?;
+    for (round, years) in [30, -40, 0].into_iter().enumerate() {
+        clock.jump(years)?;
+        // Interrupt the agents' connections, so that they verify certificates again.
+        let group = ["n1", "n2"];
+        cluster.lab.partition(&group, &["n3"], xtask::lab::Cut::Agents)?;
+        thread::sleep(Duration::from_secs(7));
+        ensure_no_suspicions(&cluster)?;
+        cluster.lab.heal()?;
+        wait_until("all nodes are in sync again", || holds_on_all(&nodes, |node| is_in_sync(&cluster, node, &nodes)))?;
+        cluster.config.flow_timeouts.insert("udp".into(), format!("{}s", 60 + round));
+        cluster.apply()?;
+        wait_until("all nodes have applied the change", || slot_tables_match(&cluster))?;
+        for node in &nodes {
+            ensure!(has_jumped(&cluster, node, &year)? == (years != 0), "{node}'s clock did not jump by {years} years");
+        }
+        ensure_no_suspicions(&cluster)?;
+    }
+    cluster.lab.steer(VIPS4, &["n1", "n2", "n3"])?;
+    cluster.lab.steer(VIPS6, &["n1", "n2", "n3"])?;
+    let (stream, long) = traffic.finish()?;
+    ensure_unbroken(&long)?;
+    ensure!(stream.lost == 0 && stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
+
+    // A host without a clock battery starts in the past, and must join all the same.
+    clock.jump(-40)?;
+    cluster.lab.process("n2-agent")?.kill()?;
+    cluster.lab.start_agent("n2")?;
+    wait_until("all nodes are in sync again", || holds_on_all(&nodes, |node| is_in_sync(&cluster, node, &nodes)))?;
+    cluster.lab.wait_until_healthy()
+}
+
+/// Only these parts may read the wall clock: output for users, validation of certificates, detection of clock steps,
+/// and the first incarnation of a node without a saved one.
+#[test]
+fn no_decision_reads_the_wall_clock() -> Result<()> {
+    let for_users = ["pki/", "cli/", "event_log/", "doctor/latency_check.rs", "shedding/capacity.rs"];
+    let for_the_agent =
+        ["transport/clock.rs", "transport/identity.rs", "host_health/collector.rs", "agent/saved_config.rs"];
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("redirector/src");
+    let (mut folders, mut read) = (vec![root.clone()], Vec::new());
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(&folder)? {
+            let path = entry?.path();
+            if path.is_dir() {
+                folders.push(path);
+                continue;
+            }
+            let text = fs::read_to_string(&path)?;
+            let name = path.strip_prefix(&root)?.display().to_string();
+            let reads = ["SystemTime::now", "EPOCH.elapsed", "CLOCK_REALTIME", "gettimeofday", "Utc::now", "now_utc"];
+            let mut allowed = for_users.iter().chain(&for_the_agent);
+            if reads.iter().any(|read| text.contains(read)) && !allowed.any(|allowed| name.starts_with(allowed)) {
+                read.push(name);
+            }
+        }
+    }
+    ensure!(read.is_empty(), "the wall clock is read in {read:?}");
+    Ok(())
+}

@@ -1,0 +1,98 @@
+//! If a node's agent is down but its data plane replies, the node keeps its slots for a while and then drains without
+//! loss.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use xtask::lab::Topology;
+use xtask::traffic::{ECHO_PORT, HTTP_PORT, ask, fetch};
+
+use crate::backends::failover_table::last_loss;
+use crate::cli::matches_traffic::{holds_on_all, nodes, slots_by_owner};
+use crate::connections::replicated::{is_in_sync, send_new_flows_to};
+use crate::harness::{Cluster, all_service_kinds, targets, wait_until};
+use crate::nodes::failures::{Traffic, ensure_unbroken};
+
+const VICTIM: &str = "n2";
+const OTHERS: [&str; 2] = ["n1", "n3"];
+
+/// Returns how many slots the node without agent owns, as node `by` sees it.
+fn slots(cluster: &Cluster, by: &str) -> Result<usize> {
+    Ok(nodes(cluster, by)?[VICTIM].primary_slots)
+}
+
+/// Returns whether the others see the node alive, but without agent.
+fn has_no_agent(cluster: &Cluster) -> Result<bool> {
+    holds_on_all(&OTHERS, |by| {
+        let nodes_seen = nodes(cluster, by)?;
+        Ok(nodes_seen[VICTIM].alive && nodes_seen[VICTIM].state == "no-agent")
+    })
+}
+
+#[test]
+fn node_without_agent_is_drained_without_loss() -> Result<()> {
+    let topology = Topology::for_test("relieved");
+    let mut config = all_service_kinds(&topology, &["l2"]);
+    // Well above the one second after which `no-agent` is shown.
+    config.agent_down_after = Some("6s".to_owned());
+    let mut cluster = Cluster::up(&topology, config)?;
+    let traffic = Traffic::start(&cluster)?;
+    send_new_flows_to(&mut cluster.config, "b2");
+    cluster.apply()?;
+    let all = cluster.lab.nodes();
+    wait_until("all nodes are in sync", || holds_on_all(&all, |node| is_in_sync(&cluster, node, &all)))?;
+    let share = slots(&cluster, "n1")?;
+    ensure!(share > 0, "{VICTIM} owns no slots");
+
+    cluster.lab.pause(VICTIM)?;
+    wait_until(&format!("the others see {VICTIM} without agent"), || has_no_agent(&cluster))?;
+    for by in OTHERS {
+        ensure!(
+            slots(&cluster, by)? == share,
+            "{by} shows {VICTIM} with {} of {share} slots too early",
+            slots(&cluster, by)?
+        );
+    }
+    for by in OTHERS {
+        wait_until(&format!("{by} shows {VICTIM} without slots"), || {
+            ensure!(has_no_agent(&cluster)?, "{VICTIM} is suspected, though its data plane replies");
+            Ok(slots(&cluster, by)? == 0)
+        })?;
+        let owners = slots_by_owner(&cluster, by)?;
+        ensure!(OTHERS.iter().all(|node| owners.contains_key(*node)), "{by} shows the owners {owners:?}");
+    }
+    cluster.lab.resume(VICTIM)?;
+    wait_until(&format!("{VICTIM} has its share of the slots again"), || {
+        holds_on_all(&OTHERS, |by| Ok(slots(&cluster, by)?.abs_diff(share) <= 3))
+    })?;
+    cluster.lab.wait_until_healthy()?;
+    let (stream, long) = traffic.finish()?;
+    ensure_unbroken(&long)?;
+    ensure!(stream.lost == 0 && stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
+    cluster.ensure_no_drops()
+}
+
+/// The tables of the node without agent still name the dead backend, and it owns a third of the slots. The other nodes
+/// must not wait for it.
+#[test]
+fn new_flows_leave_dead_backend_while_an_agent_is_away() -> Result<()> {
+    let topology = Topology { nodes: 3, backends: 3, ..Topology::for_test("stuck") };
+    let cluster = Cluster::up(&topology, all_service_kinds(&topology, &["l2"]))?;
+    let vips = targets(&cluster.config, ECHO_PORT);
+    vips.iter().try_for_each(|vip| cluster.lab.steer(&vip.ip().to_string(), &OTHERS))?;
+    cluster.lab.pause(VICTIM)?;
+    let fault = cluster.lab.unplug("b1")?;
+    let is_lost = |vip: SocketAddr| {
+        let web = SocketAddr::new(vip.ip(), HTTP_PORT);
+        ask(vip, None, b"query", Duration::from_millis(500)).is_err()
+            || fetch(web, "/", None, Duration::from_millis(900)).is_err()
+    };
+    let loss = last_loss(&cluster, fault, &vips, is_lost)?;
+    println!("last lost flow after {loss:.1?}");
+    // Its slots would move after 30 s if no backend had failed.
+    ensure!(loss < Duration::from_secs(20), "new flows were lost for {loss:.1?}");
+    cluster.lab.resume(VICTIM)?;
+    cluster.lab.heal()?;
+    cluster.lab.wait_until_healthy()
+}

@@ -1,0 +1,9 @@
+//! The agent starts, stops, dies and repairs its tables.
+
+mod audit;
+mod bpf_log;
+mod clock;
+mod down;
+pub(crate) mod restarts;
+mod startup;
+mod supervised;

@@ -1,0 +1,370 @@
+//! What clients notice when a backend fails, with the default settings for its flows.
+
+use std::collections::BTreeSet;
+use std::io::{Read as _, Write as _};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::os::fd::AsRawFd as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use socket2::{Domain, Socket, Type};
+use xtask::lab::{Config, Json, Topology};
+use xtask::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, Stream, ask};
+
+use crate::agents::restarts::restart_all_agents;
+use crate::harness::{
+    Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, add_backups, all_service_kinds, ensure_all_ok, targets, wait_until,
+};
+
+/// Port of the backends' health endpoints.
+const HEALTH_PORT: u16 = 8080;
+
+/// A flow counts as working if its last reply is younger than this.
+const RECENT: Duration = Duration::from_millis(500);
+
+/// What may pass until clients reach other backends. Two seconds on an idle machine, see `backends.md`.
+const LIMIT: Duration = Duration::from_secs(8);
+
+/// A health endpoint that reports success or, once `is_unwell` is set, status 503.
+pub(crate) struct HealthEndpoint {
+    pub(crate) is_unwell: Arc<AtomicBool>,
+    is_over: Arc<AtomicBool>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl HealthEndpoint {
+    pub(crate) fn start(cluster: &Cluster, host: &str) -> Result<Self> {
+        let (is_unwell, is_over) = (Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
+        let thread = cluster.lab.host(host)?.run(|| -> Result<_> {
+            let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, HEALTH_PORT))?;
+            listener.set_nonblocking(true)?;
+            let (is_unwell, is_over) = (is_unwell.clone(), is_over.clone());
+            Ok(thread::spawn(move || {
+                while !is_over.load(Ordering::Relaxed) {
+                    let Ok((mut stream, _)) = listener.accept() else {
+                        thread::sleep(Duration::from_millis(1));
+                        continue;
+                    };
+                    let _ = stream.set_nonblocking(false);
+                    let _ = stream.set_read_timeout(Some(Duration::from_millis(200)));
+                    let _ = stream.read(&mut [0; 1024]);
+                    let status = if is_unwell.load(Ordering::Relaxed) { "503 No" } else { "200 OK" };
+                    let _ = stream.write_all(format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n").as_bytes());
+                }
+            }))
+        })??;
+        Ok(Self { is_unwell, is_over, thread: Some(thread) })
+    }
+}
+
+impl Drop for HealthEndpoint {
+    fn drop(&mut self) {
+        self.is_over.store(true, Ordering::Relaxed);
+        self.thread.take().map(JoinHandle::join);
+    }
+}
+
+/// Starts two nodes and three backends on one segment. Services of all kinds, with default settings for flows.
+fn start_cluster(name: &str) -> Result<(Cluster, Vec<HealthEndpoint>)> {
+    start_cluster_with(name, |_| {})
+}
+
+/// As [`start_cluster`], after a change of the configuration.
+fn start_cluster_with(name: &str, change: impl Fn(&mut Config)) -> Result<(Cluster, Vec<HealthEndpoint>)> {
+    let topology = Topology { nodes: 2, backends: 3, ..Topology::for_test(name) };
+    let mut config = all_service_kinds(&topology, &["l2"]);
+    let probe = "kind = \"http\"\nport = 8080\ninterval = \"200ms\"\ntimeout = \"200ms\"\nfall = 2";
+    config.pool.iter_mut().try_for_each(|pool| probe.parse().map(|probe| pool.probe = probe))?;
+    change(&mut config);
+    let cluster = Cluster::without_agents(&topology, config)?;
+    let endpoints = cluster.lab.backends();
+    let endpoints = endpoints.iter().map(|backend| HealthEndpoint::start(&cluster, backend)).collect::<Result<_>>()?;
+    cluster.lab.start_agents()?;
+    Ok((cluster, endpoints))
+}
+
+/// UDP flows without a pause and TCP connections of all VIPs.
+struct Clients {
+    flows: xtask::traffic::Streaming,
+    connections: LongConnections,
+}
+
+impl Clients {
+    fn start(cluster: &Cluster) -> Result<Self> {
+        let (udp, tcp) = (targets(&cluster.config, ECHO_PORT), targets(&cluster.config, HTTP_PORT));
+        let clients = cluster.lab.client().run(|| -> Result<Self> {
+            let flows = Stream::new(800, &udp, 48).start()?;
+            Ok(Self { flows, connections: LongConnections::open(&tcp, 48, Duration::from_millis(100), WAIT_TIMEOUT)? })
+        })??;
+        wait_until("all UDP flows get replies", || Ok(clients.work()))?;
+        Ok(clients)
+    }
+
+    fn work(&self) -> bool {
+        // `silence` counts from the start of the stream, so wait first.
+        self.flows.elapsed() > 2 * RECENT && self.flows.silence() < RECENT
+    }
+}
+
+/// Sends queries from new ports to all VIPs until none has failed for a while. Returns the time of the last failure
+/// since the fault, and the backends that answered after it.
+fn query(cluster: &Cluster, fault: Instant) -> Result<(Duration, BTreeSet<String>)> {
+    let vips = targets(&cluster.config, ECHO_PORT);
+    let (mut last_failure, mut answered) = (fault, BTreeSet::new());
+    cluster.lab.client().run(|| {
+        while last_failure.elapsed() < Duration::from_secs(3) && fault.elapsed() < WAIT_TIMEOUT {
+            for vip in &vips {
+                match ask(*vip, None, b"query", Duration::from_secs(1)) {
+                    Ok(backend) => drop(answered.insert(backend)),
+                    Err(_) => (last_failure, answered) = (Instant::now(), BTreeSet::new()),
+                }
+            }
+        }
+    })?;
+    Ok((last_failure - fault, answered))
+}
+
+/// Sends some queries from new ports to each VIP. Returns the backends that answered.
+fn answering(cluster: &Cluster) -> Result<BTreeSet<String>> {
+    let vips = targets(&cluster.config, ECHO_PORT).repeat(20);
+    cluster.lab.client().run(|| vips.iter().map(|vip| ask(*vip, None, b"query", REPLY_TIMEOUT)).collect())?
+}
+
+/// Checks that UDP clients reach other backends soon after b1's death. Returns the report of the connections.
+fn leave_b1(cluster: &Cluster, clients: Clients, fault: Instant) -> Result<xtask::traffic::LongReport> {
+    let (queries, answered) = query(cluster, fault)?;
+    println!("last lost query after {queries:.1?}");
+    ensure!(queries < LIMIT, "queries were lost for {queries:.1?}");
+    ensure!(!answered.contains("b1") && answered.len() == 2, "answered by {answered:?}");
+    wait_until("UDP flows continue on other backends", || Ok(clients.work()))?;
+    let flows = clients.flows.finish()?;
+    println!("longest pause of a UDP flow: {} ms", flows.gap_max_us / 1000);
+    ensure!(flows.moved > 0, "no UDP flow has moved: {flows:#?}");
+    ensure!(Duration::from_micros(flows.gap_max_us) < LIMIT, "a UDP flow paused for {} ms", flows.gap_max_us / 1000);
+    Ok(clients.connections.finish())
+}
+
+#[test]
+fn clients_leave_a_silent_backend_soon() -> Result<()> {
+    let (cluster, _endpoints) = start_cluster("silent")?;
+    let clients = Clients::start(&cluster)?;
+    let fault = cluster.lab.unplug("b1")?;
+    let connections = leave_b1(&cluster, clients, fault)?;
+    println!("longest wait of a connection: {} ms", connections.wait_max_us / 1000);
+    ensure_resets(&connections)
+}
+
+/// Checks that the connections to b1 were reset, and no others.
+fn ensure_resets(connections: &xtask::traffic::LongReport) -> Result<()> {
+    let on_b1 = connections.backends.get("b1").copied().context("no connection to b1")?;
+    let resets = connections.errors.iter().filter(|error| error.contains("Connection reset by peer")).count() as u64;
+    ensure!((connections.broken, resets, connections.wrong) == (on_b1, on_b1, 0), "{connections:#?}");
+    Ok(())
+}
+
+/// Lets a backend's host refuse everything, as after the end of its servers.
+pub(crate) fn refuse(cluster: &Cluster, backend: &str) -> Result<()> {
+    let rules = format!(
+        "add table inet wall; add chain inet wall in {{ type filter hook input priority 0; }}; add rule inet wall in \
+         tcp dport {{ {HTTP_PORT}, {HEALTH_PORT} }} reject with tcp reset; add rule inet wall in udp dport \
+         {ECHO_PORT} reject"
+    );
+    let output = cluster.lab.host(backend)?.command("nft").arg(rules).output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
+
+/// The host of b1 is alive, but refuses everything, as after the end of its servers.
+#[test]
+fn clients_leave_a_refusing_backend_soon() -> Result<()> {
+    let (cluster, _endpoints) = start_cluster("refusing")?;
+    let clients = Clients::start(&cluster)?;
+    let fault = Instant::now();
+    refuse(&cluster, "b1")?;
+    let connections = leave_b1(&cluster, clients, fault)?;
+    let on_b1 = connections.backends.get("b1").copied().context("no connection to b1")?;
+    ensure!((connections.broken, connections.wrong) == (on_b1, 0), "{connections:#?}");
+    Ok(())
+}
+
+/// A service is new, and its VIP still missing on b1. Other services of the pool have connections there.
+#[test]
+fn missing_vip_on_a_backend_breaks_no_connection_of_others() -> Result<()> {
+    const VIP: &str = "10.77.100.99";
+    let (cluster, _endpoints) = start_cluster("missing")?;
+    for backend in ["b2", "b3"] {
+        let output = cluster.lab.host(backend)?.command("ip").args(["address", "add", VIP, "dev", "lo"]).output()?;
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    }
+    let clients = Clients::start(&cluster)?;
+    cluster.run_ok("n1", &["add", "vip", VIP])?;
+    let (vip, ports) = (format!("vip={VIP}"), format!("ports={HTTP_PORT}"));
+    cluster.run_ok("n1", &["add", "service", "new", &vip, &ports, "protocol=tcp", "pool=l2-stateless-v4"])?;
+    wait_until("b1 gets no new flows of that service", || {
+        let backends: Vec<Json> = cluster.lab.ask("n1", &["get", "backends"])?;
+        let is_b1 = |backend: &&Json| backend["pool"] == "l2-stateless-v4" && backend["name"] == "b1";
+        Ok(backends.iter().find(is_b1).is_some_and(|backend| backend["health"]["state"] == "partial"))
+    })?;
+    // The clients send several times more.
+    thread::sleep(2 * RECENT);
+    let connections = clients.connections.finish();
+    ensure!((connections.broken, connections.wrong) == (0, 0), "{connections:#?}");
+    ensure!(connections.backends.contains_key("b1"), "{connections:#?}");
+    Ok(())
+}
+
+/// Less than half of the pool is healthy, but panic mode would only use backends that refuse.
+#[test]
+fn refusing_backends_are_not_used_while_another_accepts() -> Result<()> {
+    let (cluster, _endpoints) = start_cluster("lastone")?;
+    ["b1", "b2"].iter().try_for_each(|backend| refuse(&cluster, backend))?;
+    wait_until("only b3 gets new flows", || Ok(answering(&cluster).is_ok_and(|names| names.len() == 1)))?;
+    let load = Load::new(targets(&cluster.config, HTTP_PORT), 100, Duration::from_secs(3));
+    ensure_all_ok(&cluster.lab.client().run(|| load.run())?)
+}
+
+#[test]
+fn unwell_backend_keeps_its_flows() -> Result<()> {
+    let (cluster, endpoints) = start_cluster("unwell")?;
+    let clients = Clients::start(&cluster)?;
+    endpoints[0].is_unwell.store(true, Ordering::Relaxed);
+    wait_until("b1 gets no new flows", || Ok(!answering(&cluster)?.contains("b1")))?;
+    ensure!(clients.work(), "a UDP flow of a stateful service has lost its backend");
+    let (flows, connections) = (clients.flows.finish()?, clients.connections.finish());
+    ensure!((connections.broken, connections.wrong) == (0, 0), "{connections:#?}");
+    ensure!(connections.backends.contains_key("b1") && flows.lost == 0, "{flows:#?}");
+    Ok(())
+}
+
+#[test]
+fn connections_stay_on_their_backends_when_a_backup_pool_serves() -> Result<()> {
+    let (cluster, endpoints) = start_cluster_with("sorry", |config| add_backups(config, "b3"))?;
+    let web = targets(&cluster.config, HTTP_PORT);
+    let open =
+        || cluster.lab.client().run(|| LongConnections::open(&web, 24, Duration::from_millis(100), WAIT_TIMEOUT));
+    let only = |names: &[&str]| {
+        wait_until(&format!("only {names:?} get new flows"), || {
+            Ok(answering(&cluster)? == names.iter().map(|name| (*name).to_owned()).collect())
+        })
+    };
+    let set_unwell = |is_unwell| endpoints[..2].iter().for_each(|at| at.is_unwell.store(is_unwell, Ordering::Relaxed));
+    only(&["b1", "b2"])?;
+    let first = open()??;
+    set_unwell(true);
+    only(&["b3"])?;
+    let on_backup = open()??;
+    set_unwell(false);
+    only(&["b1", "b2"])?;
+    for connections in [&first, &on_backup] {
+        let lines = connections.lines();
+        wait_until("the connections go on", || Ok(connections.lines() > lines + 24 * 20))?;
+    }
+    for (connections, backends) in [(first, &["b1", "b2"][..]), (on_backup, &["b3"])] {
+        let report = connections.finish();
+        ensure!((report.broken, report.wrong) == (0, 0), "{report:#?}");
+        ensure!(report.backends.keys().eq(backends), "{report:#?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn backup_pools_serve_while_agents_restart() -> Result<()> {
+    let (cluster, endpoints) = start_cluster_with("restart", |config| add_backups(config, "b3"))?;
+    endpoints[..2].iter().for_each(|at| at.is_unwell.store(true, Ordering::Relaxed));
+    wait_until("only b3 gets new flows", || Ok(answering(&cluster)?.iter().eq(["b3"])))?;
+    let load = Load::new(targets(&cluster.config, HTTP_PORT), 400, 10 * WAIT_TIMEOUT);
+    let stop = AtomicBool::new(false);
+    let requests = thread::scope(|scope| -> Result<_> {
+        let requests = scope.spawn(|| cluster.lab.client().run(|| load.run_until(&stop, |_, _| ())));
+        let restarted = (0..3).try_for_each(|_| restart_all_agents(&cluster));
+        stop.store(true, Ordering::Relaxed);
+        let requests = requests.join().unwrap_or_else(|payload| std::panic::resume_unwind(payload));
+        restarted.and(requests)
+    })?;
+    ensure_all_ok(&requests)?;
+    ensure!(requests.backends.keys().eq(["b3"]), "{requests:#?}");
+    // The services still follow the pools' health.
+    endpoints[..2].iter().for_each(|at| at.is_unwell.store(false, Ordering::Relaxed));
+    wait_until("b1 and b2 get the new flows", || Ok(answering(&cluster)?.iter().eq(["b1", "b2"])))
+}
+
+/// Its pools use no tunnels, so their packets do not need the decapsulator. But it answers the heartbeats.
+#[test]
+fn backend_without_decapsulator_keeps_its_connections() -> Result<()> {
+    let topology = Topology { nodes: 2, backends: 3, between: true, ..Topology::for_test("nodecap") };
+    let config = Config { heartbeat: Some("fast".into()), ..all_service_kinds(&topology, &["l2"]) };
+    let cluster = Cluster::up(&topology, config.with_fabrics(&topology))?;
+    let clients = Clients::start(&cluster)?;
+    cluster.lab.process("b1-decap")?.stop()?;
+    wait_until("b1 gets no new flows", || Ok(!answering(&cluster)?.contains("b1")))?;
+    let lines = clients.connections.lines();
+    wait_until("the connections go on", || Ok(clients.connections.lines() > lines + 48 * 20))?;
+    let connections = clients.connections.finish();
+    ensure!((connections.broken, connections.wrong) == (0, 0), "{connections:#?}");
+    ensure!(connections.backends.contains_key("b1"), "{connections:#?}");
+    Ok(())
+}
+
+/// The probes go to the backends' own addresses, so they bypass the tunnel.
+#[test]
+fn clients_leave_a_backend_behind_a_broken_tunnel() -> Result<()> {
+    let topology = Topology { nodes: 2, backends: 3, between: true, ..Topology::for_test("tunnel") };
+    let mut config = Config { heartbeat: Some("fast".into()), ..all_service_kinds(&topology, &["ipip"]) };
+    for pool in &mut config.pool {
+        pool.health.service_check = Some("off".into());
+        pool.probe = format!("kind = \"tcp\"\nport = {HTTP_PORT}").parse()?;
+    }
+    let cluster = Cluster::up(&topology, config.with_fabrics(&topology))?;
+    let clients = Clients::start(&cluster)?;
+    let fault = Instant::now();
+    cluster.lab.process("b1-decap")?.stop()?;
+    ensure_resets(&leave_b1(&cluster, clients, fault)?)
+}
+
+/// Connects from this port.
+pub(crate) fn connect_from(port: u16, vip: SocketAddr) -> Result<TcpStream> {
+    let any: IpAddr = if vip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = Socket::new(Domain::for_address(vip), Type::STREAM, None)?;
+    socket.set_reuse_address(true)?;
+    socket.bind(&SocketAddr::new(any, port).into())?;
+    socket.connect_timeout(&vip.into(), REPLY_TIMEOUT).with_context(|| format!("from port {port} to {vip}"))?;
+    Ok(socket.into())
+}
+
+/// Forgets a connection without a packet, as a NAT gateway does.
+pub(crate) fn forget(connection: &TcpStream) -> Result<()> {
+    let on: libc::c_int = 1;
+    // SAFETY: the option's value outlives the call, and its size is given.
+    let result = unsafe {
+        libc::setsockopt(
+            connection.as_raw_fd(),
+            libc::IPPROTO_TCP,
+            libc::TCP_REPAIR,
+            (&raw const on).cast(),
+            size_of_val(&on) as u32,
+        )
+    };
+    ensure!(result == 0, "{}", std::io::Error::last_os_error());
+    Ok(())
+}
+
+/// A NAT gateway or a proxy uses its ports again. Their flows before were on b1.
+#[test]
+fn used_ports_reach_other_backends() -> Result<()> {
+    const PORTS: std::ops::Range<u16> = 2_000..2_030;
+    let (cluster, _endpoints) = start_cluster("ports")?;
+    let vips = targets(&cluster.config, HTTP_PORT);
+    let open = || vips.iter().flat_map(|vip| PORTS.map(|port| connect_from(port, *vip))).collect::<Result<Vec<_>>>();
+    let connections = cluster.lab.client().run(open)??;
+    cluster.lab.unplug("b1")?;
+    query(&cluster, Instant::now())?;
+    connections.iter().try_for_each(forget)?;
+    drop(connections);
+    let started = Instant::now();
+    cluster.lab.client().run(open)??;
+    println!("all ports connected again in {:.1?}", started.elapsed());
+    Ok(())
+}

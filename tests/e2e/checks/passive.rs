@@ -1,0 +1,143 @@
+//! Passive checks: heartbeats get replies on a path, but connections fail there.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use xtask::lab::{Config, Topology};
+use xtask::traffic::{HTTP_PORT, Load, LoadReport, LongConnections};
+
+use crate::harness::path_json::{Path, paths};
+use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, all_service_kinds, targets, wait_until};
+
+/// New connections per second.
+const PER_SECOND: u32 = 60;
+
+/// Requests in the background, until [`Requests::finish`].
+struct Requests {
+    stop_flag: Arc<AtomicBool>,
+    thread: JoinHandle<LoadReport>,
+}
+
+impl Requests {
+    fn start(cluster: &Cluster, targets: Vec<SocketAddr>, timeout: Duration) -> Result<Self> {
+        let stop_flag = Arc::new(AtomicBool::new(false));
+        let load = Load { threads: 256, timeout, ..Load::new(targets, PER_SECOND, Duration::from_secs(120)) };
+        let stop = stop_flag.clone();
+        // A thread inherits the network namespace of its creator.
+        let thread = cluster.lab.client().run(|| thread::spawn(move || load.run_until(&stop, |_, _| {})))?;
+        Ok(Self { stop_flag, thread })
+    }
+
+    fn finish(self) -> Result<LoadReport> {
+        self.stop_flag.store(true, Ordering::Relaxed);
+        self.thread.join().ok().context("the requests' thread panicked")
+    }
+}
+
+/// Sets a firewall on a backend that drops SYNs on these interfaces, so that only established connections work there.
+fn drop_syns(cluster: &Cluster, backend: &str, interfaces: &[&str]) -> Result<()> {
+    let drop = |interface: &&str| {
+        format!(
+            "add rule inet wall in iifname \"{interface}\" tcp dport {HTTP_PORT} tcp flags & (syn | ack) == syn drop"
+        )
+    };
+    let mut rules = vec![
+        "add table inet wall".to_owned(),
+        "flush table inet wall".to_owned(),
+        "add chain inet wall in { type filter hook input priority 0; }".to_owned(),
+    ];
+    rules.extend(interfaces.iter().map(drop));
+    let output = cluster.lab.host(backend)?.command("nft").arg(rules.join("\n")).output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
+
+fn complaint(path: &Path) -> Option<&str> {
+    path.health.as_ref()?.passive_check.as_ref()?.fault.as_deref()
+}
+
+/// Returns whether a path is ejected because its passive check fails.
+fn is_ejected(path: &Path) -> bool {
+    let why = path.health.as_ref().and_then(|health| health.reason.as_deref()).unwrap_or_default();
+    !path.alive && why.starts_with("its passive check fails: ") && why.ends_with("of its TCP SYNs are retransmissions")
+}
+
+#[test]
+fn path_with_failing_flows_is_reported_ejected_and_retried() -> Result<()> {
+    let topology = Topology { nodes: 2, backends: 2, between: true, ..Topology::for_test("passive") };
+    let mut config = Config { heartbeat: Some("fast".into()), ..all_service_kinds(&topology, &["l2", "ipip"]) };
+    config = config.with_fabrics(&topology);
+    for pool in &mut config.pool {
+        pool.health.panic_threshold = Some(100);
+        // They would notice the firewall first.
+        pool.health.service_check = Some("off".into());
+        pool.health.passive_check = pool.name.starts_with("ipip").then(|| "eject".into());
+    }
+    let cluster = Cluster::up(&topology, config)?;
+    cluster.lab.wait_for_paths()?;
+    let web = targets(&cluster.config, HTTP_PORT);
+    let (warned, ejected): (Vec<_>, Vec<_>) =
+        web.iter().copied().partition(|target| crate::harness::pool_of(&cluster.config, target.ip()).starts_with("l2"));
+    let long =
+        cluster.lab.client().run(|| LongConnections::open(&web, 32, Duration::from_millis(150), WAIT_TIMEOUT))??;
+    // With few flows, the check takes some seconds. Use a long timeout, so that retransmitted SYNs take the other path.
+    let requests = Requests::start(&cluster, ejected.clone(), WAIT_TIMEOUT)?;
+    let warned_requests = Requests::start(&cluster, warned, REPLY_TIMEOUT)?;
+    wait_until("passive checks see flows without failures", || {
+        let paths = paths(&cluster, "n1")?;
+        let is_checked = |path: &&Path| path.rank == 1;
+        Ok(paths.iter().filter(is_checked).all(|path| {
+            let flows = path.health.as_ref().and_then(|health| health.passive_check.as_ref());
+            flows.is_some_and(|flows| flows.recent.syns > 20 && flows.recent.retransmits == 0 && flows.fault.is_none())
+        }))
+    })?;
+
+    for backend in cluster.lab.backends() {
+        drop_syns(&cluster, &backend, &["eth1"])?;
+    }
+    for node in cluster.lab.nodes() {
+        wait_until(&format!("{node} ejects paths of the ipip pools, and reports those of the l2 pools"), || {
+            Ok(paths(&cluster, &node)?.iter().all(|path| match (path.rank, path.pool.starts_with("ipip")) {
+                (1, true) => is_ejected(path),
+                (1, false) => path.alive && complaint(path).is_some(),
+                _ => path.alive,
+            }))
+        })?;
+    }
+    let source = SocketAddr::new(xtask::lab::client_addresses(ejected[0].ip())[0], 5000).to_string();
+    let output = cluster.run_ok("n1", &["why", "tcp", &source, &ejected[0].to_string()])?;
+    ensure!(
+        output.contains("is out: its passive check fails") && output.contains("rank 2 is the first that is alive"),
+        "{output}"
+    );
+    let report = requests.finish()?;
+    ensure!(report.failed == 0, "retransmitted SYNs did not take the other path: {report:#?}");
+    drop(warned_requests.finish()?);
+
+    // An ejected path has no flows to check, so it is used again after a while.
+    for backend in cluster.lab.backends() {
+        drop_syns(&cluster, &backend, &[])?;
+    }
+    wait_until("the paths are used again", || Ok(paths(&cluster, "n1")?.iter().all(|path| path.alive)))?;
+
+    // The last path of a backend is never ejected.
+    drop_syns(&cluster, "b1", &["eth0", "eth1", "eth2"])?;
+    let requests = Requests::start(&cluster, ejected, REPLY_TIMEOUT)?;
+    wait_until("all paths to b1 are reported, and one stays in use", || {
+        let of_b1 =
+            paths(&cluster, "n1")?.into_iter().filter(|path| path.backend == "b1" && path.pool.starts_with("ipip"));
+        let of_b1: Vec<_> = of_b1.collect();
+        for pool in of_b1.chunk_by(|a, b| a.pool == b.pool) {
+            ensure!(pool.iter().any(|path| path.alive), "no path to b1 is left: {pool:#?}");
+        }
+        Ok(of_b1.iter().any(is_ejected) && of_b1.iter().any(|path| path.alive && complaint(path).is_some()))
+    })?;
+    drop(requests.finish()?);
+    let long = long.finish();
+    ensure!(long.broken == 0 && long.wrong == 0, "established connections broke: {long:#?}");
+    Ok(())
+}

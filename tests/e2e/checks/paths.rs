@@ -1,0 +1,314 @@
+//! Failures of paths under traffic. Each backend has paths over fabric A, fabric B and the shared segment.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use anyhow::{Context, Result, ensure};
+use serde::Deserialize;
+use xtask::lab::{Between, Config, Impairment, Json, Place, Topology, client_addresses};
+use xtask::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream};
+
+use crate::harness::path_json::{Path, paths};
+use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, pool_of, targets, wait_until};
+
+const CONNECTIONS: usize = 40;
+const PER_SECOND: u32 = 500;
+const FLOWS: usize = 32;
+
+/// Part of the output of `why -o json`.
+#[derive(Debug, Deserialize)]
+struct Why {
+    backend: Option<String>,
+    path: Option<u8>,
+    path_reason: Option<String>,
+}
+
+fn start_cluster(name: &str, modes: &[&str]) -> Result<Cluster> {
+    let cluster = start_without_agents(name, modes)?;
+    cluster.lab.start_agents()?;
+    Ok(cluster)
+}
+
+/// As [`start_cluster`], without agents.
+fn start_without_agents(name: &str, modes: &[&str]) -> Result<Cluster> {
+    let topology = Topology { nodes: 2, backends: 2, between: true, ..Topology::for_test(name) };
+    let mut config =
+        Config { heartbeat: Some("fast".into()), ..all_service_kinds(&topology, modes).with_fabrics(&topology) };
+    // Test only paths: with this, no backend leaves its pool.
+    config.pool.iter_mut().for_each(|pool| pool.health.panic_threshold = Some(100));
+    Cluster::without_agents(&topology, config)
+}
+
+/// Waits until exactly the paths of these ranks are alive on every node, in the agent's status and in the maps. `of`:
+/// backend, or all if empty.
+fn wait_for_ranks(cluster: &Cluster, ranks: &[u8], of: &str) -> Result<()> {
+    for node in cluster.lab.nodes() {
+        wait_until(&format!("{node} sees only the paths {ranks:?} of {of} alive"), || {
+            let is_expected = |path: &Path| {
+                let state = path.health.as_ref().map_or("", |health| health.state.as_str());
+                let expected = ranks.contains(&path.rank);
+                path.alive == expected && (state == "alive") == expected
+            };
+            Ok(paths(cluster, &node)?.iter().filter(|path| of.is_empty() || path.backend == of).all(is_expected))
+        })?;
+    }
+    Ok(())
+}
+
+/// Returns the numbers of packets by rank of their path, over all nodes.
+fn packets_by_rank(cluster: &Cluster) -> Result<[u64; 3]> {
+    let mut packets_by_rank = [0; 3];
+    for node in cluster.lab.nodes() {
+        for path in paths(cluster, &node)? {
+            packets_by_rank[usize::from(path.rank) - 1] += path.packets;
+        }
+    }
+    Ok(packets_by_rank)
+}
+
+fn why(cluster: &Cluster, vip: IpAddr, port: u16) -> Result<Why> {
+    let source = SocketAddr::new(client_addresses(vip)[0], port).to_string();
+    let target = SocketAddr::new(vip, HTTP_PORT).to_string();
+    cluster.lab.ask("n1", &["why", "tcp", &source, &target])
+}
+
+#[test]
+fn traffic_moves_to_the_other_fabric_and_back_without_loss() -> Result<()> {
+    let cluster = start_cluster("fabrics", &["l2", "ipip", "gue"])?;
+    let (web, echo) = (targets(&cluster.config, HTTP_PORT), targets(&cluster.config, ECHO_PORT));
+    wait_for_ranks(&cluster, &[1, 2, 3], "")?;
+    for path in paths(&cluster, "n1")? {
+        let heartbeats = path.health.as_ref().and_then(|health| health.heartbeats.as_ref());
+        ensure!(
+            heartbeats.is_some_and(|heartbeats| heartbeats.answered > 0),
+            "the path has no heartbeat replies: {path:?}"
+        );
+    }
+    let fabric = Place::fabric(Between::A);
+    let long = cluster
+        .lab
+        .client()
+        .run(|| LongConnections::open(&web, CONNECTIONS, Duration::from_millis(150), WAIT_TIMEOUT))??;
+    let wait_for_lines = |what: &str| {
+        let lines = long.lines();
+        wait_until(what, || Ok(long.lines() > lines + 4 * CONNECTIONS as u64))
+    };
+    for cut in ["silently", "with its carrier"] {
+        match cut {
+            "silently" => cluster.lab.cut(&fabric)?,
+            _ => cluster.lab.unlink(&fabric)?,
+        };
+        wait_for_ranks(&cluster, &[2, 3], "")?;
+        let before = packets_by_rank(&cluster)?;
+        wait_for_lines("connections work over fabric B")?;
+        let after = packets_by_rank(&cluster)?;
+        ensure!(after[0] == before[0] && after[1] > before[1] && after[2] == before[2], "{cut}: {before:?} {after:?}");
+        for vip in web.iter().map(SocketAddr::ip) {
+            let explanation = why(&cluster, vip, 5000)?;
+            let is_expected = explanation.path == Some(2)
+                && explanation.path_reason.as_deref() == Some("rank 2 is the first that is alive");
+            ensure!(is_expected, "{} cut {cut}: {explanation:?}", pool_of(&cluster.config, vip));
+        }
+        // The stream runs from before the repair until all paths are used again.
+        let stream = cluster.lab.client().run(|| Stream::new(PER_SECOND, &echo, FLOWS).start())??;
+        thread::sleep(Duration::from_millis(300));
+        match cut {
+            "silently" => drop(cluster.lab.repair(&fabric)?),
+            _ => cluster.lab.heal()?,
+        }
+        wait_for_ranks(&cluster, &[1, 2, 3], "")?;
+        thread::sleep(Duration::from_millis(300));
+        let stream = stream.finish()?;
+        ensure!(stream.lost == 0 && stream.wrong == 0 && stream.moved == 0, "losses after the repair: {stream:#?}");
+        let before = packets_by_rank(&cluster)?;
+        wait_for_lines("connections work over fabric A")?;
+        let after = packets_by_rank(&cluster)?;
+        ensure!(after[0] > before[0] && after[1] == before[1] && after[2] == before[2], "{before:?} {after:?}");
+    }
+    let long = long.finish();
+    ensure!(long.opened == CONNECTIONS as u64 && long.broken == 0 && long.wrong == 0, "{long:#?}");
+    Ok(())
+}
+
+/// A restarted agent must not use dead paths, even if they failed while no agent ran.
+#[test]
+fn restarted_agent_uses_no_dead_path() -> Result<()> {
+    const OBSERVATION: Duration = Duration::from_millis(1500);
+    let cluster = start_cluster("again", &["l2", "ipip"])?;
+    let web = targets(&cluster.config, HTTP_PORT);
+    wait_for_ranks(&cluster, &[1, 2, 3], "")?;
+    let fabric = Place::fabric(Between::A);
+    // A fabric that fails without an agent loses packets until the agent is back. TCP's backoff doubles that time.
+    let timeout = 4 * WAIT_TIMEOUT;
+    let long = cluster
+        .lab
+        .client()
+        .run(|| LongConnections::open(&web, CONNECTIONS, Duration::from_millis(150), timeout))??;
+    for (silently, with_agent) in [(true, true), (false, true), (true, false), (false, false)] {
+        let what = format!("silent cut: {silently}, with running agent: {with_agent}");
+        let cut = || if silently { cluster.lab.cut(&fabric) } else { cluster.lab.unlink(&fabric) };
+        if with_agent {
+            cut()?;
+            wait_for_ranks(&cluster, &[2, 3], "")?;
+        }
+        cluster.lab.kill_agent("n1")?;
+        if !with_agent {
+            cut()?;
+        }
+        let before = first_rank(&cluster)?;
+        cluster.lab.start_agent("n1")?;
+        if !with_agent {
+            wait_for_ranks(&cluster, &[2, 3], "").with_context(|| what.clone())?;
+        }
+        let (started, initial) = (Instant::now(), first_rank(&cluster)?);
+        ensure!(
+            !with_agent || initial == before,
+            "{what}: packets used dead paths while the agent started: {before:?} {initial:?}"
+        );
+        while started.elapsed() < OBSERVATION {
+            ensure!(first_rank(&cluster)? == initial, "{what}: packets used the cut fabric");
+        }
+        let lines = long.lines();
+        wait_until("connections work over fabric B", || Ok(long.lines() > lines + 4 * CONNECTIONS as u64))?;
+        wait_for_ranks(&cluster, &[2, 3], "").with_context(|| what.clone())?;
+        match silently {
+            true => drop(cluster.lab.repair(&fabric)?),
+            false => cluster.lab.heal()?,
+        }
+        wait_for_ranks(&cluster, &[1, 2, 3], "").with_context(|| what.clone())?;
+    }
+    let long = long.finish();
+    ensure!(long.opened == CONNECTIONS as u64 && long.broken == 0 && long.wrong == 0, "{long:#?}");
+    Ok(())
+}
+
+/// Returns the number of packets over n1's paths of rank 1, and whether one of them is alive.
+fn first_rank(cluster: &Cluster) -> Result<(u64, bool)> {
+    let first: Vec<Path> = paths(cluster, "n1")?.into_iter().filter(|path| path.rank == 1).collect();
+    Ok((first.iter().map(|path| path.packets).sum(), first.iter().any(|path| path.alive)))
+}
+
+#[test]
+fn fallback_path_is_used_if_no_path_is_alive() -> Result<()> {
+    let cluster = start_cluster("leastbad", &["l2"])?;
+    let web = targets(&cluster.config, HTTP_PORT);
+    wait_for_ranks(&cluster, &[1, 2, 3], "")?;
+    let long =
+        cluster.lab.client().run(|| LongConnections::open(&web, 24, Duration::from_millis(150), WAIT_TIMEOUT))??;
+    // Without the decapsulator, b1 does not reply to path heartbeats, but serves packets without tunnel.
+    cluster.lab.process("b1-decap")?.stop()?;
+    wait_for_ranks(&cluster, &[], "b1")?;
+    wait_for_ranks(&cluster, &[1, 2, 3], "b2")?;
+    let silent = paths(&cluster, "n1")?.into_iter().find(|path| path.backend == "b1").context("b1 has paths")?;
+    let reason = silent.health.and_then(|health| health.reason);
+    ensure!(reason.as_deref() == Some("its heartbeats went unanswered"), "{reason:?}");
+    let lines = long.lines();
+    wait_until("connections work over the fallback path", || Ok(long.lines() > lines + 400))?;
+    let mut seen = BTreeSet::new();
+    for port in 5000..5032 {
+        let explanation = why(&cluster, web[0].ip(), port)?;
+        let alive = "the first path is alive";
+        let bad = "no path is alive: the first one is the fallback";
+        let expected = if explanation.backend.as_deref() == Some("b1") { bad } else { alive };
+        ensure!(explanation.path == Some(1) && explanation.path_reason.as_deref() == Some(expected), "{explanation:?}");
+        seen.insert(explanation.backend);
+    }
+    ensure!(seen.len() == 2, "the flows did not use both backends: {seen:?}");
+    // The interface of the first path loses its carrier.
+    cluster.lab.unlink(&Place::fabric(Between::A))?;
+    wait_for_ranks(&cluster, &[2, 3], "b2")?;
+    wait_until("connections work over fabric B", || {
+        let (lines, all) = (long.lines(), paths(&cluster, "n1")?);
+        thread::sleep(Duration::from_millis(200));
+        let later = paths(&cluster, "n1")?;
+        let packets_sent = |rank| {
+            let packets =
+                |all: &[Path]| all.iter().filter(|path| path.rank == rank).map(|path| path.packets).sum::<u64>();
+            packets(&later) - packets(&all)
+        };
+        Ok(long.lines() > lines && packets_sent(1) == 0 && packets_sent(2) > 0)
+    })?;
+    for port in 5000..5032 {
+        let explanation = why(&cluster, web[0].ip(), port)?;
+        let bad = "no path is alive: rank 2 is the first whose interface has a carrier";
+        let expected =
+            if explanation.backend.as_deref() == Some("b1") { bad } else { "rank 2 is the first that is alive" };
+        ensure!(explanation.path == Some(2) && explanation.path_reason.as_deref() == Some(expected), "{explanation:?}");
+    }
+    let lines = long.lines();
+    wait_until("connections work over the fallback path", || Ok(long.lines() > lines + 400))?;
+    cluster.lab.heal()?;
+    let long = long.finish();
+    ensure!(long.broken == 0 && long.wrong == 0, "{long:#?}");
+    // All decapsulators start again, which fails where one still runs.
+    cluster.lab.process("b2-decap")?.stop()?;
+    cluster.lab.start_decaps()?;
+    wait_for_ranks(&cluster, &[1, 2, 3], "")
+}
+
+/// Unresolved next hops on fabric A must be reported, and reduce the node's network score.
+fn unresolved_next_hops_are_reported(cluster: &Cluster) -> Result<()> {
+    cluster.lab.cut(&Place::fabric(Between::A))?;
+    wait_until("n1 reports the unresolved next hops", || {
+        let (metric, health) = unresolved(cluster, "n1")?;
+        let details = metric["details"].to_string();
+        let network = health["areas"].as_array().and_then(|areas| areas.iter().find(|area| area["area"] == "network"));
+        let points = network.and_then(|network| network["points"].as_u64()).context("the network's points")?;
+        let is_named = details.contains(" on eth1") && !details.contains(" on eth2");
+        Ok(is_named && metric["severity"] == "poor" && (10..25).contains(&points))
+    })?;
+    let (counter, health) = unresolved(cluster, "n1")?;
+    println!("of {}: {}", health["score"], counter["details"]);
+    let value = |name: &str| {
+        let counter = health["metrics"].as_array()?.iter().find(|counter| counter["name"] == name)?;
+        counter["value"].as_f64()
+    };
+    ensure!(value("carrier-%") == Some(100.0) && value("xdp-attached-%") == Some(100.0), "{health:#}");
+    ensure!(value("receive-drops-%").is_some(), "{health:#}");
+    cluster.lab.repair(&Place::fabric(Between::A))?;
+    wait_until("n1 resolves all next hops again", || Ok(unresolved(cluster, "n1")?.0["value"] == 0.0))
+}
+
+/// Makes a node's kernel verify its neighbours on fabric A every second instead of once a minute.
+fn verify_neighbours_often(cluster: &Cluster, node: &str) -> Result<()> {
+    let settings = [("base_reachable_time_ms", 1000), ("delay_first_probe_time", 1), ("interval_probe_time_ms", 500)];
+    cluster.lab.host(node)?.run(|| {
+        for family in ["ipv4", "ipv6"] {
+            for (key, value) in settings {
+                let path = format!("/proc/sys/net/{family}/neigh/{}/{key}", Between::A.interface());
+                fs::write(&path, value.to_string()).with_context(|| path.clone())?;
+            }
+        }
+        Ok(())
+    })?
+}
+
+/// Returns the metric for unresolved next hops, and the whole output of `get health`.
+fn unresolved(cluster: &Cluster, node: &str) -> Result<(Json, Json)> {
+    let health: Json = cluster.lab.ask(node, &["get", "health"])?;
+    let metrics = health["metrics"].as_array().context("metrics")?;
+    let metric = metrics.iter().find(|metric| metric["name"] == "next-hops-unresolved-%").context("next hops")?;
+    Ok((metric.clone(), health))
+}
+
+#[test]
+fn corrupt_heartbeats_fail_a_path_but_rare_losses_do_not() -> Result<()> {
+    let cluster = start_without_agents("spoilt", &["l2", "ipip"])?;
+    verify_neighbours_often(&cluster, "n1")?;
+    cluster.lab.start_agents()?;
+    wait_for_ranks(&cluster, &[1, 2, 3], "")?;
+    cluster.lab.impair(&Place::fabric(Between::A), Impairment::Corrupt(100.0))?;
+    wait_for_ranks(&cluster, &[2, 3], "")?;
+    cluster.lab.heal()?;
+    wait_for_ranks(&cluster, &[1, 2, 3], "")?;
+    cluster.lab.impair(&Place::fabric(Between::B), Impairment::Loss(1.0))?;
+    thread::sleep(Duration::from_secs(2));
+    let web = targets(&cluster.config, HTTP_PORT);
+    let long =
+        cluster.lab.client().run(|| LongConnections::open(&web, 8, Duration::from_millis(150), WAIT_TIMEOUT))??;
+    wait_for_ranks(&cluster, &[1, 2, 3], "")?;
+    ensure!(long.finish().broken == 0, "connections broke");
+    unresolved_next_hops_are_reported(&cluster)
+}

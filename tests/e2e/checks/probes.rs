@@ -1,0 +1,214 @@
+//! Probes: paths to backends without a decapsulator follow the results of their probes.
+
+use std::io::{Read as _, Write as _};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use xtask::lab::Topology;
+use xtask::traffic::{HTTP_PORT, Load};
+
+use crate::harness::path_json::{Health, Path, paths};
+use crate::harness::{Cluster, all_service_kinds, ensure_all_ok, pool_of, targets, wait_until};
+
+/// Port for health checks of the application, which serves on another.
+const PORT: u16 = 8080;
+
+/// All addresses of a host, IPv4 too.
+const ANY: [IpAddr; 1] = [IpAddr::V6(Ipv6Addr::UNSPECIFIED)];
+
+/// A health endpoint that reports success until it is dropped.
+struct HealthEndpoint {
+    stop: Arc<AtomicBool>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl HealthEndpoint {
+    /// Starts to listen at these addresses of a host.
+    fn start(cluster: &Cluster, host: &str, addresses: &[IpAddr]) -> Result<Self> {
+        let stop = Arc::new(AtomicBool::new(false));
+        let thread = cluster.lab.host(host)?.run(|| -> Result<_> {
+            let listen = |address: &IpAddr| -> Result<_> {
+                let listener = TcpListener::bind((*address, PORT))?;
+                listener.set_nonblocking(true)?;
+                Ok(listener)
+            };
+            let listeners = addresses.iter().map(listen).collect::<Result<Vec<_>>>()?;
+            let stop = stop.clone();
+            Ok(thread::spawn(move || {
+                while !stop.load(Ordering::Relaxed) {
+                    let Some((mut stream, _)) = listeners.iter().find_map(|listener| listener.accept().ok()) else {
+                        thread::sleep(Duration::from_millis(1));
+                        continue;
+                    };
+                    let mut request = [0; 1024];
+                    let _ = stream.set_nonblocking(false);
+                    let _ = stream.set_read_timeout(Some(Duration::from_millis(200)));
+                    if stream.read(&mut request).is_ok_and(|len| request[..len].starts_with(b"GET /health HTTP/1.1")) {
+                        let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 12\r\n\r\nI am healthy");
+                    }
+                }
+            }))
+        })??;
+        Ok(Self { stop, thread: Some(thread) })
+    }
+}
+
+impl Drop for HealthEndpoint {
+    fn drop(&mut self) {
+        self.stop.store(true, Ordering::Relaxed);
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
+/// Probe of each pool.
+const PROBES: [&str; 4] = [
+    "kind = \"http\"\nport = 8080\npath = \"/health\"\nbody = \"healthy\"",
+    "kind = \"icmp\"",
+    "kind = \"udp\"\nport = 7\nsend = \"70696e67\"",
+    "kind = \"neighbour\"",
+];
+/// A busy machine may answer late.
+const TIMING: &str = "interval = \"500ms\"\ntimeout = \"500ms\"\nrise = 2\nfall = 3";
+
+fn has_http_probe(path: &Path) -> bool {
+    path.health.as_ref().and_then(|health| health.probe.as_ref()).is_some_and(|probe| probe.kind == "http")
+}
+
+/// Waits until b1's paths that fulfil `dead` are suspect because of their probes, and all others are alive.
+fn wait_for(cluster: &Cluster, what: &str, dead: impl Fn(&Path) -> bool) -> Result<()> {
+    wait_until(what, || {
+        let is_expected = |path: &Path| {
+            let Some(Health { state, reason: why, probe: Some(probe), .. }) = &path.health else { return false };
+            if path.backend == "b1" && dead(path) {
+                let has_reason = why.as_deref().unwrap_or_default().starts_with("its probes fail: ");
+                !path.alive && state == "suspect" && probe.result == "unhealthy" && has_reason
+            } else {
+                path.alive && state == "alive" && probe.result == "healthy"
+            }
+        };
+        Ok(paths(cluster, "n1")?.iter().all(is_expected))
+    })
+}
+
+/// Sends requests to all VIPs, and returns the pools for which b1 responded.
+fn served_by_b1(cluster: &Cluster) -> Result<Vec<String>> {
+    let mut pools = Vec::new();
+    for target in targets(&cluster.config, HTTP_PORT) {
+        let load = Load::new(vec![target], 40, Duration::from_secs(2));
+        let load = cluster.lab.client().run(|| load.run())?;
+        ensure_all_ok(&load)?;
+        if load.backends.contains_key("b1") {
+            pools.push(pool_of(&cluster.config, target.ip()).to_owned());
+        }
+    }
+    Ok(pools)
+}
+
+#[test]
+fn paths_follow_their_probes() -> Result<()> {
+    let topology = Topology { nodes: 1, backends: 2, ..Topology::for_test("probes") };
+    let mut config = all_service_kinds(&topology, &["l2"]);
+    for (pool, probe) in config.pool.iter_mut().zip(PROBES.iter().cycle()) {
+        pool.probe = format!("{probe}\n{TIMING}").parse()?;
+        pool.health.service_check = Some("off".into());
+    }
+    let all: Vec<String> = config.pool.iter().map(|pool| pool.name.clone()).collect();
+    let cluster = Cluster::without_agents(&topology, config)?;
+    let (one, _two) = (HealthEndpoint::start(&cluster, "b1", &ANY)?, HealthEndpoint::start(&cluster, "b2", &ANY)?);
+    cluster.lab.start_agents()?;
+    wait_for(&cluster, "all probes succeed", |_| false)?;
+    ensure!(served_by_b1(&cluster)? == all, "b1 does not serve all pools");
+
+    drop(one);
+    wait_for(&cluster, "the HTTP probe fails", has_http_probe)?;
+    let dead = paths(&cluster, "n1")?.into_iter().find(|path| path.backend == "b1" && has_http_probe(path));
+    let dead = dead.context("b1 has paths")?;
+    let why = dead.health.and_then(|health| health.reason).unwrap_or_default();
+    ensure!(why.contains(":8080: Connection refused"), "{why}");
+    wait_until("b1 gets no new flows of this pool", || {
+        let served = served_by_b1(&cluster)?;
+        Ok(!served.contains(&dead.pool) && served.len() == all.len() - 1)
+    })?;
+    let vip = cluster.config.service.iter().find(|service| service.pool == dead.pool).context("a service")?.vip.clone();
+    let vip = SocketAddr::new(vip.parse()?, HTTP_PORT);
+    let explanations = (1..=16).map(|port| {
+        let client =
+            SocketAddr::new(if vip.is_ipv4() { [192, 0, 2, 7].into() } else { Ipv6Addr::LOCALHOST.into() }, port);
+        cluster.run_ok("n1", &["why", "tcp", &client.to_string(), &vip.to_string()])
+    });
+    let explanations = explanations.collect::<Result<Vec<_>>>()?;
+    let named = explanations.iter().filter(|text| text.contains("/b1 is out: its probes fail: ")).count();
+    let concerned = explanations.iter().filter(|text| text.contains("/b1")).count();
+    ensure!(
+        named == concerned && named > 0,
+        "`why` shows the reason in {named} of {concerned} cases: {explanations:#?}"
+    );
+    let opened = |log: &str| {
+        log.lines().filter(|line| line.contains("circuit breaker open for") && line.contains("http")).count()
+    };
+    // The breaker's later test calls fail without a log message.
+    let log = cluster.lab.process("n1-agent")?.log_tail();
+    ensure!(opened(&log) <= 1, "each failed test call is logged: {log}");
+    let breakers = cluster.run_ok("n1", &["get", "breakers"])?;
+    ensure!(breakers.contains("http probe of") && breakers.contains("port 8080 on eth0"), "{breakers}");
+
+    let _one = HealthEndpoint::start(&cluster, "b1", &ANY)?;
+    wait_for(&cluster, "the HTTP probe succeeds again", |_| false)?;
+    wait_until("b1 gets new flows of all pools again", || Ok(served_by_b1(&cluster)? == all))?;
+
+    cluster.lab.unplug("b1")?;
+    wait_for(&cluster, "all probes of b1 fail", |_| true)?;
+    wait_until("b1 gets no new flows at all", || Ok(served_by_b1(&cluster)?.is_empty()))?;
+    cluster.lab.heal()?;
+    wait_for(&cluster, "all probes succeed again", |_| false)
+}
+
+/// Probes of services that listen at the VIP alone.
+const VIP_PROBES: [&str; 2] = [
+    "kind = \"http\"\nport = 8080\npath = \"/health\"\nbody = \"healthy\"\ntarget = \"vip\"",
+    "kind = \"udp\"\nport = 7\nsend = \"70696e67\"\ntarget = \"vip\"",
+];
+
+#[test]
+fn probes_reach_vips_through_the_path() -> Result<()> {
+    let topology = Topology { nodes: 1, backends: 2, ..Topology::for_test("vipprobes") };
+    let mut config = all_service_kinds(&topology, &["l2", "ipip", "gue"]);
+    // One of each for each mode and IP version.
+    for (pool, number) in config.pool.iter_mut().zip(0..) {
+        pool.probe = format!("{}\n{TIMING}", VIP_PROBES[number / 2 % 2]).parse()?;
+        pool.health.service_check = Some("off".into());
+    }
+    let all: Vec<String> = config.pool.iter().map(|pool| pool.name.clone()).collect();
+    let vips: Vec<IpAddr> = config.vip.iter().map(|vip| vip.address.parse()).collect::<Result<_, _>>()?;
+    let cluster = Cluster::without_agents(&topology, config)?;
+    let _one = HealthEndpoint::start(&cluster, "b1", &vips)?;
+    let _two = HealthEndpoint::start(&cluster, "b2", &vips)?;
+    // The node has the VIPs, too, and drops packets that come from the wrong interface.
+    let (node, b1) = (cluster.lab.host("n1")?, cluster.lab.host("b1")?);
+    let on_lo = |vip: &IpAddr| format!("{vip}/{} dev lo", if vip.is_ipv4() { 32 } else { 128 });
+    node.ip(&vips.iter().map(|vip| format!("address add {}", on_lo(vip))).collect::<Vec<_>>())?;
+    let strict = ["-qw", "net.ipv4.conf.all.rp_filter=1", "net.ipv4.conf.eth0.rp_filter=1"];
+    ensure!(node.command("sysctl").args(strict).status()?.success(), "sysctl fails");
+    cluster.lab.start_agents()?;
+    wait_for(&cluster, "all probes succeed", |_| false)?;
+    ensure!(served_by_b1(&cluster)? == all, "b1 does not serve all pools");
+
+    // First the IPv4 VIPs, then the others.
+    for is_v4 in [true, false] {
+        let concerned: Vec<&IpAddr> = vips.iter().filter(|vip| vip.is_ipv4() == is_v4).collect();
+        let pools: Vec<&str> = concerned.iter().map(|vip| pool_of(&cluster.config, **vip)).collect();
+        let change =
+            |verb| b1.ip(&concerned.iter().map(|vip| format!("address {verb} {}", on_lo(vip))).collect::<Vec<_>>());
+        change("del")?;
+        wait_for(&cluster, "b1 lacks some VIPs", |path| pools.contains(&path.pool.as_str()))?;
+        change("add")?;
+        wait_for(&cluster, "b1 has all VIPs again", |_| false)?;
+    }
+    Ok(())
+}

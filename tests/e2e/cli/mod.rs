@@ -1,0 +1,5 @@
+//! What commands show.
+
+mod closed_pipe;
+pub(crate) mod matches_traffic;
+mod tracing;

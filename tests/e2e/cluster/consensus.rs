@@ -1,0 +1,263 @@
+//! Consensus on the configuration, on states of nodes, and on the end of pool migrations.
+
+use std::collections::BTreeSet;
+use std::process::Output;
+use std::{fs, thread};
+
+use anyhow::{Context, Result, ensure};
+use redirector::dataplane::maps::peers::LivenessTables as _;
+use redirector_ebpf::abi::INTERFACES_MAX;
+use redirector_ebpf::tables::Slot;
+use xtask::lab::{Config, Json, Topology};
+use xtask::traffic::{HTTP_PORT, Load};
+
+use super::disk::have_applied_config;
+use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, ensure_all_ok, output_text, targets, wait_until};
+use crate::nodes::failures::{Traffic, ensure_unbroken};
+
+/// Starts a cluster in which migrations end soon, and failed nodes are soon down.
+fn start_cluster(name: &str) -> Result<Cluster> {
+    let topology = Topology::for_test(name);
+    let mut config = Config::standard(&topology);
+    config.pool.iter_mut().for_each(|pool| pool.min_migration_time = Some("1s".into()));
+    for state in ["tcp_syn", "tcp_close", "udp", "udp_stream"] {
+        config.flow_timeouts.insert(state.into(), "2s".into());
+    }
+    config.down_after = Some("2s".into());
+    Cluster::up(&topology, config)
+}
+
+/// Changes a weight in every pool, in the files of all nodes.
+fn set_weight(cluster: &mut Cluster, weight: u32) -> Result<()> {
+    cluster.config.pool.iter_mut().for_each(|pool| pool.backend[0].weight = weight);
+    cluster.lab.configure(&cluster.config)
+}
+
+fn apply_on(cluster: &Cluster, node: &str) -> Result<String> {
+    let file = cluster.lab.config_file(node);
+    cluster.run_ok(node, &["apply", &file.display().to_string()])
+}
+
+/// Returns `get nodes` of a node as JSON.
+pub(crate) fn nodes(cluster: &Cluster, by: &str) -> Result<Vec<Json>> {
+    cluster.lab.ask(by, &["get", "nodes"])
+}
+
+pub(crate) fn committed_state(cluster: &Cluster, by: &str, of: &str) -> Result<String> {
+    let nodes = nodes(cluster, by)?;
+    let node = nodes.iter().find(|node| node["name"] == of).with_context(|| format!("{by} does not list {of}"))?;
+    Ok(node["cluster_state"]["state"].as_str().unwrap_or("not committed").to_owned())
+}
+
+fn migrating(cluster: &Cluster, node: &str) -> Result<usize> {
+    Ok(cluster
+        .maglev_entries(node)?
+        .iter()
+        .flat_map(|(_, maglev_entries)| maglev_entries)
+        .filter(|maglev_entry| maglev_entry.is_migrating())
+        .count())
+}
+
+/// Returns whether all nodes have the same slot table, and the same digests of it in their own status and in received
+/// heartbeats.
+pub(crate) fn slot_tables_match(cluster: &Cluster) -> Result<bool> {
+    slot_tables_match_on(cluster, &cluster.lab.nodes())
+}
+
+/// As [`slot_tables_match`], for the first nodes only.
+pub(crate) fn slot_tables_match_on(cluster: &Cluster, names: &[String]) -> Result<bool> {
+    let maps = names.iter().map(|node| cluster.maps(node)).collect::<Result<Vec<_>>>()?;
+    let tables: Vec<Vec<Slot>> = maps.iter().map(|maps| Ok(maps.slots()?)).collect::<Result<_>>()?;
+    let own_digests: Vec<u64> = maps.iter().map(|maps| maps.liveness.condition().slots.load()).collect();
+    let received_digests = maps.iter().flat_map(|maps| {
+        let ids = 1..=names.len() as u8;
+        ids.flat_map(move |id| {
+            (0..INTERFACES_MAX as u8).map(move |interface| maps.liveness.heard(id, interface).slots.load())
+        })
+    });
+    let is_same = |digest: u64| digest == own_digests[0];
+    Ok(tables.iter().all(|table| *table == tables[0])
+        && own_digests.iter().all(|digest| is_same(*digest))
+        && received_digests.filter(|digest| *digest != 0).all(is_same))
+}
+
+#[test]
+fn config_change_reaches_all_nodes_and_migrations_end() -> Result<()> {
+    let mut cluster = start_cluster("committed")?;
+    let web = targets(&cluster.config, HTTP_PORT);
+    set_weight(&mut cluster, 3)?;
+    let error = cluster.run_err("n2", &["bootstrap"])?;
+    ensure!(error.contains("a cluster begins once") && error.contains("redirector unload"), "{error}");
+    let output = apply_on(&cluster, "n2")?;
+    ensure!(output.contains("durable on 2 of 3") || output.contains("durable on 3 of 3"), "{output}");
+    for node in cluster.lab.nodes() {
+        let file = cluster.lab.config_file(&node).display().to_string();
+        wait_until(&format!("{node} has applied the change on n2"), || {
+            Ok(cluster.run_ok(&node, &["diff", &file])?.starts_with("0 changes to version 2 "))
+        })?;
+    }
+    let output = apply_on(&cluster, "n3")?;
+    ensure!(output.contains("0 changes, version 2 "), "{output}");
+    let file = cluster.lab.config_file("n1").display().to_string();
+    set_weight(&mut cluster, 5)?;
+    let rejected = cluster.run_err("n1", &["apply", &file, "--expect-version", "1"])?;
+    ensure!(rejected.contains("the active version is 2, not 1"), "{rejected}");
+
+    let load = Load::new(web, 200, WAIT_TIMEOUT / 10);
+    ensure_all_ok(&cluster.lab.client().run(|| load.run())?)?;
+    for node in cluster.lab.nodes() {
+        wait_until(&format!("{node} has no migrating entries"), || Ok(migrating(&cluster, &node)? == 0))?;
+    }
+    only_one_of_two_simultaneous_changes_is_applied(&mut cluster)?;
+    no_change_silently_undoes_another(&mut cluster)
+}
+
+/// Two operators change different flow timeouts at once, on two nodes and with files from before the other's change.
+fn no_change_silently_undoes_another(cluster: &mut Cluster) -> Result<()> {
+    let mut rejected = 0;
+    for seconds in 10..14 {
+        cluster.lab.configure(&cluster.config)?;
+        apply_on(cluster, "n1")?;
+        wait_until("all nodes have the common configuration", || have_applied_config(cluster, &cluster.lab.nodes()))?;
+        let mut files = Vec::new();
+        for (node, what) in [("n1", "udp_stream"), ("n3", "tcp_close")] {
+            let mut config = cluster.config.clone();
+            config.flow_timeouts.insert(what.into(), format!("{seconds}s"));
+            cluster.lab.configure(&config)?;
+            let file = cluster.lab.config_file(node).display().to_string();
+            fs::copy(&file, format!("{file}.{what}"))?;
+            files.push((node, format!("{file}.{what}")));
+        }
+        let apply = |(node, file): &(&str, String)| cluster.run(node, &["apply", file]);
+        let results = thread::scope(|scope| {
+            let one = scope.spawn(|| apply(&files[0]));
+            let other = apply(&files[1]);
+            [one.join().expect("applying does not panic"), other]
+        });
+        let results: Vec<_> = results.into_iter().collect::<Result<_>>()?;
+        let (applied, failed): (Vec<_>, Vec<_>) = results.iter().partition(|result| result.status.success());
+        rejected += failed.len();
+        let mentions_both =
+            |result: &Output| ["udp_stream", "tcp_close"].iter().all(|what| output_text(result).contains(what));
+        match (applied.as_slice(), failed.as_slice()) {
+            ([_], [failed]) => {
+                let output = output_text(failed);
+                ensure!(output.contains("another change came first") && mentions_both(failed), "{output}");
+            }
+            // Both were applied: the later one must show that it undoes the other.
+            ([one, other], []) => {
+                ensure!(mentions_both(one) || mentions_both(other), "neither result shows the conflict: {results:?}")
+            }
+            _ => anyhow::bail!("neither change was applied: {results:?}"),
+        }
+    }
+    println!("{rejected} of 8 simultaneous changes were rejected");
+    Ok(())
+}
+
+/// Two operators change version 2 at once, on two nodes.
+fn only_one_of_two_simultaneous_changes_is_applied(cluster: &mut Cluster) -> Result<()> {
+    let files: Vec<String> =
+        ["n1", "n3"].iter().map(|node| cluster.lab.config_file(node).display().to_string()).collect();
+    set_weight(cluster, 6)?;
+    let other = format!("{}.other", files[1]);
+    fs::copy(&files[1], &other)?;
+    set_weight(cluster, 7)?;
+    let cluster = &*cluster;
+    let apply = |node: &'static str, file: &str| cluster.run(node, &["apply", file, "--expect-version", "2"]);
+    let (one, other) = thread::scope(|scope| {
+        let one = scope.spawn(|| apply("n1", &files[0]));
+        let other = apply("n3", &other);
+        (one.join().expect("it does not panic"), other)
+    });
+    let results = [one?, other?];
+    let rejected: Vec<String> = results
+        .iter()
+        .filter(|result| !result.status.success())
+        .map(|result| String::from_utf8_lossy(&result.stderr).into_owned())
+        .collect();
+    ensure!(rejected.len() == 1 && rejected[0].contains("the active version is 3, not 2"), "{results:?}");
+    Ok(())
+}
+
+#[test]
+fn without_majority_changes_are_rejected() -> Result<()> {
+    let mut cluster = start_cluster("minority")?;
+    for node in ["n2", "n3"] {
+        cluster.lab.kill_agent(node)?;
+    }
+    wait_until("n1 sees that it has no majority", || {
+        let nodes = nodes(&cluster, "n1")?;
+        Ok(nodes.iter().any(|node| node["self"] == true && node["consensus"]["quorum"] == false))
+    })?;
+    let before = (cluster.maglev_entries("n1")?, cluster.maps("n1")?.slots()?);
+    set_weight(&mut cluster, 4)?;
+    let file = cluster.lab.config_file("n1").display().to_string();
+    let rejected = cluster.run_err("n1", &["apply", &file])?;
+    ensure!(rejected.contains("nothing was changed") && rejected.contains("majority"), "{rejected}");
+    ensure!(
+        before == (cluster.maglev_entries("n1")?, cluster.maps("n1")?.slots()?),
+        "tables were changed without a majority"
+    );
+    let load = Load::new(targets(&cluster.config, HTTP_PORT), 200, WAIT_TIMEOUT / 10);
+    ensure_all_ok(&cluster.lab.client().run(|| load.run())?)?;
+
+    for node in ["n2", "n3"] {
+        cluster.lab.start_agent(node)?;
+    }
+    wait_until("changes are accepted again", || Ok(cluster.run("n1", &["apply", &file])?.status.success()))
+}
+
+#[test]
+fn failed_node_goes_down_and_gets_its_slots_back() -> Result<()> {
+    let cluster = start_cluster("down")?;
+    let count_owned = |node: &str, of: u8| -> Result<usize> {
+        Ok(cluster.maps(node)?.slots()?.iter().filter(|slot| slot.ranks[0] == of).count())
+    };
+    let share = count_owned("n1", 3)?;
+    ensure!(share > 0 && slot_tables_match(&cluster)?, "the nodes started with different slot tables");
+    cluster.lab.kill("n3")?;
+    for by in ["n1", "n2"] {
+        wait_until(&format!("{by} sees that n3 is down"), || Ok(committed_state(&cluster, by, "n3")? == "down"))?;
+        wait_until(&format!("{by} lists n3 for no slot"), || {
+            Ok(!cluster.maps(by)?.slots()?.iter().any(|slot| slot.ranks.contains(&3) || slot.previous == 3))
+        })?;
+    }
+    cluster.lab.heal()?;
+    for by in cluster.lab.nodes() {
+        wait_until(&format!("{by} sees that n3 is up"), || Ok(committed_state(&cluster, &by, "n3")? == "up"))?;
+    }
+    wait_until("n3 owns its slots again", || Ok(count_owned("n1", 3)? == share))?;
+    wait_until("all nodes have the same slot table", || slot_tables_match(&cluster))?;
+    wait_until("every node sees all others alive", || Ok(cluster.lab.suspicions()?.is_empty()))
+}
+
+#[test]
+fn bootstrap_of_a_serving_cluster_moves_no_slot() -> Result<()> {
+    let topology = Topology::for_test("begins");
+    let cluster = Cluster::without_agents(&topology, all_service_kinds(&topology, &["l2", "ipip"]))?;
+    let names = cluster.lab.nodes();
+    for node in &names {
+        cluster.lab.start_agent(node)?;
+    }
+    wait_until("every node sees all others alive", || Ok(cluster.lab.suspicions()?.is_empty()))?;
+    let ranks = |node: &str| -> Result<Vec<[u8; 4]>> {
+        Ok(cluster.maps(node)?.slots()?.iter().map(|slot| slot.ranks).collect())
+    };
+    let before = ranks("n1")?;
+    let traffic = Traffic::start(&cluster)?;
+    wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
+    cluster.run_ok("n1", &["bootstrap"])?;
+    cluster.lab.wait_for_voters()?;
+    wait_until("all nodes have the same slot table", || slot_tables_match(&cluster))?;
+    for node in &names {
+        ensure!(ranks(node)? == before, "slots have moved on {node}");
+        // A change of a node's state would have changed the versions of its slots.
+        let versions: BTreeSet<u64> = cluster.maps(node)?.slots()?.iter().map(|slot| slot.version).collect();
+        ensure!(versions == [1].into(), "slots of {node} have changed: {versions:?}");
+    }
+    let (stream, long) = traffic.finish()?;
+    ensure_unbroken(&long)?;
+    ensure!(stream.lost == 0 && stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
+    cluster.ensure_no_drops()
+}

@@ -1,0 +1,184 @@
+//! A node joins, gets a greater weight and leaves again, by the operator's commands and under traffic.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use anyhow::{Context as _, Result, ensure};
+use redirector_ebpf::tables::ForwardedBy;
+use xtask::lab::{Json, Topology, VIPS4, VIPS6};
+
+use super::consensus::{nodes, slot_tables_match_on};
+use super::disk::have_applied_config;
+use crate::harness::{Cluster, all_service_kinds, wait_until};
+use crate::nodes::failures::{Traffic, ensure_unbroken};
+
+/// Initial members. `n4` joins and leaves.
+const INITIAL: [&str; 3] = ["n1", "n2", "n3"];
+const SLOTS: u64 = 16384;
+
+/// Returns members 1, 2, … with these weights.
+fn members_with(weights: &[u32]) -> BTreeMap<u8, u32> {
+    (1..).zip(weights.iter().copied()).collect()
+}
+
+/// Bootstraps a cluster of the initial members, with the commands of the README.
+fn bootstrap(cluster: &Cluster) -> Result<()> {
+    INITIAL.iter().try_for_each(|node| cluster.lab.start_agent(node).map(drop))?;
+    cluster.run_ok("n1", &["bootstrap"])?;
+    for node in &INITIAL[1..] {
+        let output = cluster.run_ok(node, &["join"])?;
+        ensure!(output.starts_with(&format!("{node} is a ")), "{output}");
+    }
+    Ok(())
+}
+
+/// Applies these weights on one node.
+fn apply_weights(cluster: &mut Cluster, at: &str, weights: &[u32]) -> Result<()> {
+    cluster.config.members = members_with(weights);
+    cluster.lab.configure(&cluster.config)?;
+    let file = cluster.lab.config_file(at).display().to_string();
+    let output = cluster.run_ok(at, &["apply", &file])?;
+    ensure!(output.contains("durable on "), "{output}");
+    Ok(())
+}
+
+/// Describes what is missing until the cluster has exactly these nodes and weights: all up and voters, each with its
+/// share of the slots, with the same tables, and redundant. `None` if nothing is missing.
+fn missing(cluster: &Cluster, names: &[String], weights: &[u32]) -> Result<Option<String>> {
+    let all: u32 = weights.iter().sum();
+    for by in names {
+        let seen = nodes(cluster, by)?;
+        let owners: Vec<Json> = cluster.lab.ask(by, &["get", "slots"])?;
+        if seen.len() != weights.len() || owners.iter().filter(|one| one["primary"] != 0).count() != weights.len() {
+            return Ok(Some(format!("{by} lists other nodes: {seen:?}, {owners:?}")));
+        }
+        if let Some(not_alive) = seen.iter().find(|node| node["alive"] != true) {
+            return Ok(Some(format!("{by} sees a node that is not alive: {not_alive}")));
+        }
+        for ((node, weight), name) in seen.iter().zip(weights).zip(names) {
+            let share = SLOTS * u64::from(*weight) / u64::from(all);
+            let is_share = |slots: &Json| slots.as_u64().is_some_and(|slots| slots.abs_diff(share) <= share / 20);
+            let is_member = node["cluster_state"]["state"] == "up" && node["cluster_state"]["raft_role"] == "voter";
+            let Some(owner) = owners.iter().find(|one| one["node"] == *name) else {
+                return Ok(Some(format!("{by}: {name} owns no slots")));
+            };
+            let owned = &owner["primary"];
+            if !is_member || !is_share(owned) || node["primary_slots"] != *owned {
+                return Ok(Some(format!("{by}: {name} has {owned} of {share} slots: {node}")));
+            }
+        }
+        let own = &seen.iter().find(|one| one["self"] == true).context("the node lists itself")?["consensus"];
+        if own["redundant"] != true {
+            return Ok(Some(format!("{by} is not redundant: {own}")));
+        }
+    }
+    let is_one = slot_tables_match_on(cluster, names)? && have_applied_config(cluster, names)?;
+    Ok((!is_one).then(|| "their slot tables or configurations differ".to_owned()))
+}
+
+fn wait_for_members(cluster: &Cluster, weights: &[u32]) -> Result<()> {
+    let names: Vec<String> = cluster.lab.nodes().into_iter().take(weights.len()).collect();
+    let mut last = None;
+    let waited = wait_until(&format!("the cluster has the members {names:?} with weights {weights:?}"), || {
+        last = missing(cluster, &names, weights)?;
+        Ok(last.is_none())
+    });
+    waited.map_err(|error| error.context(last.unwrap_or_default()))
+}
+
+fn steer_vips_to(cluster: &Cluster, nodes: &[&str]) -> Result<()> {
+    [VIPS4, VIPS6].iter().try_for_each(|vips| cluster.lab.steer(vips, nodes))
+}
+
+#[test]
+fn node_joins_changes_weight_and_leaves_without_loss() -> Result<()> {
+    let topology = Topology { nodes: 4, ..Topology::for_test("members") };
+    let mut config = all_service_kinds(&topology, &["l2", "ipip"]);
+    config.members = members_with(&[1, 1, 1]);
+    let mut cluster = Cluster::without_agents(&topology, config)?;
+    steer_vips_to(&cluster, &INITIAL)?;
+    bootstrap(&cluster)?;
+    wait_for_members(&cluster, &[1, 1, 1])?;
+    // Ignore losses just after the start, while nodes resolve next hops.
+    let first = Traffic::start(&cluster)?;
+    wait_until("every flow gets replies", || Ok(first.is_warmed_up() && first.all_flows_get_replies()))?;
+    ensure_unbroken(&first.finish()?.1)?;
+    let traffic = Traffic::start(&cluster)?;
+    wait_until("connections have assured flows", || Ok(traffic.is_warmed_up()))?;
+
+    apply_weights(&mut cluster, "n2", &[1, 1, 1, 1])?;
+    cluster.lab.start_agent("n4")?;
+    let output = cluster.run_ok("n4", &["join"])?;
+    ensure!(output.starts_with("n4 is a "), "{output}");
+    wait_for_members(&cluster, &[1, 1, 1, 1])?;
+    steer_vips_to(&cluster, &["n1", "n2", "n3", "n4"])?;
+    wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
+
+    apply_weights(&mut cluster, "n4", &[1, 1, 1, 2])?;
+    wait_for_members(&cluster, &[1, 1, 1, 2])?;
+    wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
+
+    // Two nodes at once would leave their slots to the others before these have their flows.
+    let rejected = apply_weights(&mut cluster, "n1", &[1, 1]).unwrap_err().to_string();
+    ensure!(rejected.contains("no [[member]] for n3 and n4"), "{rejected}");
+    cluster.config.members = members_with(&[1, 1, 1, 2]);
+    cluster.lab.configure(&cluster.config)?;
+
+    steer_vips_to(&cluster, &INITIAL)?;
+    let output = cluster.run_ok("n1", &["leave", "4"])?;
+    ensure!(output.contains("n4 has left the cluster"), "{output}");
+    // Keep the file of the node that left: a node's file must list the node itself.
+    let file = cluster.lab.config_file("n4");
+    let own = fs::read(&file)?;
+    cluster.config.members = members_with(&[1, 1, 1]);
+    cluster.lab.configure(&cluster.config)?;
+    fs::write(&file, own)?;
+    wait_for_members(&cluster, &[1, 1, 1])?;
+    cluster.lab.process("n4-agent")?.stop()?;
+    cluster.run_ok("n4", &["unload"])?;
+    wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
+    wait_for_members(&cluster, &[1, 1, 1])?;
+    wait_until("no node accepts n4 as a sender", || {
+        INITIAL.iter().try_fold(true, |all, node| {
+            let senders = cluster.maps(node)?.peer_macs.iter().collect::<Result<Vec<_>, _>>()?;
+            Ok(all && senders.len() == 4 && senders.iter().all(|(_, sender)| ForwardedBy(*sender).sender() != 4))
+        })
+    })?;
+    let (stream, long) = traffic.finish()?;
+    ensure_unbroken(&long)?;
+    ensure!(stream.lost == 0 && stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
+
+    // The node still has its old log.
+    apply_weights(&mut cluster, "n2", &[1, 1, 1, 1])?;
+    cluster.lab.start_agent("n4")?;
+    cluster.run_ok("n4", &["join"])?;
+    wait_for_members(&cluster, &[1, 1, 1, 1])
+}
+
+/// The operator adds the second node to the first one's file and restarts its agent.
+#[test]
+fn single_node_becomes_a_cluster_of_two_without_loss() -> Result<()> {
+    let topology = Topology { nodes: 2, ..Topology::for_test("growth") };
+    let mut config = all_service_kinds(&topology, &["l2"]);
+    config.members = members_with(&[1]);
+    let mut cluster = Cluster::without_agents(&topology, config)?;
+    steer_vips_to(&cluster, &["n1"])?;
+    let agent = cluster.lab.start_agent("n1")?;
+    let traffic = Traffic::start(&cluster)?;
+    wait_until("connections have assured flows", || Ok(traffic.is_warmed_up() && traffic.all_flows_get_replies()))?;
+
+    cluster.config.members = members_with(&[1, 1]);
+    cluster.lab.configure(&cluster.config)?;
+    agent.stop()?;
+    cluster.lab.start_agent("n1")?;
+    cluster.lab.start_agent("n2")?;
+    let output = cluster.run_ok("n2", &["join"])?;
+    ensure!(output.starts_with("n2 is a "), "{output}");
+    wait_for_members(&cluster, &[1, 1])?;
+    steer_vips_to(&cluster, &["n1", "n2"])?;
+    wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
+    let (stream, long) = traffic.finish()?;
+    ensure_unbroken(&long)?;
+    ensure!(stream.lost == 0 && stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
+    Ok(())
+}

@@ -1,0 +1,96 @@
+//! Certificates and their CA are replaced while the agents run.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+use xtask::lab::{Topology, binary};
+
+use super::disk::{apply_change, consensus_status};
+use crate::harness::{Cluster, all_service_kinds, output_text, wait_until};
+use crate::nodes::failures::{Traffic, ensure_unbroken};
+
+const CLUSTER: &str = "7";
+
+fn pki(args: &[&str]) -> Result<()> {
+    let output = std::process::Command::new(binary()?).arg("pki").args(args).output()?;
+    ensure!(output.status.success(), "{}", output_text(&output));
+    Ok(())
+}
+
+fn log(cluster: &Cluster, node: &str) -> Result<String> {
+    Ok(fs::read_to_string(cluster.lab.directory().join(format!("{node}-agent.log")))?)
+}
+
+/// Returns how often an agent has reread its certificate.
+fn rereads(cluster: &Cluster, node: &str) -> Result<usize> {
+    Ok(log(cluster, node)?.matches("certificate reread").count())
+}
+
+/// Makes all agents reread their certificates.
+fn reread(cluster: &Cluster) -> Result<()> {
+    for node in cluster.lab.nodes() {
+        let before = rereads(cluster, &node)?;
+        cluster.lab.process(&format!("{node}-agent"))?.signal(libc::SIGHUP);
+        wait_until(&format!("{node} has reread its certificate"), || Ok(rereads(cluster, &node)? > before))?;
+    }
+    Ok(())
+}
+
+fn all_connected(cluster: &Cluster) -> Result<bool> {
+    for node in cluster.lab.nodes() {
+        let status = consensus_status(cluster, &node)?;
+        let Some(members) = status["members"].as_array() else { return Ok(false) };
+        if members.len() != 3 || members.iter().any(|member| member["is_connected"] != true) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+#[test]
+fn ca_is_replaced_without_agent_restarts() -> Result<()> {
+    let topology = Topology::for_test("renewal");
+    let mut cluster = Cluster::up(&topology, all_service_kinds(&topology, &["l2"]))?;
+    let directory = cluster.lab.directory().join("pki");
+    let (new, ca) = (cluster.lab.directory().join("new-pki"), directory.join("ca.crt"));
+    let text = |path: &Path| path.display().to_string();
+    wait_until("all agents are connected", || all_connected(&cluster))?;
+    let traffic = Traffic::start(&cluster)?;
+
+    fs::create_dir(&new)?;
+    pki(&["init", "--dir", &text(&new), "--cluster", CLUSTER])?;
+    let (old_ca, new_ca) = (fs::read_to_string(&ca)?, fs::read_to_string(new.join("ca.crt"))?);
+    fs::write(&ca, format!("{old_ca}{new_ca}"))?;
+    reread(&cluster)?;
+    for node in ["1", "2", "3"] {
+        pki(&["issue", "--dir", &text(&new), "--node", node, "--out", &text(&directory)])?;
+    }
+    reread(&cluster)?;
+    fs::write(&ca, new_ca)?;
+    reread(&cluster)?;
+
+    // An agent that starts now knows only the new CA. Agents that started with the old CA must accept it.
+    let (n1, n2) = (cluster.lab.process("n1-agent")?.pid, cluster.lab.process("n2-agent")?.pid);
+    cluster.lab.kill_agent("n3")?;
+    cluster.lab.start_agent("n3")?;
+    wait_until("all agents are connected", || all_connected(&cluster))?;
+    let status = apply_change(&mut cluster, "n3", 70)?;
+    ensure!(status.contains("of 3"), "{status}");
+    ensure!(
+        (cluster.lab.process("n1-agent")?.pid, cluster.lab.process("n2-agent")?.pid) == (n1, n2),
+        "an agent was restarted"
+    );
+
+    // An invalid certificate is rejected, and the old one stays in use.
+    fs::write(directory.join("node-1.crt"), "no certificate")?;
+    cluster.lab.process("n1-agent")?.signal(libc::SIGHUP);
+    wait_until("the invalid certificate is rejected", || {
+        Ok(log(&cluster, "n1")?.contains("the certificate is not taken; what was in use stays"))
+    })?;
+    ensure!(all_connected(&cluster)?, "an invalid file broke a connection");
+    let (stream, long) = traffic.finish()?;
+    ensure_unbroken(&long)?;
+    ensure!(stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
+    Ok(())
+}

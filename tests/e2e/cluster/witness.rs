@@ -1,0 +1,110 @@
+//! Two nodes and a witness: if any one of them fails, configuration changes still work, and `get nodes` shows the right
+//! state.
+
+use anyhow::{Context, Result, ensure};
+use xtask::lab::{Config, Json, Lab, Topology};
+
+use super::consensus::{committed_state, nodes, slot_tables_match};
+use super::disk::{apply_change, consensus_status, have_applied_config};
+use crate::harness::{Cluster, all_service_kinds, wait_until};
+use crate::nodes::failures::{Traffic, ensure_unbroken};
+
+const HOST: &str = Lab::WITNESS_HOST;
+const ID: u8 = 9;
+
+fn witness(cluster: &Cluster, by: &str) -> Result<Json> {
+    let all = nodes(cluster, by)?;
+    let found = all.into_iter().find(|one| one["id"] == ID);
+    found.with_context(|| format!("{by} does not show the witness"))
+}
+
+fn ensure_output_contains(cluster: &Cluster, node: &str, expected: &str) -> Result<()> {
+    let shown = cluster.run_ok(node, &["get", "nodes"])?;
+    ensure!(shown.contains(expected), "`{expected}` is not in: {shown}");
+    Ok(())
+}
+
+/// Returns whether all three are present and redundant.
+fn is_whole(cluster: &Cluster) -> Result<bool> {
+    let status = ["n1", "n2"].map(|node| consensus_status(cluster, node));
+    Ok(status
+        .into_iter()
+        .collect::<Result<Vec<_>>>()?
+        .iter()
+        .all(|status| status["quorum"] == true && status["redundant"] == true && status["has_spare_voter"] == true))
+}
+
+#[test]
+fn cluster_with_witness_survives_any_single_failure() -> Result<()> {
+    let topology = Topology { nodes: 2, ..Topology::for_test("witness") };
+    let config = all_service_kinds(&topology, &["l2", "ipip"]).with_holders();
+    let mut cluster =
+        Cluster::without_agents(&topology, Config { down_after: Some("2s".into()), has_witness: true, ..config })?;
+    cluster.lab.route_vips_on_link()?;
+    let rejected = cluster.run_err(HOST, &["run"])?;
+    ensure!(rejected.contains("redirector witness"), "{rejected}");
+    let rejected = cluster.run_err("n1", &["witness"])?;
+    ensure!(rejected.contains("redirector run"), "{rejected}");
+    cluster.lab.start_witness()?;
+    cluster.lab.start_agents()?;
+    wait_until("the witness votes", || Ok(witness(&cluster, "n1")?["cluster_state"]["raft_role"] == "voter"))?;
+    wait_until("all members are present", || is_whole(&cluster))?;
+    ensure_output_contains(&cluster, "n1", "redundant: any one node may fail\n")?;
+    let seen = nodes(&cluster, HOST)?;
+    ensure!(seen.len() == 3 && seen.iter().all(|one| one["state"] == "reached"), "the witness shows {seen:?}");
+    let rejected = cluster.run_err(HOST, &["apply", &cluster.lab.config_file(HOST).display().to_string()])?;
+    ensure!(rejected.contains("is a witness"), "{rejected}");
+    wait_until("a node is the Raft leader", || Ok(consensus_status(&cluster, "n1")?["leader"] != ID))?;
+
+    let traffic = Traffic::start(&cluster)?;
+    let mut seconds = 70;
+    for (victim, survivor) in [("n2", "n1"), ("n1", "n2")] {
+        wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
+        cluster.lab.kill(victim)?;
+        wait_until(&format!("{survivor} shows that it is not redundant"), || {
+            Ok(consensus_status(&cluster, survivor)?["redundant"] == false)
+        })?;
+        wait_until(&format!("{victim} is down"), || Ok(committed_state(&cluster, survivor, victim)? == "down"))?;
+        wait_until(&format!("{victim} owns nothing"), || {
+            let id = victim.as_bytes()[1] - b'0';
+            Ok(!cluster.maps(survivor)?.slots()?.iter().any(|slot| slot.ranks.contains(&id)))
+        })?;
+        wait_until("all flows get replies without it", || Ok(traffic.all_flows_get_replies()))?;
+        let status = apply_change(&mut cluster, survivor, seconds)?;
+        ensure!(status.contains("durable on 2 of 3"), "{status}");
+        let status = consensus_status(&cluster, survivor)?;
+        ensure!(
+            status["quorum"] == true && status["redundant"] == false && status["has_spare_voter"] == false,
+            "{status}"
+        );
+        ensure_output_contains(&cluster, survivor, "not redundant: another fault")?;
+        cluster.lab.heal()?;
+        wait_until(&format!("{victim} is back"), || is_whole(&cluster))?;
+        cluster.lab.wait_for_voters()?;
+        seconds += 1;
+    }
+
+    cluster.lab.process(&format!("{HOST}-agent"))?.kill()?;
+    wait_until("the nodes see that the witness is away", || {
+        let status = consensus_status(&cluster, "n1")?;
+        Ok(status["redundant"] == true
+            && status["has_spare_voter"] == false
+            && witness(&cluster, "n2")?["state"] == "away")
+    })?;
+    ensure_output_contains(&cluster, "n1", "not redundant for changes")?;
+    let status = apply_change(&mut cluster, "n1", seconds)?;
+    ensure!(status.contains("durable on 2 of 3"), "{status}");
+    cluster.lab.start_witness()?;
+    wait_until("the witness is back", || is_whole(&cluster))?;
+    wait_until("the witness has the whole log", || {
+        Ok(consensus_status(&cluster, HOST)?["last_index"] == consensus_status(&cluster, "n1")?["last_index"]
+            && consensus_status(&cluster, HOST)?["role"] == "follower")
+    })?;
+    wait_until("all nodes have the same slot table", || {
+        Ok(have_applied_config(&cluster, &cluster.lab.nodes())? && slot_tables_match(&cluster)?)
+    })?;
+    let (stream, long) = traffic.finish()?;
+    ensure_unbroken(&long)?;
+    ensure!(stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
+    Ok(())
+}

@@ -1,0 +1,4 @@
+//! Changes of the configuration.
+
+mod rejection;
+mod safety;

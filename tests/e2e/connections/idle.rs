@@ -1,0 +1,244 @@
+//! A connection stays on its healthy backend, however idle it is and whatever changes.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use redirector_ebpf::reason::Reason;
+use redirector_ebpf::tables::names::kind;
+use xtask::lab::{Config, Cut, Json, Role, Topology, VIPS4, VIPS6, vip4};
+use xtask::traffic::{ECHO_PORT, HTTP_PORT, KeptConnection, LongConnections, Stream};
+
+use crate::agents::restarts::restart_all_agents;
+use crate::backends::new_flows::{wait_for_backends, wait_for_state};
+use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, add_backups, all_service_kinds, wait_at_most, wait_until};
+use crate::nodes::failures::ensure_unbroken;
+use crate::nodes::half_failures::wait_until_redundant;
+
+/// Longer than the migration of an entry without idle connections.
+const SILENCE: Duration = Duration::from_secs(80);
+
+/// Connections that send nothing by themselves.
+pub(crate) struct Idle(Vec<KeptConnection>);
+
+impl Idle {
+    pub(crate) fn open(cluster: &Cluster, targets: &[SocketAddr], count: usize) -> Result<Self> {
+        let open =
+            || (0..count).map(|number| KeptConnection::open(targets, number, REPLY_TIMEOUT)).collect::<Result<_>>();
+        Ok(Self(cluster.lab.client().run(open)??))
+    }
+
+    /// Sends a request on all connections at once. Returns the errors.
+    fn speak(&mut self) -> Result<Vec<String>> {
+        self.0.iter().try_for_each(KeptConnection::send)?;
+        let end = Instant::now() + WAIT_TIMEOUT / 2;
+        let receive = |one: &mut KeptConnection| {
+            let error = one.receive(end.saturating_duration_since(Instant::now())).err()?;
+            Some(format!("{} to {}: {error:#}", one.source, one.target))
+        };
+        Ok(self.0.iter_mut().filter_map(receive).collect())
+    }
+
+    pub(crate) fn ensure_on(&mut self, backends: &[&str]) -> Result<()> {
+        let errors = self.speak()?;
+        ensure!(errors.is_empty(), "{} of {} connections broke: {}", errors.len(), self.0.len(), errors[0]);
+        let found: BTreeSet<&str> = self.0.iter().map(|one| one.backend.as_str()).collect();
+        ensure!(found.iter().eq(backends), "the connections are on {found:?}");
+        Ok(())
+    }
+}
+
+/// Starts three nodes with services of all kinds. Also returns the web services.
+fn start(name: &str, change: impl Fn(&mut Config)) -> Result<(Cluster, Vec<SocketAddr>)> {
+    let topology = Topology::for_test(name);
+    let mut config = all_service_kinds(&topology, &["l2"]);
+    change(&mut config);
+    let web = config.targets(HTTP_PORT);
+    let cluster = Cluster::up(&topology, config)?;
+    wait_until_redundant(&cluster)?;
+    Ok((cluster, web))
+}
+
+fn without_b3(config: &mut Config) {
+    config.pool.iter_mut().for_each(|pool| pool.backend.truncate(2));
+}
+
+fn add_b3(cluster: &Cluster) -> Result<()> {
+    for pool in &cluster.config.pool {
+        let address = Role::Backend(3).addresses()[usize::from(pool.backend[0].address.is_ipv6())];
+        cluster.run_ok("n1", &["add", "backend", &format!("{}/b3", pool.name), &format!("address={address}")])?;
+    }
+    Ok(())
+}
+
+fn kill_n3(cluster: &Cluster) -> Result<()> {
+    wait_until_redundant(cluster)?;
+    [VIPS4, VIPS6].iter().try_for_each(|vips| cluster.lab.steer(vips, &["n1", "n2"]))?;
+    cluster.lab.kill("n3").map(drop)
+}
+
+/// The connections send only their handshake, as those of a database pool do.
+#[test]
+fn idle_connections_survive_a_new_backend_and_a_dead_node() -> Result<()> {
+    let (cluster, web) = start("idle", without_b3)?;
+    let mut before = Idle::open(&cluster, &web, 300)?;
+    add_b3(&cluster)?;
+    let mut after = Idle::open(&cluster, &web, 300)?;
+    thread::sleep(SILENCE);
+    kill_n3(&cluster)?;
+    before.ensure_on(&["b1", "b2"])?;
+    after.ensure_on(&["b1", "b2", "b3"])
+}
+
+#[test]
+fn idle_connections_survive_the_return_of_a_backend() -> Result<()> {
+    let (cluster, web) = start("return", |_| {})?;
+    cluster.lab.unplug("b3")?;
+    wait_for_backends(&cluster, &["b1", "b2"])?;
+    // The migration ends soon, since the previous backend is gone. Some entries have moved between the others.
+    wait_at_most(2 * SILENCE, "no entry of a stateless pool names b3", || {
+        let b3 = cluster.maps("n1")?.registry()?.id(kind::BACKEND, "l2-stateless-v4/b3");
+        let mut entries = cluster.maglev_entries("n1")?.into_iter().flat_map(|(_, entries)| entries);
+        Ok(!entries.any(|entry| Some(entry.previous_backend().into()) == b3))
+    })?;
+    let mut idle = Idle::open(&cluster, &web, 300)?;
+    cluster.lab.plug("b3")?;
+    wait_for_backends(&cluster, &["b1", "b2", "b3"])?;
+    thread::sleep(SILENCE);
+    idle.ensure_on(&["b1", "b2"])
+}
+
+/// Each slot has four owners, so the fifth node needs spare copies.
+#[test]
+fn isolated_node_of_five_knows_the_connections_of_changed_services() -> Result<()> {
+    let topology = Topology { nodes: 5, ..Topology::for_test("spare") };
+    let mut config = all_service_kinds(&topology, &["l2"]);
+    without_b3(&mut config);
+    let web = config.targets(HTTP_PORT);
+    let cluster = Cluster::up(&topology, config)?;
+    wait_until_redundant(&cluster)?;
+    let mut before = Idle::open(&cluster, &web, 200)?;
+    add_b3(&cluster)?;
+    let mut after = Idle::open(&cluster, &web, 400)?;
+    wait_until_redundant(&cluster)?;
+    cluster.lab.partition(&["n5"], &["n1", "n2", "n3", "n4"], Cut::BothWays)?;
+    [VIPS4, VIPS6].iter().try_for_each(|vips| cluster.lab.steer(vips, &["n5"]))?;
+    before.ensure_on(&["b1", "b2"])?;
+    after.ensure_on(&["b1", "b2", "b3"])
+}
+
+#[test]
+fn full_flow_table_breaks_no_connection() -> Result<()> {
+    let (cluster, _) = start("fulltable", |config| {
+        without_b3(config);
+        config.flows4 = Some(1_024);
+        // A full table would shed the new flows of other priorities.
+        config.service.iter_mut().for_each(|service| service.priority = "critical".into());
+    })?;
+    let stateful = [(vip4(2), HTTP_PORT).into()];
+    let mut before = Idle::open(&cluster, &stateful, 820)?;
+    add_b3(&cluster)?;
+    let mut after = Idle::open(&cluster, &stateful, 1_000)?;
+    ensure!(cluster.count("n1", Reason::FlowBucketFull)? > 0, "the table never was full");
+    before.ensure_on(&["b1", "b2"])?;
+    after.ensure_on(&["b1", "b2", "b3"])
+}
+
+/// Puts b3 into pools of its own.
+fn with_other_pools(config: &mut Config) {
+    add_backups(config, "b3");
+    config.pool.iter_mut().for_each(|pool| pool.backup = None);
+}
+
+fn move_services(cluster: &Cluster, suffix: &str) -> Result<()> {
+    let mut config = cluster.config.clone();
+    for service in &mut config.service {
+        service.pool += suffix;
+        cluster.run_ok("n1", &["set", "service", &service.name, &format!("pool={}", service.pool)])?;
+    }
+    // The lab compares these files with the cluster when it starts agents.
+    cluster.lab.configure(&config)
+}
+
+#[test]
+fn connections_stay_when_their_service_gets_another_pool() -> Result<()> {
+    let (cluster, web) = start("newpool", with_other_pools)?;
+    let calls = cluster.lab.client().run(|| Stream::new(200, &cluster.config.targets(ECHO_PORT), 24).start())??;
+    let (mut first, mut unseen) = (Idle::open(&cluster, &web, 100)?, Idle::open(&cluster, &web, 100)?);
+    wait_until("all calls have begun", || Ok(calls.elapsed() > Duration::from_secs(1)))?;
+    move_services(&cluster, "-backup")?;
+    let mut second = Idle::open(&cluster, &web, 100)?;
+    first.ensure_on(&["b1", "b2"])?;
+    restart_all_agents(&cluster)?;
+    // A node without maps learns from the cluster where the connections are.
+    kill_n3(&cluster)?;
+    cluster.lab.heal()?;
+    cluster.lab.wait_until_healthy()?;
+    [VIPS4, VIPS6].iter().try_for_each(|vips| cluster.lab.steer(vips, &["n3"]))?;
+    unseen.ensure_on(&["b1", "b2"])?;
+    move_services(&cluster, "")?;
+    second.ensure_on(&["b3"])?;
+    let calls = calls.finish()?;
+    ensure!(calls.moved == 0, "{calls:#?}");
+    Ok(())
+}
+
+#[test]
+fn moved_service_is_stateless_again_after_its_last_old_connection() -> Result<()> {
+    let (cluster, web) = start("rehome", |config| {
+        with_other_pools(config);
+        config.pool.iter_mut().for_each(|pool| pool.min_migration_time = Some("4s".into()));
+        config.flow_timeouts.insert("tcp_close".into(), "2s".into());
+    })?;
+    let diverted = || -> Result<usize> {
+        let services: Vec<Json> = cluster.lab.ask("n2", &["get", "services"])?;
+        Ok(services.iter().filter(|service| service["is_diverted"] == true).count())
+    };
+    let old =
+        cluster.lab.client().run(|| LongConnections::open(&web, 8, Duration::from_millis(200), WAIT_TIMEOUT))??;
+    move_services(&cluster, "-backup")?;
+    let mut new = Idle::open(&cluster, &web, 40)?;
+    wait_at_most(SILENCE, "only services with old connections are diverted", || Ok(diverted()? == web.len()))?;
+    ensure_unbroken(&old.finish())?;
+    wait_at_most(SILENCE, "no service is diverted", || Ok(diverted()? == 0))?;
+    new.ensure_on(&["b3"])
+}
+
+#[test]
+fn connections_survive_a_short_silence_of_their_backend() -> Result<()> {
+    let (cluster, web) = start("blip", |_| {})?;
+    let busy =
+        cluster.lab.client().run(|| LongConnections::open(&web, 150, Duration::from_millis(100), WAIT_TIMEOUT))??;
+    let link = "b1".parse().map_err(anyhow::Error::msg)?;
+    let cut = cluster.lab.cut(&link)?;
+    wait_for_state(&cluster, "b1", "down")?;
+    thread::sleep(Duration::from_millis(700));
+    let silence = cluster.lab.repair(&link)? - cut;
+    ensure!(silence < Duration::from_secs(4), "inconclusive: the link was cut for {silence:?}");
+    wait_for_backends(&cluster, &["b1", "b2", "b3"])?;
+    ensure_unbroken(&busy.finish())
+}
+
+#[test]
+fn thousands_of_connections_to_a_dead_host_are_reset_at_once() -> Result<()> {
+    let (cluster, web) = start("thousands", |config| {
+        config.pool.iter_mut().for_each(|pool| pool.backend[0].weight = 100);
+    })?;
+    let mut idle = Idle::open(&cluster, &web, 3_100)?;
+    idle.ensure_on(&["b1", "b2", "b3"])?;
+    idle.0.retain(|one| one.backend == "b1");
+    cluster.lab.partition(&["b1"], &["c1", "n1", "n2", "n3"], Cut::BothWays)?;
+    let mut first = Idle(idle.0.split_off(idle.0.len() - 20));
+    ensure!(first.speak()?.len() == 20, "a dead host answers");
+    let started = Instant::now();
+    let resets = idle.speak()?.iter().filter(|error| error.contains("Connection reset by peer")).count();
+    println!("{resets} resets in {:.1?}", started.elapsed());
+    ensure!(resets == idle.0.len(), "{resets} of {} connections were reset", idle.0.len());
+    for node in cluster.lab.nodes() {
+        let sent = cluster.count(&node, Reason::TcpResetSent)? + cluster.count(&node, Reason::ReplyViaKernel)?;
+        ensure!(cluster.count(&node, Reason::FlowReset)? == sent, "{node} counts resets that it has not sent");
+    }
+    Ok(())
+}

@@ -1,0 +1,209 @@
+//! Test cluster in a lab, with functions that many tests need.
+
+pub(crate) mod path_json;
+pub(crate) mod raw_frames;
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::process::Output;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail, ensure};
+use redirector::dataplane::maps::Maps;
+use redirector::dataplane::program::load;
+use redirector_ebpf::reason::{Reason, XdpAction};
+use redirector_ebpf::tables::MaglevEntry;
+use redirector_ebpf::tables::names::kind;
+use xtask::lab::{Config, Lab, Pool, Ports, Service, Topology, Vip, vip4, vip6};
+use xtask::traffic::{ECHO_PORT, HTTP_PORT, LoadReport};
+
+/// Time limit for any expected event, on a busy machine too.
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time limit for a reply.
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A lab with a redirector cluster.
+pub(crate) struct Cluster {
+    pub(crate) lab: Lab,
+    pub(crate) config: Config,
+}
+
+impl Cluster {
+    /// Starts a lab with servers, agents and decapsulators, and waits until all are ready.
+    pub(crate) fn up(topology: &Topology, config: Config) -> Result<Self> {
+        let cluster = Self::without_agents(topology, config)?;
+        cluster.lab.start_agents()?;
+        Ok(cluster)
+    }
+
+    /// As [`Cluster::up`], but starts no agents.
+    pub(crate) fn without_agents(topology: &Topology, config: Config) -> Result<Self> {
+        let mut lab = Lab::up(topology)?;
+        lab.serve()?;
+        lab.configure(&config)?;
+        lab.start_decaps()?;
+        Ok(Self { lab, config })
+    }
+
+    /// Returns the directory of a node's pins.
+    pub(crate) fn pins(&self, node: &str) -> Result<PathBuf> {
+        Ok(Path::new("/sys/fs/bpf").join(self.lab.host(node)?.namespace()))
+    }
+
+    pub(crate) fn maps(&self, node: &str) -> Result<Maps> {
+        Ok(Maps::open(&load::directory(&self.pins(node)?))?)
+    }
+
+    /// Runs `redirector ARGS --config FILE` on a host, with any exit status.
+    pub(crate) fn run(&self, host: &str, args: &[&str]) -> Result<Output> {
+        Ok(self.lab.redirector(host, args)?.output()?)
+    }
+
+    /// As [`Cluster::run`], but must succeed. Returns the standard output.
+    pub(crate) fn run_ok(&self, host: &str, args: &[&str]) -> Result<String> {
+        let output = self.run(host, args)?;
+        ensure!(output.status.success(), "{args:?} on {host}: {}", output_text(&output));
+        Ok(String::from_utf8(output.stdout)?)
+    }
+
+    /// As [`Cluster::run`], but must fail with status 1. Returns the output.
+    pub(crate) fn run_err(&self, host: &str, args: &[&str]) -> Result<String> {
+        let output = self.run(host, args)?;
+        ensure!(
+            output.status.code() == Some(1),
+            "{args:?} on {host} did not fail with status 1: {}",
+            output_text(&output)
+        );
+        Ok(output_text(&output))
+    }
+
+    /// Applies `config` on all nodes, one after the other.
+    pub(crate) fn apply(&self) -> Result<()> {
+        self.lab.configure(&self.config)?;
+        for node in self.lab.nodes() {
+            let file = self.lab.config_file(&node);
+            self.run_ok(&node, &["apply", &file.display().to_string()])?;
+        }
+        Ok(())
+    }
+
+    /// Returns the Maglev entries of a node's pools, by the pool's name.
+    pub(crate) fn maglev_entries(&self, node: &str) -> Result<Vec<(String, Vec<MaglevEntry>)>> {
+        let maps = self.maps(node)?;
+        let registry = maps.registry()?;
+        let pools = registry.of(kind::POOL).into_iter();
+        pools.map(|(id, name)| Ok((name.to_owned(), maps.maglev_entries(&maps.pools.get(&id, 0)?)?))).collect()
+    }
+
+    /// Returns the id of the XDP program on a node's eth0.
+    pub(crate) fn program(&self, node: &str) -> Result<Option<u32>> {
+        let link = self.lab.host(node)?.command("ip").args(["-o", "link", "show", "eth0"]).output()?;
+        ensure!(link.status.success(), "{}", output_text(&link));
+        let id = output_text(&link)
+            .split_once("prog/xdp id ")
+            .map(|(_, rest)| rest.split(' ').next().unwrap_or_default().parse());
+        Ok(id.transpose()?)
+    }
+
+    /// Returns a node's packet counter for a reason.
+    pub(crate) fn count(&self, node: &str, reason: Reason) -> Result<u64> {
+        Ok(self.maps(node)?.reasons.get(&(reason as u32), 0)?.iter().sum())
+    }
+
+    /// Checks that no node has dropped a packet. Clients retransmit lost packets, which would hide drops.
+    ///
+    /// Heartbeats count as dropped when XDP has handled them. Some arrive before a starting node knows their sender, or
+    /// reply to an agent that has ended.
+    pub(crate) fn ensure_no_drops(&self) -> Result<()> {
+        let heartbeats = [Reason::HeartbeatAccepted, Reason::HeartbeatUnknownSender, Reason::HeartbeatReplayed];
+        let drops = |reason: &&Reason| matches!(reason.action(), XdpAction::Drop) && !heartbeats.contains(reason);
+        for node in self.lab.nodes() {
+            for reason in Reason::ALL.iter().filter(drops) {
+                let count = self.count(&node, *reason)?;
+                ensure!(count == 0, "{node} dropped {count} packets: {}", reason.name());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns a configuration with an IPv4 and an IPv6 VIP for each mode, stateless and stateful. Each VIP has TCP port 80
+/// and UDP port 7 of all backends.
+pub(crate) fn all_service_kinds(topology: &Topology, modes: &[&str]) -> Config {
+    let mut config = Config::default();
+    let kinds = modes.iter().flat_map(|mode| ["stateless", "stateful"].map(|kind| (*mode, kind)));
+    for (number, (mode, kind)) in (1..).zip(kinds) {
+        for vip in [IpAddr::from(vip4(number)), vip6(number).into()] {
+            let name = format!("{mode}-{kind}-{}", if vip.is_ipv4() { "v4" } else { "v6" });
+            config.vip.push(Vip::new(vip));
+            for (protocol, port) in [("tcp", HTTP_PORT), ("udp", ECHO_PORT)] {
+                config.service.push(Service {
+                    name: format!("{name}-{protocol}"),
+                    vip: vip.to_string(),
+                    protocol: protocol.into(),
+                    ports: Ports::One(port),
+                    priority: "normal".into(),
+                    stateful: kind == "stateful",
+                    pool: name.clone(),
+                });
+            }
+            config.pool.push(Pool::of_all(topology, &name, mode, vip.is_ipv6()));
+        }
+    }
+    config
+}
+
+/// Moves a backend from each pool to a backup of that pool.
+pub(crate) fn add_backups(config: &mut Config, backend: &str) {
+    let mut backups = config.pool.clone();
+    for (pool, backup) in config.pool.iter_mut().zip(&mut backups) {
+        backup.name += "-backup";
+        backup.backend.retain(|other| other.name == backend);
+        pool.backend.retain(|other| other.name != backend);
+        pool.backup = Some(backup.name.clone());
+    }
+    config.pool.extend(backups);
+}
+
+/// Returns the name of a VIP's pool, which contains mode and kind: `l2-stateful-v4`.
+pub(crate) fn pool_of(config: &Config, vip: IpAddr) -> &str {
+    let of_vip = |service: &&Service| service.vip == vip.to_string();
+    config.service.iter().find(of_vip).map_or("", |service| &service.pool)
+}
+
+/// Returns every VIP with this port.
+pub(crate) fn targets(config: &Config, port: u16) -> Vec<SocketAddr> {
+    config.targets(port)
+}
+
+/// Returns a command's standard output and standard error.
+pub(crate) fn output_text(output: &Output) -> String {
+    String::from_utf8_lossy(&[output.stdout.as_slice(), &output.stderr].concat()).trim().to_owned()
+}
+
+pub(crate) fn ensure_all_ok(load: &LoadReport) -> Result<()> {
+    ensure!(load.failed == 0 && load.ok == load.sent && load.sent > 0, "requests failed: {load:#?}");
+    Ok(())
+}
+
+/// Waits until a condition holds. `what` describes it in the error.
+pub(crate) fn wait_until(what: &str, holds: impl FnMut() -> Result<bool>) -> Result<()> {
+    wait_at_most(WAIT_TIMEOUT, what, holds)
+}
+
+/// As [`wait_until`], for events that the product delays.
+pub(crate) fn wait_at_most(limit: Duration, what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
+    let deadline = Instant::now() + limit;
+    loop {
+        let poll_start = Instant::now();
+        if holds()? {
+            return Ok(());
+        }
+        if Instant::now() > deadline {
+            bail!("timeout after {limit:?}, waiting until {what}");
+        }
+        // Polls run commands. Without a longer pause, they take most of the CPU from the cluster.
+        thread::sleep((3 * poll_start.elapsed()).clamp(Duration::from_millis(50), Duration::from_millis(250)));
+    }
+}

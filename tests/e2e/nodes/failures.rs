@@ -1,0 +1,232 @@
+//! Silent failures of nodes, and killed or stalled agents, under a stream and long connections.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use xtask::lab::{NodeView, Topology, VIPS4, VIPS6};
+use xtask::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, LongReport, Stream, StreamReport, Streaming};
+
+use crate::agents::restarts::{assured_flows, data_plane_ids};
+use crate::cli::matches_traffic::holds_on_all;
+use crate::connections::replicated::is_in_sync;
+use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, targets, wait_until};
+use crate::vips::takeover;
+
+const PER_SECOND: u32 = 500;
+const FLOWS: usize = 32;
+const CONNECTIONS: usize = 64;
+/// Limit for a gap. Failovers and stalls of the machine are shorter, but an outage without failover is longer.
+const MAX_GAP: Duration = Duration::from_secs(5);
+/// Longer than any heartbeat timeout.
+const OBSERVATION: Duration = Duration::from_secs(2);
+
+/// A stream of datagrams and long TCP connections to all services.
+pub(crate) struct Traffic {
+    stream: Streaming,
+    long: LongConnections,
+}
+
+impl Traffic {
+    pub(crate) fn start(cluster: &Cluster) -> Result<Self> {
+        let (web, echo) = (targets(&cluster.config, HTTP_PORT), targets(&cluster.config, ECHO_PORT));
+        cluster.lab.client().run(|| {
+            let long = LongConnections::open(&web, CONNECTIONS, Duration::from_millis(150), WAIT_TIMEOUT)?;
+            Ok(Self { stream: Stream::new(PER_SECOND, &echo, FLOWS).start()?, long })
+        })?
+    }
+
+    /// Returns whether every flow of the stream had a reply within 200 ms.
+    pub(crate) fn all_flows_get_replies(&self) -> bool {
+        self.stream.silence() < Duration::from_millis(200)
+    }
+
+    /// Returns whether the connections have exchanged enough lines to have assured flows.
+    pub(crate) fn is_warmed_up(&self) -> bool {
+        self.long.lines() > 10 * CONNECTIONS as u64
+    }
+
+    pub(crate) fn finish(self) -> Result<(StreamReport, LongReport)> {
+        Ok((self.stream.finish()?, self.long.finish()))
+    }
+}
+
+fn start_cluster(name: &str) -> Result<Cluster> {
+    let topology = Topology::for_test(name);
+    Cluster::up(&topology, all_service_kinds(&topology, &["l2", "ipip"]))
+}
+
+pub(crate) fn ensure_unbroken(long: &LongReport) -> Result<()> {
+    ensure!(long.broken == 0 && long.wrong == 0 && long.lines > long.opened, "{long:#?}");
+    Ok(())
+}
+
+/// Kills each node in turn, while packets enter at the two others.
+#[test]
+fn silent_node_failure_breaks_no_connection() -> Result<()> {
+    let enter_elsewhere = |cluster: &Cluster, others: &[&str]| {
+        cluster.lab.steer(VIPS4, others)?;
+        cluster.lab.steer(VIPS6, others)
+    };
+    kill_each_node(&start_cluster("silent")?, enter_elsewhere, |_, _| Ok(()))
+}
+
+/// Kills each node in turn, while packets enter at the holders of their VIPs. So other nodes must take over its VIPs.
+#[test]
+fn failure_of_a_vip_holder_breaks_no_connection() -> Result<()> {
+    let topology = Topology::for_test("holder");
+    let cluster = Cluster::without_agents(&topology, all_service_kinds(&topology, &["l2", "ipip"]).with_holders())?;
+    cluster.lab.route_vips_on_link()?;
+    cluster.lab.start_agents()?;
+    for node in cluster.lab.nodes() {
+        ensure!(!cluster.lab.held_vips(&node)?.is_empty(), "{node} holds no VIP");
+    }
+    let tap = takeover::listen(&cluster)?;
+    let mut families = BTreeSet::new();
+    kill_each_node(
+        &cluster,
+        |_, _| Ok(()),
+        |vips, killed_at| {
+            families.extend(vips.iter().map(IpAddr::is_ipv6));
+            takeover::wait_for_announcements(&cluster, &tap, vips, killed_at)
+        },
+    )?;
+    ensure!(families.len() == 2, "only VIPs of one IP version were taken over");
+    tap.close()
+}
+
+/// Kills and revives each node in turn, and checks that all flows and connections survive. `prepare` routes packets to
+/// the remaining nodes. `taken_over` gets the VIPs of the killed node, and the time of its failure.
+fn kill_each_node(
+    cluster: &Cluster,
+    prepare: impl Fn(&Cluster, &[&str]) -> Result<()>,
+    mut taken_over: impl FnMut(&[IpAddr], Instant) -> Result<()>,
+) -> Result<()> {
+    let nodes = cluster.lab.nodes();
+    let traffic = Traffic::start(cluster)?;
+    for victim in &nodes {
+        let others: Vec<&str> = nodes.iter().filter(|node| *node != victim).map(String::as_str).collect();
+        prepare(cluster, &others)?;
+        wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
+        let (lines, vips) = (traffic.long.lines(), cluster.lab.held_vips(victim)?);
+        let killed_at = cluster.lab.kill(victim)?;
+        thread::sleep(Duration::from_millis(500).saturating_sub(killed_at.elapsed()));
+        wait_until(&format!("all flows get replies without {victim}"), || Ok(traffic.all_flows_get_replies()))?;
+        wait_until("connections exchange lines", || Ok(traffic.long.lines() > lines + 4 * CONNECTIONS as u64))?;
+        wait_until(&format!("the others hold the VIPs of {victim}: {vips:?}"), || {
+            let held: Vec<_> = others.iter().map(|other| cluster.lab.held_vips(other)).collect::<Result<_>>()?;
+            Ok(vips.iter().all(|vip| held.iter().flatten().filter(|held| *held == vip).count() == 1))
+        })?;
+        for other in &others {
+            wait_until(&format!("{other} suspects only {victim}"), || {
+                let states = cluster
+                    .lab
+                    .node_views(other)?
+                    .into_iter()
+                    .map(|NodeView { name, state, alive }| (name, state, alive));
+                let wanted = |node: &String| match node == victim {
+                    true => (node.clone(), "suspect".to_owned(), false),
+                    false => (node.clone(), "alive".to_owned(), true),
+                };
+                Ok(states.eq(nodes.iter().map(wanted)))
+            })?;
+        }
+        taken_over(&vips, killed_at)?;
+        cluster.lab.heal()?;
+        cluster.lab.wait_until_healthy()?;
+    }
+    let (stream, long) = traffic.finish()?;
+    ensure_unbroken(&long)?;
+    ensure!(stream.moved == 0 && stream.duplicated == 0, "flows changed backends: {stream:#?}");
+    ensure!(Duration::from_micros(stream.gap_max_us) < MAX_GAP, "a flow had a too long gap: {stream:#?}");
+    Ok(())
+}
+
+/// Uses heartbeats every 3 ms. A busy machine causes false suspicions then, so this does not check other suspicions,
+/// nor the return of the victim.
+#[test]
+fn failure_with_extreme_heartbeats_breaks_no_connection() -> Result<()> {
+    let topology = Topology::for_test("extreme");
+    let mut config = all_service_kinds(&topology, &["l2"]);
+    config.heartbeat = Some("extreme".to_owned());
+    let cluster = Cluster::up(&topology, config)?;
+    let (victim, others) = ("n3", ["n1", "n2"]);
+    [VIPS4, VIPS6].iter().try_for_each(|vips| cluster.lab.steer(vips, &others))?;
+    let traffic = Traffic::start(&cluster)?;
+    wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
+    let lines = traffic.long.lines();
+    cluster.lab.kill(victim)?;
+    for by in others {
+        wait_until(&format!("{by} suspects {victim}"), || {
+            Ok(cluster.lab.node_views(by)?.iter().any(|node| node.name == victim && !node.alive))
+        })?;
+    }
+    wait_until(&format!("all flows get replies without {victim}"), || Ok(traffic.all_flows_get_replies()))?;
+    wait_until("connections exchange lines", || Ok(traffic.long.lines() > lines + 8 * CONNECTIONS as u64))?;
+    let (stream, long) = traffic.finish()?;
+    ensure_unbroken(&long)?;
+    println!("longest gap: {} us", stream.gap_max_us);
+    ensure!(stream.moved == 0 && stream.wrong == 0, "flows changed backends: {stream:#?}");
+    ensure!(Duration::from_micros(stream.gap_max_us) < MAX_GAP, "a flow had a too long gap: {stream:#?}");
+    Ok(())
+}
+
+#[test]
+fn nodes_keep_forwarding_if_all_agents_are_killed() -> Result<()> {
+    let cluster = start_cluster("agentless")?;
+    let nodes = cluster.lab.nodes();
+    let tables = |node: &String| {
+        Ok((data_plane_ids(&cluster, node)?, cluster.maglev_entries(node)?, cluster.maps(node)?.slots()?))
+    };
+    let traffic = Traffic::start(&cluster)?;
+    wait_until("all nodes are in sync", || holds_on_all(&nodes, |node| is_in_sync(&cluster, node, &nodes)))?;
+    let before: Vec<_> = nodes.iter().map(tables).collect::<Result<_>>()?;
+    let flows: Vec<_> = nodes.iter().map(|node| assured_flows(&cluster, node)).collect::<Result<_>>()?;
+    for node in &nodes {
+        cluster.lab.process(&format!("{node}-agent"))?.signal(libc::SIGKILL);
+    }
+    for node in &nodes {
+        cluster.lab.process(&format!("{node}-agent"))?.kill()?;
+    }
+    ensure_no_suspicions(&cluster)?;
+    cluster.lab.start_agents()?;
+    ensure_no_suspicions(&cluster)?;
+    let (stream, long) = traffic.finish()?;
+    ensure_unbroken(&long)?;
+    ensure!(stream.lost == 0 && stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
+    for (node, before) in nodes.iter().zip(before) {
+        ensure!(tables(node)? == before, "{node} has created new maps or changed its tables");
+    }
+    for (node, before) in nodes.iter().zip(flows) {
+        let after = assured_flows(&cluster, node)?;
+        let lost = before.iter().filter(|flow| !after.contains(flow)).count();
+        ensure!(!before.is_empty() && lost == 0, "{node} lost or changed {lost} of {} flows", before.len());
+    }
+    cluster.ensure_no_drops()
+}
+
+#[test]
+fn stalled_agent_causes_no_suspicion() -> Result<()> {
+    let cluster = start_cluster("stalled")?;
+    let traffic = Traffic::start(&cluster)?;
+    cluster.lab.pause("n2")?;
+    ensure_no_suspicions(&cluster)?;
+    cluster.lab.resume("n2")?;
+    ensure_no_suspicions(&cluster)?;
+    let (stream, long) = traffic.finish()?;
+    ensure_unbroken(&long)?;
+    ensure!(stream.lost == 0 && stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
+    cluster.ensure_no_drops()
+}
+
+pub(crate) fn ensure_no_suspicions(cluster: &Cluster) -> Result<()> {
+    let started = Instant::now();
+    while started.elapsed() < OBSERVATION {
+        let suspicions = cluster.lab.suspicions()?;
+        ensure!(suspicions.is_empty(), "{suspicions:?}");
+        thread::sleep(Duration::from_millis(100));
+    }
+    Ok(())
+}

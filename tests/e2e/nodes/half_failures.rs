@@ -1,0 +1,212 @@
+//! Nodes that are half alive. VIPs are held by ARP and ND, and heartbeats and checks have their defaults.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::process::Command;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use xtask::lab::{Between, Config, Cut, Json, Place, Role, Topology, VIPS4, VIPS6, vip4};
+use xtask::step;
+use xtask::traffic::{HTTP_PORT, Load};
+
+use super::failures::{Traffic, ensure_unbroken};
+use crate::cli::matches_traffic::holds_on_all;
+use crate::cluster::disk::consensus_status;
+use crate::harness::{Cluster, all_service_kinds, ensure_all_ok, wait_until};
+use crate::vips::holders::neighbour;
+
+/// Limit for a gap. Each fault here costs two seconds at most, and 45 s or more without its remedy.
+const MAX_GAP: Duration = Duration::from_secs(5);
+
+fn start(name: &str, nodes: u8) -> Result<Cluster> {
+    let topology = Topology { nodes, ..Topology::for_test(name) };
+    start_with(&topology, all_service_kinds(&topology, &["l2"]))
+}
+
+fn start_with(topology: &Topology, config: Config) -> Result<Cluster> {
+    let cluster = Cluster::up(topology, config.with_holders())?;
+    cluster.lab.route_vips_on_link()?;
+    wait_until_redundant(&cluster)?;
+    Ok(cluster)
+}
+
+pub(crate) fn wait_until_redundant(cluster: &Cluster) -> Result<()> {
+    wait_until("all nodes say redundant", || {
+        holds_on_all(&cluster.lab.nodes(), |node| Ok(consensus_status(cluster, node)?["redundant"] == true))
+    })
+}
+
+/// Waits until a node says that the cluster is not redundant, and why.
+fn wait_for_reason(cluster: &Cluster, node: &str, reason: &str) -> Result<()> {
+    wait_until(&format!("{node} says `{reason}`"), || {
+        let text = cluster.run_ok(node, &["get", "nodes"])?;
+        Ok(text.contains(reason) && text.contains("not redundant:"))
+    })
+}
+
+/// Returns the planned holder of the first VIP, and its successor.
+fn holder_and_successor(cluster: &Cluster) -> Result<(String, String)> {
+    let ranks: Vec<u8> = consensus_status(cluster, "n1")?["vips"][&vip4(1).to_string()].parse()?;
+    Ok((format!("n{}", ranks[0]), format!("n{}", ranks[1])))
+}
+
+/// Runs `fault` under traffic. All flows must go on, and new requests must work.
+fn ensure_served(cluster: &Cluster, fault: impl FnOnce() -> Result<()>) -> Result<()> {
+    let traffic = Traffic::start(cluster)?;
+    wait_until("all flows have begun", || Ok(traffic.is_warmed_up() && traffic.all_flows_get_replies()))?;
+    fault()?;
+    // Replies from before the fault must not count.
+    thread::sleep(Duration::from_millis(500));
+    wait_until("all flows get replies again", || Ok(traffic.all_flows_get_replies()))?;
+    let load = Load::new(cluster.config.targets(HTTP_PORT), 150, Duration::from_secs(1));
+    ensure_all_ok(&cluster.lab.client().run(|| load.run())?)?;
+    let (stream, long) = traffic.finish()?;
+    ensure_unbroken(&long)?;
+    ensure!(stream.moved == 0 && stream.wrong == 0, "{stream:#?}");
+    let gap = Duration::from_micros(stream.gap_max_us);
+    println!("longest gap: {gap:.2?}");
+    ensure!(gap < MAX_GAP, "too slow: a flow had no reply for {gap:?}");
+    Ok(())
+}
+
+#[test]
+fn vip_moves_past_a_node_without_an_agent() -> Result<()> {
+    let cluster = start("noagent", 3)?;
+    let (holder, successor) = holder_and_successor(&cluster)?;
+    ensure_served(&cluster, || {
+        cluster.lab.kill_agent(&successor)?;
+        cluster.lab.kill(&holder).map(drop)
+    })
+}
+
+#[test]
+fn vip_moves_while_a_drained_node_is_upgraded() -> Result<()> {
+    let cluster = start("upgrading", 3)?;
+    cluster.lab.drain("n1")?;
+    cluster.lab.process("n1-agent")?.stop()?;
+    ensure_served(&cluster, || {
+        let holders = cluster.lab.holders(vip4(1).into())?;
+        cluster.lab.kill(holders.first().context("no holder")?).map(drop)
+    })
+}
+
+#[test]
+fn drained_node_serves_while_it_is_the_last() -> Result<()> {
+    let cluster = start("lastresort", 2)?;
+    cluster.lab.drain("n1")?;
+    ensure_served(&cluster, || cluster.lab.kill("n2").map(drop))?;
+    ensure_served(&cluster, || {
+        cluster.lab.heal()?;
+        wait_until("n1 has handed its VIPs back", || Ok(cluster.lab.held_vips("n1")?.is_empty()))
+    })
+}
+
+#[test]
+fn holder_that_is_cut_off_from_the_backends_uses_other_nodes() -> Result<()> {
+    let cluster = start("detour", 3)?;
+    let (holder, other) = holder_and_successor(&cluster)?;
+    ensure_served(&cluster, || cluster.lab.partition(&[&holder], &["b1", "b2", "b3"], Cut::BothWays))?;
+    wait_for_reason(&cluster, &other, &format!("{holder} does not reach"))?;
+    let why = cluster.run_ok(&holder, &["why", "tcp", "10.77.3.1:40000", &format!("{}:{HTTP_PORT}", vip4(1))])?;
+    ensure!(why.contains("a detour"), "{why}");
+    ensure_served(&cluster, || cluster.lab.heal().and_then(|()| wait_until_redundant(&cluster)))
+}
+
+#[test]
+fn one_of_two_nodes_loses_its_carrier_to_the_backends() -> Result<()> {
+    let topology = Topology { nodes: 2, between: true, ..Topology::for_test("backcard") };
+    let mut config = all_service_kinds(&topology, &["l2"]).with_fabrics(&topology);
+    config.path_heartbeat_key = false;
+    config.pool.iter_mut().flat_map(|pool| &mut pool.backend).for_each(|backend| backend.path.truncate(1));
+    let cluster = start_with(&topology, config)?;
+    // Routers keep sending to both nodes.
+    [VIPS4, VIPS6].iter().try_for_each(|vips| cluster.lab.steer(vips, &["n1", "n2"]))?;
+    ensure_served(&cluster, || cluster.lab.unlink(&place("n1-a")?).map(drop))?;
+    wait_for_reason(&cluster, "n2", "n1 does not reach")?;
+    // Its health has fallen by now.
+    ensure_served(&cluster, || Ok(()))
+}
+
+fn place(name: &str) -> Result<Place> {
+    name.parse().map_err(anyhow::Error::msg)
+}
+
+/// Breaks the holder's eth0, while heartbeats and agents use eth1.
+fn ensure_vips_leave_dead_interface(name: &str, fault: fn(&Cluster, &Place) -> Result<Instant>) -> Result<()> {
+    let topology = Topology { between: true, ..Topology::for_test(name) };
+    let cluster = Cluster::without_agents(&topology, all_service_kinds(&topology, &["l2"]).with_holders())?;
+    for node in cluster.lab.nodes() {
+        let file = cluster.lab.config_file(&node);
+        let mut text: toml::Table = fs::read_to_string(&file)?.parse()?;
+        for (member, number) in text["member"].as_array_mut().context("no members")?.iter_mut().zip(1..) {
+            let address = Role::Node(number).addresses_on(Between::A)[0].to_string();
+            (member["address"], member["next_hop"]) = (address.clone().into(), address.into());
+            member["interface"] = Between::A.interface().into();
+        }
+        fs::write(&file, toml::to_string(&text)?)?;
+    }
+    cluster.lab.route_vips_on_link()?;
+    cluster.lab.start_agents()?;
+    wait_until_redundant(&cluster)?;
+    let (holder, successor) = holder_and_successor(&cluster)?;
+    ensure_served(&cluster, || fault(&cluster, &place(&holder)?).map(drop))?;
+    wait_for_reason(&cluster, &successor, &format!("{holder} does not reach"))?;
+    ensure_served(&cluster, || cluster.lab.heal().and_then(|()| wait_until_client_uses(&cluster, &holder)))
+}
+
+fn wait_until_client_uses(cluster: &Cluster, node: &str) -> Result<()> {
+    let mac = cluster.lab.topology().find(node).context("no such node")?.mac();
+    wait_until(&format!("only {node} holds the VIP, and the client has its address"), || {
+        Ok(cluster.lab.holders(vip4(1).into())? == [node] && neighbour(cluster, vip4(1).into())?.as_ref() == Some(&mac))
+    })
+}
+
+#[test]
+fn vips_leave_an_interface_without_carrier() -> Result<()> {
+    ensure_vips_leave_dead_interface("nocarrier", |cluster, link| cluster.lab.unlink(link))
+}
+
+#[test]
+fn vips_leave_a_silent_interface() -> Result<()> {
+    ensure_vips_leave_dead_interface("deadcard", |cluster, link| cluster.lab.cut(link))
+}
+
+#[test]
+fn clients_return_to_a_holder_that_was_cut_off_for_a_moment() -> Result<()> {
+    let cluster = start("moment", 3)?;
+    let (holder, successor) = holder_and_successor(&cluster)?;
+    // A new holder repeats its announcements for ten seconds anyway.
+    thread::sleep(Duration::from_secs(10));
+    ensure_served(&cluster, || {
+        cluster.lab.cut(&place(&holder)?)?;
+        thread::sleep(Duration::from_millis(450));
+        cluster.lab.repair(&place(&holder)?)?;
+        wait_until_client_uses(&cluster, &holder)?;
+        wait_until_redundant(&cluster)?;
+        cluster.lab.kill(&successor).map(drop)
+    })
+}
+
+#[test]
+fn successor_with_a_full_log_pipe_takes_over() -> Result<()> {
+    let cluster = start("fullpipe", 3)?;
+    let (holder, successor) = holder_and_successor(&cluster)?;
+    let path = cluster.lab.directory().join("pipe");
+    step::run(Command::new("mkfifo").arg(&path))?;
+    let mut pipe = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open(&path)?;
+    while pipe.write(&[b'\n'; 4096]).is_ok() {}
+    cluster.lab.kill_agent(&successor)?;
+    let agent = cluster.lab.redirector(&successor, &["run"])?;
+    let mut shell = Command::new("sh");
+    shell.args(["-c", r#"exec "$@" 2>"$0""#]).arg(&path).arg(agent.get_program()).args(agent.get_args());
+    cluster.lab.spawn(&successor, "agent", shell)?;
+    wait_until_redundant(&cluster)?;
+    ensure_served(&cluster, || cluster.lab.kill(&holder).map(drop))?;
+    ensure!(cluster.lab.holder(vip4(1).into())? == successor, "another node took over");
+    let health: Json = cluster.lab.ask(&successor, &["get", "health"])?;
+    ensure!(health["dropped_log_lines"] == 0, "a few lines did not fit into the queue: {health}");
+    Ok(())
+}

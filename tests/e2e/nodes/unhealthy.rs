@@ -1,0 +1,116 @@
+//! A node whose disk hangs or is full drains before it fails, and serves again afterwards, without loss.
+
+use std::fs;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use xtask::lab::{Config, Json, Topology};
+use xtask::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, Stream};
+
+use crate::cluster::disk::consensus_status;
+use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, ensure_all_ok, targets, wait_until};
+
+/// Returns a node's entry in `get nodes` of n1.
+fn node_entry(cluster: &Cluster, name: &str) -> Result<Json> {
+    let nodes: Vec<Json> = cluster.lab.ask("n1", &["get", "nodes"])?;
+    nodes.into_iter().find(|node| node["name"] == name).with_context(|| format!("{name} is a node"))
+}
+
+fn has_drained(cluster: &Cluster) -> Result<bool> {
+    let n3 = node_entry(cluster, "n3")?;
+    Ok(n3["state"] == "draining" && n3["health"].as_u64() < Some(80) && n3["primary_slots"] == 0)
+}
+
+fn has_its_share(cluster: &Cluster) -> Result<bool> {
+    let (n2, n3) = (node_entry(cluster, "n2")?, node_entry(cluster, "n3")?);
+    let slots = |node: &Json| node["primary_slots"].parse::<u64>();
+    Ok(n3["state"] == "alive" && slots(&n3)? > 0 && slots(&n3)?.abs_diff(slots(&n2)?) < 10)
+}
+
+#[test]
+fn node_with_failed_disk_drains_and_returns() -> Result<()> {
+    let topology = Topology::for_test("unhealthy");
+    let mut config = all_service_kinds(&topology, &["l2"]);
+    config.more = "[health]\ndwell = \"500ms\"\n[shedding]\ncount_softirq = false\n".into();
+    let cluster = Cluster::without_agents(&topology, config)?;
+    cluster.lab.give_disk("n3")?;
+    cluster.lab.start_agents()?;
+    let (client, stop) = (cluster.lab.client(), AtomicBool::new(false));
+    let (web, echo) = (targets(&cluster.config, HTTP_PORT), targets(&cluster.config, ECHO_PORT));
+    let long = client.run(|| LongConnections::open(&web, 24, Duration::from_millis(150), WAIT_TIMEOUT))??;
+    let datagrams = client.run(|| Stream::new(400, &echo, 8).start())??;
+    let load = Load::new(web, 50, Duration::from_secs(600));
+    let (result, load) = std::thread::scope(|scope| {
+        let load = scope.spawn(|| client.run(|| load.run_until(&stop, |_, _| {})));
+        let result = fail_and_repair_disk(&cluster);
+        stop.store(true, Ordering::Relaxed);
+        (result, load.join())
+    });
+    result?;
+    ensure_all_ok(&load.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?)?;
+    let (long, datagrams) = (long.finish(), datagrams.finish()?);
+    ensure!(long.broken == 0 && long.opened == 24, "{long:#?}");
+    ensure!(datagrams.answered == datagrams.sent && datagrams.wrong == 0, "{datagrams:?}");
+    cluster.ensure_no_drops()
+}
+
+fn fail_and_repair_disk(cluster: &Cluster) -> Result<()> {
+    wait_until("n3 has its share", || has_its_share(cluster))?;
+    cluster.lab.freeze("n3")?;
+    wait_until("n3 has drained because its disk hangs", || has_drained(cluster))?;
+    let health: Json = cluster.lab.ask("n3", &["get", "health"])?;
+    let metrics = health["metrics"].as_array().context("metrics")?;
+    let fsync = metrics.iter().find(|metric| metric["name"] == "fsync-ms").context("a metric for the disk")?;
+    ensure!(fsync["severity"] == "bad" && health["is_draining"] == true, "{health:#}");
+    wait_until("n3 shows the breakers of hanging disk accesses", || {
+        let breakers: Vec<Json> = cluster.lab.ask("n3", &["get", "breakers"])?;
+        let is_open = |name: &str| {
+            let breaker = breakers.iter().find(|breaker| breaker["name"] == name);
+            breaker.is_some_and(|breaker| breaker["last_failure"].as_str().is_some_and(|why| why.contains("come back")))
+        };
+        Ok(is_open("data directory") && is_open("storage probe"))
+    })?;
+    cluster.lab.thaw("n3")?;
+    wait_until("n3 has its share of the slots again", || has_its_share(cluster))?;
+    wait_until("n3 has drained because its disk is full", || {
+        cluster.lab.fill("n3")?;
+        has_drained(cluster)
+    })?;
+    let health = cluster.run_ok("n3", &["get", "health"])?;
+    ensure!(health.contains("storage fails") && health.contains("No space left"), "{health}");
+    // An agent that starts with a full disk must serve, and join the consensus when there is space.
+    cluster.lab.process("n3-agent")?.kill()?;
+    cluster.lab.fill("n3")?;
+    cluster.lab.start_agent("n3")?;
+    wait_until("n3 reports failed writes", || {
+        cluster.lab.fill("n3")?;
+        Ok(consensus_status(cluster, "n3")?["log"]["disk_failures"].as_u64() > Some(0))
+    })?;
+    println!("on a full disk: {}", consensus_status(cluster, "n3")?["role"]);
+    cluster.lab.empty("n3")?;
+    wait_until("n3 is a Raft follower again", || Ok(consensus_status(cluster, "n3")?["role"] == "follower"))?;
+    ensure!(consensus_status(cluster, "n3")?["log"]["rejoins"] == 0, "n3 has lost its identity");
+    wait_until("n3 has its share of the slots again", || has_its_share(cluster))
+}
+
+/// The node has lost its log too.
+#[test]
+fn node_without_a_log_joins_when_its_disk_has_space() -> Result<()> {
+    let topology = Topology { backends: 1, ..Topology::for_test("newlog") };
+    let cluster = Cluster::without_agents(&topology, Config::standard(&topology))?;
+    cluster.lab.give_disk("n3")?;
+    cluster.lab.start_agents()?;
+    cluster.lab.process("n3-agent")?.kill()?;
+    fs::remove_file(cluster.lab.config_file("n3").with_file_name("data").join("raft.redb"))?;
+    cluster.lab.fill("n3")?;
+    cluster.lab.start_agent("n3")?;
+    let nodes = || cluster.run_ok("n3", &["get", "nodes"]);
+    wait_until("n3 names its disk as the reason", || {
+        cluster.lab.fill("n3")?;
+        let nodes = nodes()?;
+        Ok(nodes.contains("No space left") && nodes.contains("joins by itself, as soon as it can write to its disk"))
+    })?;
+    cluster.lab.empty("n3")?;
+    wait_until("n3 has joined", || Ok(nodes()?.ends_with("redundant: any one node may fail\n")))
+}

@@ -1,0 +1,200 @@
+//! Programs attach to all interfaces or to none, and detaching restores the interfaces' settings.
+
+use std::fs;
+use std::net::{SocketAddr, UdpSocket};
+
+use anyhow::{Context as _, Result, ensure};
+use aya::programs::{Xdp, XdpMode};
+use redirector::dataplane::bpf::link::Link;
+use redirector::dataplane::program::load;
+use redirector::health::doctor;
+use redirector::health::doctor::TestMode;
+use redirector_ebpf::reason::Reason;
+use xtask::lab::{BackendPath, Config, Topology};
+use xtask::traffic::{ECHO_PORT, HTTP_PORT, fetch};
+
+use super::pmtu::set_mtu_probing;
+use crate::harness::{Cluster, REPLY_TIMEOUT, all_service_kinds, targets, wait_until};
+
+fn start_cluster(name: &str) -> Result<Cluster> {
+    let topology = Topology { nodes: 1, backends: 1, ..Topology::for_test(name) };
+    Cluster::without_agents(&topology, all_service_kinds(&topology, &["l2", "ipip"]))
+}
+
+/// Writes these interfaces and modes to the node's configuration.
+fn set_interfaces(cluster: &Cluster, interfaces: &[(&str, &str)]) -> Result<()> {
+    cluster.lab.configure(&cluster.config)?;
+    let file = cluster.lab.config_file("n1");
+    let mut text: toml::Table = fs::read_to_string(&file)?.parse()?;
+    let interface = |(name, mode): &(&str, &str)| toml::toml! { name = (*name) mode = (*mode) }.into();
+    text.insert("interface".into(), toml::Value::Array(interfaces.iter().map(interface).collect()));
+    Ok(fs::write(&file, text.to_string())?)
+}
+
+fn ensure_requests_succeed(cluster: &Cluster) -> Result<()> {
+    cluster.lab.client().run(|| -> Result<()> {
+        for target in targets(&cluster.config, HTTP_PORT) {
+            fetch(target, "/", None, REPLY_TIMEOUT)?;
+        }
+        Ok(())
+    })?
+}
+
+/// Returns the output of `ip link show` for a node's interface.
+fn link_info(cluster: &Cluster, interface: &str) -> Result<String> {
+    let link = cluster.lab.host("n1")?.command("ip").args(["link", "show", "dev", interface]).output()?;
+    ensure!(link.status.success(), "{interface}: {}", String::from_utf8_lossy(&link.stderr));
+    Ok(String::from_utf8(link.stdout)?)
+}
+
+#[test]
+fn attaching_is_all_or_nothing() -> Result<()> {
+    let cluster = start_cluster("allornone")?;
+    let node = cluster.lab.host("n1")?;
+    node.ip(&["link add eth1 type veth peer name far1", "link set eth1 up", "link set far1 up"])?;
+    // An XDP program of another application. Dropping `other` detaches it.
+    let mut other = aya::Ebpf::load(redirector::OBJECT)?;
+    let program: &mut Xdp = other.program_mut("redirector_pass").context("it is in the object")?.try_into()?;
+    program.load()?;
+    node.run(|| program.attach("eth1", XdpMode::Driver))??;
+
+    let both = [("eth0", "auto"), ("eth1", "auto")];
+    set_interfaces(&cluster, &both)?;
+    let ensure_rejected = || -> Result<()> {
+        let error = cluster.run_err("n1", &["load"])?;
+        ensure!(error.contains("cannot attach to eth1") && error.contains("another XDP program"), "{error}");
+        Ok(())
+    };
+    ensure_rejected()?;
+    ensure!(cluster.program("n1")?.is_none(), "eth0 still has a program: {}", link_info(&cluster, "eth0")?);
+    ensure!(!cluster.pins("n1")?.exists(), "maps are still pinned");
+
+    set_interfaces(&cluster, &both[..1])?;
+    cluster.run_ok("n1", &["load"])?;
+    let before = cluster.program("n1")?;
+    ensure_requests_succeed(&cluster)?;
+    set_interfaces(&cluster, &both)?;
+    ensure_rejected()?;
+    ensure!(before.is_some() && cluster.program("n1")? == before, "the running data plane was changed");
+    ensure_requests_succeed(&cluster)?;
+
+    drop(other);
+    cluster.run_ok("n1", &["load"])?;
+    ensure!(link_info(&cluster, "eth1")?.contains("xdp "), "{}", link_info(&cluster, "eth1")?);
+    ensure_requests_succeed(&cluster)
+}
+
+#[test]
+fn all_interfaces_run_in_one_mode() -> Result<()> {
+    let cluster = start_cluster("onemode")?;
+    // A macvlan has no native XDP.
+    cluster.lab.host("n1")?.ip(&[
+        "link add far1 type veth peer name far2",
+        "link set far1 up",
+        "link add link far1 name eth1 type macvlan",
+        "link set eth1 up",
+    ])?;
+    set_interfaces(&cluster, &[("eth0", "native"), ("eth1", "generic")])?;
+    let error = cluster.run_err("n1", &["load"])?;
+    ensure!(error.contains("eth0 uses native XDP and eth1 generic") && error.contains("same `mode`"), "{error}");
+    set_interfaces(&cluster, &[("eth0", "native"), ("eth1", "auto")])?;
+    let error = cluster.run_err("n1", &["load"])?;
+    ensure!(error.contains("cannot attach to eth1 in native mode") && error.contains("mode = \"generic\""), "{error}");
+
+    set_interfaces(&cluster, &[("eth0", "auto"), ("eth1", "auto")])?;
+    // The second time, it replaces the attached programs.
+    for _ in 0..2 {
+        cluster.run_ok("n1", &["load"])?;
+        for interface in ["eth0", "eth1"] {
+            ensure!(link_info(&cluster, interface)?.contains("xdpgeneric"), "{}", link_info(&cluster, interface)?);
+        }
+        ensure_requests_succeed(&cluster)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn vlan_tags_are_kept_while_a_program_is_attached() -> Result<()> {
+    let mut cluster = start_cluster("tags")?;
+    let tagged = BackendPath { interface: "eth1".into(), next_hop: "10.99.0.2".parse()?, vlan: 12, remote: None };
+    let pool = cluster.config.pool.iter_mut().find(|pool| pool.backend[0].address.is_ipv4());
+    pool.context("there is a pool for IPv4")?.backend[0].path.push(tagged);
+    let node = cluster.lab.host("n1")?;
+    node.ip(&["link add eth1 type veth peer name far1", "link set eth1 up", "link set far1 up"])?;
+    let strips = |interface: &str| -> Result<Option<bool>> {
+        let facts = node.run(|| doctor::gather(Some(interface), TestMode::Look))??;
+        Ok(facts.interfaces.first().context("the interface is there")?.vlan_stripping)
+    };
+    ensure!(strips("eth1")? == Some(true), "a veth strips VLAN tags by default");
+    set_interfaces(&cluster, &[("eth0", "auto"), ("eth1", "auto")])?;
+    // The second time, it is already off.
+    for _ in 0..2 {
+        cluster.run_ok("n1", &["load"])?;
+        ensure!(strips("eth1")? == Some(false), "the veth strips tags before XDP");
+    }
+    let output = cluster.run_ok("n1", &["unload"])?;
+    ensure!(strips("eth1")? == Some(true), "VLAN stripping is still off: {output}");
+    ensure!(output.contains("eth1: rxvlan is on again") && !output.contains("eth0:"), "{output}");
+    Ok(())
+}
+
+/// In generic mode, some kernels corrupt memory if a program shortens a packet that is larger than a page.
+#[test]
+fn long_packets_get_replies_in_generic_mode() -> Result<()> {
+    const BAD_PAGE: u64 = 1 << 5;
+    let has_bad_pages = || -> Result<bool> {
+        Ok(fs::read_to_string("/proc/sys/kernel/tainted")?.trim().parse::<u64>()? & BAD_PAGE != 0)
+    };
+    let had_bad_pages = has_bad_pages()?;
+    let cluster = start_cluster("long")?;
+    let (node, client) = (cluster.lab.host("n1")?, cluster.lab.client());
+    let to_client = format!("link add eth1 mtu 9000 type veth peer name eth1 mtu 9000 netns {}", client.namespace());
+    node.ip(&[&to_client, "address add 10.99.0.1/24 dev eth1", "link set eth1 up"])?;
+    client.ip(&["address add 10.99.0.2/24 dev eth1", "link set eth1 up"])?;
+    set_interfaces(&cluster, &[("eth0", "generic"), ("eth1", "generic")])?;
+    cluster.run_ok("n1", &["load"])?;
+    for target in targets(&cluster.config, ECHO_PORT).iter().filter(|target| target.is_ipv4()) {
+        client.ip(&[format!("route replace {} via 10.99.0.1", target.ip())])?;
+        client.run(|| wait_for_too_big(*target))??;
+    }
+    let stats = cluster.run_ok("n1", &["get", "stats"])?;
+    ensure!(cluster.count("n1", Reason::IcmpTooBigSent)? > 0, "no ICMP message was sent: {stats}");
+    ensure!(has_bad_pages()? == had_bad_pages, "the kernel reports a bad page: see `dmesg`");
+    Ok(())
+}
+
+fn wait_for_too_big(target: SocketAddr) -> Result<()> {
+    let socket = UdpSocket::bind("0.0.0.0:0")?;
+    set_mtu_probing(&socket, target.ip())?;
+    socket.connect(target)?;
+    wait_until(&format!("an ICMP message reports the MTU to {target}"), || {
+        let error = socket.send(&[b'x'; 8000]).err();
+        Ok(error.is_some_and(|error| error.raw_os_error() == Some(libc::EMSGSIZE)))
+    })
+}
+
+/// vmxnet3 loses its program when the card is reset. This test detaches the BPF link instead.
+#[test]
+fn program_that_a_driver_lost_is_attached_again() -> Result<()> {
+    let topology = Topology { nodes: 1, backends: 1, ..Topology::for_test("forgot") };
+    let cluster = Cluster::up(&topology, Config::standard(&topology))?;
+    ensure_requests_succeed(&cluster)?;
+    Link::open(&load::directory(&cluster.pins("n1")?).join("link-eth0"))?.detach()?;
+    ensure!(cluster.program("n1")?.is_none(), "the program is still there");
+    cluster.lab.host("n1")?.ip(&["link set eth0 mtu 1550"])?;
+    wait_until("requests are served again", || Ok(ensure_requests_succeed(&cluster).is_ok()))?;
+    let events = cluster.run_ok("n1", &["events"])?;
+    ensure!(events.contains("eth0: the driver no longer ran the XDP program, attached it again"), "{events}");
+    Ok(())
+}
+
+/// A bond may take the MAC address of another card.
+#[test]
+fn interface_serves_at_a_new_mac_address() -> Result<()> {
+    let topology = Topology { nodes: 1, backends: 1, ..Topology::for_test("newmac") };
+    let cluster = Cluster::up(&topology, Config::standard(&topology))?;
+    ensure_requests_succeed(&cluster)?;
+    cluster.lab.host("n1")?.ip(&["link set eth0 address 02:00:00:77:99:99"])?;
+    cluster.lab.client().ip(&["neigh flush dev eth0"])?;
+    wait_until("requests are served again", || Ok(ensure_requests_succeed(&cluster).is_ok()))
+}

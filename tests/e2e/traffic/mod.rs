@@ -1,0 +1,9 @@
+//! Packets of every kind, and the interfaces that carry them.
+
+mod driver_drops;
+mod interfaces;
+mod pmtu;
+mod routed;
+mod services;
+mod unknown_senders;
+mod unload;

@@ -1,0 +1,41 @@
+//! All kinds of services with a router between all hosts. Nodes forward packets with a forward header.
+
+use std::net::UdpSocket;
+
+use anyhow::Result;
+use redirector_ebpf::abi::FORWARD_PORT;
+use redirector_ebpf::reason::Reason;
+use xtask::lab::{Fabric, Role, Topology};
+
+use super::services::{check_datagrams, check_icmp_echo, check_requests, ports_without_service_are_rejected};
+use crate::harness::{Cluster, all_service_kinds, wait_until};
+
+#[test]
+fn all_services_reply_across_routers() -> Result<()> {
+    let topology = Topology { fabric: Fabric::Routed, ..Topology::for_test("routed") };
+    let config = all_service_kinds(&topology, &["gue", "ipip"]);
+    let cluster = Cluster::up(&topology, config)?;
+    check_requests(&cluster)?;
+    check_datagrams(&cluster, b"one datagram", 12)?;
+    check_datagrams(&cluster, &[b'x'; 4000], 12)?;
+    check_icmp_echo(&cluster)?;
+    ports_without_service_are_rejected(&cluster)?;
+    invalid_forward_headers_are_dropped(&cluster)
+}
+
+/// Sends node 2's forward header with a wrong authentication tag, then from an address that is not a node's.
+fn invalid_forward_headers_are_dropped(cluster: &Cluster) -> Result<()> {
+    let mut header = Vec::from(*b"RD\x01\x01\x02\0\0\0");
+    header.extend(7_u32.to_be_bytes());
+    header.extend([0; 12]);
+    header.extend(super::unknown_senders::udp_to(xtask::lab::vip4(2), xtask::traffic::ECHO_PORT));
+    for (from, reason) in [("n2", Reason::ForwardBadAuth), ("c1", Reason::ForwardUnknownNode)] {
+        let before = cluster.count("n1", reason)?;
+        cluster.lab.host(from)?.run(|| -> Result<()> {
+            UdpSocket::bind("0.0.0.0:0")?.send_to(&header, (Role::Node(1).v4(), FORWARD_PORT))?;
+            Ok(())
+        })??;
+        wait_until("the header is dropped and counted", || Ok(cluster.count("n1", reason)? == before + 1))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,65 @@
+//! Tunnel packets from unknown senders, or for unknown addresses.
+
+use std::fs;
+use std::net::{Ipv4Addr, TcpStream, UdpSocket};
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result};
+use aya::maps::{Map, MapData, PerCpuArray};
+use redirector::dataplane::program::load;
+use redirector_ebpf::abi::GUE_PORT;
+use redirector_ebpf::reason::Reason;
+use xtask::lab::{Config, Role, Topology, vip4};
+use xtask::traffic::{ECHO_PORT, HTTP_PORT};
+
+use crate::harness::{Cluster, raw_frames, wait_until};
+
+#[test]
+fn unexpected_tunnel_packets_are_dropped_and_counted() -> Result<()> {
+    let topology = Topology { nodes: 1, backends: 1, ..Topology::for_test("stranger") };
+    let cluster = Cluster::without_agents(&topology, Config::standard(&topology))?;
+    let to_vip = udp_to(vip4(1), ECHO_PORT);
+    let to_other = udp_to(vip4(99), ECHO_PORT);
+    for (from, packet, reason) in [
+        ("c1", &to_vip, Reason::TunnelUnknownSource),
+        ("n1", &to_other, Reason::TunnelNotVip),
+        ("n1", &to_vip, Reason::Decapsulated),
+    ] {
+        let before = count(&cluster, reason)?;
+        cluster.lab.host(from)?.run(|| -> Result<()> {
+            // The packets below are sent once, and could be lost while the backend's MAC address is unknown.
+            TcpStream::connect((Role::Backend(1).v4(), HTTP_PORT))?;
+            raw_frames::send(libc::IPPROTO_IPIP, Role::Backend(1).v4().into(), packet)?;
+            let gue = [&[0, 4, 0, 0], packet.as_slice()].concat();
+            UdpSocket::bind("0.0.0.0:0")?.send_to(&gue, (Role::Backend(1).v4(), GUE_PORT))?;
+            Ok(())
+        })??;
+        wait_until(reason.name(), || Ok(count(&cluster, reason)? == before + 2))?;
+    }
+    Ok(())
+}
+
+/// Returns the packet counter of a reason in the backend's decapsulator.
+fn count(cluster: &Cluster, reason: Reason) -> Result<u64> {
+    let namespace = fs::metadata(format!("/run/netns/{}", cluster.lab.host("b1")?.namespace()))?.ino();
+    let pins = PathBuf::from(format!("/sys/fs/bpf/redirector-decap-{namespace}-eth0"));
+    let map = MapData::from_pin(load::directory(&pins).join("REASONS")).context("the decapsulator's counters")?;
+    let reasons: PerCpuArray<_, u64> = Map::PerCpuArray(map).try_into()?;
+    Ok(reasons.get(&(reason as u32), 0)?.iter().sum())
+}
+
+/// Returns an IPv4 packet with a UDP datagram from the client's address.
+pub(crate) fn udp_to(vip: Ipv4Addr, port: u16) -> Vec<u8> {
+    let mut packet = vec![0x45, 0, 0, 32, 0, 0, 0x40, 0, 64, 17, 0, 0];
+    packet.extend(Role::Client.v4().octets());
+    packet.extend(vip.octets());
+    let sum: u32 = packet.chunks(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]]))).sum();
+    let checksum = !((sum & 0xffff) + (sum >> 16)) as u16;
+    packet[10..12].copy_from_slice(&checksum.to_be_bytes());
+    packet.extend(4000_u16.to_be_bytes());
+    packet.extend(port.to_be_bytes());
+    packet.extend([0, 12, 0, 0]);
+    packet.extend(b"hey!");
+    packet
+}

@@ -1,0 +1,5 @@
+//! VIPs move between nodes.
+
+pub(crate) mod bgp;
+pub(crate) mod holders;
+pub(crate) mod takeover;

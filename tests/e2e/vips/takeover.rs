@@ -1,0 +1,65 @@
+//! Announcements of VIPs after a takeover (gratuitous ARP and unsolicited neighbour advertisements): a burst, then
+//! repetitions, only from the new holder.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+use redirector_base::net::arp_nd::packet::{Mac, announcement, claimed_address};
+
+use crate::harness::raw_frames::Tap;
+use crate::harness::{Cluster, wait_until};
+
+/// Number of announcements in the burst.
+const BURST: usize = 5;
+/// Number of later repetitions for which the test waits.
+const REPEATS: usize = 2;
+/// MAC address that no host has. The parser ignores frames from the given address.
+const NO_MAC: Mac = [0; 6];
+
+/// Captures announcements of addresses at the client.
+pub(crate) fn listen(cluster: &Cluster) -> Result<Tap> {
+    let is_for_all = |frame: &[u8]| frame.first().is_some_and(|byte| byte & 1 == 1);
+    cluster
+        .lab
+        .client()
+        .run(|| Tap::open("eth0", move |frame| is_for_all(frame) && claimed_address(frame, NO_MAC).is_some()))?
+}
+
+/// Returns the times of each distinct announcement of a VIP.
+fn announcements(tap: &Tap, of: IpAddr, since: Instant) -> BTreeMap<Vec<u8>, Vec<Instant>> {
+    let mut announcements: BTreeMap<Vec<u8>, Vec<Instant>> = BTreeMap::new();
+    for (at, frame) in
+        tap.frames().into_iter().filter(|(at, frame)| *at > since && claimed_address(frame, NO_MAC) == Some(of))
+    {
+        announcements.entry(frame).or_default().push(at);
+    }
+    announcements
+}
+
+/// Waits until the new holders have announced these VIPs correctly.
+pub(crate) fn wait_for_announcements(cluster: &Cluster, tap: &Tap, vips: &[IpAddr], killed_at: Instant) -> Result<()> {
+    for &vip in vips {
+        let holder = cluster.lab.holder(vip)?;
+        let role = cluster.lab.topology().find(&holder).with_context(|| format!("{holder} is not a host"))?;
+        let expected = announcement(vip, role.mac_bytes());
+        wait_until(&format!("{holder} announces {vip} in a burst and repeats it"), || {
+            let announcements = announcements(tap, vip, killed_at);
+            Ok(expected
+                .iter()
+                .all(|frame| announcements.get(frame).is_some_and(|times| times.len() >= BURST + REPEATS)))
+        })?;
+        let announcements = announcements(tap, vip, killed_at);
+        for frame in &expected {
+            let times = &announcements[frame];
+            let (burst, repeats) = (times[BURST - 1] - times[0], times[BURST + REPEATS - 1] - times[BURST - 1]);
+            println!("{vip}: {BURST} announcements within {burst:?}, {REPEATS} more within {repeats:?}");
+            ensure!(burst < repeats, "{vip} was not announced in a burst: {times:?}");
+        }
+        // There must be no announcements with another MAC address or format.
+        let others: Vec<_> = announcements.keys().filter(|frame| !expected.contains(frame)).collect();
+        ensure!(others.is_empty(), "unexpected announcements of {vip}: {others:02x?}, expected only {expected:02x?}");
+    }
+    Ok(())
+}
