@@ -12,11 +12,10 @@ use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::member::connections::PeerMessaging;
+use super::request::{Handle, Snapshot};
 use super::{Agent, data_dir, handle};
-use crate::api;
-use crate::api::Snapshot;
 use crate::cluster::transport::Incoming;
-use crate::config::{ConfigFiles, XdpMode};
+use crate::config::{Config, ConfigFiles, XdpMode};
 use crate::vip::{self, Vips};
 
 /// Interval of checks that repair what an event may have missed.
@@ -36,10 +35,15 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 const REFRESH_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Runs the agent until it receives SIGINT or SIGTERM. `mode` overrides the XDP mode in the configuration file.
+/// `serve` gets the agent's handle as soon as it takes requests. Its result is dropped when the agent has stopped.
 ///
 /// # Errors
 /// Fails if the agent cannot start. Later errors are only logged.
-pub async fn run(path: &Path, mode: Option<XdpMode>) -> Result<()> {
+pub async fn run<S>(
+    path: &Path,
+    mode: Option<XdpMode>,
+    serve: impl FnOnce(&Config, Handle) -> Result<S>,
+) -> Result<()> {
     let mut signals = ProcessSignals::listen()?;
     data_dir::create_private_files();
     tracing::info!(config = %path.display(), "agent starting");
@@ -55,9 +59,9 @@ pub async fn run(path: &Path, mode: Option<XdpMode>) -> Result<()> {
     let (mut liveness_changes, mut decisions) = (node.cluster.liveness.changes(), node.cluster.decisions());
     let mut vips = Vips::start(&node.config.in_force, &node.host.breakers, node.events.event_log.clone())?;
     update_vips(&mut vips, &mut node).await;
-    let (requests, mut requested) = mpsc::channel(16);
     let (snapshot, mut publish_at) = (Snapshot::default(), Instant::now());
-    let _socket = api::listen(&node.config.in_force, requests, snapshot.clone())?;
+    let (requests, mut requested) = Handle::new(snapshot.clone());
+    let _server = serve(&node.config.in_force, requests)?;
     let (mut repair, mut refresh) = (interval(REPAIR_INTERVAL), interval(REFRESH_INTERVAL));
     let (mut tick, mut checks) = (interval(TICK_INTERVAL), interval(CHECK_INTERVAL));
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);

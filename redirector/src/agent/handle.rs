@@ -1,6 +1,5 @@
 //! Answers requests from the control socket.
 
-use std::sync::mpsc::SyncSender;
 use std::time::Instant;
 
 use redirector_base::event_log::Kind;
@@ -9,7 +8,7 @@ use super::Agent;
 use super::change::outcome::{Applied, ApplyError, Change, PendingChange, summary};
 use super::member::connections::PeerMessaging;
 use super::member::status::ConsensusStatus;
-use crate::api::{Answer, Query, Request, Snapshot, Status, rejected, wrong};
+use super::request::{Answer, Query, Reply, Request, Snapshot, Status, rejected, wrong};
 use crate::cluster::raft::driver::ProposeError;
 use crate::cluster::state::backup::Backup;
 
@@ -143,7 +142,7 @@ pub(crate) async fn answer(node: &mut Agent, query: Query) {
 fn answer_when_done<E: std::error::Error + Send + Sync + 'static>(
     work: impl Future<Output = Result<(), E>> + Send + 'static,
     done: Answer,
-    answer: SyncSender<Answer>,
+    answer: Reply,
 ) {
     tokio::spawn(async move {
         // The client may have disconnected.
@@ -157,7 +156,7 @@ fn answer_when_committed(
     asked: Result<PendingChange, ApplyError>,
     warnings: Vec<String>,
     by: String,
-    answer: SyncSender<Answer>,
+    answer: Reply,
 ) {
     let (node, event_log) = (node.config.in_force.node.name.clone(), node.events.event_log.clone());
     tokio::spawn(async move {

@@ -18,6 +18,7 @@ mod host;
 pub(crate) mod logging;
 pub mod member;
 pub mod reconcile;
+mod request;
 mod start;
 pub(crate) mod witness;
 
@@ -44,6 +45,7 @@ use reconcile::installer::DataPlane;
 use redirector_base::clock::now;
 use redirector_base::netlink;
 use redirector_ebpf::tables::AliveNodes;
+pub use request::{Answer, Handle, Request, Status};
 pub use start::load_alone;
 
 use crate::cluster::peers::ClusterLiveness;

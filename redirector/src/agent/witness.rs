@@ -7,7 +7,6 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -15,7 +14,6 @@ use redirector_base::breaker::Breakers;
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::node_name;
 use redirector_base::signals::{ProcessSignal, ProcessSignals};
-use tokio::sync::mpsc;
 use tokio::time::interval;
 
 use super::data_dir::{self, DISK};
@@ -23,8 +21,7 @@ use super::events::EventRecorder;
 use super::member::commands;
 use super::member::connections::members;
 use super::member::status::ConsensusStatus;
-use crate::api;
-use crate::api::{Answer, Request, Snapshot, Status, rejected};
+use super::request::{self, Answer, Reply, Request, Snapshot, Status, rejected};
 use crate::cluster::raft::driver;
 use crate::cluster::raft::driver::{ConsensusSettings, Handle};
 use crate::cluster::state::backup::Backup;
@@ -48,11 +45,11 @@ struct Witness {
     version: u64,
 }
 
-/// Runs the witness of a configuration file until it receives SIGINT or SIGTERM.
+/// Runs the witness of a configuration file until it receives SIGINT or SIGTERM. `serve` is as in [`super::run`].
 ///
 /// # Errors
 /// Fails if the witness cannot start. Later errors are only logged.
-pub(crate) async fn run(path: &Path) -> Result<()> {
+pub(crate) async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Handle) -> Result<S>) -> Result<()> {
     let mut signals = ProcessSignals::listen()?;
     data_dir::create_private_files();
     let config = config::load(path)?;
@@ -68,8 +65,8 @@ pub(crate) async fn run(path: &Path) -> Result<()> {
     };
     let data = &config.node.data_dir;
     data_dir::prepare(data).with_context(|| format!("cannot prepare the data directory {}", data.display()))?;
-    let (requests, mut queries) = mpsc::channel(16);
-    let _socket = api::listen(&config, requests, Snapshot::default())?;
+    let (handle, mut queries) = request::Handle::new(Snapshot::default());
+    let _server = serve(&config, handle)?;
     let breakers = Breakers::default();
     let mut recorder = EventRecorder::new(EventLog::start(&config.node.data_dir, breakers.breaker("event log", DISK)));
     let mut witness = Witness::start(config, identity, breakers)?;
@@ -155,7 +152,7 @@ impl Witness {
         ConsensusStatus::of(overview, &self.state(), &self.transport.counters(), |_| true, true, |_| true)
     }
 
-    fn handle_request(&self, request: Request, answer: SyncSender<Answer>) {
+    fn handle_request(&self, request: Request, answer: Reply) {
         let name = self.config.node.name.clone();
         let now = match request {
             Request::Get { status: Status::Version } => Answer::Done {

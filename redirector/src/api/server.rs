@@ -1,20 +1,19 @@
 //! The server's side of the control socket. It has threads of its own, so that clients get an answer while the agent is
 //! busy: a status request then returns the last known status.
 
-use std::collections::HashMap;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
-use std::sync::mpsc::{self, SyncSender};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 
 use super::user::user_of;
-use super::{Answer, Request, Status, path};
+use super::{Answer, Request, path};
+use crate::agent::Handle;
 use crate::config::Config;
 
 /// Longest accepted request, in bytes.
@@ -25,36 +24,6 @@ const CLIENTS_MAX: usize = 64;
 
 /// How long the agent waits for each part of a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long a status request waits for the agent, before it gets the last known status.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// A request of a client.
-pub(crate) struct Query {
-    pub(crate) request: Request,
-    /// Name of the user.
-    pub(crate) user: String,
-    pub(crate) answer: SyncSender<Answer>,
-}
-
-/// The last known answers to status requests.
-#[derive(Clone, Default)]
-pub(crate) struct Snapshot(Arc<Mutex<HashMap<Status, (Instant, Answer)>>>);
-
-impl Snapshot {
-    /// Stores the answer to a status request.
-    pub(crate) fn store(&self, status: Status, answer: Answer) {
-        let mut answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        answers.insert(status, (Instant::now(), answer));
-    }
-
-    /// Returns the last answer as a line of JSON, followed by a line with its age in milliseconds.
-    fn line(&self, status: Status) -> Option<Vec<u8>> {
-        let answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let (at, answer) = answers.get(&status)?;
-        Some([line(answer), format!("{}\n", at.elapsed().as_millis()).into_bytes()].concat())
-    }
-}
 
 /// Removes the socket file when the agent stops.
 pub(crate) struct Socket(PathBuf);
@@ -69,8 +38,7 @@ impl Drop for Socket {
 /// Passes requests from the control socket to the agent.
 #[derive(Clone)]
 struct Server {
-    requests: tokio::sync::mpsc::Sender<Query>,
-    snapshot: Snapshot,
+    agent: Handle,
     /// One for each client.
     clients: Arc<()>,
 }
@@ -79,11 +47,7 @@ struct Server {
 ///
 /// # Errors
 /// Fails if another agent of this node runs, or if the socket cannot be created.
-pub(crate) fn listen(
-    config: &Config,
-    requests: tokio::sync::mpsc::Sender<Query>,
-    snapshot: Snapshot,
-) -> Result<Socket> {
+pub(crate) fn listen(config: &Config, agent: Handle) -> Result<Socket> {
     let path = path(&config.node);
     if UnixStream::connect(&path).is_ok() {
         bail!("another agent of node {} runs and listens at {}: stop it first", config.node.name, path.display());
@@ -99,7 +63,7 @@ pub(crate) fn listen(
     let listener = UnixListener::bind(&path).with_context(|| format!("cannot listen at {}", path.display()))?;
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))
         .context("cannot set the socket's permissions")?;
-    let server = Server { requests, snapshot, clients: Arc::new(()) };
+    let server = Server { agent, clients: Arc::new(()) };
     thread::Builder::new()
         .name("control".to_owned())
         .spawn(move || server.accept(&listener))
@@ -136,19 +100,14 @@ impl Server {
     }
 
     fn answer(&self, request: Request, user: String) -> Vec<u8> {
-        let (sender, answer) = mpsc::sync_channel(1);
-        let status = if let Request::Get { status } = request { Some(status) } else { None };
-        let query = Query { request, user, answer: sender };
-        let Some(status) = status else {
-            let sent = self.requests.blocking_send(query).is_ok();
-            let answer = answer.recv().ok().filter(|_| sent);
-            return line(&answer.unwrap_or_else(|| rejected("the agent is stopping".to_owned())));
+        let runtime = match tokio::runtime::Builder::new_current_thread().enable_time().build() {
+            Ok(runtime) => runtime,
+            Err(error) => return line(&rejected(format!("cannot start a runtime: {error}"))),
         };
-        // The queue is full only if the agent is busy. Then the channel for the answer closes at once.
-        let _ = self.requests.try_send(query);
-        match answer.recv_timeout(STATUS_TIMEOUT) {
-            Ok(answer) => line(&answer),
-            Err(_) => self.snapshot.line(status).unwrap_or_else(|| line(&rejected("the agent is busy".to_owned()))),
+        let Request::Get { status } = request else { return line(&runtime.block_on(self.agent.ask(request, user))) };
+        match runtime.block_on(self.agent.status(status)) {
+            (answer, Some(age)) => [line(&answer), format!("{}\n", age.as_millis()).into_bytes()].concat(),
+            (answer, None) => line(&answer),
         }
     }
 }
@@ -166,29 +125,6 @@ fn line(answer: &Answer) -> Vec<u8> {
     line
 }
 
-pub(crate) fn rejected(reason: String) -> Answer {
+fn rejected(reason: String) -> Answer {
     Answer::Rejected { reason, present: None, is_unsure: false }
-}
-
-pub(crate) fn wrong(error: impl std::error::Error + Send + Sync + 'static) -> Answer {
-    rejected(format!("{:#}", anyhow::Error::new(error)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn status_of_a_busy_agent_is_the_last_known_one() {
-        let (requests, mut waiting) = tokio::sync::mpsc::channel(1);
-        let server = Server { requests, snapshot: Snapshot::default(), clients: Arc::new(()) };
-        let ask = || String::from_utf8(server.answer(Request::Get { status: Status::Version }, String::new())).unwrap();
-        assert!(ask().contains("the agent is busy"));
-        server.snapshot.store(Status::Version, rejected("the last status".to_owned()));
-        let last = ask();
-        let mut lines = last.lines();
-        assert!(lines.next().unwrap().contains("the last status"));
-        assert!(lines.next().unwrap().parse::<u64>().unwrap() < 60_000);
-        waiting.try_recv().unwrap();
-    }
 }

@@ -11,6 +11,7 @@ use super::run::runtime;
 use super::set;
 use super::target::Node;
 use crate::agent::{self, MemberStatus, logging};
+use crate::api;
 use crate::api::Request;
 
 /// How often `join` and `drain` ask for the current state.
@@ -33,7 +34,7 @@ pub(super) fn bootstrap(node: &Node) -> Result<()> {
 
 pub(super) fn witness(node: &Node) -> Result<()> {
     let _log = logging::start();
-    runtime()?.block_on(agent::witness::run(node.path()))
+    runtime()?.block_on(agent::witness::run(node.path(), api::listen))
 }
 
 #[derive(Debug, clap::Args)]

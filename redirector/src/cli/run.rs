@@ -4,12 +4,12 @@ use anyhow::{Context as _, Result, bail};
 use redirector_base::netlink;
 
 use super::target::{Node, Target, interface_pins, require_root};
-use crate::agent;
 use crate::agent::logging;
 use crate::config::XdpMode;
 use crate::dataplane::bpf::pin_lock;
 use crate::dataplane::program::offloads::Restored;
 use crate::dataplane::program::{attach, load};
+use crate::{agent, api};
 
 /// Creates a single-threaded runtime, because the commands mostly wait.
 pub(super) fn runtime() -> Result<tokio::runtime::Runtime> {
@@ -29,7 +29,7 @@ impl Run {
     pub(super) fn run(self) -> Result<()> {
         require_root()?;
         let _log = logging::start();
-        runtime()?.block_on(agent::run(self.node.path(), self.mode))
+        runtime()?.block_on(agent::run(self.node.path(), self.mode, api::listen))
     }
 }
 

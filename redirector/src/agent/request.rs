@@ -1,0 +1,319 @@
+//! What clients ask an agent or a witness, what it answers, and the [`Handle`] by which they reach it.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use redirector_base::breaker;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{mpsc, oneshot};
+
+use super::member::raft_client::Durability;
+use super::member::status::ConsensusStatus;
+use super::{BackendStatus, HealthStatus, LaggingNode, LivenessStatus, PathStatus};
+use crate::cluster::state::backup::Backup;
+use crate::config::ObjectEdit;
+use crate::health::bfd;
+
+/// Most requests that wait for the agent.
+const QUEUE_MAX: usize = 16;
+
+/// How long a status request waits for the agent, before it gets the last known status.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A request to the agent.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(tag = "ask", rename_all = "lowercase")]
+pub enum Request {
+    /// Returns a part of the agent's state.
+    Get {
+        /// Which part.
+        status: Status,
+    },
+    /// Reads the measured capacity of this host again.
+    Learn,
+    /// Returns what a configuration would change.
+    Diff {
+        /// File name, for error messages.
+        name: String,
+        /// The configuration.
+        text: String,
+    },
+    /// Applies a configuration.
+    Apply {
+        /// File name, for error messages.
+        name: String,
+        /// The configuration.
+        text: String,
+        /// Version in force that the client expects.
+        expect: Option<u64>,
+        /// Return to the version before unless an operator confirms this one within this time.
+        #[serde(default)]
+        confirm: Option<Duration>,
+    },
+    /// Changes objects of the configuration in force.
+    Edit {
+        /// The changes, which become one version.
+        edits: Vec<ObjectEdit>,
+    },
+    /// Creates a cluster.
+    Bootstrap,
+    /// Creates a cluster from a backup.
+    Restore {
+        /// The backup.
+        backup: Backup,
+    },
+    /// Returns a backup of the committed state.
+    Backup,
+    /// Removes lost voters without a majority.
+    Recover {
+        /// The nodes to remove.
+        lost: BTreeSet<u8>,
+        /// Change nothing, and return whether it is possible.
+        #[serde(default)]
+        only_check: bool,
+    },
+    /// Moves all slots and VIPs off a node.
+    Drain {
+        /// The node.
+        node: u8,
+        /// Reject if this node sees no other node that serves.
+        #[serde(default)]
+        unless_last: bool,
+    },
+    /// Returns whether a node is draining or drained.
+    Draining {
+        /// The node.
+        node: u8,
+    },
+    /// Ends the drain of a node.
+    Undrain {
+        /// The node.
+        node: u8,
+    },
+    /// Starts to rotate the heartbeat key.
+    #[serde(rename = "rotate-heartbeat-key")]
+    RotateHeartbeatKey,
+}
+
+/// A part of the agent's state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Status {
+    /// The node's name and the version in force.
+    Version,
+    /// The version in force, and its text.
+    Configuration,
+    /// Peers, and the cluster.
+    Nodes,
+    /// Counters of flow replication.
+    Replication,
+    /// Circuit breakers.
+    Breakers,
+    /// Paths.
+    Paths,
+    /// Backends.
+    Backends,
+    /// BFD sessions.
+    Bfd,
+    /// The health score and the load.
+    Health,
+}
+
+impl Status {
+    pub(crate) const ALL: [Self; 9] = [
+        Self::Version,
+        Self::Configuration,
+        Self::Nodes,
+        Self::Replication,
+        Self::Breakers,
+        Self::Paths,
+        Self::Backends,
+        Self::Bfd,
+        Self::Health,
+    ];
+}
+
+/// An answer of the agent.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(tag = "answer", rename_all = "lowercase")]
+pub enum Answer {
+    /// The request was done.
+    Done {
+        /// Name of the node.
+        node: String,
+        /// Version in force.
+        version: u64,
+        /// Changes, applied or only compared.
+        changes: Vec<String>,
+        /// What an operator should know before applying the changes.
+        #[serde(default)]
+        warnings: Vec<String>,
+        /// Number of voters that have the change on disk. `None` if nothing had to be committed.
+        #[serde(default)]
+        durable: Option<Durability>,
+        /// Live nodes on which the change is not in force.
+        #[serde(default)]
+        lagging: Vec<LaggingNode>,
+    },
+    /// Answer to [`Status::Configuration`].
+    Configuration {
+        /// The version in force.
+        version: u64,
+        /// Its tables that all nodes share.
+        text: String,
+    },
+    /// Answer to [`Status::Nodes`].
+    Nodes {
+        /// What the node knows about its peers. `None` on a witness.
+        liveness: Option<LivenessStatus>,
+        /// Status of consensus. `None` if it could not start.
+        consensus: Option<Box<ConsensusStatus>>,
+    },
+    /// Answer to [`Status::Paths`].
+    Paths {
+        /// All paths.
+        paths: Vec<PathStatus>,
+    },
+    /// Answer to [`Status::Backends`].
+    Backends {
+        /// All backends.
+        backends: Vec<BackendStatus>,
+    },
+    /// Answer to [`Status::Bfd`].
+    Bfd {
+        /// All sessions.
+        sessions: Vec<bfd::BfdStatus>,
+    },
+    /// Answer to [`Request::Draining`].
+    Draining {
+        /// Whether the committed state drains the node.
+        drains: bool,
+    },
+    /// Answer to [`Status::Replication`].
+    Replication {
+        /// The counters as a separate JSON value, since serde cannot read maps with integer keys inside a tagged enum.
+        counters: serde_json::Value,
+    },
+    /// Answer to [`Status::Breakers`].
+    Breakers {
+        /// All circuit breakers, by name.
+        breakers: Vec<breaker::BreakerStatus>,
+    },
+    /// Answer to [`Status::Health`].
+    Health {
+        /// Score, metrics and load.
+        health: HealthStatus,
+    },
+    /// Answer to [`Request::Backup`].
+    Backup {
+        /// The backup.
+        backup: Backup,
+    },
+    /// The request was not done.
+    Rejected {
+        /// Why not.
+        reason: String,
+        /// Version in force, if the client expected another one.
+        #[serde(default)]
+        present: Option<u64>,
+        /// Whether the change may still be applied.
+        #[serde(default)]
+        is_unsure: bool,
+    },
+}
+
+pub(super) fn rejected(reason: String) -> Answer {
+    Answer::Rejected { reason, present: None, is_unsure: false }
+}
+
+pub(super) fn wrong(error: impl std::error::Error + Send + Sync + 'static) -> Answer {
+    rejected(format!("{:#}", anyhow::Error::new(error)))
+}
+
+/// Takes the answer to a request.
+pub(super) type Reply = oneshot::Sender<Answer>;
+
+/// A request of a client.
+pub(crate) struct Query {
+    pub(super) request: Request,
+    /// Name of the user.
+    pub(super) user: String,
+    pub(super) answer: Reply,
+}
+
+/// An answer, and when it was true.
+type Stored = (Instant, Arc<Answer>);
+
+/// The last known answers to status requests.
+#[derive(Clone, Default)]
+pub(super) struct Snapshot(Arc<Mutex<HashMap<Status, Stored>>>);
+
+impl Snapshot {
+    /// Stores the answer to a status request.
+    pub(super) fn store(&self, status: Status, answer: Answer) {
+        let mut answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        answers.insert(status, (Instant::now(), Arc::new(answer)));
+    }
+
+    /// Returns the last answer, and its age.
+    fn last(&self, status: Status) -> Option<(Arc<Answer>, Duration)> {
+        let answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        answers.get(&status).map(|(at, answer)| (answer.clone(), at.elapsed()))
+    }
+}
+
+/// Passes requests to a running agent or witness, from any thread.
+#[derive(Clone)]
+pub struct Handle {
+    queries: mpsc::Sender<Query>,
+    snapshot: Snapshot,
+}
+
+impl Handle {
+    /// Returns a handle, and the queue of its requests.
+    pub(super) fn new(snapshot: Snapshot) -> (Self, mpsc::Receiver<Query>) {
+        let (queries, queue) = mpsc::channel(QUEUE_MAX);
+        (Self { queries, snapshot }, queue)
+    }
+
+    /// Sends a request in the name of a user, and waits for the answer.
+    pub async fn ask(&self, request: Request, user: String) -> Answer {
+        let (answer, answered) = oneshot::channel();
+        // If this fails, the channel for the answer closes.
+        let _ = self.queries.send(Query { request, user, answer }).await;
+        answered.await.unwrap_or_else(|_| rejected("the agent is stopping".to_owned()))
+    }
+
+    /// Returns a part of the agent's state. If the agent is busy, returns the last known one and its age.
+    pub async fn status(&self, status: Status) -> (Arc<Answer>, Option<Duration>) {
+        let (answer, answered) = oneshot::channel();
+        // The queue is full only if the agent is busy. Then the channel for the answer closes at once.
+        let _ = self.queries.try_send(Query { request: Request::Get { status }, user: String::new(), answer });
+        if let Ok(Ok(answer)) = tokio::time::timeout(STATUS_TIMEOUT, answered).await {
+            return (Arc::new(answer), None);
+        }
+        match self.snapshot.last(status) {
+            Some((answer, age)) => (answer, Some(age)),
+            None => (Arc::new(rejected("the agent is busy".to_owned())), None),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn status_of_a_busy_agent_is_the_last_known_one() {
+        let snapshot = Snapshot::default();
+        let (handle, mut waiting) = Handle::new(snapshot.clone());
+        let (answer, age) = handle.status(Status::Version).await;
+        assert!(format!("{answer:?}").contains("the agent is busy") && age.is_none());
+        snapshot.store(Status::Version, Answer::Draining { drains: true });
+        let (answer, age) = handle.status(Status::Version).await;
+        assert!(matches!(*answer, Answer::Draining { drains: true }));
+        assert!(age.unwrap() >= STATUS_TIMEOUT);
+        waiting.try_recv().unwrap();
+    }
+}
