@@ -10,7 +10,7 @@
 //!   moves, while all nodes are healthy.
 
 mod cost;
-pub mod target;
+mod ranking;
 
-pub(crate) use target::rank;
-pub use target::{Ranks, UnknownAlgorithm, promote, target};
+pub(crate) use ranking::rank;
+pub use ranking::{Ranks, UnknownAlgorithm, promote, target};
