@@ -9,9 +9,11 @@ pub mod clock;
 pub mod event_log;
 pub mod file;
 pub mod net;
+#[cfg(feature = "tokio")]
 pub mod netlink;
 pub mod node_name;
 pub mod proc;
 pub mod real_time;
+#[cfg(feature = "tokio")]
 pub mod signals;
 pub mod waker;
