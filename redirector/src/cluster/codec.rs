@@ -3,6 +3,9 @@
 //! Numbers are little-endian. Header and checksum have the same layout in every version. So damage can be distinguished
 //! from an unknown version. Large configurations are compressed: they have many megabytes, and must be on the voters' disks
 //! before they are committed.
+//!
+//! A payload that will get new fields is JSON. Bulk data whose layout is frozen is `postcard`, which has no field names.
+//! [`Kind::has_named_fields`] says which is which.
 
 use std::borrow::Cow;
 
@@ -46,10 +49,25 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Returns whether the payload may hold a whole configuration, which is worth compressing. Messages between Raft nodes
-    /// hold such payloads.
-    const fn has_configuration(self) -> bool {
-        matches!(self, Self::Snapshot | Self::Command | Self::Ask | Self::ConfigRequest)
+    /// Returns whether the payload is JSON. Long JSON is compressed.
+    pub const fn has_named_fields(self) -> bool {
+        match self {
+            Self::Snapshot
+            | Self::Command
+            | Self::Report
+            | Self::Ask
+            | Self::Answer
+            | Self::Tally
+            | Self::ConfigRequest
+            | Self::ConfigAnswer => true,
+            Self::Identity
+            | Self::Position
+            | Self::Entry
+            | Self::Mark
+            | Self::Message
+            | Self::Flows
+            | Self::FlowsAnswer => false,
+        }
     }
 }
 
@@ -84,8 +102,12 @@ const CHECKSUM: usize = 4;
 pub fn seal(kind: Kind, key: u64, payload: &impl Serialize) -> Vec<u8> {
     let mut frame = vec![kind as u8, VERSION, 0, 0, 0, 0, 0, 0];
     frame.extend(key.to_le_bytes());
-    let mut frame = postcard::to_extend(payload, frame).expect("all payload types have known lengths");
-    if kind.has_configuration() && frame.len() > HEADER + PLAIN_BYTES {
+    if kind.has_named_fields() {
+        serde_json::to_writer(&mut frame, payload).expect("all keys of maps are strings or numbers");
+    } else {
+        frame = postcard::to_extend(payload, frame).expect("all payload types have known lengths");
+    }
+    if kind.has_named_fields() && frame.len() > HEADER + PLAIN_BYTES {
         frame[FLAGS] = COMPRESSED;
         let compressed = lz4_flex::compress_prepend_size(&frame[HEADER..]);
         frame.truncate(HEADER);
@@ -111,9 +133,35 @@ pub fn open<T: DeserializeOwned>(kind: Kind, key: u64, frame: &[u8]) -> Result<T
         0 => Cow::Borrowed(payload),
         _ => Cow::Owned(decompress(payload).ok_or(FrameError::Foreign)?),
     };
-    match postcard::take_from_bytes(&payload) {
-        Ok((payload, [])) => Ok(payload),
-        _ => Err(FrameError::Foreign),
+    let decoded = if kind.has_named_fields() { serde_json::from_slice(&payload).ok() } else { unpack(&payload) };
+    decoded.ok_or(FrameError::Foreign)
+}
+
+/// Decodes `postcard` that fills all of `bytes`.
+fn unpack<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    match postcard::take_from_bytes(bytes) {
+        Ok((value, [])) => Some(value),
+        _ => None,
+    }
+}
+
+/// Bulk data inside JSON, for `#[serde(with)]`: one string, which is Base64 of `postcard`. The layout of its type is
+/// frozen. With field names, the slot table would be five times as long.
+pub(crate) mod packed {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::STANDARD;
+    use serde::de::{DeserializeOwned, Error as _};
+    use serde::ser::Error as _;
+    use serde::{Deserialize as _, Deserializer, Serialize, Serializer};
+
+    pub(crate) fn serialize<S: Serializer>(value: &impl Serialize, serializer: S) -> Result<S::Ok, S::Error> {
+        let bytes = postcard::to_stdvec(value).map_err(S::Error::custom)?;
+        serializer.serialize_str(&STANDARD.encode(bytes))
+    }
+
+    pub(crate) fn deserialize<'de, T: DeserializeOwned, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
+        let bytes = STANDARD.decode(String::deserialize(deserializer)?).map_err(D::Error::custom)?;
+        super::unpack(&bytes).ok_or_else(|| D::Error::custom("invalid packed data"))
     }
 }
 

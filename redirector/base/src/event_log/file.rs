@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use super::LoggedEvent;
 
-pub(super) const VERSION: &str = "3";
+pub(super) const VERSION: &str = "1";
 
 /// A file of at least this size is full.
 const MAX_FILE_BYTES: u64 = 1 << 20;

@@ -48,6 +48,7 @@ pub(super) enum ConfigRequest {
 
 /// The answer of a node.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(crate) struct ConfigAnswer {
     /// The version in force.
     pub(crate) version: u64,

@@ -28,13 +28,10 @@ pub(crate) struct SavedConfig {
     pub(crate) text: String,
     /// Whether a cluster has committed it. If so, the version is the cluster's, and only the shared sections of the
     /// text count.
-    #[serde(default)]
     pub(crate) is_committed: bool,
     /// Who asked for this version, as `USER on NODE`.
-    #[serde(default)]
     pub(crate) changed_by: String,
     /// The heartbeat keys in use. A node needs them before it has read the cluster's state.
-    #[serde(default)]
     pub(crate) heartbeat_keys: HeartbeatKeys,
     /// The earlier version whose text this is, if the node has returned to it by itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -58,7 +55,7 @@ struct Stored {
     record: SavedConfig,
 }
 
-const FORMAT: u32 = 6;
+const FORMAT: u32 = 1;
 
 /// File modes: readable by all, or by the owner only.
 const PUBLIC: u32 = 0o644;
@@ -155,10 +152,6 @@ pub(crate) fn read(data: &Path, event_log: &EventLog) -> io::Result<Option<Saved
             path.display()
         );
         return Err(io::Error::new(io::ErrorKind::Unsupported, message));
-    }
-    if format < FORMAT {
-        tracing::warn!(file = %path.display(), format, "an older version saved this configuration: it is not used");
-        return Ok(None);
     }
     match valid(data, &bytes) {
         Some(record) => Ok(Some(record)),

@@ -126,7 +126,7 @@ pub fn timeouts(config: &Config) -> PlannerTimeouts {
 
 /// Returns the command that applies a configuration. `by` says who asked for it.
 pub fn apply(config: &Config, by: String, text: &str, expect: Option<u64>) -> Command {
-    Command::ApplyBy { by, text: text.to_owned(), expect, pools: definitions(config) }
+    Command::Apply { by, text: text.to_owned(), expect, pools: definitions(config) }
 }
 
 /// Returns the first state of a cluster with this node only: its configuration, the version, and the sizes of its

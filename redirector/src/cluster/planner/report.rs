@@ -10,7 +10,10 @@ use crate::cluster::state::EntrySet;
 use crate::health::host::FULL_SHARE;
 
 /// A node's report to the leader, sent periodically and after each change.
+///
+/// The leader may run another version. It ignores unknown fields, and takes defaults for missing ones.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct NodeReport {
     /// Incarnation of the node.
     pub incarnation: u64,

@@ -11,8 +11,7 @@ use crate::dataplane::slots::Ranks;
 /// Applies a command as a whole, or changes nothing.
 pub(super) fn apply(state: &mut ClusterState, index: u64, command: &Command) -> Result<(), CommandError> {
     match command {
-        Command::Apply { text, expect, pools } => specify(state, index, "", text, *expect, pools),
-        Command::ApplyBy { by, text, expect, pools } => specify(state, index, by, text, *expect, pools),
+        Command::Apply { by, text, expect, pools } => specify(state, index, by, text, *expect, pools),
         Command::PlanVips(vips) => plan_vips(state, vips),
         Command::NodeDown { id, incarnation } => down(state, index, *id, *incarnation),
         Command::NodeReturning { id, incarnation } => returning(state, index, *id, *incarnation),
@@ -25,7 +24,6 @@ pub(super) fn apply(state: &mut ClusterState, index: u64, command: &Command) -> 
             slots::forget(state, |slot| slot.version <= *unchanged_since, index);
             Ok(())
         }
-        Command::PoolStep { pool, since, advance } => pool_step(state, index, pool, *since, advance),
         Command::PoolSteps(steps) => {
             for PoolStep { pool, since, advance } in steps {
                 // The planner plans the next step from the new state.
@@ -287,7 +285,7 @@ fn move_slots(state: &mut ClusterState, index: u64, first: u32, ranks: &[Ranks])
     Ok(())
 }
 
-fn pool_step(
+pub(super) fn pool_step(
     state: &mut ClusterState,
     index: u64,
     name: &str,

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::{ClusterState, MemberState};
 
 /// Format of the file.
-const FORMAT: u32 = 2;
+const FORMAT: u32 = 1;
 
 /// A member of the cluster at the time of the backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -135,7 +135,7 @@ mod tests {
             // The second to last byte ends the JSON.
             assert!(Backup::open(&bytes[..at.min(bytes.len() - 2)]).is_err(), "cut at {at}");
         }
-        let newer = String::from_utf8(bytes).unwrap().replace("\"format\": 2", "\"format\": 3");
+        let newer = String::from_utf8(bytes).unwrap().replace("\"format\": 1", "\"format\": 2");
         let rejected = Backup::open(newer.as_bytes()).unwrap_err();
         assert!(rejected.to_string().contains("upgrade this node"), "{rejected}");
     }

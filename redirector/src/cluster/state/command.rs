@@ -10,12 +10,14 @@ use crate::cluster::codec;
 use crate::cluster::codec::{FrameError, Kind};
 use crate::dataplane::slots::Ranks;
 
-/// A proposed change. Log and wire format number the variants, so new ones go last.
+/// A proposed change. The log stores the names of variants and fields, so they must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the fields are those that the text names")]
+#[serde(deny_unknown_fields)]
 pub enum Command {
     /// Sets a new configuration in TOML, with its pools. Fails if `expect` is another version than the present one.
-    Apply { text: String, expect: Option<u64>, pools: BTreeMap<String, PoolWeights> },
+    /// `by` says who asked for it, as `USER on NODE`.
+    Apply { by: String, text: String, expect: Option<u64>, pools: BTreeMap<String, PoolWeights> },
     /// Sets the nodes that may hold each VIP, in order of rank.
     PlanVips(BTreeMap<String, Vec<u8>>),
     /// Marks a node down. In its slots the nodes behind it move up.
@@ -31,12 +33,13 @@ pub enum Command {
     /// Sets the nodes' relative shares of the slots.
     SetWeights(BTreeMap<u8, u32>),
     /// Sets new ranks for consecutive slots, from `first` on.
-    Move { first: u32, ranks: Vec<Ranks> },
+    Move {
+        first: u32,
+        #[serde(with = "codec::packed")]
+        ranks: Vec<Ranks>,
+    },
     /// Clears the previous owners of slots that have not changed since this log index.
     Forget { unchanged_since: u64 },
-    /// Takes a pool's migration one step further, if its last step was at log index `since`. Only in old logs, since
-    /// [`Command::PoolSteps`] replaces it.
-    PoolStep { pool: String, since: u64, advance: MigrationStep },
     /// Adds a disk as a learner. Its node becomes a member if it is none.
     Join { id: u8, disk: u128, address: String, weight: u32, incarnation: u64 },
     /// Makes a learner a voter.
@@ -60,8 +63,6 @@ pub enum Command {
     Elapse { pool: String, version: u64, parts: BTreeMap<String, u8> },
     /// Sets the pools in panic mode, each with its share of healthy backends in per cent.
     Panic(BTreeMap<String, u8>),
-    /// Like [`Command::Apply`], and says who asked for it, as `USER on NODE`.
-    ApplyBy { by: String, text: String, expect: Option<u64>, pools: BTreeMap<String, PoolWeights> },
     /// Starts to rotate the heartbeat key. `salt` is that of the new key.
     RotateHeartbeatKey { salt: u128 },
     /// Takes the next step of the heartbeat key's rotation, if the last one was at log index `since`.
@@ -87,6 +88,7 @@ pub enum Command {
 /// A step of one pool in [`Command::PoolSteps`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the names say it")]
+#[serde(deny_unknown_fields)]
 pub struct PoolStep {
     pub pool: String,
     /// Log index of the step before this one.
@@ -151,8 +153,8 @@ impl Command {
 
     /// Returns whether an operator can ask for it. All others are the leader's own.
     pub fn is_of_operator(&self) -> bool {
-        use Command::{Apply, ApplyBy, Drain, RotateHeartbeatKey, Undrain};
-        matches!(self, Apply { .. } | ApplyBy { .. } | Drain(_) | Undrain(_) | RotateHeartbeatKey { .. })
+        use Command::{Apply, Drain, RotateHeartbeatKey, Undrain};
+        matches!(self, Apply { .. } | Drain(_) | Undrain(_) | RotateHeartbeatKey { .. })
     }
 
     /// Returns whether it changes voters or learners.

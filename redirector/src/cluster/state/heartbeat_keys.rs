@@ -8,6 +8,7 @@ use super::command::CommandError;
 /// Salts of the heartbeat keys. Each node derives the keys from the cluster's key and a salt, so the Raft log contains no
 /// key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct HeartbeatKeys {
     /// The key that nodes send with.
     pub current: u128,

@@ -3,6 +3,8 @@
 //! The state is a pure function of the log: the same commands at the same indexes give the same bytes on every node. So
 //! the proposer does everything that needs a clock, a parser or an algorithm that may change, and puts the result into
 //! the command.
+//!
+//! Commands and state reject unknown fields: a node that ignored one would get another state than the others.
 
 mod apply;
 pub(crate) mod backup;
@@ -24,10 +26,12 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher24;
 pub use slots::Slot;
 
+use crate::cluster::codec;
 use crate::dataplane::slots::Ranks;
 
 /// The committed state as of one log index.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ClusterState {
     /// Index of the last applied log entry.
     pub version: u64,
@@ -36,6 +40,7 @@ pub struct ClusterState {
     /// The shared configuration.
     pub config: SharedConfig,
     /// The owners of each slot.
+    #[serde(with = "codec::packed")]
     pub slots: Vec<Slot>,
     /// The definition and migration of each pool's Maglev table, by pool name. Two states share the pools that are the same
     /// in both: there may be thousands.
@@ -62,6 +67,7 @@ pub struct ClusterState {
 
 /// The shared configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct SharedConfig {
     /// Grows by one with each change.
     pub version: u64,
@@ -71,6 +77,7 @@ pub struct SharedConfig {
 
 /// The committed part of a service's [`Diversion`](redirector_ebpf::tables::Diversion).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ServiceHome {
     /// The pool that has its untracked flows. It follows the configured pool when none can be left.
     pub pool: String,
@@ -82,6 +89,7 @@ pub struct ServiceHome {
 
 /// A member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Member {
     /// Address of its agent.
     pub address: String,
@@ -101,6 +109,7 @@ pub struct Member {
 
 /// A node's role in Raft. It is bound to a disk: without its log and vote, the node must join again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct RaftMembership {
     /// The disk's UUID.
     pub disk: u128,

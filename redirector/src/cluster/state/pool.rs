@@ -13,6 +13,7 @@ use redirector_ebpf::tables::MaglevEntry;
 use serde::{Deserialize, Serialize};
 
 use super::{CommandError, MigrationStep};
+use crate::cluster::codec;
 use crate::dataplane::maglev;
 use crate::dataplane::maglev::{Member, TableCache, migration, stable_hash};
 
@@ -37,6 +38,7 @@ pub struct PoolWeights(
 
 /// A pool's Maglev table, as a base and the steps since.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Pool {
     /// The configured backends.
     pub configured: PoolWeights,
@@ -59,7 +61,7 @@ pub struct Pool {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PoolChange {
     /// The result of earlier steps: these entries of the base are migrating, by their previous backend.
-    Folded(BTreeMap<String, Vec<u32>>),
+    Folded(#[serde(with = "codec::packed")] BTreeMap<String, Vec<u32>>),
     /// The entries that will change are migrating.
     Announce(PoolWeights),
     /// The entries name their new backends.
@@ -81,7 +83,7 @@ pub enum EntrySelection {
 
 /// A set of entries, one bit each.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EntrySet(Vec<u8>);
+pub struct EntrySet(#[serde(with = "codec::packed")] Vec<u8>);
 
 /// State of a pool's migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

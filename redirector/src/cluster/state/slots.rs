@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::ClusterState;
 use crate::dataplane::slots::{Ranks, promote};
 
-/// Ownership of one slot.
+/// Ownership of one slot. It is stored without field names, so its layout is frozen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slot {
     /// Nodes by rank; 0 means none.

@@ -35,12 +35,13 @@ fn definition(backends: &[(&str, u32)]) -> PoolWeights {
 
 fn apply_pools(state: &mut ClusterState, index: u64, backends: &[(&str, u32)]) {
     let pools = BTreeMap::from([("web".to_owned(), definition(backends))]);
-    state.apply(index, &Command::Apply { text: index.to_string(), expect: None, pools }).unwrap();
+    state.apply(index, &Command::Apply { by: String::new(), text: index.to_string(), expect: None, pools }).unwrap();
 }
 
 fn step(state: &mut ClusterState, index: u64, advance: MigrationStep) -> Result<(), CommandError> {
     let since = state.pools["web"].since;
-    state.apply(index, &Command::PoolStep { pool: "web".to_owned(), since, advance })
+    state.skip(index);
+    apply::pool_step(state, index, "web", since, &advance)
 }
 
 #[test]
@@ -85,7 +86,12 @@ fn forget_clears_only_old_previous_owners() {
 #[test]
 fn apply_fails_if_version_differs() {
     let mut state = cluster(1);
-    let apply = |text: &str, expect| Command::Apply { text: text.to_owned(), expect, pools: BTreeMap::new() };
+    let apply = |text: &str, expect| Command::Apply {
+        by: String::new(),
+        text: text.to_owned(),
+        expect,
+        pools: BTreeMap::new(),
+    };
     state.apply(3, &apply("a", Some(1))).unwrap();
     assert_eq!(state.apply(4, &apply("b", Some(1))), Err(CommandError::Version { present: 2, expected: 1 }));
     assert_eq!(state.config, SharedConfig { version: 2, text: "a".to_owned() });
@@ -337,6 +343,7 @@ fn commands() -> impl Strategy<Value = Command> {
         (id.clone(), 1u128..9).prop_map(|(id, disk)| Command::Retire { id, disk }),
         id.prop_map(Command::Leave),
         (prop::option::of(0u64..5), "[ab]", 1u32..3).prop_map(|(expect, text, weight)| Command::Apply {
+            by: String::new(),
             text,
             expect,
             pools: BTreeMap::from([("web".to_owned(), definition(&[("a", weight)]))]),
@@ -349,7 +356,11 @@ fn commands() -> impl Strategy<Value = Command> {
                 Just(MigrationStep::Settle)
             ]
         )
-            .prop_map(|(since, advance)| Command::PoolStep { pool: "web".to_owned(), since, advance }),
+            .prop_map(|(since, advance)| Command::PoolSteps(vec![PoolStep {
+                pool: "web".to_owned(),
+                since,
+                advance
+            }])),
         ("web|no", prop::collection::btree_map("[ab]", 1u8..9, 0..3))
             .prop_map(|(pool, steps)| Command::Warm { pool, steps }),
         ("web|no", 0u64..5, prop::collection::btree_map("[ab]", 1u8..9, 0..3))
@@ -399,8 +410,8 @@ proptest! {
             prop_assert_eq!(one.apply(index, command), other.apply(index, command));
             prop_assert_eq!(one.digest(), other.digest());
         }
-        let bytes = postcard::to_stdvec(&one).unwrap();
-        prop_assert_eq!(postcard::from_bytes::<ClusterState>(&bytes).unwrap(), one);
+        let bytes = serde_json::to_vec(&one).unwrap();
+        prop_assert_eq!(serde_json::from_slice::<ClusterState>(&bytes).unwrap(), one);
     }
 
     #[test]

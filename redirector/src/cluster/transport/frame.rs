@@ -5,7 +5,7 @@
 //! ```text
 //! offset  bytes  field
 //!      0      4  magic, "RDTP"
-//!      4      1  version, 2
+//!      4      1  version, 1
 //!      5      1  channel: 0 consensus, 1 flows, 2 control
 //!      6      1  kind: 0 one-way, 1 request, 2 answer, 3 accepted, 4 go-away
 //!      7      1  0
@@ -18,7 +18,7 @@
 use super::Channel;
 
 /// Protocol version of this node.
-pub(super) const VERSION: u8 = 2;
+pub(super) const VERSION: u8 = 1;
 
 /// Bytes before the payload.
 pub(super) const HEADER: usize = 12;

@@ -23,7 +23,7 @@ struct Measured {
 }
 
 /// Version of the file format: see [`file::seal`].
-const FORMAT: &str = "2";
+const FORMAT: &str = "1";
 
 /// This host is not known to be precise enough.
 #[derive(Debug, thiserror::Error)]

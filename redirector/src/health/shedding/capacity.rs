@@ -23,7 +23,7 @@ const MAX_STEAL: f64 = 10.0;
 const MAX_FILE_BYTES: u64 = 4096;
 
 /// Version of the file format: see [`file::seal`].
-const FORMAT: &str = "2";
+const FORMAT: &str = "1";
 
 /// Counters at one point in time.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -34,7 +34,7 @@ fn payload() -> impl Strategy<Value = Vec<u8>> {
 #[test]
 fn frame_matches_documented_format() {
     let bytes = frame(Channel::Control, Kind::Request, b"abc");
-    assert_eq!(bytes, *b"RDTP\x02\x02\x01\x00\x00\x00\x00\x03abc");
+    assert_eq!(bytes, *b"RDTP\x01\x02\x01\x00\x00\x00\x00\x03abc");
 }
 
 #[test]

@@ -220,7 +220,7 @@ async fn unknown_version_closes_the_connection_and_names_both_versions() {
     };
     assert_eq!(error_code, code::VERSION);
     let reason = String::from_utf8_lossy(&reason);
-    assert!(reason.contains("version 3") && reason.contains("version 2"), "{reason}");
+    assert!(reason.contains("version 2") && reason.contains("version 1"), "{reason}");
     assert_eq!(node.counts(2).damaged_frames, 1);
     until("the end of the connection", || node.transport.connected().is_empty()).await;
 }
@@ -236,7 +236,7 @@ async fn dialled_node_of_unknown_version_is_rejected() {
     welcome[4] = VERSION + 1;
     send(&connection, &welcome).await;
     let reason = timeout(TIMEOUT, connection.closed()).await.unwrap();
-    assert!(reason.to_string().contains("version 3") && reason.to_string().contains("version 2"), "{reason}");
+    assert!(reason.to_string().contains("version 2") && reason.to_string().contains("version 1"), "{reason}");
     until("the count", || node.counts(2).damaged_frames > 0).await;
     assert_eq!(node.counts(2).connections, 0);
 }
