@@ -25,7 +25,7 @@ fn status(node: &Agent, status: Status) -> Answer {
         Status::Nodes => Answer::Nodes {
             liveness: Some(liveness.status()),
             consensus: node.cluster.consensus_status(config.in_force.node.id, &node.config_answer()).map(|status| {
-                let time_left = config.confirmation.time_left(config.in_force.confirm_within, Instant::now());
+                let time_left = config.time_to_confirm();
                 Box::new(ConsensusStatus { unconfirmed_s: time_left.map(|left| left.as_secs()), ..status })
             }),
         },

@@ -131,7 +131,8 @@ impl Witness {
         if *version != self.version {
             self.version = *version;
             match config::merge(&format!("version {version}"), text, &self.config) {
-                Ok(next) => {
+                Ok(mut next) => {
+                    next.confirm_within = state.history.present.confirm_within;
                     self.handle.configure(commands::planner(&next, *version));
                     self.config = next;
                 }

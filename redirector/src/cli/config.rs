@@ -190,14 +190,14 @@ fn confirmation(text: &str) -> Result<Duration, String> {
 pub(super) fn confirm(node: &Node) -> Result<()> {
     let agent = node.agent()?;
     let (version, text) = agent.configuration()?;
-    let confirmed = config::text::with_confirmation(&text, None)?;
-    if confirmed == text {
-        let (name, newest) = (&agent.0.name, agent.consensus()?.version);
+    let status = agent.consensus()?;
+    if status.unconfirmed_s.is_none() {
+        let (name, newest) = (&agent.0.name, status.version);
         ensure!(
             newest <= version,
             "{name} does not use version {newest} yet: run `redirector confirm` on another node"
         );
         bail!("version {version} needs no confirmation");
     }
-    agent.apply("the confirmed version", &confirmed, version, None)
+    agent.apply("the confirmed version", &text, version, None)
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 
 use super::output;
-use crate::agent::change::history;
+use crate::agent::change::store;
 use crate::agent::{ConsensusStatus, Durability, LaggingNode};
 use crate::api;
 use crate::api::{Answer, Request, Status};
@@ -170,12 +170,12 @@ impl NodeAgent {
             "to apply it nevertheless, use `--expect-version {}`, or remove its first line for good",
             now.version
         );
-        let old = history::read(&self.0.data_dir, base).with_context(|| {
+        let old = store::peek(&self.0.data_dir).ok().and_then(|saved| saved.text_of(base)).with_context(|| {
             format!(
-                "{name} is a copy of version {base}, which this node does not have: check `redirector diff`; {advice}"
+                "{name} is a copy of version {base}, which the history does not have: check `redirector diff`; {advice}"
             )
         })?;
-        let back = self.compare(&format!("version {base}"), &old.text)?.changes;
+        let back = self.compare(&format!("version {base}"), &old)?.changes;
         let undone: String =
             now.changes.iter().filter(|change| back.contains(change)).map(|change| format!("{change}\n")).collect();
         ensure!(

@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use foldhash::fast::RandomState;
 
@@ -34,7 +35,7 @@ pub fn read_changes(text: &str, own: &Config, own_text: &str) -> Option<Config> 
         root.done();
         let mut new = std::mem::take(&mut config.pools).into_iter();
         if has_same_others {
-            config = own.clone();
+            config = Config { confirm_within: Duration::ZERO, ..own.clone() };
         }
         config.pools = pools.map(|pool| pool.or_else(|| new.next())).collect::<Option<_>>()?;
         validate::check(&config, notes);

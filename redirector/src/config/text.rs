@@ -2,16 +2,12 @@
 //!
 //! Only shared tables are committed. So neither keys nor passwords are in the Raft log.
 
-use std::time::Duration;
-
 use memchr::{memchr, memchr_iter, memmem};
 use toml::de::DeTable;
-use toml_edit::{DocumentMut, Item, TableLike, TomlError, Value, value};
+use toml_edit::{DocumentMut, Item, TableLike, TomlError, Value};
 
 /// The tables that belong to one node. Nodes and backends read them from their own files only.
 pub(super) const OWN: [&str; 6] = ["node", "cluster", "map_sizes", "interface", "bfd", "decap"];
-
-const CONFIRM: &str = "confirm_within";
 
 /// Begin of the line that says which version a text is.
 const VERSION: &str = "# Version ";
@@ -143,22 +139,6 @@ pub fn lists_member(text: &str, id: u8) -> bool {
     members.peek().is_none() || members.any(lists)
 }
 
-/// Sets or removes the time within which a text must be confirmed.
-///
-/// # Errors
-/// The text is not TOML.
-pub fn with_confirmation(text: &str, within: Option<Duration>) -> Result<String, TomlError> {
-    if within.is_none() && !text.contains(CONFIRM) {
-        return Ok(text.to_owned());
-    }
-    let mut document: DocumentMut = text.parse()?;
-    match within {
-        Some(within) => drop(document.insert(CONFIRM, value(humantime::format_duration(within).to_string()))),
-        None => drop(document.remove(CONFIRM)),
-    }
-    Ok(document.to_string())
-}
-
 /// Replaces the shared tables in the text of a node's file.
 ///
 /// # Errors
@@ -219,15 +199,6 @@ mod tests {
         ] {
             assert_eq!(parts(unusual), None, "{unusual}");
         }
-    }
-
-    #[test]
-    fn confirmation_is_set_and_removed() {
-        let shared = shared(FILE).unwrap();
-        let unconfirmed = with_confirmation(&shared, Some(Duration::from_secs(90))).unwrap();
-        assert!(unconfirmed.contains("confirm_within = \"1m 30s\"\n"), "{unconfirmed}");
-        assert!(crate::config::parse("text", &format!("{unconfirmed}[[interface]]\nname = \"eth0\"\n")).is_ok());
-        assert_eq!(with_confirmation(&unconfirmed, None).unwrap(), shared);
     }
 
     #[test]

@@ -1,4 +1,5 @@
 //! Changes of the configuration.
 
+mod history;
 mod rejection;
 mod safety;

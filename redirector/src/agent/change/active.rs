@@ -5,6 +5,7 @@
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result};
 use redirector_base::breaker::Breaker;
@@ -13,9 +14,9 @@ use tokio::sync::oneshot::{self};
 
 use super::confirm::Confirmation;
 use super::outcome::ApplyError;
+use super::store;
 use super::store::{SavedConfig, digest};
 use super::writer::ConfigWriter;
-use super::{history, store};
 use crate::agent::member::commands::is_alone;
 use crate::cluster::peers;
 use crate::cluster::state::ClusterState;
@@ -79,6 +80,8 @@ impl ActiveConfig {
         let was_committed = on_disk.as_ref().is_some_and(|on_disk| on_disk.is_committed);
         let (mut in_force, saved) = at_start(parsed, shared, on_disk);
         override_mode(&mut in_force, mode);
+        in_force.confirm_within = saved.history.present.confirm_within;
+        let proposed_at = UNIX_EPOCH + Duration::from_millis(saved.history.present.at_ms);
         Ok(Self {
             key: key_of(&in_force)?,
             mode,
@@ -86,7 +89,7 @@ impl ActiveConfig {
             last_diff: Mutex::default(),
             writer: ConfigWriter::new(&in_force.node.data_dir, disk),
             problem: None,
-            confirmation: Confirmation::resume(history::age(&in_force.node.data_dir, saved.version)),
+            confirmation: Confirmation::resume(saved.version, proposed_at.elapsed().ok()),
             file: PathBuf::from(&shared.name),
             // Only a node that was alone uses its file instead of what is committed.
             edited: (was_committed && !saved.is_committed).then(|| shared.text.clone()),
@@ -225,8 +228,31 @@ impl ActiveConfig {
         if self.in_force.confirm_within.is_zero() {
             return None;
         }
-        let before = history::before(&self.in_force.node.data_dir, self.saved.version).ok()?.1;
-        self.merge("the version before", &before).ok()
+        self.merge("the version before", &self.saved.before()?.text).ok()
+    }
+
+    /// Returns the time that is left to confirm the version in force. `None` if it needs no confirmation.
+    pub(crate) fn time_to_confirm(&self) -> Option<Duration> {
+        self.confirmation.time_left(self.saved.version, self.in_force.confirm_within, Instant::now())
+    }
+
+    /// Returns the record of the committed configuration, as this node saves it.
+    pub(crate) fn record_of(&self, state: &ClusterState) -> SavedConfig {
+        SavedConfig {
+            version: state.config.version,
+            file: self.saved.file,
+            text: state.config.text.clone(),
+            is_committed: true,
+            history: state.history.clone(),
+            heartbeat_keys: state.heartbeat_keys,
+            returned_to: None,
+        }
+    }
+
+    /// Returns the configuration of a record, with this node's own tables.
+    pub(crate) fn config_of(&self, saved: &SavedConfig) -> Result<Config, Diagnostics> {
+        let config = self.merge(&format!("version {}", saved.version_in_force()), &saved.text)?;
+        Ok(Config { confirm_within: saved.history.present.confirm_within, ..config })
     }
 
     /// Returns the text of the configuration file. Only a node without peers uses it.

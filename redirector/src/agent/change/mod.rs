@@ -2,7 +2,6 @@
 
 pub(crate) mod active;
 pub(crate) mod confirm;
-pub(crate) mod history;
 pub(crate) mod outcome;
 pub(crate) mod preflight;
 mod propose;

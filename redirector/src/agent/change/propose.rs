@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::active::replaces;
-use super::outcome::{Applied, ApplyError, Change, PendingChange};
+use super::outcome::{Applied, ApplyError, Change, PendingChange, summary};
 use super::preflight::{ConfigAnswer, ConfigRequest};
 use super::rules;
 use super::store::SavedConfig;
@@ -22,6 +22,7 @@ use crate::agent::reconcile::next_hops;
 use crate::cluster::peers;
 use crate::cluster::raft::driver::ProposeError;
 use crate::cluster::raft::node::{BootstrapError, ProposalError};
+use crate::cluster::state::History;
 use crate::cluster::state::backup::Backup;
 use crate::cluster::transport::Incoming;
 use crate::config::{self, Config, ConfigFiles, NamedText, ObjectEdit};
@@ -49,11 +50,8 @@ impl Agent {
         by: &str,
     ) -> Result<Change, ApplyError> {
         let mut next = self.config.parse(name, text)?;
-        // A saved copy may be of a version that awaited its confirmation.
         next.confirm_within = confirm.unwrap_or_default();
-        // The text is valid TOML, since it was parsed.
-        let text = config::text::with_confirmation(text, confirm).unwrap_or_default();
-        let change = self.change(&next, &text, expect, by)?;
+        let change = self.change(&next, text, expect, by)?;
         self.check_fit(&next).await?;
         // This host could not keep the change if its disk does not work.
         self.config.writer.commit(&self.config.saved).await?;
@@ -125,7 +123,8 @@ impl Agent {
             }
             consensus.in_force()
         } else {
-            consensus.ok_or(ApplyError::NoCluster)?.propose(next, by, &shared, expected)
+            let origin = commands::origin(next, by, summary(&changes));
+            consensus.ok_or(ApplyError::NoCluster)?.propose(next, origin, &shared, expected)
         };
         Ok(Change::Asked(Box::new(PendingChange { proposal, changes, configuration })))
     }
@@ -204,7 +203,10 @@ impl Agent {
         let has_cluster = self.cluster.followed().is_some();
         let Some(text) = self.config.file_to_propose().filter(|_| has_cluster) else { return };
         let file = self.config.file.display().to_string();
-        let next = self.config.parse(&file, &text).map_err(ApplyError::from);
+        // If the Raft log has lost the version in force, that version still needs its confirmation.
+        let confirm_within = self.config.in_force.confirm_within;
+        let next =
+            self.config.parse(&file, &text).map(|next| Config { confirm_within, ..next }).map_err(ApplyError::from);
         match next.and_then(|next| self.change(&next, &text, None, &self.config.editor())) {
             Ok(Change::Asked(pending_change)) => {
                 let (answer, pending_proposal) = oneshot::channel();
@@ -293,7 +295,12 @@ impl Agent {
         // Fails here if the configuration does not fit this host.
         self.data_plane.compile(&next, self.config.key).await?;
         let version = backup.version.max(self.config.saved.version) + 1;
-        let restored = SavedConfig { version, text: backup.text.clone(), ..self.config.saved.clone() };
+        let restored = SavedConfig {
+            version,
+            text: backup.text.clone(),
+            history: History::default(),
+            ..self.config.saved.clone()
+        };
         let begun = self.cluster.liveness.begun_peers();
         Ok(self.cluster.consensus()?.bootstrap(&next, &restored, BTreeMap::new(), &[], &[], begun))
     }

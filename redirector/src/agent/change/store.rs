@@ -14,7 +14,7 @@ use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::file;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::state::HeartbeatKeys;
+use crate::cluster::state::{HeartbeatKeys, History};
 
 /// The configuration in force.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,8 +29,8 @@ pub(crate) struct SavedConfig {
     /// Whether a cluster has committed it. If so, the version is the cluster's, and only the shared sections of the
     /// text count.
     pub(crate) is_committed: bool,
-    /// Who asked for this version, as `USER on NODE`.
-    pub(crate) changed_by: String,
+    /// The committed history up to this text. A node needs it without the cluster to undo an unconfirmed version.
+    pub(crate) history: History,
     /// The heartbeat keys in use. A node needs them before it has read the cluster's state.
     pub(crate) heartbeat_keys: HeartbeatKeys,
     /// The earlier version whose text this is, if the node has returned to it by itself.
@@ -42,6 +42,27 @@ impl SavedConfig {
     /// Returns the version whose text is in force.
     pub(crate) fn version_in_force(&self) -> u64 {
         self.returned_to.unwrap_or(self.version)
+    }
+
+    /// Returns the record of a node that has returned to the version before. `None` if the history has none.
+    pub(crate) fn before(&self) -> Option<Self> {
+        let mut history = self.history.clone();
+        let (version, text) = history.rewind(&self.text)?;
+        Some(Self { text, history, returned_to: Some(version), ..*self })
+    }
+
+    /// Returns the text of the version in force, or of an earlier one. `None` if the history does not have it.
+    pub(crate) fn text_of(&self, version: u64) -> Option<String> {
+        let mut record = self.clone();
+        while record.version_in_force() > version {
+            record = record.before()?;
+        }
+        (record.version_in_force() == version).then_some(record.text)
+    }
+
+    /// Returns whether both put the same configuration in force.
+    pub(crate) fn has_same_content(&self, other: &Self) -> bool {
+        self.text == other.text && self.history.present.confirm_within == other.history.present.confirm_within
     }
 }
 
@@ -167,6 +188,26 @@ pub(crate) fn read(data: &Path, event_log: &EventLog) -> io::Result<Option<Saved
     }
 }
 
+/// Reads the saved configuration for a command. An agent may run, and the files stay as they are.
+///
+/// # Errors
+/// There is none, or it is damaged.
+pub(crate) fn peek(data: &Path) -> io::Result<SavedConfig> {
+    let path = path(data);
+    let mut bytes = fs::read(&path)?;
+    loop {
+        if let Some(record) = valid(data, &bytes) {
+            return Ok(record);
+        }
+        // The agent removes the text of a record after it has written the next record.
+        let newer = fs::read(&path)?;
+        if newer == bytes {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("{} is damaged", path.display())));
+        }
+        bytes = newer;
+    }
+}
+
 /// Decodes a record, and reads its text. `None` if one of them is damaged.
 fn valid(data: &Path, bytes: &[u8]) -> Option<SavedConfig> {
     let Stored { format, checksum: expected, text: text_digest, record } = serde_json::from_slice(bytes).ok()?;
@@ -253,8 +294,8 @@ mod tests {
 
     fn record() -> SavedConfig {
         let heartbeat_keys = HeartbeatKeys { current: u128::MAX, previous: Some(7), ..HeartbeatKeys::default() };
-        let (text, changed_by) = ("[node]\nid = 1\n".to_owned(), "root on n1".to_owned());
-        SavedConfig { version: 3, file: 4, text, is_committed: true, changed_by, heartbeat_keys, returned_to: None }
+        let (text, history) = ("[node]\nid = 1\n".to_owned(), History::default());
+        SavedConfig { version: 3, file: 4, text, is_committed: true, history, heartbeat_keys, returned_to: None }
     }
 
     fn scratch(name: &str) -> PathBuf {

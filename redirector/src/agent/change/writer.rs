@@ -10,8 +10,8 @@ use redirector_base::breaker::Breaker;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
+use super::store;
 use super::store::SavedConfig;
-use super::{history, store};
 
 /// Time limit for a write.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -71,9 +71,6 @@ impl Writing {
         std::thread::Builder::new().name("record".into()).spawn(move || {
             // The agent may have stopped.
             let _ = tell.send(disk.call(|| store::write(&data, &record)));
-            if let Err(error) = history::store(&data, &record) {
-                tracing::warn!(version = record.version, %error, "cannot keep the version for `rollback`");
-            }
         })?;
         Ok(Self { what: what.clone(), until: Instant::now() + WRITE_TIMEOUT, written })
     }

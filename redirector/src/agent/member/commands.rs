@@ -4,13 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use crate::cluster::planner::{PlannerTimeouts, PoolTimers};
 use crate::cluster::raft::driver::Genesis;
 use crate::cluster::raft::driver::coordinator::PlannerConfig;
 use crate::cluster::raft::node;
-use crate::cluster::state::{ClusterState, Command, Member, PoolWeights, RaftMembership, ServingState};
+use crate::cluster::state::{
+    ClusterState, Command, ConfigChange, Member, Origin, PoolWeights, RaftMembership, ServingState, TextChange,
+};
 use crate::config::{BackendState, Config, FlowTimeoutsConfig, PoolConfig, PoolHealthConfig};
 use crate::dataplane::slots::Ranks;
 use crate::vip;
@@ -124,9 +126,24 @@ pub fn timeouts(config: &Config) -> PlannerTimeouts {
     }
 }
 
-/// Returns the command that applies a configuration. `by` says who asked for it.
-pub fn apply(config: &Config, by: String, text: &str, expect: Option<u64>) -> Command {
-    Command::Apply { by, text: text.to_owned(), expect, pools: definitions(config) }
+/// Returns the origin of a version that is proposed now. `by` says who asked for it.
+pub(crate) fn origin(config: &Config, by: &str, summary: String) -> Origin {
+    Origin { by: by.to_owned(), at_ms: unix_ms(), summary, confirm_within: config.confirm_within }
+}
+
+/// Returns the time in milliseconds since 1970.
+pub(super) fn unix_ms() -> u64 {
+    UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64)
+}
+
+/// Returns the command that applies a configuration. If `state` has the expected version, the command has only what
+/// differs from it.
+pub fn apply(config: &Config, origin: Origin, text: &str, expect: Option<u64>, state: &ClusterState) -> Command {
+    let text = match expect == Some(state.config.version) {
+        true => TextChange::between(&state.config.text, text),
+        false => TextChange::Whole(text.to_owned()),
+    };
+    Command::Apply(ConfigChange { expect, origin, text, pools: definitions(config) })
 }
 
 /// Returns the first state of a cluster with this node only: its configuration, the version, and the sizes of its

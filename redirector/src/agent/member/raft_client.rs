@@ -25,7 +25,7 @@ use crate::cluster::planner::NodeReport;
 use crate::cluster::raft::driver::{ConsensusOverview, ConsensusSettings, Handle, ProposeError};
 use crate::cluster::raft::node::Role;
 use crate::cluster::raft::{driver, node};
-use crate::cluster::state::{ClusterState, Command, MigrationPhase};
+use crate::cluster::state::{ClusterState, Command, MigrationPhase, Origin};
 use crate::cluster::transport::{Counters, Transport};
 use crate::config::{self, Config};
 
@@ -214,10 +214,11 @@ impl ConsensusClient {
         true
     }
 
-    /// Proposes a configuration. `by` says who asked for it.
-    pub(crate) fn propose(&self, config: &Config, by: &str, text: &str, expect: Option<u64>) -> Proposal {
+    /// Proposes a configuration.
+    pub(crate) fn propose(&self, config: &Config, origin: Origin, text: &str, expect: Option<u64>) -> Proposal {
         let apply_timeout = limit_wait(APPLY_TIMEOUT, config.confirm_within);
-        let proposal = self.proposal(Some(commands::apply(config, by.to_owned(), text, expect)));
+        let state = self.state.borrow().clone();
+        let proposal = self.proposal(Some(commands::apply(config, origin, text, expect, &state)));
         Proposal { apply_timeout, ..proposal }
     }
 
@@ -255,8 +256,13 @@ impl ConsensusClient {
         let incarnation = self.reconciler.incarnation();
         let genesis = commands::genesis(config, &saved.text, saved.version, sizes, incarnation);
         let genesis = commands::genesis_of(genesis, config, peers, slots);
-        let (heartbeat_keys, changed_by) = (saved.heartbeat_keys.in_new_cluster(), saved.changed_by.clone());
-        let genesis = Box::new(move |disk| ClusterState { heartbeat_keys, changed_by, ..genesis(disk) });
+        let heartbeat_keys = saved.heartbeat_keys.in_new_cluster();
+        // A cluster that has lost all its Raft logs keeps its history.
+        let mut history = saved.history.clone();
+        if history.present.at_ms == 0 {
+            history.present.at_ms = commands::unix_ms();
+        }
+        let genesis = Box::new(move |disk| ClusterState { heartbeat_keys, history, ..genesis(disk) });
         let handle = self.handle.clone();
         async move { handle.bootstrap(genesis, begun).await }
     }

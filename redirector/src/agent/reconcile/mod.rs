@@ -120,21 +120,13 @@ impl Agent {
     /// Applies a committed configuration.
     async fn apply_configuration(&mut self, state: &ClusterState) -> Result<(), ApplyError> {
         let SharedConfig { version, text } = &state.config;
-        let mut saved = SavedConfig {
-            version: *version,
-            file: self.config.saved.file,
-            text: text.clone(),
-            is_committed: true,
-            changed_by: state.changed_by.clone(),
-            heartbeat_keys: state.heartbeat_keys,
-            returned_to: None,
-        };
-        if *text == self.config.saved.text {
+        let mut saved = self.config.record_of(state);
+        if saved.has_same_content(&self.config.saved) {
             // A new cluster starts with the configuration of its first node.
             self.config.writer.commit(&saved).await?;
             self.config.saved = saved;
         } else {
-            let next = self.config.merge(&format!("version {version}"), text)?;
+            let next = self.config.config_of(&saved)?;
             // Peers could not reach this node any more, so it would get no further version either.
             host_addresses::check_member(&next, &netlink::interfaces().await?)?;
             let mut desired = self.data_plane.compile(&next, self.config.key).await?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::command::{Command, CommandError, MigrationStep, PoolStep};
+use super::command::{Command, CommandError, ConfigChange, MigrationStep, PoolStep};
 use super::pool::{Pool, PoolWeights};
 use super::{ClusterState, Member, RaftMembership, ServiceHome, ServingState, slots};
 use crate::dataplane::slots::Ranks;
@@ -11,7 +11,7 @@ use crate::dataplane::slots::Ranks;
 /// Applies a command as a whole, or changes nothing.
 pub(super) fn apply(state: &mut ClusterState, index: u64, command: &Command) -> Result<(), CommandError> {
     match command {
-        Command::Apply { by, text, expect, pools } => specify(state, index, by, text, *expect, pools),
+        Command::Apply(change) => configure(state, index, change),
         Command::PlanVips(vips) => plan_vips(state, vips),
         Command::NodeDown { id, incarnation } => down(state, index, *id, *incarnation),
         Command::NodeReturning { id, incarnation } => returning(state, index, *id, *incarnation),
@@ -112,18 +112,23 @@ fn member(state: &mut ClusterState, id: u8) -> Result<&mut Member, CommandError>
     state.members.get_mut(&id).ok_or(CommandError::Unknown(id))
 }
 
-fn specify(
-    state: &mut ClusterState,
-    index: u64,
-    by: &str,
-    text: &str,
-    expect: Option<u64>,
-    pools: &BTreeMap<String, PoolWeights>,
-) -> Result<(), CommandError> {
+fn configure(state: &mut ClusterState, index: u64, change: &ConfigChange) -> Result<(), CommandError> {
+    let ConfigChange { expect, origin, text, pools } = change;
     let present = state.config.version;
     if let Some(expected) = expect.filter(|expected| *expected != present) {
         return Err(CommandError::Version { present, expected });
     }
+    let (text, undo) = text.apply(&state.config.text).ok_or(CommandError::OtherConfig)?;
+    set_pools(state, index, pools)?;
+    if state.config.text != text || state.history.present.confirm_within != origin.confirm_within {
+        state.history.push(present, undo, origin.clone());
+        state.config.version += 1;
+        state.config.text = text;
+    }
+    Ok(())
+}
+
+fn set_pools(state: &mut ClusterState, index: u64, pools: &BTreeMap<String, PoolWeights>) -> Result<(), CommandError> {
     let is_blocked = |(name, pool): &(&String, &Arc<Pool>)| {
         !pool.takes_change() && pools.get(*name).is_some_and(|definition| *definition != pool.configured)
     };
@@ -146,11 +151,6 @@ fn specify(
             Some(pool) => Arc::make_mut(pool).change(definition, warming(&state.warming, name), index),
             None => drop(state.pools.insert(name.clone(), Pool::settled(definition.clone(), index).into())),
         }
-    }
-    if state.config.text != text {
-        state.config.version += 1;
-        text.clone_into(&mut state.config.text);
-        by.clone_into(&mut state.changed_by);
     }
     Ok(())
 }

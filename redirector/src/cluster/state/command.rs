@@ -6,6 +6,7 @@ use redirector_base::node_name::name;
 use serde::{Deserialize, Serialize};
 
 use super::pool::{EntrySelection, PoolWeights};
+use super::{Origin, TextChange};
 use crate::cluster::codec;
 use crate::cluster::codec::{FrameError, Kind};
 use crate::dataplane::slots::Ranks;
@@ -15,9 +16,8 @@ use crate::dataplane::slots::Ranks;
 #[expect(missing_docs, reason = "the fields are those that the text names")]
 #[serde(deny_unknown_fields)]
 pub enum Command {
-    /// Sets a new configuration in TOML, with its pools. Fails if `expect` is another version than the present one.
-    /// `by` says who asked for it, as `USER on NODE`.
-    Apply { by: String, text: String, expect: Option<u64>, pools: BTreeMap<String, PoolWeights> },
+    /// Changes the configuration.
+    Apply(ConfigChange),
     /// Sets the nodes that may hold each VIP, in order of rank.
     PlanVips(BTreeMap<String, Vec<u8>>),
     /// Marks a node down. In its slots the nodes behind it move up.
@@ -85,6 +85,20 @@ pub enum Command {
     Admit(BTreeMap<String, BTreeSet<String>>),
 }
 
+/// A change of the configuration.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ConfigChange {
+    /// The change fails if another version is the present one.
+    pub expect: Option<u64>,
+    /// What the history says about the new version.
+    pub origin: Origin,
+    /// The change of the text.
+    pub text: TextChange,
+    /// The weights of all pools.
+    pub pools: BTreeMap<String, PoolWeights>,
+}
+
 /// A step of one pool in [`Command::PoolSteps`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the names say it")]
@@ -115,6 +129,8 @@ pub enum MigrationStep {
 pub enum CommandError {
     #[error("the active version is {present}, not {expected}: check `redirector diff` again")]
     Version { present: u64, expected: u64 },
+    #[error("the change was made for another configuration: try again")]
+    OtherConfig,
     #[error("{} is not a member of the cluster", name(*.0))]
     Unknown(u8),
     /// The command is outdated: the node has another incarnation, disk or state now.
@@ -141,6 +157,13 @@ pub enum CommandError {
 }
 
 impl Command {
+    /// Returns the command that replaces the text and the pools.
+    #[cfg(test)]
+    pub(crate) fn apply_text(text: &str, expect: Option<u64>, pools: BTreeMap<String, PoolWeights>) -> Self {
+        let text = TextChange::Whole(text.to_owned());
+        Self::Apply(ConfigChange { expect, origin: Origin::default(), text, pools })
+    }
+
     /// Encodes the command for the log.
     pub fn seal(&self) -> Vec<u8> {
         codec::seal(Kind::Command, 0, self)
@@ -154,7 +177,7 @@ impl Command {
     /// Returns whether an operator can ask for it. All others are the leader's own.
     pub fn is_of_operator(&self) -> bool {
         use Command::{Apply, Drain, RotateHeartbeatKey, Undrain};
-        matches!(self, Apply { .. } | Drain(_) | Undrain(_) | RotateHeartbeatKey { .. })
+        matches!(self, Apply(_) | Drain(_) | Undrain(_) | RotateHeartbeatKey { .. })
     }
 
     /// Returns whether it changes voters or learners.

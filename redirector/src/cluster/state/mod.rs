@@ -10,21 +10,25 @@ mod apply;
 pub(crate) mod backup;
 mod command;
 mod heartbeat_keys;
+mod history;
 mod pool;
 mod slots;
 #[cfg(test)]
 mod tests;
+mod text_change;
 mod unsafe_recover;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-pub use command::{Command, CommandError, MigrationStep, PoolStep};
+pub use command::{Command, CommandError, ConfigChange, MigrationStep, PoolStep};
 pub use heartbeat_keys::HeartbeatKeys;
+pub use history::{History, Origin};
 pub use pool::{DRAIN_PARTS, EntrySelection, EntrySet, MigrationPhase, Pool, PoolChange, PoolWeights, WARMTH};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher24;
 pub use slots::Slot;
+pub use text_change::{Splice, TextChange};
 
 use crate::cluster::codec;
 use crate::dataplane::slots::Ranks;
@@ -61,8 +65,8 @@ pub struct ClusterState {
     pub heartbeat_keys: HeartbeatKeys,
     /// Names of nodes and witnesses. All others are called `n` and their id.
     pub names: BTreeMap<u8, String>,
-    /// Who has changed the configuration last, as `USER on NODE`.
-    pub changed_by: String,
+    /// Earlier versions of the configuration, and whether the present one awaits its confirmation.
+    pub history: History,
 }
 
 /// The shared configuration.

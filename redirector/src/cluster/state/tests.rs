@@ -35,7 +35,7 @@ fn definition(backends: &[(&str, u32)]) -> PoolWeights {
 
 fn apply_pools(state: &mut ClusterState, index: u64, backends: &[(&str, u32)]) {
     let pools = BTreeMap::from([("web".to_owned(), definition(backends))]);
-    state.apply(index, &Command::Apply { by: String::new(), text: index.to_string(), expect: None, pools }).unwrap();
+    state.apply(index, &Command::apply_text(&index.to_string(), None, pools)).unwrap();
 }
 
 fn step(state: &mut ClusterState, index: u64, advance: MigrationStep) -> Result<(), CommandError> {
@@ -86,12 +86,7 @@ fn forget_clears_only_old_previous_owners() {
 #[test]
 fn apply_fails_if_version_differs() {
     let mut state = cluster(1);
-    let apply = |text: &str, expect| Command::Apply {
-        by: String::new(),
-        text: text.to_owned(),
-        expect,
-        pools: BTreeMap::new(),
-    };
+    let apply = |text: &str, expect| Command::apply_text(text, expect, BTreeMap::new());
     state.apply(3, &apply("a", Some(1))).unwrap();
     assert_eq!(state.apply(4, &apply("b", Some(1))), Err(CommandError::Version { present: 2, expected: 1 }));
     assert_eq!(state.config, SharedConfig { version: 2, text: "a".to_owned() });
@@ -342,12 +337,11 @@ fn commands() -> impl Strategy<Value = Command> {
         (id.clone(), 1u128..9).prop_map(|(id, disk)| Command::Promote { id, disk }),
         (id.clone(), 1u128..9).prop_map(|(id, disk)| Command::Retire { id, disk }),
         id.prop_map(Command::Leave),
-        (prop::option::of(0u64..5), "[ab]", 1u32..3).prop_map(|(expect, text, weight)| Command::Apply {
-            by: String::new(),
-            text,
+        (prop::option::of(0u64..5), "[ab]", 1u32..3).prop_map(|(expect, text, weight)| Command::apply_text(
+            &text,
             expect,
-            pools: BTreeMap::from([("web".to_owned(), definition(&[("a", weight)]))]),
-        }),
+            BTreeMap::from([("web".to_owned(), definition(&[("a", weight)]))])
+        )),
         (
             0u64..40,
             prop_oneof![

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{ClusterState, Member, RaftMembership, slots};
+use super::{ClusterState, Member, Origin, RaftMembership, TextChange, slots};
 
 /// The lost nodes may have committed configurations that this node does not know. This gap keeps versions unique.
 const GAP: u64 = 1000;
@@ -12,8 +12,13 @@ impl ClusterState {
     /// others stay members but must join Raft again, since their disks hold votes and acknowledgements from before.
     pub fn recover(&mut self, index: u64, me: u8, disk: u128, lost: &BTreeSet<u8>) {
         self.version = index;
+        // The version before an unconfirmed one must stay the one that returns.
+        if !self.history.is_unconfirmed() {
+            let by = "unsafe-recover".to_owned();
+            let origin = Origin { by, at_ms: self.history.present.at_ms, ..Origin::default() };
+            self.history.push(self.config.version, TextChange::Splices(Vec::new()), origin);
+        }
         self.config.version += GAP;
-        self.changed_by = "unsafe-recover".to_owned();
         let memberships = self.members.values().filter_map(|member| member.membership);
         self.given_up.extend(memberships.map(|membership| membership.disk));
         for &id in lost.iter().filter(|id| **id != me) {

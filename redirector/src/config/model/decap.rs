@@ -45,7 +45,6 @@ pub(crate) fn decap_alone(root: &mut Reader<'_>) -> DecapConfig {
         "service",
         "pool",
         "decap",
-        "confirm_within",
     ];
     for name in known_tables {
         root.item(name);

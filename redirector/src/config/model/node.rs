@@ -59,7 +59,8 @@ pub struct Config {
     #[serde(rename = "pool")]
     pub pools: Vec<Arc<PoolConfig>>,
     /// The cluster returns to the version before this one unless it is confirmed within this time. Zero: it is confirmed.
-    #[serde(serialize_with = "duration")]
+    /// No file has it: it comes from `apply --confirm`.
+    #[serde(skip)]
     pub confirm_within: Duration,
     /// Settings for `redirector decap` on a backend.
     pub decap: Option<DecapConfig>,

@@ -58,7 +58,7 @@ pub(crate) fn config(root: &mut Reader<'_>, beside: Option<&Path>) -> Config {
         services: root.tables("service").into_iter().map(service).collect(),
         pools: root.tables("pool").into_iter().map(|r| Arc::new(pool(r, &interfaces))).collect(),
         interfaces,
-        confirm_within: confirm_within(root),
+        confirm_within: Duration::ZERO,
         decap: root.table("decap").map(decap::decap),
     }
 }
@@ -80,14 +80,9 @@ pub(crate) fn shared(root: &mut Reader<'_>, own: &Config) -> Config {
         vips: root.tables("vip").into_iter().map(vip).collect(),
         services: root.tables("service").into_iter().map(service).collect(),
         pools: root.tables("pool").into_iter().map(|r| Arc::new(pool(r, &own.interfaces))).collect(),
-        confirm_within: confirm_within(root),
+        confirm_within: Duration::ZERO,
         ..own.clone()
     }
-}
-
-/// Reads the time for a confirmation, which `apply --confirm` sets.
-fn confirm_within(root: &mut Reader<'_>) -> Duration {
-    root.duration("confirm_within", CONFIRMATION).unwrap_or(Duration::ZERO)
 }
 
 /// This node's id if the file has no [[member]] and sets no id.

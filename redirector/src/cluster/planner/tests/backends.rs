@@ -9,7 +9,7 @@ fn with_slow_start(nodes: u8, backends: &[&str], weight: u32, ms: u64) -> World 
     world.settle();
     let backends = backends.iter().map(|name| ((*name).to_owned(), weight)).collect();
     let pools = BTreeMap::from([("web".to_owned(), PoolWeights(backends))]);
-    let apply = Command::Apply { by: String::new(), text: "a".to_owned(), expect: None, pools };
+    let apply = Command::apply_text("a", None, pools);
     world.state.apply(world.state.version + 1, &apply).unwrap();
     world.times.slow_starts = BTreeMap::from([("web".to_owned(), ms)]);
     world
@@ -21,7 +21,7 @@ fn backend_is_out_while_down_on_majority() {
     world.settle();
     let names = ["one", "two"].map(|name| (name.to_owned(), 1));
     let pools = BTreeMap::from([("web".to_owned(), PoolWeights(names.into()))]);
-    let apply = Command::Apply { by: String::new(), text: "a".to_owned(), expect: None, pools };
+    let apply = Command::apply_text("a", None, pools);
     world.state.apply(world.state.version + 1, &apply).unwrap();
     let out = |world: &World| world.state.pools["web"].out.iter().cloned().collect::<Vec<_>>();
     let find = |world: &mut World, nodes: &[u8], backends: &[&str]| {
@@ -250,7 +250,7 @@ fn failed_backend_moves_slots_of_node_without_agent_early() {
 fn set_weight_of_one(world: &mut World, text: &str, weight: u32) {
     let backends = [("one".to_owned(), weight), ("two".to_owned(), 1)];
     let pools = BTreeMap::from([("web".to_owned(), PoolWeights(backends.into()))]);
-    let apply = Command::Apply { by: String::new(), text: text.to_owned(), expect: None, pools };
+    let apply = Command::apply_text(text, None, pools);
     world.state.apply(world.state.version + 1, &apply).unwrap();
 }
 
@@ -416,13 +416,7 @@ fn second_failure_starts_panic_mode_at_once() {
         assert!(world.state.pools["web"].out.len() < 2, "both are out");
     }
     assert_eq!((world.state.pools["web"].out.len(), world.state.panicking.len()), (0, 1));
-    world
-        .state
-        .apply(
-            world.state.version + 1,
-            &Command::Apply { by: String::new(), text: "none".to_owned(), expect: None, pools: BTreeMap::new() },
-        )
-        .unwrap();
+    world.state.apply(world.state.version + 1, &Command::apply_text("none", None, BTreeMap::new())).unwrap();
     assert!(world.state.panicking.is_empty(), "a removed pool is not in panic mode");
     find(&mut world, 5, &[]);
 }

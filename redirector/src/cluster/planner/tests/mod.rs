@@ -247,7 +247,7 @@ fn pool_step_waits_until_all_nodes_installed_the_last() {
     world.settle();
     for (text, backend) in [("a", "one"), ("b", "two")] {
         let pools = BTreeMap::from([("web".to_owned(), PoolWeights(BTreeMap::from([(backend.to_owned(), 1)])))]);
-        let apply = Command::Apply { by: String::new(), text: text.to_owned(), expect: None, pools };
+        let apply = Command::apply_text(text, None, pools);
         world.state.apply(world.state.version + 1, &apply).unwrap();
     }
     let phase = |world: &World| world.state.pools["web"].phase();
@@ -453,7 +453,7 @@ fn planner_does_not_wait_for_witness() {
     world.reports.remove(&9);
     for backend in ["one", "two"] {
         let pools = BTreeMap::from([("web".to_owned(), PoolWeights([(backend.to_owned(), 1)].into()))]);
-        let change = Command::Apply { by: String::new(), text: String::new(), expect: None, pools };
+        let change = Command::apply_text("", None, pools);
         world.state.apply(world.state.version + 1, &change).unwrap();
     }
     assert_ne!(world.state.pools["web"].phase(), MigrationPhase::Settled);

@@ -50,7 +50,7 @@ fn three_nodes_commit_the_same_state() {
     assert!(net.machines.values().all(|machine| machine.state().config.text == "a"));
     let follower = (1..=3).find(|&id| id != leader).unwrap();
     assert_eq!(net.propose(follower, &text("b")), Some(ProposalResult::Rejected(ProposalError::NotLeader(leader))));
-    let stale = Command::Apply { by: String::new(), text: "b".to_owned(), expect: Some(1), pools: Default::default() };
+    let stale = Command::apply_text("b", Some(1), Default::default());
     let rejected = CommandError::Version { present: 2, expected: 1 };
     let result = net.propose(leader, &stale);
     assert!(matches!(result, Some(ProposalResult::Committed { outcome: Err(why), .. }) if why == rejected));

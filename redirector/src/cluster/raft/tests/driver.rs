@@ -133,7 +133,7 @@ async fn three_nodes_survive_loss_and_return_of_the_leader() {
         assert!(done.durable_on >= 2 && done.of == 3, "{done:?}");
     }
     let version = cluster.nodes[&1].0.state().borrow().config.version;
-    let stale = Command::Apply { by: String::new(), text: "stale".to_owned(), expect: Some(1), pools: BTreeMap::new() };
+    let stale = Command::apply_text("stale", Some(1), BTreeMap::new());
     let rejected = cluster.nodes[&2].0.propose(stale).await;
     assert!(matches!(rejected, Err(ProposeError::Rejected(CommandError::Version { expected: 1, .. }))), "{rejected:?}");
 

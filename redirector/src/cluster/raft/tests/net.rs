@@ -363,5 +363,5 @@ pub(crate) fn genesis(id: u8, disk: u128) -> ClusterState {
 }
 
 pub(crate) fn text(text: &str) -> Command {
-    Command::Apply { by: String::new(), text: text.to_owned(), expect: None, pools: BTreeMap::new() }
+    Command::apply_text(text, None, BTreeMap::new())
 }
