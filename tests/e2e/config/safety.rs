@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use redirector::config::text;
@@ -249,6 +249,31 @@ fn apply_names_nodes_on_which_a_version_is_not_in_force() -> Result<()> {
     cluster.lab.start_agent("n3")?;
     wait_until("n3 uses the version", || have_applied_config(&cluster, &["n3".to_owned()]))
         .context("the node has missed a version")
+}
+
+#[test]
+fn change_does_not_wait_for_a_dead_agent() -> Result<()> {
+    let topology = Topology { backends: 2, ..Topology::for_test("deadset") };
+    let cluster = Cluster::up(&topology, Config::standard(&topology))?;
+    let pool = &cluster.config.pool[0];
+    let backend = format!("{}/{}", pool.name, pool.backend[0].name);
+    let leader = cluster.lab.leader()?;
+    let dead = if leader == "n3" { "n2" } else { "n3" };
+    cluster.lab.kill_agent(dead)?;
+    // The first change also waits for the heartbeats to show the death. A busy host may delay one of the three.
+    let mut times = Vec::new();
+    for weight in ["weight=5", "weight=6", "weight=7"] {
+        let started = Instant::now();
+        let output = cluster.run(&leader, &["set", "backend", &backend, weight])?;
+        times.push(started.elapsed());
+        let text = output_text(&output);
+        ensure!(output.status.code() == NOT_IN_FORCE, "{text}");
+        ensure!(text.contains(&format!("{dead}: its agent does not run")), "{text}");
+    }
+    println!("the changes took {times:?}");
+    times.sort();
+    ensure!(times[1] < Duration::from_secs(2) && times[2] < Duration::from_secs(5), "the changes took {times:?}");
+    Ok(())
 }
 
 #[test]

@@ -77,8 +77,8 @@ impl PendingChange {
 
     /// Waits for the decision. Asks the other nodes before whether they could use a new configuration, and afterwards
     /// whether they do.
-    pub(crate) async fn decide(self) -> Result<Applied, ApplyError> {
-        if let Some((text, peers)) = &self.configuration {
+    pub(crate) async fn decide(mut self) -> Result<Applied, ApplyError> {
+        if let Some((text, peers)) = &mut self.configuration {
             let (unfit, silent) = peers.check(text).await;
             if let Some(LaggingNode { node, reason, .. }) = unfit {
                 return Err(ApplyError::Unfit { node, reason });
@@ -88,10 +88,16 @@ impl PendingChange {
                 return Err(ApplyError::LosesMajority(silent.join(" and ")));
             }
         }
-        let (version, durability, problem) = self.proposal.decide().await?;
+        let is_stuck = async {
+            match &mut self.configuration {
+                Some((_, peers)) => peers.until_an_agent_is_dead().await,
+                None => std::future::pending().await,
+            }
+        };
+        let (version, durability, problem) = self.proposal.decide(is_stuck).await?;
         let own = problem.map(|reason| LaggingNode { node: "this node".to_owned(), reason, is_down: false });
         let mut lagging: Vec<LaggingNode> = own.into_iter().collect();
-        if let Some((_, peers)) = &self.configuration {
+        if let Some((_, peers)) = &mut self.configuration {
             lagging.extend(peers.wait_for(version).await);
             lagging.extend(peers.wait_for_removal().await);
         }

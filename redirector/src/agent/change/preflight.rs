@@ -18,7 +18,7 @@ use crate::cluster::codec::{FrameError, Kind};
 use crate::cluster::raft::driver;
 use crate::cluster::raft::node::BootstrapError;
 use crate::cluster::state::ClusterState;
-use crate::cluster::transport::{Channel, Transport};
+use crate::cluster::transport::{Channel, RequestError, Transport};
 
 /// How long a node may take to check a configuration. A silent one does not prevent a change.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,6 +28,12 @@ pub(crate) const INSTALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long removed nodes may take to leave the cluster, before they are reported.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long a running agent may take to acknowledge a request. QUIC delays acknowledgements by at most 25 ms.
+const ACK_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// Why a dead agent does not answer.
+const DEAD: &str = "its agent does not run, and gets the version when it starts";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -100,6 +106,10 @@ pub(crate) struct ConfigPeers {
     /// Those that are down: the cluster has committed it, or they do not reply to heartbeats. Their agents may still
     /// answer.
     pub(crate) down: BTreeSet<u8>,
+    /// Those whose heartbeats say that their agent is inactive. It may be dead, or only busy.
+    pub(crate) silent_agents: watch::Receiver<BTreeSet<u8>>,
+    /// Those whose agent was silent, and did not acknowledge a request either. They are not asked again while it is silent.
+    pub(crate) dead: BTreeSet<u8>,
     /// Whether the configuration lacks a present voter.
     pub(crate) removes_voter: bool,
     /// Names of the nodes that the configuration removes as soon as it is in force, by id.
@@ -113,10 +123,10 @@ pub(crate) struct ConfigPeers {
 impl ConfigPeers {
     /// Asks all nodes whether a configuration fits them. Returns the first that it does not fit, and the names of those that
     /// do not answer.
-    pub(crate) async fn check(&self, text: &str) -> (Option<LaggingNode>, Vec<String>) {
+    pub(crate) async fn check(&mut self, text: &str) -> (Option<LaggingNode>, Vec<String>) {
         let request = ConfigRequest::Check(text.to_owned());
         let (mut unfit, mut silent) = (None, Vec::new());
-        for (id, answer) in self.ask(&self.nodes, &request).await {
+        for (id, answer) in self.ask(self.nodes.keys().copied().collect(), &request).await {
             match answer {
                 Ok(answer) => unfit = unfit.or_else(|| Some(self.lagging(id, answer.problem?))),
                 Err(_) => silent.push(self.nodes[&id].clone()),
@@ -129,9 +139,9 @@ impl ConfigPeers {
     ///
     /// # Errors
     /// [`BootstrapError::Outdated`], or those of [`driver::wait_for_peers`].
-    pub(super) async fn check_newest(&self, version: u64) -> Result<(), BootstrapError> {
+    pub(super) async fn check_newest(mut self, version: u64) -> Result<(), BootstrapError> {
         driver::wait_for_peers(&self.transport).await?;
-        for (node, answer) in self.ask(&self.nodes, &ConfigRequest::Version).await {
+        for (node, answer) in self.ask(self.nodes.keys().copied().collect(), &ConfigRequest::Version).await {
             if let Some(newer) = answer.ok().map(|answer| answer.version).filter(|newer| *newer > version) {
                 return Err(BootstrapError::Outdated { node, newer, version });
             }
@@ -143,20 +153,35 @@ impl ConfigPeers {
         LaggingNode { node: self.nodes[&id].clone(), reason, is_down: self.down.contains(&id) }
     }
 
-    /// Waits until a version is in force on all nodes that are not down. Returns the nodes on which it is not.
-    pub(crate) async fn wait_for(&self, version: u64) -> Vec<LaggingNode> {
+    /// Waits until a version is in force on all nodes that are not down, and whose agents run. Returns the nodes on
+    /// which it is not.
+    pub(crate) async fn wait_for(&mut self, version: u64) -> Vec<LaggingNode> {
         let deadline = Instant::now() + self.install_timeout;
-        let mut waiting = self.nodes.clone();
+        let mut waiting: BTreeSet<u8> = self.nodes.keys().copied().collect();
         loop {
             let mut lagging = Vec::new();
-            for (id, answer) in self.ask(&waiting, &ConfigRequest::Version).await {
+            for (id, answer) in self.ask(waiting.clone(), &ConfigRequest::Version).await {
                 match reason(answer, version) {
                     Some(reason) => lagging.push(self.lagging(id, reason)),
                     None => drop(waiting.remove(&id)),
                 }
             }
-            if lagging.iter().all(|node| node.is_down) || Instant::now() > deadline {
+            if waiting.iter().all(|id| self.down.contains(id) || self.dead.contains(id)) || Instant::now() > deadline {
                 return lagging;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until the agent of a node that is not down turns out to be dead. The cluster then cannot finish a migration
+    /// until it marks that node down.
+    pub(super) async fn until_an_agent_is_dead(&mut self) {
+        loop {
+            let is_live = |id: &u8| self.nodes.contains_key(id) && !self.down.contains(id);
+            let silent: BTreeSet<u8> = self.silent_agents.borrow().iter().copied().filter(is_live).collect();
+            self.ask(silent.clone(), &ConfigRequest::Version).await;
+            if !self.dead.is_disjoint(&silent) {
+                return;
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -176,24 +201,47 @@ impl ConfigPeers {
             .collect()
     }
 
-    /// Asks nodes at the same time.
-    async fn ask(
-        &self,
-        nodes: &BTreeMap<u8, String>,
-        request: &ConfigRequest,
-    ) -> Vec<(u8, Result<ConfigAnswer, String>)> {
+    /// Asks nodes at the same time. Does not wait for dead agents.
+    async fn ask(&mut self, nodes: BTreeSet<u8>, request: &ConfigRequest) -> Vec<(u8, Result<ConfigAnswer, String>)> {
         let request = codec::seal(Kind::ConfigRequest, self.cluster.into(), request);
-        let mut answers = JoinSet::new();
-        for &node in nodes.keys() {
-            let (transport, cluster, request) = (self.transport.clone(), self.cluster, request.clone());
-            answers.spawn(async move {
-                let answer = transport.request(node, Channel::Control, request, CHECK_TIMEOUT).await;
-                let answer = answer.map_err(|error| error.to_string());
-                let open = |bytes: Vec<u8>| codec::open(Kind::ConfigAnswer, cluster.into(), &bytes);
-                (node, answer.and_then(|bytes| open(bytes).map_err(|error| error.to_string())))
-            });
+        self.dead.retain(|id| self.silent_agents.borrow().contains(id));
+        let mut asked = JoinSet::new();
+        for &node in nodes.difference(&self.dead) {
+            let (peers, request) = (self.clone(), request.clone());
+            asked.spawn(async move { (node, peers.ask_one(node, request).await) });
         }
-        answers.join_all().await
+        let mut answers = Vec::new();
+        for (node, answer) in asked.join_all().await {
+            match answer {
+                Some(answer) => answers.push((node, answer)),
+                None => drop(self.dead.insert(node)),
+            }
+        }
+        answers.extend(nodes.intersection(&self.dead).map(|node| (*node, Err(DEAD.to_owned()))));
+        answers
+    }
+
+    /// Sends a sealed request to a node. Returns `None` if its agent is dead.
+    async fn ask_one(&self, node: u8, request: Vec<u8>) -> Option<Result<ConfigAnswer, String>> {
+        let is_silent = || self.silent_agents.borrow().contains(&node);
+        let is_dead = async {
+            let received = self.transport.datagrams_from(node);
+            sleep(ACK_TIMEOUT).await;
+            while !is_silent() || self.transport.datagrams_from(node) != received {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        let answer = tokio::select! {
+            answer = self.transport.request(node, Channel::Control, request, CHECK_TIMEOUT) => answer,
+            () = is_dead => return None,
+        };
+        match answer {
+            Ok(bytes) => {
+                Some(codec::open(Kind::ConfigAnswer, self.cluster.into(), &bytes).map_err(|error| error.to_string()))
+            }
+            Err(RequestError::Away(_)) if is_silent() => None,
+            Err(error) => Some(Err(error.to_string())),
+        }
     }
 }
 
@@ -218,11 +266,11 @@ impl PeerVersions {
     }
 
     /// Asks all nodes for their versions.
-    pub(crate) fn ask(&mut self, peers: ConfigPeers) {
+    pub(crate) fn ask(&mut self, mut peers: ConfigPeers) {
         let (answer, waiting) = oneshot::channel();
         (self.asked_at, self.waiting) = (Some(Instant::now()), Some(waiting));
         tokio::spawn(async move {
-            let answers = peers.ask(&peers.nodes, &ConfigRequest::Version).await.into_iter();
+            let answers = peers.ask(peers.nodes.keys().copied().collect(), &ConfigRequest::Version).await.into_iter();
             // The agent may have stopped.
             let _ = answer.send(answers.filter_map(|(node, answer)| Some((node, answer.ok()?))).collect());
         });

@@ -1,5 +1,6 @@
 //! Connects the [`LivenessController`] with the maps and with the thread that sends heartbeats.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ use crate::health::backend::checker::Paths;
 use crate::health::backend::checker::status::PathStatus;
 use crate::health::backend::path_state::CheckResult;
 use crate::health::bfd::{BfdStatus, Speaker};
-use crate::health::heartbeat::{FailureDetector, HeartbeatSender, LatencySummary, SelfState};
+use crate::health::heartbeat::{FailureDetector, HeartbeatSender, LatencySummary, PeerState, SelfState};
 use crate::vip;
 
 /// Liveness of peers and paths.
@@ -34,6 +35,8 @@ pub(crate) struct Liveness {
     sender: HeartbeatSender,
     pub(crate) controller: LivenessController,
     pub(crate) paths: Paths,
+    /// The peers that serve although their agent is inactive, for tasks that wait for answers.
+    pub(super) silent_agents: watch::Sender<BTreeSet<u8>>,
     /// The thread that runs BFD sessions, if any is configured.
     speaker: Option<Speaker>,
     event_log: EventLog,
@@ -109,6 +112,7 @@ impl Liveness {
             sender,
             controller: LivenessController::new(config.node.id),
             paths,
+            silent_agents: watch::Sender::default(),
             speaker: None,
             event_log: event_log.clone(),
             started: Duration::from_nanos(now()),
@@ -222,7 +226,9 @@ impl Liveness {
         reconciler: Option<&mut Reconciler>,
     ) -> Option<NodeReport> {
         self.paths.step();
-        tick::run_tick(&mut self.controller, &self.maps, desired, flow_sync, reconciler, now())
+        let report = tick::run_tick(&mut self.controller, &self.maps, desired, flow_sync, reconciler, now());
+        self.silent_agents.send_replace(self.controller.peers_in(&[PeerState::AgentSilent]).collect());
+        report
     }
 
     /// Sends the keepalive to XDP, and updates the paths.

@@ -263,7 +263,19 @@ impl Cluster {
         let decisions = self.decisions();
         let install_timeout = limit_wait(INSTALL_TIMEOUT, next.confirm_within);
         let cluster = next.cluster.id;
-        Some(ConfigPeers { transport, cluster, nodes, down, removes_voter, leaving, decisions, install_timeout })
+        let (silent_agents, dead) = (self.liveness.silent_agents.subscribe(), BTreeSet::new());
+        Some(ConfigPeers {
+            transport,
+            cluster,
+            nodes,
+            down,
+            silent_agents,
+            dead,
+            removes_voter,
+            leaving,
+            decisions,
+            install_timeout,
+        })
     }
 
     /// Asks the other nodes regularly which version they use.

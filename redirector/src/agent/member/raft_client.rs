@@ -331,8 +331,11 @@ impl ConsensusClient {
 
 impl Proposal {
     /// Proposes the change, and waits until it is committed and this node has applied it. The last value says why it has
-    /// not.
-    pub(crate) async fn decide(mut self) -> Result<(u64, Option<Durability>, Option<String>), ProposeError> {
+    /// not. Once `is_stuck` ends, other nodes will not finish their part, so it only waits until the version is in force.
+    pub(crate) async fn decide(
+        mut self,
+        is_stuck: impl Future<Output = ()>,
+    ) -> Result<(u64, Option<Durability>, Option<String>), ProposeError> {
         let (version, durable) = match self.command {
             None => (self.version, None),
             Some(command) => {
@@ -340,7 +343,14 @@ impl Proposal {
                 (done.version, Some(Durability { on: done.durable_on, of: done.of }))
             }
         };
-        let applied = self.progress.wait_for(|progress| progress.version >= version);
+        let applied = async {
+            // An error means that the agent stops.
+            tokio::select! {
+                () = async { drop(self.progress.wait_for(|progress| progress.version >= version).await) } => return,
+                () = is_stuck => {}
+            }
+            drop(self.progress.wait_for(|progress| progress.in_force >= version).await);
+        };
         let is_late = timeout(self.apply_timeout, applied).await.is_err();
         let Progress { in_force, problem, .. } = self.progress.borrow().clone();
         // If only new backends are missing, this node waits for others.

@@ -162,6 +162,12 @@ impl Transport {
         send::request(&peer, channel, payload, timeout).await
     }
 
+    /// Returns how many datagrams have arrived on the connection to a peer. `None` without a connection. A peer whose
+    /// process runs acknowledges a request at once, even if its answer takes long.
+    pub fn datagrams_from(&self, id: u8) -> Option<u64> {
+        Some(self.shared.peer(id)?.connection()?.stats().udp_rx.datagrams)
+    }
+
     /// Returns the connected peers, sorted by id.
     pub fn connected(&self) -> Vec<u8> {
         let peers = self.shared.peers.read().unwrap_or_else(PoisonError::into_inner);
