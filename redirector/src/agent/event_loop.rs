@@ -115,6 +115,7 @@ pub async fn run<S>(
                 node.host.breakers.look();
                 node.audit();
                 node.update_drains();
+                node.sample_traffic();
                 node.update_flow_scan();
                 node.check_programs().await;
                 node.check_confirmation().await;

@@ -77,12 +77,14 @@ pub(crate) async fn answer(node: &mut Agent, query: Query) {
             }
             Err(error) => wrong(error),
         },
-        Request::Apply { name, text, expect, confirm } => match node.apply(&name, &text, expect, confirm, &by).await {
-            Ok(Change::Done(applied)) => done(node, applied.version, applied.changes),
-            Ok(Change::Asked(asked)) => return answer_when_committed(node, Ok(*asked), Vec::new(), by, answer),
-            Err(error) => not_applied(error),
-        },
-        Request::Edit { edits } => match node.edit(&edits, &by).await {
+        Request::Apply { name, text, expect, confirm, force } => {
+            match node.apply(&name, &text, expect, confirm, force, &by).await {
+                Ok(Change::Done(applied)) => done(node, applied.version, applied.changes),
+                Ok(Change::Asked(asked)) => return answer_when_committed(node, Ok(*asked), Vec::new(), by, answer),
+                Err(error) => not_applied(error),
+            }
+        }
+        Request::Edit { edits, force } => match node.edit(&edits, force, &by).await {
             Ok((Change::Done(applied), _)) => done(node, applied.version, applied.changes),
             Ok((Change::Asked(asked), warnings)) => {
                 return answer_when_committed(node, Ok(*asked), warnings, by, answer);

@@ -50,11 +50,15 @@ pub enum Request {
         /// Return to the version before unless an operator confirms this one within this time.
         #[serde(default)]
         confirm: Option<Duration>,
+        /// Allow it to remove all services, or some that have traffic.
+        force: bool,
     },
     /// Changes objects of the configuration in force.
     Edit {
         /// The changes, which become one version.
         edits: Vec<ObjectEdit>,
+        /// Allow them to remove all services, or some that have traffic.
+        force: bool,
     },
     /// Creates a cluster.
     Bootstrap,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use redirector_base::netlink;
 
-use super::connect::{Done, NodeAgent};
+use super::connect::{ApplyOptions, Done, Force, NodeAgent};
 use super::target::Node;
 use super::{history, output};
 use crate::cluster::transport::Identity;
@@ -162,18 +162,23 @@ pub(super) struct Apply {
     /// Return to the version before unless `redirector confirm` runs within this time, such as 60s.
     #[arg(long, value_name = "TIME", value_parser = confirmation)]
     confirm: Option<Duration>,
+    #[command(flatten)]
+    force: Force,
 }
 
 impl Apply {
     pub(super) fn run(self) -> Result<()> {
-        let (agent, NamedText { name, text }) = (self.new.agent()?, self.new.read()?);
+        let (agent, files) = (self.new.agent()?, ConfigFiles::read(&self.new.file)?);
+        files.check_not_empty()?;
+        let NamedText { name, text } = files.shared();
+        let options = ApplyOptions { confirm: self.confirm, ..self.force.into() };
         if let Some(within) = self.confirm {
             // The time may pass while a node does not answer.
             println!("run `redirector confirm` within {within:?} of the change, or the version before returns");
         }
         match self.expect_version {
-            Some(version) => agent.apply(&name, &text, version, self.confirm),
-            None => agent.apply_reviewed(&name, &text, self.confirm),
+            Some(version) => agent.apply(name, text, version, options),
+            None => agent.apply_reviewed(name, text, options),
         }
     }
 }
@@ -199,5 +204,5 @@ pub(super) fn confirm(node: &Node) -> Result<()> {
         );
         bail!("version {version} needs no confirmation");
     }
-    agent.apply("the confirmed version", &text, version, None)
+    agent.apply("the confirmed version", &text, version, ApplyOptions::default())
 }

@@ -50,6 +50,29 @@ impl From<Rejected> for anyhow::Error {
     }
 }
 
+/// How a text is applied.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ApplyOptions {
+    /// The time limit for a confirmation.
+    pub(super) confirm: Option<Duration>,
+    /// Whether it may remove all services, or some that have traffic.
+    pub(super) force: bool,
+}
+
+/// The flag of commands that can remove services.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(super) struct Force {
+    /// Allow the change to remove all services, or a service that has had traffic in the last minute.
+    #[arg(long)]
+    pub(super) force: bool,
+}
+
+impl From<Force> for ApplyOptions {
+    fn from(Force { force }: Force) -> Self {
+        Self { confirm: None, force }
+    }
+}
+
 /// A change is committed, but some live nodes do not use it.
 #[derive(Debug, thiserror::Error)]
 #[error("version {version} is not in force everywhere:{nodes}")]
@@ -99,13 +122,13 @@ impl NodeAgent {
         self.change(&Request::Diff { name: name.to_owned(), text: text.to_owned() })
     }
 
-    /// Applies a text if `version` is in force, and prints the changes. `confirm` is the time limit for a confirmation.
+    /// Applies a text if `version` is in force, and prints the changes.
     ///
     /// # Errors
     /// The change is rejected, or not in force everywhere: [`NotInForce`].
-    pub(super) fn apply(&self, name: &str, text: &str, version: u64, confirm: Option<Duration>) -> Result<()> {
+    pub(super) fn apply(&self, name: &str, text: &str, version: u64, options: ApplyOptions) -> Result<()> {
         self.diff(name, text)?;
-        self.try_apply(name, text, version, confirm)??.print()
+        self.try_apply(name, text, version, options)??.print()
     }
 
     /// Changes objects of the configuration in force, and prints the changes. If another change comes first, changes that
@@ -113,8 +136,8 @@ impl NodeAgent {
     ///
     /// # Errors
     /// As [`NodeAgent::apply`].
-    pub(super) fn edit(&self, edits: Vec<ObjectEdit>) -> Result<()> {
-        let (request, deadline) = (Request::Edit { edits }, Instant::now() + APPLY_TIMEOUT);
+    pub(super) fn edit(&self, edits: Vec<ObjectEdit>, force: bool) -> Result<()> {
+        let (request, deadline) = (Request::Edit { edits, force }, Instant::now() + APPLY_TIMEOUT);
         loop {
             match self.try_change(&request)? {
                 Err(Rejected { present: Some(_), .. }) if Instant::now() < deadline => thread::sleep(POLL_INTERVAL),
@@ -128,10 +151,10 @@ impl NodeAgent {
     ///
     /// # Errors
     /// As [`NodeAgent::apply`], and if the text would undo changes that it does not know.
-    pub(super) fn apply_reviewed(&self, name: &str, text: &str, confirm: Option<Duration>) -> Result<()> {
+    pub(super) fn apply_reviewed(&self, name: &str, text: &str, options: ApplyOptions) -> Result<()> {
         let now = self.diff(name, text)?;
         self.check_base(name, text, &now)?;
-        match self.try_apply(name, text, now.version, confirm)? {
+        match self.try_apply(name, text, now.version, options)? {
             Err(Rejected { present: Some(present), .. }) => self.handle_conflict(name, text, present)?.print(),
             done => done?.print(),
         }
@@ -142,15 +165,9 @@ impl NodeAgent {
         Ok(self.try_change(request)??)
     }
 
-    fn try_apply(
-        &self,
-        name: &str,
-        text: &str,
-        version: u64,
-        confirm: Option<Duration>,
-    ) -> Result<Result<Done, Rejected>> {
+    fn try_apply(&self, name: &str, text: &str, version: u64, options: ApplyOptions) -> Result<Result<Done, Rejected>> {
         let (name, text, expect) = (name.to_owned(), text.to_owned(), Some(version));
-        self.try_change(&Request::Apply { name, text, expect, confirm })
+        self.try_change(&Request::Apply { name, text, expect, confirm: options.confirm, force: options.force })
     }
 
     fn try_change(&self, request: &Request) -> Result<Result<Done, Rejected>> {

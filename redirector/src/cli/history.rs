@@ -5,6 +5,7 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use serde::Serialize;
 
+use super::connect::Force;
 use super::output::{self, Output, Row, cell};
 use super::target::Node;
 use crate::agent::change::store::{self, SavedConfig};
@@ -23,6 +24,8 @@ pub(super) struct History {
 pub(super) struct Rollback {
     /// The version to return to, as shown by `history` [default: the last one that differs from the version in force].
     version: Option<u64>,
+    #[command(flatten)]
+    force: Force,
     #[command(flatten)]
     node: Node,
 }
@@ -132,6 +135,6 @@ impl Rollback {
             Some(version) => version,
             None => last_other(&self.node)?,
         };
-        agent.apply_reviewed(&format!("version {version}"), &read(&self.node, version)?, None)
+        agent.apply_reviewed(&format!("version {version}"), &read(&self.node, version)?, self.force.into())
     }
 }

@@ -63,7 +63,7 @@ enum Command {
     /// Remove a backend, service, pool, VIP or member.
     Remove(set::Remove),
     /// Change the configuration in force in an editor.
-    Edit(target::Node),
+    Edit(set::Edit),
     /// Show earlier versions of the configuration.
     History(history::History),
     /// Return to an earlier version of the configuration, as a new version.
@@ -128,7 +128,7 @@ pub fn main(arguments: Arguments) -> ExitCode {
         Command::Set(command) => command.run(),
         Command::Add(command) => command.run(),
         Command::Remove(command) => command.run(),
-        Command::Edit(node) => set::edit(&node),
+        Command::Edit(command) => set::edit(command),
         Command::History(command) => command.run(),
         Command::Rollback(command) => command.run(),
         Command::Witness(node) => cluster::witness(&node),

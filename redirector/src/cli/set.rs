@@ -8,6 +8,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 
+use super::connect::Force;
 use super::target::Node;
 use crate::config::{EditAction, ObjectEdit, ObjectKind, text};
 
@@ -47,41 +48,51 @@ pub(super) struct Remove {
     #[command(flatten)]
     object: Object,
     #[command(flatten)]
+    force: Force,
+    #[command(flatten)]
+    node: Node,
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Edit {
+    #[command(flatten)]
+    force: Force,
+    #[command(flatten)]
     node: Node,
 }
 
 impl Object {
-    fn edit(self, node: &Node, action: EditAction) -> Result<()> {
+    fn edit(self, node: &Node, action: EditAction, force: bool) -> Result<()> {
         let Self { kind, name } = self;
-        node.agent()?.edit(vec![ObjectEdit { kind, name, action }])
+        node.agent()?.edit(vec![ObjectEdit { kind, name, action }], force)
     }
 }
 
 impl Set {
     pub(super) fn run(self) -> Result<()> {
-        self.object.edit(&self.node, EditAction::Set(self.fields))
+        self.object.edit(&self.node, EditAction::Set(self.fields), false)
     }
 }
 
 impl Add {
     pub(super) fn run(self) -> Result<()> {
-        self.object.edit(&self.node, EditAction::Add(self.fields))
+        self.object.edit(&self.node, EditAction::Add(self.fields), false)
     }
 }
 
 impl Remove {
     pub(super) fn run(self) -> Result<()> {
-        self.object.edit(&self.node, EditAction::Remove)
+        self.object.edit(&self.node, EditAction::Remove, self.force.force)
     }
 }
 
 /// Removes a member or witness from the configuration.
 pub(super) fn remove_member(node: &Node, id: u8) -> Result<()> {
     let forget = |kind| ObjectEdit { kind, name: id.to_string(), action: EditAction::Forget };
-    node.agent()?.edit(vec![forget(ObjectKind::Member), forget(ObjectKind::Witness)])
+    node.agent()?.edit(vec![forget(ObjectKind::Member), forget(ObjectKind::Witness)], false)
 }
 
-pub(super) fn edit(node: &Node) -> Result<()> {
+pub(super) fn edit(Edit { force, node }: Edit) -> Result<()> {
     let agent = node.agent()?;
     let (version, text) = agent.configuration()?;
     // The version protects the kept text: `apply` would refuse to undo what somebody else has changed.
@@ -99,7 +110,7 @@ pub(super) fn edit(node: &Node) -> Result<()> {
         println!("nothing was changed");
     } else {
         let name = path.display().to_string();
-        agent.apply(&name, &edited, version, None).with_context(|| format!("your text is kept in {name}"))?;
+        agent.apply(&name, &edited, version, force.into()).with_context(|| format!("your text is kept in {name}"))?;
     }
     fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))
 }

@@ -2,4 +2,5 @@
 
 mod history;
 mod rejection;
+mod removals;
 mod safety;

@@ -14,13 +14,14 @@ use tokio::sync::oneshot::{self};
 
 use super::confirm::Confirmation;
 use super::outcome::ApplyError;
-use super::store;
 use super::store::{SavedConfig, digest};
+use super::traffic::TrafficSamples;
 use super::writer::ConfigWriter;
+use super::{rules, store};
 use crate::agent::member::commands::is_alone;
 use crate::cluster::peers;
 use crate::cluster::state::ClusterState;
-use crate::config::{self, Config, ConfigFiles, Diagnostics, Key, NamedText, XdpMode};
+use crate::config::{self, CLUSTER_FILE, Config, ConfigFiles, Diagnostics, Key, NamedText, XdpMode};
 
 /// The configuration of this node.
 pub(crate) struct ActiveConfig {
@@ -39,6 +40,7 @@ pub(crate) struct ActiveConfig {
     /// Why the committed configuration is not in force.
     pub(crate) problem: Option<String>,
     pub(crate) confirmation: Confirmation,
+    pub(super) traffic: TrafficSamples,
     /// Path of the configuration file with the shared tables.
     pub(crate) file: PathBuf,
     /// Content of that file, if it was edited and is not yet committed. Also a text that the Raft log has lost.
@@ -90,6 +92,7 @@ impl ActiveConfig {
             writer: ConfigWriter::new(&in_force.node.data_dir, disk),
             problem: None,
             confirmation: Confirmation::resume(saved.version, proposed_at.elapsed().ok()),
+            traffic: TrafficSamples::default(),
             file: PathBuf::from(&shared.name),
             // Only a node that was alone uses its file instead of what is committed.
             edited: (was_committed && !saved.is_committed).then(|| shared.text.clone()),
@@ -321,7 +324,7 @@ impl ActiveConfig {
         if !is_alone(&self.in_force) || digest(&old) != self.saved.file {
             return None;
         }
-        let is_cluster_file = self.file.ends_with(config::CLUSTER_FILE);
+        let is_cluster_file = self.file.ends_with(CLUSTER_FILE);
         let text = match is_cluster_file {
             true => self.saved.text.clone(),
             false => config::text::with_shared(&old, &self.saved.text).ok()?,
@@ -361,6 +364,14 @@ fn at_start(parsed: Config, shared: &NamedText, on_disk: Option<SavedConfig>) ->
         return (parsed, from_file(version));
     }
     match config::merge(&format!("{name}, as committed"), &saved.text, &parsed) {
+        Ok(committed) if replaces(text, &committed, &saved) && rules::removes_all_services(&committed, &parsed) => {
+            tracing::error!(
+                file = name,
+                "the file has no services, or {CLUSTER_FILE} is missing: keeping the configuration in force. To remove \
+                 all services, run `redirector apply --force`"
+            );
+            (committed, saved)
+        }
         // Nobody else uses the committed configuration. The file is committed as soon as possible.
         Ok(committed) if replaces(text, &committed, &saved) => (parsed, from_file(saved.version + 1)),
         Ok(committed) => (committed, saved),

@@ -8,4 +8,5 @@ mod propose;
 mod revert;
 mod rules;
 pub(crate) mod store;
+mod traffic;
 mod writer;

@@ -3,7 +3,7 @@
 use redirector_base::netlink;
 use serde::{Deserialize, Serialize};
 
-use super::preflight::{ConfigPeers, LaggingNode};
+use super::preflight::{ConfigPeers, ConfigRequest, LaggingNode};
 use crate::agent::member::raft_client::{Durability, Proposal};
 use crate::cluster::raft::driver::ProposeError;
 use crate::cluster::raft::node::BootstrapError;
@@ -65,8 +65,8 @@ impl Change {
 pub(crate) struct PendingChange {
     pub(crate) proposal: Proposal,
     pub(crate) changes: Vec<String>,
-    /// The text of a new configuration, and the nodes that must be able to use it.
-    pub(crate) configuration: Option<(String, ConfigPeers)>,
+    /// The question whether a new configuration fits, and the nodes that must be able to use it.
+    pub(super) configuration: Option<(ConfigRequest, ConfigPeers)>,
 }
 
 impl PendingChange {
@@ -78,8 +78,8 @@ impl PendingChange {
     /// Waits for the decision. Asks the other nodes before whether they could use a new configuration, and afterwards
     /// whether they do.
     pub(crate) async fn decide(mut self) -> Result<Applied, ApplyError> {
-        if let Some((text, peers)) = &mut self.configuration {
-            let (unfit, silent) = peers.check(text).await;
+        if let Some((request, peers)) = &mut self.configuration {
+            let (unfit, silent) = peers.check(request).await;
             if let Some(LaggingNode { node, reason, .. }) = unfit {
                 return Err(ApplyError::Unfit { node, reason });
             }
@@ -137,6 +137,12 @@ pub enum ApplyError {
         "the file has no [[member]], but this node is in a cluster: add its members, or start from `redirector get config`"
     )]
     NoMembers,
+    /// The configuration has no service left.
+    #[error("the change removes all services: if you intend that, run the command with `--force`")]
+    RemovesAllServices,
+    /// The configuration lacks a service that has traffic.
+    #[error("the change removes services that have traffic ({0}): if you intend that, run the command with `--force`")]
+    RemovesTraffic(String),
     /// Several nodes would stop to serve at the same time.
     #[error(
         "the file has no [[member]] for {0}, which serve: remove one node at a time. After `redirector drain`, several \

@@ -46,8 +46,8 @@ const ASK_INTERVAL_PER_NODE: Duration = Duration::from_millis(250);
 /// A question to another node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum ConfigRequest {
-    /// Whether the node could put this configuration in force.
-    Check(String),
+    /// Whether the node could put this configuration in force. `force` allows it to remove services that have traffic.
+    Check { text: String, force: bool },
     /// Which version is in force.
     Version,
 }
@@ -123,10 +123,9 @@ pub(crate) struct ConfigPeers {
 impl ConfigPeers {
     /// Asks all nodes whether a configuration fits them. Returns the first that it does not fit, and the names of those that
     /// do not answer.
-    pub(crate) async fn check(&mut self, text: &str) -> (Option<LaggingNode>, Vec<String>) {
-        let request = ConfigRequest::Check(text.to_owned());
+    pub(super) async fn check(&mut self, request: &ConfigRequest) -> (Option<LaggingNode>, Vec<String>) {
         let (mut unfit, mut silent) = (None, Vec::new());
-        for (id, answer) in self.ask(self.nodes.keys().copied().collect(), &request).await {
+        for (id, answer) in self.ask(self.nodes.keys().copied().collect(), request).await {
             match answer {
                 Ok(answer) => unfit = unfit.or_else(|| Some(self.lagging(id, answer.problem?))),
                 Err(_) => silent.push(self.nodes[&id].clone()),

@@ -37,7 +37,8 @@ const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Agent {
     /// Proposes a configuration to the cluster. All nodes apply it after the decision. They return to the version before
-    /// unless somebody confirms it within the time `confirm`. `by` says who asked for it.
+    /// unless somebody confirms it within the time `confirm`. `force` allows it to remove all services, or some that have
+    /// traffic. `by` says who asked for it.
     ///
     /// # Errors
     /// [`ApplyError`]. The configuration in force stays.
@@ -47,11 +48,12 @@ impl Agent {
         text: &str,
         expect: Option<u64>,
         confirm: Option<Duration>,
+        force: bool,
         by: &str,
     ) -> Result<Change, ApplyError> {
         let mut next = self.config.parse(name, text)?;
         next.confirm_within = confirm.unwrap_or_default();
-        let change = self.change(&next, text, expect, by)?;
+        let change = self.change(&next, text, expect, force, by)?;
         self.check_fit(&next).await?;
         // This host could not keep the change if its disk does not work.
         self.config.writer.commit(&self.config.saved).await?;
@@ -62,12 +64,17 @@ impl Agent {
     ///
     /// # Errors
     /// [`ApplyError`]. The configuration in force stays.
-    pub(crate) async fn edit(&mut self, edits: &[ObjectEdit], by: &str) -> Result<(Change, Vec<String>), ApplyError> {
+    pub(crate) async fn edit(
+        &mut self,
+        edits: &[ObjectEdit],
+        force: bool,
+        by: &str,
+    ) -> Result<(Change, Vec<String>), ApplyError> {
         const NAME: &str = "the changed configuration";
         let text = edits.iter().try_fold(self.config.text_to_edit(), |text, edit| edit.apply(&text))?;
         let (_, warnings) = self.review(NAME, &text).await?;
         let version = self.config.saved.version_in_force();
-        Ok((self.apply(NAME, &text, Some(version), None, by).await?, warnings))
+        Ok((self.apply(NAME, &text, Some(version), None, force, by).await?, warnings))
     }
 
     /// Applies the shared tables in the files of a node without peers, if they were edited since they were last read. In
@@ -80,7 +87,8 @@ impl Agent {
         let NamedText { name, text } = files.shared();
         self.config.file = PathBuf::from(name);
         if replaces(text, &self.config.in_force, &self.config.saved) {
-            return self.apply(name, text, None, None, &self.config.editor()).await;
+            files.check_not_empty()?;
+            return self.apply(name, text, None, None, false, &self.config.editor()).await;
         }
         let version = self.config.saved.version;
         let is_alone = commands::is_alone(&self.config.in_force);
@@ -103,6 +111,7 @@ impl Agent {
         next: &Config,
         text: &str,
         expected: Option<u64>,
+        force: bool,
         by: &str,
     ) -> Result<Change, ApplyError> {
         self.cluster.check_membership()?;
@@ -111,10 +120,14 @@ impl Agent {
         self.cluster.check_remaining_voters(next)?;
         rules::check_confirmation(now, next, self.config.before_unconfirmed().as_ref())?;
         self.config.check_own_tables(next)?;
+        if !force {
+            self.check_services(next)?;
+        }
         let shared = self.config.shared_text(text);
         let changes = self.config.changes_to(next);
         let consensus = self.cluster.consensus.as_ref().filter(|consensus| consensus.state().is_some());
-        let configuration = self.cluster.config_peers(next).map(|peers| (shared.clone(), peers));
+        let configuration =
+            self.cluster.config_peers(next).map(|peers| (ConfigRequest::Check { text: shared.clone(), force }, peers));
         let is_known = self.config.saved.is_committed || consensus.is_none();
         let proposal = if is_known && changes.is_empty() && expected.is_none_or(|expected| expected == version) {
             let Some(consensus) = consensus else { return Ok(Change::Done(Applied::unchanged(version))) };
@@ -152,6 +165,21 @@ impl Agent {
         Ok((self.config.changes_to(&next), warnings))
     }
 
+    /// Checks that a configuration removes neither all services nor one that has traffic on this node.
+    fn check_services(&self, next: &Config) -> Result<(), ApplyError> {
+        let has_traffic = |service: &str| self.config.traffic.has_traffic(&self.data_plane, service);
+        rules::check_services(&self.config.in_force, next, has_traffic)
+    }
+
+    /// Checks a configuration that another node is about to propose.
+    async fn check_for_peer(&self, text: &str, force: bool) -> Result<(), ApplyError> {
+        let next = self.config.merge("the new configuration", text)?;
+        if !force {
+            self.check_services(&next)?;
+        }
+        self.check_fit(&next).await
+    }
+
     /// Checks that a configuration fits this host.
     async fn check_fit(&self, next: &Config) -> Result<(), ApplyError> {
         host_addresses::check(next, &netlink::interfaces().await?)?;
@@ -167,11 +195,8 @@ impl Agent {
         let mut answer = self.config_answer();
         match ConfigRequest::open(cluster, &payload) {
             Ok(ConfigRequest::Version) => {}
-            Ok(ConfigRequest::Check(text)) => {
-                let checked = match self.config.merge("the new configuration", &text) {
-                    Ok(next) => self.check_fit(&next).await,
-                    Err(error) => Err(error.into()),
-                };
+            Ok(ConfigRequest::Check { text, force }) => {
+                let checked = self.check_for_peer(&text, force).await;
                 answer.problem = checked.err().map(|error| format!("{:#}", anyhow::Error::new(error)));
             }
             // A newer version may ask other questions. Without an answer, the peer goes on.
@@ -207,7 +232,7 @@ impl Agent {
         let confirm_within = self.config.in_force.confirm_within;
         let next =
             self.config.parse(&file, &text).map(|next| Config { confirm_within, ..next }).map_err(ApplyError::from);
-        match next.and_then(|next| self.change(&next, &text, None, &self.config.editor())) {
+        match next.and_then(|next| self.change(&next, &text, None, false, &self.config.editor())) {
             Ok(Change::Asked(pending_change)) => {
                 let (answer, pending_proposal) = oneshot::channel();
                 self.config.pending_proposal = Some(pending_proposal);
@@ -233,6 +258,11 @@ impl Agent {
                 self.config.edited = None;
             }
         }
+    }
+
+    /// Samples the packet counters of the services, if that is due.
+    pub(crate) fn sample_traffic(&mut self) {
+        self.config.traffic.update(&self.data_plane);
     }
 
     /// Proposes changes that are due.

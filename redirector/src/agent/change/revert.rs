@@ -33,7 +33,7 @@ impl Agent {
         tracing::warn!(version, "nobody has confirmed the version in time: returning to the one before");
         if step == Step::Propose {
             let next = self.config.config_of(&before).map_err(ApplyError::from);
-            match next.and_then(|next| self.change(&next, &before.text, Some(version), NOT_CONFIRMED)) {
+            match next.and_then(|next| self.change(&next, &before.text, Some(version), true, NOT_CONFIRMED)) {
                 Ok(change) => drop(tokio::spawn(change.log("the unconfirmed version is undone"))),
                 Err(error) => tracing::error!("cannot propose it: {:#}", anyhow::Error::new(error)),
             }

@@ -7,9 +7,9 @@ use redirector_base::netlink::Interface;
 use redirector_base::node_name::name;
 use redirector_ebpf::tables::names::kind;
 
-use super::outcome::ApplyError;
+use super::outcome::{ApplyError, summary};
 use crate::cluster::state::{ClusterState, MemberState};
-use crate::config::{self, Config, MemberConfig};
+use crate::config::{self, Config, MemberConfig, ServiceConfig};
 use crate::dataplane::desired::DesiredTables;
 
 /// Checks which members a change removes. `now` is in force.
@@ -29,6 +29,34 @@ pub(super) fn check_members(now: &Config, next: &Config, state: Option<&ClusterS
         .filter(|(id, member)| serves(member.state()) && !next.members.iter().any(|member| member.id == **id));
     let removed: Vec<String> = removed.map(|(&id, _)| state.name(id)).collect();
     if removed.len() > 1 { Err(ApplyError::RemovesNodes(removed.join(" and "))) } else { Ok(()) }
+}
+
+/// Returns whether a change leaves no service, where there were some.
+pub(super) fn removes_all_services(now: &Config, next: &Config) -> bool {
+    next.services.is_empty() && !now.services.is_empty()
+}
+
+/// Checks that a change removes neither all services nor one that has traffic. A service that only gets another name
+/// is not removed.
+///
+/// # Errors
+/// [`ApplyError::RemovesAllServices`], [`ApplyError::RemovesTraffic`].
+pub(super) fn check_services(
+    now: &Config,
+    next: &Config,
+    has_traffic: impl Fn(&str) -> bool,
+) -> Result<(), ApplyError> {
+    if removes_all_services(now, next) {
+        return Err(ApplyError::RemovesAllServices);
+    }
+    let names: HashSet<&str> = next.services.iter().map(|service| service.name.as_str()).collect();
+    let is_renamed = |old: &ServiceConfig| {
+        next.services.iter().any(|new| (new.vip, new.protocol, &new.ports) == (old.vip, old.protocol, &old.ports))
+    };
+    let is_lost =
+        |old: &&ServiceConfig| !names.contains(old.name.as_str()) && has_traffic(&old.name) && !is_renamed(old);
+    let lost: Vec<String> = now.services.iter().filter(is_lost).map(|service| service.name.clone()).collect();
+    if lost.is_empty() { Ok(()) } else { Err(ApplyError::RemovesTraffic(summary(&lost))) }
 }
 
 /// Returns the next hops of other nodes that a change adds, by interface index and address, with the node's name. The
@@ -134,6 +162,27 @@ mod tests {
         let rejected = check(&[1], &all_up).unwrap_err().to_string();
         assert!(rejected.contains("n2 and n3"), "{rejected}");
         assert!(matches!(check(&[], &all_up), Err(ApplyError::NoMembers)));
+    }
+
+    #[test]
+    fn last_services_and_those_with_traffic_stay() {
+        let with = |services: &[(&str, u16)]| {
+            let mut text = "[[interface]]\nname = \"eth0\"\n[[vip]]\naddress = \"192.0.2.1\"\n[[pool]]\nname = \"p\"\n\
+                            backend = [{ name = \"b\", address = \"10.0.0.1\" }]\n"
+                .to_owned();
+            for (name, port) in services {
+                text += &format!(
+                    "[[service]]\nname = \"{name}\"\nvip = \"192.0.2.1\"\nprotocol = \"tcp\"\nports = {port}\npool = \"p\"\n"
+                );
+            }
+            config::parse("services", &text).unwrap()
+        };
+        let check = |next: Config| check_services(&with(&[("busy", 80), ("idle", 81)]), &next, |name| name == "busy");
+        check(with(&[("busy", 80)])).unwrap();
+        check(with(&[("renamed", 80)])).unwrap();
+        assert!(matches!(check(with(&[("idle", 81)])), Err(ApplyError::RemovesTraffic(name)) if name == "busy"));
+        assert!(matches!(check(with(&[])), Err(ApplyError::RemovesAllServices)));
+        check_services(&with(&[]), &with(&[]), |_| true).unwrap();
     }
 
     #[test]

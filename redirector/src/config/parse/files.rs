@@ -49,6 +49,22 @@ impl ConfigFiles {
         }
     }
 
+    /// Checks that the files have shared tables. An editor, a copy that failed or a missing mount can leave none.
+    ///
+    /// # Errors
+    /// The cluster file is missing or empty, and the node file has no shared table either.
+    pub fn check_not_empty(&self) -> Result<(), Diagnostics> {
+        let NamedText { name, text } = self.shared();
+        if !text::is_of_node(text) {
+            return Ok(());
+        }
+        let message = match self.cluster {
+            None if !text.trim().is_empty() => format!("{name} has no shared tables, and {CLUSTER_FILE} is missing"),
+            _ => format!("{name} is empty"),
+        };
+        Err(Diagnostics::unread(name, message, "restore the file: `redirector get config` prints what is in force"))
+    }
+
     /// Returns the path of the node file.
     pub fn node_file(&self) -> &str {
         &self.node.name
