@@ -85,13 +85,23 @@ mod tests {
     }
 
     #[test]
+    fn indented_and_commented_headers_are_usual() {
+        let layout =
+            |text: String| text.replace("[[pool.backend]]", "  [[pool.backend]]").replace("[[pool]]", " [[pool]] # A.");
+        let (before, text) = (layout(site(&[("one", 1), ("two", 2)])), layout(site(&[("one", 1), ("two", 7)])));
+        let own = parse("own", &[NODE, &before].concat()).unwrap();
+        let config = read_changes(&text, &own, &before).unwrap();
+        assert_eq!(config, merge("whole", &text, &own).unwrap());
+        assert!(Arc::ptr_eq(&config.pools[0], &own.pools[0]));
+    }
+
+    #[test]
     fn unusual_texts_are_read_as_a_whole() {
         let before = site(&[("one", 1), ("two", 2)]);
         let own = parse("own", &[NODE, &before].concat()).unwrap();
         for text in [
             before.replace("weight = 2", "weight = -2"),
             before.replace("name = \"two\"", "name = \"one\""),
-            before.replace("\n[[service]]", "\n  [[service]]"),
             before.replace("[[pool]]", "[[ pool ]]"),
             before.replace("\"tcp\"", "\"\"\"tcp\"\"\""),
             [NODE, &before].concat(),

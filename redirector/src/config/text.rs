@@ -52,8 +52,8 @@ pub struct Part<'a> {
     pub text: &'a str,
 }
 
-/// Divides a text without parsing it. Returns `None` if its layout is unusual: with indented headers or brackets, with
-/// subtables that do not follow their table, or with strings that may contain headers.
+/// Divides a text without parsing it. Returns `None` if its layout is unusual: with quotes or spaces in a header, with
+/// subtables that do not follow their table, or with strings or lists that may look like headers.
 pub fn parts(text: &str) -> Option<Vec<Part<'_>>> {
     if ["\"\"\"", "'''"].iter().any(|quotes| memmem::find(text.as_bytes(), quotes.as_bytes()).is_some()) {
         return None;
@@ -63,12 +63,13 @@ pub fn parts(text: &str) -> Option<Vec<Part<'_>>> {
     for at in memchr_iter(b'[', text.as_bytes()) {
         match text.as_bytes()[..at].last() {
             None | Some(b'\n') => {}
-            Some(b' ' | b'\t') if is_indented(&text[..at]) => return None,
+            Some(b' ' | b'\t') if is_indented(&text[..at]) => {}
             // It is the second one of a header, or within a value or comment.
             Some(_) => continue,
         }
         let end = memchr(b'\n', &text.as_bytes()[at..]).map_or(text.len(), |length| at + length);
-        let header = text[at..end].trim_end();
+        let line = &text[at..end];
+        let header = line.split_once('#').map_or(line, |(header, _)| header).trim_end();
         let of_list = header.strip_prefix("[[").and_then(|name| name.strip_suffix("]]"));
         let name = of_list.or_else(|| header.strip_prefix('[')?.strip_suffix(']'))?;
         if !name.bytes().all(|byte| byte.is_ascii_lowercase() || b"_.".contains(&byte)) {
@@ -189,10 +190,12 @@ mod tests {
         let tables: Vec<(&str, &str)> = parts(text).unwrap().iter().map(|part| (part.table, part.text)).collect();
         let pool = "[[pool]]\n[pool.health]\n[[pool.backend]]\nd = 2\n";
         assert_eq!(tables, [("", "a = 1\n"), ("vip", "[vip]\nb = [1]\n# c\n"), ("pool", pool), ("pool", "[[pool]]")]);
+        let indented: Vec<&str> = parts("  [vip] # [a]\n\t[[pool]]\n").unwrap().iter().map(|part| part.text).collect();
+        assert_eq!(indented, ["  ", "[vip] # [a]\n\t", "[[pool]]\n"]);
         for unusual in [
             "[[pool]]\n[vip]\n[pool.health]\n",
             "[[ pool ]]\n",
-            " [pool]\n",
+            "a = [\n  [1]]\n",
             "a = [\n[1]]\n",
             "[\"pool\"]\n",
             "a = '''\n[pool]\n'''\n",
