@@ -1,6 +1,6 @@
 //! Runs the probes: one task per target, all on one separate thread.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -107,22 +107,22 @@ impl Prober {
         targets: BTreeMap<u16, Target>,
         breakers: &Breakers,
     ) -> Result<BTreeMap<u16, Arc<ProbeResults>>, StartError> {
-        let mut kept = HashMap::new();
+        let wanted: HashSet<&Target> = targets.values().collect();
+        for (_, (_, task)) in self.targets.extract_if(|target, _| !wanted.contains(target)) {
+            task.abort();
+        }
         let mut probed = BTreeMap::new();
         for (path, target) in targets {
-            if let Some(existing) = self.targets.remove(&target) {
-                kept.insert(target.clone(), existing);
-            }
-            if !kept.contains_key(&target) {
-                let new = self.start(&target, breakers)?;
-                kept.insert(target.clone(), new);
-            }
-            if let Some((one, _)) = kept.get(&target) {
-                probed.insert(path, one.clone());
-            }
-        }
-        for (_, task) in std::mem::replace(&mut self.targets, kept).into_values() {
-            task.abort();
+            let results = match self.targets.get(&target) {
+                Some((results, _)) => results.clone(),
+                None => {
+                    // Each task is recorded at once, so that a later call finds it if the next one cannot start.
+                    let (results, task) = self.start(&target, breakers)?;
+                    self.targets.insert(target, (results.clone(), task));
+                    results
+                }
+            };
+            probed.insert(path, results);
         }
         // The limit never shrinks, since running probes hold their permits.
         let bound = max_concurrent(self.targets.len()).max(self.bound);

@@ -4,6 +4,7 @@ mod causes;
 mod closing;
 mod datagram;
 mod early_reply;
+mod failed_start;
 mod mysql;
 mod old_certificates;
 
