@@ -1,4 +1,6 @@
-//! The event loop: waits for events, and passes each to the parts of the agent.
+//! The event loop: waits for an event, marks the parts that it concerns, and reconciles them.
+//!
+//! The loop awaits only the kernel's answers by netlink. Jobs and other tasks wait for the disk and for the network.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -9,14 +11,15 @@ use redirector_base::netlink;
 use redirector_base::netlink::Event;
 use redirector_base::signals::{ProcessSignal, ProcessSignals};
 use tokio::sync::mpsc;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use super::member::connections::PeerMessaging;
+use super::reconcile::{Node as _, Part, reconcile};
 use super::request::{Handle, Snapshot};
 use super::{Agent, data_dir, handle};
 use crate::cluster::transport::Incoming;
 use crate::config::{Config, ConfigFiles, XdpMode};
-use crate::vip::{self, Vips};
+use crate::vip::Vips;
 
 /// Interval of checks that repair what an event may have missed.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
@@ -38,7 +41,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(20);
 /// `serve` gets the agent's handle as soon as it takes requests. Its result is dropped when the agent has stopped.
 ///
 /// # Errors
-/// Fails if the agent cannot start. Later errors are only logged.
+/// Fails if the agent cannot start, or cannot open its netlink socket again. Other errors are only logged.
 pub async fn run<S>(
     path: &Path,
     mode: Option<XdpMode>,
@@ -54,24 +57,26 @@ pub async fn run<S>(
     node.read_interfaces().await;
     node.data_plane.read_next_hops().await;
     let mut sessions = node.cluster.liveness.start_bfd(&node.config.in_force)?;
-    node.follow().await;
+    // Before the first state is read, so that no later one is missed.
+    let mut decisions = node.cluster.decisions();
+    node.parts.mark(Part::Configuration);
+    settle(&mut node).await;
     let mut questions = node.cluster.messaging.as_mut().and_then(PeerMessaging::take_requests);
-    let (mut liveness_changes, mut decisions) = (node.cluster.liveness.changes(), node.cluster.decisions());
-    let mut vips = Vips::start(&node.config.in_force, &node.host.breakers, node.events.event_log.clone())?;
-    update_vips(&mut vips, &mut node).await;
+    let mut liveness_changes = node.cluster.liveness.changes();
+    node.vips = Some(Vips::start(&node.config.in_force, &node.host.breakers, node.events.event_log.clone())?);
+    node.parts.mark(Part::Vips);
+    settle(&mut node).await;
     let (snapshot, mut publish_at) = (Snapshot::default(), Instant::now());
     let (requests, mut requested) = Handle::new(snapshot.clone());
     let _server = serve(&node.config.in_force, requests)?;
-    let (mut repair, mut refresh) = (interval(REPAIR_INTERVAL), interval(REFRESH_INTERVAL));
-    let (mut tick, mut checks) = (interval(TICK_INTERVAL), interval(CHECK_INTERVAL));
-    checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    repair.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let [mut tick, mut checks, mut repair, mut refresh] =
+        [TICK_INTERVAL, CHECK_INTERVAL, REPAIR_INTERVAL, REFRESH_INTERVAL].map(timer);
     tracing::info!(node = node.config.in_force.node.name, version = node.config.saved.version, "agent started");
     node.events.event_log.note(Kind::Agent, None, "the agent has started");
 
     loop {
+        // Requests stay in their queues while a change is prepared. Their answers would be outdated at once.
+        let is_settled = !node.is_waiting();
         tokio::select! {
             event = watch.next() => match event {
                 Some(event) => handle_netlink_event(&mut node, event).await,
@@ -81,60 +86,40 @@ pub async fn run<S>(
                     handle_netlink_event(&mut node, Event::Missed).await;
                 }
             },
-            Some(query) = requested.recv() => {
+            Some(query) = requested.recv(), if is_settled => {
                 handle::answer(&mut node, query).await;
-                update_vips(&mut vips, &mut node).await;
+                node.parts.mark(Part::Vips);
             }
-            Some(question) = next_question(&mut questions) => node.answer_peer(question).await,
-            Ok(()) = sessions.changed() => {
-                let results = sessions.borrow_and_update().clone();
-                node.cluster.liveness.set_sessions(results);
-            }
-            Ok(()) = decisions.changed() => {
-                let before = (node.config.saved.version, node.cluster.planned_vips());
-                node.follow().await;
-                if (node.config.saved.version, node.cluster.planned_vips()) != before {
-                    update_vips(&mut vips, &mut node).await;
+            Some(question) = next_question(&mut questions), if is_settled => node.answer_peer(question).await,
+            Ok(()) = sessions.changed() => node.cluster.liveness.set_sessions(sessions.borrow_and_update().clone()),
+            Ok(()) = decisions.changed() => node.parts.mark(Part::Configuration),
+            Some(finished) = node.jobs.join_next() => node.finish_job(finished).await,
+            Ok(()) = liveness_changes.changed() => node.parts.mark(Part::Peers),
+            _ = tick.tick() => match node.is_quiet() {
+                true => node.run_quiet_tick(),
+                false => node.parts.mark(Part::Peers),
+            },
+            _ = checks.tick() => run_checks(&mut node).await,
+            _ = repair.tick(), if is_settled => {
+                node.parts.mark_for_repair();
+                if node.is_unsaved {
+                    node.save();
                 }
-            }
-            _ = repair.tick() => {
-                node.follow().await;
-                node.update_interfaces().await;
-                node.data_plane.read_next_hops().await;
-                node.update_consensus();
-                update_vips(&mut vips, &mut node).await;
                 if Instant::now() >= publish_at {
                     publish_at = handle::publish(&node, &snapshot);
                 }
             }
-            _ = tick.tick() => match node.is_quiet() {
-                true => node.run_quiet_tick(),
-                false => update_peers(&mut vips, &mut node).await,
-            },
-            _ = checks.tick() => {
-                node.host.breakers.look();
-                node.audit();
-                node.update_drains();
-                node.sample_traffic();
-                node.update_flow_scan();
-                node.check_programs().await;
-                node.check_confirmation().await;
-                node.cluster.update_membership();
-                node.cluster.update_peer_versions(&node.config.in_force, &node.events.event_log);
-                node.log_events(true);
-            }
-            Ok(()) = liveness_changes.changed() => update_peers(&mut vips, &mut node).await,
             _ = refresh.tick() => node.data_plane.refresh_next_hops().await,
-            signal = signals.next() => match signal {
+            signal = signals.next(), if is_settled => match signal {
                 ProcessSignal::Stop => break,
-                ProcessSignal::Reload => {
-                    reload(&mut node, path).await;
-                    update_vips(&mut vips, &mut node).await;
-                }
+                ProcessSignal::Reload => reload(&mut node, path).await,
             },
         }
+        reconcile(&mut node).await;
     }
-    vips.end().await;
+    if let Some(vips) = node.vips.take() {
+        vips.end().await;
+    }
     // If this takes too long, peers detect the end of the connection themselves.
     let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, node.end()).await;
     node.events.event_log.note(Kind::Agent, None, "the agent stops; the data plane keeps forwarding");
@@ -151,25 +136,37 @@ async fn next_question(questions: &mut Option<mpsc::Receiver<Incoming>>) -> Opti
     }
 }
 
-/// Runs one agent tick, and passes changes to the VIP thread.
-async fn update_peers(vips: &mut Vips, node: &mut Agent) {
-    node.update_peers(vips.announces());
-    if node.cluster.keeps_old_slots() {
-        node.follow().await;
-    }
-    node.log_events(false);
-    let view = node.view();
-    if vips.is_news(&view) {
-        node.notify_vip_thread(vips.handle());
-        vips.view(view).await;
+/// Returns a timer that does not make up for missed ticks.
+fn timer(period: Duration) -> Interval {
+    let mut timer = interval(period);
+    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    timer
+}
+
+/// Reconciles, and waits for all slow work. Only for the start, when no tick is due yet.
+async fn settle(node: &mut Agent) {
+    reconcile(node).await;
+    while let Some(finished) = node.jobs.join_next().await {
+        node.finish_job(finished).await;
+        reconcile(node).await;
     }
 }
 
-/// Updates the VIPs from the configuration, and whether this node can hold them from the state of its interfaces.
-async fn update_vips(vips: &mut Vips, node: &mut Agent) {
-    node.set_links(vip::links(&node.config.in_force).await);
-    vips.configure(&node.config.in_force, &node.cluster.planned_vips()).await;
-    update_peers(vips, node).await;
+/// Runs what is due once per [`CHECK_INTERVAL`].
+async fn run_checks(node: &mut Agent) {
+    node.host.breakers.look();
+    // During a change, the maps may have a newer configuration than the state that they are compared with.
+    if !node.is_waiting() {
+        node.audit();
+        node.check_confirmation().await;
+    }
+    node.update_drains();
+    node.sample_traffic();
+    node.update_flow_scan();
+    node.check_programs().await;
+    node.cluster.update_membership();
+    node.cluster.update_peer_versions(&node.config.in_force, &node.events.event_log);
+    node.log_events(true);
 }
 
 async fn handle_netlink_event(node: &mut Agent, event: Event) {
@@ -185,9 +182,9 @@ async fn handle_netlink_event(node: &mut Agent, event: Event) {
                 Event::AddressesChanged => {}
                 _ => node.read_interfaces().await,
             }
-            node.update_interfaces().await;
-            node.data_plane.keep_next_hops().await;
-            node.data_plane.read_next_hops().await;
+            node.data_plane.distrust_next_hops();
+            node.parts.mark(Part::Interfaces);
+            node.parts.mark(Part::NextHops);
         }
         other => tracing::debug!(?other, "event ignored"),
     }

@@ -6,6 +6,7 @@ use redirector_base::event_log::Kind;
 
 use super::Agent;
 use super::change::outcome::{Applied, ApplyError, Change, PendingChange, summary};
+use super::change::warnings::Warnings;
 use super::member::connections::PeerMessaging;
 use super::member::status::ConsensusStatus;
 use super::request::{Answer, Query, Reply, Request, Snapshot, Status, rejected, wrong};
@@ -73,14 +74,27 @@ pub(crate) async fn answer(node: &mut Agent, query: Query) {
         Request::Diff { name, text } => match node.review(&name, &text).await {
             Ok((changes, warnings)) => {
                 let node = node.config.in_force.node.name.clone();
-                Answer::Done { node, version, changes, warnings, durable: None, lagging: Vec::new() }
+                return drop(tokio::spawn(async move {
+                    let warnings = warnings.collect().await;
+                    // The client may have disconnected.
+                    let _ = answer.send(Answer::Done {
+                        node,
+                        version,
+                        changes,
+                        warnings,
+                        durable: None,
+                        lagging: Vec::new(),
+                    });
+                }));
             }
             Err(error) => wrong(error),
         },
         Request::Apply { name, text, expect, confirm, force } => {
             match node.apply(&name, &text, expect, confirm, force, &by).await {
                 Ok(Change::Done(applied)) => done(node, applied.version, applied.changes),
-                Ok(Change::Asked(asked)) => return answer_when_committed(node, Ok(*asked), Vec::new(), by, answer),
+                Ok(Change::Asked(asked)) => {
+                    return answer_when_committed(node, Ok(*asked), Warnings::default(), by, answer);
+                }
                 Err(error) => not_applied(error),
             }
         }
@@ -99,13 +113,13 @@ pub(crate) async fn answer(node: &mut Agent, query: Query) {
             rejected("cannot drain the last node: no other node is alive and serves".to_owned())
         }
         Request::Drain { node: id, .. } => {
-            return answer_when_committed(node, cluster.drain(id, true), Vec::new(), by, answer);
+            return answer_when_committed(node, cluster.drain(id, true), Warnings::default(), by, answer);
         }
         Request::Undrain { node: id } => {
-            return answer_when_committed(node, cluster.drain(id, false), Vec::new(), by, answer);
+            return answer_when_committed(node, cluster.drain(id, false), Warnings::default(), by, answer);
         }
         Request::RotateHeartbeatKey => {
-            return answer_when_committed(node, node.rotate_heartbeat_key(), Vec::new(), by, answer);
+            return answer_when_committed(node, node.rotate_heartbeat_key(), Warnings::default(), by, answer);
         }
         Request::Bootstrap => match node.bootstrap() {
             Ok(bootstrap) => {
@@ -156,12 +170,13 @@ fn answer_when_done<E: std::error::Error + Send + Sync + 'static>(
 fn answer_when_committed(
     node: &Agent,
     asked: Result<PendingChange, ApplyError>,
-    warnings: Vec<String>,
+    warnings: Warnings,
     by: String,
     answer: Reply,
 ) {
     let (node, event_log) = (node.config.in_force.node.name.clone(), node.events.event_log.clone());
     tokio::spawn(async move {
+        let warnings = warnings.collect().await;
         let decided = match asked {
             Ok(asked) => asked.decide().await,
             Err(error) => Err(error),

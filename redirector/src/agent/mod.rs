@@ -41,12 +41,15 @@ pub use member::invalid_input::InvalidInputStats;
 use member::raft_client::ConsensusClient;
 pub use member::raft_client::Durability;
 pub use member::status::{ConsensusStatus, LogStatus, MemberStatus};
+use reconcile::configuration::{Finished, Prepared};
 use reconcile::installer::DataPlane;
+use reconcile::{Part, Parts};
 use redirector_base::clock::now;
 use redirector_base::netlink;
 use redirector_ebpf::tables::AliveNodes;
 pub use request::{Answer, Handle, Request, Status};
 pub use start::load_alone;
+use tokio::task::JoinSet;
 
 use crate::cluster::peers::ClusterLiveness;
 use crate::cluster::planner::NodeReport;
@@ -72,12 +75,23 @@ struct Agent {
     /// When the peers were last checked, and how many changes of paths the leader knew then. `None`: the next tick
     /// checks the peers.
     quiet_since: Option<(Instant, Option<u64>)>,
+    /// `None` until the maps have the committed state that this node knows at its start.
+    vips: Option<vip::Vips>,
+    parts: Parts,
+    /// Slow work that a change waits for.
+    jobs: JoinSet<Finished>,
+    /// The committed configuration, between the end of its slow work and the next [`reconcile::reconcile`].
+    prepared: Option<Box<Prepared>>,
+    /// The last version that all parts had, while the checks lack a change of the maps.
+    unchecked_since: Option<u64>,
+    /// Whether the disk lacks a change of the heartbeat keys, or of the file's digest.
+    is_unsaved: bool,
 }
 
 impl Agent {
     /// Runs one agent tick: measures this host, sends the keepalive to XDP, updates the alive bits, reports to the leader,
     /// and checks the backends. `announces` says whether this node may still announce routes to VIPs.
-    fn update_peers(&mut self, announces: bool) {
+    fn run_tick(&mut self, announces: bool) {
         self.measure_host();
         let Self { data_plane, cluster, backends, .. } = self;
         let Cluster { liveness, messaging, consensus, .. } = cluster;
@@ -219,9 +233,7 @@ impl Agent {
         if self.data_plane.collect_garbage(&scan) {
             // Removed backends need no checks after their last flow.
             self.backends.forget();
-            if let Err(error) = self.cluster.configure(&self.config, &self.data_plane.desired) {
-                tracing::error!("cannot end the checks of removed backends: {error:#}");
-            }
+            self.parts.mark(Part::Checks);
         }
         self.drains.set_served(scan.served);
     }

@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result, bail};
 use redirector_base::breaker::{Breaker, Breakers};
 use redirector_base::event_log::EventLog;
 use redirector_base::netlink;
+use tokio::task::JoinSet;
 
 use super::Agent;
 use super::backends::BackendTracker;
@@ -17,6 +18,7 @@ use super::data_dir::{self, DISK};
 use super::events::EventRecorder;
 use super::host::HostHealth;
 use super::member::{Cluster, connections};
+use super::reconcile::Parts;
 use super::reconcile::installer::DataPlane;
 use crate::config::{ConfigFiles, XdpMode};
 use crate::dataplane::desired::host_addresses;
@@ -43,6 +45,12 @@ impl Agent {
             drains: BackendDrains::default(),
             events: EventRecorder::new(event_log),
             quiet_since: None,
+            vips: None,
+            parts: Parts::default(),
+            jobs: JoinSet::new(),
+            prepared: None,
+            unchecked_since: None,
+            is_unsaved: false,
         })
     }
 }
@@ -75,7 +83,7 @@ async fn load(
     let on_disk = store::read(&data, &event_log)
         .with_context(|| format!("cannot read what is committed in {}", data.display()))?;
     let was_committed = on_disk.as_ref().is_some_and(|on_disk| on_disk.is_committed);
-    let mut config = ActiveConfig::start(parsed, files.shared(), on_disk.clone(), mode, disk.clone())?;
+    let config = ActiveConfig::start(parsed, files.shared(), on_disk.clone(), mode, disk.clone())?;
     if was_committed {
         connections::wait_for_place(&config.in_force).await?;
     } else {

@@ -1,5 +1,6 @@
 //! Changes of the configuration.
 
+mod half_applied;
 mod history;
 mod rejection;
 mod removals;

@@ -1,7 +1,8 @@
-//! A simulated agent: the real liveness controller, reconciler, coordinator, flow replication and VIP state machine,
+//! A simulated agent: the real `reconcile`, liveness controller, coordinator, flow replication and VIP state machine,
 //! under virtual time. The code here only connects them, as the real agent's threads and tasks do.
 
 mod flow_sync;
+mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,9 +11,8 @@ use std::time::{Duration, Instant};
 
 use flow_sync::FlowReplication;
 use redirector::agent::member::commands;
-use redirector::agent::member::tick::run_tick;
-use redirector::agent::reconcile::tables;
 use redirector::agent::reconcile::tables::Reconciler;
+use redirector::agent::reconcile::{Part, Parts, tables};
 use redirector::cluster::flow_sync::identity::Identity;
 use redirector::cluster::flow_sync::receiver::FlowReceiver;
 use redirector::cluster::flow_sync::replicated_flows::ReplicatedFlows;
@@ -37,15 +37,17 @@ use redirector::health::path_frame::FrameAddresses;
 use redirector::vip::watch::HolderWatch;
 use redirector::vip::{election as vip, plan};
 use redirector_ebpf::packet::headers::Mac;
+use steps::DiskWrite;
 use suite::node;
 use suite::random::Random;
 
 use super::data_plane::Plane;
-use super::disk::{Committed, SimulatedDisk};
+use super::disk::SimulatedDisk;
 use super::injected_bugs::InjectedBug;
 use super::{MS, SECOND};
 
 const AGENT_TICK: u64 = 40 * MS;
+/// Interval of repairs, and of scans of the flow tables.
 const GC_INTERVAL: u64 = 5 * SECOND;
 /// Intervals of flow replication, and of its check for open connections.
 const COPY: u64 = 5 * MS;
@@ -90,6 +92,10 @@ pub struct Agent {
     origin: Instant,
     due: Due,
     known: Arc<ClusterState>,
+    parts: Parts,
+    /// The last write of a configuration, until the maps get it.
+    write: Option<DiskWrite>,
+    boot: u64,
     disk: SimulatedDisk,
     outputs: Vec<AgentOutput>,
 }
@@ -224,10 +230,15 @@ impl Agent {
             origin,
             due,
             known,
+            parts: Parts::default(),
+            write: None,
+            boot,
             disk,
             outputs: Vec::new(),
         };
-        agent.apply_state(plane, now);
+        agent.update(Part::Configuration, plane, now);
+        // A real agent waits for its disk at the start.
+        agent.finish_write(plane, now);
         agent
     }
 
@@ -286,13 +297,16 @@ impl Agent {
             self.coordinator.round(now / MS);
         }
         self.run_effects(plane, now);
+        if self.write.as_ref().is_some_and(|write| write.is_due(now)) {
+            self.finish_write(plane, now);
+        }
         if now >= self.due.collect_garbage {
             self.due.collect_garbage = now + GC_INTERVAL;
             self.collect_garbage(plane, now);
         }
         if now >= self.due.pulse {
             self.due.pulse = now + AGENT_TICK;
-            self.update_peers(plane, now);
+            self.update(Part::Peers, plane, now);
         }
         if self.watch.due() <= self.instant(now) && self.replication.bug != InjectedBug::UnwatchedHolder {
             let round = self.watch.run_round(&self.vips.watched(), self.instant(now));
@@ -336,24 +350,7 @@ impl Agent {
         }
         self.due.heartbeats = self.scheduler.due(now);
         if changes.any {
-            self.update_peers(plane, now);
-        }
-    }
-
-    fn update_peers(&mut self, plane: &mut Plane, now: u64) {
-        let Self { controller, desired, replication, reconciler, .. } = self;
-        let report = run_tick(controller, &plane.board, desired, Some(replication), Some(reconciler), now);
-        if let Some(report) = report {
-            self.coordinator.handle_report(report, now / MS);
-        }
-        if self.reconciler.awaited().is_some() {
-            self.apply_state(plane, now);
-        }
-        let view = self.controller.view(&plane.board, &self.config, true, now);
-        if view != self.vip_view {
-            self.vip_view.clone_from(&view);
-            let actions = self.vips.handle_view(view, self.instant(now));
-            self.hold(plane, actions);
+            self.update(Part::Peers, plane, now);
         }
     }
 
@@ -405,53 +402,15 @@ impl Agent {
                 Effect::Publish if Arc::ptr_eq(&self.known, self.coordinator.state()) => {}
                 Effect::Publish => {
                     self.known = self.coordinator.state().clone();
-                    self.apply_state(plane, now);
+                    self.update(Part::Configuration, plane, now);
                 }
             }
         }
     }
 
-    /// Applies the committed state to the data plane.
-    fn apply_state(&mut self, plane: &mut Plane, now: u64) {
-        let state = self.coordinator.state().clone();
-        if state.version == 0 || !self.reconciler.is_behind(&state) {
-            return;
-        }
-        let memory = &plane.tables.memory.desired;
-        if self.reconciler.should_defer(&state, &memory.slots, &memory.alive, now) {
-            return;
-        }
-        plane.tables.memory.now.set(now);
-        let is_complete = !self.reconciler.is_newer(&state) || self.apply_configuration(&state, plane);
-        let taken =
-            self.reconciler.apply_state(&state, is_complete, &mut self.desired, &mut plane.tables, &plane.board);
-        taken.expect("writes to memory do not fail");
-        self.coordinator.config.vips = commands::vips(&self.config);
-        let plan = plan::committed(&self.config, &state.vips);
-        let actions = self.vips.handle_plan(&plan, self.instant(now));
-        self.hold(plane, actions);
-    }
-
-    /// Applies a committed configuration.
-    fn apply_configuration(&mut self, state: &ClusterState, plane: &mut Plane) -> bool {
-        let config = &state.config;
-        let next = config::merge("committed", &config.text, &self.config).unwrap_or_else(|wrong| panic!("{wrong}"));
-        let mut desired = compile(&next, plane);
-        desired.slots = state.slots.iter().map(|slot| (*slot).into()).collect();
-        desired.committed_entries = Some(self.reconciler.maglev_entries(state, &desired, |_, _| true));
-        if !self.disk.commit(Committed { version: config.version, text: config.text.clone() }) {
-            return false;
-        }
-        plane.install(&desired);
-        (self.config, self.desired) = (next, desired);
-        self.replication.sync_targets.forget();
-        self.reconciler.set_active_version(config.version);
-        self.coordinator.config.allowed_members = commands::others(&self.config);
-        true
-    }
-
     fn collect_garbage(&mut self, plane: &mut Plane, now: u64) {
-        self.apply_state(plane, now);
+        self.parts.mark_for_repair();
+        self.reconcile(plane, now);
         plane.tables.memory.now.set(now);
         let task = ScanTask::new(&self.desired, BTreeSet::new(), Vec::new());
         let scan = FlowScan::run(task, &plane.tables, &plane.tables.memory.flows);

@@ -37,8 +37,6 @@ pub(crate) struct ActiveConfig {
     /// The last comparison, for the same reason.
     last_diff: Mutex<Option<LastDiff>>,
     pub(crate) writer: ConfigWriter,
-    /// Why the committed configuration is not in force.
-    pub(crate) problem: Option<String>,
     pub(crate) confirmation: Confirmation,
     pub(super) traffic: TrafficSamples,
     /// Path of the configuration file with the shared tables.
@@ -90,7 +88,6 @@ impl ActiveConfig {
             last_read: Mutex::default(),
             last_diff: Mutex::default(),
             writer: ConfigWriter::new(&in_force.node.data_dir, disk),
-            problem: None,
             confirmation: Confirmation::resume(saved.version, proposed_at.elapsed().ok()),
             traffic: TrafficSamples::default(),
             file: PathBuf::from(&shared.name),

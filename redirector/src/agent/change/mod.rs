@@ -9,4 +9,5 @@ mod revert;
 mod rules;
 pub(crate) mod store;
 mod traffic;
+pub(crate) mod warnings;
 mod writer;

@@ -4,6 +4,7 @@ use redirector_base::netlink;
 use serde::{Deserialize, Serialize};
 
 use super::preflight::{ConfigPeers, ConfigRequest, LaggingNode};
+use super::writer::ConfigWriter;
 use crate::agent::member::raft_client::{Durability, Proposal};
 use crate::cluster::raft::driver::ProposeError;
 use crate::cluster::raft::node::BootstrapError;
@@ -67,17 +68,22 @@ pub(crate) struct PendingChange {
     pub(crate) changes: Vec<String>,
     /// The question whether a new configuration fits, and the nodes that must be able to use it.
     pub(super) configuration: Option<(ConfigRequest, ConfigPeers)>,
+    /// Tests this host's disk first. Without it, this host could not keep the change.
+    pub(crate) disk: Option<ConfigWriter>,
 }
 
 impl PendingChange {
     /// A change that is no configuration.
     pub(crate) fn of(proposal: Proposal, change: String) -> Self {
-        Self { proposal, changes: vec![change], configuration: None }
+        Self { proposal, changes: vec![change], configuration: None, disk: None }
     }
 
     /// Waits for the decision. Asks the other nodes before whether they could use a new configuration, and afterwards
     /// whether they do.
     pub(crate) async fn decide(mut self) -> Result<Applied, ApplyError> {
+        if let Some(disk) = self.disk {
+            disk.write().await?;
+        }
         if let Some((request, peers)) = &mut self.configuration {
             let (unfit, silent) = peers.check(request).await;
             if let Some(LaggingNode { node, reason, .. }) = unfit {
@@ -190,9 +196,6 @@ pub enum ApplyError {
     /// The kernel's list of interfaces cannot be read.
     #[error(transparent)]
     Netlink(#[from] netlink::Error),
-    /// The heartbeat configuration cannot be written.
-    #[error(transparent)]
-    Liveness(#[from] anyhow::Error),
     /// The data directory cannot be written.
     #[error("the change is not applied: cannot write it to the data directory")]
     Disk(#[from] std::io::Error),

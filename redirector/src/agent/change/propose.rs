@@ -9,16 +9,15 @@ use redirector_base::netlink;
 use redirector_base::node_name::name;
 use redirector_ebpf::tables::names::kind;
 use tokio::sync::oneshot;
-use tokio::time::timeout;
 
 use super::active::replaces;
 use super::outcome::{Applied, ApplyError, Change, PendingChange, summary};
 use super::preflight::{ConfigAnswer, ConfigRequest};
 use super::rules;
 use super::store::SavedConfig;
+use super::warnings::Warnings;
 use crate::agent::Agent;
 use crate::agent::member::commands;
-use crate::agent::reconcile::next_hops;
 use crate::cluster::peers;
 use crate::cluster::raft::driver::ProposeError;
 use crate::cluster::raft::node::{BootstrapError, ProposalError};
@@ -31,9 +30,6 @@ use crate::dataplane::maps::committed;
 use crate::health::backend::probe::authorities;
 use crate::health::doctor::latency_check;
 use crate::health::heartbeat::PeerState;
-
-/// How long the agent waits for the first write to the Raft log.
-const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Agent {
     /// Proposes a configuration to the cluster. All nodes apply it after the decision. They return to the version before
@@ -53,10 +49,11 @@ impl Agent {
     ) -> Result<Change, ApplyError> {
         let mut next = self.config.parse(name, text)?;
         next.confirm_within = confirm.unwrap_or_default();
-        let change = self.change(&next, text, expect, force, by)?;
+        let mut change = self.change(&next, text, expect, force, by)?;
         self.check_fit(&next).await?;
-        // This host could not keep the change if its disk does not work.
-        self.config.writer.commit(&self.config.saved).await?;
+        if let Change::Asked(pending) = &mut change {
+            pending.disk = Some(self.config.writer.for_test_write(&self.config.saved));
+        }
         Ok(change)
     }
 
@@ -69,7 +66,7 @@ impl Agent {
         edits: &[ObjectEdit],
         force: bool,
         by: &str,
-    ) -> Result<(Change, Vec<String>), ApplyError> {
+    ) -> Result<(Change, Warnings), ApplyError> {
         const NAME: &str = "the changed configuration";
         let text = edits.iter().try_fold(self.config.text_to_edit(), |text, edit| edit.apply(&text))?;
         let (_, warnings) = self.review(NAME, &text).await?;
@@ -139,30 +136,24 @@ impl Agent {
             let origin = commands::origin(next, by, summary(&changes));
             consensus.ok_or(ApplyError::NoCluster)?.propose(next, origin, &shared, expected)
         };
-        Ok(Change::Asked(Box::new(PendingChange { proposal, changes, configuration })))
+        Ok(Change::Asked(Box::new(PendingChange { proposal, changes, configuration, disk: None })))
     }
 
     /// Returns what a configuration would change, and what an operator should know before applying it.
     ///
     /// # Errors
     /// The configuration is invalid, or the kernel's list of interfaces cannot be read.
-    pub(crate) async fn review(&self, name: &str, text: &str) -> Result<(Vec<String>, Vec<String>), ApplyError> {
+    pub(crate) async fn review(&self, name: &str, text: &str) -> Result<(Vec<String>, Warnings), ApplyError> {
         let next = self.config.parse(name, text)?;
         let interfaces = netlink::interfaces().await?;
         let addresses: Vec<_> = interfaces.iter().flat_map(|interface| interface.addresses.clone()).collect();
         let mut warnings = config::warnings(&next, &addresses);
         let hops = rules::new_next_hops(&self.config.in_force, &next, &interfaces);
-        let silent = next_hops::silent(hops.iter().map(|(hop, _)| *hop).collect()).await;
-        warnings.extend(hops.into_iter().filter(|(hop, _)| silent.contains(hop)).map(|((_, address), node)| {
-            format!(
-                "{address}, the next hop of {node}, does not answer ARP or ND here: packets to {node} would be lost"
-            )
-        }));
         warnings.extend(self.backends.panics_after(&next, &self.data_plane.desired));
         warnings.extend(rules::lost_pools(&self.data_plane.desired, &next));
         warnings.extend(rules::removals(&self.config.in_force, &next));
         warnings.extend(self.config.warning_about_file(&next));
-        Ok((self.config.changes_to(&next), warnings))
+        Ok((self.config.changes_to(&next), Warnings { known: warnings, hops }))
     }
 
     /// Checks that a configuration removes neither all services nor one that has traffic on this node.
@@ -210,11 +201,11 @@ impl Agent {
     pub(crate) fn config_answer(&self) -> ConfigAnswer {
         let disk = self.host.disk_problem();
         let cannot_vote = disk.is_some() || self.cluster.consensus.is_none();
-        let problem = self.config.problem.clone().or(disk).or_else(|| self.cluster.problem.clone());
+        let problem = self.parts.problem().cloned().or(disk).or_else(|| self.cluster.problem.clone());
         let suspects = self.cluster.liveness.controller.peers_in(&[PeerState::Suspect, PeerState::Unknown]).collect();
         let has_unsynced_flows = self.cluster.has_unsynced_flows(self.config.in_force.node.id);
         ConfigAnswer {
-            version: self.config.saved.version_in_force(),
+            version: self.unchecked_since.unwrap_or(self.config.saved.version_in_force()),
             problem,
             cannot_vote,
             suspects,
@@ -270,22 +261,6 @@ impl Agent {
         self.propose_file();
         if let Some(consensus) = &self.cluster.consensus {
             consensus.configure(&self.config.in_force);
-        }
-    }
-
-    /// Makes a node without peers a cluster of one, unless it is a member of a cluster already.
-    pub(crate) async fn form_cluster_of_one(&mut self) {
-        let has_state = self.cluster.consensus.as_ref().is_none_or(|consensus| consensus.state().is_some());
-        if has_state || !commands::is_alone(&self.config.in_force) {
-            return;
-        }
-        let Ok(bootstrap) = self.bootstrap() else { return };
-        match timeout(BOOTSTRAP_TIMEOUT, bootstrap).await {
-            Ok(Ok(()) | Err(BootstrapError::Begun)) => {}
-            Ok(Err(error)) => {
-                tracing::error!("no backend can be taken out yet, will retry: {:#}", anyhow::Error::new(error))
-            }
-            Err(_) => tracing::error!("no backend can be taken out yet: the disk does not answer"),
         }
     }
 

@@ -2,8 +2,6 @@
 
 use std::time::Instant;
 
-use redirector_base::event_log::Kind;
-
 use super::confirm::Step;
 use super::outcome::{ApplyError, Change, PendingChange};
 use super::store::SavedConfig;
@@ -45,12 +43,7 @@ impl Agent {
     /// Puts an earlier text in force on this node alone, until the cluster commits another version.
     async fn return_alone(&mut self, saved: SavedConfig) -> Result<(), ApplyError> {
         let next = self.config.config_of(&saved)?;
-        let mut desired = self.data_plane.compile(&next, self.config.key).await?;
-        desired.slots.clone_from(&self.data_plane.desired.slots);
-        self.put_in_force(next, desired, saved).await?;
-        let message = "cut off by an unconfirmed version: this node uses the one before it";
-        self.events.event_log.note(Kind::Change, None, message);
-        Ok(())
+        self.begin_return(next, saved).await
     }
 
     /// Proposes the text in force if this node has returned to it alone. The other nodes have done so too, or will, but a

@@ -3,7 +3,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use redirector_base::breaker::Breaker;
@@ -17,7 +17,14 @@ use super::store::SavedConfig;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Writes the saved configuration in a data directory.
+#[derive(Clone)]
 pub(crate) struct ConfigWriter {
+    /// What the disk should hold. Each write takes it from here, so the order of tasks does not matter.
+    wanted: Arc<Mutex<Option<Arc<SavedConfig>>>>,
+    file: Arc<tokio::sync::Mutex<ConfigFile>>,
+}
+
+struct ConfigFile {
     data: PathBuf,
     disk: Arc<Breaker>,
     /// The write in progress. There is only one, so that an older configuration never replaces a newer one.
@@ -33,16 +40,43 @@ struct Writing {
 impl ConfigWriter {
     /// Creates the writer for a data directory.
     pub(crate) fn new(data: &Path, disk: Arc<Breaker>) -> Self {
-        Self { data: data.to_owned(), disk, writing: None }
+        let file = ConfigFile { data: data.to_owned(), disk, writing: None };
+        Self { wanted: Arc::default(), file: Arc::new(file.into()) }
     }
 
-    /// Writes a configuration and waits until it is on disk.
+    /// Returns a future that writes a configuration, and ends when that or a later one is on disk.
     ///
     /// # Errors
     /// Fails if the disk fails or its circuit breaker is open. The old file is still there. After the time limit
     /// ([`io::ErrorKind::TimedOut`]), the result is unknown; a second call with the same configuration returns it once
     /// it is known.
-    pub(crate) async fn commit(&mut self, committed: &SavedConfig) -> io::Result<()> {
+    pub(crate) fn commit(&self, committed: &SavedConfig) -> impl Future<Output = io::Result<()>> + Send + use<> {
+        *self.wanted.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(committed.clone()));
+        self.clone().write()
+    }
+
+    /// Returns a writer whose [`Self::write`] tests the disk. It writes `in_force` if nothing was committed before.
+    pub(crate) fn for_test_write(&self, in_force: &SavedConfig) -> Self {
+        self.wanted.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(|| Arc::new(in_force.clone()));
+        self.clone()
+    }
+
+    /// Writes what the disk should hold.
+    ///
+    /// # Errors
+    /// See [`Self::commit`].
+    pub(crate) async fn write(self) -> io::Result<()> {
+        let mut file = self.file.lock().await;
+        let wanted = self.wanted.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        match wanted {
+            Some(wanted) => file.write(&wanted).await,
+            None => Ok(()),
+        }
+    }
+}
+
+impl ConfigFile {
+    async fn write(&mut self, committed: &SavedConfig) -> io::Result<()> {
         loop {
             let writing = match &mut self.writing {
                 Some(writing) => writing,
@@ -94,7 +128,7 @@ mod tests {
     async fn stalled_disk_times_out_and_writes_stay_in_order() {
         let data = std::env::temp_dir().join(format!("redirector-record-{}", std::process::id()));
         fs::create_dir_all(&data).unwrap();
-        let mut record = ConfigWriter::new(&data, Arc::new(Breaker::new("disk", DISK)));
+        let record = ConfigWriter::new(&data, Arc::new(Breaker::new("disk", DISK)));
         let on_disk = || store::read(&data, &EventLog::none()).unwrap();
         record.commit(&version(1)).await.unwrap();
         assert_eq!(on_disk(), Some(version(1)));

@@ -219,14 +219,14 @@ impl Cluster {
     /// Applies a configuration after its maps are written.
     ///
     /// # Errors
-    /// The heartbeat configuration cannot be written.
+    /// The heartbeat configuration cannot be written, or checks of backends cannot start.
     pub(crate) fn configure(&mut self, config: &ActiveConfig, desired: &DesiredTables) -> Result<()> {
-        self.liveness.configure(&config.in_force, &config.heartbeat_keys(), desired)?;
         self.connect_members(&config.in_force);
         if let Some(messaging) = &mut self.messaging {
             messaging.configure();
         }
-        Ok(())
+        // Last, since flow sync must know the new tables also if this fails.
+        self.liveness.configure(&config.in_force, &config.heartbeat_keys(), desired)
     }
 
     /// Connects to all members, and closes the connections to nodes that have left.

@@ -180,11 +180,6 @@ impl ConsensusClient {
         lacks_config
     }
 
-    /// Returns the committed state if the data plane has not applied it yet.
-    pub(crate) fn news(&self) -> Option<Arc<ClusterState>> {
-        self.state().filter(|state| self.reconciler.is_behind(state))
-    }
-
     /// Returns whether Maglev entries migrate.
     pub(crate) fn is_migrating(&self) -> bool {
         let followed = self.reconciler.followed();
@@ -354,7 +349,7 @@ impl Proposal {
         let is_late = timeout(self.apply_timeout, applied).await.is_err();
         let Progress { in_force, problem, .. } = self.progress.borrow().clone();
         // If only new backends are missing, this node waits for others.
-        let is_missing = is_late && in_force < version;
+        let is_missing = is_late && (in_force < version || problem.is_some());
         let problem = is_missing.then(|| problem.unwrap_or_else(|| "it still applies the change".to_owned()));
         Ok((version, durable, problem))
     }

@@ -52,6 +52,8 @@ pub(crate) struct DataPlane {
     neighbours: Neighbours,
     /// Next hops that the kernel does not keep resolved.
     refreshed_by_agent: Vec<NextHop>,
+    /// Whether the kernel may have deleted its entries of next hops.
+    may_lack_next_hops: bool,
     programs: Programs,
     pub(crate) log: BpfLog,
     audit: AuditLoop,
@@ -145,7 +147,8 @@ impl DataPlane {
         }
         tables::adopt(committed, &mut desired, maps.slots()?, &mut maps.liveness)?;
         diversions::carry_over(&mut desired, &present, &on_backup, now());
-        let refreshed_by_agent = next_hops::learn(&mut maps, &desired, &BTreeMap::new()).await;
+        let refreshed_by_agent = next_hops::resolve(&next_hops::added(&BTreeMap::new(), &desired.neighbours)).await;
+        next_hops::learn(&mut maps, &desired, &BTreeMap::new()).await;
         install::install(&mut maps, &desired)?;
         desired.forget_old_names();
         claim.hand_over(&directory, &programs)?;
@@ -160,6 +163,7 @@ impl DataPlane {
             directory,
             neighbours: Neighbours::default(),
             refreshed_by_agent,
+            may_lack_next_hops: false,
             programs: Programs::default(),
             log,
             audit: AuditLoop::default(),
@@ -216,12 +220,17 @@ impl DataPlane {
         Ok((!is_same).then_some(own))
     }
 
-    /// Replaces the desired tables, and writes them to the maps.
+    /// Replaces the desired tables, and writes them to the maps. `refreshed_by_agent` are the new next hops that the
+    /// kernel does not keep resolved.
     ///
     /// # Errors
     /// The maps cannot be written.
-    pub(crate) async fn install(&mut self, mut desired: DesiredTables) -> Result<(), ApplyError> {
-        let refreshed_by_agent = next_hops::learn(&mut self.maps, &desired, &self.desired.neighbours).await;
+    pub(crate) async fn install(
+        &mut self,
+        mut desired: DesiredTables,
+        refreshed_by_agent: Vec<NextHop>,
+    ) -> Result<(), ApplyError> {
+        next_hops::learn(&mut self.maps, &desired, &self.desired.neighbours).await;
         let is_used: HashSet<&NextHop> = desired.neighbours.values().collect();
         self.refreshed_by_agent.retain(|hop| is_used.contains(hop));
         self.refreshed_by_agent.extend(refreshed_by_agent);
@@ -270,9 +279,9 @@ impl DataPlane {
         self.desired.interfaces.iter().position(|interface| interface.ifindex == index && index != 0)
     }
 
-    /// Asks the kernel to keep all next hops resolved.
-    pub(crate) async fn keep_next_hops(&mut self) {
-        self.refreshed_by_agent = next_hops::keep(self.desired.neighbours.values()).await;
+    /// Records that the kernel may have deleted its entries of next hops. [`Self::read_next_hops`] adds them again.
+    pub(crate) fn distrust_next_hops(&mut self) {
+        self.may_lack_next_hops = true;
     }
 
     /// Refreshes the next hops that the kernel does not keep resolved.
@@ -286,6 +295,9 @@ impl DataPlane {
 
     /// Copies the next hops' MAC addresses from the kernel's neighbour table.
     pub(crate) async fn read_next_hops(&mut self) {
+        if std::mem::take(&mut self.may_lack_next_hops) {
+            self.refreshed_by_agent = next_hops::keep(self.desired.neighbours.values()).await;
+        }
         let time = Duration::from_nanos(now());
         next_hops::read(&mut self.maps, &self.desired, &mut self.neighbours, time).await;
     }

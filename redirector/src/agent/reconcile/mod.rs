@@ -1,221 +1,193 @@
-//! Applies committed state to this node: to its maps, its configuration and its files.
+//! Brings each part of a node to its wanted version. Events only mark parts as dirty; [`reconcile`] does the work.
+//!
+//! ```text
+//! committed state ─► Configuration ─► Checks ─► Slots ─► Planner, Vips ─► Peers ─► VipView
+//! netlink ─────────► Interfaces ──────► ┘       tick, alive bits ───────► ┘
+//! ```
+//!
+//! This file has the order of the steps, and no I/O. The agent and the simulation both run it, each as a [`Node`].
 
 mod audit;
+pub(super) mod configuration;
 pub(crate) mod installer;
 pub(crate) mod next_hops;
+mod parts;
 mod reattach;
+mod steps;
 pub mod tables;
+#[cfg(test)]
+mod tests;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::Result;
-use installer::DataPlane;
-use redirector_base::clock::now;
-use redirector_base::event_log::Kind;
-use redirector_base::{netlink, node_name};
+pub use parts::{Part, Parts};
+use tables::Reconciler;
 
-use super::Agent;
-use super::backends::diversions;
-use super::change::outcome::{ApplyError, summary};
-use super::change::store::SavedConfig;
-use super::member::raft_client::ConsensusClient;
-use crate::cluster::state::{ClusterState, HeartbeatKeys, SharedConfig};
-use crate::config::{self, Config};
-use crate::dataplane::desired::{DesiredTables, host_addresses};
-use crate::dataplane::maps::peers::LivenessTables as _;
-use crate::dataplane::maps::{MapsError, install};
+use crate::cluster::state::ClusterState;
 
-impl Agent {
-    /// Applies the committed state to the data plane. Errors are logged, and the next call tries again.
-    pub(super) async fn follow(&mut self) {
-        self.quiet_since = None;
-        if self.cluster.consensus.as_mut().is_some_and(ConsensusClient::notice_loss) {
-            self.config.propose_again();
-        }
-        self.form_cluster_of_one().await;
-        let Some(state) = self.cluster.consensus.as_ref().and_then(ConsensusClient::news) else { return };
-        let (committed, here) = (state.slots.len(), self.config.in_force.cluster.slots);
-        if committed != here as usize {
-            tracing::error!(
-                committed,
-                here,
-                "the cluster has another number of slots: set `slots` in [cluster] to the cluster's number, and restart"
-            );
-            return;
-        }
-        if let Err(error) = self.use_heartbeat_keys(state.heartbeat_keys).await {
-            return tracing::error!("cannot change the heartbeat key, will retry: {error:#}");
-        }
-        let DataPlane { maps, desired, .. } = &mut self.data_plane;
-        if let Err(error) = install::node_names(maps, &mut desired.registry, &state.names) {
-            tracing::error!("cannot write the names of nodes: {:#}", anyhow::Error::new(error));
-        }
-        let keeps_slots = self.should_defer(&state);
-        node_name::set(&state.names);
-        self.cluster.connect_members(&self.config.in_force);
-        let is_complete = self.use_configuration(&state).await;
-        if keeps_slots {
-            return;
-        }
-        self.update_backends();
-        if let Err(error) = self.apply_slots_and_entries(&state, is_complete) {
-            tracing::error!("cannot write slots and Maglev entries, will retry: {:#}", anyhow::Error::new(error));
-        }
-        self.propose_file();
-    }
+/// How far a committed configuration has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Installed {
+    /// Slow work has started. The node marks [`Part::Configuration`] when it ends.
+    Later,
+    /// The maps have the new configuration.
+    Changed,
+    /// The maps had its content already.
+    Unchanged,
+}
 
-    /// Uses the committed heartbeat keys from now on, and after a restart.
-    async fn use_heartbeat_keys(&mut self, heartbeat_keys: HeartbeatKeys) -> Result<()> {
-        let config = &mut self.config;
-        if heartbeat_keys == config.saved.heartbeat_keys {
-            return Ok(());
-        }
-        config.saved.heartbeat_keys = heartbeat_keys;
-        if config.saved.is_committed
-            && let Err(error) = config.writer.commit(&config.saved).await
-        {
-            tracing::error!(%error, "cannot save the new heartbeat key: a restart would use the old one at first");
-        }
-        self.cluster.liveness.configure(&config.in_force, &config.heartbeat_keys(), &self.data_plane.desired)
-    }
+/// The steps of a node. None of them may wait for a disk or for the network.
+pub trait Node {
+    /// Returns which parts are dirty, and which have failed.
+    fn parts(&mut self) -> &mut Parts;
 
-    /// Returns whether to keep the current slot table for now.
-    fn should_defer(&mut self, state: &Arc<ClusterState>) -> bool {
-        let (kept_before, alive) = (self.cluster.keeps_old_slots(), self.cluster.liveness.maps.alive());
-        let Some(consensus) = &mut self.cluster.consensus else { return false };
-        let keeps = consensus.reconciler.should_defer(state, &self.data_plane.desired.slots, &alive, now());
-        if keeps && !kept_before {
-            tracing::warn!("node was isolated: keeping the current slot table until peers have its flows");
-        }
-        keeps
-    }
+    /// Returns the record of what is in the maps. `None` if consensus does not run.
+    fn reconciler(&mut self) -> Option<&mut Reconciler>;
 
-    /// Puts the committed configuration in force, if it is newer. Returns whether it is in force.
-    async fn use_configuration(&mut self, state: &ClusterState) -> bool {
-        self.config.check_edited_file(state);
-        if self.config.has_uncommitted_file(&state.config.text) {
-            return false;
-        }
-        let is_newer = self.cluster.consensus.as_ref().is_some_and(|consensus| consensus.reconciler.is_newer(state));
-        let applied = if is_newer { self.apply_configuration(state).await } else { Ok(()) };
-        let SharedConfig { version, text } = &state.config;
-        let is_removed = applied.is_err() && !config::text::lists_member(text, self.config.in_force.node.id);
-        self.cluster.set_unlisted(is_removed);
-        self.config.problem = match applied {
-            Ok(()) => None,
-            Err(_) if is_removed => Some("the cluster's configuration has no [[member]] for it".to_owned()),
-            Err(error) => {
-                let problem = format!("{:#}", anyhow::Error::new(error));
-                // Logged once, since the node tries again many times per second.
-                if self.config.problem.as_ref() != Some(&problem) {
-                    tracing::error!(version, "cannot apply the committed state, will retry: {problem}");
+    /// Returns whether slow work runs in the background.
+    fn is_waiting(&self) -> bool;
+
+    /// Returns the committed state, if this node knows one that it can use.
+    fn committed(&mut self) -> Option<Arc<ClusterState>>;
+
+    /// Takes over the names and addresses of members, and the heartbeat keys. Returns whether the keys have changed.
+    fn use_members(&mut self, state: &ClusterState) -> bool;
+
+    /// Returns whether to keep the current slot table for now. See [`Reconciler::should_defer`].
+    fn should_defer(&mut self, state: &Arc<ClusterState>) -> bool;
+
+    /// Returns whether this node stays with its own file, which the cluster has not committed yet.
+    fn keeps_own_file(&mut self, state: &ClusterState) -> bool;
+
+    /// Saves the committed configuration, and writes it to the maps.
+    fn install(&mut self, state: &ClusterState) -> impl Future<Output = Result<Installed>>;
+
+    /// Applies the configuration and the keys in force to heartbeats, checks of backends and flow sync.
+    fn configure_checks(&mut self) -> Result<()>;
+
+    /// Writes slots and Maglev entries. `is_complete` says whether all other parts have the state's version.
+    fn write_slots(&mut self, state: &Arc<ClusterState>, is_complete: bool) -> Result<()>;
+
+    /// Computes the tables again if this host's interfaces have changed. Returns whether it did.
+    fn update_interfaces(&mut self) -> impl Future<Output = bool>;
+
+    /// Copies the MAC addresses of next hops to the maps.
+    fn read_next_hops(&mut self) -> impl Future<Output = ()>;
+
+    /// Passes the configuration in force to the planner.
+    fn configure_planner(&mut self);
+
+    /// Passes the configuration in force and the planned holders to the VIP thread.
+    fn configure_vips(&mut self) -> impl Future<Output = ()>;
+
+    /// Runs one agent tick.
+    fn update_peers(&mut self);
+
+    /// Tells the VIP thread which nodes are alive.
+    fn update_vip_view(&mut self) -> impl Future<Output = ()>;
+}
+
+/// Updates dirty parts, the first one first, until none is left or the rest must wait for slow work.
+pub async fn reconcile(node: &mut impl Node) {
+    loop {
+        let is_waiting = node.is_waiting();
+        let Some(part) = node.parts().take_dirty(is_waiting) else { return };
+        match part {
+            Part::Configuration => update_configuration(node).await,
+            Part::Checks => update_checks(node),
+            Part::Slots => update_slots(node),
+            Part::Interfaces => {
+                if node.update_interfaces().await {
+                    node.parts().mark(Part::Checks);
                 }
-                Some(problem)
             }
-        };
-        self.config.problem.is_none()
-    }
-
-    /// Applies a committed configuration.
-    async fn apply_configuration(&mut self, state: &ClusterState) -> Result<(), ApplyError> {
-        let SharedConfig { version, text } = &state.config;
-        let mut saved = self.config.record_of(state);
-        if saved.has_same_content(&self.config.saved) {
-            // A new cluster starts with the configuration of its first node.
-            self.config.writer.commit(&saved).await?;
-            self.config.saved = saved;
-        } else {
-            let next = self.config.config_of(&saved)?;
-            // Peers could not reach this node any more, so it would get no further version either.
-            host_addresses::check_member(&next, &netlink::interfaces().await?)?;
-            let mut desired = self.data_plane.compile(&next, self.config.key).await?;
-            // An isolated node may need the new addresses of its peers to reach them again. Its slots wait until then.
-            desired.slots = match self.cluster.keeps_old_slots() {
-                true => self.data_plane.desired.slots.clone(),
-                false => state.slots.iter().map(|slot| (*slot).into()).collect(),
-            };
-            desired.committed_entries = self.cluster.consensus.as_ref().map(|consensus| {
-                let reconciler = &consensus.reconciler;
-                let is_same = |id| self.data_plane.desired.pools.get(&id) == desired.pools.get(&id);
-                reconciler
-                    .maglev_entries(state, &desired, |name, id| !is_same(id) || reconciler.has_changed(state, name))
-            });
-            saved.file = self.config.digest_of_known_file(&next, text).unwrap_or(saved.file);
-            let changes = self.config.changes_to(&next);
-            self.put_in_force(next, desired, saved).await?;
-            tracing::info!(version, changes = changes.len(), "committed configuration applied");
-            let message = format!("version {version} is in force: {}", summary(&changes));
-            self.events.event_log.note(Kind::Change, None, message);
-            if let Some(file) = self.config.update_file() {
-                self.config.saved.file = file;
-                self.config.writer.commit(&self.config.saved).await?;
+            Part::NextHops => node.read_next_hops().await,
+            Part::Planner => node.configure_planner(),
+            Part::Vips => {
+                node.configure_vips().await;
+                node.parts().mark(Part::Peers);
             }
+            Part::Peers => update_peers(node),
+            Part::VipView => node.update_vip_view().await,
         }
-        if let Some(consensus) = &mut self.cluster.consensus {
-            consensus.reconciler.set_active_version(*version);
-            consensus.configure(&self.config.in_force);
-        }
-        Ok(())
     }
+}
 
-    /// Computes the tables again if the addresses of this host's interfaces have changed.
-    pub(super) async fn update_interfaces(&mut self) {
-        let config = &self.config;
-        match self.data_plane.changed_interfaces(&config.in_force).await {
-            Ok(Some(addresses)) if addresses.is_empty() => tracing::info!("this host's interfaces have changed"),
-            Ok(Some(addresses)) => {
-                let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-                let addresses = addresses.join(", ");
-                tracing::warn!(addresses, "VIPs cover addresses of this host, which gets their packets itself");
-            }
-            Ok(None) => return,
-            Err(error) => return tracing::error!(%error, "cannot read the kernel's list of interfaces"),
-        }
-        let installed = match self.data_plane.compile(&config.in_force, config.key).await {
-            Ok(mut desired) => {
-                desired.slots.clone_from(&self.data_plane.desired.slots);
-                desired.committed_entries = Some(BTreeMap::new());
-                self.put_in_force(self.config.in_force.clone(), desired, self.config.saved.clone()).await
-            }
-            Err(error) => Err(error),
-        };
-        if let Err(error) = installed {
-            tracing::error!(
-                "cannot use the changed interfaces of this host, will retry: {:#}",
-                anyhow::Error::new(error)
-            );
-        }
+/// Takes the newest committed state, and puts its configuration in force.
+async fn update_configuration(node: &mut impl Node) {
+    node.parts().next_slots = None;
+    let Some(state) = node.committed() else { return };
+    if !node.reconciler().is_some_and(|reconciler| reconciler.is_behind(&state)) {
+        return;
     }
+    if node.use_members(&state) {
+        node.parts().mark(Part::Checks);
+    }
+    if node.is_waiting() {
+        // The keys go to disk first. So no report tells the leader of keys that a restart would lose.
+        return;
+    }
+    // An isolated node keeps its slots, but not its configuration: it may need new addresses to reach its peers.
+    let keeps_slots = node.should_defer(&state);
+    let keeps_file = node.keeps_own_file(&state);
+    if !keeps_file {
+        install(node, &state).await;
+    }
+    if !keeps_slots {
+        node.parts().next_slots = Some((state, !keeps_file));
+        node.parts().mark(Part::Slots);
+    }
+}
 
-    /// Saves a configuration, and applies it to all parts of the node.
-    pub(super) async fn put_in_force(
-        &mut self,
-        next: Config,
-        mut desired: DesiredTables,
-        saved: SavedConfig,
-    ) -> Result<(), ApplyError> {
-        self.config.writer.commit(&saved).await?;
-        let shed_level = self.host.load_shedder.level(&next);
-        desired.node.shed_level = shed_level;
-        let before = &self.data_plane.desired;
-        diversions::carry_over(&mut desired, before, &before.services_on_backup(), now());
-        if let Some(state) = self.cluster.state() {
-            self.backends.decide(&mut desired, &state);
-        }
-        self.data_plane.install(desired).await?;
-        self.host.load_shedder.was_written(shed_level);
-        self.backends.forget();
-        (self.config.in_force, self.config.saved) = (next, saved);
-        Ok(self.cluster.configure(&self.config, &self.data_plane.desired)?)
+/// Installs the committed configuration if it is newer than the one in force.
+async fn install(node: &mut impl Node, state: &ClusterState) {
+    if !node.reconciler().is_some_and(|reconciler| reconciler.is_newer(state)) {
+        return node.parts().record(Part::Configuration, Ok(()));
     }
+    match node.install(state).await {
+        Err(error) => return node.parts().record(Part::Configuration, Err(error)),
+        Ok(Installed::Later) => return,
+        Ok(Installed::Changed) => node.parts().mark(Part::Checks),
+        Ok(Installed::Unchanged) => {}
+    }
+    if let Some(reconciler) = node.reconciler() {
+        reconciler.set_active_version(state.config.version);
+    }
+    let parts = node.parts();
+    parts.record(Part::Configuration, Ok(()));
+    parts.mark(Part::Planner);
+    parts.mark(Part::Vips);
+}
 
-    /// Writes the committed slots and Maglev entries to the maps, and tells clients that their change is applied.
-    fn apply_slots_and_entries(&mut self, state: &Arc<ClusterState>, is_complete: bool) -> Result<(), MapsError> {
-        let Some(consensus) = &mut self.cluster.consensus else { return Ok(()) };
-        let (DataPlane { maps, desired, .. }, liveness) = (&mut self.data_plane, &self.cluster.liveness.maps);
-        consensus.reconciler.apply_state(state, is_complete, desired, maps, liveness)?;
-        consensus.publish_progress(self.config.problem.as_ref());
-        Ok(())
+fn update_checks(node: &mut impl Node) {
+    let result = node.configure_checks();
+    let parts = node.parts();
+    if result.is_ok() && parts.has_failed(Part::Checks) {
+        // The leader and clients still wait for the state that was incomplete.
+        parts.mark(Part::Configuration);
     }
+    parts.record(Part::Checks, result);
+}
+
+/// Writes slots and Maglev entries, also if an earlier part has failed: packets must follow the cluster's owners.
+fn update_slots(node: &mut impl Node) {
+    let parts = node.parts();
+    let Some((state, uses_configuration)) = parts.next_slots.take() else { return };
+    let has_failed = parts.has_failed(Part::Configuration) || parts.has_failed(Part::Checks);
+    let followed = node.reconciler().and_then(|reconciler| reconciler.followed());
+    if followed.is_none_or(|followed| followed.vips != state.vips) {
+        node.parts().mark(Part::Vips);
+    }
+    let result = node.write_slots(&state, uses_configuration && !has_failed);
+    node.parts().record(Part::Slots, result);
+}
+
+fn update_peers(node: &mut impl Node) {
+    node.update_peers();
+    // The end of the wait depends on the alive bits and on the time, and no commit announces it.
+    if node.reconciler().is_some_and(|reconciler| reconciler.awaited().is_some()) {
+        node.parts().mark(Part::Configuration);
+    }
+    node.parts().mark(Part::VipView);
 }

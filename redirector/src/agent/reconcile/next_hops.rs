@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use redirector_base::netlink;
 use redirector_base::netlink::{Kept, Neighbour};
 use redirector_ebpf::tables::names::kind;
+use tokio::sync::Mutex;
 
 use crate::config::Config;
 use crate::dataplane::desired::{DesiredTables, NextHop};
@@ -17,19 +18,47 @@ use crate::health::host::{Hop, Neighbours};
 /// Time limit for resolving next hops during a configuration change.
 const RESOLVE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Asks the kernel to resolve the next hops that are not in `known`, and copies their MAC addresses before XDP uses
-/// them. Returns those that the agent must refresh itself.
-pub(crate) async fn learn(maps: &mut Maps, desired: &DesiredTables, known: &BTreeMap<u32, NextHop>) -> Vec<NextHop> {
-    let new: BTreeMap<u32, &NextHop> =
-        desired.neighbours.iter().filter(|(id, hop)| known.get(id) != Some(hop)).map(|(id, hop)| (*id, hop)).collect();
-    let by_agent = keep(new.values().copied()).await;
+/// Held while a task adds entries to the kernel's neighbour table and waits for them. Otherwise [`silent`] could delete an
+/// entry that a new configuration needs.
+static ASKING: Mutex<()> = Mutex::const_new(());
+
+/// Returns the next hops of `next` that `known` lacks, or has under another id.
+pub(super) fn added(known: &BTreeMap<u32, NextHop>, next: &BTreeMap<u32, NextHop>) -> Vec<NextHop> {
+    next.iter().filter(|(id, hop)| known.get(id) != Some(hop)).map(|(_, hop)| hop.clone()).collect()
+}
+
+/// Asks the kernel to keep next hops resolved, and waits for their answers. Returns those that the agent must refresh
+/// itself.
+pub(super) async fn resolve(hops: &[NextHop]) -> Vec<NextHop> {
+    if hops.is_empty() {
+        return Vec::new();
+    }
+    let _asking = ASKING.lock().await;
+    let by_agent = keep(hops.iter()).await;
+    wait_for_answers(hops.iter().map(|hop| (hop.interface, hop.address)).collect()).await;
+    by_agent
+}
+
+/// Waits until the kernel has resolved these hosts. Returns those that it has not resolved in time.
+async fn wait_for_answers(mut hosts: BTreeSet<(u32, IpAddr)>) -> BTreeSet<(u32, IpAddr)> {
     let deadline = Instant::now() + RESOLVE_TIMEOUT;
     loop {
-        if new.is_empty() || take_over_all(maps, &new, &kernel_table().await) >= new.len() || Instant::now() > deadline
-        {
-            return by_agent;
+        for neighbour in kernel_table().await.iter().filter(|neighbour| neighbour.state.is_usable()) {
+            hosts.remove(&(neighbour.index, neighbour.address));
+        }
+        if hosts.is_empty() || Instant::now() > deadline {
+            return hosts;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+/// Copies the MAC addresses of the next hops that are not in `known` to the maps, before XDP uses them.
+pub(super) async fn learn(maps: &mut Maps, desired: &DesiredTables, known: &BTreeMap<u32, NextHop>) {
+    let new: BTreeMap<u32, &NextHop> =
+        desired.neighbours.iter().filter(|(id, hop)| known.get(id) != Some(hop)).map(|(id, hop)| (*id, hop)).collect();
+    if !new.is_empty() {
+        take_over_all(maps, &new, &kernel_table().await);
     }
 }
 
@@ -50,10 +79,11 @@ pub(crate) async fn keep(hops: impl Iterator<Item = &NextHop>) -> Vec<NextHop> {
 }
 
 /// Returns those of these hosts, with the indices of their interfaces, that do not answer ARP or neighbour discovery.
-pub(crate) async fn silent(mut hosts: BTreeSet<(u32, IpAddr)>) -> BTreeSet<(u32, IpAddr)> {
+pub(crate) async fn silent(hosts: BTreeSet<(u32, IpAddr)>) -> BTreeSet<(u32, IpAddr)> {
     if hosts.is_empty() {
         return hosts;
     }
+    let _asking = ASKING.lock().await;
     let place = |neighbour: &Neighbour| (neighbour.index, neighbour.address);
     let kept: BTreeSet<_> = kernel_table().await.iter().filter(|neighbour| neighbour.managed).map(place).collect();
     let mut asked = Vec::new();
@@ -64,13 +94,7 @@ pub(crate) async fn silent(mut hosts: BTreeSet<(u32, IpAddr)>) -> BTreeSet<(u32,
             Err(error) => tracing::debug!(%address, %error, "cannot ask this next hop"),
         }
     }
-    let deadline = Instant::now() + RESOLVE_TIMEOUT;
-    while !hosts.is_empty() && Instant::now() < deadline {
-        for neighbour in kernel_table().await.iter().filter(|neighbour| neighbour.state.is_usable()) {
-            hosts.remove(&place(neighbour));
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let hosts = wait_for_answers(hosts).await;
     // The configuration may never come in force.
     for (interface, address) in asked {
         if let Err(error) = netlink::drop_neighbour(interface, address).await {
@@ -140,20 +164,17 @@ pub(super) fn take_over(maps: &mut Maps, desired: &DesiredTables, neighbour: &Ne
     take_over_all(maps, &hops, std::slice::from_ref(neighbour));
 }
 
-/// Copies the MAC addresses of next hops from neighbour entries to the maps. Returns how many are resolved. An unresolved
-/// next hop keeps its last address, since path monitors decide whether a path is alive.
-fn take_over_all(maps: &mut Maps, hops: &BTreeMap<u32, &NextHop>, neighbours: &[Neighbour]) -> usize {
+/// Copies the MAC addresses of next hops from neighbour entries to the maps. An unresolved next hop
+/// keeps its last address, since path monitors decide whether a path is alive.
+fn take_over_all(maps: &mut Maps, hops: &BTreeMap<u32, &NextHop>, neighbours: &[Neighbour]) {
     let usable = neighbours.iter().filter(|neighbour| neighbour.state.is_usable());
     let macs: HashMap<(u32, IpAddr), [u8; 6]> =
         usable.filter_map(|neighbour| Some(((neighbour.index, neighbour.address), neighbour.mac?))).collect();
-    let mut resolved = 0;
     for (&id, hop) in hops {
         let Some(mac) = macs.get(&(hop.interface, hop.address)) else { continue };
-        resolved += 1;
         if let Err(error) = install::set_neighbour(maps, id, mac_word(*mac), hop.peer) {
             let error = anyhow::Error::new(error);
             tracing::error!("cannot write the MAC address of {}: {error:#}", hop.address);
         }
     }
-    resolved
 }

@@ -213,6 +213,17 @@ impl Reconciler {
         self.in_force = version;
     }
 
+    /// Adds the slots and Maglev entries of a state to the tables of its configuration. `before` are the tables in the
+    /// maps. Their slots stay while the state is deferred.
+    pub fn add_committed(&self, state: &ClusterState, before: &DesiredTables, next: &mut DesiredTables) {
+        next.slots = match self.awaited {
+            Some(_) => before.slots.clone(),
+            None => state.slots.iter().map(|slot| (*slot).into()).collect(),
+        };
+        let is_needed = |name: &str, id| before.pools.get(&id) != next.pools.get(&id) || self.has_changed(state, name);
+        next.committed_entries = Some(self.maglev_entries(state, next, is_needed));
+    }
+
     /// Writes the slots and Maglev entries of a state to the maps. `is_complete` says whether the state's configuration
     /// is in force too.
     ///
@@ -269,12 +280,12 @@ impl Reconciler {
     }
 
     /// Returns whether a pool's Maglev entries differ from those in the last applied state.
-    pub fn has_changed(&self, state: &ClusterState, pool: &str) -> bool {
+    fn has_changed(&self, state: &ClusterState, pool: &str) -> bool {
         self.followed.pools.get(pool) != state.pools.get(pool)
     }
 
     /// Returns the Maglev entries of the pools for which `is_needed` returns true, given a pool's name and id.
-    pub fn maglev_entries(
+    pub(super) fn maglev_entries(
         &self,
         state: &ClusterState,
         desired: &DesiredTables,
