@@ -12,6 +12,8 @@ use std::borrow::Cow;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::version::{ClusterVersion, SupportedVersions};
+
 /// Kind of a frame's payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
@@ -85,8 +87,8 @@ pub enum FrameError {
     Foreign,
 }
 
-/// Format of all payloads.
-const VERSION: u8 = 1;
+/// Newest format that this build reads.
+const VERSION: u8 = SupportedVersions::OWN.newest.0;
 const HEADER: usize = 16;
 /// Place of the header's flags.
 const FLAGS: usize = 2;
@@ -98,9 +100,14 @@ const PLAIN_BYTES: usize = 16 << 10;
 const PAYLOAD_BYTES: usize = 256 << 20;
 const CHECKSUM: usize = 4;
 
-/// Encodes a payload.
+/// Encodes a payload that every version can read.
 pub fn seal(kind: Kind, key: u64, payload: &impl Serialize) -> Vec<u8> {
-    let mut frame = vec![kind as u8, VERSION, 0, 0, 0, 0, 0, 0];
+    seal_for(ClusterVersion::FIRST, kind, key, payload)
+}
+
+/// Encodes a payload whose reader must support `version`.
+pub fn seal_for(version: ClusterVersion, kind: Kind, key: u64, payload: &impl Serialize) -> Vec<u8> {
+    let mut frame = vec![kind as u8, version.0, 0, 0, 0, 0, 0, 0];
     frame.extend(key.to_le_bytes());
     if kind.has_named_fields() {
         serde_json::to_writer(&mut frame, payload).expect("all keys of maps are strings or numbers");

@@ -36,3 +36,4 @@ pub(crate) mod planner;
 pub mod raft;
 pub mod state;
 pub mod transport;
+pub mod version;

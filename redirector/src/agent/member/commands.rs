@@ -13,6 +13,7 @@ use crate::cluster::raft::node;
 use crate::cluster::state::{
     ClusterState, Command, ConfigChange, Member, Origin, PoolWeights, RaftMembership, ServingState, TextChange,
 };
+use crate::cluster::version::SupportedVersions;
 use crate::config::{BackendState, Config, FlowTimeoutsConfig, PoolConfig, PoolHealthConfig};
 use crate::dataplane::slots::Ranks;
 use crate::vip;
@@ -114,6 +115,7 @@ pub fn machine(config: &Config, incarnation: u64, seed: u128) -> node::RaftConfi
         incarnation,
         seed,
         snapshot_every: SNAPSHOT_EVERY,
+        versions: SupportedVersions::OWN,
     }
 }
 

@@ -33,6 +33,10 @@ pub struct MemberStatus {
     /// Frames of its agent that were truncated, too long, corrupted, or of an unknown version.
     #[serde(default)]
     pub damaged_frames: u64,
+    /// The cluster versions that it supports.
+    pub supported_versions: Vec<u8>,
+    /// The version that its agent and this one have agreed on. `None` without a connection, and for this node itself.
+    pub connection_version: Option<u8>,
     /// `voter` or `learner`. `None` without a Raft membership.
     pub raft_role: Option<String>,
     /// Index up to which it has the log. Only the leader knows it.
@@ -62,6 +66,8 @@ pub struct ConsensusStatus {
     pub last_index: u64,
     /// Version of the committed configuration; 0 without one.
     pub version: u64,
+    /// Version of the formats that the members send and store. `None` outside a cluster.
+    pub cluster_version: Option<u8>,
     /// Seconds that are left to confirm that version. `None`: it needs no confirmation.
     #[serde(default)]
     pub unconfirmed_s: Option<u64>,
@@ -80,6 +86,10 @@ pub struct ConsensusStatus {
     /// Why this node cannot talk to others, or take part in consensus.
     #[serde(default)]
     pub problem: Option<String>,
+    /// Why consensus has stopped on this node.
+    pub stopped: Option<String>,
+    /// Nodes that support none of this node's cluster versions.
+    pub incompatible: Vec<String>,
     /// Why its disk keeps this node from joining.
     #[serde(default)]
     pub disk_problem: Option<String>,
@@ -146,6 +156,7 @@ impl ConsensusStatus {
         let (voters, reachable) = (state.voters().count(), state.voters().filter(counts).count());
         let refused_by = transport.peers.iter().filter(|(_, peer)| peer.refuses_this_node);
         let refused_by: Vec<String> = refused_by.map(|(node, _)| name(*node)).collect();
+        let incompatible = transport.peers.iter().filter(|(_, peer)| peer.has_no_common_version);
         let member = |(&node, member): (&u8, &Member)| MemberStatus {
             node,
             name: state.name(node),
@@ -162,6 +173,8 @@ impl ConsensusStatus {
             is_connected: is_reached(node),
             rejected_certificates: peer(node).map_or(0, |peer| peer.rejected_certificates),
             damaged_frames: peer(node).map_or(0, |peer| peer.damaged_frames),
+            supported_versions: state.supported_by(node).numbers().collect(),
+            connection_version: peer(node).and_then(|peer| peer.version).map(|version| version.0),
             raft_role: member
                 .membership
                 .map(|membership| if membership.votes { "voter" } else { "learner" }.to_owned()),
@@ -178,6 +191,7 @@ impl ConsensusStatus {
             last_index: status.last,
             version: state.config.version,
             unconfirmed_s: None,
+            cluster_version: (!state.members.is_empty()).then_some(state.cluster_version.0),
             quorum: status.has_quorum,
             redundant: status.is_redundant
                 && state.has_two_owners_of(is_alive)
@@ -186,6 +200,8 @@ impl ConsensusStatus {
                 && refused_by.is_empty(),
             problem: None,
             disk_problem: None,
+            stopped: counters.stopped.clone(),
+            incompatible: incompatible.map(|(node, _)| name(*node)).collect(),
             refused_by,
             unlisted: transport.unlisted.iter().map(|node| name(*node)).collect(),
             rivals: status.rivals.iter().map(|node| name(*node)).collect(),

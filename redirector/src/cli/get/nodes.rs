@@ -226,6 +226,14 @@ pub(super) fn show(target: &Target, output: Output) -> Result<()> {
             for problem in consensus.problem.iter().chain(&consensus.disk_problem).chain(&consensus.half_failures) {
                 output.remark(problem)?;
             }
+            if let Some(why) = &consensus.stopped {
+                output.remark(&format!("consensus has stopped on this node: {why}"))?;
+            }
+            for node in &consensus.incompatible {
+                output.remark(&format!(
+                    "{node} and this node have no cluster version in common: upgrade the older one"
+                ))?;
+            }
             for node in &consensus.refused_by {
                 output.remark(&format!("{node} does not accept this node as a member"))?;
             }

@@ -1,4 +1,6 @@
-//! Plans the removal of members, their names, and the rotation of their heartbeat key.
+//! Plans the removal of members, their names and versions, and the rotation of their heartbeat key.
+
+use std::collections::BTreeMap;
 
 use super::{Planner, PlannerInput, note};
 use crate::cluster::state::{ClusterState, Command};
@@ -42,6 +44,14 @@ impl Planner {
             }
         }
         (names != state.names).then_some(Command::SetNames(names))
+    }
+
+    /// Sets the cluster versions that nodes and witnesses report. They are committed, since they also count while a
+    /// member is down.
+    pub(super) fn supported_versions(&self, state: &ClusterState, now: u64) -> Option<Command> {
+        let reported = state.members.keys().filter_map(|&id| Some((id, self.report(id, now)?.versions)));
+        let changed: BTreeMap<_, _> = reported.filter(|&(id, versions)| versions != state.supported_by(id)).collect();
+        (!changed.is_empty()).then_some(Command::SetSupportedVersions(changed))
     }
 }
 

@@ -24,7 +24,7 @@
 //! | there are fewer than seven voters, or more | make a learner a voter, or a voter a learner |
 //! | a voter has failed for a while, and a learner can replace it | make it a learner |
 //! | every node has installed a step of the heartbeat key's rotation | take the next step |
-//! | a node reports another name | set it |
+//! | a node reports another name, or supports other cluster versions | set them |
 //!
 //! Witnesses do not report on other nodes, and no node reports on them. So they do not count as "other nodes" here.
 //! They only add a vote: if one of two nodes fails, the other node and the witness are a majority and can commit that
@@ -131,11 +131,13 @@ pub(crate) enum ProposalKind {
     HeartbeatKey,
     /// Names of nodes.
     Names,
+    /// Cluster versions that members support.
+    Versions,
 }
 
 impl ProposalKind {
     /// All kinds, in the order in which they are planned.
-    const ALL: [Self; 14] = [
+    const ALL: [Self; 15] = [
         Self::ServingState,
         Self::Slots,
         Self::Forwarding,
@@ -150,6 +152,7 @@ impl ProposalKind {
         Self::Memberships,
         Self::HeartbeatKey,
         Self::Names,
+        Self::Versions,
     ];
 }
 
@@ -326,6 +329,7 @@ impl Planner {
                 }
                 ProposalKind::HeartbeatKey => self.heartbeat_key(view.state, now),
                 ProposalKind::Names => self.names(view.state, now),
+                ProposalKind::Versions => self.supported_versions(view.state, now),
             };
             if let Some(command) = command {
                 self.under_way.insert(concern);

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::codec;
 use crate::cluster::codec::{FrameError, Kind};
 use crate::cluster::state::EntrySet;
+use crate::cluster::version::SupportedVersions;
 use crate::health::host::FULL_SHARE;
 
 /// A node's report to the leader, sent periodically and after each change.
@@ -38,6 +39,8 @@ pub struct NodeReport {
     pub has_withdrawn: bool,
     /// Its name.
     pub name: String,
+    /// The cluster versions that it supports.
+    pub versions: SupportedVersions,
     /// The backends in `dead` whose hosts refuse connections.
     pub refusing: BTreeMap<String, BTreeSet<String>>,
     /// The backends in `dead` whose hosts answer nothing.
@@ -64,6 +67,7 @@ impl Default for NodeReport {
             dead: BTreeMap::new(),
             has_withdrawn: false,
             name: String::new(),
+            versions: SupportedVersions::OWN,
             refusing: BTreeMap::new(),
             unreachable: BTreeMap::new(),
             verified: BTreeMap::new(),

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::codec;
 use crate::cluster::codec::{FrameError, Kind};
 use crate::cluster::state::ClusterState;
+use crate::cluster::version::{ClusterVersion, SupportedVersions};
 
 /// A message with its sender's disk.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -26,7 +27,7 @@ pub enum Body {
     /// A message of the Raft protocol.
     Raft(RaftMessage),
     /// The node's disk is neither voter nor learner, and asks to join.
-    Hello { incarnation: u64, address: String, weight: u32 },
+    Hello { incarnation: u64, address: String, weight: u32, versions: SupportedVersions },
     /// The sender's log has damaged records and asks for them.
     Fetch {
         entries: Vec<u64>,
@@ -44,13 +45,15 @@ pub enum Body {
     /// The sender is a member of a cluster. Sent to join candidates, and to configured nodes that are not members.
     Begun,
     /// Like [`Body::Hello`], from a witness.
-    Witness { address: String },
+    Witness { address: String, versions: SupportedVersions },
     /// Asks members whether they are reachable, and how long their log is.
     Survey,
     /// Reply to [`Body::Survey`].
     Surveyed { term: u64, last: u64 },
     /// An operator has removed the receiver's disk.
     Removed(u128),
+    /// The receiver is refused, since it does not support this version of the cluster.
+    Unsupported(ClusterVersion),
 }
 
 /// A log entry.
@@ -148,7 +151,7 @@ impl Snapshot {
 
     /// Encodes it for wire and disk.
     pub fn seal(&self) -> Vec<u8> {
-        codec::seal(Kind::Snapshot, self.index(), self)
+        codec::seal_for(self.state.cluster_version, Kind::Snapshot, self.index(), self)
     }
 
     /// Decodes a snapshot.

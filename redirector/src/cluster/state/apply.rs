@@ -69,6 +69,11 @@ pub(super) fn apply(state: &mut ClusterState, index: u64, command: &Command) -> 
         }
         Command::RotateHeartbeatKey { salt } => state.heartbeat_keys.rotate(*salt, index),
         Command::HeartbeatKeyStep { since } => state.heartbeat_keys.advance(*since, index),
+        Command::SetSupportedVersions(versions) => {
+            state.set_supported_versions(versions);
+            Ok(())
+        }
+        Command::RaiseClusterVersion(version) => state.raise_cluster_version(*version),
         Command::SetNames(names) => {
             state.names.clone_from(names);
             Ok(())
@@ -340,6 +345,7 @@ fn leave(state: &mut ClusterState, index: u64, id: u8) -> Result<(), CommandErro
     if !others_vote(state, id) {
         return Err(CommandError::LastVoter(id));
     }
+    state.supported_versions.remove(&id);
     // Without this, the node would keep its old log, and could not join again.
     state
         .given_up

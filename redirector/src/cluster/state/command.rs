@@ -9,6 +9,7 @@ use super::pool::{EntrySelection, PoolWeights};
 use super::{Origin, TextChange};
 use crate::cluster::codec;
 use crate::cluster::codec::{FrameError, Kind};
+use crate::cluster::version::{ClusterVersion, SupportedVersions};
 use crate::dataplane::slots::Ranks;
 
 /// A proposed change. The log stores the names of variants and fields, so they must not change.
@@ -67,6 +68,10 @@ pub enum Command {
     RotateHeartbeatKey { salt: u128 },
     /// Takes the next step of the heartbeat key's rotation, if the last one was at log index `since`.
     HeartbeatKeyStep { since: u64 },
+    /// Sets the cluster versions that these members support.
+    SetSupportedVersions(BTreeMap<u8, SupportedVersions>),
+    /// Raises the cluster version. Fails unless all members support the new one, also those that are down.
+    RaiseClusterVersion(ClusterVersion),
     /// Sets the names of nodes and witnesses.
     SetNames(BTreeMap<u8, String>),
     /// Takes the migrations of several pools one step further. A pool that has changed since is skipped.
@@ -154,6 +159,8 @@ pub enum CommandError {
     Witness(u8),
     #[error("the heartbeat key is being rotated already: all nodes that are up must take each step")]
     KeyIsChanging,
+    #[error("{} supports only {supported}, not cluster version {version}: upgrade it first", name(*node))]
+    UnsupportedVersion { node: u8, supported: SupportedVersions, version: ClusterVersion },
 }
 
 impl Command {
@@ -166,7 +173,17 @@ impl Command {
 
     /// Encodes the command for the log.
     pub fn seal(&self) -> Vec<u8> {
-        codec::seal(Kind::Command, 0, self)
+        codec::seal_for(self.needed_version(), Kind::Command, 0, self)
+    }
+
+    /// Returns the oldest cluster version that has this command, with all fields that it uses. A cluster of an older
+    /// version does not take it.
+    pub fn needed_version(&self) -> ClusterVersion {
+        match self {
+            // The version rises one step at a time.
+            Self::RaiseClusterVersion(next) => ClusterVersion(next.0.saturating_sub(1)).max(ClusterVersion::FIRST),
+            _ => ClusterVersion::FIRST,
+        }
     }
 
     /// Decodes a command.
@@ -176,8 +193,8 @@ impl Command {
 
     /// Returns whether an operator can ask for it. All others are the leader's own.
     pub fn is_of_operator(&self) -> bool {
-        use Command::{Apply, Drain, RotateHeartbeatKey, Undrain};
-        matches!(self, Apply(_) | Drain(_) | Undrain(_) | RotateHeartbeatKey { .. })
+        use Command::{Apply, Drain, RaiseClusterVersion, RotateHeartbeatKey, Undrain};
+        matches!(self, Apply(_) | Drain(_) | Undrain(_) | RotateHeartbeatKey { .. } | RaiseClusterVersion(_))
     }
 
     /// Returns whether it changes voters or learners.

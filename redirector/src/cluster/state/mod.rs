@@ -17,6 +17,7 @@ mod slots;
 mod tests;
 mod text_change;
 mod unsafe_recover;
+mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,6 +32,7 @@ pub use slots::Slot;
 pub use text_change::{Splice, TextChange};
 
 use crate::cluster::codec;
+use crate::cluster::version::{ClusterVersion, SupportedVersions};
 use crate::dataplane::slots::Ranks;
 
 /// The committed state as of one log index.
@@ -39,6 +41,10 @@ use crate::dataplane::slots::Ranks;
 pub struct ClusterState {
     /// Index of the last applied log entry.
     pub version: u64,
+    /// Version of the formats that the members send and store.
+    pub cluster_version: ClusterVersion,
+    /// The members that have reported other versions than just that one.
+    pub supported_versions: BTreeMap<u8, SupportedVersions>,
     /// The members of the cluster, by id.
     pub members: BTreeMap<u8, Member>,
     /// The shared configuration.
@@ -183,6 +189,7 @@ impl ClusterState {
         let ranks: Ranks = [id, 0, 0, 0];
         Self {
             version: 1,
+            cluster_version: SupportedVersions::OWN.newest,
             members: BTreeMap::from([(id, member)]),
             config: SharedConfig { version: 1, text },
             slots: vec![Slot { ranks, previous: 0, version: 1 }; slots as usize],

@@ -23,6 +23,7 @@ impl ClusterState {
         self.given_up.extend(memberships.map(|membership| membership.disk));
         for &id in lost.iter().filter(|id| **id != me) {
             self.members.remove(&id);
+            self.supported_versions.remove(&id);
             slots::take_out(self, id, index);
             self.vips.values_mut().for_each(|holders| holders.retain(|&holder| holder != id));
         }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use super::frame::HEADER;
+use crate::cluster::version::ClusterVersion;
 
 /// All counters of the transport.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -27,6 +28,10 @@ pub struct PeerCounters {
     pub connected: bool,
     /// Whether the peer said at the last attempt to connect that this node is not a member.
     pub refuses_this_node: bool,
+    /// The newest version that both nodes support; `None` without a connection.
+    pub version: Option<ClusterVersion>,
+    /// Whether the last attempt to connect failed because there is no such version.
+    pub has_no_common_version: bool,
     /// Connections established by either node.
     pub connections: u64,
     /// Valid frames received, including answers.

@@ -8,12 +8,13 @@ use redirector_base::node_name::name;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::frame::{FrameError, Kind};
-use super::log_limiter::is_rejection;
+use super::log_limiter::{is_rejection, is_version_mismatch};
 use super::peer::Peer;
 use super::shared::Shared;
 use super::stream::{FrameReadError, read_last_frame};
 use super::{code, receive};
 use crate::cluster::pki::NodeName;
+use crate::cluster::version::SupportedVersions;
 
 /// Timeout of a dial attempt, and of an incoming handshake.
 pub(super) const HANDSHAKE: Duration = Duration::from_secs(5);
@@ -32,6 +33,8 @@ enum DialError {
     Connection(#[from] ConnectionError),
     #[error(transparent)]
     Welcome(FrameError),
+    #[error("the peer does not support {}, which this node does: upgrade the older node", SupportedVersions::OWN)]
+    NoCommonVersion,
     #[error("no answer within {HANDSHAKE:?}")]
     Late,
 }
@@ -91,7 +94,10 @@ async fn connect(shared: &Arc<Shared>, peer: &Arc<Peer>) -> Option<Connection> {
 async fn dial(shared: &Shared, peer: &Peer) -> Result<Connection, DialError> {
     let name = NodeName { node: peer.id, cluster: shared.own.cluster };
     let connecting = shared.endpoint.connect_with(shared.client(), peer.address(), &name.to_string())?;
-    let connection = connecting.await?;
+    let connection = connecting.await.map_err(|error| match is_version_mismatch(&error) {
+        true => DialError::NoCommonVersion,
+        false => error.into(),
+    })?;
     // In TLS 1.3, the dialled node checks our certificate after we have checked its. Its first frame confirms that it
     // accepts us.
     let mut stream = connection.accept_uni().await?;
@@ -115,10 +121,11 @@ fn report_failure(peer: &Peer, error: &DialError) {
             (is_refused, is_refused)
         }
         DialError::Connection(error) => (false, is_rejection(error)),
-        DialError::Connect(_) | DialError::Welcome(_) | DialError::Late => (false, false),
+        DialError::Connect(_) | DialError::Welcome(_) | DialError::NoCommonVersion | DialError::Late => (false, false),
     };
     peer.count(|counters| {
         counters.refuses_this_node = is_refused;
+        counters.has_no_common_version = matches!(error, DialError::NoCommonVersion);
         counters.rejected_certificates += u64::from(is_certificate_rejected);
     });
     let address = peer.address();

@@ -20,6 +20,7 @@ use super::peer::Peer;
 use super::queue::{REQUESTS_MAX, SendQueue};
 use super::shared::Shared;
 use super::{Channel, Counters, Identity, Inboxes, RequestError, StartError, accept, code, dial, send, tls};
+use crate::cluster::version::SupportedVersions;
 use crate::config::ClusterConfig;
 
 /// How long a node that is not a member stays in [`Counters::unlisted`] after it has tried to connect.
@@ -73,7 +74,7 @@ pub fn start(
         return Err(StartError::NotMine { certificate: identity.name.node, own });
     }
     identity.log_validity();
-    let configs = tls::configs(&identity, REQUEST_STREAMS)?;
+    let configs = tls::configs(&identity, REQUEST_STREAMS, SupportedVersions::OWN)?;
     let failed = |source| StartError::Socket { port, source };
     let socket = bind(port).map_err(failed)?;
     let port = socket.local_addr().map_err(failed)?.port();
@@ -232,7 +233,7 @@ impl Transport {
             return Err(StartError::Cluster { certificate: identity.name.cluster, own: own.cluster });
         }
         identity.log_validity();
-        let configs = tls::configs(&identity, REQUEST_STREAMS)?;
+        let configs = tls::configs(&identity, REQUEST_STREAMS, SupportedVersions::OWN)?;
         self.shared.endpoint.set_server_config(Some(configs.server));
         *self.shared.client.write().unwrap_or_else(PoisonError::into_inner) = configs.client;
         Ok(())

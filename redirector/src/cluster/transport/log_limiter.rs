@@ -40,17 +40,29 @@ impl State {
 /// authority, access denied, wrong signature, missing.
 const CERTIFICATE_ALERTS: [u64; 9] = [42, 43, 44, 45, 46, 48, 49, 51, 116];
 
+/// TLS alert if ALPN finds no common protocol (RFC 7301, section 3.2).
+const NO_PROTOCOL_ALERT: u64 = 120;
+
 /// Offset of TLS alerts in QUIC error codes (RFC 9001, section 4.8).
 const ALERT_BASE: u64 = 0x100;
 
 /// Returns whether either node rejected the other's certificate.
 pub(super) fn is_rejection(error: &ConnectionError) -> bool {
+    alert(error).is_some_and(|alert| CERTIFICATE_ALERTS.contains(&alert))
+}
+
+/// Returns whether the two nodes have no version in common.
+pub(super) fn is_version_mismatch(error: &ConnectionError) -> bool {
+    alert(error) == Some(NO_PROTOCOL_ALERT)
+}
+
+fn alert(error: &ConnectionError) -> Option<u64> {
     let code = match error {
         ConnectionError::TransportError(error) => error.code,
         ConnectionError::ConnectionClosed(close) => close.error_code,
-        _ => return false,
+        _ => return None,
     };
-    u64::from(code).checked_sub(ALERT_BASE).is_some_and(|alert| CERTIFICATE_ALERTS.contains(&alert))
+    u64::from(code).checked_sub(ALERT_BASE)
 }
 
 #[cfg(test)]

@@ -7,6 +7,8 @@
 //!
 //! - **Identity**: a node's certificate says who it is. An authority of this cluster must have issued it, for a member.
 //!   IP addresses and frame contents prove nothing.
+//! - **Version**: TLS chooses the newest cluster version that both nodes support, by ALPN. Without one, there is no
+//!   connection.
 //! - **Order** is kept within a channel of a peer, while the connection lives. There is no order between channels.
 //! - **The newest connection** is used for sending. A restarted peer leaves a dead connection behind, which only a
 //!   timeout detects. If both nodes dial at once, there are two connections for some seconds. Messages in flight on the

@@ -15,6 +15,7 @@ use super::frame::Kind;
 use super::log_limiter::LogLimiter;
 use super::queue::SendQueue;
 use super::stream::FrameStream;
+use super::tls::negotiated_version;
 use super::{Channel, code};
 
 /// How long a superseded connection stays open for reading.
@@ -205,7 +206,9 @@ impl Peer {
         let rtt = self.connection().map(|connection| connection.rtt());
         let counters = self.counters.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let (connections, rtt_us) = (self.connections_made(), rtt.map(|rtt| rtt.as_micros() as u64));
-        PeerCounters { connected: rtt.is_some(), connections, rtt_us, ..counters }
+        let version = self.connection().as_ref().and_then(negotiated_version);
+        let has_no_common_version = counters.has_no_common_version && version.is_none();
+        PeerCounters { connected: rtt.is_some(), version, has_no_common_version, connections, rtt_us, ..counters }
     }
 }
 

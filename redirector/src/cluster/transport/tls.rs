@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
-use quinn::{IdleTimeout, TransportConfig, VarInt};
+use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
+use quinn::{Connection, IdleTimeout, TransportConfig, VarInt};
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
@@ -12,9 +12,10 @@ use rustls::sign::SingleCertAndKey;
 
 use super::clock::Clock;
 use super::{Identity, StartError};
+use crate::cluster::version::{ClusterVersion, SupportedVersions};
 
-/// Protocol name for ALPN (RFC 7301). The version is in the frames.
-const PROTOCOL: &[u8] = b"redirector";
+/// Protocol name for ALPN (RFC 7301), before the version.
+const PROTOCOL: &str = "redirector/";
 
 /// Interval of keepalives on a connection without other traffic. The node that dialled sends them.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
@@ -45,7 +46,7 @@ pub(super) struct Configs {
 }
 
 /// Creates both configurations. TLS session resumption is off, so each connection checks the current certificates.
-pub(super) fn configs(identity: &Identity, requests: u32) -> Result<Configs, StartError> {
+pub(super) fn configs(identity: &Identity, requests: u32, versions: SupportedVersions) -> Result<Configs, StartError> {
     let tls = |error: &dyn std::fmt::Display| StartError::Tls(error.to_string());
     let shown = Arc::new(SingleCertAndKey::from(identity.key.clone()));
     let clock = Arc::new(Clock::new(identity.validity()));
@@ -58,7 +59,7 @@ pub(super) fn configs(identity: &Identity, requests: u32) -> Result<Configs, Sta
         .map_err(|error| tls(&error))?
         .with_client_cert_verifier(verifier)
         .with_cert_resolver(shown.clone());
-    server.alpn_protocols = vec![PROTOCOL.to_vec()];
+    server.alpn_protocols = protocols(versions);
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
 
@@ -67,7 +68,7 @@ pub(super) fn configs(identity: &Identity, requests: u32) -> Result<Configs, Sta
         .map_err(|error| tls(&error))?
         .with_root_certificates(identity.roots.clone())
         .with_client_cert_resolver(shown);
-    client.alpn_protocols = vec![PROTOCOL.to_vec()];
+    client.alpn_protocols = protocols(versions);
     client.resumption = Resumption::disabled();
 
     let server = QuicServerConfig::try_from(server).map_err(|error| tls(&error))?;
@@ -80,6 +81,17 @@ pub(super) fn configs(identity: &Identity, requests: u32) -> Result<Configs, Sta
     dialling.keep_alive_interval(Some(KEEP_ALIVE));
     client.transport_config(Arc::new(dialling));
     Ok(Configs { server, client })
+}
+
+/// Returns the names for ALPN, the newest first. So TLS chooses the newest version that both nodes support.
+fn protocols(versions: SupportedVersions) -> Vec<Vec<u8>> {
+    versions.numbers().rev().map(|version| format!("{PROTOCOL}{version}").into_bytes()).collect()
+}
+
+/// Returns the version that both ends of a connection have agreed on.
+pub(super) fn negotiated_version(connection: &Connection) -> Option<ClusterVersion> {
+    let protocol = connection.handshake_data()?.downcast::<HandshakeData>().ok()?.protocol?;
+    std::str::from_utf8(&protocol).ok()?.strip_prefix(PROTOCOL)?.parse().ok().map(ClusterVersion)
 }
 
 fn transport(requests: u32) -> TransportConfig {

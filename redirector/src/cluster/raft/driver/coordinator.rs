@@ -76,7 +76,7 @@ impl<D: Disk, A> Coordinator<D, A> {
     pub fn new(machine: RaftNode<D>, timeouts: PlannerTimeouts, config: PlannerConfig) -> Self {
         let (node, cluster) = (machine.config().node, machine.config().cluster);
         let (incarnation, name) = (machine.config().incarnation, machine.config().name.clone());
-        let report = NodeReport { incarnation, name, ..NodeReport::default() };
+        let report = NodeReport { incarnation, name, versions: machine.config().versions, ..NodeReport::default() };
         let mut coordinator = Self {
             machine,
             planner: Planner::new(timeouts),
@@ -97,7 +97,11 @@ impl<D: Disk, A> Coordinator<D, A> {
     pub fn handle_message(&mut self, from: u8, payload: &[u8], now: u64) {
         if codec::says(payload, Kind::Report) {
             match NodeReport::open(self.cluster, payload) {
-                Ok(report) => self.planner.handle_report(from, report, now),
+                Ok(report) => {
+                    if self.machine.admit(from, report.versions) {
+                        self.planner.handle_report(from, report, now);
+                    }
+                }
                 Err(error) => self.machine.reject(from, error),
             }
             self.act();
@@ -116,7 +120,8 @@ impl<D: Disk, A> Coordinator<D, A> {
 
     /// Sets this node's report. It stays valid until the next call.
     pub fn handle_report(&mut self, report: NodeReport, now: u64) {
-        let report = NodeReport { name: self.machine.config().name.clone(), ..report };
+        let config = self.machine.config();
+        let report = NodeReport { name: config.name.clone(), versions: config.versions, ..report };
         if report != self.report {
             self.report = report;
             self.reported = None;

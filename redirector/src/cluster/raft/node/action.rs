@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{COMMAND_BYTES, Role};
 use crate::cluster::state::{Command, CommandError};
+use crate::cluster::version::{ClusterVersion, SupportedVersions};
 
 /// Configuration of a Raft node.
 #[derive(Clone, Debug, Default)]
@@ -25,6 +26,8 @@ pub struct RaftConfig {
     pub seed: u128,
     /// Number of entries between two snapshots.
     pub snapshot_every: u64,
+    /// The cluster versions that it supports.
+    pub versions: SupportedVersions,
 }
 
 /// Identifies a proposal to its proposer.
@@ -102,6 +105,8 @@ pub enum ProposalError {
     NotAllowed,
     #[error("the change is longer than {COMMAND_BYTES} bytes")]
     TooLong,
+    #[error("this change needs cluster version {needed}, but the cluster has version {present}: upgrade it first")]
+    TooNew { needed: ClusterVersion, present: ClusterVersion },
 }
 
 impl ProposalError {

@@ -53,6 +53,7 @@ use super::log::{Damage, Identity, Log, OpenError};
 use super::message::{Body, Envelope, Snapshot, number};
 use crate::cluster::codec::FrameError;
 use crate::cluster::state::{ClusterState, Command};
+use crate::cluster::version::SupportedVersions;
 
 /// Ticks between a leader's Raft heartbeats.
 pub const HEARTBEAT: usize = 5;
@@ -202,14 +203,19 @@ impl<D: Disk> RaftNode<D> {
         let tick = self.own.tick;
         let disk = self.log().map(|log| log.identity.disk);
         match (letter.body, &mut self.phase) {
-            (Body::Hello { incarnation, address, weight }, _) => {
-                let disk = letter.disk;
-                self.handle_hello(from, JoinCandidate { disk, incarnation, address, weight, witness: false, tick });
-            }
-            (Body::Witness { address }, _) => {
+            (Body::Hello { incarnation, address, weight, versions }, _) => {
                 let disk = letter.disk;
                 self.handle_hello(
                     from,
+                    versions,
+                    JoinCandidate { disk, incarnation, address, weight, witness: false, tick },
+                );
+            }
+            (Body::Witness { address, versions }, _) => {
+                let disk = letter.disk;
+                self.handle_hello(
+                    from,
+                    versions,
                     JoinCandidate { disk, incarnation: 0, address, weight: 0, witness: true, tick },
                 );
             }
@@ -228,6 +234,11 @@ impl<D: Disk> RaftNode<D> {
                 if disk == Some(lost) && (self.own.has_joined(from) || !phase.has_quorum(&self.own)) =>
             {
                 self.rejoin_as_new(from);
+            }
+            (Body::Unsupported(version), Phase::Running(running))
+                if self.own.state.members.is_empty() || self.own.is_disk_of(from, letter.disk) =>
+            {
+                running.require(&self.own, version);
             }
             (Body::Begun, _) => self.own.hears_of_a_cluster(from, letter.disk),
             (Body::Raft(step), Phase::Running(running)) => running.handle(&mut self.own, from, letter.disk, step),
@@ -267,8 +278,23 @@ impl<D: Disk> RaftNode<D> {
         proposal
     }
 
+    /// Returns whether a node with these versions can be in this node's cluster. If not, it is told so and stops.
+    pub fn admit(&mut self, node: u8, versions: SupportedVersions) -> bool {
+        let version = self.own.state.cluster_version;
+        if self.own.state.members.is_empty() || versions.contains(version) {
+            return true;
+        }
+        let disk = self.log().map_or(0, |log| log.identity.disk);
+        self.own.send(node, disk, Body::Unsupported(version));
+        false
+    }
+
     /// Remembers a join candidate, and answers if this node is a member of a cluster.
-    fn handle_hello(&mut self, from: u8, stranger: JoinCandidate) {
+    fn handle_hello(&mut self, from: u8, versions: SupportedVersions, stranger: JoinCandidate) {
+        if !self.admit(from, versions) {
+            self.own.strangers.remove(&from);
+            return;
+        }
         self.own.strangers.insert(from, stranger);
         if let (Phase::Running(running), 1..) = (&self.phase, self.own.state.version) {
             let disk = running.log().identity.disk;
@@ -399,9 +425,11 @@ impl<D: Disk> RaftNode<D> {
     }
 
     fn check_stopped(&mut self) {
-        if let Phase::Running(running) = &mut self.phase
-            && let Some(why) = running.stopped.take()
-        {
+        let Phase::Running(running) = &mut self.phase else { return };
+        if !self.own.state.members.is_empty() {
+            running.require(&self.own, self.own.state.cluster_version);
+        }
+        if let Some(why) = running.stopped.take() {
             running.expire_proposals(&mut self.own, 0);
             self.own.out.push(Action::Event(Event::Stopped(why.clone())));
             self.own.counters.stopped = Some(why);

@@ -16,6 +16,7 @@ use crate::cluster::raft::log::Log;
 use crate::cluster::raft::log::disk::Disk;
 use crate::cluster::raft::message::{Body, RaftMessage, Snapshot, node_of, number};
 use crate::cluster::state::Command;
+use crate::cluster::version::ClusterVersion;
 
 const MESSAGE_BYTES: u64 = 1 << 20;
 
@@ -204,6 +205,10 @@ impl<D: Disk> Running<D> {
         if !self.has_quorum(own) {
             return Err(ProposalError::NoQuorum);
         }
+        let (needed, present) = (command.needed_version(), own.state.cluster_version);
+        if needed > present {
+            return Err(ProposalError::TooNew { needed, present });
+        }
         let sealed = command.seal();
         if sealed.len() > COMMAND_BYTES {
             return Err(ProposalError::TooLong);
@@ -355,6 +360,13 @@ impl<D: Disk> Running<D> {
         }
     }
 
+    /// Stops this node unless it supports a cluster version.
+    pub(super) fn require(&mut self, own: &NodeCommon, version: ClusterVersion) {
+        if let Err(error) = own.config.versions.check(version) {
+            self.stopped = Some(error.to_string());
+        }
+    }
+
     /// Returns whether this node was a member and was removed.
     fn has_left(&self, own: &NodeCommon) -> bool {
         own.state.version > 0 && !own.state.members.contains_key(&own.config.node)
@@ -379,12 +391,12 @@ impl<D: Disk> Running<D> {
         if self.voters.contains(&id) || self.learners.contains(&id) {
             return;
         }
-        let (incarnation, weight) = (own.config.incarnation, own.config.weight);
+        let (incarnation, weight, versions) = (own.config.incarnation, own.config.weight, own.config.versions);
         for peer in own.peers() {
             let address = own.config.address.clone();
             let body = match own.config.witness {
-                true => Body::Witness { address },
-                false => Body::Hello { incarnation, address, weight },
+                true => Body::Witness { address, versions },
+                false => Body::Hello { incarnation, address, weight, versions },
             };
             own.send(peer, self.log().identity.disk, body);
         }

@@ -17,6 +17,7 @@ use crate::cluster::raft::driver::{ConsensusSettings, Handle, ProposeError};
 use crate::cluster::raft::node::{ProposalError, RaftConfig, RecoverError, Role};
 use crate::cluster::state::{Command, CommandError, MemberState};
 use crate::cluster::transport::{Identity, Transport};
+use crate::cluster::version::{ClusterVersion, SupportedVersions};
 use crate::cluster::{pki, transport};
 use crate::config::IdentityFiles;
 
@@ -28,6 +29,8 @@ struct Cluster {
     starts: u128,
     /// The node that is a witness.
     witness: Option<u8>,
+    /// The versions that nodes claim from their next start on.
+    versions: BTreeMap<u8, SupportedVersions>,
 }
 
 /// Returns the address at which other nodes of the test reach this one.
@@ -37,11 +40,11 @@ fn local_address(transport: &Transport) -> SocketAddr {
 
 impl Cluster {
     async fn of(nodes: u8, witness: Option<u8>) -> Self {
-        let name = format!("redirector-consensus-{}-{}", std::process::id(), witness.unwrap_or(0));
+        let name = format!("redirector-consensus-{}-{nodes}-{}", std::process::id(), witness.unwrap_or(0));
         let scratch = std::env::temp_dir().join(name);
         std::fs::create_dir_all(scratch.join("ca")).unwrap();
         pki::init(&scratch.join("ca"), 7, false).unwrap();
-        let mut cluster = Self { scratch, nodes: BTreeMap::new(), starts: 0, witness };
+        let mut cluster = Self { scratch, nodes: BTreeMap::new(), starts: 0, witness, versions: BTreeMap::new() };
         for id in 1..=nodes {
             cluster.start(id, nodes).await;
         }
@@ -72,6 +75,7 @@ impl Cluster {
             incarnation: 1,
             seed: self.starts << 64 | u128::from(std::process::id()),
             snapshot_every: 100,
+            versions: self.versions.get(&id).copied().unwrap_or_default(),
         };
         let file = self.scratch.join(format!("node{id}.redb"));
         let planner = PlannerConfig { allowed_members: peers.into_iter().collect(), ..PlannerConfig::default() };
@@ -212,4 +216,24 @@ async fn witness_gives_majority_and_lost_majority_is_recovered() {
     }
     let done = cluster.nodes[&2].0.propose(text("together")).await.unwrap();
     assert_eq!(done.of, 3);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cluster_version_rises_after_node_and_witness_are_upgraded() {
+    let mut cluster = Cluster::of(2, Some(2)).await;
+    cluster.wait_until("both vote", |handle| handle.state().borrow().voters().count() == 2).await;
+    let (raise, upgraded) = (Command::RaiseClusterVersion(ClusterVersion(2)), SupportedVersions::new(1, 2));
+    for id in [1, 2] {
+        let refusal = cluster.nodes[&1].0.propose(raise.clone()).await.unwrap_err().to_string();
+        assert_eq!(refusal, format!("n{id} supports only version 1, not cluster version 2: upgrade it first"));
+        cluster.end(id).await;
+        cluster.versions.insert(id, upgraded);
+        cluster.start(id, 2).await;
+        let is_known = |handle: &Handle| {
+            handle.state().borrow().supported_by(id) == upgraded && handle.overview().borrow().status.leader == Some(1)
+        };
+        cluster.wait_until("its versions are committed", is_known).await;
+    }
+    cluster.nodes[&1].0.propose(raise).await.unwrap();
+    cluster.wait_until("version 2", |handle| handle.state().borrow().cluster_version == ClusterVersion(2)).await;
 }

@@ -4,4 +4,5 @@ mod cluster;
 mod driver;
 pub(crate) mod net;
 mod recovery;
+mod versions;
 mod voters;

@@ -8,6 +8,7 @@ use crate::cluster::raft::node::{
     Action, CommitResult, Event, ProposalError, ProposalId, ProposeError, RaftConfig, RaftNode, Role,
 };
 use crate::cluster::state::{ClusterState, Command, CommandError, Member, RaftMembership, ServingState};
+use crate::cluster::version::SupportedVersions;
 use crate::dataplane::slots::target;
 
 pub(crate) const SLOTS: u32 = 64;
@@ -41,6 +42,8 @@ pub(crate) struct Net {
     nodes: u8,
     /// Nodes that start as witnesses from now on.
     pub(super) witnesses: BTreeSet<u8>,
+    /// The versions that nodes claim from their next start on.
+    pub(super) versions: BTreeMap<u8, SupportedVersions>,
     /// They choose the voters. Without them, the test does.
     planners: BTreeMap<u8, Planner>,
 }
@@ -100,6 +103,7 @@ impl Net {
             starts: u128::from(seed) << 64,
             nodes,
             witnesses: BTreeSet::new(),
+            versions: BTreeMap::new(),
             planners: BTreeMap::new(),
         };
         (1..=nodes).for_each(|id| net.start(id));
@@ -120,6 +124,7 @@ impl Net {
             incarnation: 1,
             seed: self.starts,
             snapshot_every: 50,
+            versions: self.versions.get(&id).copied().unwrap_or_default(),
         };
         let disk = self.disks.remove(&id).unwrap();
         self.machines.insert(id, RaftNode::new(config, disk).unwrap());

@@ -8,6 +8,7 @@ use quinn::{ApplicationClose, Connection, ConnectionError, Endpoint, EndpointCon
 use super::*;
 use crate::cluster::transport::frame::{HEADER, Kind, VERSION, header};
 use crate::cluster::transport::tls;
+use crate::cluster::version::{ClusterVersion, SupportedVersions};
 
 /// A QUIC node that sends whatever the test wants.
 pub(super) struct Rogue {
@@ -21,7 +22,11 @@ impl Rogue {
     }
 
     fn at(address: SocketAddr, identity: &Identity) -> Self {
-        let configs = tls::configs(identity, 8).unwrap();
+        Self::with_versions(address, identity, SupportedVersions::OWN)
+    }
+
+    fn with_versions(address: SocketAddr, identity: &Identity, versions: SupportedVersions) -> Self {
+        let configs = tls::configs(identity, 8, versions).unwrap();
         let socket = UdpSocket::bind(address).unwrap();
         let server = Some(configs.server.clone());
         let endpoint = Endpoint::new(EndpointConfig::default(), server, socket, Arc::new(TokioRuntime)).unwrap();
@@ -223,6 +228,29 @@ async fn unknown_version_closes_the_connection_and_names_both_versions() {
     assert!(reason.contains("version 2") && reason.contains("version 1"), "{reason}");
     assert_eq!(node.counts(2).damaged_frames, 1);
     until("the end of the connection", || node.transport.connected().is_empty()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn newer_node_connects_with_the_common_version() {
+    let authority = Authority::of(7);
+    let node = authority.node(1);
+    node.transport.set_members(vec![(2, SocketAddr::from((Ipv4Addr::LOCALHOST, 9)))]);
+    let newer = Rogue::with_versions(ANY, &authority.identity(2), SupportedVersions::new(1, 3));
+    let connection = newer.dial(&node).await;
+    node.wait_connected(2).await;
+    assert_eq!(tls::negotiated_version(&connection), Some(ClusterVersion(1)));
+    assert_eq!(node.counts(2).version, Some(ClusterVersion(1)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_without_a_common_version_is_reported() {
+    let authority = Authority::of(7);
+    let node = authority.node(1);
+    let newer = Rogue::with_versions(ANY, &authority.identity(2), SupportedVersions::new(2, 3));
+    node.transport.set_members(vec![(2, newer.endpoint.local_addr().unwrap())]);
+    assert!(timeout(TIMEOUT, newer.endpoint.accept()).await.unwrap().unwrap().await.is_err());
+    until("the report", || node.counts(2).has_no_common_version).await;
+    assert_eq!((node.counts(2).connections, node.counts(2).rejected_certificates), (0, 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,0 +1,67 @@
+//! Nodes that claim other cluster versions than this build has.
+
+use super::net::{Net, ProposalResult, genesis};
+use crate::cluster::codec::FrameError;
+use crate::cluster::raft::message::Snapshot;
+use crate::cluster::raft::node::{ProposalError, Role};
+use crate::cluster::state::{ClusterState, Command};
+use crate::cluster::version::{ClusterVersion, SupportedVersions};
+
+fn restart_with(net: &mut Net, id: u8, versions: SupportedVersions) {
+    net.kill(id);
+    net.versions.insert(id, versions);
+    net.start(id);
+}
+
+/// Waits until a node has stopped, and returns why.
+fn stop_reason(net: &mut Net, id: u8) -> String {
+    net.until("the node to stop", |net| net.machines[&id].status().role == Role::Stopped);
+    net.machines[&id].counters().stopped.clone().unwrap()
+}
+
+#[test]
+fn candidate_without_the_cluster_version_is_refused() {
+    let mut net = Net::empty(3, 1);
+    net.machines.get_mut(&1).unwrap().bootstrap(|disk| genesis(1, disk)).unwrap();
+    restart_with(&mut net, 2, SupportedVersions::new(2, 3));
+    restart_with(&mut net, 3, SupportedVersions::new(1, 2));
+    let why = stop_reason(&mut net, 2);
+    assert!(why.starts_with("the cluster version is 1, but this node supports only versions 2 to 3: "), "{why}");
+    assert!(net.machines[&1].strangers().all(|(id, _)| id != 2));
+    net.add_voter(3);
+}
+
+#[test]
+fn command_of_a_newer_version_does_not_enter_the_log() {
+    let mut net = Net::of(3, 2);
+    let leader = net.leader();
+    let last = net.machines[&leader].status().last;
+    let too_new = ProposalError::TooNew { needed: ClusterVersion(2), present: ClusterVersion(1) };
+    let result = net.propose(leader, &Command::RaiseClusterVersion(ClusterVersion(3)));
+    assert_eq!(result, Some(ProposalResult::Rejected(too_new)));
+    assert_eq!(net.machines[&leader].status().last, last);
+}
+
+#[test]
+fn downgraded_member_stops_when_the_version_rises() {
+    let mut net = Net::of(3, 3);
+    let upgraded = SupportedVersions::new(1, 2);
+    (1..=3).for_each(|id| restart_with(&mut net, id, upgraded));
+    net.commit(&Command::SetSupportedVersions((1..=3).map(|id| (id, upgraded)).collect()));
+    net.kill(3);
+    net.commit(&Command::RaiseClusterVersion(ClusterVersion(2)));
+    net.versions.remove(&3);
+    net.start(3);
+    let why = stop_reason(&mut net, 3);
+    assert!(why.starts_with("the cluster version is 2, but this node supports only version 1: "), "{why}");
+    net.commit(&Command::RaiseClusterVersion(ClusterVersion(1)));
+    let leader = net.leader();
+    assert_eq!(net.state(leader).cluster_version, ClusterVersion(2), "the version never falls");
+}
+
+#[test]
+fn snapshot_has_the_format_of_the_cluster_version() {
+    let state = ClusterState { cluster_version: ClusterVersion(2), ..genesis(1, 1) };
+    let sealed = Snapshot { term: 1, voters: vec![1], learners: Vec::new(), state }.seal();
+    assert_eq!(Snapshot::open(1, &sealed), Err(FrameError::Newer { found: 2, known: 1 }));
+}

@@ -1,0 +1,34 @@
+//! The cluster version, and the versions that the members support.
+
+use std::collections::BTreeMap;
+
+use super::{ClusterState, CommandError};
+use crate::cluster::version::{ClusterVersion, SupportedVersions};
+
+impl ClusterState {
+    /// Returns the cluster versions that a member supports. It has joined, so it supports at least the present one.
+    pub fn supported_by(&self, id: u8) -> SupportedVersions {
+        let present = SupportedVersions { oldest: self.cluster_version, newest: self.cluster_version };
+        self.supported_versions.get(&id).copied().unwrap_or(present)
+    }
+
+    pub(super) fn set_supported_versions(&mut self, versions: &BTreeMap<u8, SupportedVersions>) {
+        // A member may have left after the proposal.
+        self.supported_versions.extend(versions.iter().filter(|(id, _)| self.members.contains_key(id)));
+    }
+
+    /// Raises the cluster version. It never falls, since the state may use what the present version has added.
+    pub(super) fn raise_cluster_version(&mut self, version: ClusterVersion) -> Result<(), CommandError> {
+        if version <= self.cluster_version {
+            return Ok(());
+        }
+        for &node in self.members.keys() {
+            let supported = self.supported_by(node);
+            if !supported.contains(version) {
+                return Err(CommandError::UnsupportedVersion { node, supported, version });
+            }
+        }
+        self.cluster_version = version;
+        Ok(())
+    }
+}
