@@ -89,7 +89,7 @@ pub enum FrameError {
 
 /// Newest format that this build reads.
 const VERSION: u8 = SupportedVersions::OWN.newest.0;
-const HEADER: usize = 16;
+pub(super) const HEADER: usize = 16;
 /// Place of the header's flags.
 const FLAGS: usize = 2;
 /// The payload is compressed by LZ4, behind its length.
@@ -98,7 +98,7 @@ const COMPRESSED: u8 = 1;
 const PLAIN_BYTES: usize = 16 << 10;
 /// Longest payload after decompression. A configuration file has at most 64 MiB.
 const PAYLOAD_BYTES: usize = 256 << 20;
-const CHECKSUM: usize = 4;
+pub(super) const CHECKSUM: usize = 4;
 
 /// Encodes a payload that every version can read.
 pub fn seal(kind: Kind, key: u64, payload: &impl Serialize) -> Vec<u8> {

@@ -30,6 +30,8 @@
 
 pub mod codec;
 pub mod flow_sync;
+#[cfg(test)]
+pub(crate) mod golden;
 pub mod peers;
 pub mod pki;
 pub(crate) mod planner;

@@ -83,6 +83,15 @@ impl PeerDrainCounts {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::golden::Golden;
+
+    #[test]
+    fn counts_match_their_golden_file() {
+        let counts = DrainFlowCounts([("web".to_owned(), [("a".to_owned(), 300)].into())].into());
+        let mut golden = Golden::default();
+        golden.message(Kind::Tally, &counts);
+        golden.check("drain-counts.txt");
+    }
 
     #[test]
     fn only_recent_counts_of_this_cluster_are_used() {

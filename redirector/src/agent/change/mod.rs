@@ -2,6 +2,8 @@
 
 pub(crate) mod active;
 pub(crate) mod confirm;
+#[cfg(test)]
+mod golden;
 pub(crate) mod outcome;
 pub(crate) mod preflight;
 mod propose;

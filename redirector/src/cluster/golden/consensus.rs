@@ -1,0 +1,264 @@
+//! Samples of commands, state, reports, Raft's messages and log, and backups.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raft::eraftpb::HardState;
+
+use super::{CLUSTER, Golden, hex};
+use crate::cluster::codec::Kind;
+use crate::cluster::planner::NodeReport;
+use crate::cluster::raft::log::disk::Memory;
+use crate::cluster::raft::log::{Identity, Log};
+use crate::cluster::raft::message::{Body, Entry, Envelope, RaftMessage, Snapshot, number};
+use crate::cluster::raft::node::{CommitResult, ProposalError, ProposeError};
+use crate::cluster::state::backup::Backup;
+use crate::cluster::state::{
+    ClusterState, Command, CommandError, ConfigChange, EntrySelection, Member, MigrationStep, Origin, PoolStep,
+    PoolWeights, RaftMembership, ServingState, TextChange,
+};
+use crate::cluster::version::{ClusterVersion, SupportedVersions};
+
+/// UUID of a disk. It needs more than 64 bits.
+const DISK: u128 = 0x0123_4567_89ab_cdef_0011_2233_4455_6677;
+
+fn named<T>(name: &str, value: T) -> BTreeMap<String, T> {
+    BTreeMap::from([(name.to_owned(), value)])
+}
+
+fn backend(name: &str) -> BTreeMap<String, BTreeSet<String>> {
+    named("web", BTreeSet::from([name.to_owned()]))
+}
+
+fn pools(backends: &[(&str, u32)]) -> BTreeMap<String, PoolWeights> {
+    named("web", PoolWeights(backends.iter().map(|&(name, weight)| (name.to_owned(), weight)).collect()))
+}
+
+fn genesis() -> ClusterState {
+    let member = Member {
+        address: "10.0.0.1:4201".to_owned(),
+        weight: 1,
+        membership: Some(RaftMembership { disk: DISK, votes: true }),
+        serving_state: ServingState::Up,
+        draining: false,
+        drained: false,
+        incarnation: 1,
+    };
+    ClusterState::genesis(1, member, 4, "# one\n".to_owned(), pools(&[("a", 1), ("b", 2)]))
+}
+
+/// Returns a log with each kind of command. Its first index is 2.
+fn commands() -> Vec<Command> {
+    let apply = |expect, text| {
+        let (by, summary) = ("root on n1".to_owned(), "a backend".to_owned());
+        let origin = Origin { by, at_ms: 1_700_000_000_000, summary, confirm_within: Duration::from_secs(20) };
+        Command::Apply(ConfigChange { expect, origin, text, pools: pools(&[("a", 1), ("b", 0), ("c", 3)]) })
+    };
+    let step = |since, advance| Command::PoolSteps(vec![PoolStep { pool: "web".to_owned(), since, advance }]);
+    let join =
+        |id| Command::Join { id, disk: id.into(), address: format!("10.0.0.{id}:4201"), weight: 2, incarnation: 5 };
+    vec![
+        apply(Some(1), TextChange::Whole("# two\n".to_owned())),
+        step(2, MigrationStep::Switch),
+        step(3, MigrationStep::Agree(EntrySelection::Some([0, 9].into_iter().collect()))),
+        step(4, MigrationStep::Settle),
+        step(5, MigrationStep::Fold),
+        step(5, MigrationStep::Agree(EntrySelection::All)),
+        apply(None, TextChange::between("# two\n", "# three\n")),
+        Command::Admit(backend("c")),
+        Command::Warm { pool: "web".to_owned(), steps: named("c", 2) },
+        Command::Elapse { pool: "web".to_owned(), version: 3, parts: named("b", 4) },
+        Command::SetOut(backend("a")),
+        Command::Panic(named("web", 33)),
+        Command::SetHomes { version: 3, homes: named("www", Some(("web".to_owned(), true))) },
+        join(2),
+        join(4),
+        Command::Witness { id: 3, disk: 3, address: "10.0.0.3:4201".to_owned() },
+        Command::Promote { id: 2, disk: 2 },
+        Command::Demote { id: 2, disk: 2 },
+        Command::NodeUp { id: 2, incarnation: 5 },
+        Command::Drain(2),
+        Command::Relieve(2),
+        Command::Undrain(2),
+        Command::NodeDown { id: 2, incarnation: 5 },
+        Command::NodeReturning { id: 2, incarnation: 6 },
+        Command::Leave(4),
+        Command::Retire { id: 3, disk: 3 },
+        Command::SetWeights([(1, 3)].into()),
+        Command::Forget { unchanged_since: 9 },
+        Command::Move { first: 1, ranks: vec![[2, 1, 0, 0], [1, 2, 0, 0]] },
+        Command::PlanVips(named("192.0.2.1", vec![2, 1])),
+        Command::RotateHeartbeatKey { salt: u128::MAX },
+        Command::HeartbeatKeyStep { since: 32 },
+        Command::SetNames([(1, "left".to_owned())].into()),
+        Command::SetSupportedVersions([(2, SupportedVersions::new(1, 2))].into()),
+        Command::RaiseClusterVersion(ClusterVersion(1)),
+    ]
+}
+
+/// Returns the state after all [`commands`]. So its golden file also guards their effects.
+pub(crate) fn state() -> ClusterState {
+    let mut state = genesis();
+    for (index, command) in (2..).zip(commands()) {
+        assert_eq!(state.apply(index, &command), Ok(()), "{command:?}");
+    }
+    state
+}
+
+fn snapshot(state: ClusterState) -> Snapshot {
+    Snapshot { term: 1, voters: vec![number(1, DISK)], learners: vec![number(2, 2)], state }
+}
+
+fn entry() -> Entry {
+    Entry { term: 3, index: 2, is_conf_change: true, data: vec![4, 5], context: vec![6] }
+}
+
+#[test]
+fn commands_keep_their_format() {
+    let mut golden = Golden::default();
+    for command in commands() {
+        let frame = command.seal();
+        golden.frame("Command", &frame);
+        assert_eq!(Command::open(&frame), Ok(command));
+    }
+    golden.check("commands.txt");
+}
+
+#[test]
+fn each_command_has_a_sample() {
+    let samples = serde_json::to_string(&commands()).unwrap();
+    // The error lists all variants in backticks.
+    let error = serde_json::from_str::<Command>("\"\"").unwrap_err().to_string();
+    let variants: Vec<&str> = error.split('`').skip(3).step_by(2).collect();
+    assert!(variants.contains(&"Apply"), "{error}");
+    for variant in variants {
+        assert!(samples.contains(&format!("{{\"{variant}\":")), "{variant} has no sample");
+    }
+}
+
+#[test]
+fn state_keeps_its_format() {
+    let mut golden = Golden::default();
+    // The second one is long enough to be compressed.
+    let mut long = genesis();
+    long.config.text = long.config.text.repeat(4000);
+    for snapshot in [state(), long].map(snapshot) {
+        let frame = snapshot.seal();
+        golden.frame("Snapshot", &frame);
+        assert_eq!(Snapshot::open(snapshot.index(), &frame), Ok(snapshot));
+    }
+    golden.check("state.txt");
+}
+
+#[test]
+fn report_keeps_its_format() {
+    let report = NodeReport {
+        incarnation: 5,
+        suspects: [2].into(),
+        silent: [3].into(),
+        unhealthy_peers: [4].into(),
+        share: 3,
+        installed: 30,
+        resynced: 29,
+        entries_with_old_flows: named("web", [0, 9].into_iter().collect()),
+        dead: backend("a"),
+        has_withdrawn: true,
+        name: "left".to_owned(),
+        versions: SupportedVersions::new(1, 2),
+        refusing: backend("b"),
+        unreachable: backend("c"),
+        verified: backend("d"),
+        diverted: named("www", true),
+        removed: backend("e"),
+    };
+    let mut golden = Golden::default();
+    golden.message(Kind::Report, &report);
+    golden.check("reports.txt");
+}
+
+#[test]
+fn unknown_field_is_ignored_in_a_report_but_not_in_a_command() {
+    let seal = |kind, key, json: &str| {
+        crate::cluster::codec::seal(kind, key, &serde_json::from_str::<serde_json::Value>(json).unwrap())
+    };
+    let report = NodeReport::open(CLUSTER, &seal(Kind::Report, CLUSTER.into(), r#"{"installed":4,"new":1}"#));
+    assert_eq!(report, Ok(NodeReport { installed: 4, ..NodeReport::default() }));
+    let command = |json| Command::open(&seal(Kind::Command, 0, json));
+    assert_eq!(command(r#"{"Forget":{"unchanged_since":4}}"#), Ok(Command::Forget { unchanged_since: 4 }));
+    assert!(command(r#"{"Forget":{"unchanged_since":4,"new":1}}"#).is_err());
+}
+
+#[test]
+fn forwarded_proposals_keep_their_format() {
+    let mut golden = Golden::default();
+    golden.message(Kind::Ask, &Command::Drain(2));
+    for answer in [
+        Ok(CommitResult { version: 4, index: 30, durable_on: 2, of: 3 }),
+        Err(ProposeError::Rejected(CommandError::Version { present: 4, expected: 3 })),
+        Err(ProposeError::NotTaken(ProposalError::NotLeader(2))),
+        Err(ProposeError::Unknown),
+    ] {
+        golden.message(Kind::Answer, &answer);
+    }
+    golden.check("proposals.txt");
+}
+
+#[test]
+fn raft_messages_keep_their_format() {
+    let raft = RaftMessage {
+        kind: 1,
+        to: number(2, 2),
+        from: number(1, DISK),
+        term: 3,
+        log_term: 4,
+        index: 5,
+        entries: vec![entry()],
+        commit: 6,
+        commit_term: 7,
+        snapshot: Some(vec![8]),
+        reject: true,
+        reject_hint: 9,
+        context: vec![10],
+    };
+    let (address, versions) = ("10.0.0.2:4201".to_owned(), SupportedVersions::new(1, 2));
+    let mut golden = Golden::default();
+    for body in [
+        Body::Raft(raft),
+        Body::Hello { incarnation: 5, address: address.clone(), weight: 2, versions },
+        Body::Fetch { entries: vec![2, 300], snapshot: Some(1) },
+        Body::Fetched { entries: vec![entry()], commit: 4, snapshot: None },
+        Body::Begun,
+        Body::Witness { address, versions },
+        Body::Survey,
+        Body::Surveyed { term: 3, last: 4 },
+        Body::Removed(2),
+        Body::Unsupported(ClusterVersion(2)),
+    ] {
+        golden.message(Kind::Message, &Envelope { disk: DISK, body });
+    }
+    golden.check("raft-messages.txt");
+}
+
+#[test]
+fn log_records_keep_their_format() {
+    let identity = Identity { cluster: CLUSTER, node: 1, disk: DISK };
+    let mut log = Log::create(Memory::default(), identity).map_err(|(_, error)| error).unwrap();
+    log.persist(Some(snapshot(genesis())), &[], None).unwrap();
+    let hard_state = HardState { term: 3, vote: number(1, DISK), commit: 2, ..HardState::default() };
+    log.persist(None, &[entry().into()], Some(&hard_state)).unwrap();
+    let mut golden = Golden::default();
+    for ((kind, index), record) in &log.disk.records {
+        golden.frame(format_args!("{}/{index}", hex(&[*kind])), record);
+    }
+    golden.check("raft-log.txt");
+}
+
+#[test]
+fn backup_keeps_its_format() {
+    let backup = Backup::of(CLUSTER, &state());
+    let file = String::from_utf8(backup.seal().unwrap()).unwrap();
+    assert_eq!(Backup::open(file.as_bytes()), Ok(backup));
+    let mut golden = Golden::default();
+    golden.line(file.trim_end());
+    golden.check("backup.json");
+}
