@@ -63,8 +63,8 @@ fn note_context(ctx: &XdpContext) -> u32 {
 const REQUEST: u32 = 1;
 const SOLICITATION: u32 = 2;
 
-/// Runs stage 3 with a new frame for the same packet. Not inlined, like the next function, so that its stack is not
-/// part of the whole program's.
+/// Runs the neighbour stage with a new frame for the same packet. Not inlined, like the next function, so that its
+/// stack is not part of the whole program's.
 #[inline(never)]
 fn handle_neighbour_frame(ctx: &XdpContext) -> u32 {
     let tables = MapTables::new(ctx);

@@ -1,4 +1,4 @@
-//! Stage 5: admission control. Checks a new flow against the shed level, by its priority, and against the rate limits.
+//! Admission control. Checks a new flow against the shed level, by its priority, and against the rate limits.
 //! At the highest shed level it also denies all packets of the lowest priority.
 //!
 //! | shed level | denied |

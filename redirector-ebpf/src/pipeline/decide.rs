@@ -1,5 +1,5 @@
-//! Stages 5, 7 and 8, which both packet paths share. [`decide`] finds out where a packet goes, and changes nothing.
-//! [`commit`] then admits the packet and updates the flow table.
+//! The admission, owner and flow stages, which both packet paths share. [`decide`] finds out where a packet goes, and
+//! changes nothing. [`commit`] then admits the packet and updates the flow table.
 
 use super::flow::{self, FlowLocation, FoundFlow};
 use super::maglev::MaglevLookup;
@@ -196,7 +196,7 @@ pub(super) fn commit<T: Tables>(
     Ok(true)
 }
 
-/// Runs stage 5.
+/// Runs the admission stage.
 #[inline(always)]
 fn admit<T: Tables>(
     tables: &T,

@@ -56,7 +56,7 @@ impl Destination {
     }
 }
 
-/// Runs stage 9 for this backend: selects the path.
+/// Selects the path to this backend.
 #[inline(always)]
 pub(super) fn select_path<T: Subprograms>(
     tables: &T,

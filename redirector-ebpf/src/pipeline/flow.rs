@@ -1,4 +1,4 @@
-//! Stage 8: the flow table. Known flows keep their backend. New flows get the Maglev entry's backend and are inserted.
+//! The flow table. Known flows keep their backend. New flows get the Maglev entry's backend and are inserted.
 //!
 //! A new entry is *unassured* and the first to be evicted. The end of the TCP handshake makes it assured, or another
 //! datagram at least 1 ms later. So floods of SYN, ACK or UDP evict only each other. Inserts have a rate limit of their

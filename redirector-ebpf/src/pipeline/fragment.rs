@@ -1,4 +1,4 @@
-//! Fragments, handled before stage 6. All fragments of a packet, including the first, go to the owner of the slot of
+//! Fragments, handled before the Maglev stage. All fragments of a packet, the first too, go to the owner of the slot of
 //! (source, destination, protocol). There the decision for the first fragment applies to the later ones.
 //!
 //! If the flow of the first fragment has another owner, all fragments are forwarded there as final: their second and

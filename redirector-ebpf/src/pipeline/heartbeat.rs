@@ -1,4 +1,4 @@
-//! Stage 2: heartbeats between nodes. XDP itself replies to requests, so a node does not look down if its agent stalls
+//! Heartbeats between nodes. XDP itself replies to requests, so a node does not look down if its agent stalls
 //! or stops. The reply contains the age of the agent's last update.
 //!
 //! A request also answers the peer's last request. So if both nodes send requests, most need no reply.

@@ -1,4 +1,4 @@
-//! Stage 6: looks up the flow's Maglev entry. It has the current and the previous backend, and shows whether the flow's
+//! Maglev: looks up the flow's Maglev entry. It has the current and the previous backend, and shows whether the flow's
 //! owner must decide.
 
 use crate::flow_hash::{FlowHash, HashKey, hash_by};

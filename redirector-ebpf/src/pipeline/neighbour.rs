@@ -1,4 +1,4 @@
-//! Stage 3: ARP and neighbour discovery. Replies to requests for the VIPs that this node holds; see [`vip_reply`].
+//! ARP and neighbour discovery. Replies to requests for the VIPs that this node holds; see [`vip_reply`].
 //! Learns the MAC addresses of next hops from the replies to the kernel's requests. So next hops stay valid and VIPs
 //! reachable while the agent is down, at no cost for other packets.
 //!

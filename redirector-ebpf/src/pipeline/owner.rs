@@ -1,4 +1,4 @@
-//! Stage 7: decides which node serves the flow, with two pure functions.
+//! Owner: decides which node serves the flow, with two pure functions.
 //!
 //! A packet from outside goes to the first node in its slot's list that is alive. That node serves it, with one
 //! exception: if the flow is unknown and the packet does not open one, it forwards the packet once more, as final. The

@@ -1,4 +1,4 @@
-//! Stage 1: parses the packet in two steps, so that packets for other hosts cost little. [`network`] finds the
+//! Parses the packet in two steps, so that packets for other hosts cost little. [`network`] finds the
 //! addresses. If the packet is for a VIP, [`transport`] finds the flow.
 
 use crate::abi::EXTENSION_HEADERS_MAX;

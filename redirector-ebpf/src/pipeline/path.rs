@@ -1,4 +1,4 @@
-//! Stage 9: selects the first path of the backend that is alive. If none is, it selects the fallback path: the first
+//! Path: selects the first path of the backend that is alive. If none is, it selects the fallback path: the first
 //! one whose interface has a carrier, or else the first one. The backend stays the same.
 //!
 //! Also records SYNs and resets for passive checks.

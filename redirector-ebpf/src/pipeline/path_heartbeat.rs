@@ -1,4 +1,4 @@
-//! Stage 2, for replies from the far ends of paths. A reply is accepted once. It must have the nonce of a recent
+//! Heartbeat replies from the far ends of paths. A reply is accepted once. It must have the nonce of a recent
 //! request over its path monitor, and this host's boot id.
 
 use crate::heartbeat::{Heartbeat, HeartbeatKind};

@@ -1,4 +1,4 @@
-//! Redispatch, between stages 8 and 9. A new flow whose backend is suspect gets another backend. Suspect means that no
+//! Redispatch, after the flow stage. A new flow whose backend is suspect gets another backend. Suspect means that no
 //! path is alive, but the backend is not committed as down. The flow keeps the new backend, like any tracked flow.
 //! The same holds for a backend that is closed for the flow's service.
 //!

@@ -1,4 +1,4 @@
-//! Stage 4: finds the service. The VIP by address, exact before prefix; the service by port, exact before range.
+//! Finds the service. The VIP by address, exact before prefix; the service by port, exact before range.
 
 use crate::packet::{Packet, PacketKind, protocol};
 use crate::reason::{Reason, StageResult};

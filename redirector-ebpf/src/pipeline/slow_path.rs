@@ -62,7 +62,7 @@ fn finish<T: Subprograms>(tables: &T, context: &mut PacketContext) -> Verdict {
     context.verdict
 }
 
-/// Runs stages 1 to 9: everything before sending.
+/// Runs all stages before transmit.
 #[inline(always)]
 fn choose_destination<F: Frame, T: Subprograms>(
     frame: &mut F,
@@ -145,7 +145,7 @@ fn verify_forward_header(node: &LocalNode, context: &mut PacketContext) -> Stage
     Ok(())
 }
 
-/// Runs stages 5 to 9 for a packet of a service.
+/// Runs the stages from admission to path for a packet of a service.
 #[inline(always)]
 fn serve<T: Subprograms>(
     tables: &T,
@@ -232,7 +232,7 @@ fn reset_client(context: &PacketContext) -> StageResult<Destination> {
     Ok(Destination::Reply(Reply::FlowReset))
 }
 
-/// Runs stage 10 and counts the result.
+/// Runs the transmit stage and counts the result.
 #[inline(always)]
 fn send<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &PacketContext) -> StageResult<Verdict> {
     let node = tables.node().ok_or(Reason::TablesMissing)?;

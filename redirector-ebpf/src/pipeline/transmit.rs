@@ -1,4 +1,4 @@
-//! Stage 10: sends the packet over its path. Next hop, interface, TTL and length are checked before anything is
+//! Transmit: sends the packet over its path. Next hop, interface, TTL and length are checked before anything is
 //! written. A frame that cannot be resized is dropped, and never sent half-rewritten.
 //!
 //! Headers are written with few wide stores at fixed offsets, so the IP packet must follow an untagged link-layer

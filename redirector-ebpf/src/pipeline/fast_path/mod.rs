@@ -118,7 +118,7 @@ fn handle_cache_miss<T: Tables>(
     Some(Verdict { reason: Reason::NotVip, interface: ingress })
 }
 
-/// Runs stage 9. Returns path and rank for a backend of the service's pool that keeps the packet's flow.
+/// Runs the path stage. Returns path and rank for a backend of the service's pool that keeps the packet's flow.
 #[inline(always)]
 fn backend<'a, T: Tables>(tables: &'a T, service: &Service, packet: &Packet, id: u16) -> Option<(&'a Path, u16, u8)> {
     let backend = tables.backend(id)?;
