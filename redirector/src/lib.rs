@@ -1,11 +1,12 @@
 //! The agent's library.
-#![deny(missing_docs)]
+#![deny(missing_docs, unsafe_code)]
 
 pub mod agent;
 pub mod api;
 pub mod cli;
 pub mod cluster;
 pub mod config;
+#[allow(unsafe_code, reason = "it shares memory with the kernel; other system calls belong in `redirector_base`")]
 pub mod dataplane;
 pub mod health;
 pub mod vip;

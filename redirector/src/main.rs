@@ -1,4 +1,5 @@
 //! The command line: parses arguments and calls.
+#![forbid(unsafe_code)]
 
 use std::process::ExitCode;
 

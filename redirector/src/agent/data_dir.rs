@@ -25,8 +25,7 @@ const FILES: [&str; 7] = ["committed", "events", "incarnation", "key", "raft", "
 
 /// Makes all files private that this process creates from now on.
 pub(super) fn create_private_files() {
-    // SAFETY: umask has no preconditions.
-    unsafe { libc::umask(OTHERS) };
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(OTHERS));
 }
 
 /// Creates the data directory if it is missing. Takes other users' permissions from it and from the files in it. A

@@ -116,8 +116,7 @@ pub(super) fn interface_pins(program: &str, interface: &str) -> Result<PathBuf> 
 
 /// Fails if the process is not root. Otherwise a later error would not name the cause.
 pub(super) fn require_root() -> Result<()> {
-    // SAFETY: the call takes no arguments and cannot fail.
-    if unsafe { libc::geteuid() } != 0 {
+    if !redirector_base::process::is_root() {
         bail!("this needs root, for BPF maps and programs: try `sudo redirector …`");
     }
     Ok(())

@@ -6,18 +6,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use redirector_base::clock::timespec;
 use redirector_base::event_log::{EventLog, Kind};
-use redirector_base::net::arp_nd::socket;
+use redirector_base::net;
 use redirector_base::net::arp_nd::socket::Segment;
 use redirector_base::real_time::be_real_time;
 use redirector_ebpf::packet::Address;
+use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 
 use super::advertise::arp_nd::AnnouncementSchedule;
 use super::election::{Timing, VipAction, VipStateMachine};
@@ -102,9 +104,8 @@ impl Inner {
     }
 
     fn wake_thread(&self) {
-        let one = 1u64;
-        // SAFETY: an eventfd takes eight bytes. The counter cannot overflow, because each read resets it.
-        unsafe { libc::write(self.wake.as_raw_fd(), (&raw const one).cast(), size_of::<u64>()) };
+        // The counter cannot overflow, because each read resets it.
+        let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
     }
 }
 
@@ -124,13 +125,7 @@ impl Drop for Inner {
 /// The maps cannot be opened, or the thread cannot be started.
 pub(super) fn start(settings: VipSettings, event_log: EventLog) -> anyhow::Result<Handle> {
     let maps = Maps::open(&settings.pins)?;
-    // SAFETY: the arguments are integers. The new descriptor is checked, and has no other owner.
-    let wake = unsafe {
-        match libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) {
-            -1 => return Err(io::Error::last_os_error().into()),
-            fd => Arc::new(OwnedFd::from_raw_fd(fd)),
-        }
-    };
+    let wake = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
     let (sender, inputs) = channel();
     let mut worker = VipThread::new(settings, maps, event_log)?;
     let woken = wake.clone();
@@ -241,7 +236,7 @@ impl VipThread {
 
     fn hold(&mut self, vip: IpAddr) -> Result<(), MapsError> {
         let interface = self.settings.interfaces.get(&vip).map_or("", String::as_str);
-        let index = socket::index(interface).map_err(|source| MapsError::System {
+        let index = net::interface::index(interface).map_err(|source| MapsError::System {
             name: "HELD_VIPS4 or HELD_VIPS6",
             doing: "written",
             source,
@@ -321,7 +316,7 @@ impl VipThread {
     }
 
     fn open_segment(&mut self, name: &str) -> io::Result<()> {
-        let index = socket::index(name)?;
+        let index = net::interface::index(name)?;
         let xdp_interface =
             self.maps.interfaces.iter().filter_map(Result::ok).find(|xdp_interface| xdp_interface.ifindex == index);
         let xdp_interface = xdp_interface.ok_or_else(|| io::Error::other("XDP is not attached to it"))?;
@@ -343,20 +338,11 @@ impl VipThread {
         let due = [self.announcements.due(), self.machine.due(), watch].into_iter().flatten().min();
         let left = due.map(|at| at.saturating_duration_since(Instant::now()));
         let sockets = self.segments.values().flat_map(Segment::descriptors);
-        let poll = |fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
-        let mut all: Vec<libc::pollfd> = std::iter::once(wake.as_raw_fd()).chain(sockets).map(poll).collect();
-        let timeout = left.map(|left: Duration| libc::timespec {
-            tv_sec: left.as_secs() as libc::time_t,
-            tv_nsec: left.subsec_nanos().into(),
-        });
-        let timeout = timeout.as_ref().map_or(std::ptr::null(), |timeout| timeout as *const libc::timespec);
-        let mut count = [0u8; 8];
-        // SAFETY: `all` has this length and open descriptors, `timeout` outlives the call, and the counter has eight
-        // bytes. Errors need no handling: the caller checks all inputs after each wake-up.
-        unsafe {
-            libc::ppoll(all.as_mut_ptr(), all.len() as libc::nfds_t, timeout, std::ptr::null());
-            libc::read(wake.as_raw_fd(), count.as_mut_ptr().cast(), count.len());
-        }
+        let all = std::iter::once(wake.as_fd()).chain(sockets);
+        let mut all: Vec<_> = all.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).collect();
+        // Errors need no handling: the caller checks all inputs after each wake-up.
+        let _ = poll(&mut all, left.map(timespec).as_ref());
+        let _ = rustix::io::read(wake, &mut [0u8; 8]);
     }
 }
 

@@ -5,10 +5,10 @@ use std::net::{SocketAddr, UdpSocket};
 
 use anyhow::{Context as _, Result, ensure};
 use aya::programs::{Xdp, XdpMode};
-use redirector::dataplane::bpf::link::Link;
 use redirector::dataplane::program::load;
 use redirector::health::doctor;
 use redirector::health::doctor::TestMode;
+use redirector_base::bpf::link::Link;
 use redirector_ebpf::reason::Reason;
 use xtask::lab::{BackendPath, Config, Topology};
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, fetch};

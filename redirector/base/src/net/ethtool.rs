@@ -3,9 +3,11 @@
 
 use std::io;
 use std::net::UdpSocket;
-use std::os::fd::AsRawFd;
 
-const SIOCETHTOOL: libc::c_ulong = 0x8946;
+use zerocopy::IntoBytes as _;
+
+use super::interface;
+
 const GET_DRIVER: u32 = 0x03;
 const GET_STRINGS: u32 = 0x1b;
 const GET_STATISTICS: u32 = 0x1d;
@@ -25,37 +27,45 @@ const NAME_BYTES: usize = 32;
 /// Upper limit for the names in a set: cards have a few dozen statistics per queue.
 const NAMES_MAX: usize = 1 << 16;
 
-/// Settings that are 0 or 1, with their ioctl commands.
+/// Settings that are off if they are 0, with the commands that read them.
 #[derive(Clone, Copy)]
 pub enum Switch {
     /// The card checks the checksums of received packets.
     RxChecksum = 0x14,
     /// The card computes the checksums of sent packets.
     TxChecksum = 0x16,
+    /// The card splits large TCP segments (TSO).
+    TcpSegmentation = 0x1e,
+    /// The kernel splits large packets just before the driver (GSO).
+    GenericSegmentation = 0x23,
+    /// The card merges received packets (LRO), or handles VLAN tags, or hashes and filters flows.
+    Flags = 0x25,
+    /// The kernel merges received packets (GRO).
+    GenericReceive = 0x2b,
 }
 
 /// Access to one interface.
 pub struct Ethtool {
     socket: UdpSocket,
-    name: [libc::c_char; libc::IFNAMSIZ],
+    name: String,
 }
 
 impl Ethtool {
     /// Opens an interface by its name. Fails if the name is too long.
     pub fn open(name: &str) -> io::Result<Self> {
-        let mut chars = [0; libc::IFNAMSIZ];
-        if name.len() >= chars.len() {
-            return Err(io::ErrorKind::InvalidInput.into());
-        }
-        for (to, from) in chars.iter_mut().zip(name.bytes()) {
-            *to = from as libc::c_char;
-        }
-        Ok(Self { socket: UdpSocket::bind("0.0.0.0:0")?, name: chars })
+        interface::request(name)?;
+        Ok(Self { socket: UdpSocket::bind("0.0.0.0:0")?, name: name.to_owned() })
     }
 
     /// Returns whether a setting is on. `None` if the driver does not say.
     pub fn switch(&self, switch: Switch) -> Option<bool> {
         self.value(switch as u32).map(|value| value != 0)
+    }
+
+    /// Switches a setting off.
+    pub fn switch_off(&self, switch: Switch) -> io::Result<()> {
+        // The command that writes a setting follows the one that reads it.
+        self.call(&mut [switch as u32 + 1, 0])
     }
 
     /// Returns the name of the driver.
@@ -97,15 +107,11 @@ impl Ethtool {
         }
         // struct ethtool_stats: the command, the number of values, then 64-bit values. The driver may write more values
         // than there were names, if it got more queues in between. So the buffer has room for the maximum.
-        let mut values = vec![0; 2 + NAMES_MAX * 2];
+        let mut values = vec![0u32; 2 + NAMES_MAX * 2];
         values[..2].copy_from_slice(&[GET_STATISTICS, names.len() as u32]);
         self.call(&mut values)?;
         let count = names.len().min(values[1] as usize);
-        let values = values[2..].chunks_exact(2).map(|words| {
-            let [a, b, c, d] = words[0].to_ne_bytes();
-            let [e, f, g, h] = words[1].to_ne_bytes();
-            u64::from_ne_bytes([a, b, c, d, e, f, g, h])
-        });
+        let values = values[2..].as_bytes().as_chunks().0.iter().map(|bytes| u64::from_ne_bytes(*bytes));
         Ok(names.into_iter().zip(values).take(count).collect())
     }
 
@@ -113,9 +119,7 @@ impl Ethtool {
     fn names(&self, set: u32) -> io::Result<Vec<String>> {
         // struct ethtool_sset_info: the command, padding, a mask of 64 bits, then the count of each set in it.
         let mut counts = [GET_SET_SIZES, 0, 0, 0, 0];
-        let mask = (1u64 << set).to_ne_bytes();
-        counts[2] = u32::from_ne_bytes([mask[0], mask[1], mask[2], mask[3]]);
-        counts[3] = u32::from_ne_bytes([mask[4], mask[5], mask[6], mask[7]]);
+        counts[2..4].as_mut_bytes().copy_from_slice((1u64 << set).as_bytes());
         self.call(&mut counts)?;
         let count = counts[4] as usize;
         if count > NAMES_MAX / 2 {
@@ -146,15 +150,9 @@ impl Ethtool {
 
     /// Sets the MTU. This ioctl is older than ethtool.
     pub fn set_mtu(&self, mtu: u32) -> io::Result<()> {
-        // SAFETY: all bytes zero is a valid `ifreq`.
-        let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
-        request.ifr_name = self.name;
+        let mut request = interface::request(&self.name)?;
         request.ifr_ifru.ifru_mtu = mtu as libc::c_int;
-        // SAFETY: the request outlives the call.
-        match unsafe { libc::ioctl(self.socket.as_raw_fd(), libc::SIOCSIFMTU, &raw mut request) } {
-            0.. => Ok(()),
-            _ => Err(io::Error::last_os_error()),
-        }
+        interface::ioctl(&self.socket, libc::SIOCSIFMTU, request)
     }
 
     fn value(&self, command: u32) -> Option<u32> {
@@ -165,15 +163,9 @@ impl Ethtool {
 
     /// Executes the command in the first word. The kernel writes at most the command's structure.
     fn call(&self, words: &mut [u32]) -> io::Result<()> {
-        // SAFETY: all bytes zero is a valid `ifreq`.
-        let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
-        request.ifr_name = self.name;
+        let mut request = interface::request(&self.name)?;
         request.ifr_ifru.ifru_data = words.as_mut_ptr().cast();
-        // SAFETY: the request and the words outlive the call, and the callers' buffers fit their commands.
-        match unsafe { libc::ioctl(self.socket.as_raw_fd(), SIOCETHTOOL, &raw mut request) } {
-            0.. => Ok(()),
-            _ => Err(io::Error::last_os_error()),
-        }
+        interface::ioctl(&self.socket, libc::SIOCETHTOOL, request)
     }
 }
 
@@ -214,6 +206,5 @@ impl Features {
 
 /// Converts text that ends with NUL, or at the end of the words.
 fn text(words: &[u32]) -> String {
-    let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_ne_bytes()).take_while(|&byte| byte != 0).collect();
-    String::from_utf8_lossy(&bytes).into_owned()
+    String::from_utf8_lossy(words.as_bytes().split(|&byte| byte == 0).next().unwrap_or_default()).into_owned()
 }

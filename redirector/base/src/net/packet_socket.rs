@@ -1,43 +1,100 @@
-//! Packet sockets that only send.
+//! Packet sockets: see packet(7).
 
 use std::io;
-use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
+use std::os::fd::AsRawFd as _;
 
-/// A socket that sends whole frames over one interface.
+use socket2::{Domain, Protocol, SockAddr, SockAddrStorage, SockFilter, Socket, Type};
+
+use super::socket::enable;
+use crate::checked;
+
+/// Opens a socket for the frames of one ethertype on all interfaces. Ethertype 0 receives nothing.
+pub fn open(kind: Type, ethertype: i32) -> io::Result<Socket> {
+    Socket::new(Domain::PACKET, kind, Some(Protocol::from(i32::from((ethertype as u16).to_be()))))
+}
+
+/// Opens a non-blocking socket for the frames of one interface and ethertype. The socket is bound after the filter is
+/// set, so no unfiltered frame arrives.
+pub(super) fn open_bound(interface: u32, ethertype: i32, filter: &[SockFilter]) -> io::Result<Socket> {
+    let socket = open(Type::RAW.nonblocking(), 0)?;
+    if !filter.is_empty() {
+        socket.attach_filter(filter)?;
+    }
+    let mut storage = SockAddrStorage::zeroed();
+    // SAFETY: the storage has room for any address. Family and length are those of a `sockaddr_ll`.
+    let address = unsafe {
+        *storage.view_as() = link_address(interface, ethertype);
+        SockAddr::new(storage, size_of::<libc::sockaddr_ll>() as u32)
+    };
+    socket.bind(&address)?;
+    Ok(socket)
+}
+
+fn link_address(interface: u32, ethertype: i32) -> libc::sockaddr_ll {
+    libc::sockaddr_ll {
+        sll_family: libc::AF_PACKET as u16,
+        sll_protocol: (ethertype as u16).to_be(),
+        sll_ifindex: interface as i32,
+        sll_hatype: 0,
+        sll_pkttype: 0,
+        sll_halen: 6,
+        sll_addr: [0; 8],
+    }
+}
+
+/// A frame that a packet socket has seen.
+#[derive(Clone, Copy, Debug)]
+pub struct Capture {
+    /// Number of bytes in the buffer.
+    pub length: usize,
+    /// Index of its interface.
+    pub interface: u32,
+    /// Whether this host has sent it.
+    pub is_outgoing: bool,
+}
+
+/// Receives a frame, cut to the length of the buffer. `flags` are those of recv(2).
+pub fn capture(socket: &Socket, buffer: &mut [u8], flags: i32) -> io::Result<Capture> {
+    let mut from = link_address(0, 0);
+    let mut size = size_of_val(&from) as u32;
+    let (data, room, address) = (buffer.as_mut_ptr().cast(), buffer.len(), (&raw mut from).cast());
+    // SAFETY: pointers and lengths describe the live `buffer` and `from`.
+    let length = checked(unsafe { libc::recvfrom(socket.as_raw_fd(), data, room, flags, address, &raw mut size) })?;
+    let is_outgoing = from.sll_pkttype == libc::PACKET_OUTGOING;
+    Ok(Capture { length: (length as usize).min(room), interface: from.sll_ifindex as u32, is_outgoing })
+}
+
+/// Returns how many frames did not fit into a socket's buffer since the last call.
+pub fn take_drops(socket: &Socket) -> io::Result<u32> {
+    let mut stats = libc::tpacket_stats { tp_packets: 0, tp_drops: 0 };
+    let (mut size, value) = (size_of_val(&stats) as u32, (&raw mut stats).cast());
+    // SAFETY: pointer and size describe the live `stats`.
+    checked(unsafe {
+        libc::getsockopt(socket.as_raw_fd(), libc::SOL_PACKET, libc::PACKET_STATISTICS, value, &raw mut size)
+    })?;
+    Ok(stats.tp_drops)
+}
+
+/// A socket that only sends: whole frames, over one interface.
 #[derive(Debug)]
 pub struct PacketSocket {
-    fd: OwnedFd,
-    interface: i32,
+    socket: Socket,
+    interface: u32,
 }
 
 impl PacketSocket {
     /// Opens a socket in the network namespace of this thread.
     pub fn open(interface: u32) -> io::Result<Self> {
-        // SAFETY: all arguments are integers. The descriptor is checked, then owned. Protocol 0 receives nothing.
-        let fd = unsafe {
-            let fd = libc::socket(libc::AF_PACKET, libc::SOCK_RAW | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK, 0);
-            if fd < 0 {
-                return Err(io::Error::last_os_error());
-            }
-            OwnedFd::from_raw_fd(fd)
-        };
-        let on: libc::c_int = 1;
-        // SAFETY: `on` outlives the call. If the option fails, frames pass the queueing discipline, which is only
-        // slower.
-        unsafe {
-            let size = size_of::<libc::c_int>() as u32;
-            libc::setsockopt(fd.as_raw_fd(), libc::SOL_PACKET, libc::PACKET_QDISC_BYPASS, (&raw const on).cast(), size);
-        }
-        Ok(Self { fd, interface: interface as i32 })
+        let socket = open(Type::RAW.nonblocking(), 0)?;
+        // If the option fails, frames pass the queueing discipline, which is only slower.
+        let _ = enable(&socket, libc::SOL_PACKET, libc::PACKET_QDISC_BYPASS);
+        Ok(Self { socket, interface })
     }
 
     /// Sends frames and returns how many the kernel accepted.
     pub fn send(&self, frames: &mut [Vec<u8>]) -> usize {
-        // SAFETY: an all-zero `sockaddr_ll` is valid.
-        let mut address: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
-        address.sll_family = libc::AF_PACKET as u16;
-        address.sll_ifindex = self.interface;
-        address.sll_halen = 6;
+        // The `sendmmsg` of rustix would need a third vector for each call, and heartbeats come this way.
+        let mut address = link_address(self.interface, 0);
         let mut parts: Vec<libc::iovec> = frames
             .iter_mut()
             .map(|frame| libc::iovec { iov_base: frame.as_mut_ptr().cast(), iov_len: frame.len() })
@@ -55,7 +112,7 @@ impl PacketSocket {
             })
             .collect();
         // SAFETY: headers, vectors, frames and the address outlive the call.
-        let sent = unsafe { libc::sendmmsg(self.fd.as_raw_fd(), messages.as_mut_ptr(), messages.len() as u32, 0) };
+        let sent = unsafe { libc::sendmmsg(self.socket.as_raw_fd(), messages.as_mut_ptr(), messages.len() as u32, 0) };
         sent.max(0) as usize
     }
 }

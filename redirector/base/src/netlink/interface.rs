@@ -1,6 +1,5 @@
 //! Reads interfaces and their addresses.
 
-use std::ffi::CStr;
 use std::net::IpAddr;
 
 use netlink_sys::protocols::NETLINK_ROUTE;
@@ -32,15 +31,6 @@ pub(super) const IFA_LOCAL: u16 = 2;
 
 /// Omits counters, which are the largest part of a link message and not needed here.
 const RTEXT_FILTER_SKIP_STATS: u32 = 1 << 3;
-
-/// Returns the name of an interface in this thread's network namespace, or `None` if there is no such interface.
-pub fn interface_name(index: u32) -> Option<String> {
-    let mut name = [0; libc::IF_NAMESIZE];
-    // SAFETY: the buffer has room for the longest name.
-    let found = unsafe { libc::if_indextoname(index, name.as_mut_ptr()) };
-    // SAFETY: the kernel ends the name with a zero.
-    (!found.is_null()).then(|| unsafe { CStr::from_ptr(found) }.to_string_lossy().into_owned())
-}
 
 /// A network interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]

@@ -33,7 +33,7 @@ mod wire;
 use std::io;
 
 pub use features::{XdpFeatures, xdp_features};
-pub use interface::{Attached, AttachedMode, Interface, interface, interface_name, interfaces};
+pub use interface::{Attached, AttachedMode, Interface, interface, interfaces};
 pub use link_setup::{add_address, start_interface};
 pub use link_stats::{Received, received};
 pub use neighbour::{Kept, Neighbour, NeighbourState, drop_neighbour, keep_neighbour, neighbours};

@@ -7,6 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::*;
+use crate::net::packet_socket::PacketSocket;
 
 const FAR4: &str = "10.0.0.2";
 const FAR6: &str = "fd00::2";
@@ -14,16 +15,13 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs a test in its own namespace, and passes it the host at the other end of its veth.
 fn with_veth<F: Future<Output = ()>>(test: impl FnOnce(Far) -> F + Send) {
-    // SAFETY: takes nothing and cannot fail.
-    let user = unsafe { libc::geteuid() };
-    assert_eq!(user, 0, "needs root: sudo -E env \"PATH=$PATH\" cargo test -p redirector-base netlink");
+    assert!(crate::process::is_root(), "needs root: sudo -E env \"PATH=$PATH\" cargo test -p redirector-base netlink");
     let (stop, stopped) = mpsc::channel::<()>();
     let (number, far) = mpsc::channel();
     thread::scope(|scope| {
         scope.spawn(move || {
             enter_new_namespace();
-            // SAFETY: takes nothing and cannot fail.
-            number.send(unsafe { libc::gettid() }).expect("the test waits for it");
+            number.send(rustix::thread::gettid().as_raw_pid()).expect("the test waits for it");
             let _ = stopped.recv();
         });
         let near = scope.spawn(move || {
@@ -47,8 +45,7 @@ fn with_veth<F: Future<Output = ()>>(test: impl FnOnce(Far) -> F + Send) {
 }
 
 fn enter_new_namespace() {
-    // SAFETY: changes only this thread's namespace.
-    assert_eq!(unsafe { libc::unshare(libc::CLONE_NEWNET) }, 0, "{}", std::io::Error::last_os_error());
+    crate::namespace::create_network().expect("a new namespace");
 }
 
 fn run(command: &mut Command) {
@@ -280,7 +277,7 @@ fn received_and_dropped_packets_are_counted() {
         let before = received(&[there]).await.expect("counts");
         // An experimental EtherType (IEEE 802), which no kernel handles.
         let frame = [[0xff; 6], [2, 0, 0, 0, 0, 1], [0x88, 0xb5, 0, 0, 0, 0]].concat();
-        (0..50).for_each(|_| send(here, &frame));
+        assert_eq!(PacketSocket::open(here).expect("a socket").send(&mut vec![frame; 50]), 50);
         let begin = Instant::now();
         loop {
             // The second index does not exist, so it is left out.
@@ -295,21 +292,6 @@ fn received_and_dropped_packets_are_counted() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     });
-}
-
-/// Sends a frame out of an interface.
-fn send(index: u32, frame: &[u8]) {
-    // SAFETY: all zero is a valid address. No other code has the socket. The frame and the address outlive the call.
-    unsafe {
-        let socket = libc::socket(libc::AF_PACKET, libc::SOCK_RAW, 0);
-        assert!(socket >= 0, "{}", std::io::Error::last_os_error());
-        let mut to: libc::sockaddr_ll = std::mem::zeroed();
-        (to.sll_family, to.sll_ifindex) = (libc::AF_PACKET as u16, index as i32);
-        let (address, length) = ((&raw const to).cast(), size_of_val(&to) as u32);
-        let sent = libc::sendto(socket, frame.as_ptr().cast(), frame.len(), 0, address, length);
-        assert_eq!(sent, frame.len() as isize, "{}", std::io::Error::last_os_error());
-        libc::close(socket);
-    }
 }
 
 #[test]

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use redirector_base::signals::ProcessSignals;
+use rustix::process::{Signal, getpid, set_child_subreaper};
 
 use super::{
     HealthEndpoint, KeepaliveListener, NodeDrain, Policy, SupervisedProcess, SupervisorAction, SupervisorStateMachine,
@@ -140,8 +141,7 @@ impl Supervise {
         let (socket, lines) = (socket_path("sock"), socket_path("lines"));
         let mut keepalives = KeepaliveListener::listen(&socket, &lines).context("cannot listen for keepalives")?;
         // Orphaned descendants become children of this process, which can then wait for them.
-        // SAFETY: the call takes integers only.
-        unsafe { libc::prctl(libc::PR_SET_CHILD_SUBREAPER, 1) };
+        set_child_subreaper(Some(getpid())).context("cannot adopt the application's orphans")?;
         let policy = Policy {
             timeout: self.timeout,
             first_pause: Duration::from_secs(1),
@@ -190,7 +190,7 @@ impl Supervise {
                     }
                     SupervisorAction::Kill(why) => {
                         tracing::error!(name = self.name, "{why}: killing and restarting the application");
-                        application.kill(libc::SIGKILL);
+                        application.kill(Signal::KILL);
                     }
                     SupervisorAction::TakeOut(_) | SupervisorAction::PutBack => {
                         target.handle(&self.name, &action).await

@@ -1,11 +1,14 @@
 //! The supervised application: its process, and the processes that it leaves behind.
 
 use std::ffi::OsString;
+use std::io;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus};
 use std::time::{Duration, Instant};
-use std::{fs, io};
+
+use redirector_base::process::kill_with_parent;
+use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, waitpid};
 
 /// An application that exits this early and leaves processes behind has probably moved to the background.
 const EARLY_EXIT: Duration = Duration::from_secs(2);
@@ -18,7 +21,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct SupervisedProcess {
     child: Option<(Child, Instant)>,
     /// Orphans that were killed and not yet reaped.
-    left: Vec<i32>,
+    left: Vec<Pid>,
 }
 
 impl SupervisedProcess {
@@ -38,35 +41,28 @@ impl SupervisedProcess {
         started.args(&command[1..]).process_group(0);
         started.env("NOTIFY_SOCKET", socket).env("WATCHDOG_USEC", timeout.as_micros().to_string());
         started.env("KEEPALIVE_SOCKET", lines);
-        // SAFETY: `prctl` is async-signal-safe and gets integers only.
-        unsafe {
-            started.pre_exec(|| match libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) {
-                0 => Ok(()),
-                _ => Err(io::Error::last_os_error()),
-            });
-        }
+        kill_with_parent(&mut started);
         self.child = Some((started.spawn()?, Instant::now()));
         Ok(())
     }
 
     /// Returns how the application exited, once, or `None`. Kills all processes that it left behind.
     pub(crate) fn exited(&mut self) -> Option<String> {
-        // SAFETY: a null pointer is allowed for the status. `waitpid` returns 0 while the process still exists.
-        self.left.retain(|process| unsafe { libc::waitpid(*process, std::ptr::null_mut(), libc::WNOHANG) } == 0);
+        self.left.retain(|process| matches!(waitpid(Some(*process), WaitOptions::NOHANG), Ok(None)));
         if self.child.is_none() && !self.left.is_empty() {
             // The killed orphans had children of their own.
             self.kill_orphans();
         }
         let (child, since) = self.child.as_mut()?;
-        let (group, lived) = (child.id() as i32, since.elapsed());
+        let (group, lived) = (Pid::from_child(child), since.elapsed());
         let status = match child.try_wait() {
             Ok(None) => return None,
             Ok(Some(status)) => status,
             Err(error) => return Some(format!("cannot check whether the application runs: {error}")),
         };
         self.child = None;
-        // SAFETY: signals the process group that was created for the application.
-        unsafe { libc::kill(-group, libc::SIGKILL) };
+        // The group may be empty already.
+        let _ = kill_process_group(group, Signal::KILL);
         let is_left = self.kill_orphans();
         let how = describe(status);
         Some(match (is_left, lived < EARLY_EXIT) {
@@ -81,45 +77,39 @@ impl SupervisedProcess {
 
     /// Kills all orphans while the application does not run. Returns whether there were new ones.
     fn kill_orphans(&mut self) -> bool {
-        let new: Vec<i32> = children().into_iter().filter(|process| !self.left.contains(process)).collect();
+        let new: Vec<Pid> = children().into_iter().filter(|process| !self.left.contains(process)).collect();
         for process in &new {
-            // SAFETY: signals a child of this process that is not yet reaped, so its id cannot belong to another
-            // process.
-            unsafe { libc::kill(*process, libc::SIGKILL) };
+            // The child is not yet reaped, so its id cannot belong to another process.
+            let _ = kill_process(*process, Signal::KILL);
         }
         self.left.extend(&new);
         !new.is_empty()
     }
 
     /// Sends a signal to the application's process group.
-    pub(crate) fn kill(&mut self, signal: i32) {
+    pub(crate) fn kill(&mut self, signal: Signal) {
         if let Some((child, _)) = &self.child {
-            // SAFETY: signals the group created for the application. Its first process is not yet reaped.
-            unsafe { libc::kill(-(child.id() as i32), signal) };
+            // The group's first process is not yet reaped, so its id cannot belong to another group.
+            let _ = kill_process_group(Pid::from_child(child), signal);
         }
     }
 
     /// Stops the application: SIGTERM first, then SIGKILL after 10 s.
     pub(crate) async fn end(&mut self) {
-        self.kill(libc::SIGTERM);
+        self.kill(Signal::TERM);
         let until = Instant::now() + STOP_TIMEOUT;
         while self.child.is_some() && self.exited().is_none() && Instant::now() < until {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        self.kill(libc::SIGKILL);
+        self.kill(Signal::KILL);
     }
 }
 
-fn children() -> Vec<i32> {
-    let own = std::process::id().to_string();
-    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let ids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
-    let is_child = |process: &i32| {
-        let stat = fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
-        // The process name before the bracket may contain anything, also spaces and brackets.
-        stat.rsplit_once(')').and_then(|(_, rest)| rest.split_whitespace().nth(1)) == Some(own.as_str())
-    };
-    ids.filter(is_child).collect()
+fn children() -> Vec<Pid> {
+    let own = getpid().as_raw_pid();
+    // A process may end during the walk.
+    let all = procfs::process::all_processes().into_iter().flatten().filter_map(|process| process.ok()?.stat().ok());
+    all.filter(|process| process.ppid == own).filter_map(|process| Pid::from_raw(process.pid)).collect()
 }
 
 fn describe(status: ExitStatus) -> String {

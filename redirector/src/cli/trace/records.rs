@@ -10,6 +10,8 @@ use anyhow::{Context as _, Result};
 use aya::Pod;
 use aya::maps::{Map, MapData, RingBuf};
 
+use crate::dataplane::bpf::read_pod;
+
 /// A ring buffer with records of one type.
 pub(super) struct Records<T> {
     ring: RingBuf<MapData>,
@@ -31,10 +33,8 @@ impl<T: Pod> Records<T> {
     /// Returns the oldest record.
     pub(super) fn next(&mut self) -> Option<T> {
         loop {
-            let record = self.ring.next()?;
-            if record.len() >= size_of::<T>() {
-                // SAFETY: the length was checked, and any bytes are a valid `Pod`.
-                return Some(unsafe { record.as_ptr().cast::<T>().read_unaligned() });
+            if let Some(record) = read_pod(&self.ring.next()?) {
+                return Some(record);
             }
         }
     }

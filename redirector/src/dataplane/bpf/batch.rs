@@ -10,8 +10,9 @@ use std::path::Path as FilePath;
 use aya::Pod;
 use aya::maps::MapData;
 use aya::util::nr_cpus;
+use redirector_base::bpf::bpf;
 
-use super::mmap::Mapping;
+use super::mmap::Mapped;
 use super::pinned::MapsError;
 
 const BPF_MAP_LOOKUP_BATCH: libc::c_long = 24;
@@ -33,52 +34,21 @@ struct Attr {
 }
 
 fn call(command: libc::c_long, attr: &mut Attr) -> std::io::Result<()> {
-    // SAFETY: the size passed is the attribute's, and the callers' pointers in it outlive the call.
-    let result = unsafe { libc::syscall(libc::SYS_bpf, command, std::ptr::from_mut(attr), size_of::<Attr>()) };
-    if result < 0 { Err(std::io::Error::last_os_error()) } else { Ok(()) }
+    // SAFETY: the callers' pointers in the attribute outlive the call, and their buffers have room for `count` entries.
+    unsafe { bpf(command, attr) }.map(drop)
 }
 
-/// The values of a mappable array, mapped into this process.
-struct MappedArray<V> {
-    mapping: Mapping,
-    count: usize,
-    values: PhantomData<V>,
-}
-
-impl<V: Pod> MappedArray<V> {
-    /// The kernel aligns each value to eight bytes.
-    const STRIDE: usize = size_of::<V>().next_multiple_of(8);
-
-    /// Maps the first `count` values. `None` if the array is not mappable.
-    fn of(map: &MapData, count: usize, name: &'static str) -> Result<Option<Self>, MapsError> {
-        let error = |source| MapsError::System { name, doing: "mapped", source };
-        let info = map.info().map_err(|source| MapsError::Use { name, doing: "mapped", source })?;
-        if info.map_flags() & BPF_F_MMAPABLE == 0 {
-            return Ok(None);
-        }
-        if info.value_size() as usize != size_of::<V>() || (info.max_entries() as usize) < count {
-            return Err(error(std::io::Error::new(std::io::ErrorKind::InvalidData, "the map has another size")));
-        }
-        let mapping = Mapping::of(map, count * Self::STRIDE).map_err(error)?;
-        Ok(Some(Self { mapping, count, values: PhantomData }))
+/// Maps the first `count` values of an array. `None` if the array is not mappable.
+fn mapped<V>(map: &MapData, count: usize, name: &'static str) -> Result<Option<Mapped<V>>, MapsError> {
+    let info = map.info().map_err(|source| MapsError::Use { name, doing: "mapped", source })?;
+    if info.map_flags() & BPF_F_MMAPABLE == 0 {
+        return Ok(None);
     }
-
-    fn at(&self, index: usize) -> *mut V {
-        // SAFETY: below the count, so within the mapping.
-        unsafe { self.mapping.start().add(index * Self::STRIDE).cast() }
+    if info.value_size() as usize != size_of::<V>() || (info.max_entries() as usize) < count {
+        let source = std::io::Error::new(std::io::ErrorKind::InvalidData, "the map has another size");
+        return Err(MapsError::System { name, doing: "mapped", source });
     }
-
-    fn read(&self) -> Vec<V> {
-        // SAFETY: within the mapping, and any bytes are a valid `Pod`. A table in use is never written.
-        (0..self.count).map(|index| unsafe { self.at(index).read_volatile() }).collect()
-    }
-
-    fn write(&self, values: &[V]) {
-        for (index, value) in values.iter().take(self.count).enumerate() {
-            // SAFETY: within the mapping.
-            unsafe { self.at(index).write_volatile(*value) };
-        }
-    }
+    Mapped::of(map, count, name).map(Some)
 }
 
 /// Reads the first `count` values of an array.
@@ -86,8 +56,13 @@ impl<V: Pod> MappedArray<V> {
 /// # Errors
 /// [`MapsError`].
 pub fn read_array<V: Pod>(map: &MapData, count: u32, name: &'static str) -> Result<Vec<V>, MapsError> {
-    if let Some(array) = MappedArray::of(map, count as usize, name)? {
-        return Ok(array.read());
+    if let Some(array) = mapped(map, count as usize, name)? {
+        // A table in use is never written.
+        let mut values = Vec::with_capacity(array.count);
+        while let Some(value) = array.read(values.len()) {
+            values.push(value);
+        }
+        return Ok(values);
     }
     // Zeros are a valid `V`, so values that the kernel does not fill are valid too.
     let mut values: Vec<V> = std::iter::repeat_with(zeroed).take(count as usize).collect();
@@ -264,8 +239,10 @@ fn create_array<V: Pod>(values: &[V], name: &'static str, flags: u32) -> Result<
 /// # Errors
 /// [`MapsError`].
 pub fn write_array<V: Pod>(map: &MapData, values: &[V], name: &'static str) -> Result<(), MapsError> {
-    if let Some(array) = MappedArray::of(map, values.len(), name)? {
-        array.write(values);
+    if let Some(array) = mapped(map, values.len(), name)? {
+        for (index, value) in values.iter().enumerate() {
+            array.write(index, *value);
+        }
         return Ok(());
     }
     let keys: Vec<u32> = (0..values.len() as u32).collect();

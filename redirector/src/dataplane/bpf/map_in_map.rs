@@ -10,8 +10,8 @@ use std::path::Path;
 
 use aya::maps::{MapData, MapError};
 use aya_obj::generated::bpf_map_type::BPF_MAP_TYPE_ARRAY_OF_MAPS;
+use redirector_base::bpf::bpf_fd;
 
-use super::syscall::bpf_fd;
 use crate::dataplane::program::error::LoadError;
 
 /// The start of the kernel's `union bpf_attr` for creating a map; the rest is zero.

@@ -1,88 +1,50 @@
 //! Array maps mapped into this process, and private memory with the same layout.
 
-use std::io;
 use std::marker::PhantomData;
 use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::path::Path as FilePath;
-use std::ptr::NonNull;
 
+use aya::Pod;
 use aya::maps::MapData;
+use memmap2::{MmapOptions, MmapRaw};
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::tables::PathTcpStats;
+use redirector_ebpf::tables::flow::Bucket;
 use redirector_ebpf::tables::liveness::{LinkRx, LinkTx, LocalStatus, SuspectLatch, TimerState, TrackedPeerCell};
 use redirector_ebpf::tables::path_monitor::{PathMonitorRx, PathMonitorTx};
 
 use super::pinned::MapsError;
 
-/// A memory mapping; dropping this unmaps it.
-pub(super) struct Mapping {
-    address: NonNull<u8>,
-    bytes: usize,
-}
-
-// SAFETY: the memory is shared with the kernel anyway; each access has its own SAFETY comment.
-unsafe impl Send for Mapping {}
-// SAFETY: as above.
-unsafe impl Sync for Mapping {}
-
-impl Mapping {
-    /// Maps the first bytes of a mappable array.
-    pub(crate) fn of(map: &MapData, bytes: usize) -> io::Result<Self> {
-        Self::new(bytes, libc::MAP_SHARED, map.fd().as_fd().as_raw_fd())
-    }
-
-    fn new(bytes: usize, flags: i32, file: i32) -> io::Result<Self> {
-        let bytes = bytes.next_multiple_of(4096).max(4096);
-        // SAFETY: a new mapping, at an address that the kernel chooses. `drop` unmaps it.
-        let address =
-            unsafe { libc::mmap(std::ptr::null_mut(), bytes, libc::PROT_READ | libc::PROT_WRITE, flags, file, 0) };
-        match NonNull::new(address.cast()) {
-            Some(place) if address != libc::MAP_FAILED => Ok(Self { address: place, bytes }),
-            _ => Err(io::Error::last_os_error()),
-        }
-    }
-
-    /// Returns the start address.
-    pub(crate) fn start(&self) -> *mut u8 {
-        self.address.as_ptr()
-    }
-}
-
-impl Drop for Mapping {
-    fn drop(&mut self) {
-        // SAFETY: the mapping that `new` made.
-        unsafe { libc::munmap(self.address.as_ptr().cast(), self.bytes) };
-    }
-}
-
 /// The values of an array map, mapped into this process.
 pub(crate) struct Mapped<V> {
-    mapping: Mapping,
+    mapping: MmapRaw,
     pub(crate) count: usize,
-    values: PhantomData<V>,
+    /// The kernel shares the values anyway, so any thread may use them: by atomic words, or by copies that are checked.
+    values: PhantomData<fn() -> V>,
 }
 
-// SAFETY: the memory is shared with the kernel anyway. All access is by atomic words, or by copies that are checked.
-unsafe impl<V> Send for Mapped<V> {}
-// SAFETY: as above.
-unsafe impl<V> Sync for Mapped<V> {}
-
 impl<V> Mapped<V> {
-    pub(crate) fn open(directory: &FilePath, name: &'static str) -> Result<Self, MapsError> {
-        let open = |source| MapsError::Open { directory: directory.to_owned(), name, source };
-        let map = MapData::from_pin(directory.join(name)).map_err(open)?;
-        let count = map.info().map_err(open)?.max_entries() as usize;
-        // The kernel rounds value sizes up to eight bytes; all of ours are multiples of eight.
-        const { assert!(size_of::<V>().is_multiple_of(8)) };
-        let mapping = Mapping::of(&map, count * size_of::<V>());
+    /// The kernel aligns each value to eight bytes.
+    const STRIDE: usize = size_of::<V>().next_multiple_of(8);
+
+    /// Maps the first `count` values of a mappable array.
+    pub(super) fn of(map: &MapData, count: usize, name: &'static str) -> Result<Self, MapsError> {
+        let mapping = MmapOptions::new().len(count * Self::STRIDE).map_raw(map.fd().as_fd().as_raw_fd());
         let mapping = mapping.map_err(|source| MapsError::System { name, doing: "mapped", source })?;
         Ok(Self { mapping, count, values: PhantomData })
     }
 
+    pub(crate) fn open(directory: &FilePath, name: &'static str) -> Result<Self, MapsError> {
+        let open = |source| MapsError::Open { directory: directory.to_owned(), name, source };
+        let map = MapData::from_pin(directory.join(name)).map_err(open)?;
+        let count = map.info().map_err(open)?.max_entries() as usize;
+        Self::of(&map, count, name)
+    }
+
     /// Creates `count` zeroed values in private memory.
     pub(crate) fn in_memory(count: usize) -> Self {
-        let mapping = Mapping::new(count * size_of::<V>(), libc::MAP_PRIVATE | libc::MAP_ANONYMOUS, -1);
-        let mapping = mapping.unwrap_or_else(|error| panic!("out of memory: {error}"));
+        let mapping = MmapOptions::new().len(count * Self::STRIDE).map_anon();
+        let mapping = mapping.unwrap_or_else(|error| panic!("out of memory: {error}")).into();
         Self { mapping, count, values: PhantomData }
     }
 
@@ -95,13 +57,30 @@ impl<V> Mapped<V> {
         Ok(mapped)
     }
 
-    fn first(&self) -> *mut V {
-        self.mapping.start().cast()
+    /// Returns the address of a value; `None` if it is not within the mapping.
+    fn at(&self, index: usize) -> Option<*mut V> {
+        if index < self.count {
+            Some(self.mapping.as_mut_ptr().wrapping_add(index * Self::STRIDE).cast())
+        } else {
+            None
+        }
+    }
+}
+
+impl<V: Pod> Mapped<V> {
+    /// Copies a value. If XDP writes it at the same time, the copy is a mix of the old and the new value.
+    pub(crate) fn read(&self, index: usize) -> Option<V> {
+        let place = self.at(index)?;
+        // SAFETY: within the mapping, and any bytes are a valid `Pod`.
+        Some(unsafe { place.read_volatile() })
     }
 
-    pub(crate) fn at(&self, index: usize) -> Option<*mut V> {
-        // SAFETY: below the count, so within the mapping.
-        (index < self.count).then(|| unsafe { self.first().add(index) })
+    /// Replaces a value, unless `index` is too large.
+    pub(crate) fn write(&self, index: usize, value: V) {
+        if let Some(place) = self.at(index) {
+            // SAFETY: within the mapping. Readers take copies only.
+            unsafe { place.write_volatile(value) };
+        }
     }
 }
 
@@ -133,11 +112,18 @@ unsafe impl Shared for PathMonitorTx {}
 unsafe impl Shared for PathMonitorRx {}
 // SAFETY: words.
 unsafe impl Shared for [PathTcpStats; 4] {}
+// SAFETY: words.
+unsafe impl Shared for Bucket {}
 
 impl<V: Shared> Mapped<V> {
+    /// Returns the value at `index`.
+    pub(crate) fn get(&self, index: usize) -> Option<&V> {
+        if index < self.count { Some(self.shared(index)) } else { None }
+    }
+
     /// Returns the value at `index`; the last one if `index` is too large.
     pub(crate) fn shared(&self, index: usize) -> &V {
         // SAFETY: within the mapping, which lives as long as `self`; the type consists of shared words.
-        unsafe { &*self.first().add(index.min(self.count - 1)) }
+        unsafe { &*self.mapping.as_ptr().add(index.min(self.count - 1) * Self::STRIDE).cast() }
     }
 }

@@ -94,13 +94,14 @@ impl<R: CompactRecord> Table<R> {
             }
             let new = entry(tag);
             let new = if ambiguous { new.marked_ambiguous() } else { new };
-            let (Some(word), Some(place)) = (self.word(bucket, way), self.records.at(bucket * WAYS + way)) else {
+            let index = bucket * WAYS + way;
+            let Some(word) = self.word(bucket, way).filter(|_| index < self.records.count) else {
                 return InsertResult::Full;
             };
             // Write the entry first, as XDP does: the writer of the entry owns its record.
             if word.compare_exchange(old.0, new.0) {
-                // SAFETY: a record within the mapping; readers check it against its entry's tag.
-                unsafe { place.write_volatile(R::of(copy.record)) }
+                // Readers check the record against its entry's tag.
+                self.records.write(index, R::of(copy.record));
                 return result;
             }
         }

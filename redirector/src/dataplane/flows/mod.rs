@@ -19,6 +19,7 @@ use redirector_ebpf::tables::flow_event::{EVENT_VERSION, FlowEvent};
 
 use super::bpf::mmap::Mapped;
 use super::bpf::pinned::MapsError;
+use super::bpf::read_pod;
 use super::maps::address::ip;
 
 /// A flow, as read from a flow table.
@@ -64,7 +65,7 @@ struct Table<R> {
 }
 
 /// Conversion between a flow record and the compact form of one address family.
-trait CompactRecord: Copy {
+trait CompactRecord: aya::Pod {
     fn of(record: &FlowRecord) -> Self;
     fn record(&self) -> FlowRecord;
 }
@@ -102,8 +103,7 @@ impl<R: CompactRecord> Table<R> {
     }
 
     fn shared_bucket(&self, index: usize) -> Option<&Bucket> {
-        // SAFETY: a bucket within the mapping, which lives as long as `self`; it is made of shared words.
-        self.buckets.at(index).map(|bucket| unsafe { &*bucket })
+        self.buckets.get(index)
     }
 
     fn word(&self, bucket: usize, way: usize) -> Option<&SharedU64> {
@@ -115,9 +115,8 @@ impl<R: CompactRecord> Table<R> {
         if entry.is_empty() {
             return None;
         }
-        // SAFETY: a record within the mapping. If a packet changes it during the read, its hash does not match the
-        // entry.
-        let record = unsafe { self.records.at(bucket * WAYS + way)?.read_volatile() }.record();
+        // If a packet changes the record during the read, its hash does not match the entry.
+        let record = self.records.read(bucket * WAYS + way)?.record();
         let (buckets, tag) = self.locate(key, &record.tuple);
         let fits = buckets.contains(&bucket) && tag == entry.tag();
         fits.then_some(Flow { v6: self.v6, place: (bucket as u32, way), entry, record })
@@ -221,35 +220,17 @@ impl FlowTables {
 
     /// Returns the record in an entry's place. It may belong to an older flow.
     pub(super) fn record(&self, v6: bool, index: u32) -> Option<FlowRecord> {
-        let index = index as usize;
-        // SAFETY: records within the mapping; callers check them against the entry.
-        unsafe {
-            match v6 {
-                true => self.v6.records.at(index).map(|place| place.read_volatile().record()),
-                false => self.v4.records.at(index).map(|place| place.read_volatile().record()),
-            }
+        match v6 {
+            true => self.v6.records.read(index as usize).map(|record| record.record()),
+            false => self.v4.records.read(index as usize).map(|record| record.record()),
         }
     }
 
     /// Writes the record of an entry.
     pub(super) fn set_record(&self, v6: bool, index: u32, record: &FlowRecord) {
-        let index = index as usize;
-        // SAFETY: as above.
-        unsafe {
-            match v6 {
-                true => self
-                    .v6
-                    .records
-                    .at(index)
-                    .into_iter()
-                    .for_each(|place| place.write_volatile(CompactRecord::of(record))),
-                false => self
-                    .v4
-                    .records
-                    .at(index)
-                    .into_iter()
-                    .for_each(|place| place.write_volatile(CompactRecord::of(record))),
-            }
+        match v6 {
+            true => self.v6.records.write(index as usize, CompactRecord::of(record)),
+            false => self.v4.records.write(index as usize, CompactRecord::of(record)),
         }
     }
 
@@ -320,10 +301,6 @@ pub fn is_over(entry: FlowEntry, record: Option<&FlowRecord>, idle: &[u16; 8], n
 
 /// Decodes an event from the ring buffer. `None` if it is too short, or from another version of the program.
 pub fn read_event(bytes: &[u8]) -> Option<FlowEvent> {
-    if bytes.len() < size_of::<FlowEvent>() {
-        return None;
-    }
-    // SAFETY: the length was checked, and any bytes are a valid event.
-    let event = unsafe { bytes.as_ptr().cast::<FlowEvent>().read_unaligned() };
+    let event: FlowEvent = read_pod(bytes)?;
     (event.version == EVENT_VERSION).then_some(event)
 }

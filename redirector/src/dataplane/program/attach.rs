@@ -14,13 +14,13 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use aya::programs::{ProgramFd, ProgramInfo, Xdp, loaded_programs};
+use redirector_base::bpf::link::{Link, Mode, passing_program};
 use redirector_base::netlink;
 use redirector_base::netlink::AttachedMode;
 
 use super::load::LoadError;
 use super::offloads::{self, Bits, Restored};
 use crate::config::XdpMode;
-use crate::dataplane::bpf::link::{Link, Mode, passing_program};
 
 /// Interfaces to which a program could be attached. Dropping this detaches the program from interfaces that were new.
 #[must_use]

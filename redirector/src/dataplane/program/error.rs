@@ -6,9 +6,8 @@ use std::path::PathBuf;
 use aya::EbpfError;
 use aya::maps::MapError;
 use aya::programs::ProgramError;
+use redirector_base::bpf::link::Mode;
 use redirector_ebpf::abi::ABI_VERSION;
-
-use crate::dataplane::bpf::link::Mode;
 
 /// The data plane cannot be loaded, attached or adopted.
 #[derive(Debug, thiserror::Error)]

@@ -9,12 +9,12 @@ use std::{fs, io};
 use aya::maps::{MapInfo, ProgramArray};
 use aya::programs::{ProgramError, ProgramFd, TestRun as _, TestRunOptions, Xdp};
 use aya::{Ebpf, EbpfLoader, VerifierLogLevel};
+use redirector_base::bpf::link::Mode;
 use redirector_ebpf::abi::{ABI_VERSION, EVERY_INTERFACE, program as place};
 use redirector_ebpf::tables::flow::{WAYS, all_buckets, main_buckets};
 
 pub use super::error::LoadError;
 use crate::config::Config;
-use crate::dataplane::bpf::link::Mode;
 use crate::dataplane::bpf::map_in_map;
 use crate::dataplane::desired::paths_size;
 

@@ -10,8 +10,8 @@ use std::path::Path;
 
 use aya::maps::{HashMap, Map, MapData, MapError};
 use aya_obj::generated::bpf_map_type::BPF_MAP_TYPE_HASH;
+use redirector_base::net;
 use redirector_base::net::ethtool::Ethtool;
-use redirector_base::netlink::interface_name;
 
 /// Each offload's name in the kernel and in `ethtool -K`. Its position is its bit in the map, so new ones are appended.
 const OFFLOADS: [(&str, &str); 4] = [
@@ -134,7 +134,7 @@ pub(super) fn restore(directory: &Path, fits: impl Fn(u32) -> bool) -> Result<Ve
     for key in keys.into_iter().filter(|[index, namespace]| fits(*index) && *namespace == own_namespace) {
         let wanted = map.get(&key, 0)?;
         // The interface may no longer exist.
-        if let Some(interface) = interface_name(key[0]) {
+        if let Some(interface) = net::interface::name(key[0]) {
             all.extend(switch_on(&interface, wanted));
         }
         map.remove(&key)?;

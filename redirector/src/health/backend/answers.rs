@@ -2,10 +2,11 @@
 //! do, which may drop packets from a VIP.
 
 use std::io;
-use std::os::fd::AsRawFd as _;
 
+use redirector_base::net::packet_socket;
 use redirector_ebpf::packet::protocol;
-use socket2::{Domain, Protocol, SockFilter, Socket, Type};
+use rustix::net::sockopt::set_socket_recv_buffer_size_force;
+use socket2::{SockFilter, Socket, Type};
 
 /// The ports that answers go to: those that are equal to `value` in the bits of `mask`.
 #[derive(Clone, Copy, Debug)]
@@ -18,8 +19,7 @@ pub(super) struct Ports {
 /// from any interface. Packets that arrive before the filter is set do no harm.
 pub(super) fn sockets(ports: Ports, length: u32) -> io::Result<[Socket; 2]> {
     let open = |ethertype: i32, filter: &[SockFilter]| {
-        let protocol = Protocol::from(i32::from((ethertype as u16).to_be()));
-        let socket = Socket::new(Domain::PACKET, Type::DGRAM, Some(protocol))?;
+        let socket = packet_socket::open(Type::DGRAM, ethertype)?;
         socket.attach_filter(filter)?;
         socket.set_nonblocking(true)?;
         enlarge(&socket);
@@ -32,20 +32,13 @@ pub(super) fn sockets(ports: Ports, length: u32) -> io::Result<[Socket; 2]> {
 
 /// Makes room for some thousand answers. A packet that has passed XDP counts as a page, so the default holds fifty.
 fn enlarge(socket: &Socket) {
-    let bytes: libc::c_int = 8 << 20;
-    let (value, size) = ((&raw const bytes).cast(), size_of_val(&bytes) as u32);
-    // SAFETY: the value outlives the call, and its size is given. If it fails, `has_dropped` reports the losses.
-    unsafe { libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, value, size) };
+    // If it fails, `has_dropped` reports the losses.
+    let _ = set_socket_recv_buffer_size_force(socket, 8 << 20);
 }
 
 /// Returns whether a socket has dropped packets since the last call.
 pub(super) fn has_dropped(socket: &Socket) -> bool {
-    let mut stats = libc::tpacket_stats { tp_packets: 0, tp_drops: 0 };
-    let mut size = size_of_val(&stats) as u32;
-    let value = (&raw mut stats).cast();
-    // SAFETY: both outlive the call, and the size is given.
-    unsafe { libc::getsockopt(socket.as_raw_fd(), libc::SOL_PACKET, libc::PACKET_STATISTICS, value, &raw mut size) };
-    stats.tp_drops > 0
+    packet_socket::take_drops(socket).is_ok_and(|drops| drops > 0)
 }
 
 /// Where a filter finds the fields of one IP version.

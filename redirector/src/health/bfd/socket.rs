@@ -2,9 +2,12 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
-use std::os::fd::{AsRawFd as _, RawFd};
+use std::time::Duration;
 
-use redirector_base::net::arp_nd::socket;
+use redirector_base::clock::timespec;
+use redirector_base::net;
+use redirector_base::net::datagram::{self, Arrival};
+use rustix::event::{PollFd, PollFlags, poll};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::packet::LENGTH_MAX;
@@ -46,87 +49,27 @@ impl RxSocket {
         };
         let socket = Socket::new(domain, Type::DGRAM, Some(Protocol::UDP))?;
         socket.set_nonblocking(true)?;
-        let options = match v6 {
-            true => {
-                socket.set_only_v6(true)?;
-                [(libc::IPPROTO_IPV6, libc::IPV6_RECVPKTINFO), (libc::IPPROTO_IPV6, libc::IPV6_RECVHOPLIMIT)]
-            }
-            false => [(libc::IPPROTO_IP, libc::IP_PKTINFO), (libc::IPPROTO_IP, libc::IP_RECVTTL)],
-        };
-        for (level, option) in options {
-            let on: libc::c_int = 1;
-            let size = size_of_val(&on) as u32;
-            // SAFETY: pointer and size describe the live integer `on`.
-            let set = unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, (&raw const on).cast(), size) };
-            if set < 0 {
-                return Err(io::Error::last_os_error());
-            }
+        if v6 {
+            socket.set_only_v6(true)?;
         }
+        datagram::report_arrivals(&socket)?;
         socket.bind(&SocketAddr::new(any, if multihop { MULTIHOP } else { SINGLE_HOP }).into())?;
         Ok(Self { socket: socket.into(), v6, multihop })
-    }
-
-    pub(super) fn fd(&self) -> RawFd {
-        self.socket.as_raw_fd()
     }
 
     /// Returns the next waiting datagram, cut to the length of the longest packet.
     pub(super) fn receive(&self) -> Option<Datagram> {
         let mut bytes = [0; LENGTH_MAX];
-        // SAFETY: all zeros is a valid value of both structs.
-        let (mut from, mut message): (libc::sockaddr_storage, libc::msghdr) = unsafe { std::mem::zeroed() };
-        let mut control = [0u64; 16];
-        let mut part = libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() };
-        message.msg_name = (&raw mut from).cast();
-        message.msg_namelen = size_of_val(&from) as u32;
-        message.msg_iov = &raw mut part;
-        message.msg_iovlen = 1;
-        message.msg_control = control.as_mut_ptr().cast();
-        message.msg_controllen = size_of_val(&control);
-        // SAFETY: the message points to live buffers and has their correct lengths.
-        let length = unsafe { libc::recvmsg(self.fd(), &raw mut message, 0) };
-        let length = usize::try_from(length).ok()?;
-        // SAFETY: the kernel has written the address. Its family says which struct it is.
-        let source = unsafe {
-            match i32::from(from.ss_family) {
-                libc::AF_INET => {
-                    IpAddr::from((*(&raw const from).cast::<libc::sockaddr_in>()).sin_addr.s_addr.to_ne_bytes())
-                }
-                _ => IpAddr::from((*(&raw const from).cast::<libc::sockaddr_in6>()).sin6_addr.s6_addr),
-            }
-        };
-        let (mut interface, mut ttl) = (0, 0);
-        // SAFETY: the kernel has written the control buffer. The type of each message says what its data is.
-        unsafe {
-            let mut head = libc::CMSG_FIRSTHDR(&raw const message);
-            while !head.is_null() {
-                let data = libc::CMSG_DATA(head);
-                match ((*head).cmsg_level, (*head).cmsg_type) {
-                    (libc::IPPROTO_IP, libc::IP_PKTINFO) => {
-                        interface = data.cast::<libc::in_pktinfo>().read_unaligned().ipi_ifindex as u32;
-                    }
-                    (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO) => {
-                        interface = data.cast::<libc::in6_pktinfo>().read_unaligned().ipi6_ifindex;
-                    }
-                    (libc::IPPROTO_IP, libc::IP_TTL) | (libc::IPPROTO_IPV6, libc::IPV6_HOPLIMIT) => {
-                        ttl = data.cast::<libc::c_int>().read_unaligned() as u8;
-                    }
-                    _ => {}
-                }
-                head = libc::CMSG_NXTHDR(&raw const message, head);
-            }
-        }
-        Some(Datagram { bytes, length, source, interface, ttl })
+        let Arrival { length, source, interface, ttl, .. } = datagram::receive(&self.socket, &mut bytes).ok()?;
+        Some(Datagram { bytes, length, source: source.ip(), interface, ttl })
     }
 }
 
 /// Waits for a datagram, at most `time` ns.
 pub(super) fn wait(receivers: &[RxSocket], time: u64) {
-    let mut descriptors: Vec<libc::pollfd> =
-        receivers.iter().map(|receiver| libc::pollfd { fd: receiver.fd(), events: libc::POLLIN, revents: 0 }).collect();
-    let time = libc::timespec { tv_sec: (time / 1_000_000_000) as i64, tv_nsec: (time % 1_000_000_000) as i64 };
-    // SAFETY: `descriptors` is live and has this length, and `time` outlives the call. A signal may end the wait early.
-    unsafe { libc::ppoll(descriptors.as_mut_ptr(), descriptors.len() as u64, &raw const time, std::ptr::null()) };
+    let mut sockets: Vec<_> = receivers.iter().map(|receiver| PollFd::new(&receiver.socket, PollFlags::IN)).collect();
+    // A signal may end the wait early.
+    let _ = poll(&mut sockets, Some(&timespec(Duration::from_nanos(time))));
 }
 
 /// Sends packets to one peer.
@@ -144,7 +87,7 @@ impl TxSocket {
         socket.set_nonblocking(true)?;
         let mut index = 0;
         if let Some(name) = interface {
-            index = socket::index(name)?;
+            index = net::interface::index(name)?;
             socket.bind_device(Some(name.as_bytes()))?;
         }
         let port = if interface.is_some() { SINGLE_HOP } else { MULTIHOP };

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use redirector_base::clock::now;
 use redirector_base::event_log::{EventLog, Kind};
-use redirector_base::net::arp_nd::socket;
+use redirector_base::net;
 use redirector_base::real_time::be_real_time;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -193,7 +193,7 @@ impl Peer {
     /// Opens the sending socket if there is none, or if the interface was created again.
     fn open(&mut self) {
         let BfdConfig { peer, interface, local, .. } = &self.settings;
-        let index = interface.as_deref().map_or(Some(0), |name| socket::index(name).ok());
+        let index = interface.as_deref().map_or(Some(0), |name| net::interface::index(name).ok());
         if self.sender.as_ref().is_some_and(|sender| Some(sender.interface) == index) {
             return;
         }

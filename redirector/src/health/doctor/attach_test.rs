@@ -3,9 +3,8 @@
 use std::io;
 use std::os::fd::AsFd as _;
 
+use redirector_base::bpf::link::{Link, Mode, passing_program};
 use redirector_base::net::ethtool::Ethtool;
-
-use crate::dataplane::bpf::link::{Link, Mode, passing_program};
 
 /// MTUs to try if the driver rejects the current one: the limit of a 4 KiB page, the limit of igb and vmxnet3, and one
 /// that every driver supports. Each attempt resets the card.

@@ -2,6 +2,8 @@
 
 use std::{fs, thread};
 
+use redirector_base::process::is_root;
+use rustix::process::{Resource, getrlimit};
 use serde::Serialize;
 
 use super::WakeupLatency;
@@ -30,15 +32,13 @@ pub struct Host {
 
 /// Gathers the facts. Takes a fifth of a second.
 pub(super) fn gather() -> Host {
-    // SAFETY: takes nothing and cannot fail.
-    let user = unsafe { libc::geteuid() };
     Host {
         kernel: fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim().to_owned(),
-        root: user == 0,
+        root: is_root(),
         cpus: thread::available_parallelism().map_or(1, usize::from),
         jit: super::net_setting("core/bpf_jit_enable"),
         bpffs: bpffs(&fs::read_to_string("/proc/self/mounts").unwrap_or_default()),
-        memlock: memlock(),
+        memlock: getrlimit(Resource::Memlock).current,
         realtime_us: number("/proc/sys/kernel/sched_rt_runtime_us"),
         wakeups: measure(),
     }
@@ -62,11 +62,4 @@ pub(super) fn bpffs(mounts: &str) -> Vec<String> {
         (kind == "bpf").then(|| mount_point.to_owned())
     });
     bpf.collect()
-}
-
-fn memlock() -> Option<u64> {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the limit is written to and outlives the call, which cannot fail with these arguments.
-    unsafe { libc::getrlimit(libc::RLIMIT_MEMLOCK, &raw mut limit) };
-    (limit.rlim_cur != libc::RLIM_INFINITY).then_some(limit.rlim_cur)
 }

@@ -169,6 +169,5 @@ pub(super) fn effective(interface: &str, setting: &str) -> Option<i64> {
 }
 
 fn page() -> u32 {
-    // SAFETY: takes a number, and the page size is always known.
-    unsafe { libc::sysconf(libc::_SC_PAGESIZE) as u32 }
+    rustix::param::page_size() as u32
 }

@@ -13,8 +13,8 @@ use std::thread::{self, JoinHandle};
 
 use aya::maps::{Array, MapData};
 use redirector_base::clock::{now, sleep_until};
+use redirector_base::net;
 use redirector_base::net::packet_socket::PacketSocket;
-use redirector_base::netlink;
 use redirector_base::real_time::be_real_time;
 use redirector_ebpf::tables::liveness::{measures_round_trip, slot};
 use redirector_ebpf::tables::path::RESOLVED;
@@ -242,7 +242,7 @@ impl Work {
             match PacketSocket::open(interface) {
                 Ok(socket) => drop(self.sockets.insert(interface, (socket, Vec::new()))),
                 Err(error) => {
-                    let interface = netlink::interface_name(interface).unwrap_or_else(|| interface.to_string());
+                    let interface = net::interface::name(interface).unwrap_or_else(|| interface.to_string());
                     tracing::error!(interface, %error, "cannot open a socket for heartbeats");
                 }
             }

@@ -2,7 +2,6 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -99,15 +98,7 @@ fn check(data: &Path) -> io::Result<f64> {
 }
 
 fn free(data: &Path) -> io::Result<f64> {
-    let path = std::ffi::CString::new(data.as_os_str().as_bytes())?;
-    let mut stats = std::mem::MaybeUninit::<libc::statvfs>::uninit();
-    // SAFETY: `path` ends with a zero byte. `stats` is read only if the call succeeded and filled it.
-    let stats = unsafe {
-        if libc::statvfs(path.as_ptr(), stats.as_mut_ptr()) != 0 {
-            return Err(io::Error::last_os_error());
-        }
-        stats.assume_init()
-    };
+    let stats = rustix::fs::statvfs(data)?;
     Ok(if stats.f_blocks == 0 { 100.0 } else { stats.f_bavail as f64 * 100.0 / stats.f_blocks as f64 })
 }
 

@@ -294,21 +294,8 @@ fn write_fails_while_file_system_is_full() -> anyhow::Result<()> {
 
 /// Mounts a tmpfs of 16 MiB at a directory, visible only to this thread.
 fn mount_small(directory: &std::path::Path) -> bool {
-    use std::ffi::CString;
-    use std::os::unix::ffi::OsStrExt as _;
-    let target = CString::new(directory.as_os_str().as_bytes()).unwrap();
-    let (kind, size) = (c"tmpfs", c"size=16m");
-    // SAFETY: the strings outlive the calls. This thread has a mount namespace of its own, so other mounts are not
-    // affected.
-    unsafe {
-        libc::unshare(libc::CLONE_NEWNS) == 0
-            && libc::mount(
-                c"none".as_ptr(),
-                c"/".as_ptr(),
-                std::ptr::null(),
-                libc::MS_REC | libc::MS_PRIVATE,
-                std::ptr::null(),
-            ) == 0
-            && libc::mount(kind.as_ptr(), target.as_ptr(), kind.as_ptr(), 0, size.as_ptr().cast()) == 0
-    }
+    use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
+    redirector_base::namespace::create_mounts().is_ok()
+        && mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE).is_ok()
+        && mount("tmpfs", directory, "tmpfs", MountFlags::empty(), c"size=16m").is_ok()
 }

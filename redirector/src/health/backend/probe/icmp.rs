@@ -4,9 +4,9 @@
 use std::io::{ErrorKind, Read as _};
 use std::net::SocketAddr;
 
+use redirector_base::net::socket::register;
 use redirector_ebpf::packet::headers::{icmp, icmpv6};
 use socket2::{Protocol, Type};
-use tokio::io::unix::AsyncFd;
 
 use super::connect::{Deadline, Route};
 use crate::health::backend::down_cause::CheckFailure;
@@ -20,8 +20,7 @@ pub(super) async fn ask(route: &Route<'_>, deadline: Deadline) -> Result<(), Che
     let v4 = route.address.is_ipv4();
     let protocol = if v4 { Protocol::ICMPV4 } else { Protocol::ICMPV6 };
     let socket = route.socket(Type::RAW, Some(protocol))?;
-    // SAFETY: `AsyncFd` owns the socket and keeps its descriptor open. Nothing takes it out or replaces it.
-    let socket = unsafe { AsyncFd::register(socket) }.map_err(CheckFailure::unwell)?;
+    let socket = register(socket).map_err(CheckFailure::unwell)?;
     let mut nonce = [0; 12];
     getrandom::fill(&mut nonce).map_err(CheckFailure::unwell)?;
     let request = request(v4, &nonce);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_base::breaker::{Breaker, Breakers, Policy};
+use rustix::process::{Resource, getrlimit};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
@@ -24,10 +25,8 @@ const MIN_CONCURRENT: usize = 256;
 const LAST_PACKETS: Duration = Duration::from_millis(200);
 
 fn max_concurrent(targets: usize) -> usize {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: `limit` outlives the call, which cannot fail with these arguments.
-    unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) };
-    let most = usize::try_from(limit.rlim_cur / 2).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
+    let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let most = usize::try_from(files / 2).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
     targets.min(most).max(MIN_CONCURRENT)
 }
 

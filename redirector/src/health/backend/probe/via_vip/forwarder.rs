@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use aya::maps::{Array, MapData};
 use redirector_base::net::packet::{IpPacket, port};
 use redirector_base::net::packet_socket::PacketSocket;
+use redirector_base::net::socket::register;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::path::RESOLVED;
 use socket2::Socket;
@@ -40,8 +41,7 @@ pub(super) struct Forwarder {
 impl Forwarder {
     /// Needs the context of a runtime.
     pub(super) fn new(interface: File, neighbours: Array<MapData, u64>) -> io::Result<Self> {
-        // SAFETY: `AsyncFd` owns the file and keeps its descriptor open. Nothing takes it out or replaces it.
-        let interface = unsafe { AsyncFd::register(interface) }?;
+        let interface = register(interface)?;
         Ok(Self { interface, neighbours, routes: Mutex::default() })
     }
 

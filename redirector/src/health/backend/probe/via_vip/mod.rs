@@ -27,9 +27,9 @@ use forwarder::{Forwarder, Route};
 use namespace::Namespace;
 use redirector_base::net::packet_socket::PacketSocket;
 use redirector_base::net::reserved_port::mute;
+use redirector_base::net::socket::register;
 use redirector_base::netlink;
 use socket2::{Domain, Protocol, Socket, Type};
-use tokio::io::unix::AsyncFd;
 use tokio::runtime::Runtime;
 
 use crate::config::ProbeKind;
@@ -95,8 +95,7 @@ impl VipProber {
         let forwarder = Forwarder::new(interface, neighbours).map_err(StartError::Socket)?;
         let shared = Arc::new(Shared { namespace, forwarder });
         for socket in answers::sockets(PORTS, u32::MAX).map_err(StartError::Socket)? {
-            // SAFETY: `AsyncFd` owns the socket and keeps its descriptor open. Nothing takes it out or replaces it.
-            let socket = unsafe { AsyncFd::register(socket) }.map_err(|error| StartError::Socket(error.into()))?;
+            let socket = register(socket).map_err(StartError::Socket)?;
             let shared = shared.clone();
             runtime.spawn(async move { shared.forwarder.receive_all(&socket).await });
         }

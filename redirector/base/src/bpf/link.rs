@@ -8,7 +8,7 @@ use std::os::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
-use super::syscall::{bpf, bpf_fd};
+use super::{bpf, bpf_fd};
 
 const PROG_LOAD: libc::c_long = 5;
 const OBJ_PIN: libc::c_long = 6;
@@ -56,7 +56,7 @@ pub struct Link(OwnedFd);
 
 impl Link {
     /// Attaches a program to the interface with this index.
-    pub(crate) fn attach(program: BorrowedFd<'_>, index: u32, mode: Mode) -> io::Result<Self> {
+    pub fn attach(program: BorrowedFd<'_>, index: u32, mode: Mode) -> io::Result<Self> {
         let mut attributes = [program.as_raw_fd() as u32, index, BPF_XDP, mode.flag()];
         // SAFETY: the attributes point to nothing, and the command returns a file descriptor.
         unsafe { bpf_fd(LINK_CREATE, &mut attributes) }.map(Self)
@@ -74,7 +74,7 @@ impl Link {
     }
 
     /// Pins it, so that the program stays attached when this process ends.
-    pub(crate) fn pin(&self, pin: &Path) -> io::Result<()> {
+    pub fn pin(&self, pin: &Path) -> io::Result<()> {
         #[repr(C)]
         struct Attributes {
             path: u64,
@@ -88,7 +88,7 @@ impl Link {
     }
 
     /// Replaces its program; no packet passes in between.
-    pub(crate) fn replace(&self, program: BorrowedFd<'_>) -> io::Result<()> {
+    pub fn replace(&self, program: BorrowedFd<'_>) -> io::Result<()> {
         let mut attributes = [self.fd(), program.as_raw_fd() as u32, 0, 0];
         // SAFETY: the attributes point to nothing.
         unsafe { bpf(LINK_UPDATE, &mut attributes) }.map(drop)
@@ -105,12 +105,12 @@ impl Link {
     }
 
     /// The index of its interface; `None`: the interface is gone, or the program was detached.
-    pub(crate) fn interface(&self) -> io::Result<Option<u32>> {
+    pub fn interface(&self) -> io::Result<Option<u32>> {
         Ok(Some(self.info()?[4]).filter(|&index| index != 0))
     }
 
     /// The kernel's id of its program.
-    pub(crate) fn program(&self) -> io::Result<u32> {
+    pub fn program(&self) -> io::Result<u32> {
         Ok(self.info()?[2])
     }
 
@@ -136,7 +136,13 @@ impl Link {
 }
 
 /// Loads a program that passes everything. It has two instructions and no map, so it needs no BPF object.
-pub(crate) fn passing_program() -> io::Result<OwnedFd> {
+pub fn passing_program() -> io::Result<OwnedFd> {
+    // r0 = XDP_PASS; exit
+    load_program(*b"redirector_pass\0", &[0x0000_0002_0000_00b7, 0x95])
+}
+
+/// Loads an XDP program without maps. Its name is filled up with NUL.
+pub fn load_program(name: [u8; 16], instructions: &[u64]) -> io::Result<OwnedFd> {
     /// The head of `union bpf_attr` for this command.
     #[repr(C)]
     struct Attributes {
@@ -151,8 +157,6 @@ pub(crate) fn passing_program() -> io::Result<OwnedFd> {
         interface: u32,
         attach_type: u32,
     }
-    // r0 = XDP_PASS; exit
-    let instructions: [u64; 2] = [0x0000_0002_0000_00b7, 0x95];
     let mut attributes = Attributes {
         kind: BPF_PROG_TYPE_XDP,
         instruction_count: instructions.len() as u32,
@@ -162,7 +166,7 @@ pub(crate) fn passing_program() -> io::Result<OwnedFd> {
         kernel_version: 0,
         // As the data plane's programs: some drivers reject others where the MTU is large.
         flags: BPF_F_XDP_HAS_FRAGS,
-        name: *b"redirector_pass\0",
+        name,
         interface: 0,
         // A link replaces its program by one of the same type only.
         attach_type: BPF_XDP,

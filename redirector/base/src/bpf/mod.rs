@@ -1,5 +1,7 @@
 //! Commands of `bpf(2)` that the BPF library does not offer.
 
+pub mod link;
+
 use std::io;
 use std::os::fd::{FromRawFd, OwnedFd};
 
@@ -7,17 +9,17 @@ use std::os::fd::{FromRawFd, OwnedFd};
 ///
 /// # Safety
 /// The attributes' pointers must be valid, and their targets as large as the command needs.
-pub(crate) unsafe fn bpf<T>(command: libc::c_long, attributes: &mut T) -> io::Result<i32> {
+pub unsafe fn bpf<T>(command: libc::c_long, attributes: &mut T) -> io::Result<i32> {
     // SAFETY: the size passed is the attributes'; the caller guarantees their pointers.
     let result = unsafe { libc::syscall(libc::SYS_bpf, command, std::ptr::from_mut(attributes), size_of::<T>()) };
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result as i32) }
+    crate::checked(result as i32)
 }
 
 /// Executes a command that returns a new file descriptor.
 ///
 /// # Safety
 /// As for [`bpf`], and the command must return one.
-pub(super) unsafe fn bpf_fd<T>(command: libc::c_long, attributes: &mut T) -> io::Result<OwnedFd> {
+pub unsafe fn bpf_fd<T>(command: libc::c_long, attributes: &mut T) -> io::Result<OwnedFd> {
     // SAFETY: the caller guarantees it, and nothing else owns the new file descriptor.
     unsafe { bpf(command, attributes).map(|fd| OwnedFd::from_raw_fd(fd)) }
 }
