@@ -131,7 +131,7 @@ fn main() -> Result<()> {
     let mut arguments = std::env::args().skip(1).peekable();
     let other = arguments.peek().and_then(|name| other(name));
     let options = Options::of(arguments.skip(usize::from(other.is_some())))?;
-    ensure!(xtask::user::is_root(), "BPF needs root: `cargo xtask bench packet` runs this with sudo");
+    ensure!(redirector_base::process::is_root(), "BPF needs root: `cargo xtask bench packet` runs this with sudo");
     let mut rows = Rows::new(options.json.clone(), options.within);
     let result = match other {
         Some(measure) => measure(&options, &mut rows),

@@ -55,7 +55,7 @@ fn timeless(reason: Reason, mut frame: Vec<u8>) -> Vec<u8> {
 
 #[test]
 fn decap_program_gives_same_results_as_host_code() {
-    assert!(xtask::user::is_root(), "{NOT_ROOT}");
+    assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     let host = Backend::default();
     let kernel = Decap::load(&host.config, &host.sources, &host.vips);
     let (seeds, mut random) = (seeds(), Random::new(1));

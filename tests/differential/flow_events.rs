@@ -23,7 +23,7 @@ fn timeless(event: &FlowEvent) -> FlowEvent {
 
 #[test]
 fn flow_event_is_emitted_when_flow_becomes_assured_or_closes() {
-    assert!(xtask::user::is_root(), "{NOT_ROOT}");
+    assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     let config = node::configuration(1);
     let mut host = node::tables(&config);
     assert_eq!(host.desired.node.emit_flow_events, 1, "flow events must be on in a cluster with other members");
@@ -87,7 +87,7 @@ fn flow_event_is_emitted_when_flow_becomes_assured_or_closes() {
 /// If the agent does not read the ring buffer, XDP counts the events that do not fit. So the agent notices the loss.
 #[test]
 fn full_ring_buffer_loses_events_but_no_packets() {
-    assert!(xtask::user::is_root(), "{NOT_ROOT}");
+    assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     const FLOWS: u16 = 40_000;
     let mut config = node::configuration(1);
     config.map_sizes.flows4 = 1 << 18;

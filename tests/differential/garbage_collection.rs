@@ -16,7 +16,7 @@ use super::kernel::Kernel;
 /// Flows of a migrating entry may still be on a backend that the configuration no longer has.
 #[test]
 fn removed_backend_keeps_its_id_while_migrating_entries_use_it() {
-    assert!(xtask::user::is_root(), "{NOT_ROOT}");
+    assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     let mut config = node::configuration(1);
     let mut host = node::tables(&config);
     for maglev_entry in host.tables.values_mut().flatten() {
@@ -41,7 +41,7 @@ fn removed_backend_keeps_its_id_while_migrating_entries_use_it() {
 /// Other nodes forward packets to a removed node until its alive bit is off. That is the last step of a removal.
 #[test]
 fn next_hop_of_removed_node_stays_until_its_alive_bit_is_off() {
-    assert!(xtask::user::is_root(), "{NOT_ROOT}");
+    assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     let mut config = node::configuration(1);
     let mut host = node::tables(&config);
     host.desired.slots.iter_mut().for_each(|slot| slot.ranks = [2, 1, 0, 0]);

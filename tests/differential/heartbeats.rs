@@ -170,7 +170,7 @@ fn compare(host: &MemoryTables, kernel: &Kernel, counted: &mut [u64], frame: &[u
 
 #[test]
 fn program_handles_heartbeats_as_host_code_does() {
-    assert!(xtask::user::is_root(), "{NOT_ROOT}");
+    assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     let mut reached = HashSet::new();
     for seed in 0..SEEDS {
         let host = host();

@@ -14,7 +14,7 @@ const SIZES: [usize; 5] = [1_500, 3_400, 3_600, 5_000, 8_000];
 
 #[test]
 fn jumbo_packets_are_sent_like_others() {
-    assert!(xtask::user::is_root(), "{NOT_ROOT}");
+    assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     let config = node::configuration(1);
     for mtu in [9_000, 3_000] {
         let mut host = node::tables(&config);

@@ -41,7 +41,7 @@ fn routes() {
 
 #[test]
 fn reply_to_forwarded_packet_follows_kernel_route() {
-    assert!(xtask::user::is_root(), "{NOT_ROOT}");
+    assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     let config = node::configuration(1);
     let mut host = node::tables(&config);
     host.desired.slots.iter_mut().for_each(|slot| slot.ranks = [1, 0, 0, 0]);

@@ -22,7 +22,7 @@ const STACK_LIMIT: u64 = 512;
 
 #[test]
 fn all_programs_load_run_and_stay_within_budget() {
-    assert!(xtask::user::is_root(), "{ROOT}");
+    assert!(redirector_base::process::is_root(), "{ROOT}");
     let code = Code::of(redirector::OBJECT);
     let mut object = Ebpf::load(redirector::OBJECT).unwrap_or_else(|error| panic!("load the object: {error:?}"));
     let packet = datagram();
@@ -67,7 +67,7 @@ fn check_budget(costs: &Costs) {
 
 #[test]
 fn rejected_program_is_reported_with_verifier_message() {
-    assert!(xtask::user::is_root(), "{ROOT}");
+    assert!(redirector_base::process::is_root(), "{ROOT}");
     /// `r0 = r5`, where r5 has no value.
     const READ_UNSET_REGISTER: [u8; 8] = [0xbf, 0x50, 0, 0, 0, 0, 0, 0];
     let mut image = redirector::OBJECT.to_vec();

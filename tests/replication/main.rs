@@ -44,7 +44,7 @@ fn connect(node: &Node, numbers: std::ops::Range<u32>) -> Result<Vec<[u8; 6]>> {
 
 /// Runs a test in its own namespaces, with a runtime whose threads are in the same namespaces.
 fn in_namespaces(test: impl FnOnce() -> Result<()> + Send) -> Result<()> {
-    assert!(xtask::user::is_root(), "{NOT_ROOT}");
+    assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     std::thread::scope(|scope| {
         let world = scope.spawn(|| {
             node::namespaces()?;

@@ -1,4 +1,5 @@
 //! Development commands. This crate installs the BPF toolchain, so it cannot depend on `redirector`, which needs it.
+#![forbid(unsafe_code)]
 
 pub mod bench;
 pub mod budget;

@@ -1,4 +1,5 @@
 //! Development commands: `cargo xtask --help`.
+#![forbid(unsafe_code)]
 
 use std::process::ExitCode;
 

@@ -10,6 +10,8 @@ use std::process::Command;
 use std::{env, fs};
 
 use anyhow::{Context as _, Result};
+use redirector_base::process::{is_root, set_file_ids};
+use rustix::process::{getgid, getuid};
 
 /// `UID:GID` of the user, in a process that [`become_root`] has started.
 const USER_ENV: &str = "REDIRECTOR_USER";
@@ -20,12 +22,6 @@ const TOOLCHAIN_ENVS: [&str; 7] =
 
 /// Directories of `ip`, `nft` and servers. An ordinary user's `PATH` may lack them.
 const SYSTEM_PATH: &str = ":/usr/local/sbin:/usr/sbin:/sbin";
-
-/// Returns whether this process may load BPF programs, create namespaces and install packages.
-pub fn is_root() -> bool {
-    // SAFETY: geteuid has no preconditions.
-    unsafe { libc::geteuid() == 0 }
-}
 
 /// Returns at once for root. Otherwise prints `why`, and replaces this process by the same command under `sudo`.
 ///
@@ -47,8 +43,7 @@ pub fn become_root(why: &str) -> Result<()> {
         }
         sudo.arg(assignment);
     }
-    // SAFETY: these calls have no preconditions.
-    let (uid, gid) = unsafe { (libc::getuid(), libc::getgid()) };
+    let (uid, gid) = (getuid().as_raw(), getgid().as_raw());
     sudo.arg(format!("{USER_ENV}={uid}:{gid}"));
     sudo.arg(env::current_exe().context("cannot find the path of this program")?).args(env::args_os().skip(1));
     Err(sudo.exec()).context("cannot run sudo; install it, or run this command as root")
@@ -73,11 +68,9 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
 /// Runs `work` with the user's rights to files. Files that it creates on this thread belong to the user.
 pub fn with_file_rights<T>(work: impl FnOnce() -> T) -> T {
     let Some((uid, gid)) = ids() else { return work() };
-    // SAFETY: both calls take an integer, and change only this thread.
-    let switch = |uid, gid| unsafe { (libc::setfsuid(uid) as u32, libc::setfsgid(gid) as u32) };
-    let (own_uid, own_gid) = switch(uid, gid);
+    let (own_uid, own_gid) = set_file_ids(uid, gid);
     let result = work();
-    switch(own_uid, own_gid);
+    set_file_ids(own_uid, own_gid);
     result
 }
 

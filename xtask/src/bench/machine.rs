@@ -59,13 +59,7 @@ pub fn stolen() -> u64 {
 /// Returns the counters that change if a slice is disturbed: stolen ticks, and involuntary context switches of this
 /// thread.
 pub fn disturbances() -> (u64, i64) {
-    // SAFETY: all bytes zero is a valid `rusage`, and the call writes only that.
-    let usage = unsafe {
-        let mut usage: libc::rusage = std::mem::zeroed();
-        libc::getrusage(libc::RUSAGE_THREAD, &raw mut usage);
-        usage
-    };
-    (stolen(), usage.ru_nivcsw)
+    (stolen(), redirector_base::process::involuntary_switches())
 }
 
 /// Measures a slice, and repeats it at most four times if `disturbances` changed during it. Returns the last one. Adds

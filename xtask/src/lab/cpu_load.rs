@@ -2,8 +2,6 @@
 //!
 //! All hosts of a lab share the machine's CPUs, so other nodes slow down too, but less than the programs of this node.
 
-use std::os::unix::process::CommandExt as _;
-
 use anyhow::{Result, ensure};
 
 use super::{Lab, Process};
@@ -24,9 +22,7 @@ impl Lab {
         self.stop_cpu_load(node)?;
         for number in 1..=programs {
             let mut command = self.host(node)?.command("sh");
-            command.args(["-c", "while :; do :; done"]);
-            // SAFETY: between fork and exec the closure makes a system call and nothing else.
-            unsafe { command.pre_exec(limit_cpu_time) };
+            command.args(["-c", &format!("ulimit -t {CPU_LIMIT_S}; while :; do :; done")]);
             self.spawn(node, &format!("{LABEL}-{number}"), command)?;
         }
         Ok(())
@@ -43,14 +39,5 @@ impl Lab {
         let mut busy = self.processes_of(&format!("{node}-{LABEL}"))?;
         busy.retain(Process::alive);
         Ok(busy)
-    }
-}
-
-fn limit_cpu_time() -> std::io::Result<()> {
-    let limit = libc::rlimit { rlim_cur: CPU_LIMIT_S, rlim_max: CPU_LIMIT_S };
-    // SAFETY: a pointer to a limit that lives as long as the call.
-    match unsafe { libc::setrlimit(libc::RLIMIT_CPU, &raw const limit) } {
-        0 => Ok(()),
-        _ => Err(std::io::Error::last_os_error()),
     }
 }

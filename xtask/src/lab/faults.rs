@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
+use redirector_base::bpf::link::Link;
 
 use super::stub::{self, Stub};
-use super::{Lab, Process, Role, bpf, namespace, network, process};
+use super::{Lab, Process, Role, namespace, network, process};
 use crate::step;
 
 const BPFFS: &str = "/sys/fs/bpf";
@@ -26,7 +27,7 @@ impl Lab {
         let links = self.links(node)?;
         let link_fds: Vec<_> = links
             .iter()
-            .map(|link| bpf::open_pinned(link).with_context(|| format!("cannot open {}", link.display())))
+            .map(|link| Link::open(link).with_context(|| format!("cannot open {}", link.display())))
             .collect::<Result<_>>()?;
         let dead_pins = self.dead_pins(node);
         fs::create_dir(&dead_pins).with_context(|| format!("cannot make {}", dead_pins.display()))?;
@@ -37,7 +38,7 @@ impl Lab {
             ends.iter().try_for_each(|end| dropper.attach(end)).map(|()| died)
         })??;
         for (path, link) in links.iter().zip(&link_fds) {
-            bpf::update_link(link, dropper.program())
+            link.replace(dropper.program())
                 .with_context(|| format!("cannot replace the program of {}", path.display()))?;
         }
         if links.is_empty() {

@@ -3,27 +3,24 @@
 //! Commands enter only the network namespace. `ip netns exec` also mounts a new /sys, which hides the pins in
 //! /sys/fs/bpf.
 
-use std::ffi::{CStr, CString, OsStr};
-use std::io::{self, Write};
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::ffi::OsStr;
+use std::io::Write;
 use std::process::{Command, Output, Stdio};
 use std::{fs, panic, thread};
 
 use anyhow::{Context, Result, bail, ensure};
+use redirector_base::namespace::enter_network;
 
 /// A host of a lab.
 #[derive(Clone, Debug)]
 pub struct Host {
     name: String,
     namespace: String,
-    path: CString,
 }
 
 impl Host {
     pub(super) fn new(name: String, namespace: String) -> Self {
-        let path = format!("/run/netns/{namespace}");
-        let path = CString::new(path).expect("names of labs and hosts are letters, digits and dashes");
-        Self { name, namespace, path }
+        Self { name, namespace }
     }
 
     /// Returns the host's name within its lab.
@@ -48,8 +45,9 @@ impl Host {
 
     /// Runs a closure on this host, on a new thread. Threads and sockets that it creates belong to this host too.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T> {
+        let enter = || enter_network(fs::File::open(format!("/run/netns/{}", self.namespace))?);
         let entered = thread::scope(|scope| {
-            let thread = scope.spawn(|| enter(&self.path).map(|()| work()));
+            let thread = scope.spawn(|| enter().map(|()| work()));
             thread.join().unwrap_or_else(|payload| panic::resume_unwind(payload))
         });
         entered.with_context(|| format!("cannot enter the network namespace {}", self.namespace))
@@ -77,22 +75,6 @@ impl Host {
             }
             Ok(())
         })?
-    }
-}
-
-fn enter(namespace: &CStr) -> io::Result<()> {
-    // SAFETY: a path that ends with NUL; the descriptor is owned from here on, so it is closed on return.
-    let namespace = unsafe {
-        let fd = libc::open(namespace.as_ptr(), libc::O_RDONLY | libc::O_CLOEXEC);
-        if fd < 0 {
-            return Err(io::Error::last_os_error());
-        }
-        OwnedFd::from_raw_fd(fd)
-    };
-    // SAFETY: takes two integers, and changes only this thread's namespace.
-    match unsafe { libc::setns(namespace.as_raw_fd(), libc::CLONE_NEWNET) } {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
     }
 }
 

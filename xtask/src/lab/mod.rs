@@ -56,8 +56,8 @@ pub use sniffer::{Flow, ObservedRoute, Sniffer};
 pub use state::NodeView;
 pub use topology::{Between, CLIENT_ADDRESSES, Fabric, Role, Topology, VIPS4, VIPS6, client_addresses, vip4, vip6};
 
+use crate::step;
 use crate::traffic::{HTTP_PORT, Server, fetch};
-use crate::{step, user};
 
 const STATE: &str = "/run/redirector-lab";
 const SERVER_READY: Duration = Duration::from_secs(20);
@@ -373,6 +373,9 @@ fn namespace(lab: &str, host: &str) -> String {
 }
 
 fn require_root() -> Result<()> {
-    ensure!(user::is_root(), "network namespaces and XDP need root: `cargo xtask test NAME` runs a test with sudo");
+    ensure!(
+        redirector_base::process::is_root(),
+        "network namespaces and XDP need root: `cargo xtask test NAME` runs a test with sudo"
+    );
     Ok(())
 }

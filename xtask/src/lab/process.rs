@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 use anyhow::{Context, Result, bail};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, WaitOptions, kill_process, waitid, waitpid};
 
 use super::host::Host;
 
@@ -82,26 +83,21 @@ impl Process {
 
     /// Sends a signal, unless the process has ended.
     pub fn signal(&self, signal: i32) {
-        if self.alive() {
-            // SAFETY: integers only; the start time has just shown that the pid is still this process.
-            unsafe { libc::kill(self.pid, signal) };
+        let signal = Signal::from_named_raw(signal).expect("callers pass a constant such as `SIGTERM`");
+        // The start time shows that the pid is still this process.
+        if let Some(pid) = Pid::from_raw(self.pid).filter(|_| self.alive()) {
+            let _ = kill_process(pid, signal);
         }
     }
 
     /// Describes how it ended. The kernel reports that only to its parent.
     pub(super) fn end(&self) -> String {
-        // SAFETY: all bytes zero is a valid `siginfo_t`, which outlives the call. WNOWAIT leaves the zombie.
-        let (code, status) = unsafe {
-            let mut info: libc::siginfo_t = std::mem::zeroed();
-            let options = libc::WEXITED | libc::WNOHANG | libc::WNOWAIT;
-            match libc::waitid(libc::P_PID, self.pid as libc::id_t, &raw mut info, options) {
-                0 => (info.si_code, info.si_status()),
-                _ => (0, 0),
-            }
-        };
-        match code {
-            libc::CLD_EXITED => format!("exit status {status}"),
-            libc::CLD_KILLED | libc::CLD_DUMPED => format!("killed by signal {status}"),
+        // NOWAIT leaves the zombie.
+        let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        let status = Pid::from_raw(self.pid).and_then(|pid| waitid(WaitId::Pid(pid), options).ok()?);
+        match status.map(|status| (status.exit_status(), status.terminating_signal())) {
+            Some((Some(code), _)) => format!("exit status {code}"),
+            Some((_, Some(signal))) => format!("killed by signal {signal}"),
             _ => "exit status unknown".to_owned(),
         }
     }
@@ -120,8 +116,10 @@ impl Process {
 
     fn wait_for_end(&self, deadline: Instant) -> Result<()> {
         loop {
-            // SAFETY: reaps the process if it is our child; the status pointer may be null.
-            unsafe { libc::waitpid(self.pid, std::ptr::null_mut(), libc::WNOHANG) };
+            // Reaps the process if it is our child.
+            if let Some(pid) = Pid::from_raw(self.pid) {
+                let _ = waitpid(Some(pid), WaitOptions::NOHANG);
+            }
             if !self.alive() {
                 return Ok(());
             }
@@ -150,12 +148,10 @@ fn processes_in(namespace: &str) -> Result<Vec<Process>> {
     let mut all = Vec::new();
     let Ok(of_lab) = inode(Path::new("/run/netns").join(namespace)) else { return Ok(all) };
     let own = std::process::id() as i32;
-    for entry in fs::read_dir("/proc").context("cannot read /proc")? {
-        let path = entry?.path();
-        let Some(pid) = path.file_name().and_then(|name| name.to_str()).and_then(|name| name.parse().ok()) else {
-            continue;
-        };
-        if pid != own && inode(path.join("ns/net")).is_ok_and(|inode| inode == of_lab) {
+    // A process may end during the walk.
+    for process in procfs::process::all_processes().context("cannot read /proc")?.flatten() {
+        let pid = process.pid;
+        if pid != own && inode(format!("/proc/{pid}/ns/net").into()).is_ok_and(|inode| inode == of_lab) {
             let label = format!("a process in {namespace}");
             let started = started(pid).unwrap_or_default();
             all.push(Process { label, pid, started, log: PathBuf::new() });
@@ -195,16 +191,8 @@ pub(super) fn inode(path: PathBuf) -> io::Result<u64> {
 
 /// Returns the start time of a process in ticks since boot. `None` if it does not run.
 fn started(pid: i32) -> Option<u64> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The second field is the program's name in parentheses. It may contain spaces and parentheses, so search from the
-    // end.
-    let mut fields = stat.rsplit_once(") ")?.1.split(' ');
-    let ended = matches!(fields.next()?, "Z" | "X") && threads(pid) < 2;
-    if ended { None } else { fields.nth(18)?.parse().ok() }
-}
-
-/// Returns the number of threads. If the main thread ends first, it is a zombie until all have ended, and the process
-/// still holds its files and locks.
-fn threads(pid: i32) -> usize {
-    fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count)
+    let stat = procfs::process::Process::new(pid).ok()?.stat().ok()?;
+    // If the main thread ends first, it is a zombie until all have ended. The process still holds its files and locks.
+    let has_ended = matches!(stat.state, 'Z' | 'X') && stat.num_threads < 2;
+    (!has_ended).then_some(stat.starttime)
 }

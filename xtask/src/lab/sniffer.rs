@@ -6,14 +6,17 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use redirector_base::net::interface::index;
+use redirector_base::net::packet_socket;
+use rustix::net::sockopt::set_socket_recv_buffer_size_force;
+use socket2::{Socket, Type};
 
-use super::stub::index;
 use super::{Between, Lab, Role};
 
 /// Client and server of a TCP flow.
@@ -28,13 +31,13 @@ pub struct ObservedRoute {
     pub tunnelled: bool,
 }
 
-static BUFFER_BYTES: libc::c_int = 32 << 20;
+const BUFFER_BYTES: usize = 32 << 20;
 // Enough for all headers that are parsed.
 const SNAP_BYTES: usize = 256;
 const GUE_PORT: u16 = 6080;
 /// UDP port of forward headers, and bytes from there to the inner packet.
 const FORWARD_HEADER: (u16, usize) = (4199, 32);
-static TIMEOUT: libc::timeval = libc::timeval { tv_sec: 0, tv_usec: 100_000 };
+const TIMEOUT: Duration = Duration::from_millis(100);
 
 /// MAC address and name of each host, by the index of the fabric's interface to it.
 type Ends = HashMap<u32, ([u8; 6], String)>;
@@ -89,27 +92,16 @@ impl Sniffer {
     }
 }
 
-fn open() -> io::Result<OwnedFd> {
-    // SAFETY: integers in, the descriptor is checked and owned; then options whose values outlive the calls.
-    unsafe {
-        let every = i32::from((libc::ETH_P_ALL as u16).to_be());
-        let fd = libc::socket(libc::AF_PACKET, libc::SOCK_RAW | libc::SOCK_CLOEXEC, every);
-        if fd < 0 {
-            return Err(io::Error::last_os_error());
-        }
-        let socket = OwnedFd::from_raw_fd(fd);
-        let size = size_of_val(&BUFFER_BYTES) as u32;
-        let mut set =
-            libc::setsockopt(fd, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, (&raw const BUFFER_BYTES).cast(), size);
-        let size = size_of_val(&TIMEOUT) as u32;
-        set |= libc::setsockopt(fd, libc::SOL_SOCKET, libc::SO_RCVTIMEO, (&raw const TIMEOUT).cast(), size);
-        if set < 0 { Err(io::Error::last_os_error()) } else { Ok(socket) }
-    }
+fn open() -> io::Result<Socket> {
+    let socket = packet_socket::open(Type::RAW, libc::ETH_P_ALL)?;
+    set_socket_recv_buffer_size_force(&socket, BUFFER_BYTES)?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    Ok(socket)
 }
 
 /// Records the routes of clients' flows. Those of `nodes` are service checks.
 fn record_routes(
-    socket: &OwnedFd,
+    socket: &Socket,
     macs: &Ends,
     nodes: &BTreeSet<IpAddr>,
     stop: &AtomicBool,
@@ -119,9 +111,11 @@ fn record_routes(
     loop {
         // After `stop`, read until the socket is empty. On a busy machine this thread may be far behind.
         let is_stopping = stop.load(Ordering::Relaxed);
-        let (frame, end) = match next_frame(socket, &mut buffer, if is_stopping { libc::MSG_DONTWAIT } else { 0 }) {
-            Ok(Some(frame_and_end)) => frame_and_end,
-            Ok(None) => continue,
+        let flags = if is_stopping { libc::MSG_DONTWAIT } else { 0 };
+        let (frame, end) = match packet_socket::capture(socket, &mut buffer, flags) {
+            // The fabric delivers a frame to a host by sending it.
+            Ok(capture) if capture.is_outgoing => (&buffer[..capture.length], capture.interface),
+            Ok(_) => continue,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock && is_stopping => break,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
             Err(error) => return Err(error).context("reading from the packet socket"),
@@ -138,34 +132,9 @@ fn record_routes(
         }
         route.tunnelled = tunnelled;
     }
-    let missed = missed(socket)?;
+    let missed = packet_socket::take_drops(socket)?;
     ensure!(missed == 0, "{missed} frames were missed: the machine is too busy");
     Ok(())
-}
-
-/// Returns the next frame, and the fabric's interface that sends it. `None` for a frame that the fabric receives.
-fn next_frame<'a>(socket: &OwnedFd, buffer: &'a mut [u8], flags: i32) -> io::Result<Option<(&'a [u8], u32)>> {
-    // SAFETY: all bytes zero is a valid address; pointers and lengths are of live buffers.
-    let (length, from) = unsafe {
-        let mut from: libc::sockaddr_ll = std::mem::zeroed();
-        let mut size = size_of_val(&from) as u32;
-        let (data, space) = (buffer.as_mut_ptr().cast(), buffer.len());
-        (libc::recvfrom(socket.as_raw_fd(), data, space, flags, (&raw mut from).cast(), &raw mut size), from)
-    };
-    let length = usize::try_from(length).map_err(|_| io::Error::last_os_error())?;
-    Ok((from.sll_pkttype == libc::PACKET_OUTGOING).then_some((&buffer[..length], from.sll_ifindex as u32)))
-}
-
-/// Returns how many frames did not fit into the buffer.
-fn missed(socket: &OwnedFd) -> io::Result<u32> {
-    let mut statistics = libc::tpacket_stats { tp_packets: 0, tp_drops: 0 };
-    let mut size = size_of_val(&statistics) as u32;
-    // SAFETY: the value and its length are live.
-    let got = unsafe {
-        let value = (&raw mut statistics).cast();
-        libc::getsockopt(socket.as_raw_fd(), libc::SOL_PACKET, libc::PACKET_STATISTICS, value, &raw mut size)
-    };
-    if got < 0 { Err(io::Error::last_os_error()) } else { Ok(statistics.tp_drops) }
 }
 
 /// If the frame contains a SYN, returns its flow, and whether it is in a tunnel.

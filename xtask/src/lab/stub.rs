@@ -4,11 +4,13 @@
 //! ensures. So the other side needs at least a program that passes all frames. Programs are attached over netlink, and
 //! so stay as long as the interface.
 
-use std::ffi::CString;
-use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::io::{self, Read as _};
+use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
 
 use anyhow::{Context, Result};
+use redirector_base::bpf::link::load_program;
+use redirector_base::net::interface::index;
+use socket2::{Domain, Socket, Type};
 
 use super::bpf;
 
@@ -25,7 +27,9 @@ pub(super) struct Stub(OwnedFd);
 
 impl Stub {
     pub(super) fn load(instructions: &[u64]) -> Result<Self> {
-        bpf::load(instructions).map(Self).context("cannot load an XDP program of the lab (bpf(BPF_PROG_LOAD))")
+        load_program(*b"lab_stub\0\0\0\0\0\0\0\0", instructions)
+            .map(Self)
+            .context("cannot load an XDP program of the lab (bpf(BPF_PROG_LOAD))")
     }
 
     /// Passes all frames.
@@ -48,8 +52,8 @@ impl Stub {
         Self::load(&bpf::corrupting(threshold(per_million)))
     }
 
-    pub(super) fn program(&self) -> &OwnedFd {
-        &self.0
+    pub(super) fn program(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
     }
 
     /// Attaches to an interface of the network namespace that this thread is in.
@@ -69,39 +73,14 @@ pub(super) fn detach(interface: &str) -> Result<()> {
     set_link(interface, DETACH).with_context(|| format!("cannot detach the lab's XDP stub from {interface}"))
 }
 
-/// Returns the index of an interface in the network namespace of this thread.
-pub(super) fn index(interface: &str) -> Result<u32> {
-    let name = CString::new(interface)?;
-    // SAFETY: a string that ends with NUL.
-    let index = unsafe { libc::if_nametoindex(name.as_ptr()) };
-    if index == 0 {
-        return Err(io::Error::last_os_error().into());
-    }
-    Ok(index)
-}
-
 fn set_link(interface: &str, program: i32) -> Result<()> {
     let index = index(interface)?;
-    // SAFETY: integers in; the descriptor is checked and owned.
-    let socket = unsafe {
-        let fd = libc::socket(libc::AF_NETLINK, libc::SOCK_RAW | libc::SOCK_CLOEXEC, libc::NETLINK_ROUTE);
-        if fd < 0 {
-            return Err(io::Error::last_os_error().into());
-        }
-        OwnedFd::from_raw_fd(fd)
-    };
-    let request = set_xdp(index, program);
-    // SAFETY: pointer and length are of one vector.
-    if unsafe { libc::send(socket.as_raw_fd(), request.as_ptr().cast(), request.len(), 0) } < 0 {
-        return Err(io::Error::last_os_error().into());
-    }
+    let mut socket = Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW, Some(libc::NETLINK_ROUTE.into()))?;
+    socket.send(&set_xdp(index, program))?;
     let mut answer = [0u8; 4096];
-    // SAFETY: as above; the kernel acknowledges at once, so this does not block for long.
-    let length = unsafe { libc::recv(socket.as_raw_fd(), answer.as_mut_ptr().cast(), answer.len(), 0) };
-    if length < 0 {
-        return Err(io::Error::last_os_error().into());
-    }
-    let verdict = answer[..length as usize].get(NLMSG_HEADER..NLMSG_HEADER + 4).context("short netlink answer")?;
+    // The kernel acknowledges at once, so this does not block for long.
+    let length = socket.read(&mut answer)?;
+    let verdict = answer[..length].get(NLMSG_HEADER..NLMSG_HEADER + 4).context("short netlink answer")?;
     match i32::from_ne_bytes(verdict.try_into()?) {
         0 => Ok(()),
         errno => Err(io::Error::from_raw_os_error(-errno).into()),

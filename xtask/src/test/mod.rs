@@ -142,8 +142,8 @@ fn test_on_host(args: &Args, built: &Built, runner: &Runner<'_>, report: &mut Re
 
 /// Runs the simulation. From now on, this thread and its children get only the CPU time that others leave.
 fn simulate(args: &Args, built: &Built, runner: &Runner<'_>) -> Result<()> {
-    // SAFETY: the call takes an integer. On Linux it changes only this thread.
-    unsafe { libc::nice(19) };
+    // On Linux this changes only this thread.
+    rustix::process::nice(19).context("cannot lower the priority of the simulation")?;
     if args.quick {
         return sim::run(built.program("sim")?, FIRST_SEED, QUICK_SEEDS);
     }

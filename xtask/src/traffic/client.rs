@@ -2,10 +2,10 @@
 
 use std::io::{BufReader, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
-use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use redirector_base::net::socket::enable;
 use socket2::{Domain, Socket, Type};
 
 use super::http::{Head, digest};
@@ -71,18 +71,8 @@ pub fn upload(server: SocketAddr, body: &str, timeout: Duration) -> Result<Strin
 pub(super) fn connect(server: SocketAddr, source: Option<IpAddr>, timeout: Duration) -> Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(server), Type::STREAM, None)?;
     if let Some(source) = source {
-        let on: libc::c_int = 1;
-        // Without it, bind() chooses a port that is free for all destinations, and soon finds none. SAFETY: the
-        // option's value outlives the call, and its size is given.
-        unsafe {
-            libc::setsockopt(
-                socket.as_raw_fd(),
-                libc::IPPROTO_IP,
-                libc::IP_BIND_ADDRESS_NO_PORT,
-                (&raw const on).cast(),
-                size_of_val(&on) as u32,
-            )
-        };
+        // Without it, bind() chooses a port that is free for all destinations, and soon finds none.
+        enable(&socket, libc::IPPROTO_IP, libc::IP_BIND_ADDRESS_NO_PORT)?;
         socket
             .bind(&SocketAddr::from((source, 0)).into())
             .with_context(|| format!("cannot use the source {source}"))?;

@@ -3,28 +3,23 @@
 use std::time::Duration;
 use std::{fs, io};
 
+use redirector_base::{clock, real_time};
+
 /// Above all normal threads, below the kernel's own real-time threads.
 const PRIORITY: i32 = 10;
 
 /// Gives this thread real-time priority (SCHED_FIFO). Returns whether the kernel permitted it.
 pub(super) fn set_realtime_priority() -> bool {
-    let parameters = libc::sched_param { sched_priority: PRIORITY };
-    // SAFETY: 0 is the calling thread, and the parameters outlive the call.
-    unsafe { libc::sched_setscheduler(0, libc::SCHED_FIFO, &raw const parameters) == 0 }
+    real_time::set_priority(PRIORITY).is_ok()
 }
 
 pub(super) fn now() -> Duration {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the clock exists on every Linux, and the pointer is valid.
-    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut time) };
-    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+    Duration::from_nanos(clock::now())
 }
 
-/// Sleeps until a time of the monotonic clock.
+/// Sleeps until a time of the monotonic clock. If a signal ends the sleep early, a packet is just sent early.
 pub(super) fn sleep_until(due: Duration) {
-    let due = libc::timespec { tv_sec: due.as_secs() as i64, tv_nsec: i64::from(due.subsec_nanos()) };
-    // SAFETY: the time outlives the call. If a signal ends the sleep early, a packet is just sent early.
-    unsafe { libc::clock_nanosleep(libc::CLOCK_MONOTONIC, libc::TIMER_ABSTIME, &raw const due, std::ptr::null_mut()) };
+    clock::sleep_until(due.as_nanos() as u64);
 }
 
 /// CPU time since boot, in clock ticks.

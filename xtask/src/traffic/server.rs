@@ -1,15 +1,14 @@
 //! Server of a backend: HTTP and echoed lines over TCP, and an echo over UDP. Both sockets serve IPv4 and IPv6.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream};
-use std::os::fd::AsRawFd;
+use std::net::{Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use socket2::{Domain, Socket, Type};
+use socket2::{Domain, SockRef, Socket, Type};
 
 use super::http::{ECHO_LINES, Head, digest, timed_out};
 use super::realtime::set_realtime_priority;
@@ -68,8 +67,8 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
-        // SAFETY: an open descriptor; on a listening socket this wakes the thread that waits in accept().
-        unsafe { libc::shutdown(self.listener.as_raw_fd(), libc::SHUT_RDWR) };
+        // On a listening socket, this wakes the thread that waits in accept().
+        let _ = SockRef::from(&self.listener).shutdown(Shutdown::Both);
         for thread in self.threads.drain(..) {
             let _ = thread.join();
         }

@@ -5,13 +5,14 @@
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
-use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use redirector_base::clock::timespec;
+use rustix::event::{PollFd, PollFlags, poll};
 use serde::Serialize;
 
 use super::flow_stats::{FlowReport, FlowStats};
@@ -20,7 +21,7 @@ use crate::lab::client_addresses;
 
 /// Time limit for the last replies.
 const LAST_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
-const POLL_MS: libc::c_int = 50;
+const POLL: Duration = Duration::from_millis(50);
 const DATAGRAM_BYTES: usize = 256;
 
 /// Configuration of a stream.
@@ -216,13 +217,12 @@ impl Shared {
     fn receive(&self) -> Vec<FlowStats> {
         set_realtime_priority();
         let mut all_stats: Vec<FlowStats> = self.sockets.iter().map(|_| FlowStats::default()).collect();
-        let event = |socket: &UdpSocket| libc::pollfd { fd: socket.as_raw_fd(), events: libc::POLLIN, revents: 0 };
-        let mut events: Vec<libc::pollfd> = self.sockets.iter().map(event).collect();
+        let mut events: Vec<_> = self.sockets.iter().map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
         let mut end = None;
         loop {
-            // SAFETY: pointer and length are of one vector.
-            unsafe { libc::poll(events.as_mut_ptr(), events.len() as libc::nfds_t, POLL_MS) };
-            for (flow, _) in events.iter().enumerate().filter(|(_, event)| event.revents != 0) {
+            // A signal only ends the wait early.
+            let _ = poll(&mut events, Some(&timespec(POLL)));
+            for (flow, _) in events.iter().enumerate().filter(|(_, event)| !event.revents().is_empty()) {
                 self.read(flow, &mut all_stats[flow]);
             }
             if self.sent_all.load(Ordering::Relaxed) {

@@ -2,21 +2,21 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use redirector_base::net::datagram;
+use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 
 use super::client::any_port;
 
 /// Time until a waiting thread notices that the server stops.
 pub(super) const STOP_POLL: Duration = Duration::from_millis(200);
 const DATAGRAM_BYTES_MAX: usize = 65536;
-const CONTROL_BYTES: usize = 64;
 /// Receive buffer. A frame of native XDP counts as a page, so the default of 208 KiB holds only fifty datagrams, and a
 /// busy machine would lose the others.
-const BUFFER_BYTES: libc::c_int = 4 << 20;
+const BUFFER_BYTES: usize = 4 << 20;
 
 /// Server socket. Its host has many addresses, so each reply must set its source address.
 pub(super) struct Echo(UdpSocket);
@@ -25,9 +25,9 @@ impl Echo {
     pub(super) fn bind(port: u16) -> io::Result<Self> {
         let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port))?;
         socket.set_read_timeout(Some(STOP_POLL))?;
-        set(&socket, libc::IPPROTO_IPV6, libc::IPV6_RECVPKTINFO, 1)?;
+        datagram::report_arrivals(&socket)?;
         // Without the privilege, keep the default size.
-        let _ = set(&socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, BUFFER_BYTES);
+        let _ = set_socket_recv_buffer_size_force(&socket, BUFFER_BYTES);
         Ok(Self(socket))
     }
 
@@ -42,48 +42,11 @@ impl Echo {
         }
     }
 
-    /// Receives a datagram behind the prefix and sends both back. The control message sets the source to the address
-    /// that got the datagram.
+    /// Receives a datagram behind the prefix and sends both back, from the address that got the datagram.
     fn echo_one(&self, buffer: &mut [u8], prefix: usize) -> io::Result<()> {
-        // SAFETY: all bytes zero is a valid value of both.
-        let (mut peer, mut message): (libc::sockaddr_in6, libc::msghdr) = unsafe { std::mem::zeroed() };
-        let mut control = [0u64; CONTROL_BYTES / 8];
-        let mut part = libc::iovec { iov_base: buffer[prefix..].as_mut_ptr().cast(), iov_len: buffer.len() - prefix };
-        message.msg_name = (&raw mut peer).cast();
-        message.msg_namelen = size_of_val(&peer) as u32;
-        message.msg_iov = &raw mut part;
-        message.msg_iovlen = 1;
-        message.msg_control = control.as_mut_ptr().cast();
-        message.msg_controllen = CONTROL_BYTES;
-        // SAFETY: the message points to live buffers with their true lengths.
-        let length = unsafe { libc::recvmsg(self.0.as_raw_fd(), &raw mut message, 0) };
-        if length < 0 {
-            return Err(io::Error::last_os_error());
-        }
-        // SAFETY: the kernel has filled the control buffer, and its only message contains an in6_pktinfo.
-        unsafe {
-            let head = libc::CMSG_FIRSTHDR(&raw const message);
-            if !head.is_null() && (*head).cmsg_type == libc::IPV6_PKTINFO {
-                // Routes select the egress interface, which may differ from the ingress interface.
-                (*libc::CMSG_DATA(head).cast::<libc::in6_pktinfo>()).ipi6_ifindex = 0;
-            }
-        }
-        part = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: prefix + length as usize };
-        message.msg_iov = &raw mut part;
-        // SAFETY: as above, with the part that is now to be sent.
-        match unsafe { libc::sendmsg(self.0.as_raw_fd(), &raw const message, 0) } {
-            sent if sent < 0 => Err(io::Error::last_os_error()),
-            _ => Ok(()),
-        }
-    }
-}
-
-fn set(socket: &UdpSocket, level: libc::c_int, option: libc::c_int, value: libc::c_int) -> io::Result<()> {
-    let size = size_of_val(&value) as u32;
-    // SAFETY: the option's value outlives the call, and its size is given.
-    match unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, (&raw const value).cast(), size) } {
-        failed if failed < 0 => Err(io::Error::last_os_error()),
-        _ => Ok(()),
+        let arrival = datagram::receive(&self.0, &mut buffer[prefix..])?;
+        let IpAddr::V6(own) = arrival.destination else { return Err(io::ErrorKind::InvalidData.into()) };
+        datagram::send_from(&self.0, &buffer[..prefix + arrival.length], own, arrival.source)
     }
 }
 
