@@ -1,10 +1,10 @@
 //! `measure-capacity`: measures how many packets per second this host can handle, from its current traffic. Load
 //! shedding uses the result.
 
-use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
+use redirector_base::proc::CpuTime;
 use redirector_ebpf::reason::Reason;
 
 use super::connect::NodeAgent;
@@ -15,7 +15,6 @@ use crate::config::Config;
 use crate::dataplane::maps::Maps;
 use crate::dataplane::program::load;
 use crate::health::shedding::capacity::{Capacity, Reading, learn};
-use crate::health::shedding::cpu_times;
 
 /// The kernel counts CPU time in steps of 10 ms. A shorter measurement would be too coarse.
 const MIN_DURATION: Duration = Duration::from_secs(1);
@@ -74,8 +73,8 @@ fn read(maps: &Maps, started: Instant) -> Result<Reading> {
     let counts = maps.all_reasons.sums(|cpus| cpus.iter().sum())?;
     let ends = Reason::ALL.iter().filter(|reason| !reason.is_note());
     let packets = ends.filter_map(|reason| counts.get(*reason as usize)).sum();
-    let stat = fs::read_to_string("/proc/stat").context("cannot read /proc/stat")?;
-    Ok(Reading { at: started.elapsed(), packets, cpus: cpu_times(&stat) })
+    let cpus = CpuTime::per_cpu().context("cannot read /proc/stat")?;
+    Ok(Reading { at: started.elapsed(), packets, cpus })
 }
 
 fn text(capacity: &Capacity) -> String {

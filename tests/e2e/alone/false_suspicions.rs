@@ -5,8 +5,8 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use redirector_base::proc::CpuTime;
 use xtask::lab::{Cut, Json, Topology};
-use xtask::traffic::CpuTime;
 
 use crate::cli::matches_traffic::holds_on_all;
 use crate::connections::replicated::{is_in_sync, send_new_flows_to};

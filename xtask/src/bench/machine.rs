@@ -3,9 +3,9 @@
 use std::fs;
 
 use anyhow::Result;
+use procfs::{Current as _, LoadAverage};
+use redirector_base::proc::CpuTime;
 use serde::Serialize;
-
-use crate::traffic::CpuTime;
 
 /// Maximum number of repetitions of a disturbed slice.
 const MAX_REPETITIONS: usize = 4;
@@ -38,8 +38,8 @@ impl DisturbanceMeter {
 }
 
 fn load() -> f64 {
-    let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    text.split(' ').next().and_then(|word| word.parse().ok()).unwrap_or(0.0)
+    // The kernel gives two decimals. An `f32` would add others.
+    LoadAverage::current().map_or(0.0, |load| (f64::from(load.one) * 100.0).round() / 100.0)
 }
 
 /// Numbers of disturbed slices.

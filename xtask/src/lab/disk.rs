@@ -112,7 +112,7 @@ fn is_mounted(directory: &Path) -> Result<bool> {
 
 /// Returns the mount points at a directory or below it.
 fn mounted_below(directory: &Path) -> Result<Vec<PathBuf>> {
-    let mounts = fs::read_to_string("/proc/self/mountinfo").context("cannot read /proc/self/mountinfo")?;
-    let points = mounts.lines().filter_map(|line| line.split(' ').nth(4)).map(PathBuf::from);
+    let mounts = procfs::mounts().context("cannot read /proc/mounts")?;
+    let points = mounts.into_iter().map(|mount| PathBuf::from(mount.fs_file));
     Ok(points.filter(|point| point.starts_with(directory)).collect())
 }

@@ -4,6 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use redirector_base::proc::bpf_mounts;
 
 use super::host::{Host, ip_batch};
 use super::stub::Stub;
@@ -232,8 +233,7 @@ fn mtu(topology: &Topology, role: Role) -> u16 {
 
 /// Mounts the BPF file system for pins, unless it is mounted.
 pub fn mount_bpffs() -> Result<()> {
-    let mounts = fs::read_to_string("/proc/mounts").context("cannot read /proc/mounts")?;
-    if mounts.lines().any(|line| line.split(' ').skip(1).take(2).eq(["/sys/fs/bpf", "bpf"])) {
+    if bpf_mounts().context("cannot read /proc/mounts")?.iter().any(|point| point == "/sys/fs/bpf") {
         return Ok(());
     }
     step::read(Command::new("mount").args(["-t", "bpf", "bpf", "/sys/fs/bpf"])).map(drop)

@@ -23,7 +23,6 @@ pub use flow_stats::FlowReport;
 pub use kept::KeptConnection;
 pub use load::{Load, LoadReport};
 pub use long::{LongConnections, LongReport};
-pub use realtime::CpuTime;
 pub use server::Server;
 pub use stream::{Stream, StreamReport, Streaming};
 pub use udp::ask;

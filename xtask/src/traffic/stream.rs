@@ -12,11 +12,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use redirector_base::clock::timespec;
+use redirector_base::proc::CpuTime;
 use rustix::event::{PollFd, PollFlags, poll};
 use serde::Serialize;
 
 use super::flow_stats::{FlowReport, FlowStats};
-use super::realtime::{CpuTime, now, set_realtime_priority, sleep_until};
+use super::realtime::{now, set_realtime_priority, sleep_until};
 use crate::lab::client_addresses;
 
 /// Time limit for the last replies.

@@ -2,6 +2,7 @@
 
 use std::{fs, thread};
 
+use redirector_base::proc::bpf_mounts;
 use redirector_base::process::is_root;
 use rustix::process::{Resource, getrlimit};
 use serde::Serialize;
@@ -37,7 +38,7 @@ pub(super) fn gather() -> Host {
         root: is_root(),
         cpus: thread::available_parallelism().map_or(1, usize::from),
         jit: super::net_setting("core/bpf_jit_enable"),
-        bpffs: bpffs(&fs::read_to_string("/proc/self/mounts").unwrap_or_default()),
+        bpffs: bpf_mounts().unwrap_or_default(),
         memlock: getrlimit(Resource::Memlock).current,
         realtime_us: number("/proc/sys/kernel/sched_rt_runtime_us"),
         wakeups: measure(),
@@ -52,14 +53,4 @@ fn measure() -> Option<WakeupLatency> {
 /// Reads a number from a file of one line.
 pub(super) fn number(path: &str) -> Option<i64> {
     fs::read_to_string(path).ok()?.trim().parse().ok()
-}
-
-/// Returns the mount points of BPF file systems, from the content of `/proc/self/mounts`.
-pub(super) fn bpffs(mounts: &str) -> Vec<String> {
-    let bpf = mounts.lines().filter_map(|line| {
-        let mut fields = line.split(' ').skip(1);
-        let (mount_point, kind) = (fields.next()?, fields.next()?);
-        (kind == "bpf").then(|| mount_point.to_owned())
-    });
-    bpf.collect()
 }

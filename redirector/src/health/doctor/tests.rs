@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use redirector_base::netlink::{AttachedMode, DefaultRoute, Routes, XdpFeatures};
 
-use super::wakeup_latency::CpuTime;
 use super::{backend, *};
 use crate::config::DecapConfig;
 
@@ -296,14 +295,4 @@ fn each_backend_fault_is_found() {
         break_it(&mut decap, &mut facts);
         expect(&backend::judge(&decap, &facts), level, words);
     }
-}
-
-#[test]
-fn proc_files_are_parsed() {
-    let mounts = "proc /proc proc rw 0 0\nbpf /sys/fs/bpf bpf rw,nosuid,mode=700 0 0\nnone /x tmpfs rw 0 0\n";
-    assert_eq!(host::bpffs(mounts), ["/sys/fs/bpf"]);
-    let before = CpuTime::parse("cpu  100 0 100 800 0 0 0 10 0 0\ncpu0 1 2\n").unwrap();
-    let after = CpuTime::parse("cpu  150 0 150 890 0 0 0 20 0 0\n").unwrap();
-    assert_eq!(after.steal_percent_since(before), 5.0);
-    assert!(CpuTime::parse("cpu  1 2 3\n").is_none() && CpuTime::parse("").is_none());
 }

@@ -1,10 +1,10 @@
 //! Measures how late timers fire on this host, which limits the precision of heartbeats.
 
-use std::fs;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
 use redirector_base::clock::{now, sleep_until};
+use redirector_base::proc::CpuTime;
 use redirector_base::real_time::be_real_time;
 use serde::{Deserialize, Serialize};
 
@@ -53,36 +53,10 @@ impl WakeupLatency {
             late.saturating_record(now().saturating_sub(due) / 1000);
         }
         let steal_percent = match (before, CpuTime::now()) {
-            (Some(before), Some(after)) => after.steal_percent_since(before),
+            (Ok(before), Ok(after)) => after.stolen_since(before),
             _ => 0.0,
         };
         let (p50_us, p99_us) = (late.value_at_quantile(0.5), late.value_at_quantile(0.99));
         Some(Self { p50_us, p99_us, max_us: late.max(), realtime, steal_percent })
-    }
-}
-
-/// CPU time summed over all CPUs, in ticks.
-#[derive(Clone, Copy)]
-pub(super) struct CpuTime {
-    total: u64,
-    stolen: u64,
-}
-
-impl CpuTime {
-    fn now() -> Option<Self> {
-        Self::parse(&fs::read_to_string("/proc/stat").ok()?)
-    }
-
-    /// Parses the first line of `/proc/stat`: user, nice, system, idle, iowait, irq, softirq, steal. The guest fields
-    /// after them are already part of user and nice.
-    pub(super) fn parse(stat: &str) -> Option<Self> {
-        let line = stat.lines().next()?.strip_prefix("cpu ")?;
-        let ticks = line.split_ascii_whitespace().take(8).map(str::parse).collect::<Result<Vec<u64>, _>>().ok()?;
-        Some(Self { total: ticks.iter().sum(), stolen: *ticks.get(7)? })
-    }
-
-    pub(super) fn steal_percent_since(self, before: Self) -> f64 {
-        let total = self.total.saturating_sub(before.total).max(1);
-        100.0 * self.stolen.saturating_sub(before.stolen) as f64 / total as f64
     }
 }

@@ -1,20 +1,19 @@
 //! Collects the metrics of this host. The agent's main task calls it regularly, so it never blocks.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use std::{fs, io};
 
 use redirector_base::breaker::Breakers;
 use redirector_base::netlink::Received;
-use redirector_base::proc::{available, pressure};
+use redirector_base::proc::{CpuTime, available_memory, memory_pressure};
 
 use super::metric::MetricValue;
 use super::neighbours::Unresolved;
 use super::receive_drops::ReceiveDrops;
 use super::storage::Storage;
 use crate::config::model::thresholds::{Metric, Thresholds};
-use crate::health::shedding::cpu_times;
 
 /// What the agent already knows about its host.
 #[derive(Clone, Debug, Default)]
@@ -39,7 +38,7 @@ pub struct Host {
 #[derive(Debug)]
 pub struct HostCollector {
     storage: Storage,
-    cpus: Vec<[u64; 8]>,
+    cpus: Vec<CpuTime>,
     arrivals: ReceiveDrops,
     clocks: Option<(Duration, Duration)>,
 }
@@ -57,10 +56,6 @@ impl Collected<'_> {
     fn add_with_details(&mut self, metric: Metric, value: f64, details: String) {
         self.readings.push(MetricValue { metric: self.thresholds.of(metric), value, details });
     }
-}
-
-fn read(path: impl AsRef<Path>) -> Option<String> {
-    fs::read_to_string(path).ok()
 }
 
 impl HostCollector {
@@ -89,17 +84,14 @@ impl HostCollector {
     }
 
     fn cpu(&mut self, host: &Host, now: Duration, collected: &mut Collected<'_>) {
-        let cpus = cpu_times(&read("/proc/stat").unwrap_or_default());
+        let cpus = CpuTime::per_cpu().unwrap_or_default();
         if cpus.len() == self.cpus.len() {
-            let share = |kind: usize, (before, after): (&[u64; 8], &[u64; 8])| {
-                let all: u64 = after.iter().zip(before).map(|(a, b)| a.saturating_sub(*b)).sum();
-                if all == 0 { 0.0 } else { after[kind].saturating_sub(before[kind]) as f64 * 100.0 / all as f64 }
-            };
-            let shares = |kind| self.cpus.iter().zip(&cpus).map(move |both| share(kind, both));
-            collected.add(Metric::STEAL, shares(7).sum::<f64>() / cpus.len().max(1) as f64);
-            collected.add(Metric::SOFTIRQ, shares(6).fold(0.0, f64::max));
-            let idle = shares(3).sum::<f64>() + shares(4).sum::<f64>();
-            collected.add(Metric::BUSY, 100.0 - idle / cpus.len().max(1) as f64);
+            let spent = cpus.iter().zip(&self.cpus).map(|(after, before)| after.since(*before));
+            let shares = |part: fn(CpuTime) -> u64| spent.clone().map(move |cpu| cpu.percent(part(cpu)));
+            let mean = |part| shares(part).sum::<f64>() / cpus.len().max(1) as f64;
+            collected.add(Metric::STEAL, mean(|cpu| cpu.stolen));
+            collected.add(Metric::SOFTIRQ, shares(|cpu| cpu.softirq).fold(0.0, f64::max));
+            collected.add(Metric::BUSY, 100.0 - mean(|cpu| cpu.idle));
         }
         self.cpus = cpus;
         collected.add(Metric::LOOP_DELAY, host.delay.as_secs_f64() * 1000.0);
@@ -141,10 +133,10 @@ impl HostCollector {
 }
 
 fn memory(collected: &mut Collected<'_>) {
-    if let Some(available) = read("/proc/meminfo").as_deref().and_then(available) {
+    if let Some(available) = available_memory() {
         collected.add(Metric::AVAILABLE, available);
     }
-    if let Some(waiting) = read("/proc/pressure/memory").and_then(|text| pressure(&text, "full")) {
+    if let Some(waiting) = memory_pressure() {
         collected.add(Metric::PRESSURE, waiting);
     }
 }

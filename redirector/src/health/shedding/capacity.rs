@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use redirector_base::file;
 use redirector_base::file::PUBLIC;
+use redirector_base::proc::CpuTime;
 use serde::{Deserialize, Serialize};
 
 /// Minimum load of the busiest CPU for a result, in per cent.
@@ -32,8 +33,8 @@ pub(crate) struct Reading {
     pub at: Duration,
     /// Packets received.
     pub packets: u64,
-    /// Ticks that each CPU spent on each kind of work: see [`cpu_times`](super::cpu_times).
-    pub cpus: Vec<[u64; 8]>,
+    /// The time of each CPU.
+    pub cpus: Vec<CpuTime>,
 }
 
 /// The measured capacity of a host.
@@ -82,16 +83,10 @@ pub(crate) enum CapacityError {
 /// [`CapacityError`].
 pub(crate) fn learn(before: &Reading, after: &Reading, interfaces: Vec<String>) -> Result<Capacity, CapacityError> {
     let seconds = after.at.saturating_sub(before.at).as_secs_f64();
-    let spent: Vec<[u64; 8]> = before
-        .cpus
-        .iter()
-        .zip(&after.cpus)
-        .map(|(before, after)| std::array::from_fn(|kind| after[kind].saturating_sub(before[kind])))
-        .collect();
-    let percent = |part: u64, of: u64| if of == 0 { 0.0 } else { part as f64 * 100.0 / of as f64 };
-    let total = |times: &[u64; 8]| times.iter().sum::<u64>();
-    let busiest = spent.iter().map(|times| percent(times[6], total(times))).fold(0.0, f64::max);
-    let steal = percent(spent.iter().map(|times| times[7]).sum(), spent.iter().map(total).sum());
+    let spent = after.cpus.iter().zip(&before.cpus).map(|(after, before)| after.since(*before));
+    let busiest = spent.clone().map(|cpu| cpu.percent(cpu.softirq)).fold(0.0, f64::max);
+    let (stolen, all) = spent.fold((0, 0), |(stolen, all), cpu| (stolen + cpu.stolen, all + cpu.all));
+    let steal = if all == 0 { 0.0 } else { stolen as f64 * 100.0 / all as f64 };
     let packets = after.packets.saturating_sub(before.packets) as f64;
     let rate = if seconds > 0.0 { packets / seconds } else { 0.0 };
     if steal > MAX_STEAL {
@@ -152,15 +147,17 @@ pub(crate) fn path(data: &Path) -> PathBuf {
 mod tests {
     use super::*;
 
-    fn reading(seconds: u64, packets: u64, cpus: &[[u64; 8]]) -> Reading {
-        Reading { at: Duration::from_secs(seconds), packets, cpus: cpus.to_vec() }
+    /// Each CPU has its ticks in idle, soft interrupts and steal.
+    fn reading(seconds: u64, packets: u64, cpus: &[[u64; 3]]) -> Reading {
+        let cpu = |&[idle, softirq, stolen]: &[u64; 3]| CpuTime { all: idle + softirq + stolen, idle, softirq, stolen };
+        Reading { at: Duration::from_secs(seconds), packets, cpus: cpus.iter().map(cpu).collect() }
     }
 
     #[test]
     fn capacity_follows_from_the_busiest_cpu() {
-        let before = reading(10, 500, &[[0, 0, 0, 100, 0, 0, 50, 0], [9; 8]]);
-        let half = [0, 0, 0, 600, 0, 0, 550, 0];
-        let after = reading(20, 1_000_500, &[half, [9, 9, 9, 1009, 9, 9, 9, 9]]);
+        let before = reading(10, 500, &[[100, 50, 0], [9; 3]]);
+        let half = [600, 550, 0];
+        let after = reading(20, 1_000_500, &[half, [1009, 9, 9]]);
         let learnt = learn(&before, &after, vec!["eth0".to_owned()]).unwrap();
         assert_eq!((learnt.packets_per_second, learnt.seen_per_second), (200_000, 100_000));
         assert_eq!((learnt.softirq_percent, learnt.steal_percent, learnt.seconds), (50.0, 0.0, 10.0));
@@ -174,11 +171,11 @@ mod tests {
 
     #[test]
     fn idle_host_and_steal_time_give_no_capacity() {
-        let before = reading(0, 0, &[[0; 8]]);
-        let idle = learn(&before, &reading(10, 5_000, &[[0, 0, 0, 990, 0, 0, 10, 0]]), Vec::new()).unwrap_err();
+        let before = reading(0, 0, &[[0; 3]]);
+        let idle = learn(&before, &reading(10, 5_000, &[[990, 10, 0]]), Vec::new()).unwrap_err();
         assert!(idle.to_string().contains("500 packets per second kept the busiest CPU busy for 1.0 %"), "{idle}");
         assert!(idle.to_string().contains("`capacity` in [shedding]"), "{idle}");
-        let stolen = learn(&before, &reading(10, 5_000, &[[0, 0, 0, 400, 0, 0, 400, 200]]), Vec::new());
+        let stolen = learn(&before, &reading(10, 5_000, &[[400, 400, 200]]), Vec::new());
         assert_eq!(stolen, Err(CapacityError::Stolen(20.0)));
     }
 

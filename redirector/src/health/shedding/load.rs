@@ -88,19 +88,6 @@ impl Meter {
     }
 }
 
-/// Parses `/proc/stat` (proc(5)): the ticks of each CPU in user, nice, system, idle, iowait, irq, softirq and steal.
-/// Ignores all other lines.
-pub(crate) fn cpu_times(stat: &str) -> Vec<[u64; 8]> {
-    let of_cpu = |line: &str| {
-        let mut words = line.split_ascii_whitespace();
-        words.next()?.strip_prefix("cpu")?.parse::<u32>().ok()?;
-        let mut times = [0; 8];
-        times.iter_mut().zip(words).for_each(|(time, word)| *time = word.parse().unwrap_or(0));
-        Some(times)
-    };
-    stat.lines().filter_map(of_cpu).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -148,12 +135,5 @@ mod tests {
             (29, 99, (99, "queue")),
             "flows are the average of all samples"
         );
-    }
-
-    #[test]
-    fn proc_stat_is_parsed() {
-        let stat = "cpu  3 3 3 3 3 3 3 3 0 0\ncpu0 1 2 3 4 5 6 7 8 9 10\ncpu1 1 1 1 1 1 1 2 3\nintr 5 cpu2\ncpux 1\n";
-        assert_eq!(cpu_times(stat), [[1, 2, 3, 4, 5, 6, 7, 8], [1, 1, 1, 1, 1, 1, 2, 3]]);
-        assert_eq!(cpu_times("cpu0 18446744073709551616 -1"), [[0; 8]], "invalid numbers count as 0");
     }
 }

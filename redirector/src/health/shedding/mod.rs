@@ -16,4 +16,4 @@ pub(crate) mod shedder;
 pub(crate) mod work;
 
 pub(crate) use levels::Levels;
-pub(crate) use load::{Load, Meter, Sample, cpu_times};
+pub(crate) use load::{Load, Meter, Sample};

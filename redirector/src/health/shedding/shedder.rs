@@ -1,15 +1,15 @@
 //! Load shedding. Measures this node's load 12 times a second, derives the shed level, and publishes it to XDP, to
 //! heartbeats and to the agent's own tasks.
 
-use std::fs;
 use std::time::Duration;
 
+use redirector_base::proc::CpuTime;
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::LocalNode;
 use serde::{Deserialize, Serialize};
 
 use super::capacity::Capacity;
-use super::{Levels, Load, Meter, Sample, cpu_times, work};
+use super::{Levels, Load, Meter, Sample, work};
 use crate::config::{Config, SheddingConfig};
 use crate::dataplane::maps::{Maps, MapsError, read, written};
 
@@ -159,9 +159,8 @@ impl LoadShedder {
         let drops = ends().filter(|reason| reason.action() == XdpAction::Drop);
         self.denied = drops.filter_map(|reason| counts.get(*reason as usize)).sum();
         self.part = (self.part + 1) % PARTS;
-        // If this file cannot be read, the load does not include softirqs.
-        let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
-        let softirq = cpu_times(&stat).into_iter().map(|times| (times[6], times.iter().sum())).collect();
+        // If `/proc/stat` cannot be read, the load does not include softirqs.
+        let softirq = CpuTime::per_cpu().unwrap_or_default().iter().map(|cpu| (cpu.softirq, cpu.all)).collect();
         Ok(Sample {
             at: now,
             packets,

@@ -7,12 +7,13 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use redirector_base::proc::CpuTime;
 use serde::Deserialize;
 
 use super::servers::{DNS_PORT, IPERF_PORT, QUERY};
 use crate::bench::percentiles::Percentiles;
 use crate::lab::Lab;
-use crate::traffic::{CpuTime, HTTP_PORT};
+use crate::traffic::HTTP_PORT;
 
 /// Requests that wait for a reply at the same time.
 const CONCURRENCY: &str = "64";
