@@ -2,12 +2,15 @@
 
 use std::io;
 
+use netlink_packet_core::{NLM_F_ACK_TLVS, NLM_F_CAPPED, NLM_F_DUMP_INTR, NLMSG_DONE, NLMSG_ERROR};
+use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use super::Error;
 use super::wire::{self, Message, Request};
+use crate::net::socket::register;
 
 /// Attempts to read a table that changes during the dump.
 const DUMPS_MAX: usize = 8;
@@ -30,8 +33,7 @@ impl Connection {
             for &group in groups {
                 socket.add_membership(group)?;
             }
-            // SAFETY: the socket owns its file descriptor and is only lent out by reference.
-            unsafe { AsyncFd::register(socket) }.map_err(io::Error::from)
+            register(socket)
         };
         let socket = open().map_err(|source| Error::Socket { doing: "open a socket", source })?;
         Ok(Self { socket, sequence: 0 })
@@ -40,11 +42,11 @@ impl Connection {
     /// Sends a request, and collects the results of `parse` for each message of the reply.
     pub(super) async fn query<T>(
         &mut self,
-        mut request: Request,
+        request: Request,
         parse: impl Fn(Message<'_>) -> Option<T>,
     ) -> Result<Vec<T>, Error> {
         for _ in 0..DUMPS_MAX {
-            if let Some(reply) = self.query_once(&mut request, &parse).await? {
+            if let Some(reply) = self.query_once(&request, &parse).await? {
                 return Ok(reply);
             }
         }
@@ -54,22 +56,22 @@ impl Connection {
     /// Returns `None` if the table changed during the dump.
     async fn query_once<T>(
         &mut self,
-        request: &mut Request,
+        request: &Request,
         parse: impl Fn(Message<'_>) -> Option<T>,
     ) -> Result<Option<Vec<T>>, Error> {
         self.sequence += 1;
-        let bytes = request.finish(self.sequence);
+        let bytes = request.encode(self.sequence);
         self.socket
-            .async_io(Interest::WRITABLE, |socket| socket.send_to(bytes, &SocketAddr::new(0, 0), 0))
+            .async_io(Interest::WRITABLE, |socket| socket.send_to(&bytes, &SocketAddr::new(0, 0), 0))
             .await
             .map_err(|source| Error::Socket { doing: "send a request", source })?;
         let (mut reply, mut consistent) = (Vec::new(), true);
         loop {
             let datagram = self.receive().await.map_err(|source| Error::Socket { doing: "receive a reply", source })?;
             for message in wire::messages(&datagram).filter(|message| message.sequence == self.sequence) {
-                consistent &= message.flags & wire::NLM_F_DUMP_INTR == 0;
+                consistent &= message.flags & NLM_F_DUMP_INTR == 0;
                 match message.kind {
-                    wire::NLMSG_ERROR | wire::NLMSG_DONE => {
+                    NLMSG_ERROR | NLMSG_DONE => {
                         check_result(request.what, message)?;
                         return Ok(consistent.then_some(reply));
                     }
@@ -93,17 +95,21 @@ impl Connection {
     }
 }
 
+/// Sends a request about links, addresses or routes that has no reply but its result.
+pub(super) async fn execute(request: Request) -> Result<(), Error> {
+    Connection::open(NETLINK_ROUTE, &[])?.query(request, |_| None::<()>).await.map(drop)
+}
+
 /// Returns the error in the last message of a reply; code 0 means success.
 fn check_result(request: &'static str, message: Message<'_>) -> Result<(), Error> {
     const NLMSGERR_ATTR_MSG: u16 = 1;
-    const REQUEST_HEADER: usize = 16;
-    let number = wire::u32_at(message.body, 0).unwrap_or(0) as i32;
+    let number = message.body.first_chunk().map_or(0, |bytes| i32::from_ne_bytes(*bytes));
     if number == 0 {
         return Ok(());
     }
-    let capped = message.kind == wire::NLMSG_ERROR && message.flags & wire::NLM_F_CAPPED != 0;
-    let words = message.body.get(if capped { 4 + REQUEST_HEADER } else { 4 }..).unwrap_or_default();
-    let has_text = message.flags & wire::NLM_F_ACK_TLVS != 0;
-    let text = wire::attribute(words, 0, NLMSGERR_ATTR_MSG).filter(|_| has_text).map(wire::text);
+    let capped = message.kind == NLMSG_ERROR && message.flags & NLM_F_CAPPED != 0;
+    let words = message.body.get(if capped { 4 + wire::HEADER } else { 4 }..).unwrap_or_default();
+    let has_text = message.flags & NLM_F_ACK_TLVS != 0;
+    let text = wire::attribute(words, NLMSGERR_ATTR_MSG).filter(|_| has_text).map(|text| wire::text(&text));
     Err(Error::Rejected { request, message: text, source: io::Error::from_raw_os_error(-number) })
 }

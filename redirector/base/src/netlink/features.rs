@@ -1,20 +1,17 @@
 //! Reads the XDP features that a driver reports. Minimum kernel version: 6.3.
 
+use netlink_packet_core::{DefaultNla, parse_u16, parse_u64};
 use netlink_sys::protocols::NETLINK_GENERIC;
 use serde::Serialize;
 
 use super::Error;
 use super::connection::Connection;
-use super::wire::{Request, attribute, u16_at, u32_at};
+use super::wire::{Request, attribute};
 
-const GENL_ID_CTRL: u16 = 16;
-const CTRL_CMD_GETFAMILY: u8 = 3;
-const CTRL_ATTR_FAMILY_ID: u16 = 1;
-const CTRL_ATTR_FAMILY_NAME: u16 = 2;
 const NETDEV_CMD_DEV_GET: u8 = 1;
 const NETDEV_A_DEV_IFINDEX: u16 = 1;
 const NETDEV_A_DEV_XDP_FEATURES: u16 = 3;
-const HEADER: usize = 4;
+const HEADER: usize = size_of::<libc::genlmsghdr>();
 
 /// The current XDP features of a driver. For some drivers they depend on settings, or on attached programs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -32,7 +29,7 @@ pub struct XdpFeatures {
 }
 
 impl XdpFeatures {
-    fn from_bits(bits: u32) -> Self {
+    fn from_bits(bits: u64) -> Self {
         let has = |bit: u32| bits & (1 << bit) != 0;
         Self { native: has(0), redirect: has(1), transmit: has(2), receive_frags: has(5), transmit_frags: has(6) }
     }
@@ -41,20 +38,21 @@ impl XdpFeatures {
 /// Returns the XDP features of an interface. `None` if the kernel does not support the request.
 pub async fn xdp_features(index: u32) -> Result<Option<XdpFeatures>, Error> {
     let mut connection = Connection::open(NETLINK_GENERIC, &[])?;
-    let family = Request::new("find the netlink family `netdev`", GENL_ID_CTRL, 0, &[CTRL_CMD_GETFAMILY, 1, 0, 0])
-        .attribute(CTRL_ATTR_FAMILY_NAME, b"netdev\0");
-    let family =
-        connection.query(family, |message| u16_at(attribute(message.body, HEADER, CTRL_ATTR_FAMILY_ID)?, 0)).await;
-    let family = match family {
+    let name = DefaultNla::new(libc::CTRL_ATTR_FAMILY_NAME as u16, b"netdev\0".to_vec());
+    let (controller, command) = (libc::GENL_ID_CTRL as u16, libc::CTRL_CMD_GETFAMILY as u8);
+    let request = Request::generic("find the netlink family `netdev`", controller, command, &name);
+    let family = connection.query(request, |message| {
+        parse_u16(attribute(message.body.get(HEADER..)?, libc::CTRL_ATTR_FAMILY_ID as u16)?.value()).ok()
+    });
+    let family = match family.await {
         Err(Error::Rejected { source, .. }) if source.raw_os_error() == Some(libc::ENOENT) => return Ok(None),
         other => other?.first().copied(),
     };
     let Some(family) = family else { return Ok(None) };
-    let request = Request::new("read XDP features", family, 0, &[NETDEV_CMD_DEV_GET, 1, 0, 0])
-        .attribute(NETDEV_A_DEV_IFINDEX, &index.to_ne_bytes());
-    // A 64-bit value. All defined features are in its lower half, whose position depends on the byte order.
-    let lower = if cfg!(target_endian = "big") { 4 } else { 0 };
-    let features =
-        connection.query(request, |message| u32_at(attribute(message.body, HEADER, NETDEV_A_DEV_XDP_FEATURES)?, lower));
+    let index = DefaultNla::new(NETDEV_A_DEV_IFINDEX, index.to_ne_bytes().to_vec());
+    let request = Request::generic("read XDP features", family, NETDEV_CMD_DEV_GET, &index);
+    let features = connection.query(request, |message| {
+        parse_u64(attribute(message.body.get(HEADER..)?, NETDEV_A_DEV_XDP_FEATURES)?.value()).ok()
+    });
     Ok(features.await?.first().copied().map(XdpFeatures::from_bits))
 }

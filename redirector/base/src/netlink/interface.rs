@@ -2,35 +2,16 @@
 
 use std::net::IpAddr;
 
+use netlink_packet_core::{Parseable as _, ParseableParametrized as _};
+use netlink_packet_route::address::{AddressAttribute, AddressHeader, AddressMessage};
+use netlink_packet_route::link::{LinkAttribute, LinkExtentMask, LinkFlags, LinkHeader, LinkMessage, LinkXdp};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::protocols::NETLINK_ROUTE;
 use serde::Serialize;
 
 use super::Error;
 use super::connection::Connection;
-use super::wire::{self, Message, Request, attribute, attributes, u32_at};
-
-pub(super) const RTM_NEWLINK: u16 = 16;
-pub(super) const RTM_GETLINK: u16 = 18;
-pub(super) const RTM_NEWADDR: u16 = 20;
-const RTM_GETADDR: u16 = 22;
-pub(super) const LINK_HEADER: usize = 16;
-const ADDRESS_HEADER: usize = 8;
-
-const IFLA_ADDRESS: u16 = 1;
-pub(super) const IFLA_IFNAME: u16 = 3;
-pub(super) const IFLA_MTU: u16 = 4;
-const IFLA_LINK: u16 = 5;
-const IFLA_MASTER: u16 = 10;
-const IFLA_LINKINFO: u16 = 18;
-const IFLA_EXT_MASK: u16 = 29;
-const IFLA_CARRIER: u16 = 33;
-const IFLA_XDP: u16 = 43;
-const IFLA_INFO_KIND: u16 = 1;
-const IFA_ADDRESS: u16 = 1;
-pub(super) const IFA_LOCAL: u16 = 2;
-
-/// Omits counters, which are the largest part of a link message and not needed here.
-const RTEXT_FILTER_SKIP_STATS: u32 = 1 << 3;
+use super::wire::{self, Message, Request};
 
 /// A network interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -83,10 +64,12 @@ pub enum AttachedMode {
 /// Returns all interfaces of this network namespace.
 pub async fn interfaces() -> Result<Vec<Interface>, Error> {
     let mut connection = Connection::open(NETLINK_ROUTE, &[])?;
-    let links = Request::dump("list interfaces", RTM_GETLINK, &[0; LINK_HEADER])
-        .attribute(IFLA_EXT_MASK, &RTEXT_FILTER_SKIP_STATS.to_ne_bytes());
-    let mut interfaces = connection.query(links, |message| link(&message)).await?;
-    let addresses = Request::dump("list addresses", RTM_GETADDR, &[0; ADDRESS_HEADER]);
+    let mut links = LinkMessage::default();
+    // Counters are the largest part of a link message, and not needed here.
+    links.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
+    let links = Request::dump("list interfaces", RouteNetlinkMessage::GetLink(links));
+    let mut interfaces = connection.query(links, link).await?;
+    let addresses = Request::dump("list addresses", RouteNetlinkMessage::GetAddress(AddressMessage::default()));
     for (index, address, length) in connection.query(addresses, address).await? {
         if let Some(interface) = interfaces.iter_mut().find(|interface| interface.index == index) {
             interface.addresses.push((address, length));
@@ -109,57 +92,55 @@ pub async fn interface(name: &str) -> Result<Interface, Error> {
 }
 
 /// Parses a link message. Skips messages of bridges about their ports, and incomplete ones.
-pub(super) fn link(message: &Message<'_>) -> Option<Interface> {
-    let body = message.body;
-    if message.kind != RTM_NEWLINK || *body.first()? != libc::AF_UNSPEC as u8 {
+pub(super) fn link(message: Message<'_>) -> Option<Interface> {
+    let (header, attributes) = message.split(LinkHeader::parse)?;
+    if header.interface_family != AddressFamily::Unspec {
         return None;
     }
-    let (index, up) = (u32_at(body, 4)?, u32_at(body, 8)? & libc::IFF_UP as u32 != 0);
-    let mut link = Interface { index, up, ..Interface::default() };
-    for (kind, value) in attributes(body.get(LINK_HEADER..)?) {
-        match kind {
-            IFLA_IFNAME => link.name = wire::text(value),
-            IFLA_ADDRESS => link.mac = value.try_into().unwrap_or_default(),
-            IFLA_MTU => link.mtu = u32_at(value, 0)?,
-            IFLA_CARRIER => link.carrier = value.first().is_some_and(|&carrier| carrier != 0),
-            IFLA_LINK => link.lower = u32_at(value, 0).filter(|&index| index != 0),
-            IFLA_MASTER => link.controller = u32_at(value, 0).filter(|&index| index != 0),
-            IFLA_LINKINFO => link.kind = attribute(value, 0, IFLA_INFO_KIND).map(wire::text),
-            IFLA_XDP => link.xdp = attached(value),
+    let mut link = Interface { index: header.index, up: header.flags.contains(LinkFlags::Up), ..Interface::default() };
+    for attribute in attributes {
+        match attribute.kind() {
+            libc::IFLA_IFNAME => link.name = wire::text(&attribute),
+            // The settings beside the kind differ for each kind and kernel, so they stay undecoded.
+            libc::IFLA_LINKINFO => {
+                link.kind = wire::attribute(attribute.value(), libc::IFLA_INFO_KIND).map(|kind| wire::text(&kind));
+            }
+            libc::IFLA_XDP => link.xdp = wire::attributes(attribute.value()).filter_map(attached).collect(),
+            libc::IFLA_ADDRESS | libc::IFLA_MTU | libc::IFLA_CARRIER | libc::IFLA_LINK | libc::IFLA_MASTER => {
+                match LinkAttribute::parse_with_param(&attribute, AddressFamily::Unspec) {
+                    Ok(LinkAttribute::Address(mac)) => link.mac = mac.try_into().unwrap_or_default(),
+                    Ok(LinkAttribute::Mtu(mtu)) => link.mtu = mtu,
+                    Ok(LinkAttribute::Carrier(carrier)) => link.carrier = carrier != 0,
+                    Ok(LinkAttribute::Link(index @ 1..)) => link.lower = Some(index),
+                    Ok(LinkAttribute::Controller(index @ 1..)) => link.controller = Some(index),
+                    _ => {}
+                }
+            }
             _ => {}
         }
     }
     (link.mtu != 0 && !link.name.is_empty()).then_some(link)
 }
 
-fn attached(value: &[u8]) -> Vec<Attached> {
-    const IFLA_XDP_DRV_PROG_ID: u16 = 5;
-    const IFLA_XDP_SKB_PROG_ID: u16 = 6;
-    const IFLA_XDP_HW_PROG_ID: u16 = 7;
-    let program = |(kind, value)| {
-        let mode = match kind {
-            IFLA_XDP_DRV_PROG_ID => AttachedMode::Native,
-            IFLA_XDP_SKB_PROG_ID => AttachedMode::Generic,
-            IFLA_XDP_HW_PROG_ID => AttachedMode::Hardware,
-            _ => return None,
-        };
-        Some(Attached { mode, program: u32_at(value, 0)? })
-    };
-    attributes(value).filter_map(program).collect()
+fn attached(attribute: wire::Attribute<'_>) -> Option<Attached> {
+    match LinkXdp::parse(&attribute).ok()? {
+        LinkXdp::DrvProgId(program) => Some(Attached { mode: AttachedMode::Native, program }),
+        LinkXdp::SkbProgId(program) => Some(Attached { mode: AttachedMode::Generic, program }),
+        LinkXdp::HwProgId(program) => Some(Attached { mode: AttachedMode::Hardware, program }),
+        _ => None,
+    }
 }
 
 fn address(message: Message<'_>) -> Option<(u32, IpAddr, u8)> {
-    let (mut address, body) = (None, message.body);
-    if message.kind != RTM_NEWADDR {
-        return None;
-    }
-    for (kind, value) in attributes(body.get(ADDRESS_HEADER..)?) {
-        match kind {
-            // On a point-to-point link, IFA_ADDRESS is the peer's address and IFA_LOCAL the interface's own.
-            IFA_LOCAL => address = wire::address(value),
-            IFA_ADDRESS if address.is_none() => address = wire::address(value),
+    let (header, attributes) = message.split(AddressHeader::parse)?;
+    let mut address = None;
+    for attribute in attributes {
+        match AddressAttribute::parse(&attribute) {
+            // On a point-to-point link, `Address` is the peer's address and `Local` the interface's own.
+            Ok(AddressAttribute::Local(own)) => address = Some(own),
+            Ok(AddressAttribute::Address(own)) if address.is_none() => address = Some(own),
             _ => {}
         }
     }
-    Some((u32_at(body, 4)?, address?, *body.get(1)?))
+    Some((header.index, address?, header.prefix_len))
 }

@@ -2,33 +2,44 @@
 
 use std::net::IpAddr;
 
-use super::Error;
-use super::interface::{IFA_LOCAL, IFLA_MTU, RTM_NEWADDR, RTM_NEWLINK};
-use super::own_route::query;
-use super::route::{RTA_OIF, RTM_NEWROUTE};
-use super::wire::{self, Request};
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
+use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
+use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType};
 
-/// The address is used at once, without a search for duplicates.
-const IFA_F_NODAD: u8 = 2;
+use super::Error;
+use super::connection::execute;
+use super::wire::{self, Request};
 
 /// Switches an interface on, with this MTU.
 pub async fn start_interface(index: u32, mtu: u32) -> Result<(), Error> {
-    let up = (libc::IFF_UP as u32).to_ne_bytes();
-    // struct ifinfomsg: the family and the type are 0.
-    let fixed = [[0; 4], index.to_ne_bytes(), up, up].concat();
-    let request = Request::new("switch an interface on", RTM_NEWLINK, 0, &fixed);
-    query(request.attribute(IFLA_MTU, &mtu.to_ne_bytes())).await
+    let mut link = LinkMessage::default();
+    link.header.index = index;
+    (link.header.flags, link.header.change_mask) = (LinkFlags::Up, LinkFlags::Up);
+    link.attributes.push(LinkAttribute::Mtu(mtu));
+    execute(Request::new("switch an interface on", RouteNetlinkMessage::NewLink(link))).await
 }
 
 /// Adds an address to an interface, and routes everything of its family there. Existing entries stay.
 pub async fn add_address(index: u32, address: IpAddr) -> Result<(), Error> {
-    let flags = wire::NLM_F_CREATE | wire::NLM_F_REPLACE;
-    let (family, length) = (wire::family(&address), if address.is_ipv4() { 32 } else { 128 });
-    let fixed = [[family, length, IFA_F_NODAD, libc::RT_SCOPE_UNIVERSE], index.to_ne_bytes()].concat();
-    let request = Request::new("add an address", RTM_NEWADDR, flags, &fixed);
-    query(request.attribute(IFA_LOCAL, &wire::octets(&address))).await?;
-    let (table, scope) = (libc::RT_TABLE_MAIN, libc::RT_SCOPE_LINK);
-    let fixed = [family, 0, 0, 0, table, libc::RTPROT_STATIC, scope, libc::RTN_UNICAST, 0, 0, 0, 0];
-    let request = Request::new("add a default route", RTM_NEWROUTE, flags, &fixed);
-    query(request.attribute(RTA_OIF, &index.to_ne_bytes())).await
+    let mut own = AddressMessage::default();
+    own.header.family = wire::family(address);
+    own.header.prefix_len = if address.is_ipv4() { 32 } else { 128 };
+    // The address is used at once, without a search for duplicates.
+    own.header.flags = AddressHeaderFlags::Nodad;
+    own.header.index = index;
+    own.attributes.push(AddressAttribute::Local(address));
+    execute(Request::put("add an address", RouteNetlinkMessage::NewAddress(own))).await?;
+
+    let mut route = RouteMessage::default();
+    route.header = RouteHeader {
+        address_family: wire::family(address),
+        table: RouteHeader::RT_TABLE_MAIN,
+        protocol: RouteProtocol::Static,
+        scope: RouteScope::Link,
+        kind: RouteType::Unicast,
+        ..RouteHeader::default()
+    };
+    route.attributes.push(RouteAttribute::Oif(index));
+    execute(Request::put("add a default route", RouteNetlinkMessage::NewRoute(route))).await
 }

@@ -1,17 +1,13 @@
 //! Reads the receive counters of interfaces.
 
+use netlink_packet_core::Parseable as _;
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::stats::{StatsAttribute, StatsFilterMask, StatsHeader, StatsMessage};
 use netlink_sys::protocols::NETLINK_ROUTE;
 
 use super::Error;
 use super::connection::Connection;
-use super::wire::{Message, Request, attribute, u64_at};
-
-const RTM_NEWSTATS: u16 = 92;
-const RTM_GETSTATS: u16 = 94;
-const HEADER: usize = 12;
-const IFLA_STATS_LINK_64: u16 = 1;
-/// `IFLA_STATS_LINK_64` alone.
-const FILTER: u32 = 1 << (IFLA_STATS_LINK_64 - 1);
+use super::wire::{Message, Request};
 
 /// Receive counters from `struct rtnl_link_stats64`, since the interface exists.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -32,11 +28,9 @@ pub async fn received(indices: &[u32]) -> Result<Vec<(u32, Received)>, Error> {
     let mut connection = Connection::open(NETLINK_ROUTE, &[])?;
     let mut all = Vec::with_capacity(indices.len());
     for index in indices {
-        let mut fixed = [0; HEADER];
-        fixed[4..8].copy_from_slice(&index.to_ne_bytes());
-        fixed[8..].copy_from_slice(&FILTER.to_ne_bytes());
-        let request = Request::new("count packets", RTM_GETSTATS, 0, &fixed);
-        match connection.query(request, |message| counts(&message)).await {
+        let mut stats = StatsMessage::default();
+        (stats.header.ifindex, stats.header.filter_mask) = (*index, StatsFilterMask::Link64);
+        match connection.query(Request::new("count packets", RouteNetlinkMessage::GetStats(stats)), counts).await {
             Ok(counts) => all.extend(counts.into_iter().map(|counts| (*index, counts))),
             Err(Error::Rejected { source, .. }) if source.raw_os_error() == Some(libc::ENODEV) => {}
             Err(error) => return Err(error),
@@ -45,11 +39,15 @@ pub async fn received(indices: &[u32]) -> Result<Vec<(u32, Received)>, Error> {
     Ok(all)
 }
 
-fn counts(message: &Message<'_>) -> Option<Received> {
-    if message.kind != RTM_NEWSTATS {
-        return None;
-    }
-    let stats = attribute(message.body, HEADER, IFLA_STATS_LINK_64)?;
-    let count = |place: usize| u64_at(stats, 8 * place);
-    Some(Received { packets: count(0)?, dropped: count(6)?, overruns: count(14)?, missed: count(15)? })
+fn counts(message: Message<'_>) -> Option<Received> {
+    let (_, mut attributes) = message.split(StatsHeader::parse)?;
+    attributes.find_map(|attribute| match StatsAttribute::parse(&attribute) {
+        Ok(StatsAttribute::Link64(stats)) => Some(Received {
+            packets: stats.rx_packets,
+            missed: stats.rx_missed_errors,
+            overruns: stats.rx_fifo_errors,
+            dropped: stats.rx_dropped,
+        }),
+        _ => None,
+    })
 }

@@ -1,7 +1,7 @@
 //! Netlink access to the kernel's interfaces, neighbours, routes and XDP features.
 //!
 //! This module reads and watches them, maintains neighbour entries, and adds routes with its own protocol number to its
-//! own table. It never changes interfaces, addresses or other routes of the host. `private` sets up a namespace of this
+//! own table. It never changes interfaces, addresses or other routes of the host. `link_setup` sets up a namespace of this
 //! process.
 //!
 //! ```text
@@ -12,9 +12,9 @@
 //! A socket belongs to the network namespace of the thread that opens it. That is the thread that first polls one of
 //! these functions, or that calls [`watch`].
 //!
-//! Built on `netlink-sys` instead of `rtnetlink`. `rtnetlink` decodes every attribute, so one attribute that a newer
-//! kernel changed fails the whole dump. It also queues events without limit. Here the kernel's socket buffer is the
-//! limit, and [`Event::Missed`] reports its overflow.
+//! `netlink-packet-route` builds the requests. Replies are decoded attribute by attribute, and only those that are
+//! needed. `rtnetlink` decodes all, so one attribute that a newer kernel changed fails the whole dump. It also queues
+//! events without limit. Here the kernel's socket buffer is the limit, and [`Event::Missed`] reports its overflow.
 
 mod connection;
 mod features;

@@ -3,25 +3,18 @@
 use std::io;
 use std::net::IpAddr;
 
+use netlink_packet_core::ParseableParametrized as _;
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourExtFlags, NeighbourFlags, NeighbourHeader, NeighbourMessage,
+    NeighbourState as KernelState,
+};
 use netlink_sys::protocols::NETLINK_ROUTE;
 use serde::Serialize;
 
 use super::Error;
-use super::connection::Connection;
-use super::wire::{self, Message, Request, attributes, u16_at, u32_at};
-
-pub(super) const RTM_NEWNEIGH: u16 = 28;
-pub(super) const RTM_DELNEIGH: u16 = 29;
-const RTM_GETNEIGH: u16 = 30;
-const HEADER: usize = 12;
-
-const NDA_DST: u16 = 1;
-const NDA_LLADDR: u16 = 2;
-const NDA_FLAGS_EXT: u16 = 15;
-const NTF_USE: u8 = 1 << 0;
-const NTF_EXT_LEARNED: u8 = 1 << 4;
-const NTF_EXT_MANAGED: u32 = 1 << 0;
-const NUD_NONE: u16 = 0;
+use super::connection::{Connection, execute};
+use super::wire::{self, Message, Request};
 
 /// An entry of the neighbour table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -63,16 +56,16 @@ pub enum NeighbourState {
 }
 
 impl NeighbourState {
-    fn from_bits(bits: u16) -> Self {
-        match bits {
-            0x01 => Self::Incomplete,
-            0x02 => Self::Reachable,
-            0x04 => Self::Stale,
-            0x08 => Self::Delay,
-            0x10 => Self::Probe,
-            0x20 => Self::Failed,
-            0x40 => Self::NoArp,
-            0x80 => Self::Permanent,
+    fn of(state: KernelState) -> Self {
+        match state {
+            KernelState::Incomplete => Self::Incomplete,
+            KernelState::Reachable => Self::Reachable,
+            KernelState::Stale => Self::Stale,
+            KernelState::Delay => Self::Delay,
+            KernelState::Probe => Self::Probe,
+            KernelState::Failed => Self::Failed,
+            KernelState::Noarp => Self::NoArp,
+            KernelState::Permanent => Self::Permanent,
             _ => Self::None,
         }
     }
@@ -104,13 +97,14 @@ pub async fn keep_neighbour(index: u32, address: IpAddr) -> Result<Kept, Error> 
     }
     let request = |managed: bool| {
         // Kernels before 5.16 ignore the unknown attribute and only send a request, because of the flag. The kernel may
-        // delete a managed entry when its neighbour does not answer; it then stops refreshing it. NTF_EXT_LEARNED
+        // delete a managed entry when its neighbour does not answer; it then stops refreshing it. `ExtLearned`
         // protects the entry from that.
-        let fixed = header(index, &address, NUD_NONE, NTF_USE | NTF_EXT_LEARNED);
-        let flags = wire::NLM_F_CREATE | wire::NLM_F_REPLACE;
-        let request = Request::new("maintain a neighbour entry", RTM_NEWNEIGH, flags, &fixed)
-            .attribute(NDA_DST, &wire::octets(&address));
-        if managed { request.attribute(NDA_FLAGS_EXT, &NTF_EXT_MANAGED.to_ne_bytes()) } else { request }
+        let mut entry = entry(index, address);
+        entry.header.flags = NeighbourFlags::Use | NeighbourFlags::ExtLearned;
+        if managed {
+            entry.attributes.push(NeighbourAttribute::ExtFlags(NeighbourExtFlags::Managed));
+        }
+        Request::put("maintain a neighbour entry", RouteNetlinkMessage::NewNeighbour(entry))
     };
     match connection.query(request(true), |_| None::<()>).await {
         Err(Error::Rejected { source, .. })
@@ -126,24 +120,22 @@ pub async fn keep_neighbour(index: u32, address: IpAddr) -> Result<Kept, Error> 
 
 /// Deletes a neighbour entry. A missing entry is no error.
 pub async fn drop_neighbour(index: u32, address: IpAddr) -> Result<(), Error> {
-    let mut connection = Connection::open(NETLINK_ROUTE, &[])?;
-    let request = Request::new("delete a neighbour entry", RTM_DELNEIGH, 0, &header(index, &address, NUD_NONE, 0))
-        .attribute(NDA_DST, &wire::octets(&address));
-    match connection.query(request, |_| None::<()>).await {
+    let request = Request::new("delete a neighbour entry", RouteNetlinkMessage::DelNeighbour(entry(index, address)));
+    match execute(request).await {
         Err(Error::Rejected { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other.map(drop),
+        other => other,
     }
 }
 
 /// Returns all neighbour entries of this network namespace, IPv4 and IPv6.
 pub async fn neighbours() -> Result<Vec<Neighbour>, Error> {
     let mut connection = Connection::open(NETLINK_ROUTE, &[])?;
-    connection.query(Request::dump("list neighbours", RTM_GETNEIGH, &[0; HEADER]), neighbour).await
+    let request = Request::dump("list neighbours", RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default()));
+    connection.query(request, neighbour).await
 }
 
 async fn find(connection: &mut Connection, index: u32, address: IpAddr) -> Result<Option<Neighbour>, Error> {
-    let request = Request::new("look up a neighbour", RTM_GETNEIGH, 0, &header(index, &address, NUD_NONE, 0))
-        .attribute(NDA_DST, &wire::octets(&address));
+    let request = Request::new("look up a neighbour", RouteNetlinkMessage::GetNeighbour(entry(index, address)));
     match connection.query(request, neighbour).await {
         Ok(found) => Ok(found.into_iter().next()),
         Err(Error::Rejected { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -151,33 +143,29 @@ async fn find(connection: &mut Connection, index: u32, address: IpAddr) -> Resul
     }
 }
 
-fn header(index: u32, address: &IpAddr, state: u16, flags: u8) -> [u8; HEADER] {
-    let mut header = [0; HEADER];
-    header[0] = wire::family(address);
-    header[4..8].copy_from_slice(&index.to_ne_bytes());
-    header[8..10].copy_from_slice(&state.to_ne_bytes());
-    header[10] = flags;
-    header
+/// Returns a message that names an entry.
+fn entry(index: u32, address: IpAddr) -> NeighbourMessage {
+    let mut entry = NeighbourMessage::default();
+    (entry.header.family, entry.header.ifindex) = (wire::family(address), index);
+    entry.attributes.push(NeighbourAttribute::Destination(address.into()));
+    entry
 }
 
 /// Parses a neighbour message. Skips entries of bridges, which have no IP address.
 pub(super) fn neighbour(message: Message<'_>) -> Option<Neighbour> {
-    let body = message.body;
-    let ip = matches!(i32::from(*body.first()?), libc::AF_INET | libc::AF_INET6);
-    if !ip || !matches!(message.kind, RTM_NEWNEIGH | RTM_DELNEIGH) {
-        return None;
-    }
+    let (header, attributes) = message.split(NeighbourHeader::parse)?;
     let (mut address, mut mac, mut managed) = (None, None, false);
-    for (kind, value) in attributes(body.get(HEADER..)?) {
-        match kind {
-            NDA_DST => address = wire::address(value),
-            NDA_LLADDR => mac = value.try_into().ok(),
-            NDA_FLAGS_EXT => managed = u32_at(value, 0)? & NTF_EXT_MANAGED != 0,
+    for attribute in attributes {
+        match NeighbourAttribute::parse_with_param(&attribute, header.family) {
+            Ok(NeighbourAttribute::Destination(NeighbourAddress::Inet(v4))) => address = Some(v4.into()),
+            Ok(NeighbourAttribute::Destination(NeighbourAddress::Inet6(v6))) => address = Some(v6.into()),
+            Ok(NeighbourAttribute::LinkLayerAddress(bytes)) => mac = bytes.try_into().ok(),
+            Ok(NeighbourAttribute::ExtFlags(flags)) => managed = flags.contains(NeighbourExtFlags::Managed),
             _ => {}
         }
     }
-    let state = NeighbourState::from_bits(u16_at(body, 8)?);
+    let state = NeighbourState::of(header.state);
     // A failed entry may still hold its old MAC address.
     let mac = mac.filter(|_| state.is_usable());
-    Some(Neighbour { index: u32_at(body, 4)?, address: address?, mac, state, managed })
+    Some(Neighbour { index: header.ifindex, address: address?, mac, state, managed })
 }

@@ -2,21 +2,15 @@
 
 use std::net::IpAddr;
 
+use netlink_packet_core::{Parseable as _, parse_ip, parse_u32};
+use netlink_packet_route::route::{RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteType};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::protocols::NETLINK_ROUTE;
 use serde::Serialize;
 
 use super::Error;
 use super::connection::Connection;
-use super::wire::{self, Message, Request, attribute, attributes, u32_at};
-
-pub(super) const RTM_NEWROUTE: u16 = 24;
-pub(super) const RTM_GETROUTE: u16 = 26;
-pub(super) const HEADER: usize = 12;
-pub(super) const RTA_DST: u16 = 1;
-pub(super) const RTA_OIF: u16 = 4;
-const RTA_METRICS: u16 = 8;
-const RTAX_ADVMSS: u16 = 8;
-const RTM_F_CLONED: u32 = 0x200;
+use super::wire::{self, Attribute, Message, Request};
 
 /// Local and default routes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -47,7 +41,7 @@ enum Route {
 pub async fn routes() -> Result<Routes, Error> {
     let mut connection = Connection::open(NETLINK_ROUTE, &[])?;
     let mut routes = Routes::default();
-    for route in connection.query(Request::dump("list routes", RTM_GETROUTE, &[0; HEADER]), route).await? {
+    for route in connection.query(list_routes(), route).await? {
         match route {
             Route::Local(address, length) => routes.local.push((address, length)),
             Route::Default(default) => routes.default.push(default),
@@ -56,26 +50,41 @@ pub async fn routes() -> Result<Routes, Error> {
     Ok(routes)
 }
 
+pub(super) fn list_routes() -> Request {
+    Request::dump("list routes", RouteNetlinkMessage::GetRoute(RouteMessage::default()))
+}
+
+/// Returns the first address of a route's prefix. Default routes have none.
+pub(super) fn destination<'a>(mut attributes: impl Iterator<Item = Attribute<'a>>) -> Option<IpAddr> {
+    parse_ip(attributes.find(|attribute| attribute.kind() == libc::RTA_DST)?.value()).ok()
+}
+
 fn route(message: Message<'_>) -> Option<Route> {
-    let body = message.body;
-    let (family, length, kind) = (i32::from(*body.first()?), *body.get(1)?, *body.get(7)?);
-    if message.kind != RTM_NEWROUTE || u32_at(body, 8)? & RTM_F_CLONED != 0 {
+    let (header, attributes) = message.split(RouteHeader::parse)?;
+    if header.flags.contains(RouteFlags::Cloned) {
         return None;
     }
-    let (mut destination, mut interface, mut advmss) = (None, 0, None);
-    for (kind, value) in attributes(body.get(HEADER..)?) {
-        match kind {
-            RTA_DST => destination = wire::address(value),
-            RTA_OIF => interface = u32_at(value, 0)?,
-            RTA_METRICS => advmss = attribute(value, 0, RTAX_ADVMSS).and_then(|value| u32_at(value, 0)),
-            _ => {}
+    match (header.kind, header.destination_prefix_length) {
+        (RouteType::Local, length) => Some(Route::Local(destination(attributes)?, length)),
+        (RouteType::Unicast, 0) => {
+            let mut route =
+                DefaultRoute { v6: header.address_family == AddressFamily::Inet6, interface: 0, advmss: None };
+            for attribute in attributes {
+                match attribute.kind() {
+                    libc::RTA_OIF => route.interface = parse_u32(attribute.value()).ok()?,
+                    libc::RTA_METRICS => route.advmss = wire::attributes(attribute.value()).find_map(advmss),
+                    _ => {}
+                }
+            }
+            Some(Route::Default(route))
         }
+        _ => None,
     }
-    match (kind, length) {
-        (libc::RTN_LOCAL, _) => Some(Route::Local(destination?, length)),
-        (libc::RTN_UNICAST, 0) => {
-            Some(Route::Default(DefaultRoute { v6: family == libc::AF_INET6, interface, advmss }))
-        }
+}
+
+fn advmss(metric: Attribute<'_>) -> Option<u32> {
+    match RouteMetric::parse(&metric) {
+        Ok(RouteMetric::Advmss(bytes)) => Some(bytes),
         _ => None,
     }
 }

@@ -3,23 +3,17 @@
 use std::fs::File;
 use std::os::fd::AsRawFd as _;
 
+use netlink_packet_core::{Parseable as _, parse_i32};
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::link::{LinkAttribute, LinkHeader, LinkMessage};
+use netlink_packet_route::nsid::{NsidAttribute, NsidHeader, NsidMessage};
 use netlink_sys::protocols::NETLINK_ROUTE;
 use serde::Serialize;
 
 use super::Error;
 use super::connection::Connection;
-use super::interface::{IFLA_IFNAME, LINK_HEADER, RTM_GETLINK, RTM_NEWLINK};
-use super::wire::{self, Request, attribute, u32_at};
-
-const RTM_NEWNSID: u16 = 88;
-const RTM_GETNSID: u16 = 90;
-const NAMESPACE_HEADER: usize = 4;
-
-const IFLA_LINK: u16 = 5;
-const IFLA_LINK_NETNSID: u16 = 37;
-const IFLA_TARGET_NETNSID: u16 = 46;
-const NETNSA_NSID: u16 = 1;
-const NETNSA_FD: u16 = 3;
+use super::interface::link;
+use super::wire::{Message, Request};
 
 /// The directory of the namespaces that `ip netns` has named.
 const NAMED: &str = "/run/netns";
@@ -48,17 +42,11 @@ pub enum Place {
 /// Finds the peer of the veth with this index. `None` if there is none, or the kernel does not report it.
 pub async fn far_end(index: u32) -> Result<Option<VethPeer>, Error> {
     let mut connection = Connection::open(NETLINK_ROUTE, &[])?;
-    let request = Request::new("show an interface", RTM_GETLINK, 0, &header(index));
-    let peers = connection.query(request, |message| {
-        let link = |wanted| attribute(message.body, LINK_HEADER, wanted).and_then(|value| u32_at(value, 0));
-        (message.kind == RTM_NEWLINK).then(|| (link(IFLA_LINK), link(IFLA_LINK_NETNSID)))
-    });
-    let Some(&(Some(peer), namespace)) = peers.await?.first() else { return Ok(None) };
-    let mut request = Request::new("show the peer of a veth", RTM_GETLINK, 0, &header(peer));
-    if let Some(namespace) = namespace {
-        request = request.attribute(IFLA_TARGET_NETNSID, &namespace.to_ne_bytes());
-    }
-    let names = connection.query(request, |message| attribute(message.body, LINK_HEADER, IFLA_IFNAME).map(wire::text));
+    let request = Request::new("show an interface", get_link(index, None));
+    let peers = connection.query(request, |message| Some((link(message)?.lower?, peer_namespace(message))));
+    let Some(&(peer, namespace)) = peers.await?.first() else { return Ok(None) };
+    let request = Request::new("show the peer of a veth", get_link(peer, namespace));
+    let names = connection.query(request, |message| Some(link(message)?.name));
     let name = match names.await {
         // Its namespace has no id in this one, or belongs to another user.
         Err(Error::Rejected { .. }) => return Ok(None),
@@ -72,15 +60,13 @@ pub async fn far_end(index: u32) -> Result<Option<VethPeer>, Error> {
 }
 
 /// Returns the name of the namespace with this id, if `ip netns` has named it.
-async fn named(connection: &mut Connection, wanted: u32) -> Result<Option<String>, Error> {
+async fn named(connection: &mut Connection, wanted: i32) -> Result<Option<String>, Error> {
     for entry in std::fs::read_dir(NAMED).into_iter().flatten().flatten() {
         let Ok(file) = File::open(entry.path()) else { continue };
-        let request = Request::new("get the id of a network namespace", RTM_GETNSID, 0, &[0; NAMESPACE_HEADER])
-            .attribute(NETNSA_FD, &file.as_raw_fd().to_ne_bytes());
-        let ids = connection.query(request, |message| {
-            let id = attribute(message.body, NAMESPACE_HEADER, NETNSA_NSID).and_then(|value| u32_at(value, 0));
-            id.filter(|_| message.kind == RTM_NEWNSID)
-        });
+        let mut namespace = NsidMessage::default();
+        namespace.attributes.push(NsidAttribute::Fd(file.as_raw_fd() as u32));
+        let request = Request::new("get the id of a network namespace", RouteNetlinkMessage::GetNsId(namespace));
+        let ids = connection.query(request, namespace_id);
         match ids.await {
             // The file is left from a removed namespace.
             Err(Error::Rejected { .. }) => {}
@@ -92,9 +78,24 @@ async fn named(connection: &mut Connection, wanted: u32) -> Result<Option<String
     Ok(None)
 }
 
-/// Builds a `struct ifinfomsg` for one interface.
-fn header(index: u32) -> [u8; LINK_HEADER] {
-    let mut header = [0; LINK_HEADER];
-    header[4..8].copy_from_slice(&index.to_ne_bytes());
-    header
+/// Asks for one interface, in this namespace or in the one with this id.
+fn get_link(index: u32, namespace: Option<i32>) -> RouteNetlinkMessage {
+    let mut link = LinkMessage::default();
+    link.header.index = index;
+    link.attributes.extend(namespace.map(LinkAttribute::IfNetnsId));
+    RouteNetlinkMessage::GetLink(link)
+}
+
+/// Returns the id of the namespace of a link's peer. `None` if it is this one.
+fn peer_namespace(message: Message<'_>) -> Option<i32> {
+    let (_, mut attributes) = message.split(LinkHeader::parse)?;
+    parse_i32(attributes.find(|attribute| attribute.kind() == libc::IFLA_LINK_NETNSID)?.value()).ok()
+}
+
+fn namespace_id(message: Message<'_>) -> Option<i32> {
+    let (_, mut attributes) = message.split(NsidHeader::parse)?;
+    attributes.find_map(|attribute| match NsidAttribute::parse(&attribute) {
+        Ok(NsidAttribute::Id(id)) => Some(id),
+        _ => None,
+    })
 }

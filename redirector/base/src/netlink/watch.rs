@@ -3,20 +3,17 @@
 use std::collections::VecDeque;
 use std::net::IpAddr;
 
+use libc::{
+    RTM_DELADDR, RTM_DELLINK, RTM_DELNEIGH, RTM_NEWADDR, RTM_NEWLINK, RTM_NEWNEIGH, RTNLGRP_IPV4_IFADDR,
+    RTNLGRP_IPV6_IFADDR, RTNLGRP_LINK, RTNLGRP_NEIGH,
+};
+use netlink_packet_route::AddressFamily;
+use netlink_packet_route::link::LinkHeader;
 use netlink_sys::protocols::NETLINK_ROUTE;
 
 use super::connection::Connection;
-use super::interface::RTM_NEWADDR;
-use super::neighbour::{self, RTM_DELNEIGH, RTM_NEWNEIGH};
-use super::wire::{self, Message, u32_at};
-use super::{Error, Neighbour, interface};
-
-const RTNLGRP_LINK: u32 = 1;
-const RTNLGRP_NEIGH: u32 = 3;
-const RTNLGRP_IPV4_IFADDR: u32 = 5;
-const RTNLGRP_IPV6_IFADDR: u32 = 9;
-const RTM_DELLINK: u16 = 17;
-const RTM_DELADDR: u16 = 21;
+use super::wire::{self, Message};
+use super::{Error, Neighbour, interface, neighbour};
 
 /// A change.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,12 +94,15 @@ fn event(message: Message<'_>) -> Option<Event> {
             Some(Event::NeighbourGone { index, address })
         }
         RTM_NEWADDR | RTM_DELADDR => Some(Event::AddressesChanged),
-        RTM_DELLINK if *message.body.first()? == libc::AF_UNSPEC as u8 => {
-            Some(Event::LinkGone { index: u32_at(message.body, 4)? })
+        RTM_DELLINK => {
+            // Bridges send this message, too, when they lose a port.
+            let header = LinkHeader::parse(message.body).ok()?;
+            (header.interface_family == AddressFamily::Unspec).then_some(Event::LinkGone { index: header.index })
         }
-        _ => {
-            let link = interface::link(&message)?;
+        RTM_NEWLINK => {
+            let link = interface::link(message)?;
             Some(Event::Link { index: link.index, carrier: link.carrier, up: link.up, mtu: link.mtu, mac: link.mac })
         }
+        _ => None,
     }
 }

@@ -1,60 +1,61 @@
-//! Encodes netlink requests, and decodes messages down to the attributes that are needed.
+//! Encodes netlink requests, and splits replies into messages and attributes.
 
 use std::net::IpAddr;
 
-const HEADER: usize = 16;
-const ATTRIBUTE_HEADER: usize = 4;
-/// The type's two upper bits are flags about the value's encoding.
-const ATTRIBUTE_TYPE: u16 = 0x3fff;
+use netlink_packet_core::{
+    DecodeError, DefaultNla, Emitable, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REPLACE, NLM_F_REQUEST,
+    NetlinkBuffer, NetlinkHeader, NlaBuffer, NlasIterator,
+};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
-pub(super) const NLM_F_REQUEST: u16 = 0x1;
-pub(super) const NLM_F_ACK: u16 = 0x4;
-pub(super) const NLM_F_DUMP_INTR: u16 = 0x10;
-pub(super) const NLM_F_DUMP: u16 = 0x300;
-pub(super) const NLM_F_REPLACE: u16 = 0x100;
-pub(super) const NLM_F_CREATE: u16 = 0x400;
-pub(super) const NLM_F_CAPPED: u16 = 0x100;
-pub(super) const NLM_F_ACK_TLVS: u16 = 0x200;
+/// Bytes of `struct nlmsghdr`.
+pub(super) const HEADER: usize = size_of::<libc::nlmsghdr>();
 
-pub(super) const NLMSG_ERROR: u16 = 2;
-pub(super) const NLMSG_DONE: u16 = 3;
-
-/// A request under construction.
+/// A request. The kernel replies with messages, if any, and an acknowledgement.
 pub(super) struct Request {
     /// Its purpose, for errors such as "the kernel cannot ...".
     pub(super) what: &'static str,
-    bytes: Vec<u8>,
+    kind: u16,
+    flags: u16,
+    body: Vec<u8>,
 }
 
 impl Request {
-    /// Creates a request. The kernel replies with messages, if any, and an acknowledgement.
-    pub(super) fn new(what: &'static str, kind: u16, flags: u16, fixed: &[u8]) -> Self {
-        let mut bytes = vec![0; HEADER];
-        bytes[4..6].copy_from_slice(&kind.to_ne_bytes());
-        bytes[6..8].copy_from_slice(&(NLM_F_REQUEST | NLM_F_ACK | flags).to_ne_bytes());
-        bytes.extend(fixed);
-        Self { what, bytes }
+    /// Creates a request about one entry.
+    pub(super) fn new(what: &'static str, message: RouteNetlinkMessage) -> Self {
+        Self { what, kind: message.message_type(), flags: 0, body: encode(&message) }
     }
 
     /// Creates a request for all entries.
-    pub(super) fn dump(what: &'static str, kind: u16, fixed: &[u8]) -> Self {
-        Self::new(what, kind, NLM_F_DUMP, fixed)
+    pub(super) fn dump(what: &'static str, message: RouteNetlinkMessage) -> Self {
+        Self { flags: NLM_F_DUMP, ..Self::new(what, message) }
     }
 
-    pub(super) fn attribute(mut self, kind: u16, value: &[u8]) -> Self {
-        self.bytes.extend(((ATTRIBUTE_HEADER + value.len()) as u16).to_ne_bytes());
-        self.bytes.extend(kind.to_ne_bytes());
-        self.bytes.extend(value);
-        self.bytes.resize(self.bytes.len().next_multiple_of(4), 0);
-        self
+    /// Creates a request that adds an entry, or replaces it.
+    pub(super) fn put(what: &'static str, message: RouteNetlinkMessage) -> Self {
+        Self { flags: NLM_F_CREATE | NLM_F_REPLACE, ..Self::new(what, message) }
     }
 
-    pub(super) fn finish(&mut self, sequence: u32) -> &[u8] {
-        let length = self.bytes.len() as u32;
-        self.bytes[..4].copy_from_slice(&length.to_ne_bytes());
-        self.bytes[8..12].copy_from_slice(&sequence.to_ne_bytes());
-        &self.bytes
+    /// Creates a request to a family of generic netlink.
+    pub(super) fn generic(what: &'static str, family: u16, command: u8, attribute: &DefaultNla) -> Self {
+        // struct genlmsghdr: the command, the version, padding.
+        Self { what, kind: family, flags: 0, body: [vec![command, 1, 0, 0], encode(attribute)].concat() }
     }
+
+    pub(super) fn encode(&self, sequence: u32) -> Vec<u8> {
+        let mut header = NetlinkHeader::default();
+        header.length = (HEADER + self.body.len()) as u32;
+        header.message_type = self.kind;
+        header.flags = NLM_F_REQUEST | NLM_F_ACK | self.flags;
+        header.sequence_number = sequence;
+        [&encode(&header)[..], &self.body].concat()
+    }
+}
+
+fn encode(part: &impl Emitable) -> Vec<u8> {
+    let mut bytes = vec![0; part.buffer_len()];
+    part.emit(&mut bytes);
+    bytes
 }
 
 /// A message from the kernel.
@@ -66,65 +67,47 @@ pub(super) struct Message<'a> {
     pub(super) body: &'a [u8],
 }
 
-/// Returns the messages of a datagram, up to the first incomplete one.
-pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
-    std::iter::from_fn(move || {
-        let length = u32_at(bytes, 0)? as usize;
-        let body = bytes.get(HEADER..length)?;
-        let message = Message { kind: u16_at(bytes, 4)?, flags: u16_at(bytes, 6)?, sequence: u32_at(bytes, 8)?, body };
-        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some(message)
-    })
-}
-
-/// Returns type and value of each attribute, up to the first incomplete one.
-pub(super) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
-    std::iter::from_fn(move || {
-        let length = usize::from(u16_at(bytes, 0)?);
-        let kind = u16_at(bytes, 2)? & ATTRIBUTE_TYPE;
-        let value = bytes.get(ATTRIBUTE_HEADER..length)?;
-        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some((kind, value))
-    })
-}
-
-/// Returns the value of an attribute behind a header of this length.
-pub(super) fn attribute(body: &[u8], header: usize, wanted: u16) -> Option<&[u8]> {
-    attributes(body.get(header..)?).find_map(|(kind, value)| (kind == wanted).then_some(value))
-}
-
-pub(super) fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    Some(u16::from_ne_bytes(bytes.get(at..at + 2)?.try_into().ok()?))
-}
-
-pub(super) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    Some(u32::from_ne_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
-}
-
-pub(super) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    Some(u64::from_ne_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
-}
-
-/// Decodes the text of an attribute, which ends with NUL.
-pub(super) fn text(value: &[u8]) -> String {
-    String::from_utf8_lossy(value.split(|&byte| byte == 0).next().unwrap_or_default()).into_owned()
-}
-
-/// Decodes an address; its length gives the family.
-pub(super) fn address(value: &[u8]) -> Option<IpAddr> {
-    let v4 = <[u8; 4]>::try_from(value).map(Into::into).ok();
-    v4.or_else(|| <[u8; 16]>::try_from(value).map(Into::into).ok())
-}
-
-/// Encodes an address for an attribute.
-pub(super) fn octets(address: &IpAddr) -> Vec<u8> {
-    match address {
-        IpAddr::V4(v4) => v4.octets().into(),
-        IpAddr::V6(v6) => v6.octets().into(),
+impl<'a> Message<'a> {
+    /// Returns the fixed part of the body, and the attributes behind it.
+    pub(super) fn split<H: Emitable>(
+        self,
+        parse: fn(&[u8]) -> Result<H, DecodeError>,
+    ) -> Option<(H, impl Iterator<Item = Attribute<'a>>)> {
+        let header = parse(self.body).ok()?;
+        let rest = self.body.get(header.buffer_len()..)?;
+        Some((header, attributes(rest)))
     }
 }
 
-/// Returns the kernel's number for an address's family.
-pub(super) fn family(address: &IpAddr) -> u8 {
-    if address.is_ipv4() { libc::AF_INET as u8 } else { libc::AF_INET6 as u8 }
+/// Returns the messages of a datagram, up to the first incomplete one.
+pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
+    std::iter::from_fn(move || {
+        let first = NetlinkBuffer::new_checked(bytes).ok()?;
+        let length = first.length() as usize;
+        let body = bytes.get(HEADER..length)?;
+        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some(Message { kind: first.message_type(), flags: first.flags(), sequence: first.sequence_number(), body })
+    })
+}
+
+/// An attribute that is not yet decoded.
+pub(super) type Attribute<'a> = NlaBuffer<&'a [u8]>;
+
+/// Returns the attributes in some bytes, up to the first incomplete one.
+pub(super) fn attributes(bytes: &[u8]) -> impl Iterator<Item = Attribute<'_>> {
+    NlasIterator::new(bytes).map_while(Result::ok)
+}
+
+/// Returns the first attribute of a kind.
+pub(super) fn attribute(bytes: &[u8], kind: u16) -> Option<Attribute<'_>> {
+    attributes(bytes).find(|attribute| attribute.kind() == kind)
+}
+
+/// Decodes a text, which ends with NUL. Unlike `netlink-packet-route`, it accepts names that are not UTF-8.
+pub(super) fn text(attribute: &Attribute<'_>) -> String {
+    String::from_utf8_lossy(attribute.value().split(|&byte| byte == 0).next().unwrap_or_default()).into_owned()
+}
+
+pub(super) fn family(address: IpAddr) -> AddressFamily {
+    if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }
