@@ -1,6 +1,8 @@
 //! Reads the headers of IP packets that a packet socket has received.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
+
+use etherparse::{Ipv4HeaderSlice, Ipv6HeaderSlice};
 
 /// An IP packet without its header.
 pub struct IpPacket<'a> {
@@ -17,29 +19,28 @@ pub struct IpPacket<'a> {
 }
 
 impl<'a> IpPacket<'a> {
-    /// Reads a packet from its IP header on. Returns `None` if it is too short.
+    /// Reads a packet from its IP header on. Returns `None` if the header is damaged. The payload may be cut off, as
+    /// in the quote of an ICMP error.
     pub fn read(packet: &'a [u8]) -> Option<Self> {
         match packet.first()? >> 4 {
             4 => {
-                let header = packet.first_chunk::<20>()?;
-                let address = |at: usize| word(header, at).map(|address| Ipv4Addr::from_bits(address).into());
+                let header = Ipv4HeaderSlice::from_slice(packet).ok()?;
                 Some(Self {
-                    source: address(12)?,
-                    target: address(16)?,
-                    protocol: header[9],
-                    identification: port(header, 4)?,
-                    bytes: packet.get(usize::from(header[0] & 0xf) * 4..)?,
+                    source: header.source_addr().into(),
+                    target: header.destination_addr().into(),
+                    protocol: header.protocol().into(),
+                    identification: header.identification(),
+                    bytes: &packet[header.slice().len()..],
                 })
             }
             6 => {
-                let (header, bytes) = packet.split_first_chunk::<40>()?;
-                let address = |at: usize| header[at..].first_chunk::<16>().map(|octets| Ipv6Addr::from(*octets).into());
+                let header = Ipv6HeaderSlice::from_slice(packet).ok()?;
                 Some(Self {
-                    source: address(8)?,
-                    target: address(24)?,
-                    protocol: header[6],
-                    identification: port(header, 2)?,
-                    bytes,
+                    source: header.source_addr().into(),
+                    target: header.destination_addr().into(),
+                    protocol: header.next_header().into(),
+                    identification: header.flow_label().value() as u16,
+                    bytes: &packet[header.slice().len()..],
                 })
             }
             _ => None,

@@ -2,6 +2,12 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use etherparse::icmpv6::NeighborAdvertisementHeader;
+use etherparse::{
+    ArpEthIpv4Packet, ArpOperation, ArpPacket, EtherType, Ethernet2Header, Icmpv6Header, Icmpv6Slice, Icmpv6Type,
+    IpNumber, Ipv6Header,
+};
+
 /// A MAC address, as in a frame.
 pub type Mac = [u8; 6];
 
@@ -9,28 +15,27 @@ const BROADCAST: Mac = [0xff; 6];
 const NO_MAC: Mac = [0; 6];
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 
-const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
-const ETHERTYPE_IPV6: [u8; 2] = [0x86, 0xdd];
-/// Ethernet, IPv4, and the lengths of their addresses (RFC 826).
-const ARP_HEAD: [u8; 6] = [0, 1, 0x08, 0, 6, 4];
-const REQUEST: u8 = 1;
-const REPLY: u8 = 2;
-pub(super) const ICMPV6: u8 = 58;
-const SOLICITATION: u8 = 135;
-pub(super) const ADVERTISEMENT: u8 = 136;
-/// Override flag: the advertisement replaces the cached address (RFC 4861, section 4.4).
-const OVERRIDE: u8 = 0x20;
-const SOURCE_OPTION_NONCE: u8 = 14;
+/// Hop limit of all neighbour discovery. A smaller one shows that a packet has passed a router (RFC 4861, section 7.1).
+const HOP_LIMIT: u8 = 255;
+/// Option with the MAC address of an advertisement's target (RFC 4861, section 4.6.1).
+const OPTION_TARGET_MAC: u8 = 2;
+/// Option with a nonce (RFC 3971, section 5.3.2).
+const OPTION_NONCE: u8 = 14;
 
 /// Returns the frames that announce a VIP at this MAC address. For IPv4, that is gratuitous ARP as a request and as a
 /// reply, because some hosts update their cache only on one of them (RFC 5227, section 3). For IPv6, it is an
 /// unsolicited neighbour advertisement (RFC 4861, section 7.2.6).
 pub fn announcement(vip: IpAddr, mac: Mac) -> Vec<Vec<u8>> {
     match vip {
-        IpAddr::V4(vip) => vec![arp(REQUEST, (mac, vip), (NO_MAC, vip)), arp(REPLY, (mac, vip), (mac, vip))],
+        IpAddr::V4(vip) => vec![
+            arp(ArpOperation::REQUEST, (mac, vip), (NO_MAC, vip)),
+            arp(ArpOperation::REPLY, (mac, vip), (mac, vip)),
+        ],
         IpAddr::V6(vip) => {
-            let message = [&[ADVERTISEMENT, 0, 0, 0, OVERRIDE, 0, 0, 0][..], &vip.octets(), &[2, 1], &mac].concat();
-            vec![icmp6(mac, vip, ALL_NODES, message)]
+            // With the override flag, the advertisement replaces the cached address (RFC 4861, section 4.4).
+            let flags = NeighborAdvertisementHeader { router: false, solicited: false, r#override: true };
+            let body = [&vip.octets()[..], &[OPTION_TARGET_MAC, 1], &mac].concat();
+            vec![icmp6(mac, vip, ALL_NODES, Icmpv6Type::NeighborAdvertisement(flags), &body)]
         }
     }
 }
@@ -44,33 +49,38 @@ pub fn announcement_len(vip: IpAddr) -> usize {
 /// neighbour solicitation from the unspecified address (RFC 4862, section 5.4.2). Neither changes a neighbour cache.
 pub fn probe(vip: IpAddr, mac: Mac, nonce: u32) -> Vec<u8> {
     match vip {
-        IpAddr::V4(vip) => arp(REQUEST, (mac, Ipv4Addr::UNSPECIFIED), (NO_MAC, vip)),
+        IpAddr::V4(vip) => arp(ArpOperation::REQUEST, (mac, Ipv4Addr::UNSPECIFIED), (NO_MAC, vip)),
         IpAddr::V6(vip) => {
             // The nonce distinguishes an echo of this probe from another node's probe (RFC 7527).
-            let option = [&[SOURCE_OPTION_NONCE, 1, 0, 0][..], &nonce.to_be_bytes()].concat();
-            let message = [&[SOLICITATION, 0, 0, 0, 0, 0, 0, 0][..], &vip.octets(), &option].concat();
-            icmp6(mac, Ipv6Addr::UNSPECIFIED, solicited_node(vip), message)
+            let body = [&vip.octets()[..], &[OPTION_NONCE, 1, 0, 0], &nonce.to_be_bytes()].concat();
+            icmp6(mac, Ipv6Addr::UNSPECIFIED, solicited_node(vip), Icmpv6Type::NeighborSolicitation, &body)
         }
     }
 }
 
 /// Returns the address that a frame claims for another MAC address than `own`, if there is one.
 pub fn claimed_address(frame: &[u8], own: Mac) -> Option<IpAddr> {
-    let from = frame.get(6..12)?;
-    if from == own {
-        return None;
+    let (ethernet, packet) = Ethernet2Header::from_slice(frame).ok()?;
+    match ethernet.ether_type {
+        _ if ethernet.source == own => None,
+        EtherType::ARP => {
+            let arp = ArpPacket::from_slice(packet).ok()?.try_eth_ipv4().ok()?;
+            (arp.sender_mac != own && arp.sender_ipv4 != [0; 4]).then(|| arp.sender_ipv4.into())
+        }
+        EtherType::IPV6 => advertised_address(packet).map(IpAddr::from),
+        _ => None,
     }
-    if frame.get(12..14)? == ETHERTYPE_ARP {
-        let sender: [u8; 4] = frame.get(28..32)?.try_into().ok()?;
-        let plain = frame.get(14..20)? == ARP_HEAD && frame.get(22..28)? != own;
-        return (plain && sender != [0; 4]).then(|| sender.into());
-    }
-    let is_advertisement = frame.get(12..14)? == ETHERTYPE_IPV6
-        && frame.get(20..22)? == [ICMPV6, 255]
-        && frame.get(54..56)? == [ADVERTISEMENT, 0]
-        && has_valid_checksum(frame);
-    let target: [u8; 16] = frame.get(62..78)?.try_into().ok()?;
-    is_advertisement.then(|| target.into())
+}
+
+/// Returns the target of a valid neighbour advertisement.
+fn advertised_address(packet: &[u8]) -> Option<Ipv6Addr> {
+    let (ip, rest) = Ipv6Header::from_slice(packet).ok()?;
+    let message = Icmpv6Slice::from_slice(rest.get(..ip.payload_length.into())?).ok()?;
+    let is_valid = ip.next_header == IpNumber::IPV6_ICMP
+        && ip.hop_limit == HOP_LIMIT
+        && matches!(message.icmp_type(), Icmpv6Type::NeighborAdvertisement(_))
+        && message.is_checksum_valid(ip.source, ip.destination);
+    message.payload().first_chunk::<16>().filter(|_| is_valid).map(|target| (*target).into())
 }
 
 /// Returns the solicited-node multicast group of an address (RFC 4291, section 2.7.1).
@@ -85,36 +95,31 @@ pub fn group_mac(group: Ipv6Addr) -> Mac {
     [0x33, 0x33, a, b, c, d]
 }
 
-fn arp(operation: u8, sender: (Mac, Ipv4Addr), target: (Mac, Ipv4Addr)) -> Vec<u8> {
-    let head = [&BROADCAST[..], &sender.0, &ETHERTYPE_ARP, &ARP_HEAD, &[0, operation]].concat();
-    [&head[..], &sender.0, &sender.1.octets(), &target.0, &target.1.octets()].concat()
-}
-
-fn icmp6(from: Mac, source: Ipv6Addr, group: Ipv6Addr, mut message: Vec<u8>) -> Vec<u8> {
-    let sum = !checksum(source, group, &message);
-    message[2..4].copy_from_slice(&sum.to_be_bytes());
-    let [high, low] = (message.len() as u16).to_be_bytes();
-    let header = [&[0x60, 0, 0, 0, high, low, ICMPV6, 255][..], &source.octets(), &group.octets()].concat();
-    [&group_mac(group)[..], &from, &ETHERTYPE_IPV6, &header, &message].concat()
-}
-
-fn has_valid_checksum(frame: &[u8]) -> bool {
-    let address = |at: usize| frame.get(at..at + 16).and_then(|bytes| <[u8; 16]>::try_from(bytes).ok());
-    let len = frame.get(18..20).map_or(0, |bytes| usize::from(bytes[0]) << 8 | usize::from(bytes[1]));
-    match (address(22), address(38), frame.get(54..54 + len)) {
-        (Some(source), Some(to), Some(message)) => checksum(source.into(), to.into(), message) == 0xffff,
-        _ => false,
-    }
-}
-
-/// Returns the one's complement sum of a message and its pseudo-header (RFC 8200, section 8.1).
-fn checksum(source: Ipv6Addr, to: Ipv6Addr, message: &[u8]) -> u16 {
-    let words = |bytes: &[u8]| -> u32 {
-        bytes.chunks(2).map(|pair| u32::from(pair[0]) << 8 | pair.get(1).map_or(0, |low| u32::from(*low))).sum()
+fn arp(operation: ArpOperation, sender: (Mac, Ipv4Addr), target: (Mac, Ipv4Addr)) -> Vec<u8> {
+    let ethernet = Ethernet2Header { source: sender.0, destination: BROADCAST, ether_type: EtherType::ARP };
+    let arp = ArpEthIpv4Packet {
+        operation,
+        sender_mac: sender.0,
+        sender_ipv4: sender.1.octets(),
+        target_mac: target.0,
+        target_ipv4: target.1.octets(),
     };
-    let sum = words(&source.octets()) + words(&to.octets()) + message.len() as u32 + u32::from(ICMPV6) + words(message);
-    let folded = (sum & 0xffff) + (sum >> 16);
-    ((folded & 0xffff) + (folded >> 16)) as u16
+    [&ethernet.to_bytes()[..], &arp.to_bytes()].concat()
+}
+
+fn icmp6(from: Mac, source: Ipv6Addr, group: Ipv6Addr, kind: Icmpv6Type, body: &[u8]) -> Vec<u8> {
+    let ethernet = Ethernet2Header { source: from, destination: group_mac(group), ether_type: EtherType::IPV6 };
+    let (source, destination) = (source.octets(), group.octets());
+    let icmp = Icmpv6Header::with_checksum(kind, source, destination, body).expect("the body has a few bytes");
+    let ip = Ipv6Header {
+        payload_length: (icmp.header_len() + body.len()) as u16,
+        next_header: IpNumber::IPV6_ICMP,
+        hop_limit: HOP_LIMIT,
+        source,
+        destination,
+        ..Ipv6Header::default()
+    };
+    [&ethernet.to_bytes()[..], &ip.to_bytes(), &icmp.to_bytes(), body].concat()
 }
 
 #[cfg(test)]
@@ -160,17 +165,20 @@ mod tests {
         assert_eq!(reply, hex(&format!("{head} 0002 020000000001 c0000201 020000000001 c0000201")));
         let request = probe(VIPS[0], OWN, 0);
         assert_eq!(request, hex(&format!("{head} 0001 020000000001 00000000 000000000000 c0000201")));
-        let request = probe(VIPS[1], OWN, 0);
-        assert_eq!(request[..6], hex("3333ff123456"));
-        assert!(has_valid_checksum(&request));
+        let (head, vip) = ("020000000001 86dd 60000000 0020 3a ff", "20010db8000000000000000000123456");
+        let addresses = "00000000000000000000000000000000 ff0200000000000000000001ff123456";
+        let solicitation = format!("3333ff123456 {head} {addresses} 8700 d60e 00000000 {vip} 0e01 000000000007");
+        assert_eq!(probe(VIPS[1], OWN, 7), hex(&solicitation));
+        let addresses = format!("{vip} ff020000000000000000000000000001");
+        let advertisement = format!("333300000001 {head} {addresses} 8800 905c 20000000 {vip} 0201 020000000001");
+        assert_eq!(announcement(VIPS[1], OWN), [hex(&advertisement)]);
     }
 
     #[test]
     fn damaged_frames_are_ignored() {
         for vip in VIPS {
             for frame in announcement(vip, OTHER) {
-                (0..frame.len())
-                    .for_each(|len| assert_eq!(claimed_address(&frame[..len], OWN).filter(|_| len < 32), None));
+                (0..frame.len()).for_each(|len| assert_eq!(claimed_address(&frame[..len], OWN), None));
             }
         }
         let frame = announcement(VIPS[1], OTHER).remove(0);

@@ -5,10 +5,11 @@ use std::io::{self, Read as _};
 use std::net::{IpAddr, Ipv6Addr, UdpSocket};
 use std::os::fd::{AsFd as _, BorrowedFd};
 
+use etherparse::icmpv6::TYPE_NEIGHBOR_ADVERTISEMENT;
 use socket2::{SockFilter, Socket};
 
 use super::packet;
-use super::packet::{ADVERTISEMENT, ICMPV6, Mac};
+use super::packet::Mac;
 use crate::net::{interface, packet_socket};
 
 /// Longest frame to read, in bytes. The expected frames are shorter.
@@ -18,9 +19,9 @@ const FRAME_MAX: usize = 256;
 const ADVERTISEMENTS: [SockFilter; 6] = [
     // Load the next-header byte. If it is not ICMPv6, jump to the end.
     filter(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, 0, 0, 20),
-    filter(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 0, 3, ICMPV6 as u32),
+    filter(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 0, 3, libc::IPPROTO_ICMPV6 as u32),
     filter(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, 0, 0, 54),
-    filter(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 0, 1, ADVERTISEMENT as u32),
+    filter(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 0, 1, TYPE_NEIGHBOR_ADVERTISEMENT as u32),
     filter(libc::BPF_RET | libc::BPF_K, 0, 0, FRAME_MAX as u32),
     filter(libc::BPF_RET | libc::BPF_K, 0, 0, 0),
 ];

@@ -4,8 +4,9 @@
 use std::io::{ErrorKind, Read as _};
 use std::net::SocketAddr;
 
+use etherparse::{IcmpEchoHeader, Icmpv4Header, Icmpv4Type, Icmpv6Header, Icmpv6Type};
+use redirector_base::net::packet::IpPacket;
 use redirector_base::net::socket::register;
-use redirector_ebpf::packet::headers::{icmp, icmpv6};
 use socket2::{Protocol, Type};
 
 use super::connect::{Deadline, Route};
@@ -13,7 +14,6 @@ use crate::health::backend::down_cause::CheckFailure;
 
 /// Maximum number of bytes read of a reply, including the IPv4 header.
 const MAX_REPLY_BYTES: usize = 128;
-const HEADER: usize = 8;
 
 /// Sends an echo request with random bytes and waits for the reply.
 pub(super) async fn ask(route: &Route<'_>, deadline: Deadline) -> Result<(), CheckFailure> {
@@ -43,21 +43,29 @@ pub(super) async fn ask(route: &Route<'_>, deadline: Deadline) -> Result<(), Che
     }
 }
 
-/// Builds an echo request. The nonce fills the identifier, the sequence number and the data. The kernel sets the
-/// checksum for IPv6.
-fn request(v4: bool, nonce: &[u8; 12]) -> Vec<u8> {
-    let mut request = vec![if v4 { icmp::ECHO } else { icmpv6::ECHO }, 0, 0, 0];
-    request.extend(nonce);
-    let sum = request.chunks(2).fold(0u32, |sum, pair| sum + u32::from(u16::from_be_bytes([pair[0], pair[1]])));
-    let sum = (sum & 0xffff) + (sum >> 16);
-    let sum = !((sum & 0xffff) + (sum >> 16)) as u16;
-    request[2..4].copy_from_slice(&sum.to_be_bytes());
-    request
+/// Splits a nonce into the identifier and the sequence number of an echo, and its data.
+fn echo(nonce: &[u8; 12]) -> (IcmpEchoHeader, &[u8]) {
+    let [a, b, c, d, data @ ..] = nonce;
+    (IcmpEchoHeader::from_bytes([*a, *b, *c, *d]), data)
 }
 
+/// Builds an echo request. The kernel sets the checksum for IPv6.
+fn request(v4: bool, nonce: &[u8; 12]) -> Vec<u8> {
+    let (echo, data) = echo(nonce);
+    match v4 {
+        true => [&Icmpv4Header::with_checksum(Icmpv4Type::EchoRequest(echo), data).to_bytes()[..], data].concat(),
+        false => [&Icmpv6Header::new(Icmpv6Type::EchoRequest(echo)).to_bytes()[..], data].concat(),
+    }
+}
+
+/// Returns whether a packet is the reply to the request. Only for IPv4 does the socket include the IP header.
 fn is_echo(v4: bool, nonce: &[u8; 12], reply: &[u8]) -> bool {
-    let skipped = if v4 { reply.first().map_or(0, |first| usize::from(first & 0xf) * 4) } else { 0 };
-    let kind = if v4 { icmp::ECHO_REPLY } else { icmpv6::ECHO_REPLY };
-    let Some(message) = reply.get(skipped..) else { return false };
-    message.len() >= HEADER && message[0] == kind && message[4..] == *nonce
+    let (echo, data) = echo(nonce);
+    if v4 {
+        let message = IpPacket::read(reply).and_then(|packet| Icmpv4Header::from_slice(packet.bytes).ok());
+        message.is_some_and(|(header, rest)| header.icmp_type == Icmpv4Type::EchoReply(echo) && rest == data)
+    } else {
+        let message = Icmpv6Header::from_slice(reply);
+        message.is_ok_and(|(header, rest)| header.icmp_type == Icmpv6Type::EchoReply(echo) && rest == data)
+    }
 }

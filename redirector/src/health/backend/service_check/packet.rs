@@ -2,9 +2,10 @@
 
 use std::net::IpAddr;
 
+use etherparse::{TcpHeader, TcpHeaderSlice, TcpOptionElement, UdpHeader};
 use redirector_base::net::packet::{IpPacket, port, word};
 use redirector_base::net::reserved_port::BLOCK;
-use redirector_ebpf::packet::{protocol, tcp};
+use redirector_ebpf::packet::protocol;
 
 use crate::dataplane::desired::checks::CheckedService;
 use crate::health::path_frame::{FrameAddresses, Payload, write_payload};
@@ -62,24 +63,7 @@ pub(super) fn write(
     service: &CheckedService,
     addresses: &FrameAddresses,
 ) {
-    /// The maximum segment size of an ordinary client.
-    const MSS: [u8; 4] = [2, 4, 0x05, 0xb4];
-    let mut bytes = Vec::with_capacity(24);
-    bytes.extend(secret.port(host).to_be_bytes());
-    bytes.extend(service.port.to_be_bytes());
-    let sequence = secret.sequence(host);
-    let mut tcp = |sequence: u32, words: u8, flags: u8| {
-        bytes.extend(sequence.to_be_bytes());
-        bytes.extend([0, 0, 0, 0, words << 4, flags, 0xfa, 0xf0, 0, 0, 0, 0]);
-    };
-    match request {
-        Request::Syn => {
-            tcp(sequence, 6, tcp::SYN);
-            bytes.extend(MSS);
-        }
-        Request::Rst => tcp(sequence.wrapping_add(1), 5, tcp::RST),
-        Request::Datagram => bytes.extend([0, 8, 0, 0]),
-    }
+    let bytes = header(request, secret.port(host), service.port, secret.sequence(host));
     let (protocol, checksum_at) = if request == Request::Datagram { (protocol::UDP, 6) } else { (protocol::TCP, 16) };
     let identification = secret.identification(host);
     write_payload(
@@ -87,6 +71,24 @@ pub(super) fn write(
         addresses,
         &Payload { protocol, traffic_class: 0, ttl: TTL, identification, bytes: &bytes, checksum_at },
     );
+}
+
+/// Returns the TCP or UDP header of a request, without its checksum.
+fn header(request: Request, source_port: u16, destination_port: u16, sequence: u32) -> Vec<u8> {
+    /// The maximum segment size and the window of an ordinary client, in bytes.
+    const MSS: u16 = 1460;
+    const WINDOW: u16 = 44 * MSS;
+    let tcp = |sequence| TcpHeader::new(source_port, destination_port, sequence, WINDOW);
+    match request {
+        Request::Syn => {
+            let options = [TcpOptionElement::MaximumSegmentSize(MSS)][..].try_into().expect("one option fits");
+            TcpHeader { syn: true, options, ..tcp(sequence) }.to_bytes().to_vec()
+        }
+        Request::Rst => TcpHeader { rst: true, ..tcp(sequence.wrapping_add(1)) }.to_bytes().to_vec(),
+        Request::Datagram => {
+            UdpHeader { source_port, destination_port, length: UdpHeader::LEN_U16, checksum: 0 }.to_bytes().to_vec()
+        }
+    }
 }
 
 /// An answer to a request.
@@ -116,15 +118,15 @@ pub(super) fn read(packet: &[u8], secret: Secret) -> Option<Answer> {
     let packet = IpPacket::read(packet)?;
     match packet.protocol {
         protocol::TCP => {
-            let [source, target] = [port(packet.bytes, 0)?, port(packet.bytes, 2)?];
-            let (acknowledged, flags) = (word(packet.bytes, 8)?, *packet.bytes.get(13)?);
-            let kind = match flags & (tcp::SYN | tcp::ACK | tcp::RST) {
-                flags if flags == tcp::SYN | tcp::ACK => AnswerKind::Accepted,
-                flags if flags == tcp::RST | tcp::ACK => AnswerKind::Refused,
+            let tcp = TcpHeaderSlice::from_slice(packet.bytes).ok()?;
+            let kind = match (tcp.ack(), tcp.syn(), tcp.rst()) {
+                (true, true, false) => AnswerKind::Accepted,
+                (true, false, true) => AnswerKind::Refused,
                 _ => return None,
             };
-            let host = secret.host_of_sequence(acknowledged.wrapping_sub(1))?;
-            (target == secret.port(host)).then_some(Answer { host, vip: packet.source, port: source, kind })
+            let host = secret.host_of_sequence(tcp.acknowledgment_number().wrapping_sub(1))?;
+            let answer = Answer { host, vip: packet.source, port: tcp.source_port(), kind };
+            (tcp.destination_port() == secret.port(host)).then_some(answer)
         }
         protocol::ICMP | ICMPV6 => unreachable(&packet, secret),
         _ => None,
@@ -151,4 +153,21 @@ fn unreachable(error: &IpPacket<'_>, secret: Secret) -> Option<Answer> {
     };
     let [source, target] = [port(quoted.bytes, 0)?, port(quoted.bytes, 2)?];
     (source == secret.port(host)).then_some(Answer { host, vip: quoted.target, port: target, kind })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn headers_match_the_rfcs() {
+        let header = |request| header(request, 0x1234, 80, 0x0a0b_0c0d);
+        let syn = [0x12, 0x34, 0, 80, 10, 11, 12, 13, 0, 0, 0, 0, 0x60, 2, 0xfa, 0xf0, 0, 0, 0, 0, 2, 4, 0x05, 0xb4];
+        assert_eq!(header(Request::Syn), syn);
+        assert_eq!(
+            header(Request::Rst),
+            [0x12, 0x34, 0, 80, 10, 11, 12, 14, 0, 0, 0, 0, 0x50, 4, 0xfa, 0xf0, 0, 0, 0, 0]
+        );
+        assert_eq!(header(Request::Datagram), [0x12, 0x34, 0, 80, 0, 8, 0, 0]);
+    }
 }

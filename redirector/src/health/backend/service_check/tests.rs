@@ -239,7 +239,8 @@ fn answers_are_recognised() {
             tcp[..2].copy_from_slice(&80u16.to_be_bytes());
             tcp[2..4].copy_from_slice(&SECRET.port(4711).to_be_bytes());
             tcp[8..12].copy_from_slice(&acknowledged.to_be_bytes());
-            tcp[13] = flags;
+            // The header has five words.
+            (tcp[12], tcp[13]) = (5 << 4, flags);
             back(&syn, protocol::TCP, &tcp)
         };
         let answer = |kind| Some(Answer { host: 4711, vip, port: 80, kind });
