@@ -21,12 +21,19 @@ impl Drop for Group {
     }
 }
 
+/// Returns the ids of a user and of its group. Another thread asks for them, since a directory server may be slow.
+async fn find_user(name: &str, deadline: Deadline) -> Result<(u32, u32), CheckFailure> {
+    let name = name.to_owned();
+    let lookup = tokio::task::spawn_blocking(move || user_ids(&name));
+    let found = deadline.within("the lookup of `check_user`", lookup).await?.map_err(CheckFailure::unwell)?;
+    found.map_err(|error| CheckFailure::unwell(format!("`check_user`: {error}")))
+}
+
 /// Runs the command as the node's user for checks. Its environment contains only the path, and its processes are killed
 /// at the end.
 pub(super) async fn ask(target: &Target, command: &[String], deadline: Deadline) -> Result<(), CheckFailure> {
     let [program, arguments @ ..] = command else { return Err(CheckFailure::unwell("no command is configured")) };
-    let (user, group) =
-        user_ids(&target.check_user).map_err(|error| CheckFailure::unwell(format!("`check_user`: {error}")))?;
+    let (user, group) = find_user(&target.check_user, deadline).await?;
     let mut child = tokio::process::Command::new(program)
         .uid(user)
         .gid(group)

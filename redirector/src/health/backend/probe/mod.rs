@@ -27,6 +27,7 @@ mod tls;
 mod via_vip;
 
 use connect::{Deadline, Route, Stream};
+use neighbour::NeighbourProber;
 pub(crate) use prober::Prober;
 pub(crate) use via_vip::StartError;
 
@@ -41,6 +42,7 @@ use crate::dataplane::desired::checks::Target;
 async fn ask(
     target: &Target,
     route: &Route<'_>,
+    neighbours: &NeighbourProber,
     deadline: Deadline,
     open: &mut Option<Box<dyn Stream>>,
 ) -> Result<(), CheckFailure> {
@@ -78,7 +80,7 @@ async fn ask(
             datagram::dns(route, *port, name, *query_type, response_codes, deadline).await
         }
         ProbeKind::Sip { port, status } => datagram::sip(route, *port, status, deadline).await,
-        ProbeKind::Neighbour => neighbour::ask(target, deadline).await,
+        ProbeKind::Neighbour => neighbours.ask(target, deadline).await,
         ProbeKind::Command { command } => command::ask(target, command, deadline).await,
     }
 }

@@ -12,6 +12,7 @@ use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 
 use super::connect::{self, Deadline, Route};
+use super::neighbour::NeighbourProber;
 use super::via_vip::{VipConnector, VipProber};
 use super::{ProbeResults, ProbeStateMachine, Rules, StartError, Target, ask};
 use crate::health::backend::down_cause::CheckFailure;
@@ -36,6 +37,7 @@ async fn run(
     breaker: &Breaker,
     target: &Target,
     vips: Option<&VipConnector>,
+    neighbours: &NeighbourProber,
     tries: &Semaphore,
 ) {
     // Which VIP is asked. One that fails is asked again.
@@ -58,7 +60,7 @@ async fn run(
         let (deadline, mut open) = (Deadline::after(target.probe.timeout), None);
         let vip = vips.map(|vips| vips.reserve(turn, &target.probe.question)).transpose();
         let result = match &vip {
-            Ok(vip) => ask(target, &Route::new(target, vip.as_ref()), deadline, &mut open).await,
+            Ok(vip) => ask(target, &Route::new(target, vip.as_ref()), neighbours, deadline, &mut open).await,
             Err(error) => Err(CheckFailure::unwell(format!("cannot reserve a port: {error}"))),
         };
         permit.report_result(&result);
@@ -83,6 +85,7 @@ pub(crate) struct Prober {
     directory: PathBuf,
     runtime: Option<Runtime>,
     vips: Option<VipProber>,
+    neighbours: Arc<NeighbourProber>,
     tries: Arc<Semaphore>,
     /// The limit for concurrent probes.
     bound: usize,
@@ -94,7 +97,15 @@ impl Prober {
     pub(crate) fn new(directory: &Path) -> Self {
         let tries = Arc::new(Semaphore::new(MIN_CONCURRENT));
         let directory = directory.to_owned();
-        Self { directory, runtime: None, vips: None, tries, bound: MIN_CONCURRENT, targets: HashMap::new() }
+        Self {
+            directory,
+            runtime: None,
+            vips: None,
+            neighbours: Arc::default(),
+            tries,
+            bound: MIN_CONCURRENT,
+            targets: HashMap::new(),
+        }
     }
 
     /// Replaces the targets, which are given by path id. Paths with the same target share a probe.
@@ -123,6 +134,7 @@ impl Prober {
             };
             probed.insert(path, results);
         }
+        self.neighbours.retain(self.targets.keys());
         // The limit never shrinks, since running probes hold their permits.
         let bound = max_concurrent(self.targets.len()).max(self.bound);
         self.tries.add_permits(bound - self.bound);
@@ -161,7 +173,8 @@ impl Prober {
         let rules = Rules { interval: probe.interval, jitter: probe.jitter, rise, fall: probe.fall };
         let results = Arc::new(ProbeResults::new(kind, ProbeStateMachine::new(rules, clock(), random())));
         let (own, target, tries) = (results.clone(), target.clone(), self.tries.clone());
-        let task = runtime.spawn(async move { run(&own, &breaker, &target, vips.as_ref(), &tries).await });
+        let neighbours = self.neighbours.clone();
+        let task = runtime.spawn(async move { run(&own, &breaker, &target, vips.as_ref(), &neighbours, &tries).await });
         Ok((results, task.abort_handle()))
     }
 }

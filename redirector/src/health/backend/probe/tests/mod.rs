@@ -6,6 +6,7 @@ mod datagram;
 mod early_reply;
 mod failed_start;
 mod mysql;
+mod neighbour;
 mod old_certificates;
 
 use std::collections::BTreeMap;
@@ -46,7 +47,14 @@ fn target(question: ProbeKind, timeout: Duration) -> Target {
 }
 
 async fn ask_once(target: &Target) -> Result<(), CheckFailure> {
-    ask(target, &Route::new(target, None), Deadline::after(target.probe.timeout), &mut None).await
+    ask(
+        target,
+        &Route::new(target, None),
+        &NeighbourProber::default(),
+        Deadline::after(target.probe.timeout),
+        &mut None,
+    )
+    .await
 }
 
 /// Sends a probe with a timeout that only a hanging probe reaches.
