@@ -59,7 +59,7 @@ fn in_namespaces(test: impl FnOnce() -> Result<()> + Send) -> Result<()> {
 #[test]
 fn node_serves_flows_of_down_node_on_their_backends() -> Result<()> {
     in_namespaces(|| {
-        let authority = Authority::new("flows")?;
+        let authority = Authority::new()?;
         // Damage the first two batches, and a third one later.
         let damages = Arc::new(AtomicUsize::new(2));
         let one = Node::start(1, authority.identity(1)?, &Arc::default())?;
@@ -119,7 +119,7 @@ fn node_serves_flows_of_down_node_on_their_backends() -> Result<()> {
 #[test]
 fn damaged_batch_is_detected_and_resent_to_its_receiver_only() -> Result<()> {
     in_namespaces(|| {
-        let authority = Authority::new("flips")?;
+        let authority = Authority::new()?;
         let (damages, intact) = (Arc::new(AtomicUsize::new(3)), Arc::default());
         let one = Node::start_of(3, 1, authority.identity(1)?, &intact)?;
         let two = Node::start_of(3, 2, authority.identity(2)?, &damages)?;
@@ -151,7 +151,7 @@ fn damaged_batch_is_detected_and_resent_to_its_receiver_only() -> Result<()> {
 #[test]
 fn node_that_lost_its_maps_is_in_sync_after_it_has_all_flows() -> Result<()> {
     in_namespaces(|| {
-        let authority = Authority::new("return")?;
+        let authority = Authority::new()?;
         let intact = Arc::default();
         let one = Node::start(1, authority.identity(1)?, &intact)?;
         let two = Node::start(2, authority.identity(2)?, &intact)?;

@@ -203,29 +203,21 @@ fn damage_batches(mut from: mpsc::Receiver<Incoming>, damages: Arc<AtomicUsize>)
 }
 
 /// The certificates of a cluster, in a directory that is removed with this value.
-pub(crate) struct Authority(PathBuf);
+pub(crate) struct Authority(tempfile::TempDir);
 
 impl Authority {
-    pub(crate) fn new(name: &str) -> Result<Self> {
-        let directory = std::env::temp_dir().join(format!("redirector-replication-{name}-{}", std::process::id()));
-        std::fs::create_dir_all(&directory)?;
-        redirector::cluster::pki::init(&directory, 7, false)?;
+    pub(crate) fn new() -> Result<Self> {
+        let directory = tempfile::tempdir()?;
+        redirector::cluster::pki::init(directory.path(), 7, false)?;
         Ok(Self(directory))
     }
 
     pub(crate) fn identity(&self, node: u8) -> Result<Identity> {
-        let out = self.0.join(format!("n{node}"));
+        let out = self.0.path().join(format!("n{node}"));
         std::fs::create_dir_all(&out)?;
-        let issued = redirector::cluster::pki::issue(&self.0, node.into(), &out, 30)?;
-        let ca = self.0.join("ca.crt");
+        let issued = redirector::cluster::pki::issue(self.0.path(), node.into(), &out, 30)?;
+        let ca = self.0.path().join("ca.crt");
         Ok(Identity::read(&IdentityFiles { ca, certificate: issued.certificate, private_key: issued.key })?)
-    }
-}
-
-impl Drop for Authority {
-    fn drop(&mut self) {
-        // A left-over directory in the temporary directory does no harm.
-        let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 

@@ -79,12 +79,12 @@ mod tests {
 
     #[test]
     fn failed_replacement_leaves_no_file() {
-        let directory = std::env::temp_dir().join(format!("redirector-replace-{}", std::process::id()));
+        let scratch = tempfile::tempdir().unwrap();
+        let directory = scratch.path().join("directory");
         // A file cannot replace a directory that is not empty.
         let path = directory.join("taken");
         fs::create_dir_all(path.join("by")).unwrap();
         assert!(replace(&path, b"text", PUBLIC).is_err());
         assert_eq!(fs::read_dir(&directory).unwrap().count(), 1);
-        fs::remove_dir_all(directory).unwrap();
     }
 }

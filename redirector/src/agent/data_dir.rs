@@ -64,7 +64,8 @@ mod tests {
 
     #[test]
     fn only_the_owner_can_read_the_files() {
-        let data = std::env::temp_dir().join(format!("redirector-private-{}", std::process::id()));
+        let scratch = tempfile::tempdir().unwrap();
+        let data = scratch.path().join("data");
         prepare(&data).unwrap();
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!(mode(&data), 0o700);
@@ -78,6 +79,5 @@ mod tests {
         }
         prepare(&data).unwrap();
         assert_eq!((mode(&old), mode(&foreign)), (0o600, 0o644));
-        fs::remove_dir_all(data).unwrap();
     }
 }

@@ -2,45 +2,31 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Instant;
 
+use tempfile::TempDir;
+
 use super::*;
 use crate::breaker::Policy;
 
-struct Scratch(PathBuf);
-
-impl Scratch {
-    fn new(name: &str) -> Self {
-        let path = std::env::temp_dir().join(format!("redirector-event log-{name}-{}", std::process::id()));
-        fs::create_dir_all(&path).unwrap();
-        Self(path)
-    }
-
-    fn log(&self) -> PathBuf {
-        self.0.join("events.log")
-    }
+fn log(data: &TempDir) -> PathBuf {
+    data.path().join("events.log")
 }
 
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        fs::remove_dir_all(&self.0).unwrap();
-    }
-}
-
-fn messages(data: &Scratch) -> Vec<String> {
+fn messages(data: &TempDir) -> Vec<String> {
     let words = |entry| match entry {
         Entry::Event(event) => event.message,
         Entry::Damaged { line, damage, .. } => format!("{line}: {damage}"),
     };
-    read(&data.0).unwrap().into_iter().map(words).collect()
+    read(data.path()).unwrap().into_iter().map(words).collect()
 }
 
 /// Starts an event log that repeats failed writes quickly.
-fn start(data: &Scratch) -> EventLog {
+fn start(data: &TempDir) -> EventLog {
     let time = Duration::from_millis(10);
     let policy = Policy { failures: 1, window: time, timeout: time, call_timeout: Duration::from_secs(60) };
-    EventLog::start(&data.0, Arc::new(Breaker::new("event log", policy)))
+    EventLog::start(data.path(), Arc::new(Breaker::new("event log", policy)))
 }
 
-fn write_events(data: &Scratch, whats: &[&str]) {
+fn write_events(data: &TempDir, whats: &[&str]) {
     let event_log = start(data);
     whats.iter().for_each(|what| event_log.note(Kind::Peer, Some(3), *what));
     event_log.flush();
@@ -48,24 +34,24 @@ fn write_events(data: &Scratch, whats: &[&str]) {
 
 #[test]
 fn events_survive_restarts() {
-    let data = Scratch::new("kept");
+    let data = tempfile::tempdir().unwrap();
     assert_eq!(messages(&data), [""; 0]);
     write_events(&data, &["one", "two\nlines"]);
     write_events(&data, &["three"]);
     assert_eq!(messages(&data), ["one", "two\nlines", "three"]);
-    let Entry::Event(first) = &read(&data.0).unwrap()[0] else { panic!("it is damaged") };
+    let Entry::Event(first) = &read(data.path()).unwrap()[0] else { panic!("it is damaged") };
     assert_eq!((first.kind, first.node), (Kind::Peer, Some(3)));
     assert!(first.at_ms > 0 && first.uptime_ms > 0);
 }
 
 #[test]
 fn torn_line_affects_one_event() {
-    let data = Scratch::new("torn");
+    let data = tempfile::tempdir().unwrap();
     write_events(&data, &["one", "two"]);
-    let valid = fs::read(data.log()).unwrap();
+    let valid = fs::read(log(&data)).unwrap();
     let second = valid.iter().position(|byte| *byte == b'\n').unwrap() + 1;
     for cut in second + 1..valid.len() {
-        fs::write(data.log(), &valid[..cut]).unwrap();
+        fs::write(log(&data), &valid[..cut]).unwrap();
         write_events(&data, &["three"]);
         let messages = messages(&data);
         assert_eq!(
@@ -80,13 +66,13 @@ fn torn_line_affects_one_event() {
 
 #[test]
 fn every_flipped_bit_is_detected() {
-    let data = Scratch::new("flipped");
+    let data = tempfile::tempdir().unwrap();
     write_events(&data, &["one", "two", "three"]);
-    let valid = fs::read(data.log()).unwrap();
+    let valid = fs::read(log(&data)).unwrap();
     for at in 0..valid.len() {
         let mut damaged = valid.clone();
         damaged[at] ^= 1 << (at % 7);
-        fs::write(data.log(), &damaged).unwrap();
+        fs::write(log(&data), &damaged).unwrap();
         let messages = messages(&data);
         assert!(messages.iter().any(|line| line.contains(": ")), "byte {at} was flipped, and it says {messages:?}");
         let valid = ["one", "two", "three"].iter().filter(|what| messages.iter().any(|line| line == *what)).count();
@@ -97,14 +83,15 @@ fn every_flipped_bit_is_detected() {
 
 #[test]
 fn size_is_limited() {
-    let data = Scratch::new("bounded");
-    let mut file = file::File::new(&data.0);
+    let data = tempfile::tempdir().unwrap();
+    let mut file = file::File::new(data.path());
     let event = LoggedEvent::now(Kind::Own, None, "x".repeat(5000));
     let batch = vec![event; 100];
     for _ in 0..40 {
         file.append(&batch).unwrap();
     }
-    let sizes: Vec<u64> = fs::read_dir(&data.0).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).collect();
+    let sizes: Vec<u64> =
+        fs::read_dir(data.path()).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).collect();
     assert_eq!(sizes.len(), 2);
     assert!(sizes.iter().all(|size| *size < (1 << 20) + 200_000), "{sizes:?}");
     assert!(messages(&data).iter().all(|what| what.len() == 1000));
@@ -112,8 +99,8 @@ fn size_is_limited() {
 
 #[test]
 fn failing_disk_delays_events_and_drops_beyond_the_queue() {
-    let data = Scratch::new("failing");
-    fs::create_dir(data.log()).unwrap();
+    let data = tempfile::tempdir().unwrap();
+    fs::create_dir(log(&data)).unwrap();
     let event_log = start(&data);
     let until = Instant::now() + Duration::from_secs(30);
     let wait_until = |what: &str, holds: &dyn Fn() -> bool| {
@@ -125,7 +112,7 @@ fn failing_disk_delays_events_and_drops_beyond_the_queue() {
     event_log.note(Kind::Own, None, "0");
     wait_until("the thread does not take the first event", &|| event_log.inputs.as_ref().is_some_and(Sender::is_empty));
     (1..QUEUE_LENGTH + 8).for_each(|at| event_log.note(Kind::Own, None, at.to_string()));
-    fs::remove_dir(data.log()).unwrap();
+    fs::remove_dir(log(&data)).unwrap();
     wait_until("the held events are not written", &|| event_log.counts.waiting.load(Relaxed) == 0);
     event_log.note(Kind::Own, None, "the last");
     event_log.flush();
@@ -136,12 +123,12 @@ fn failing_disk_delays_events_and_drops_beyond_the_queue() {
 
 #[test]
 fn newer_format_is_reported_as_such() {
-    let data = Scratch::new("newer");
+    let data = tempfile::tempdir().unwrap();
     write_events(&data, &["one"]);
-    let text = fs::read_to_string(data.log()).unwrap();
+    let text = fs::read_to_string(log(&data)).unwrap();
     let present: u32 = super::file::VERSION.parse().unwrap();
     let newer = present + 1;
-    fs::write(data.log(), text.replacen(&format!("{present} "), &format!("{newer} "), 1)).unwrap();
+    fs::write(log(&data), text.replacen(&format!("{present} "), &format!("{newer} "), 1)).unwrap();
     let expected = format!("1: written in format {newer}, but this version reads only format {present}");
     assert_eq!(messages(&data), [expected]);
 }

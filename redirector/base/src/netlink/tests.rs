@@ -203,10 +203,9 @@ fn watch_reports_overflow_and_continues() {
                 format!("neighbour add 10.1.{}.{} lladdr 02:00:00:00:00:01 dev near nud permanent\n", n / 250, n % 250)
             })
             .collect();
-        let file = std::env::temp_dir().join(format!("neighbours-{}", std::process::id()));
+        let file = tempfile::NamedTempFile::new().expect("a file").into_temp_path();
         std::fs::write(&file, lines).expect("a file");
         run(Command::new("ip").arg("-batch").arg(&file));
-        std::fs::remove_file(&file).expect("it was just written");
         let mut events = 0;
         while watch.next().await != Some(Event::Missed) {
             events += 1;

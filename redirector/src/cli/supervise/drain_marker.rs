@@ -63,7 +63,8 @@ mod tests {
 
     #[test]
     fn file_is_created_after_the_disk_works_again() {
-        let directory = std::env::temp_dir().join(format!("redirector-mark-{}", std::process::id()));
+        let scratch = tempfile::tempdir().unwrap();
+        let directory = scratch.path().join("directory");
         let path = directory.join("drains");
         let mark = DrainMarker::at(path.clone());
         (0..5).for_each(|_| mark.set());
@@ -76,6 +77,5 @@ mod tests {
         assert_eq!(fs::read_to_string(&path).unwrap(), "unchanged", "the file is written only once");
         mark.clear();
         assert!(!path.exists() && !mark.is_there());
-        fs::remove_dir(directory).unwrap();
     }
 }

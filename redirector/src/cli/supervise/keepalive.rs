@@ -172,14 +172,14 @@ mod tests {
 
     use super::*;
 
-    fn places(test: &str) -> (PathBuf, PathBuf) {
-        let path = |kind: &str| std::env::temp_dir().join(format!("signs-{test}-{}.{kind}", std::process::id()));
-        (path("sock"), path("lines"))
+    fn places(directory: &tempfile::TempDir) -> (PathBuf, PathBuf) {
+        (directory.path().join("sock"), directory.path().join("lines"))
     }
 
     #[test]
     fn datagrams_and_whole_lines_are_keepalives() {
-        let (sock, lines) = places("both");
+        let directory = tempfile::tempdir().unwrap();
+        let (sock, lines) = places(&directory);
         fs::write(&lines, "left by one that was killed").unwrap();
         let mut keepalives = KeepaliveListener::listen(&sock, &lines).unwrap();
         assert!(!keepalives.heard(), "nothing was sent");
@@ -222,7 +222,8 @@ mod tests {
 
     #[test]
     fn endless_line_closes_only_its_connection() {
-        let (sock, lines) = places("long");
+        let directory = tempfile::tempdir().unwrap();
+        let (sock, lines) = places(&directory);
         let mut keepalives = KeepaliveListener::listen(&sock, &lines).unwrap();
         let (mut well, mut endless) = (UnixStream::connect(&lines).unwrap(), UnixStream::connect(&lines).unwrap());
         endless.write_all(&[b'x'; LINE]).unwrap();
@@ -242,7 +243,8 @@ mod tests {
 
     #[test]
     fn idle_connections_do_not_block_others() {
-        let (sock, lines) = places("many");
+        let directory = tempfile::tempdir().unwrap();
+        let (sock, lines) = places(&directory);
         let mut keepalives = KeepaliveListener::listen(&sock, &lines).unwrap();
         let mut well = UnixStream::connect(&lines).unwrap();
         assert!(!keepalives.heard());
@@ -260,7 +262,8 @@ mod tests {
 
     #[test]
     fn flood_is_read_in_parts() {
-        let (sock, lines) = places("flood");
+        let directory = tempfile::tempdir().unwrap();
+        let (sock, lines) = places(&directory);
         let mut keepalives = KeepaliveListener::listen(&sock, &lines).unwrap();
         let stop = std::sync::atomic::AtomicBool::new(false);
         std::thread::scope(|scope| {

@@ -1,32 +1,11 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use proptest::prelude::*;
 
 use super::*;
-
-/// A temporary directory that is removed after the test.
-struct Scratch(PathBuf);
-
-impl Scratch {
-    fn new() -> Self {
-        static NEXT: AtomicUsize = AtomicUsize::new(0);
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let path = std::env::temp_dir().join(format!("redirector-pki-{}-{number}", std::process::id()));
-        fs::create_dir_all(&path).unwrap();
-        Self(path)
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        // Leftover files do no harm.
-        let _ = fs::remove_dir_all(&self.0);
-    }
-}
 
 fn mode(path: &Path) -> u32 {
     fs::metadata(path).unwrap().permissions().mode() & 0o777
@@ -39,8 +18,8 @@ fn days_left(certificate: &Certificate) -> u64 {
 
 #[test]
 fn authority_and_node_certificate_are_created() {
-    let scratch = Scratch::new();
-    let ca = init(&scratch.0, 7, false).unwrap();
+    let scratch = tempfile::tempdir().unwrap();
+    let ca = init(scratch.path(), 7, false).unwrap();
     assert_eq!((ca.certificate.file_name().unwrap(), mode(&ca.certificate)), ("ca.crt".as_ref(), 0o644));
     assert_eq!((ca.key.file_name().unwrap(), mode(&ca.key)), ("ca.key".as_ref(), 0o600));
     let certificate = &Certificate::read(&ca.certificate).unwrap()[0];
@@ -49,9 +28,9 @@ fn authority_and_node_certificate_are_created() {
         (true, None, Some(7), 3652)
     );
 
-    let out = scratch.0.join("out");
+    let out = scratch.path().join("out");
     fs::create_dir(&out).unwrap();
-    let node = issue(&scratch.0, 254, &out, 365).unwrap();
+    let node = issue(scratch.path(), 254, &out, 365).unwrap();
     assert_eq!((node.certificate, mode(&node.key)), (out.join("node-254.crt"), 0o600));
     let certificate = &Certificate::read(&out.join("node-254.crt")).unwrap()[0];
     assert_eq!((certificate.authority, certificate.node), (false, Some(NodeName { node: 254, cluster: 7 })));
@@ -65,15 +44,15 @@ fn authority_and_node_certificate_are_created() {
 
     // Issuing it again creates a new certificate with a new key.
     let key = fs::read(&node.key).unwrap();
-    issue(&scratch.0, 254, &out, 1).unwrap();
+    issue(scratch.path(), 254, &out, 1).unwrap();
     assert_ne!(fs::read(&node.key).unwrap(), key);
     assert_eq!(days_left(&Certificate::read(&out.join("node-254.crt")).unwrap()[0]), 1);
 }
 
 #[test]
 fn fingerprint_is_the_hash_of_the_der_form() {
-    let scratch = Scratch::new();
-    let der = pem(&init(&scratch.0, 7, false).unwrap().certificate).unwrap().remove(0);
+    let scratch = tempfile::tempdir().unwrap();
+    let der = pem(&init(scratch.path(), 7, false).unwrap().certificate).unwrap().remove(0);
     let certificate = Certificate::from_der(&der).unwrap();
     assert_eq!(certificate.fingerprint, super::certificate::sha256(&der));
     let text = certificate.fingerprint_text();
@@ -85,24 +64,24 @@ fn fingerprint_is_the_hash_of_the_der_form() {
 
 #[test]
 fn authority_is_replaced_only_with_force() {
-    let scratch = Scratch::new();
-    let made = init(&scratch.0, 7, false).unwrap();
+    let scratch = tempfile::tempdir().unwrap();
+    let made = init(scratch.path(), 7, false).unwrap();
     let before = fs::read(&made.key).unwrap();
-    let rejected = init(&scratch.0, 7, false).unwrap_err();
+    let rejected = init(scratch.path(), 7, false).unwrap_err();
     assert!(matches!(&rejected, Error::Exists(_)) && rejected.to_string().contains("--force"), "{rejected}");
     // One file of an authority is protected too: the key may have signed certificates.
     fs::remove_file(&made.certificate).unwrap();
-    assert!(matches!(init(&scratch.0, 7, false), Err(Error::Exists(path)) if path == made.key));
+    assert!(matches!(init(scratch.path(), 7, false), Err(Error::Exists(path)) if path == made.key));
     assert_eq!(fs::read(&made.key).unwrap(), before);
-    init(&scratch.0, 8, true).unwrap();
+    init(scratch.path(), 8, true).unwrap();
     assert_ne!(fs::read(&made.key).unwrap(), before);
     assert_eq!(Certificate::read(&made.certificate).unwrap()[0].cluster, Some(8));
 }
 
 #[test]
 fn errors_say_what_to_do() {
-    let scratch = Scratch::new();
-    let (dir, nowhere) = (scratch.0.clone(), scratch.0.join("nowhere"));
+    let scratch = tempfile::tempdir().unwrap();
+    let (dir, nowhere) = (scratch.path().to_owned(), scratch.path().join("nowhere"));
     let message = |error: Error| error.to_string();
     assert!(message(init(&nowhere, 7, false).unwrap_err()).contains("mkdir -m 700"));
     assert!(message(issue(&dir, 1, &dir, 365).unwrap_err()).contains("pki init"));
@@ -122,8 +101,8 @@ fn errors_say_what_to_do() {
     }
     fs::set_permissions(&ca.key, fs::Permissions::from_mode(0o600)).unwrap();
     // Certificate and key of different authorities.
-    let other = Scratch::new();
-    let others = init(&other.0, 7, false).unwrap();
+    let other = tempfile::tempdir().unwrap();
+    let others = init(other.path(), 7, false).unwrap();
     fs::copy(&others.certificate, &ca.certificate).unwrap();
     assert!(message(issue(&dir, 1, &dir, 365).unwrap_err()).contains("is not the key of"));
     fs::write(&ca.certificate, "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n").unwrap();
@@ -136,11 +115,11 @@ fn errors_say_what_to_do() {
 
 #[test]
 fn leftover_file_is_replaced_with_correct_permissions() {
-    let scratch = Scratch::new();
-    let left = scratch.0.join("ca.key.next");
+    let scratch = tempfile::tempdir().unwrap();
+    let left = scratch.path().join("ca.key.next");
     fs::write(&left, "half a key").unwrap();
     fs::set_permissions(&left, fs::Permissions::from_mode(0o644)).unwrap();
-    let made = init(&scratch.0, 7, false).unwrap();
+    let made = init(scratch.path(), 7, false).unwrap();
     assert_eq!(mode(&made.key), 0o600);
     assert!(!left.exists());
 }
@@ -203,8 +182,8 @@ proptest! {
 /// Damaged certificates never cause a panic.
 #[test]
 fn damaged_certificates_never_panic() {
-    let scratch = Scratch::new();
-    let der = pem(&init(&scratch.0, 7, false).unwrap().certificate).unwrap().remove(0);
+    let scratch = tempfile::tempdir().unwrap();
+    let der = pem(&init(scratch.path(), 7, false).unwrap().certificate).unwrap().remove(0);
     for at in 0..der.len() {
         for flip in [1, 0x80, 0xff] {
             let mut damaged = der.to_vec();

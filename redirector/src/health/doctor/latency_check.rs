@@ -136,7 +136,8 @@ mod tests {
 
     #[test]
     fn check_passes_after_a_good_measurement_since_boot() {
-        let data = std::env::temp_dir().join(format!("redirector-latency-{}", std::process::id()));
+        let scratch = tempfile::tempdir().unwrap();
+        let data = scratch.path().join("data");
         let config = config(&data, HeartbeatTiming::EXTREME);
         assert!(matches!(judge(&config), Err(LatencyCheckError::Unmeasured)));
         save(&data, WakeupLatency { max_us: 9_000, ..PRECISE }).unwrap();

@@ -110,7 +110,8 @@ mod tests {
 
     #[test]
     fn missing_directory_fails_and_recovers() {
-        let data = std::env::temp_dir().join(format!("redirector-storage-{}", std::process::id()));
+        let scratch = tempfile::tempdir().unwrap();
+        let data = scratch.path().join("data");
         assert!(check(&data).is_err());
         fs::create_dir_all(&data).unwrap();
         let free = check(&data).unwrap();
@@ -138,6 +139,5 @@ mod tests {
             std::thread::sleep(Duration::from_millis(10));
         }
         drop(storage);
-        fs::remove_dir_all(&data).unwrap();
     }
 }

@@ -181,7 +181,8 @@ mod tests {
 
     #[test]
     fn stored_capacity_is_read_and_damage_is_detected() {
-        let data = std::env::temp_dir().join(format!("redirector-capacity-{}", std::process::id()));
+        let scratch = tempfile::tempdir().unwrap();
+        let data = scratch.path().join("data");
         assert_eq!(Capacity::read(&data), None);
         let capacity = Capacity {
             packets_per_second: 812_000,
@@ -203,6 +204,5 @@ mod tests {
         }
         fs::write(path(&data), vec![b'9'; 1 << 20]).unwrap();
         assert_eq!(Capacity::read(&data), None);
-        fs::remove_dir_all(&data).unwrap();
     }
 }

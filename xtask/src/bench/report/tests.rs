@@ -108,8 +108,8 @@ fn targets_are_met_or_missed() {
 
 #[test]
 fn one_measurement_is_written_as_list_and_several_as_object() {
-    let directory = std::env::temp_dir().join(format!("redirector-results-{}", std::process::id()));
-    fs::create_dir_all(&directory).unwrap();
+    let scratch = tempfile::tempdir().unwrap();
+    let directory = scratch.path().to_owned();
     let file = directory.join("results.json");
     let one = results("cpu", json!([{"profile": "fast", "at": "idle"}]));
     one.write(&file).unwrap();
@@ -127,7 +127,6 @@ fn one_measurement_is_written_as_list_and_several_as_object() {
         fs::write(&file, invalid).unwrap();
         assert!(one.earlier(&file).is_err(), "{invalid}");
     }
-    fs::remove_dir_all(&directory).unwrap();
 }
 
 #[test]

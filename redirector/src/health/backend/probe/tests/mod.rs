@@ -12,6 +12,7 @@ mod old_certificates;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -184,7 +185,7 @@ async fn http_probe_survives_truncated_huge_slow_and_invalid_responses() {
 }
 
 /// Starts a TLS server for one host name. Returns its port and the file of its certificate.
-async fn with_tls(text: &'static [u8]) -> (u16, std::path::PathBuf) {
+async fn with_tls(text: &'static [u8]) -> (u16, tempfile::TempPath) {
     let key = rcgen::KeyPair::generate().unwrap();
     let params = rcgen::CertificateParams::new(["backend.example".to_owned()]).unwrap();
     let certificate = params.self_signed(&key).unwrap();
@@ -193,7 +194,7 @@ async fn with_tls(text: &'static [u8]) -> (u16, std::path::PathBuf) {
     let private = PrivatePkcs8KeyDer::from(key.serialize_der()).into();
     let config = config.with_no_client_auth().with_single_cert(vec![certificate.der().clone()], private).unwrap();
     let (listener, port) = listen().await;
-    let file = std::env::temp_dir().join(format!("redirector-probe-{}-{port}.crt", std::process::id()));
+    let file = tempfile::NamedTempFile::new().unwrap().into_temp_path();
     std::fs::write(&file, certificate.pem()).unwrap();
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
     tokio::spawn(async move {
@@ -210,7 +211,8 @@ async fn with_tls(text: &'static [u8]) -> (u16, std::path::PathBuf) {
 
 #[tokio::test]
 async fn https_probe_verifies_the_certificate_only_with_a_ca() {
-    let (port, file) = with_tls(b"HTTP/1.1 200 OK\r\nContent-Length: 7\r\n\r\nhealthy").await;
+    let (port, certificate) = with_tls(b"HTTP/1.1 200 OK\r\nContent-Length: 7\r\n\r\nhealthy").await;
+    let file = certificate.to_path_buf();
     let https = |host: Option<&str>, ca: Option<&std::path::PathBuf>| ProbeKind::Https {
         port,
         path: "/".into(),
@@ -225,7 +227,7 @@ async fn https_probe_verifies_the_certificate_only_with_a_ca() {
     assert!(other.starts_with("the TLS handshake failed:"), "{other}");
     std::fs::write(&file, "no certificate").unwrap();
     assert!(probe(https(None, Some(&file))).await.is_err());
-    std::fs::remove_file(&file).unwrap();
+    certificate.close().unwrap();
     assert!(probe(https(None, Some(&file))).await.unwrap_err().contains(&*file.to_string_lossy()));
     let plain = server(b"no TLS here", b"", NOW, true).await;
     let question = ProbeKind::Https { port: plain, path: "/".into(), host: None, status: ok(), body: None, ca: None };
@@ -377,7 +379,10 @@ async fn command_probe_uses_the_exit_status_and_kills_all_processes() {
     assert_eq!(probe(command("exit 3")).await.unwrap_err(), "/bin/sh ended with exit status: 3");
     let nothing = ProbeKind::Command { command: vec!["/does/not/exist".into()] };
     assert!(probe(nothing).await.unwrap_err().starts_with("/does/not/exist cannot be started:"));
-    let file = std::env::temp_dir().join(format!("redirector-probe-{}.pid", std::process::id()));
+    let scratch = tempfile::tempdir().unwrap();
+    // The command runs as another user.
+    std::fs::set_permissions(&scratch, std::fs::Permissions::from_mode(0o777)).unwrap();
+    let file = scratch.path().join("pid");
     let script = format!("sleep 600 & echo $! > {}; wait", file.display());
     assert_eq!(probe_timeout(command(&script)).await, "/bin/sh took longer than 300ms");
     // Its child processes must be gone too.
@@ -391,7 +396,6 @@ async fn command_probe_uses_the_exit_status_and_kills_all_processes() {
         assert!(Instant::now() < deadline, "process {child} still runs");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    std::fs::remove_file(&file).unwrap();
 }
 
 /// Waits until the probe has this result.

@@ -16,15 +16,14 @@ use super::*;
 struct Server {
     _process: Child,
     port: u16,
-    directory: PathBuf,
+    directory: tempfile::TempDir,
 }
 
 impl Server {
     /// Starts a server whose certificate has this X.509 version, and an RSA key with this many bits.
     async fn start(version: X509Version, bits: usize) -> Self {
-        let directory = std::env::temp_dir().join(format!("redirector-tls-{version}-{bits}-{}", std::process::id()));
-        std::fs::create_dir_all(&directory).unwrap();
-        make_certificate(&directory, version, bits).await;
+        let directory = tempfile::tempdir().unwrap();
+        make_certificate(directory.path(), version, bits).await;
         let mut server = Command::new("openssl");
         server.args(["s_server", "-www", "-accept", "127.0.0.1:0", "-cipher", "DEFAULT@SECLEVEL=0"]);
         server.args(["-cert", "certificate", "-key", "key"]).current_dir(&directory);
@@ -41,13 +40,7 @@ impl Server {
     }
 
     fn certificate(&self) -> PathBuf {
-        self.directory.join("certificate")
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.directory);
+        self.directory.path().join("certificate")
     }
 }
 
