@@ -92,7 +92,7 @@ impl Node {
 
     /// The Raft commit index that the node knows, and whether the cluster survives the loss of any one node.
     pub(crate) fn consensus(&self) -> Result<(u64, bool)> {
-        match api::ask(&api::path(&self.config.node), &Request::Get { status: Status::Nodes })? {
+        match api::Client::new(api::path(&self.config.node)).ask(&Request::Get { status: Status::Nodes })? {
             Answer::Nodes { consensus: Some(status), .. } => Ok((status.commit, status.redundant)),
             Answer::Nodes { .. } => bail!("the agent does not run Raft"),
             other => bail!("unexpected reply from the agent: {other:?}"),
@@ -101,7 +101,7 @@ impl Node {
 
     /// The agent's replication counters.
     pub(crate) fn counters(&self) -> Result<Counters> {
-        match api::ask(&api::path(&self.config.node), &Request::Get { status: Status::Replication })? {
+        match api::Client::new(api::path(&self.config.node)).ask(&Request::Get { status: Status::Replication })? {
             Answer::Replication { counters } => {
                 serde_json::from_value(counters).context("invalid replication counters from the agent")
             }

@@ -11,6 +11,7 @@ use super::member::connections::PeerMessaging;
 use super::member::status::ConsensusStatus;
 use super::request::{Answer, Query, Reply, Request, Snapshot, Status, rejected, wrong};
 use crate::cluster::raft::driver::ProposeError;
+use crate::cluster::raft::node::ProposalError;
 use crate::cluster::state::backup::Backup;
 
 /// Pause before the next snapshot, as a multiple of the time that the last one took. So they take half a percent of a core.
@@ -98,7 +99,7 @@ pub(crate) async fn answer(node: &mut Agent, query: Query) {
                 Err(error) => not_applied(error),
             }
         }
-        Request::Edit { edits, force } => match node.edit(&edits, force, &by).await {
+        Request::Edit { edits, expect, force } => match node.edit(&edits, expect, force, &by).await {
             Ok((Change::Done(applied), _)) => done(node, applied.version, applied.changes),
             Ok((Change::Asked(asked), warnings)) => {
                 return answer_when_committed(node, Ok(*asked), warnings, by, answer);
@@ -201,5 +202,10 @@ fn answer_when_committed(
 
 fn not_applied(error: ApplyError) -> Answer {
     let (present, is_unsure) = (error.present(), matches!(error, ApplyError::Consensus(ProposeError::Unknown)));
-    Answer::Rejected { reason: format!("{:#}", anyhow::Error::new(error)), present, is_unsure }
+    let is_temporary = match error {
+        ApplyError::Consensus(ProposeError::Rejected(_) | ProposeError::NotTaken(ProposalError::TooLong)) => false,
+        ApplyError::Consensus(_) | ApplyError::Disk(_) | ApplyError::Maps(_) | ApplyError::Netlink(_) => true,
+        _ => false,
+    };
+    Answer::Rejected { reason: format!("{:#}", anyhow::Error::new(error)), present, is_unsure, is_temporary }
 }

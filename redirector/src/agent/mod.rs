@@ -18,7 +18,7 @@ mod host;
 pub(crate) mod logging;
 pub mod member;
 pub mod reconcile;
-mod request;
+pub(crate) mod request;
 mod start;
 pub(crate) mod witness;
 

@@ -22,8 +22,7 @@ const QUEUE_MAX: usize = 16;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A request to the agent.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(tag = "ask", rename_all = "lowercase")]
+#[derive(Clone, Debug)]
 pub enum Request {
     /// Returns a part of the agent's state.
     Get {
@@ -48,7 +47,6 @@ pub enum Request {
         /// Version in force that the client expects.
         expect: Option<u64>,
         /// Return to the version before unless an operator confirms this one within this time.
-        #[serde(default)]
         confirm: Option<Duration>,
         /// Allow it to remove all services, or some that have traffic.
         force: bool,
@@ -57,6 +55,8 @@ pub enum Request {
     Edit {
         /// The changes, which become one version.
         edits: Vec<ObjectEdit>,
+        /// Version in force that the client expects.
+        expect: Option<u64>,
         /// Allow them to remove all services, or some that have traffic.
         force: bool,
     },
@@ -74,7 +74,6 @@ pub enum Request {
         /// The nodes to remove.
         lost: BTreeSet<u8>,
         /// Change nothing, and return whether it is possible.
-        #[serde(default)]
         only_check: bool,
     },
     /// Moves all slots and VIPs off a node.
@@ -82,7 +81,6 @@ pub enum Request {
         /// The node.
         node: u8,
         /// Reject if this node sees no other node that serves.
-        #[serde(default)]
         unless_last: bool,
     },
     /// Returns whether a node is draining or drained.
@@ -96,7 +94,6 @@ pub enum Request {
         node: u8,
     },
     /// Starts to rotate the heartbeat key.
-    #[serde(rename = "rotate-heartbeat-key")]
     RotateHeartbeatKey,
 }
 
@@ -139,7 +136,7 @@ impl Status {
 }
 
 /// An answer of the agent.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(tag = "answer", rename_all = "lowercase")]
 pub enum Answer {
     /// The request was done.
@@ -224,11 +221,17 @@ pub enum Answer {
         /// Whether the change may still be applied.
         #[serde(default)]
         is_unsure: bool,
+        /// Whether the node or the cluster is at fault, so that the same request may succeed later.
+        is_temporary: bool,
     },
 }
 
 pub(super) fn rejected(reason: String) -> Answer {
-    Answer::Rejected { reason, present: None, is_unsure: false }
+    Answer::Rejected { reason, present: None, is_unsure: false, is_temporary: false }
+}
+
+fn unavailable(reason: &str) -> Answer {
+    Answer::Rejected { reason: reason.to_owned(), present: None, is_unsure: false, is_temporary: true }
 }
 
 pub(super) fn wrong(error: impl std::error::Error + Send + Sync + 'static) -> Answer {
@@ -236,14 +239,14 @@ pub(super) fn wrong(error: impl std::error::Error + Send + Sync + 'static) -> An
 }
 
 /// Takes the answer to a request.
-pub(super) type Reply = oneshot::Sender<Answer>;
+pub(crate) type Reply = oneshot::Sender<Answer>;
 
 /// A request of a client.
 pub(crate) struct Query {
-    pub(super) request: Request,
+    pub(crate) request: Request,
     /// Name of the user.
     pub(super) user: String,
-    pub(super) answer: Reply,
+    pub(crate) answer: Reply,
 }
 
 /// An answer, and when it was true.
@@ -251,7 +254,7 @@ type Stored = (Instant, Arc<Answer>);
 
 /// The last known answers to status requests.
 #[derive(Clone, Default)]
-pub(super) struct Snapshot(Arc<Mutex<HashMap<Status, Stored>>>);
+pub(crate) struct Snapshot(Arc<Mutex<HashMap<Status, Stored>>>);
 
 impl Snapshot {
     /// Stores the answer to a status request.
@@ -276,7 +279,7 @@ pub struct Handle {
 
 impl Handle {
     /// Returns a handle, and the queue of its requests.
-    pub(super) fn new(snapshot: Snapshot) -> (Self, mpsc::Receiver<Query>) {
+    pub(crate) fn new(snapshot: Snapshot) -> (Self, mpsc::Receiver<Query>) {
         let (queries, queue) = mpsc::channel(QUEUE_MAX);
         (Self { queries, snapshot }, queue)
     }
@@ -286,7 +289,7 @@ impl Handle {
         let (answer, answered) = oneshot::channel();
         // If this fails, the channel for the answer closes.
         let _ = self.queries.send(Query { request, user, answer }).await;
-        answered.await.unwrap_or_else(|_| rejected("the agent is stopping".to_owned()))
+        answered.await.unwrap_or_else(|_| unavailable("the agent is stopping"))
     }
 
     /// Returns a part of the agent's state. If the agent is busy, returns the last known one and its age.
@@ -299,7 +302,7 @@ impl Handle {
         }
         match self.snapshot.last(status) {
             Some((answer, age)) => (answer, Some(age)),
-            None => (Arc::new(rejected("the agent is busy".to_owned())), None),
+            None => (Arc::new(unavailable("the agent is busy")), None),
         }
     }
 }

@@ -1,64 +1,176 @@
-//! The client's side of the control socket.
+//! A blocking client of the control socket.
 
-use std::io::{BufRead as _, BufReader, Write as _};
-use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::io;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use axum::body::Bytes;
+use axum::http::{self, Method, header};
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::net::UnixStream;
+use tokio::runtime::Runtime;
 
-use super::{Answer, Request};
+use super::access::GROUP;
+use super::types::{Draft, Edits, Recovery, Replacement};
+use super::{AGE_HEADER, Answer, Problem, Request, Status};
 
 /// How long a client waits for the answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Sends a request to the agent and returns its answer.
-///
-/// # Errors
-/// Fails if the agent does not answer or rejects.
-pub fn ask(socket: &Path, request: &Request) -> Result<Answer> {
-    ask_within(ANSWER_TIMEOUT, socket, request)
+/// Why a client has no answer.
+#[derive(Debug, thiserror::Error)]
+pub enum ClientError {
+    /// The agent has not done the request.
+    #[error(transparent)]
+    Rejected(#[from] Problem),
+    /// No agent listens.
+    #[error("no agent answers at {}: start it with `redirector run`", .0.display())]
+    NoAgent(PathBuf, #[source] io::Error),
+    /// The user may not connect.
+    #[error("{} needs root or the group {GROUP}: try `sudo redirector …`", .0.display())]
+    Denied(PathBuf),
+    /// The connection has failed, or the time limit is over.
+    #[error("the agent does not answer; the request may have been done")]
+    Silent(#[from] io::Error),
+    /// The answer is not the expected JSON.
+    #[error("cannot read the agent's answer: restart the agent, if it is of another version")]
+    Unreadable(#[from] serde_json::Error),
 }
 
-/// Like [`ask`], with a shorter time limit. For requests that may fail.
-///
-/// # Errors
-/// As [`ask`], also if the time limit is over.
-pub fn ask_within(time: Duration, socket: &Path, request: &Request) -> Result<Answer> {
-    match answer_within(time, socket, request)? {
-        Answer::Rejected { reason, .. } => bail!("{reason}"),
-        done => Ok(done),
+type Result<T> = std::result::Result<T, ClientError>;
+
+/// Sends requests to the agent at a socket.
+#[derive(Clone, Debug)]
+pub struct Client {
+    socket: PathBuf,
+    timeout: Duration,
+}
+
+/// An HTTP request.
+struct Call {
+    method: Method,
+    path: String,
+    body: Vec<u8>,
+}
+
+impl Call {
+    fn new(method: Method, path: impl Into<String>) -> Self {
+        Self { method, path: path.into(), body: Vec::new() }
+    }
+
+    fn json(self, body: &impl Serialize) -> Result<Self> {
+        Ok(Self { body: serde_json::to_vec(body)?, ..self })
+    }
+
+    /// Returns the call of the route that passes this request to the agent.
+    fn of(request: &Request) -> Result<Self> {
+        Ok(match request.clone() {
+            Request::Get { status } => {
+                let part = serde_json::to_value(status)?;
+                Self::new(Method::GET, format!("/internal/status/{}", part.as_str().unwrap_or_default()))
+            }
+            Request::Learn => Self::new(Method::POST, "/v1/capacity/reload"),
+            Request::Diff { name, text } => Self::new(Method::POST, "/v1/config/diff").json(&Draft { text, name })?,
+            Request::Apply { name, text, expect, confirm, force } => {
+                let confirm = confirm.map(|time| humantime::format_duration(time).to_string());
+                Self::new(Method::PUT, "/v1/config").json(&Replacement { text, name, expect, confirm, force })?
+            }
+            Request::Edit { edits, expect, force } => Self::new(Method::PATCH, "/v1/config").json(&Edits { edits, expect, force })?,
+            Request::Bootstrap => Self::new(Method::POST, "/v1/cluster"),
+            Request::Restore { backup } => {
+                Self { body: backup.seal()?, ..Self::new(Method::POST, "/v1/cluster/restore") }
+            }
+            Request::Backup => Self::new(Method::GET, "/v1/cluster/backup"),
+            Request::Recover { lost, only_check } => {
+                Self::new(Method::POST, "/v1/cluster/unsafe-recover").json(&Recovery { lost, only_check })?
+            }
+            Request::Drain { node, unless_last } => {
+                Self::new(Method::PUT, format!("/v1/nodes/{node}/drain?unless_last={unless_last}"))
+            }
+            Request::Draining { node } => Self::new(Method::GET, format!("/v1/nodes/{node}/drain")),
+            Request::Undrain { node } => Self::new(Method::DELETE, format!("/v1/nodes/{node}/drain")),
+            Request::RotateHeartbeatKey => Self::new(Method::POST, "/v1/cluster/heartbeat-key"),
+        })
     }
 }
 
-/// Like [`ask`], but returns a rejection as an answer.
-///
-/// # Errors
-/// Fails if the agent does not answer.
-pub fn answer_of(socket: &Path, request: &Request) -> Result<Answer> {
-    answer_within(ANSWER_TIMEOUT, socket, request)
+impl Client {
+    /// Creates a client. It connects for each request.
+    pub fn new(socket: PathBuf) -> Self {
+        Self { socket, timeout: ANSWER_TIMEOUT }
+    }
+
+    /// Returns a client with another time limit for each answer.
+    #[must_use]
+    pub fn within(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Reads a path, such as `/v1/version`.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        Ok(serde_json::from_slice(&self.call(Call::new(Method::GET, path))?)?)
+    }
+
+    /// Sends a request by its route. The answer to a change is [`super::Changed`].
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<T> {
+        Ok(serde_json::from_slice(&self.call(Call::of(request)?)?)?)
+    }
+
+    /// Returns a part of the agent's state.
+    pub(crate) fn status(&self, status: Status) -> Result<Answer> {
+        self.ask(&Request::Get { status })
+    }
+
+    /// Returns the content of a backup file.
+    pub(crate) fn backup(&self) -> Result<Bytes> {
+        self.call(Call::of(&Request::Backup)?)
+    }
+
+    /// Returns the whole body of the answer.
+    fn call(&self, call: Call) -> Result<Bytes> {
+        self.wait(&runtime()?, async { collect(self.send(call).await?).await })
+    }
+
+    fn wait<T>(&self, runtime: &Runtime, work: impl Future<Output = Result<T>>) -> Result<T> {
+        runtime.block_on(async { tokio::time::timeout(self.timeout, work).await.map_err(io::Error::from)? })
+    }
+
+    /// Sends a request, and returns the body of a successful answer as it arrives.
+    async fn send(&self, Call { method, path, body }: Call) -> Result<Incoming> {
+        let stream = UnixStream::connect(&self.socket).await.map_err(|error| match error.kind() {
+            io::ErrorKind::PermissionDenied => ClientError::Denied(self.socket.clone()),
+            _ => ClientError::NoAgent(self.socket.clone(), error),
+        })?;
+        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+        tokio::spawn(connection);
+        let request = http::Request::builder().method(method).uri(path).header(header::HOST, "localhost");
+        let request = request.body(Full::new(Bytes::from(body))).map_err(io::Error::other)?;
+        let (head, body) = sender.send_request(request).await.map_err(io::Error::other)?.into_parts();
+        if !head.status.is_success() {
+            return Err(ClientError::Rejected(serde_json::from_slice(&collect(body).await?)?));
+        }
+        if let Some(age) = head.headers.get(AGE_HEADER).and_then(|age| age.to_str().ok()?.parse().ok()) {
+            eprintln!("warning: the agent is busy. This is its state of {:.1?} ago", Duration::from_millis(age));
+        }
+        Ok(body)
+    }
 }
 
-/// Like [`ask_within`], but returns a rejection as an answer.
-///
-/// # Errors
-/// Fails if the agent does not answer in time.
-pub fn answer_within(time: Duration, socket: &Path, request: &Request) -> Result<Answer> {
-    let mut stream = UnixStream::connect(socket)
-        .with_context(|| format!("no agent answers at {}: start it with `redirector run`", socket.display()))?;
-    stream.set_read_timeout(Some(time))?;
-    let mut text = serde_json::to_vec(request)?;
-    text.push(b'\n');
-    stream.write_all(&text).context("cannot send the request to the agent")?;
-    let (mut stream, mut line) = (BufReader::new(stream), String::new());
-    stream.read_line(&mut line).context("the agent does not answer; the request may have been done")?;
-    let answer = serde_json::from_str(&line).context("cannot read the agent's answer")?;
-    // A second line has the age of a status.
-    let mut age = String::new();
-    if stream.read_line(&mut age).is_ok()
-        && let Ok(age) = age.trim().parse()
-    {
-        eprintln!("warning: the agent is busy. This is its state of {:.1?} ago", Duration::from_millis(age));
-    }
-    Ok(answer)
+fn runtime() -> io::Result<Runtime> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()
+}
+
+async fn collect(body: Incoming) -> Result<Bytes> {
+    Ok(body.collect().await.map_err(io::Error::other)?.to_bytes())
 }

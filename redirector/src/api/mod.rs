@@ -1,16 +1,30 @@
-//! The agent's control socket. A client sends one request as a line of JSON and receives one answer.
+//! The API: HTTP and JSON on the agent's control socket.
+//!
+//! ```text
+//! curl, commands ─► server ─► access ─► routes ─► agent::Handle
+//! ```
+//!
+//! `GET /v1/openapi.json` describes all routes.
 
+mod access;
 mod client;
+mod problem;
+mod routes;
 mod server;
-mod user;
+mod types;
 
 use std::path::PathBuf;
 
-pub use client::{answer_of, answer_within, ask, ask_within};
+pub use client::{Client, ClientError};
+pub use problem::Problem;
 pub(crate) use server::listen;
+pub use types::{Changed, Configuration, DrainState, Version};
 
 pub use crate::agent::{Answer, Request, Status};
 use crate::config::NodeConfig;
+
+/// Header of an answer that is the last known one of a busy agent. It has the age in milliseconds.
+const AGE_HEADER: &str = "redirector-age-ms";
 
 /// Returns the socket path of a node.
 pub fn path(node: &NodeConfig) -> PathBuf {

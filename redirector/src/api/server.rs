@@ -1,29 +1,32 @@
-//! The server's side of the control socket. It has threads of its own, so that clients get an answer while the agent is
-//! busy: a status request then returns the last known status.
+//! Serves the control socket. It has a thread of its own, so that clients get an answer while the agent is busy.
 
-use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
-use std::os::unix::fs::PermissionsExt as _;
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
+use std::{fs, io, thread};
 
 use anyhow::{Context as _, Result, bail};
+use axum::http::StatusCode;
+use axum::{Extension, Router};
+use hyper::server::conn::http1;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::Semaphore;
+use tower_layer::Layer as _;
 
-use super::user::user_of;
-use super::{Answer, Request, path};
+use super::access::{self, Caller, GROUP};
+use super::routes::{self, REQUEST_TIMEOUT, Served};
+use super::{Problem, path};
 use crate::agent::Handle;
-use crate::config::Config;
+use crate::config::{Config, NodeConfig};
 
-/// Longest accepted request, in bytes.
-const REQUEST_BYTES_MAX: u64 = 64 << 20;
-
-/// Most clients at a time.
+/// Most clients at a time. Those that may only read count apart, so that they cannot lock root out.
 const CLIENTS_MAX: usize = 64;
 
-/// How long the agent waits for each part of a request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause after a failed `accept`. The process may be out of file descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Removes the socket file when the agent stops.
 pub(crate) struct Socket(PathBuf);
@@ -31,100 +34,108 @@ pub(crate) struct Socket(PathBuf);
 impl Drop for Socket {
     fn drop(&mut self) {
         // If this fails, the next agent replaces the file.
-        let _ = std::fs::remove_file(&self.0);
+        let _ = fs::remove_file(&self.0);
     }
 }
 
-/// Passes requests from the control socket to the agent.
-#[derive(Clone)]
-struct Server {
-    agent: Handle,
-    /// One for each client.
-    clients: Arc<()>,
-}
-
-/// Starts the control socket.
+/// Starts the API of an agent or witness.
 ///
 /// # Errors
 /// Fails if another agent of this node runs, or if the socket cannot be created.
 pub(crate) fn listen(config: &Config, agent: Handle) -> Result<Socket> {
-    let path = path(&config.node);
-    if UnixStream::connect(&path).is_ok() {
-        bail!("another agent of node {} runs and listens at {}: stop it first", config.node.name, path.display());
+    let listener = bind(&config.node)?;
+    let socket = Socket(path(&config.node));
+    let owner = fs::metadata(&socket.0).context("cannot read the socket's owner")?.uid();
+    let served = Served::new(config, agent);
+    let runtime = tokio::runtime::Builder::new_current_thread().thread_name("api").enable_all().build()?;
+    let listener = {
+        let _entered = runtime.enter();
+        UnixListener::from_std(listener)?
+    };
+    thread::Builder::new()
+        .name("control".to_owned())
+        .spawn(move || runtime.block_on(Server::new(served, owner).accept(listener)))
+        .context("cannot start the thread of the control socket")?;
+    Ok(socket)
+}
+
+fn bind(node: &NodeConfig) -> Result<std::os::unix::net::UnixListener> {
+    let path = path(node);
+    if std::os::unix::net::UnixStream::connect(&path).is_ok() {
+        bail!("another agent of node {} runs and listens at {}: stop it first", node.name, path.display());
     }
-    std::fs::create_dir_all(&config.node.run_dir)
-        .with_context(|| format!("cannot create {}", config.node.run_dir.display()))?;
-    match std::fs::remove_file(&path) {
+    fs::create_dir_all(&node.run_dir).with_context(|| format!("cannot create {}", node.run_dir.display()))?;
+    match fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             return Err(error).with_context(|| format!("cannot replace {}", path.display()));
         }
         _ => {}
     }
-    let listener = UnixListener::bind(&path).with_context(|| format!("cannot listen at {}", path.display()))?;
-    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))
-        .context("cannot set the socket's permissions")?;
-    let server = Server { agent, clients: Arc::new(()) };
-    thread::Builder::new()
-        .name("control".to_owned())
-        .spawn(move || server.accept(&listener))
-        .context("cannot start the thread of the control socket")?;
-    Ok(Socket(path))
+    let listener = std::os::unix::net::UnixListener::bind(&path)
+        .with_context(|| format!("cannot listen at {}", path.display()))?;
+    listener.set_nonblocking(true)?;
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).context("cannot set the socket's permissions")?;
+    // A witness without root cannot give its files to every group.
+    if let Some(Err(error)) = access::group().map(|group| access::admit(group, &node.run_dir, &path)) {
+        tracing::warn!(%error, "cannot let the group {GROUP} use {}", path.display());
+    }
+    Ok(listener)
+}
+
+struct Server {
+    routes: Router,
+    /// Tells a client that there are too many.
+    refusal: Router,
+    /// The agent's user.
+    owner: u32,
+    admins: Arc<Semaphore>,
+    readers: Arc<Semaphore>,
+    refused: Arc<Semaphore>,
 }
 
 impl Server {
-    fn accept(&self, listener: &UnixListener) {
+    fn new(served: Served, owner: u32) -> Self {
+        let refuse = async || {
+            Problem::new(StatusCode::TOO_MANY_REQUESTS, format!("the agent has {CLIENTS_MAX} clients already"))
+        };
+        let [admins, readers, refused] = std::array::from_fn(|_| Arc::new(Semaphore::new(CLIENTS_MAX)));
+        let (routes, refusal) = (routes::router(served), Router::new().fallback(refuse));
+        Self { routes, refusal, owner, admins, readers, refused }
+    }
+
+    async fn accept(self, listener: UnixListener) {
         loop {
-            let served = listener.accept().and_then(|(mut stream, _)| {
-                if Arc::strong_count(&self.clients) > CLIENTS_MAX {
-                    return stream.write_all(&line(&rejected(format!("the agent has {CLIENTS_MAX} clients already"))));
-                }
-                let server = self.clone();
-                thread::Builder::new().name("client".to_owned()).spawn(move || server.serve(stream)).map(drop)
-            });
-            if let Err(error) = served {
+            if let Err(error) = listener.accept().await.and_then(|(client, _)| self.serve(client)) {
                 tracing::warn!(%error, "cannot serve a client of the control socket");
-                thread::sleep(Duration::from_millis(100));
+                tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }
     }
 
-    /// Reads one request and sends its answer.
-    fn serve(&self, mut stream: UnixStream) {
-        let answer = match read_request(&stream) {
-            Ok(request) => self.answer(request, user_of(&stream)),
-            Err(error) => line(&rejected(format!("cannot read the request: {error}"))),
+    /// Starts a task that answers one request.
+    fn serve(&self, client: UnixStream) -> io::Result<()> {
+        let caller = Caller::of(&client, self.owner)?;
+        let places = if caller.is_admin { &self.admins } else { &self.readers };
+        let (routes, place) = match places.clone().try_acquire_owned() {
+            Ok(place) => (&self.routes, place),
+            Err(_) => match self.refused.clone().try_acquire_owned() {
+                Ok(place) => (&self.refusal, place),
+                Err(_) => return Ok(()),
+            },
         };
-        if let Err(error) = stream.write_all(&answer) {
-            tracing::debug!(%error, "the client has disconnected");
-        }
+        let service = TowerToHyperService::new(Extension(caller).layer(routes.clone()));
+        let connection = http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(REQUEST_TIMEOUT)
+            // An idle client would keep its place.
+            .keep_alive(false)
+            .serve_connection(TokioIo::new(client), service);
+        tokio::spawn(async move {
+            if let Err(error) = connection.await {
+                tracing::debug!(%error, "the client has disconnected");
+            }
+            drop(place);
+        });
+        Ok(())
     }
-
-    fn answer(&self, request: Request, user: String) -> Vec<u8> {
-        let runtime = match tokio::runtime::Builder::new_current_thread().enable_time().build() {
-            Ok(runtime) => runtime,
-            Err(error) => return line(&rejected(format!("cannot start a runtime: {error}"))),
-        };
-        let Request::Get { status } = request else { return line(&runtime.block_on(self.agent.ask(request, user))) };
-        match runtime.block_on(self.agent.status(status)) {
-            (answer, Some(age)) => [line(&answer), format!("{}\n", age.as_millis()).into_bytes()].concat(),
-            (answer, None) => line(&answer),
-        }
-    }
-}
-
-fn read_request(stream: &UnixStream) -> io::Result<Request> {
-    stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
-    let mut line = String::new();
-    BufReader::new(stream.take(REQUEST_BYTES_MAX)).read_line(&mut line)?;
-    Ok(serde_json::from_str(&line)?)
-}
-
-fn line(answer: &Answer) -> Vec<u8> {
-    let mut line = serde_json::to_vec(answer).unwrap_or_default();
-    line.push(b'\n');
-    line
-}
-
-fn rejected(reason: String) -> Answer {
-    Answer::Rejected { reason, present: None, is_unsure: false }
 }

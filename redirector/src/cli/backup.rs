@@ -3,13 +3,12 @@
 use std::fs;
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use redirector_base::file;
 use redirector_base::file::SECRET;
 
-use super::connect::UNEXPECTED;
 use super::target::Node;
-use crate::api::{Answer, Request};
+use crate::api::Request;
 use crate::cluster::state::backup;
 
 #[derive(Debug, clap::Args)]
@@ -23,9 +22,10 @@ pub(super) struct Backup {
 
 impl Backup {
     pub(super) fn run(self) -> Result<()> {
-        let Answer::Backup { backup } = self.node.agent()?.ask(&Request::Backup)? else { bail!(UNEXPECTED) };
+        let sealed = self.node.agent()?.client().backup()?;
+        let backup = backup::Backup::open(&sealed)?;
         let name = self.file.display();
-        file::replace(&self.file, &backup.seal()?, SECRET).with_context(|| format!("cannot write {name}"))?;
+        file::replace(&self.file, &sealed, SECRET).with_context(|| format!("cannot write {name}"))?;
         println!("{name}: cluster {}, version {}, {} members", backup.cluster, backup.version, backup.members.len());
         Ok(())
     }

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-use super::connect::{Done, NodeAgent};
+use super::connect::NodeAgent;
 use super::run::runtime;
 use super::set;
 use super::target::Node;
 use crate::agent::{self, MemberStatus, logging};
 use crate::api;
-use crate::api::Request;
+use crate::api::{Changed, Request};
 
 /// How often `join` and `drain` ask for the current state.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -24,7 +24,7 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn bootstrap(node: &Node) -> Result<()> {
-    let Done { node, version, warnings, .. } = node.agent()?.change(&Request::Bootstrap)?;
+    let Changed { node, version, warnings, .. } = node.agent()?.change(&Request::Bootstrap)?;
     warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     println!(
         "created a cluster with {node} and its configuration, version {version}; other members join by themselves"
@@ -254,7 +254,7 @@ pub(super) struct RotateHeartbeatKey {
 impl RotateHeartbeatKey {
     pub(super) fn run(self) -> Result<()> {
         let agent = self.node.agent()?;
-        agent.ask(&Request::RotateHeartbeatKey)?;
+        agent.change(&Request::RotateHeartbeatKey)?;
         let until = Instant::now() + Duration::from_secs(self.wait);
         while agent.consensus()?.rotates_heartbeat_key {
             if Instant::now() > until {

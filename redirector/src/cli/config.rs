@@ -8,9 +8,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use redirector_base::netlink;
 
-use super::connect::{ApplyOptions, Done, Force, NodeAgent};
+use super::connect::{ApplyOptions, Force, NodeAgent};
 use super::target::Node;
 use super::{history, output};
+use crate::api::Changed;
 use crate::cluster::transport::Identity;
 use crate::config::{self, Config, ConfigFiles, Diagnostics, NamedText};
 use crate::health::backend::probe::authorities;
@@ -147,7 +148,7 @@ impl Diff {
                 new.agent()?.diff(&name, &text)?
             }
         };
-        let Done { node, version, changes, .. } = done;
+        let Changed { node, version, changes, .. } = done;
         output::print_changes(&changes, format_args!("to version {version} on {node}"))
     }
 }

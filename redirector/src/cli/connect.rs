@@ -7,9 +7,9 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use super::output;
 use crate::agent::change::store;
-use crate::agent::{ConsensusStatus, Durability, LaggingNode};
+use crate::agent::{ConsensusStatus, LaggingNode};
 use crate::api;
-use crate::api::{Answer, Request, Status};
+use crate::api::{Answer, Changed, Client, ClientError, Configuration, Problem, Request, Status};
 use crate::config::{NodeConfig, ObjectEdit, text};
 
 /// How long a node may take to apply a version that the cluster has committed.
@@ -26,29 +26,6 @@ pub(super) const UNEXPECTED: &str = "unexpected answer: restart the agent, since
 
 /// The agent of the node with this configuration.
 pub(super) struct NodeAgent(pub(super) NodeConfig);
-
-/// The changes that the agent has made, or would make.
-pub(super) struct Done {
-    pub(super) node: String,
-    pub(super) version: u64,
-    pub(super) changes: Vec<String>,
-    pub(super) warnings: Vec<String>,
-    pub(super) durable: Option<Durability>,
-    lagging: Vec<LaggingNode>,
-}
-
-/// Why the agent has not made the changes.
-struct Rejected {
-    reason: String,
-    /// The version in force, if the request expected another one.
-    present: Option<u64>,
-}
-
-impl From<Rejected> for anyhow::Error {
-    fn from(rejected: Rejected) -> Self {
-        Self::msg(rejected.reason)
-    }
-}
 
 /// How a text is applied.
 #[derive(Clone, Copy, Debug, Default)]
@@ -85,16 +62,16 @@ pub(super) struct NotInForce {
 impl NodeAgent {
     /// Returns a part of the agent's state.
     pub(super) fn status(&self, status: Status) -> Result<Answer> {
-        self.ask(&Request::Get { status })
+        Ok(self.client().status(status)?)
     }
 
     /// As [`NodeAgent::status`], with a short time limit, for commands that also work without the agent.
     pub(super) fn status_soon(&self, status: Status) -> Option<Answer> {
-        api::ask_within(STATUS_TIMEOUT, &api::path(&self.0), &Request::Get { status }).ok()
+        self.client().within(STATUS_TIMEOUT).status(status).ok()
     }
 
-    pub(super) fn ask(&self, request: &Request) -> Result<Answer> {
-        api::ask(&api::path(&self.0), request)
+    pub(super) fn client(&self) -> Client {
+        Client::new(api::path(&self.0))
     }
 
     /// Returns the state of consensus.
@@ -107,18 +84,18 @@ impl NodeAgent {
 
     /// Returns the version in force, and its text.
     pub(super) fn configuration(&self) -> Result<(u64, String)> {
-        let Answer::Configuration { version, text } = self.status(Status::Configuration)? else { bail!(UNEXPECTED) };
+        let Configuration { version, text } = self.client().get("/v1/config")?;
         Ok((version, text))
     }
 
     /// Asks what a text would change, and which version is in force. Prints warnings.
-    pub(super) fn diff(&self, name: &str, text: &str) -> Result<Done> {
+    pub(super) fn diff(&self, name: &str, text: &str) -> Result<Changed> {
         let done = self.compare(name, text)?;
         done.print_warnings();
         Ok(done)
     }
 
-    fn compare(&self, name: &str, text: &str) -> Result<Done> {
+    fn compare(&self, name: &str, text: &str) -> Result<Changed> {
         self.change(&Request::Diff { name: name.to_owned(), text: text.to_owned() })
     }
 
@@ -137,10 +114,10 @@ impl NodeAgent {
     /// # Errors
     /// As [`NodeAgent::apply`].
     pub(super) fn edit(&self, edits: Vec<ObjectEdit>, force: bool) -> Result<()> {
-        let (request, deadline) = (Request::Edit { edits, force }, Instant::now() + APPLY_TIMEOUT);
+        let (request, deadline) = (Request::Edit { edits, expect: None, force }, Instant::now() + APPLY_TIMEOUT);
         loop {
             match self.try_change(&request)? {
-                Err(Rejected { present: Some(_), .. }) if Instant::now() < deadline => thread::sleep(POLL_INTERVAL),
+                Err(Problem { present: Some(_), .. }) if Instant::now() < deadline => thread::sleep(POLL_INTERVAL),
                 done => return done?.print(),
             }
         }
@@ -155,33 +132,31 @@ impl NodeAgent {
         let now = self.diff(name, text)?;
         self.check_base(name, text, &now)?;
         match self.try_apply(name, text, now.version, options)? {
-            Err(Rejected { present: Some(present), .. }) => self.handle_conflict(name, text, present)?.print(),
+            Err(Problem { present: Some(present), .. }) => self.handle_conflict(name, text, present)?.print(),
             done => done?.print(),
         }
     }
 
     /// Requests a change.
-    pub(super) fn change(&self, request: &Request) -> Result<Done> {
+    pub(super) fn change(&self, request: &Request) -> Result<Changed> {
         Ok(self.try_change(request)??)
     }
 
-    fn try_apply(&self, name: &str, text: &str, version: u64, options: ApplyOptions) -> Result<Result<Done, Rejected>> {
+    fn try_apply(&self, name: &str, text: &str, version: u64, options: ApplyOptions) -> Result<Result<Changed, Problem>> {
         let (name, text, expect) = (name.to_owned(), text.to_owned(), Some(version));
         self.try_change(&Request::Apply { name, text, expect, confirm: options.confirm, force: options.force })
     }
 
-    fn try_change(&self, request: &Request) -> Result<Result<Done, Rejected>> {
-        match api::answer_of(&api::path(&self.0), request)? {
-            Answer::Done { node, version, changes, warnings, durable, lagging } => {
-                Ok(Ok(Done { node, version, changes, warnings, durable, lagging }))
-            }
-            Answer::Rejected { reason, present, .. } => Ok(Err(Rejected { reason, present })),
-            _ => bail!(UNEXPECTED),
+    fn try_change(&self, request: &Request) -> Result<Result<Changed, Problem>> {
+        match self.client().ask(request) {
+            Ok(changed) => Ok(Ok(changed)),
+            Err(ClientError::Rejected(problem)) => Ok(Err(problem)),
+            Err(error) => Err(error.into()),
         }
     }
 
     /// Checks that a copy of an earlier version undoes nothing that was changed since. `now` is what it would change.
-    fn check_base(&self, name: &str, text: &str, now: &Done) -> Result<()> {
+    fn check_base(&self, name: &str, text: &str, now: &Changed) -> Result<()> {
         let Some(base) = text::version_of(text).filter(|base| *base < now.version) else { return Ok(()) };
         let advice = format!(
             "to apply it nevertheless, use `--expect-version {}`, or remove its first line for good",
@@ -204,7 +179,7 @@ impl NodeAgent {
     }
 
     /// Handles a change that was committed first. Nobody has reviewed what the text would undo.
-    fn handle_conflict(&self, name: &str, text: &str, present: u64) -> Result<Done> {
+    fn handle_conflict(&self, name: &str, text: &str, present: u64) -> Result<Changed> {
         let deadline = Instant::now() + APPLY_TIMEOUT;
         let done = loop {
             let done = self.compare(name, text)?;
@@ -227,7 +202,7 @@ impl NodeAgent {
     }
 }
 
-impl Done {
+impl Changed {
     fn print_warnings(&self) {
         self.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     }

@@ -62,7 +62,7 @@ fn notify_agent(config: &Config) -> String {
     if config.shedding.capacity != 0 {
         return "saved, but not used: the configuration sets a capacity in [shedding]".to_owned();
     }
-    match NodeAgent(config.node.clone()).ask(&Request::Learn) {
+    match NodeAgent(config.node.clone()).change(&Request::Learn) {
         Ok(_) => "saved: the agent uses it from now on".to_owned(),
         Err(error) => format!("saved: the agent uses it from its next start on ({error:#})"),
     }

@@ -71,7 +71,7 @@ pub(crate) struct ConfigAnswer {
 }
 
 /// A node that has not put a committed version in force.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LaggingNode {
     /// Name of the node.
     pub node: String,

@@ -64,10 +64,15 @@ impl Agent {
     pub(crate) async fn edit(
         &mut self,
         edits: &[ObjectEdit],
+        expect: Option<u64>,
         force: bool,
         by: &str,
     ) -> Result<(Change, Warnings), ApplyError> {
         const NAME: &str = "the changed configuration";
+        let present = self.config.saved.version_in_force();
+        if let Some(expected) = expect.filter(|expected| *expected != present) {
+            return Err(ApplyError::Version { present, expected });
+        }
         let text = edits.iter().try_fold(self.config.text_to_edit(), |text, edit| edit.apply(&text))?;
         let (_, warnings) = self.review(NAME, &text).await?;
         let version = self.config.saved.version_in_force();

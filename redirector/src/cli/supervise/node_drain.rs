@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use tokio::task::JoinHandle;
 
 use super::drain_marker::DrainMarker;
 use crate::api;
-use crate::api::{Answer, Request};
+use crate::api::{Changed, Client, ClientError, DrainState, Request};
 use crate::config::Config;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -86,7 +86,7 @@ type StepResult = (bool, Result<Done>);
 #[derive(Clone)]
 struct AgentClient {
     node: u8,
-    socket: PathBuf,
+    api: Client,
     /// Exists while this supervisor, or an earlier one of the same name, drains the node.
     marker: Arc<DrainMarker>,
 }
@@ -102,41 +102,33 @@ impl AgentClient {
                 (goal.may_be_ours, Ok(Done::Unchanged))
             }
             Ok(Step::Drain) => self.drain(),
-            Ok(Step::Undrain) => match self.ask(&Request::Undrain { node: self.node }) {
+            Ok(Step::Undrain) => match self.api.ask::<Changed>(&Request::Undrain { node: self.node }) {
                 Ok(_) => {
                     self.marker.clear();
                     (false, Ok(Done::Undrained))
                 }
-                Err(error) => (true, Err(error)),
+                Err(error) => (true, Err(error.into())),
             },
             Err(error) => (goal.may_be_ours, Err(error)),
         }
     }
 
     fn drains(&self) -> Result<bool> {
-        match self.ask(&Request::Draining { node: self.node })? {
-            Answer::Draining { drains } => Ok(drains),
-            _ => bail!("unexpected answer from the agent"),
-        }
+        Ok(self.api.ask::<DrainState>(&Request::Draining { node: self.node })?.drains)
     }
 
     fn drain(&self) -> StepResult {
         // Set the marker before the request: if no answer arrives, the drain may have started.
         self.marker.set();
         let request = Request::Drain { node: self.node, unless_last: true };
-        match api::answer_within(REQUEST_TIMEOUT, &self.socket, &request) {
-            Ok(Answer::Rejected { reason, is_unsure: true, .. }) => (true, Err(anyhow::Error::msg(reason))),
-            Ok(Answer::Rejected { reason, .. }) => {
+        match self.api.ask::<Changed>(&request) {
+            Err(ClientError::Rejected(problem)) if !problem.is_unsure() => {
                 self.marker.clear();
-                (false, Err(anyhow::Error::msg(reason)))
+                (false, Err(problem.into()))
             }
             Ok(_) => (true, Ok(Done::Drained)),
-            Err(error) => (true, Err(error)),
+            Err(error) => (true, Err(error.into())),
         }
-    }
-
-    fn ask(&self, request: &Request) -> Result<Answer> {
-        api::ask_within(REQUEST_TIMEOUT, &self.socket, request)
     }
 }
 
@@ -152,7 +144,7 @@ impl NodeDrain {
         Self {
             drain_reason: may_be_ours.then(|| "it did so before the supervisor started".to_owned()),
             may_be_ours,
-            agent: AgentClient { node, socket, marker },
+            agent: AgentClient { node, api: Client::new(socket).within(REQUEST_TIMEOUT), marker },
             request: None,
             not_before: Instant::now(),
             failed_requests: 0,
@@ -230,12 +222,11 @@ impl NodeDrain {
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::io::{BufRead as _, BufReader, Write as _};
-    use std::os::unix::net::UnixListener;
     use std::sync::Mutex;
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use super::*;
+    use crate::agent::request::{Answer, Handle, Snapshot};
 
     #[test]
     fn next_step_for_every_goal_and_node_state() {
@@ -267,9 +258,10 @@ mod tests {
         fn start(name: &str) -> Self {
             let data = std::env::temp_dir().join(format!("redirector-seat-{name}-{}", std::process::id()));
             fs::create_dir_all(&data).unwrap();
-            let socket = data.join("sock");
-            let _ = fs::remove_file(&socket);
-            let listener = UnixListener::bind(socket).unwrap();
+            let mut config = crate::config::parse("example", include_str!("../../../example-small.toml")).unwrap();
+            (config.node.run_dir, config.node.name) = (data.clone(), "n7".into());
+            let (handle, mut queries) = Handle::new(Snapshot::default());
+            let server = api::listen(&config, handle).unwrap();
             let node = Self {
                 data,
                 drains: Arc::default(),
@@ -280,9 +272,8 @@ mod tests {
             let (drains, is_last, requests) = (node.drains.clone(), node.is_last.clone(), node.requests.clone());
             let is_slow = node.is_slow.clone();
             std::thread::spawn(move || {
-                for mut stream in listener.incoming().flatten() {
-                    let mut line = String::new();
-                    BufReader::new(&stream).read_line(&mut line).unwrap();
+                let _server = server;
+                while let Some(query) = queries.blocking_recv() {
                     let done = || Answer::Done {
                         node: "n7".into(),
                         version: 1,
@@ -291,15 +282,25 @@ mod tests {
                         durable: None,
                         lagging: Vec::new(),
                     };
-                    let answer = match serde_json::from_str(&line).unwrap() {
+                    let answer = match query.request {
                         Request::Draining { node: 7 } => Answer::Draining { drains: drains.load(Ordering::SeqCst) },
                         Request::Drain { node: 7, unless_last: true } if is_last.load(Ordering::SeqCst) => {
                             requests.lock().unwrap().push("drain in vain".into());
-                            Answer::Rejected { reason: "the last".into(), present: None, is_unsure: false }
+                            Answer::Rejected {
+                                reason: "the last".into(),
+                                present: None,
+                                is_unsure: false,
+                                is_temporary: false,
+                            }
                         }
                         Request::Drain { node: 7, unless_last: true } if is_slow.load(Ordering::SeqCst) => {
                             requests.lock().unwrap().push("drain".into());
-                            Answer::Rejected { reason: "who knows".into(), present: None, is_unsure: true }
+                            Answer::Rejected {
+                                reason: "who knows".into(),
+                                present: None,
+                                is_unsure: true,
+                                is_temporary: false,
+                            }
                         }
                         Request::Drain { node: 7, unless_last: true } => {
                             requests.lock().unwrap().push("drain".into());
@@ -313,14 +314,14 @@ mod tests {
                         }
                         other => panic!("{other:?}"),
                     };
-                    writeln!(stream, "{}", serde_json::to_string(&answer).unwrap()).unwrap();
+                    query.answer.send(answer).unwrap();
                 }
             });
             node
         }
 
         fn supervisor(&self, name: &str) -> NodeDrain {
-            NodeDrain::at(name, 7, &self.data, self.data.join("sock"))
+            NodeDrain::at(name, 7, &self.data, self.data.join("n7.sock"))
         }
 
         fn drains(&self) -> bool {
@@ -449,13 +450,13 @@ mod tests {
     async fn failing_disk_does_not_prevent_the_drain() {
         let node = Node::start("disk");
         let absent = node.data.join("absent");
-        let mut supervisor = NodeDrain::at("a", 7, &absent, node.data.join("sock"));
+        let mut supervisor = NodeDrain::at("a", 7, &absent, node.data.join("n7.sock"));
         supervisor.want(unhealthy());
         look(&mut supervisor).await;
         assert!(node.drains() && supervisor.may_be_ours);
         fs::create_dir(&absent).unwrap();
         look(&mut supervisor).await;
-        assert!(NodeDrain::at("a", 7, &absent, node.data.join("sock")).is_out());
+        assert!(NodeDrain::at("a", 7, &absent, node.data.join("n7.sock")).is_out());
         assert_eq!(node.requests(), ["drain"]);
     }
 

@@ -1,0 +1,68 @@
+//! The answer to a request that was not done.
+
+use axum::Json;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::agent::Answer;
+
+/// Why a request was not done.
+#[derive(Debug, Serialize, Deserialize, ToSchema, thiserror::Error)]
+#[error("{error}")]
+pub struct Problem {
+    /// The HTTP status.
+    pub status: u16,
+    /// What failed, why, and what to do.
+    pub error: String,
+    /// The version in force, if the request expected another one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub present: Option<u64>,
+}
+
+impl Problem {
+    pub(super) fn new(status: StatusCode, error: impl Into<String>) -> Self {
+        Self { status: status.as_u16(), error: error.into(), present: None }
+    }
+
+    /// The request is malformed.
+    pub(super) fn bad_request(error: impl Into<String>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, error)
+    }
+
+    /// Returns whether the change may still be applied.
+    pub fn is_unsure(&self) -> bool {
+        self.status == StatusCode::GATEWAY_TIMEOUT
+    }
+}
+
+/// For an answer that is not the wanted one.
+impl From<Answer> for Problem {
+    fn from(answer: Answer) -> Self {
+        let Answer::Rejected { reason, present, is_unsure, is_temporary } = answer else {
+            let error = "unexpected answer: restart the agent, since it is of another version";
+            return Self::new(StatusCode::INTERNAL_SERVER_ERROR, error);
+        };
+        let status = match present {
+            Some(_) => StatusCode::CONFLICT,
+            None if is_unsure => StatusCode::GATEWAY_TIMEOUT,
+            None if is_temporary => StatusCode::SERVICE_UNAVAILABLE,
+            None => StatusCode::UNPROCESSABLE_ENTITY,
+        };
+        Self { present, ..Self::new(status, reason) }
+    }
+}
+
+/// For a failure of this host.
+impl From<anyhow::Error> for Problem {
+    fn from(error: anyhow::Error) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, format!("{error:#}"))
+    }
+}
+
+impl IntoResponse for Problem {
+    fn into_response(self) -> Response {
+        (StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), Json(self)).into_response()
+    }
+}

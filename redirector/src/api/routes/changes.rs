@@ -1,0 +1,196 @@
+//! Routes that pass a request to the agent: the configuration, the cluster and its members.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{self, Path, Query};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::get;
+use axum::{Extension, Json};
+use utoipa_axum::routes;
+
+use super::{JsonBody, Node, Routes, read_body, with_age};
+use crate::agent::{Answer, Request, Status};
+use crate::api::Problem;
+use crate::api::access::Caller;
+use crate::api::types::{
+    Changed, Configuration, Draft, DrainOptions, DrainState, Edits, Recovery, Replacement, Version,
+};
+use crate::cluster::state::backup::Backup;
+use crate::config::CONFIRMATION;
+
+type User = Extension<Caller>;
+type Outcome = Result<Json<Changed>, Problem>;
+
+/// Returns the routes for all clients.
+pub(super) fn readable() -> Routes {
+    Routes::new().routes(routes!(version)).routes(routes!(drain_state))
+}
+
+/// Returns the routes that change something, or show keys and passwords.
+pub(super) fn restricted() -> Routes {
+    Routes::new()
+        .routes(routes!(configuration, replace, edit))
+        .routes(routes!(diff))
+        .routes(routes!(bootstrap))
+        .routes(routes!(backup))
+        .routes(routes!(restore))
+        .routes(routes!(recover))
+        .routes(routes!(rotate_heartbeat_key))
+        .routes(routes!(drain, undrain))
+        .routes(routes!(reload_capacity))
+        .route("/internal/status/{part}", get(status))
+}
+
+async fn change(node: Node, user: User, request: Request) -> Outcome {
+    match node.agent.ask(request, user.name()).await {
+        Answer::Done { node, version, changes, warnings, durable, lagging } => {
+            Ok(Json(Changed { node, version, changes, warnings, durable, lagging }))
+        }
+        other => Err(other.into()),
+    }
+}
+
+/// Returns a part of the agent's state as it is. Commands that read the maps themselves complete their views with it.
+/// It may change with each release, so it is not below `/v1`.
+async fn status(node: Node, Path(part): Path<Status>) -> Result<Response, Problem> {
+    let (answer, age) = node.agent.status(part).await;
+    match *answer {
+        Answer::Rejected { .. } => Err(Arc::unwrap_or_clone(answer).into()),
+        _ => Ok(with_age(Json(answer).into_response(), age)),
+    }
+}
+
+/// Show the node's name and the configuration version in force.
+#[utoipa::path(get, path = "/v1/version", tag = "read", responses((status = OK, body = Version)))]
+async fn version(node: Node) -> Result<Response, Problem> {
+    let (answer, age) = node.agent.status(Status::Version).await;
+    match Arc::unwrap_or_clone(answer) {
+        Answer::Done { node, version, .. } => Ok(with_age(Json(Version { node, version }).into_response(), age)),
+        other => Err(other.into()),
+    }
+}
+
+/// Show the configuration in force.
+#[utoipa::path(get, path = "/v1/config", tag = "admin", responses((status = OK, body = Configuration)))]
+async fn configuration(node: Node) -> Result<Response, Problem> {
+    let (answer, age) = node.agent.status(Status::Configuration).await;
+    match Arc::unwrap_or_clone(answer) {
+        Answer::Configuration { version, text } => {
+            Ok(with_age(Json(Configuration { version, text }).into_response(), age))
+        }
+        other => Err(other.into()),
+    }
+}
+
+/// Replace the configuration: all changes or none.
+#[utoipa::path(put, path = "/v1/config", tag = "admin", request_body = Replacement, responses((status = OK, body = Changed)))]
+async fn replace(node: Node, user: User, JsonBody(body): JsonBody<Replacement>) -> Outcome {
+    let Replacement { text, name, expect, confirm, force } = body;
+    let confirm = confirm.as_deref().map(confirmation_time).transpose()?;
+    change(node, user, Request::Apply { name, text, expect, confirm, force }).await
+}
+
+fn confirmation_time(text: &str) -> Result<Duration, Problem> {
+    humantime::parse_duration(text).ok().filter(|time| CONFIRMATION.contains(time)).ok_or_else(|| {
+        let (least, most) = (CONFIRMATION.start(), CONFIRMATION.end());
+        Problem::bad_request(format!("`confirm` is {text:?}: write a time from {least:?} to {most:?}"))
+    })
+}
+
+/// Set, add or remove objects of the configuration: all changes or none.
+#[utoipa::path(patch, path = "/v1/config", tag = "admin", request_body = Edits, responses((status = OK, body = Changed)))]
+async fn edit(node: Node, user: User, JsonBody(Edits { edits, expect, force }): JsonBody<Edits>) -> Outcome {
+    change(node, user, Request::Edit { edits, expect, force }).await
+}
+
+/// Show what a configuration would change.
+#[utoipa::path(post, path = "/v1/config/diff", tag = "admin", request_body = Draft, responses((status = OK, body = Changed)))]
+async fn diff(node: Node, user: User, JsonBody(Draft { text, name }): JsonBody<Draft>) -> Outcome {
+    change(node, user, Request::Diff { name, text }).await
+}
+
+/// Create a cluster with this node.
+#[utoipa::path(post, path = "/v1/cluster", tag = "admin", responses((status = OK, body = Changed)))]
+async fn bootstrap(node: Node, user: User) -> Outcome {
+    change(node, user, Request::Bootstrap).await
+}
+
+/// Return the cluster's committed state, as the file of `redirector backup`.
+#[utoipa::path(
+    get, path = "/v1/cluster/backup", tag = "admin",
+    responses((status = OK, content_type = "application/octet-stream"))
+)]
+async fn backup(node: Node, user: User) -> Result<Vec<u8>, Problem> {
+    match node.agent.ask(Request::Backup, user.name()).await {
+        Answer::Backup { backup } => Ok(backup.seal().map_err(anyhow::Error::new)?),
+        other => Err(other.into()),
+    }
+}
+
+/// Create a cluster with this node from the file of a backup.
+#[utoipa::path(
+    post, path = "/v1/cluster/restore", tag = "admin",
+    request_body(content_type = "application/octet-stream"), responses((status = OK, body = Changed))
+)]
+async fn restore(node: Node, user: User, request: extract::Request) -> Outcome {
+    let backup = Backup::open(&read_body(request).await?).map_err(|error| Problem::bad_request(error.to_string()))?;
+    let (own, other) = (node.cluster, backup.cluster);
+    if own != other {
+        let error = format!("nothing was changed: the backup is of cluster {other}, but this node is of cluster {own}");
+        return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, error));
+    }
+    change(node, user, Request::Restore { backup }).await
+}
+
+/// DANGER: make this node the only voter, because a majority is lost for good.
+#[utoipa::path(
+    post, path = "/v1/cluster/unsafe-recover", tag = "admin",
+    request_body = Recovery, responses((status = OK, body = Changed))
+)]
+async fn recover(node: Node, user: User, JsonBody(Recovery { lost, only_check }): JsonBody<Recovery>) -> Outcome {
+    change(node, user, Request::Recover { lost, only_check }).await
+}
+
+/// Start to replace the key of heartbeats between nodes.
+#[utoipa::path(post, path = "/v1/cluster/heartbeat-key", tag = "admin", responses((status = OK, body = Changed)))]
+async fn rotate_heartbeat_key(node: Node, user: User) -> Outcome {
+    change(node, user, Request::RotateHeartbeatKey).await
+}
+
+/// Show whether a node is draining or drained.
+#[utoipa::path(
+    get, path = "/v1/nodes/{id}/drain", tag = "read",
+    params(("id" = u8, Path)), responses((status = OK, body = DrainState))
+)]
+async fn drain_state(node: Node, Path(id): Path<u8>) -> Result<Json<DrainState>, Problem> {
+    match node.agent.ask(Request::Draining { node: id }, String::new()).await {
+        Answer::Draining { drains } => Ok(Json(DrainState { drains })),
+        other => Err(other.into()),
+    }
+}
+
+/// Start to move all slots and VIPs off a node.
+#[utoipa::path(
+    put, path = "/v1/nodes/{id}/drain", tag = "admin",
+    params(("id" = u8, Path), DrainOptions), responses((status = OK, body = Changed))
+)]
+async fn drain(node: Node, user: User, Path(id): Path<u8>, Query(options): Query<DrainOptions>) -> Outcome {
+    change(node, user, Request::Drain { node: id, unless_last: options.unless_last }).await
+}
+
+/// Give slots and VIPs to a drained node again.
+#[utoipa::path(
+    delete, path = "/v1/nodes/{id}/drain", tag = "admin",
+    params(("id" = u8, Path)), responses((status = OK, body = Changed))
+)]
+async fn undrain(node: Node, user: User, Path(id): Path<u8>) -> Outcome {
+    change(node, user, Request::Undrain { node: id }).await
+}
+
+/// Read the capacity again that `redirector measure-capacity` has saved.
+#[utoipa::path(post, path = "/v1/capacity/reload", tag = "admin", responses((status = OK, body = Changed)))]
+async fn reload_capacity(node: Node, user: User) -> Outcome {
+    change(node, user, Request::Learn).await
+}

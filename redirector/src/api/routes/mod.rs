@@ -1,0 +1,145 @@
+//! The routes, who may use which, and their OpenAPI description. One list makes both the router and the description.
+
+mod changes;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Bytes, to_bytes};
+use axum::extract::{DefaultBodyLimit, FromRequest, Request};
+use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
+use axum::middleware::{self, Next};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::get;
+use axum::{Extension, Json, Router};
+use serde::de::DeserializeOwned;
+use utoipa::openapi::{ContentBuilder, OpenApi, Ref, ResponseBuilder};
+use utoipa_axum::router::OpenApiRouter;
+
+use super::access::{Caller, GROUP};
+use super::{AGE_HEADER, Problem};
+use crate::agent::Handle;
+use crate::config::Config;
+
+/// How long the server waits for the header of a request, and for its body.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Longest accepted body of a request.
+const REQUEST_BYTES_MAX: usize = 64 << 20;
+
+/// Longest error text of axum that is passed on.
+const REJECTION_BYTES_MAX: usize = 4096;
+
+/// The node that the routes serve.
+pub(super) struct Served {
+    agent: Handle,
+    /// Id of its cluster.
+    cluster: u32,
+}
+
+impl Served {
+    pub(super) fn new(config: &Config, agent: Handle) -> Self {
+        Self { agent, cluster: config.cluster.id }
+    }
+}
+
+type Routes = OpenApiRouter<Arc<Served>>;
+type Node = axum::extract::State<Arc<Served>>;
+
+#[derive(utoipa::OpenApi)]
+#[openapi(
+    info(title = "Redirector", version = "1", description = "The control socket of a node."),
+    components(schemas(Problem)),
+    tags(
+        (name = "read", description = "For root, and for members of the group `redirector`."),
+        (name = "admin", description = "For root only: changes, and answers that hold keys or passwords."),
+    )
+)]
+struct Description;
+
+/// Returns all routes. They need the [`Caller`] as an extension of each request.
+pub(super) fn router(served: Served) -> Router {
+    let (routes, mut description) = Routes::with_openapi(<Description as utoipa::OpenApi>::openapi())
+        .merge(changes::readable())
+        .merge(changes::restricted().route_layer(middleware::from_fn(require_admin)))
+        .split_for_parts();
+    describe_problems(&mut description);
+    let description = Arc::new(description);
+    routes
+        .route("/v1/openapi.json", get(async move || Json(description)))
+        .fallback(async |uri: Uri| {
+            Problem::new(StatusCode::NOT_FOUND, format!("there is no {}: /v1/openapi.json lists all paths", uri.path()))
+        })
+        .method_not_allowed_fallback(async |method: Method, uri: Uri| {
+            let error = format!("{} takes no {method}: the header Allow lists its methods", uri.path());
+            Problem::new(StatusCode::METHOD_NOT_ALLOWED, error)
+        })
+        .layer(middleware::map_response(rejection_as_problem))
+        .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
+        .with_state(Arc::new(served))
+}
+
+/// Adds the answer that all routes give if they fail.
+fn describe_problems(description: &mut OpenApi) {
+    let content = ContentBuilder::new().schema(Some(Ref::from_schema_name("Problem"))).build();
+    let problem =
+        ResponseBuilder::new().description("The request failed.").content("application/json", content).build();
+    for path in description.paths.paths.values_mut() {
+        let operations = [&mut path.get, &mut path.put, &mut path.post, &mut path.patch, &mut path.delete];
+        for operation in operations.into_iter().flatten() {
+            operation.responses.responses.insert("default".to_owned(), problem.clone().into());
+        }
+    }
+}
+
+async fn require_admin(Extension(caller): Extension<Caller>, request: Request, next: Next) -> Response {
+    if caller.is_admin {
+        return next.run(request).await;
+    }
+    let error = format!("this needs root: the group {GROUP} may change nothing, and may not read keys or passwords");
+    Problem::new(StatusCode::FORBIDDEN, error).into_response()
+}
+
+/// Turns the plain text with which axum rejects a request into a [`Problem`], so that clients know one form of errors.
+async fn rejection_as_problem(response: Response) -> Response {
+    let status = response.status();
+    if status.is_success()
+        || response.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind == "application/json")
+    {
+        return response;
+    }
+    let text = to_bytes(response.into_body(), REJECTION_BYTES_MAX).await.unwrap_or_default();
+    Problem::new(status, String::from_utf8_lossy(&text)).into_response()
+}
+
+/// Adds the age of an answer, if it is the last known one of a busy agent.
+fn with_age(mut response: Response, age: Option<Duration>) -> Response {
+    if let Some(age) = age {
+        response.headers_mut().insert(AGE_HEADER, HeaderValue::from(age.as_millis() as u64));
+    }
+    response
+}
+
+/// Reads the body of a request within the time limit.
+async fn read_body(request: Request) -> Result<Bytes, Problem> {
+    match tokio::time::timeout(REQUEST_TIMEOUT, Bytes::from_request(request, &())).await {
+        Ok(body) => body.map_err(|rejection| Problem::new(rejection.status(), rejection.body_text())),
+        Err(_) => Err(Problem::new(StatusCode::REQUEST_TIMEOUT, format!("the body took over {REQUEST_TIMEOUT:?}"))),
+    }
+}
+
+/// A body of JSON. Its content type does not matter, so that `curl -d` works.
+struct JsonBody<T>(T);
+
+impl<S: Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
+    type Rejection = Problem;
+
+    async fn from_request(request: Request, _: &S) -> Result<Self, Problem> {
+        // A client that puts `expect` there would get a change without its check.
+        if request.uri().query().is_some() {
+            return Err(Problem::bad_request("this request takes no query: write its fields in the body"));
+        }
+        let body = serde_json::from_slice(&read_body(request).await?);
+        body.map(Self).map_err(|error| Problem::bad_request(format!("cannot read the request: {error}")))
+    }
+}

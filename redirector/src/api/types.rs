@@ -1,0 +1,116 @@
+//! Bodies of the requests that change the cluster, and of their answers. Requests reject unknown fields: a misspelt
+//! `expect` must not turn into a change without a check.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use crate::agent::{Durability, LaggingNode};
+use crate::config::ObjectEdit;
+
+/// A node and its configuration version.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct Version {
+    /// Name of the node.
+    pub node: String,
+    /// The version in force.
+    pub version: u64,
+}
+
+/// The configuration in force.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct Configuration {
+    /// Its version.
+    pub version: u64,
+    /// The tables that all nodes share, as TOML.
+    pub text: String,
+}
+
+/// The changes that the agent has made, or would make.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct Changed {
+    /// Name of the node that answers.
+    pub node: String,
+    /// The version in force.
+    pub version: u64,
+    /// One text for each change.
+    pub changes: Vec<String>,
+    /// What an operator should know about the changes.
+    pub warnings: Vec<String>,
+    /// Number of voters that have the change on disk. `None` if nothing had to be committed.
+    pub durable: Option<Durability>,
+    /// Nodes on which the change is not in force.
+    pub lagging: Vec<LaggingNode>,
+}
+
+/// Whether a node is taken out of service.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct DrainState {
+    /// Whether the node is draining or drained.
+    pub drains: bool,
+}
+
+/// A configuration to compare with the one in force.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Draft {
+    /// The configuration as TOML.
+    pub(super) text: String,
+    /// File name, for error messages.
+    #[serde(default = "unnamed")]
+    pub(super) name: String,
+}
+
+/// A configuration that replaces the one in force.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Replacement {
+    /// The configuration as TOML.
+    pub(super) text: String,
+    /// File name, for error messages.
+    #[serde(default = "unnamed")]
+    pub(super) name: String,
+    /// Apply only if this version is in force.
+    pub(super) expect: Option<u64>,
+    /// Return to the version before unless an operator confirms this one within this time, such as `60s`.
+    pub(super) confirm: Option<String>,
+    /// Allow the change to remove all services, or a service that has had traffic in the last minute.
+    #[serde(default)]
+    pub(super) force: bool,
+}
+
+fn unnamed() -> String {
+    "the request".to_owned()
+}
+
+/// Changes of objects, which become one version.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Edits {
+    pub(super) edits: Vec<ObjectEdit>,
+    /// Apply only if this version is in force.
+    pub(super) expect: Option<u64>,
+    /// Allow the change to remove all services, or a service that has had traffic in the last minute.
+    #[serde(default)]
+    pub(super) force: bool,
+}
+
+/// Voters that are lost for good.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Recovery {
+    /// Their ids.
+    pub(super) lost: BTreeSet<u8>,
+    /// Change nothing, and answer whether it is possible.
+    pub(super) only_check: bool,
+}
+
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct DrainOptions {
+    /// Reject if this node sees no other node that serves.
+    #[serde(default)]
+    pub(super) unless_last: bool,
+}
