@@ -27,7 +27,7 @@ use crate::vip;
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// Output of `get health`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct HealthStatus {
     /// Health score, 0 to 100.
     pub score: u8,

@@ -80,7 +80,9 @@ impl Call {
                 let confirm = confirm.map(|time| humantime::format_duration(time).to_string());
                 Self::new(Method::PUT, "/v1/config").json(&Replacement { text, name, expect, confirm, force })?
             }
-            Request::Edit { edits, expect, force } => Self::new(Method::PATCH, "/v1/config").json(&Edits { edits, expect, force })?,
+            Request::Edit { edits, expect, force } => {
+                Self::new(Method::PATCH, "/v1/config").json(&Edits { edits, expect, force })?
+            }
             Request::Bootstrap => Self::new(Method::POST, "/v1/cluster"),
             Request::Restore { backup } => {
                 Self { body: backup.seal()?, ..Self::new(Method::POST, "/v1/cluster/restore") }
@@ -125,6 +127,25 @@ impl Client {
     /// [`ClientError`].
     pub fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<T> {
         Ok(serde_json::from_slice(&self.call(Call::of(request)?)?)?)
+    }
+
+    /// Reads a path whose answer has one value in a line, such as `/v1/events?follow=true`. It ends with the agent.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn follow<T: DeserializeOwned>(&self, path: &str) -> Result<impl Iterator<Item = Result<T>> + use<T>> {
+        let runtime = runtime()?;
+        let mut body = self.wait(&runtime, self.send(Call::new(Method::GET, path)))?;
+        let mut received = Vec::new();
+        Ok(std::iter::from_fn(move || {
+            loop {
+                if let Some(end) = memchr::memchr(b'\n', &received) {
+                    let value = serde_json::from_slice(received.drain(..=end).as_slice());
+                    return Some(value.map_err(ClientError::from));
+                }
+                received.extend(runtime.block_on(body.frame())?.ok()?.into_data().unwrap_or_default());
+            }
+        }))
     }
 
     /// Returns a part of the agent's state.

@@ -2,6 +2,8 @@
 //!
 //! ```text
 //! curl, commands ─► server ─► access ─► routes ─► agent::Handle
+//!                                         │          ▲
+//!               commands as root ───────► view, why ─┴─► maps
 //! ```
 //!
 //! `GET /v1/openapi.json` describes all routes.
@@ -12,6 +14,8 @@ mod problem;
 mod routes;
 mod server;
 mod types;
+pub mod view;
+pub mod why;
 
 use std::path::PathBuf;
 

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::agent::Answer;
+use crate::dataplane::maps::MapsError;
 
 /// Why a request was not done.
 #[derive(Debug, Serialize, Deserialize, ToSchema, thiserror::Error)]
@@ -29,6 +30,16 @@ impl Problem {
     /// The request is malformed.
     pub(super) fn bad_request(error: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, error)
+    }
+
+    /// The request names an object that does not exist.
+    pub(super) fn not_found(error: impl Into<String>) -> Self {
+        Self::new(StatusCode::NOT_FOUND, error)
+    }
+
+    /// The agent cannot answer now.
+    pub(super) fn unavailable(error: impl Into<String>) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, error)
     }
 
     /// Returns whether the change may still be applied.
@@ -58,6 +69,12 @@ impl From<Answer> for Problem {
 impl From<anyhow::Error> for Problem {
     fn from(error: anyhow::Error) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, format!("{error:#}"))
+    }
+}
+
+impl From<MapsError> for Problem {
+    fn from(error: MapsError) -> Self {
+        anyhow::Error::new(error).into()
     }
 }
 

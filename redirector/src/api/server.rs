@@ -1,7 +1,7 @@
 //! Serves the control socket. It has a thread of its own, so that clients get an answer while the agent is busy.
 
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io, thread};
@@ -38,15 +38,15 @@ impl Drop for Socket {
     }
 }
 
-/// Starts the API of an agent or witness.
+/// Starts the API of an agent or witness. `file` is its configuration file.
 ///
 /// # Errors
 /// Fails if another agent of this node runs, or if the socket cannot be created.
-pub(crate) fn listen(config: &Config, agent: Handle) -> Result<Socket> {
+pub(crate) fn listen(file: &Path, config: &Config, agent: Handle) -> Result<Socket> {
     let listener = bind(&config.node)?;
     let socket = Socket(path(&config.node));
     let owner = fs::metadata(&socket.0).context("cannot read the socket's owner")?.uid();
-    let served = Served::new(config, agent);
+    let served = Served::new(file, config, agent);
     let runtime = tokio::runtime::Builder::new_current_thread().thread_name("api").enable_all().build()?;
     let listener = {
         let _entered = runtime.enter();

@@ -2,8 +2,11 @@
 //! `expect` must not turn into a change without a check.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::str::FromStr;
 
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::agent::{Durability, LaggingNode};
@@ -113,4 +116,16 @@ pub(super) struct DrainOptions {
     /// Reject if this node sees no other node that serves.
     #[serde(default)]
     pub(super) unless_last: bool,
+}
+
+/// Reads a parameter as the command line does.
+pub(super) fn text<'de, D: Deserializer<'de>, T: FromStr<Err: Display>>(input: D) -> Result<T, D::Error> {
+    String::deserialize(input)?.parse().map_err(D::Error::custom)
+}
+
+/// As [`text`], for a parameter that may be missing.
+pub(super) fn optional_text<'de, D: Deserializer<'de>, T: FromStr<Err: Display>>(
+    input: D,
+) -> Result<Option<T>, D::Error> {
+    text(input).map(Some)
 }

@@ -21,9 +21,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long to wait for a status that a command can do without.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The agent and this program are of different versions.
-pub(super) const UNEXPECTED: &str = "unexpected answer: restart the agent, since it is of another version";
-
 /// The agent of the node with this configuration.
 pub(super) struct NodeAgent(pub(super) NodeConfig);
 
@@ -142,7 +139,13 @@ impl NodeAgent {
         Ok(self.try_change(request)??)
     }
 
-    fn try_apply(&self, name: &str, text: &str, version: u64, options: ApplyOptions) -> Result<Result<Changed, Problem>> {
+    fn try_apply(
+        &self,
+        name: &str,
+        text: &str,
+        version: u64,
+        options: ApplyOptions,
+    ) -> Result<Result<Changed, Problem>> {
         let (name, text, expect) = (name.to_owned(), text.to_owned(), Some(version));
         self.try_change(&Request::Apply { name, text, expect, confirm: options.confirm, force: options.force })
     }

@@ -1,46 +1,35 @@
 //! `events`: the event log on a node's disk. The agent need not run.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{fs, io, thread};
 
-use anyhow::{Context as _, Result};
-use redirector_base::event_log;
+use anyhow::{Result, bail};
 use redirector_base::event_log::Entry;
-use serde::Serialize;
 
-use super::output::{Names, Output, Row, cell};
+use super::output::{Output, Reader, Row, cell};
 use super::target::Node;
-use crate::dataplane::desired::ids::Registry;
-use crate::dataplane::maps::Maps;
-use crate::dataplane::program::load;
+use crate::api::Client;
+use crate::api::view::{Event, EventOptions, EventReader, FOLLOW_INTERVAL};
+use crate::config::NodeConfig;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Events {
     #[command(flatten)]
     node: Node,
-    /// Show only this many events, the latest ones.
-    #[arg(long, value_name = "NUMBER")]
-    last: Option<usize>,
+    #[command(flatten)]
+    options: EventOptions,
     #[command(flatten)]
     output: Output,
 }
 
-#[derive(Serialize)]
-#[serde(transparent)]
-struct Line {
-    entry: Entry,
-    /// Name of the node that the event is about.
-    #[serde(skip_serializing)]
-    node: Option<String>,
-}
-
-impl Row for Line {
+impl Row for Event {
     const HEADER: &'static str = "TIME KIND NODE MESSAGE";
 
     fn cells(&self) -> Vec<String> {
         match &self.entry {
             Entry::Event(event) => {
                 let message = event.message.replace(['\n', '\r'], " ");
-                vec![time(event.at_ms), event.kind.to_string(), cell(self.node.as_ref()), message]
+                vec![time(event.at_ms), event.kind.to_string(), cell(self.node_name.as_ref()), message]
             }
             Entry::Damaged { file, line, damage } => {
                 let what = format!("{}, line {line}: {damage}", file.display());
@@ -52,22 +41,47 @@ impl Row for Line {
 
 impl Events {
     pub(super) fn run(self) -> Result<()> {
-        let node = self.node.agent()?.0;
-        let data = &node.data_dir;
-        let entries =
-            event_log::read(data).with_context(|| format!("cannot read the event log in {}", data.display()))?;
-        let skipped = self.last.map_or(0, |last| entries.len().saturating_sub(last));
-        // The maps have the names of nodes. They need root, and the event log does not.
-        let maps = Maps::open(&load::directory(&node.pin_dir));
-        let names = maps.and_then(|maps| Names::read(&maps)).unwrap_or_else(|_| Names::new(Registry::default()));
-        let line = |entry| {
-            let node = match &entry {
-                Entry::Event(event) => event.node.map(|id| names.node(id)),
-                Entry::Damaged { .. } => None,
-            };
-            Line { entry, node }
-        };
-        self.output.list(entries.into_iter().skip(skipped).map(line))
+        if self.node.is_unreadable() {
+            return self.print_from_api(&self.node.client()?);
+        }
+        let agent = self.node.agent()?;
+        match fs::read_dir(&agent.0.data_dir) {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => self.print_from_api(&agent.client()),
+            _ => self.print_from_disk(&agent.0),
+        }
+    }
+
+    fn print_from_disk(&self, node: &NodeConfig) -> Result<()> {
+        let (mut reader, mut events) = EventReader::start(node, self.options.last)?;
+        if !self.options.follow {
+            return self.output.list(events);
+        }
+        loop {
+            for event in &events {
+                if self.print_line(event)? == Reader::Gone {
+                    return Ok(());
+                }
+            }
+            thread::sleep(FOLLOW_INTERVAL);
+            events = reader.news()?;
+        }
+    }
+
+    fn print_from_api(&self, client: &Client) -> Result<()> {
+        let path = format!("/v1/events?{}", serde_urlencoded::to_string(self.options)?);
+        if !self.options.follow {
+            return self.output.list(client.get::<Vec<Event>>(&path)?);
+        }
+        for event in client.follow(&path)? {
+            if self.print_line(&event?)? == Reader::Gone {
+                return Ok(());
+            }
+        }
+        bail!("the agent has stopped")
+    }
+
+    fn print_line(&self, event: &Event) -> Result<Reader> {
+        self.output.line(event, || event.cells().join("   "))
     }
 }
 

@@ -29,7 +29,9 @@ impl Run {
     pub(super) fn run(self) -> Result<()> {
         require_root()?;
         let _log = logging::start();
-        runtime()?.block_on(agent::run(self.node.path(), self.mode, api::listen))
+        runtime()?.block_on(agent::run(self.node.path(), self.mode, |config, agent| {
+            api::listen(self.node.path(), config, agent)
+        }))
     }
 }
 

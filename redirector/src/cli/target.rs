@@ -1,18 +1,25 @@
 //! Selects the node that a command means: by its configuration, or by the directory of its pinned maps.
 
+use std::fs;
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail};
+use serde::de::DeserializeOwned;
 
 use super::connect::NodeAgent;
-use crate::api::{Answer, Status};
+use crate::api::view::Source;
+use crate::api::{Answer, Client, Problem, Status};
 use crate::config::{self, Config, NodeConfig};
 use crate::dataplane::maps::Maps;
 use crate::dataplane::program::load;
 
 /// Default path of the configuration.
 pub(super) const CONFIG: &str = "/etc/redirector/node.toml";
+
+/// Default directory of the control socket.
+const RUN_DIR: &str = "/run/redirector";
 
 /// Default directory of pinned maps.
 const PINS: &str = "/sys/fs/bpf/redirector";
@@ -54,6 +61,30 @@ impl Node {
     pub(super) fn agent(&self) -> Result<NodeAgent> {
         self.settings()?.map(NodeAgent).with_context(missing)
     }
+
+    /// Returns whether this user may not read the default configuration. It may hold the cluster's key.
+    pub(super) fn is_unreadable(&self) -> bool {
+        self.config.is_none() && fs::File::open(CONFIG).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
+    }
+
+    /// Returns a client of the node's API, also for a user who may not read the configuration.
+    pub(super) fn client(&self) -> Result<Client> {
+        if self.is_unreadable() { only_socket(Path::new(RUN_DIR)).map(Client::new) } else { Ok(self.agent()?.client()) }
+    }
+}
+
+/// Returns the control socket in a directory that has only one.
+fn only_socket(directory: &Path) -> Result<PathBuf> {
+    let name = directory.display();
+    let files = fs::read_dir(directory)
+        .with_context(|| format!("cannot look for an agent in {name}: this needs root or the group redirector"))?;
+    let is_control = |name: &str| name.ends_with(".sock") && !name.starts_with("supervisor-");
+    let mut sockets = files.flatten().filter(|file| is_control(&file.file_name().to_string_lossy()));
+    match (sockets.next(), sockets.next()) {
+        (Some(only), None) => Ok(only.path()),
+        (None, _) => bail!("no agent listens in {name}: start it with `redirector run`"),
+        _ => bail!("several agents listen in {name}: write --config FILE, with the [node] table of one"),
+    }
 }
 
 fn missing() -> String {
@@ -81,15 +112,21 @@ impl Target {
         if self.pins.is_some() { Ok(None) } else { self.node.settings() }
     }
 
-    /// Asks the node's agent for a part of its state.
-    pub(super) fn status(&self, status: Status) -> Result<Answer> {
-        ensure!(self.pins.is_none(), "the agent answers this: write --config FILE instead of --pins, to find it");
-        self.node.agent()?.status(status)
+    /// Returns a view. Root makes it from the maps, which also works without the agent. Others read `path` of the API.
+    pub(super) fn view<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        make: impl FnOnce(&dyn Source) -> Result<T, Problem>,
+    ) -> Result<T> {
+        match self.client_without_root()? {
+            Some(client) => Ok(client.get(path)?),
+            None => Ok(make(self)?),
+        }
     }
 
-    /// As [`Target::status`], for commands that also work without the agent.
-    pub(super) fn status_soon(&self, status: Status) -> Option<Answer> {
-        NodeAgent(self.settings().ok()??).status_soon(status)
+    /// Returns a client of the API, if this process cannot open the maps.
+    pub(super) fn client_without_root(&self) -> Result<Option<Client>> {
+        if self.pins.is_some() || require_root().is_ok() { Ok(None) } else { self.node.client().map(Some) }
     }
 
     /// Returns the directory of its pinned maps.
@@ -107,10 +144,35 @@ impl Target {
     }
 }
 
+impl Source for Target {
+    fn maps(&self) -> Result<Maps, Problem> {
+        Ok(Self::maps(self)?)
+    }
+
+    fn status(&self, status: Status) -> Result<Answer, Problem> {
+        if self.pins.is_some() {
+            return Err(anyhow!("the agent answers this: write --config FILE instead of --pins, to find it").into());
+        }
+        Ok(self.node.agent()?.status(status)?)
+    }
+
+    fn status_soon(&self, status: Status) -> Option<Answer> {
+        NodeAgent(self.settings().ok()??).status_soon(status)
+    }
+
+    fn config(&self) -> Result<Option<Config>, Problem> {
+        Ok(Self::config(self)?)
+    }
+
+    fn node_id(&self) -> Result<Option<u8>, Problem> {
+        Ok(self.settings()?.map(|settings| settings.id))
+    }
+}
+
 /// Returns where the program of one interface is pinned. The name has the network namespace and the interface, so that
 /// hosts simulated on one machine do not share pins.
 pub(super) fn interface_pins(program: &str, interface: &str) -> Result<PathBuf> {
-    let namespace = std::fs::metadata("/proc/self/ns/net").context("cannot find the network namespace")?.ino();
+    let namespace = fs::metadata("/proc/self/ns/net").context("cannot find the network namespace")?.ino();
     Ok(PathBuf::from(format!("/sys/fs/bpf/redirector-{program}-{namespace}-{interface}")))
 }
 
@@ -120,4 +182,21 @@ pub(super) fn require_root() -> Result<()> {
         bail!("this needs root, for BPF maps and programs: try `sudo redirector …`");
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_control_socket_is_found() {
+        let directory = tempfile::tempdir().unwrap();
+        let add = |name: &str| {
+            fs::write(directory.path().join(name), "").unwrap();
+            only_socket(directory.path())
+        };
+        assert!(add("supervisor-web.sock").unwrap_err().to_string().contains("no agent"));
+        assert_eq!(add("n1.sock").unwrap(), directory.path().join("n1.sock"));
+        assert!(add("n2.sock").unwrap_err().to_string().contains("several agents"));
+    }
 }

@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use redirector::api::view::Backend;
 use redirector_ebpf::reason::Reason;
-use serde::Deserialize;
 use xtask::lab::{Config, Topology};
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, Load, LoadReport, LongConnections, Stream, Streaming};
 
@@ -18,22 +18,6 @@ use crate::connections::replicated::send_new_flows_to;
 use crate::harness::{
     Cluster, WAIT_TIMEOUT, add_backups, all_service_kinds, ensure_all_ok, output_text, pool_of, targets, wait_until,
 };
-
-/// Part of an entry of `get backends -o json`.
-#[derive(Debug, Deserialize)]
-struct Backend {
-    name: String,
-    share: f64,
-    entries: usize,
-    paths_alive: usize,
-    health: Option<Health>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Health {
-    state: String,
-    reason: Option<String>,
-}
 
 fn backends(cluster: &Cluster, node: &str) -> Result<Vec<Backend>> {
     cluster.lab.ask(node, &["get", "backends"])

@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use serde::Deserialize;
+use redirector::api::view::Backend;
 use xtask::lab::Topology;
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream};
 
@@ -13,20 +13,6 @@ use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, targets, wait_unt
 
 /// What may pass until flows have left a dead backend. Two seconds on an idle machine, see `backends.md`.
 const LIMIT: Duration = Duration::from_secs(8);
-
-/// Part of an entry of `get backends -o json`.
-#[derive(Debug, Deserialize)]
-struct Backend {
-    name: String,
-    flows: u64,
-    health: Option<Health>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Health {
-    state: String,
-    reason: Option<String>,
-}
 
 /// Returns the entries of b1 in all pools.
 fn entries_of_b1(cluster: &Cluster, node: &str) -> Result<Vec<Backend>> {

@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use redirector::api::view::{Flow, Owner, Vip};
+use redirector::api::why::Explanation;
 use redirector_ebpf::tables::{AliveNodes, MaglevEntry, Slot};
 use serde::Deserialize;
 use xtask::lab::{Config, Json, ObservedRoute, Role, Topology, VIPS4, VIPS6, client_addresses};
@@ -43,32 +45,6 @@ pub(crate) struct MemberState {
 pub(crate) struct Consensus {
     pub(crate) quorum: bool,
     pub(crate) redundant: bool,
-}
-
-#[derive(Debug, Deserialize)]
-struct Owner {
-    node: String,
-    primary: usize,
-}
-
-#[derive(Debug, Deserialize)]
-struct Vip {
-    address: String,
-    is_held: bool,
-}
-
-#[derive(Debug, Deserialize)]
-struct Why {
-    owner: Option<String>,
-    backend: Option<String>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Flow {
-    source: SocketAddr,
-    destination: SocketAddr,
-    backend: String,
-    owner: String,
 }
 
 /// Returns the nodes as one of them sees them, by name.
@@ -154,9 +130,9 @@ fn compare_why_with_packets(cluster: &Cluster, at: &str) -> Result<()> {
     let flows = (0..CONNECTIONS).map(|number| new_flow(targets[number as usize % targets.len()]));
     let explanations = flows.map(|(source, target)| {
         let args = ["why", "tcp", &source.to_string(), &target.to_string(), "--syn"];
-        Ok(((source, target), cluster.lab.ask::<Why>(at, &args)?))
+        Ok(((source, target), cluster.lab.ask::<Explanation>(at, &args)?))
     });
-    let explanations: BTreeMap<(SocketAddr, SocketAddr), Why> = explanations.collect::<Result<_>>()?;
+    let explanations: BTreeMap<(SocketAddr, SocketAddr), Explanation> = explanations.collect::<Result<_>>()?;
     let sniffer = cluster.lab.watch()?;
     client.run(|| {
         explanations.keys().try_for_each(|(source, target)| raw_frames::send_segment(*source, *target, raw_frames::SYN))
@@ -218,7 +194,7 @@ fn ensure_vip_holders_match(cluster: &Cluster, live: &[String]) -> Result<()> {
     let client = cluster.lab.client();
     let mut holders: BTreeMap<IpAddr, Vec<&String>> = BTreeMap::new();
     for node in live {
-        for Vip { address, is_held: held } in cluster.lab.ask::<Vec<Vip>>(node, &["get", "vips"])? {
+        for Vip { address, is_held: held, .. } in cluster.lab.ask::<Vec<Vip>>(node, &["get", "vips"])? {
             let holders = holders.entry(address.parse()?).or_default();
             holders.extend(held.then_some(node));
         }

@@ -172,7 +172,7 @@ impl Breaker {
 }
 
 /// A past transition, for display.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[expect(missing_docs, reason = "the names say it")]
 pub struct PastTransition {
     pub ago_ms: u64,
@@ -182,7 +182,7 @@ pub struct PastTransition {
 }
 
 /// The status of a circuit breaker, for display.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[expect(missing_docs, reason = "the names say it")]
 pub struct BreakerStatus {
     pub name: String,

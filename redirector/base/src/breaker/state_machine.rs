@@ -28,7 +28,7 @@ pub struct Policy {
 }
 
 /// The state of a breaker.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum BreakerState {
     /// All calls are allowed.
@@ -84,7 +84,7 @@ impl Position {
 }
 
 /// Counters of a circuit breaker.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct BreakerCounters {
     /// Calls that succeeded.
     pub succeeded: u64,

@@ -10,7 +10,7 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::LoggedEvent;
 
@@ -22,11 +22,11 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 /// Maximum length of a message in bytes. Longer ones are truncated.
 const MAX_MESSAGE_BYTES: usize = 1000;
 
-const CURRENT_FILE: &str = "events.log";
+pub(super) const CURRENT_FILE: &str = "events.log";
 const OLD_FILE: &str = "events.old";
 
 /// The content of one line.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(untagged)]
 pub enum Entry {
     /// A valid event.
@@ -34,6 +34,7 @@ pub enum Entry {
     /// A line that cannot be used.
     Damaged {
         /// The file.
+        #[schema(value_type = String)]
         file: PathBuf,
         /// The line number, starting at 1.
         line: usize,

@@ -12,6 +12,7 @@
 //! queue are counted, and the count is logged as an event later.
 
 mod file;
+mod follow;
 #[cfg(test)]
 mod tests;
 
@@ -25,6 +26,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use crossbeam::channel::{Receiver, Sender, bounded};
 use file::File;
 pub use file::{Entry, read};
+pub use follow::Follower;
 use serde::{Deserialize, Serialize};
 
 use crate::breaker::Breaker;
@@ -40,7 +42,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The kind of an event.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
     /// The agent started or ended.
@@ -86,7 +88,7 @@ impl fmt::Display for Kind {
 }
 
 /// An event.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[expect(missing_docs, reason = "the names say it")]
 pub struct LoggedEvent {
     /// Wall clock in milliseconds since 1970. It may jump; use it for display only.

@@ -30,7 +30,7 @@ const COUNTED_AFTER: Duration = Duration::from_secs(2);
 const EMPTY_FOR: Duration = Duration::from_secs(3);
 
 /// Progress of one draining backend.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DrainStatus {
     /// Flows left on this node and on all peers that report a count.
     pub flows: u64,

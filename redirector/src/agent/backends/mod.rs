@@ -97,7 +97,7 @@ struct Findings {
 }
 
 /// State of a backend, for `get backends`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct BackendStatus {
     /// Backend id.
     pub backend: u16,

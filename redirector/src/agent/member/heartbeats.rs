@@ -44,7 +44,7 @@ pub(crate) struct Liveness {
 }
 
 /// Heartbeat statistics of one link.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LinkStatus {
     /// The peer.
     pub node: u8,
@@ -61,7 +61,7 @@ pub struct LinkStatus {
 }
 
 /// State of a peer, for `get nodes`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PeerStatus {
     /// Node id.
     pub node: u8,

@@ -6,7 +6,7 @@ use crate::cluster::raft::node::Counters as ConsensusCounters;
 use crate::cluster::transport::Counters as Transport;
 
 /// Invalid input since the agent started. For members, `get nodes` also shows it by peer.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default)]
 pub struct InvalidInputStats {
     /// Incoming connections that failed the certificate check, or came from a host that is not a member.

@@ -12,7 +12,7 @@ use crate::cluster::state::{ClusterState, Member, MemberState};
 use crate::cluster::transport::Counters;
 
 /// A member in the committed state.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct MemberStatus {
     /// Node id.
     pub node: u8,
@@ -50,7 +50,7 @@ pub struct MemberStatus {
 }
 
 /// Status of consensus, as this node sees it.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ConsensusStatus {
     /// Raft role of this node.
     pub role: Role,
@@ -122,7 +122,7 @@ pub struct ConsensusStatus {
 }
 
 /// Damage and repairs of the log.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LogStatus {
     /// Number of damaged records.
     pub damaged: usize,

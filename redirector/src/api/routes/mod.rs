@@ -1,7 +1,9 @@
 //! The routes, who may use which, and their OpenAPI description. One list makes both the router and the description.
 
 mod changes;
+mod views;
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,13 +15,14 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use axum::{Extension, Json, Router};
 use serde::de::DeserializeOwned;
+use tokio::sync::Semaphore;
 use utoipa::openapi::{ContentBuilder, OpenApi, Ref, ResponseBuilder};
 use utoipa_axum::router::OpenApiRouter;
 
 use super::access::{Caller, GROUP};
 use super::{AGE_HEADER, Problem};
 use crate::agent::Handle;
-use crate::config::Config;
+use crate::config::{Config, NodeConfig};
 
 /// How long the server waits for the header of a request, and for its body.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,16 +33,32 @@ const REQUEST_BYTES_MAX: usize = 64 << 20;
 /// Longest error text of axum that is passed on.
 const REJECTION_BYTES_MAX: usize = 4096;
 
+/// Most views that are made at a time. A view may read all flows, and must leave CPU time to the agent.
+const WORKERS_MAX: usize = 2;
+
 /// The node that the routes serve.
 pub(super) struct Served {
     agent: Handle,
     /// Id of its cluster.
     cluster: u32,
+    /// Its configuration file.
+    file: PathBuf,
+    settings: NodeConfig,
+    is_witness: bool,
+    /// Limits the threads that make views.
+    workers: Arc<Semaphore>,
 }
 
 impl Served {
-    pub(super) fn new(config: &Config, agent: Handle) -> Self {
-        Self { agent, cluster: config.cluster.id }
+    pub(super) fn new(file: &Path, config: &Config, agent: Handle) -> Self {
+        Self {
+            agent,
+            cluster: config.cluster.id,
+            file: file.to_owned(),
+            settings: config.node.clone(),
+            is_witness: config.is_witness(),
+            workers: Arc::new(Semaphore::new(WORKERS_MAX)),
+        }
     }
 }
 
@@ -60,6 +79,7 @@ struct Description;
 /// Returns all routes. They need the [`Caller`] as an extension of each request.
 pub(super) fn router(served: Served) -> Router {
     let (routes, mut description) = Routes::with_openapi(<Description as utoipa::OpenApi>::openapi())
+        .merge(views::readable())
         .merge(changes::readable())
         .merge(changes::restricted().route_layer(middleware::from_fn(require_admin)))
         .split_for_parts();
@@ -68,7 +88,7 @@ pub(super) fn router(served: Served) -> Router {
     routes
         .route("/v1/openapi.json", get(async move || Json(description)))
         .fallback(async |uri: Uri| {
-            Problem::new(StatusCode::NOT_FOUND, format!("there is no {}: /v1/openapi.json lists all paths", uri.path()))
+            Problem::not_found(format!("there is no {}: /v1/openapi.json lists all paths", uri.path()))
         })
         .method_not_allowed_fallback(async |method: Method, uri: Uri| {
             let error = format!("{} takes no {method}: the header Allow lists its methods", uri.path());

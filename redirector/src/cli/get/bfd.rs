@@ -1,11 +1,6 @@
 //! `get bfd`: BFD sessions with routers. The agent answers.
 
-use anyhow::{Result, bail};
-
-use crate::api::{Answer, Status};
-use crate::cli::connect::UNEXPECTED;
-use crate::cli::output::{Output, Row, ago, cell, name};
-use crate::cli::target::Target;
+use crate::cli::output::{Row, ago, cell, name};
 use crate::health::bfd::BfdStatus;
 
 /// Formats a time in microseconds.
@@ -31,9 +26,4 @@ impl Row for BfdStatus {
             cell(self.error.as_deref()),
         ]
     }
-}
-
-pub(super) fn show(target: &Target, output: Output) -> Result<()> {
-    let Answer::Bfd { sessions } = target.status(Status::Bfd)? else { bail!(UNEXPECTED) };
-    output.list(sessions)
 }

@@ -1,11 +1,10 @@
 //! `get breakers`: the circuit breakers for the agent's dependencies. The agent answers.
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use redirector_base::breaker::{BreakerCounters, BreakerStatus, PastTransition};
 use serde::Serialize;
 
-use crate::api::{Answer, Status};
-use crate::cli::connect::UNEXPECTED;
+use crate::api::view;
 use crate::cli::output::{Format, Output, Row, ago, cell, name};
 use crate::cli::target::Target;
 
@@ -51,7 +50,7 @@ impl Row for Line<'_> {
 
 impl Breakers {
     pub(super) fn run(self) -> Result<()> {
-        let Answer::Breakers { breakers } = self.target.status(Status::Breakers)? else { bail!(UNEXPECTED) };
+        let breakers = self.target.view("/v1/breakers", view::breakers)?;
         if self.history && matches!(self.output.format(), Format::Table) {
             let all = breakers.iter().flat_map(|one| one.history.iter().map(|past| Line { name: &one.name, past }));
             return self.output.list(all);

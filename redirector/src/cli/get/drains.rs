@@ -1,25 +1,7 @@
-//! `get drains`: draining backends, how many flows are left on them, and for how long. The agent answers.
+//! `get drains`: draining backends, how many flows are left on them, and for how long.
 
-use anyhow::{Result, bail};
-use serde::Serialize;
-
-use super::View;
-use crate::agent::{BackendStatus, DrainStatus};
-use crate::api::{Answer, Status};
-use crate::cli::connect::UNEXPECTED;
-use crate::cli::output::{Output, Row, ago, cell};
-use crate::cli::target::Target;
-
-#[derive(Serialize)]
-struct Drain {
-    pool: String,
-    name: String,
-    #[serde(flatten)]
-    status: DrainStatus,
-    /// Names of the nodes that have not reported a count.
-    #[serde(skip)]
-    unreported: Vec<String>,
-}
+use crate::api::view::Drain;
+use crate::cli::output::{Row, ago, cell};
 
 impl Row for Drain {
     const HEADER: &'static str =
@@ -41,17 +23,4 @@ impl Row for Drain {
             cell(status.action.as_ref()),
         ]
     }
-}
-
-pub(super) fn show(view: &View, target: &Target, output: Output) -> Result<()> {
-    let Answer::Backends { backends } = target.status(Status::Backends)? else { bail!(UNEXPECTED) };
-    let drain = |backend: BackendStatus| {
-        let (pool, name) = view.names.backend(backend.backend);
-        let status = backend.drain?;
-        let unreported = status.unreported_nodes.iter().map(|id| view.names.node(*id)).collect();
-        Some(Drain { pool, name, status, unreported })
-    };
-    let mut drains: Vec<Drain> = backends.into_iter().filter_map(drain).collect();
-    drains.sort_by(|a, b| (&a.pool, &a.name).cmp(&(&b.pool, &b.name)));
-    output.list(drains)
 }

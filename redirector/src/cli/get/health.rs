@@ -1,10 +1,9 @@
 //! `get health`: this node's metrics with their thresholds, and its load. The agent answers.
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 
 use crate::agent::{HealthStatus, LoadStatus};
-use crate::api::{Answer, Status};
-use crate::cli::connect::UNEXPECTED;
+use crate::api::view;
 use crate::cli::output::{Output, ago, name, text_pairs, text_table, yes};
 use crate::cli::target::Target;
 
@@ -62,6 +61,6 @@ fn text(health: &HealthStatus) -> String {
 }
 
 pub(super) fn show(target: &Target, output: Output) -> Result<()> {
-    let Answer::Health { health } = target.status(Status::Health)? else { bail!(UNEXPECTED) };
+    let health = target.view("/v1/health", view::health)?;
     output.one(&health, || text(&health))
 }

@@ -1,5 +1,4 @@
-//! `get`: shows the state of a node, with one file for each kind of object. Most of it comes from the maps, and is
-//! available without the agent.
+//! `get`: prints the views of a node, with one file for each.
 
 mod backends;
 mod bfd;
@@ -15,22 +14,13 @@ mod slots;
 mod stats;
 mod vips;
 
-use std::thread;
-
 use anyhow::Result;
-use aya::maps::MapError;
-pub(super) use backends::ask as backend_statuses;
 use clap::Subcommand;
-pub(super) use paths::ask as path_statuses;
-use redirector_ebpf::tables::{LocalNode, Traffic};
-pub(super) use services::ranges;
-pub(super) use stats::{DeniedPackets, denied};
-pub(super) use vips::lines as vip_lines;
 
 use super::history;
-use super::output::{Names, Output};
+use super::output::Output;
 use super::target::{Node, Target};
-use crate::dataplane::maps::{Maps, MapsError, read};
+use crate::api::view;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Get {
@@ -68,7 +58,7 @@ pub(super) enum Get {
     /// Show BFD sessions with routers: states and negotiated timers.
     Bfd(Plain),
     /// Show packet counters by reason, and how full the flow tables are.
-    Stats(stats::Stats),
+    Stats(stats::GetStats),
 }
 
 /// Arguments of lists without filters.
@@ -85,72 +75,18 @@ impl Get {
         match self {
             Self::Config { version, node } => history::print(version, &node),
             Self::Nodes(Plain { target, output }) => nodes::show(&target, output),
-            Self::Services(Plain { target, output }) => output.list(services::list(&View::open(&target)?)?),
-            Self::Backends(Plain { target, output }) => backends::show(&View::open(&target)?, &target, output),
-            Self::Drains(Plain { target, output }) => drains::show(&View::open(&target)?, &target, output),
-            Self::Paths(Plain { target, output }) => paths::show(&View::open(&target)?, &target, output),
-            Self::Vips(Plain { target, output }) => vips::show(&View::open(&target)?, &target, output),
+            Self::Services(Plain { target, output }) => output.list(target.view("/v1/services", view::services)?),
+            Self::Backends(Plain { target, output }) => output.list(target.view("/v1/backends", view::backends)?),
+            Self::Drains(Plain { target, output }) => output.list(target.view("/v1/drains", view::drains)?),
+            Self::Paths(Plain { target, output }) => output.list(target.view("/v1/paths", view::paths)?),
+            Self::Vips(Plain { target, output }) => output.list(target.view("/v1/vips", view::vips)?),
             Self::Replication(Plain { target, output }) => replication::show(&target, output),
             Self::Slots(command) => command.run(),
             Self::Flows(command) => command.run(),
             Self::Health(Plain { target, output }) => health::show(&target, output),
-            Self::Bfd(Plain { target, output }) => bfd::show(&target, output),
+            Self::Bfd(Plain { target, output }) => output.list(target.view("/v1/bfd", view::bfd)?),
             Self::Breakers(command) => command.run(),
             Self::Stats(command) => command.run(),
         }
     }
-}
-
-/// A node's maps, and the names of the objects in them.
-struct View {
-    maps: Maps,
-    names: Names,
-    node: LocalNode,
-}
-
-impl View {
-    fn open(target: &Target) -> Result<Self> {
-        let maps = target.maps()?;
-        let names = Names::read(&maps)?;
-        let node = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
-        Ok(Self { maps, names, node })
-    }
-
-    /// Returns the MAC address of a next hop, if it is resolved.
-    fn mac(&self, neighbour: u32) -> Result<Option<String>, MapsError> {
-        let word = self.maps.neighbours.get(&neighbour, 0).map_err(read("NEIGHBOURS"))?;
-        Ok(super::output::mac(word))
-    }
-
-    /// Returns a path's state, one of [`redirector_ebpf::tables::path::alive`].
-    fn path_word(&self, path: u16) -> Result<u64, MapsError> {
-        self.maps.path_alive.get(&u32::from(path), 0).map_err(read("PATH_ALIVE"))
-    }
-
-    /// Returns the traffic to all backends, by id, and by the rank of the path.
-    fn backend_traffic(&self) -> Result<Vec<[Traffic; 4]>, MapsError> {
-        let by_rank = |cpus: &[[Traffic; 4]]| std::array::from_fn(|rank| sum(cpus.iter().map(|cpu| cpu[rank])));
-        self.maps.backend_traffic.sums(by_rank)
-    }
-}
-
-/// Asks the agent, and reads the maps meanwhile. In large sites, both take a while.
-fn while_asking<A: Default + Send, M>(ask: impl FnOnce() -> A + Send, read: impl FnOnce() -> M) -> (M, A) {
-    thread::scope(|scope| {
-        let answer = scope.spawn(ask);
-        (read(), answer.join().unwrap_or_default())
-    })
-}
-
-/// Adds up the counters of all CPUs.
-fn sum(counts: impl IntoIterator<Item = Traffic>) -> Traffic {
-    counts.into_iter().fold(Traffic::default(), |sum, count| Traffic {
-        packets: sum.packets.wrapping_add(count.packets),
-        bytes: sum.bytes.wrapping_add(count.bytes),
-    })
-}
-
-/// Collects all entries of a map.
-fn all<T>(entries: impl Iterator<Item = Result<T, MapError>>, name: &'static str) -> Result<Vec<T>, MapsError> {
-    entries.collect::<Result<_, _>>().map_err(read(name))
 }

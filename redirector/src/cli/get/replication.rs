@@ -1,14 +1,12 @@
 //! `get replication`: how many flows each peer has received, and how many are waiting. The agent answers.
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::Result;
 use serde::Serialize;
 
-use super::View;
-use crate::api::{Answer, Status};
-use crate::cli::connect::UNEXPECTED;
+use crate::api::view;
 use crate::cli::output::{Format, Output, Row};
 use crate::cli::target::Target;
-use crate::cluster::flow_sync::{Counters, PeerCounters, SyncState};
+use crate::cluster::flow_sync::{PeerCounters, SyncState};
 
 #[derive(Serialize)]
 struct Line {
@@ -44,11 +42,12 @@ impl Row for Line {
 
 /// Shows a table with one row for each peer. JSON and YAML have all counters.
 pub(super) fn show(target: &Target, output: Output) -> Result<()> {
-    let Answer::Replication { counters } = target.status(Status::Replication)? else { bail!(UNEXPECTED) };
-    let counters: Counters = serde_json::from_value(counters).context("cannot parse the agent's answer")?;
+    let counters = target.view("/v1/replication", view::replication)?;
     if !matches!(output.format(), Format::Table) {
         return output.print(&counters);
     }
-    let view = View::open(target)?;
-    output.list(counters.peers.iter().map(|(id, peer)| Line { node: view.names.node(*id), counters: peer.clone() }))
+    let nodes = target.view("/v1/nodes", view::nodes)?;
+    let name =
+        |id: u8| nodes.iter().find(|node| node.id == id).map_or_else(|| format!("n{id}"), |node| node.name.clone());
+    output.list(counters.peers.into_iter().map(|(id, counters)| Line { node: name(id), counters }))
 }

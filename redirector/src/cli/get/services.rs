@@ -1,31 +1,7 @@
 //! `get services`: services, their ports and their traffic.
 
-use std::collections::BTreeMap;
-
-use redirector_ebpf::tables::{Service as Line, ServiceKey};
-use serde::Serialize;
-
-use super::{View, all, sum};
-use crate::cli::output::{Row, class, protocol};
-use crate::dataplane::maps::{Maps, MapsError, read};
-
-#[derive(Serialize)]
-pub(super) struct Service {
-    name: String,
-    vip: String,
-    protocol: &'static str,
-    /// Ports and ranges of ports, as in the configuration. Empty for ICMP.
-    ports: Vec<String>,
-    priority: &'static str,
-    stateful: bool,
-    pool: String,
-    /// Whether the pool is in panic mode: too few of its backends are healthy, so all are used.
-    is_panic_mode: bool,
-    /// Whether its flows are tracked for now, since some are not where the pool's table puts them.
-    is_diverted: bool,
-    packets: u64,
-    bytes: u64,
-}
+use crate::api::view::Service;
+use crate::cli::output::Row;
 
 impl Row for Service {
     const HEADER: &'static str = "NAME VIP PROTOCOL PORTS PRIORITY STATEFUL POOL PACKETS BYTES";
@@ -35,9 +11,9 @@ impl Row for Service {
         vec![
             self.name.clone(),
             self.vip.clone(),
-            self.protocol.to_owned(),
+            self.protocol.clone(),
             ports,
-            self.priority.to_owned(),
+            self.priority.clone(),
             match (self.stateful, self.is_diverted) {
                 (true, _) => "yes",
                 (false, true) => "diverted",
@@ -48,120 +24,5 @@ impl Row for Service {
             self.packets.to_string(),
             self.bytes.to_string(),
         ]
-    }
-}
-
-/// First and last port.
-type Ports = (u16, u16);
-
-pub(super) fn list(view: &View) -> Result<Vec<Service>, MapsError> {
-    // The key is name, VIP and protocol, which is also the order of the list.
-    let mut found: BTreeMap<(String, u32, u8), (Line, Vec<Ports>)> = BTreeMap::new();
-    let single = all(view.maps.services.iter(), "SERVICES")?.into_iter().map(|(key, line)| (key, 64, line));
-    for (key, bits, line) in single.chain(ranges(&view.maps)?) {
-        let of = (view.names.service(line.id), key.vip, key.protocol);
-        found.entry(of).or_insert((line, Vec::new())).1.push(range(&key, bits));
-    }
-    let mut services = Vec::new();
-    for ((name, vip, number), (line, ports)) in found {
-        let traffic = view.maps.service_traffic.get(&u32::from(line.id), 0).map_err(read("SERVICE_TRAFFIC"))?;
-        let traffic = sum(traffic.iter().copied());
-        let protocol = protocol(number);
-        let pool = view.maps.pools.get(&u32::from(line.pool), 0).map_err(read("POOLS"))?;
-        services.push(Service {
-            name,
-            vip: view.names.vip(vip),
-            protocol,
-            ports: if protocol == "icmp" { Vec::new() } else { merged(ports) },
-            priority: class(line.class),
-            stateful: line.is_stateful(),
-            is_diverted: line.is_diverted(),
-            pool: view.names.pool(line.pool),
-            is_panic_mode: pool.is_panic_mode != 0,
-            packets: traffic.packets,
-            bytes: traffic.bytes,
-        });
-    }
-    Ok(services)
-}
-
-/// Returns the services on ranges of ports: key, prefix length of the key, service.
-pub(crate) fn ranges(maps: &Maps) -> Result<Vec<(ServiceKey, u32, Line)>, MapsError> {
-    let key = |[vip, rest]: [u32; 2]| {
-        let [protocol, pad, a, b] = rest.to_ne_bytes();
-        ServiceKey { vip, protocol, pad, port: u16::from_ne_bytes([a, b]) }
-    };
-    let entries = all(maps.ranges.iter(), "PORT_RANGES")?;
-    Ok(entries.into_iter().map(|(prefix, line)| (key(prefix.data()), prefix.prefix_len(), line)).collect())
-}
-
-/// Returns the ports that a key with this prefix length matches.
-fn range(key: &ServiceKey, bits: u32) -> Ports {
-    let first = u16::from_be(key.port);
-    let free = 64 - bits.clamp(48, 64);
-    (first, first | ((1u32 << free) - 1) as u16)
-}
-
-/// Joins adjacent ranges and formats them.
-fn merged(mut ports: Vec<Ports>) -> Vec<String> {
-    ports.sort_unstable();
-    let mut ranges: Vec<Ports> = Vec::new();
-    for (first, last) in ports {
-        match ranges.last_mut() {
-            Some(before) if u32::from(before.1) + 1 >= u32::from(first) => before.1 = before.1.max(last),
-            _ => ranges.push((first, last)),
-        }
-    }
-    let text = |(first, last): &Ports| match first == last {
-        true => first.to_string(),
-        false => format!("{first}-{last}"),
-    };
-    ranges.iter().map(text).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-    use redirector_ebpf::tables::ServiceKey;
-
-    use super::{merged, range};
-
-    fn key(port: u16) -> ServiceKey {
-        ServiceKey { vip: 1, protocol: 6, pad: 0, port: port.to_be() }
-    }
-
-    #[test]
-    fn key_matches_the_ports_below_its_prefix() {
-        assert_eq!(range(&key(80), 64), (80, 80));
-        assert_eq!(range(&key(0), 48), (0, u16::MAX));
-        assert_eq!(range(&key(5004), 62), (5004, 5007));
-    }
-
-    #[test]
-    fn adjacent_ranges_are_joined() {
-        assert_eq!(merged(vec![(5008, 5011), (80, 80), (5004, 5007)]), ["80", "5004-5011"]);
-        assert_eq!(merged(vec![(0, 32767), (32768, u16::MAX)]), ["0-65535"]);
-        assert!(merged(Vec::new()).is_empty());
-    }
-
-    proptest! {
-        /// A range that was split in any way is joined again.
-        #[test]
-        fn split_range_is_joined_again(first in 0u16..60_000, lengths in proptest::collection::vec(1u16..200, 1..20)) {
-            let mut parts = Vec::new();
-            let mut next = u32::from(first);
-            for length in lengths {
-                let last = (next + u32::from(length) - 1).min(0xffff);
-                parts.push((next as u16, last as u16));
-                next = last + 1;
-                if next > 0xffff {
-                    break;
-                }
-            }
-            let last = next - 1;
-            let whole = if u32::from(first) == last { first.to_string() } else { format!("{first}-{last}") };
-            parts.reverse();
-            prop_assert_eq!(merged(parts), [whole]);
-        }
     }
 }

@@ -1,21 +1,16 @@
 //! `get stats`: packet counters by reason, and how full the flow tables are.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use redirector_ebpf::reason::Reason;
-use redirector_ebpf::tables::names::kind;
-use serde::Serialize;
 
-use super::View;
-use crate::cli::output::{Names, Output, Reader, class, ordered, text_table};
+use crate::api::view::{self, DeniedPackets, Fill, FlowTables, Stats};
+use crate::cli::output::{Output, Reader, text_table};
 use crate::cli::target::Target;
-use crate::dataplane::maps::{Maps, MapsError};
-use crate::health::doctor::driver_drops;
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Stats {
+pub(in crate::cli) struct GetStats {
     /// Also show reasons that no packet had.
     #[arg(long)]
     all: bool,
@@ -28,52 +23,17 @@ pub(in crate::cli) struct Stats {
     output: Output,
 }
 
-#[derive(Serialize)]
-struct Counters {
-    /// Packets by reason, in the order of [`Reason::ALL`].
-    #[serde(serialize_with = "ordered")]
-    reasons: Vec<(&'static str, u64)>,
-    /// Packets that the driver dropped after XDP had sent them, by interface. `reasons` counts them as sent. `None` if
-    /// the driver does not count them.
-    driver_drops: BTreeMap<String, Option<u64>>,
-    /// Packets denied because of load or rate limits.
-    denied: Vec<DeniedPackets>,
-    flows: Tables,
-}
-
-/// Packets of one service denied because of load or rate limits.
-#[derive(Debug, Serialize)]
-pub(crate) struct DeniedPackets {
-    pub(crate) service: String,
-    /// Their priority, which can differ from their service's.
-    pub(crate) priority: &'static str,
-    pub(crate) reason: &'static str,
-    pub(crate) packets: u64,
-}
-
-#[derive(Serialize)]
-struct Tables {
-    ipv4: Fill,
-    ipv6: Fill,
-}
-
-#[derive(Default, Serialize)]
-struct Fill {
-    used: usize,
-    capacity: usize,
-}
-
-impl Stats {
+impl GetStats {
     pub(super) fn run(self) -> Result<()> {
-        let view = View::open(&self.target)?;
-        let mut before = counters(&view)?;
+        let read = || self.target.view("/v1/stats", view::stats);
+        let mut before = read()?;
         let Some(every) = self.watch else {
             return self.output.one(&before, || self.text(&before, None));
         };
         let mut read_at = Instant::now();
         loop {
             std::thread::sleep(Duration::from_secs(u64::from(every)));
-            let now = counters(&view)?;
+            let now = read()?;
             let seconds = read_at.elapsed().as_secs_f64();
             read_at = Instant::now();
             if self.output.line(&now, || self.text(&now, Some((&before, seconds))))? == Reader::Gone {
@@ -84,9 +44,9 @@ impl Stats {
     }
 
     /// Formats the counters as tables. With earlier counters and their age in seconds, adds the rate per second.
-    fn text(&self, counters: &Counters, since: Option<(&Counters, f64)>) -> String {
+    fn text(&self, counters: &Stats, since: Option<(&Stats, f64)>) -> String {
         let mut rows = Vec::new();
-        let mut add = |name: &str, count: u64, previous: &dyn Fn(&Counters) -> u64, meaning: String| {
+        let mut add = |name: &str, count: u64, previous: &dyn Fn(&Stats) -> u64, meaning: String| {
             if count == 0 && !self.all {
                 return;
             }
@@ -98,13 +58,12 @@ impl Stats {
             row.push(meaning);
             rows.push(row);
         };
-        for (index, (reason, (name, count))) in Reason::ALL.iter().zip(&counters.reasons).enumerate() {
-            let previous = |before: &Counters| before.reasons.get(index).map_or(0, |(_, count)| *count);
-            add(name, *count, &previous, reason.meaning().to_owned());
+        for reason in Reason::ALL.iter() {
+            let count = |stats: &Stats| stats.reasons.get(reason.name()).copied().unwrap_or(0);
+            add(reason.name(), count(counters), &count, reason.meaning().to_owned());
             if *reason == Reason::Served {
                 for (interface, drops) in &counters.driver_drops {
-                    let previous =
-                        |before: &Counters| before.driver_drops.get(interface).copied().flatten().unwrap_or(0);
+                    let previous = |before: &Stats| before.driver_drops.get(interface).copied().flatten().unwrap_or(0);
                     let meaning = format!(
                         "Sent, then dropped by the driver of {interface}: run `redirector doctor {interface}`."
                     );
@@ -117,10 +76,10 @@ impl Stats {
             let percent = fill.used as f64 * 100.0 / fill.capacity.max(1) as f64;
             vec![name.to_owned(), fill.used.to_string(), fill.capacity.to_string(), format!("{percent:.1}%")]
         };
-        let Tables { ipv4, ipv6 } = &counters.flows;
+        let FlowTables { ipv4, ipv6 } = &counters.flows;
         let flows = text_table("FLOWS USED CAPACITY FILL", vec![fill("ipv4", ipv4), fill("ipv6", ipv6)]);
         let denied = |one: &DeniedPackets| {
-            vec![one.service.clone(), one.priority.into(), one.reason.into(), one.packets.to_string()]
+            vec![one.service.clone(), one.priority.clone(), one.reason.clone(), one.packets.to_string()]
         };
         let denied = match counters.denied.is_empty() {
             true => String::new(),
@@ -133,49 +92,29 @@ impl Stats {
     }
 }
 
-fn counters(view: &View) -> Result<Counters, MapsError> {
-    let counts = view.maps.all_reasons.sums(|cpus| cpus.iter().sum())?;
-    let count = |reason: &Reason| counts.get(*reason as usize).copied().unwrap_or_default();
-    let reasons = Reason::ALL.iter().map(|reason| (reason.name(), count(reason))).collect();
-    let (capacity4, capacity6) = view.maps.flows.capacity();
-    let mut flows = Tables { ipv4: Fill { used: 0, capacity: capacity4 }, ipv6: Fill { used: 0, capacity: capacity6 } };
-    for flow in view.maps.flows.iter(&view.node.hash_key) {
-        let fill = if flow.v6 { &mut flows.ipv6 } else { &mut flows.ipv4 };
-        fill.used += 1;
-    }
-    let interfaces = view.names.registry.names().filter(|(key, _)| key.kind == kind::INTERFACE);
-    let driver_drops = interfaces.map(|(_, name)| (name.to_owned(), driver_drops(name))).collect();
-    Ok(Counters { reasons, driver_drops, denied: denied(&view.maps, &view.names)?, flows })
-}
-
-/// Returns the denied packets so far, by service, priority and reason.
-pub(crate) fn denied(maps: &Maps, names: &Names) -> Result<Vec<DeniedPackets>, MapsError> {
-    let denied = maps.denied()?.into_iter().map(|(key, packets)| {
-        let (service, kind, why) = key.parts();
-        DeniedPackets { service: names.service(service), priority: class(kind), reason: why.reason().name(), packets }
-    });
-    Ok(denied.collect())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn stats(all: bool) -> Stats {
-        Stats { all, watch: None, target: Target::default(), output: Output::default() }
+    fn stats(all: bool) -> GetStats {
+        GetStats { all, watch: None, target: Target::default(), output: Output::default() }
     }
 
-    fn counted(served: u64) -> Counters {
+    fn counted(served: u64) -> Stats {
         let count = |reason: &Reason| if *reason == Reason::Served { served } else { 0 };
-        let reasons = Reason::ALL.iter().map(|reason| (reason.name(), count(reason))).collect();
-        let denied =
-            vec![DeniedPackets { service: "web".into(), priority: "low", reason: "shed-new-flow", packets: 3 }];
+        let reasons = Reason::ALL.iter().map(|reason| (reason.name().to_owned(), count(reason))).collect();
+        let denied = vec![DeniedPackets {
+            service: "web".into(),
+            priority: "low".into(),
+            reason: "shed-new-flow".into(),
+            packets: 3,
+        }];
         let driver_drops = [("eth0".to_owned(), Some(served / 5)), ("eth1".to_owned(), None)].into();
-        Counters {
+        Stats {
             reasons,
             driver_drops,
             denied,
-            flows: Tables { ipv4: Fill { used: 2, capacity: 8 }, ipv6: Fill::default() },
+            flows: FlowTables { ipv4: Fill { used: 2, capacity: 8 }, ipv6: Fill::default() },
         }
     }
 

@@ -22,8 +22,8 @@ use serde_json::{Value, json};
 
 use super::entry::{Entry, entry};
 use super::{liveness, paths};
-use crate::cli::get::{ranges, vip_lines};
-use crate::cli::output::{Names, class, echo, mac, mode, protocol, state, unmatched};
+use crate::api::view::names::{Names, class, echo, mac, mode, protocol, state, unmatched};
+use crate::api::view::{ranges, vip_lines};
 use crate::cli::target::Target;
 use crate::dataplane::bpf::batch::read_array;
 use crate::dataplane::desired::ids::word;

@@ -8,7 +8,7 @@ use redirector_ebpf::tables::liveness::{NodeStatus, TrackedPeer};
 use serde_json::{Value, json};
 
 use super::entry::{Entry, entry};
-use crate::cli::output::Names;
+use crate::api::view::names::Names;
 use crate::dataplane::maps::MapsError;
 use crate::dataplane::maps::peers::{LivenessMaps, LivenessTables as _};
 

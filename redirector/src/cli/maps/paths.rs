@@ -8,7 +8,7 @@ use redirector_ebpf::tables::path_monitor::{MONITORS, NO_MONITOR};
 use serde_json::json;
 
 use super::entry::{Entry, entry};
-use crate::cli::output::Names;
+use crate::api::view::names::Names;
 use crate::dataplane::maps::MapsError;
 use crate::dataplane::maps::paths::{Counts, PathMaps};
 

@@ -3,7 +3,6 @@
 //! Lists are printed while they are read, so a million flows need no more memory than one page. It is no error if the
 //! reader closes the pipe early (`| head`).
 
-mod names;
 #[cfg(test)]
 mod tests;
 
@@ -14,7 +13,6 @@ use anyhow::Result;
 use clap::ValueEnum;
 use comfy_table::presets::NOTHING;
 use comfy_table::{ColumnConstraint, ContentArrangement, Table, Width};
-pub(super) use names::{Names, class, echo, mac, mode, protocol, state, unmatched};
 use serde::ser::SerializeSeq as _;
 use serde::{Serialize, Serializer};
 
@@ -228,9 +226,4 @@ pub(super) fn name(variant: impl Serialize) -> String {
 /// Formats a boolean as yes or no.
 pub(super) fn yes(value: bool) -> String {
     if value { "yes" } else { "no" }.to_owned()
-}
-
-/// Serialises pairs as a map, in their order.
-pub(super) fn ordered<S: Serializer, V: Serialize>(pairs: &[(&str, V)], serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_map(pairs.iter().map(|(name, value)| (name, value)))
 }

@@ -261,7 +261,7 @@ mod tests {
             let mut config = crate::config::parse("example", include_str!("../../../example-small.toml")).unwrap();
             (config.node.run_dir, config.node.name) = (data.clone(), "n7".into());
             let (handle, mut queries) = Handle::new(Snapshot::default());
-            let server = api::listen(&config, handle).unwrap();
+            let server = api::listen(Path::new("example"), &config, handle).unwrap();
             let node = Self {
                 data,
                 drains: Arc::default(),

@@ -19,9 +19,10 @@ use records::Records;
 use redirector_base::signals::ProcessSignals;
 use redirector_ebpf::tables::trace::{PackedTrace, switch};
 
-use super::output::{Names, Output, Reader};
+use super::output::{Output, Reader};
 use super::run::runtime;
 use super::target::Target;
+use crate::api::view::names::Names;
 use crate::dataplane::maps::{Maps, MapsError, read, written};
 use crate::dataplane::program::load;
 

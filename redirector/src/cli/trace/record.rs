@@ -9,7 +9,7 @@ use redirector_ebpf::reason::XdpAction;
 use redirector_ebpf::tables::trace::PackedTrace;
 use serde::Serialize;
 
-use crate::cli::output::{Names, protocol};
+use crate::api::view::names::{Names, protocol};
 use crate::dataplane::maps::address::ip;
 
 /// A decision about one packet.

@@ -10,10 +10,10 @@ use redirector_ebpf::tables::{
     AliveNodes, Backend, LocalNode, MaglevEntry, Path, Pool, Service, ServiceKey, Slot, Vip, XdpInterface,
 };
 
-use super::explanation::Explanation;
-use super::query::{End, Protocol, Query};
-use crate::cli::get::DeniedPackets;
-use crate::cli::output::Names;
+use crate::api::view::DeniedPackets;
+use crate::api::view::names::Names;
+use crate::api::why::Explanation;
+use crate::api::why::query::{End, Protocol, Query};
 use crate::dataplane::desired::DesiredTables;
 use crate::dataplane::desired::ids::Registry;
 use crate::dataplane::maps::in_memory::MemoryTables;
@@ -116,7 +116,10 @@ fn new_flow_of_a_suspect_backend_is_redispatched() {
     let mut tables = tables(slot([1, 2, 0, 0]), MaglevEntry::new(1, 1, false));
     tables.paths_off.extend([(1, alive::OFF), (2, alive::OFF)]);
     let kept = ask(&tables, &web(true));
-    assert_eq!((kept.backend.as_deref(), kept.backend_from, kept.redispatched_from), (Some("b1"), Some("row"), None));
+    assert_eq!(
+        (kept.backend.as_deref(), kept.backend_from.as_deref(), kept.redispatched_from),
+        (Some("b1"), Some("row"), None)
+    );
     tables.pools.get_mut(&1).unwrap().maglev_entries = 2;
     tables.tables.insert(2, vec![MaglevEntry::new(1, 1, false), MaglevEntry::new(2, 2, false)]);
     let flow_of_entry = |tables: &MemoryTables| {
@@ -127,21 +130,24 @@ fn new_flow_of_a_suspect_backend_is_redispatched() {
         (1..100).map(ask).find(is_of).unwrap()
     };
     let answer = flow_of_entry(&tables);
-    assert_eq!((answer.backend.as_deref(), answer.backend_from), (Some("b2"), Some("other")));
+    assert_eq!((answer.backend.as_deref(), answer.backend_from.as_deref()), (Some("b2"), Some("other")));
     assert_eq!((answer.redispatched_from.as_deref(), answer.path), (Some("l2/b1"), Some(1)));
     let text = answer.text();
     assert!(text.contains("b2: from another Maglev entry, because no path to l2/b1 is alive"), "{text}");
     tables.pools.get_mut(&1).unwrap().is_panic_mode = 1;
     tables.set_bucket(false, 0, [0; 8]);
     let in_panic_mode = flow_of_entry(&tables);
-    assert_eq!((in_panic_mode.backend.as_deref(), in_panic_mode.backend_from), (Some("b1"), Some("row")));
+    assert_eq!((in_panic_mode.backend.as_deref(), in_panic_mode.backend_from.as_deref()), (Some("b1"), Some("row")));
 }
 
 #[test]
 fn other_node_names_owner_and_backend() {
     let answer = ask(&tables(slot([2, 1, 0, 0]), MaglevEntry::new(1, 1, false)), &web(false));
     assert_eq!((answer.owner.as_deref(), answer.backend.as_deref()), (Some("n2"), Some("b1")));
-    assert_eq!((answer.verdict, answer.backend_from, answer.path), ("forwarded", Some("row"), Some(1)));
+    assert_eq!(
+        (answer.verdict.as_str(), answer.backend_from.as_deref(), answer.path),
+        ("forwarded", Some("row"), Some(1))
+    );
     assert!(answer.notes.iter().any(|note| note.starts_with("n2 decides by its flow table")), "{:?}", answer.notes);
 }
 
@@ -159,7 +165,7 @@ fn next_rank_owns_the_slots_of_a_failed_primary() {
 fn stateless_flow_has_an_owner_only_while_its_entry_migrates() {
     let shared = question(Protocol::Tcp, "10.0.0.1:1234", "10.77.0.1:81", false);
     let answer = ask(&tables(slot([2, 1, 0, 0]), MaglevEntry::new(1, 1, false)), &shared);
-    assert_eq!((answer.owner, answer.backend.as_deref(), answer.verdict), (None, Some("b1"), "served"));
+    assert_eq!((answer.owner, answer.backend.as_deref(), answer.verdict.as_str()), (None, Some("b1"), "served"));
     let answer = ask(&tables(slot([2, 1, 0, 0]), MaglevEntry::new(2, 1, false)), &shared);
     assert_eq!((answer.owner.as_deref(), answer.backend.as_deref()), (Some("n2"), Some("b2")));
     assert!(answer.notes[0].contains("before the pool's change stays on l2/b1"), "{:?}", answer.notes);
@@ -181,9 +187,9 @@ fn tracked_flow_keeps_its_backend() {
     tables.set_bucket(false, 0, words);
     tables.set_tuple(false, 3, FlowRecord { tuple, service: 1, since: now, version: 9 });
     let answer = ask(&tables, &web(false));
-    assert_eq!((answer.backend.as_deref(), answer.backend_from), (Some("b1"), Some("flow")));
+    assert_eq!((answer.backend.as_deref(), answer.backend_from.as_deref()), (Some("b1"), Some("flow")));
     let known = answer.flow.as_ref().unwrap();
-    assert_eq!((known.state, known.assured, known.idle_s), ("established", true, Some(5)));
+    assert_eq!((known.state.as_str(), known.assured, known.idle_s), ("established", true, Some(5)));
     let text = answer.text();
     assert!(text.contains("tracked here: established, assured, idle 5 s, on l2/b1"), "{text}");
 }
@@ -193,7 +199,7 @@ fn first_alive_path_is_used() {
     let mut tables = tables(slot([1, 2, 0, 0]), MaglevEntry::new(1, 1, false));
     tables.paths_off = [(1, alive::OFF)].into();
     let answer = ask(&tables, &web(true));
-    assert_eq!((answer.path, answer.verdict), (Some(2), "served"));
+    assert_eq!((answer.path, answer.verdict.as_str()), (Some(2), "served"));
     for (first, second, path, why) in [
         (alive::OFF, alive::OFF, 1, "no path is alive: the first one is the fallback"),
         (alive::UNPLUGGED, alive::OFF, 2, "no path is alive: rank 2 is the first whose interface has a carrier"),
@@ -242,9 +248,17 @@ fn packets_are_shed_by_service_priority_or_dscp() {
                 // Only a node that tracks a flow of a stateful service sheds it. No node does here.
                 let verdict = if port == 80 && verdict == "shed-established" { "served" } else { verdict };
                 let answer = ask(&tables, &asked);
-                assert_eq!((answer.priority, answer.verdict), (Some(class), verdict), "{says}, {syn}");
-                assert_eq!(answer.denied_for, Some(verdict).filter(|verdict| *verdict != "served"), "{says}");
-                let is_other = answer.priority != answer.service_priority;
+                assert_eq!(
+                    (answer.priority.as_deref(), answer.verdict.as_str()),
+                    (Some(class), verdict),
+                    "{says}, {syn}"
+                );
+                assert_eq!(
+                    answer.denied_for.as_deref(),
+                    Some(verdict).filter(|verdict| *verdict != "served"),
+                    "{says}"
+                );
+                let is_other = answer.priority.as_deref() != answer.service_priority.as_deref();
                 let text = answer.text();
                 assert_eq!(text.contains(&format!("{class} by DSCP {dscp}, ")), is_other, "{says}: {text}");
                 let is_vain = dscp != 0 && uses_dscp == 0;
@@ -259,10 +273,10 @@ fn packets_are_shed_by_service_priority_or_dscp() {
 
 #[test]
 fn denied_packets_are_shown_only_for_this_service() {
-    let one = |service: &str, class, reason, packets| DeniedPackets {
+    let one = |service: &str, class: &str, reason: &str, packets| DeniedPackets {
         service: service.into(),
-        priority: class,
-        reason,
+        priority: class.into(),
+        reason: reason.into(),
         packets,
     };
     let mut answer = ask(&tables(slot([1, 2, 0, 0]), MaglevEntry::new(1, 1, false)), &web(true));
@@ -284,14 +298,14 @@ fn denied_packets_are_shown_only_for_this_service() {
 fn packets_without_a_backend_have_a_verdict() {
     let tables = tables(slot([1, 0, 0, 0]), MaglevEntry::new(1, 1, false));
     let answer = ask(&tables, &question(Protocol::Tcp, "10.0.0.1:1", "10.9.9.9:80", false));
-    assert_eq!((answer.verdict, answer.service, answer.backend, answer.owner), ("not-vip", None, None, None));
+    assert_eq!((answer.verdict.as_str(), answer.service, answer.backend, answer.owner), ("not-vip", None, None, None));
     let answer = ask(&tables, &question(Protocol::Udp, "10.0.0.1:1", "10.77.0.1:80", false));
-    assert_eq!(answer.verdict, "no-service-drop");
+    assert_eq!(answer.verdict.as_str(), "no-service-drop");
     assert!(answer.text().contains("no-service-drop"));
     let answer = ask(&tables, &question(Protocol::Icmp, "10.0.0.1", "10.77.0.1", false));
-    assert_eq!(answer.verdict, "icmp-echo-reply-sent");
+    assert_eq!(answer.verdict.as_str(), "icmp-echo-reply-sent");
     tables.neighbours.borrow_mut().clear();
-    assert_eq!(ask(&tables, &web(true)).verdict, "next-hop-unresolved");
+    assert_eq!(ask(&tables, &web(true)).verdict.as_str(), "next-hop-unresolved");
 }
 
 #[test]

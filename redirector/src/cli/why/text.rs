@@ -1,7 +1,7 @@
 //! Formats the explanation for people.
 
-use super::explanation::{Explanation, Known, NextHop, Rank, Row};
-use crate::cli::get::DeniedPackets;
+use crate::api::view::DeniedPackets;
+use crate::api::why::{Explanation, KnownFlow, MaglevRow, NextHop, Rank};
 use crate::cli::output::text_pairs;
 
 impl Explanation {
@@ -19,7 +19,7 @@ impl Explanation {
                 format!(
                     "at {}, as a packet of {}",
                     self.node,
-                    match self.packet_kind {
+                    match self.packet_kind.as_str() {
                         "new" => "a new connection",
                         "established" => "an established connection",
                         _ => "the flow",
@@ -27,15 +27,15 @@ impl Explanation {
                 ),
             ),
         ];
-        if let (Some(service), Some(stateful), Some(class)) = (&self.service, self.stateful, self.priority) {
-            let class = match self.service_priority {
+        if let (Some(service), Some(stateful), Some(class)) = (&self.service, self.stateful, &self.priority) {
+            let class = match &self.service_priority {
                 Some(own) if own != class => format!("{class} by DSCP {}, {own} by the service", self.dscp),
                 _ => class.to_owned(),
             };
             let kind = if stateful { "stateful" } else { "stateless" };
             lines.push(("service", format!("{service} ({kind}, {class}), pool {}", or_none(&self.pool))));
         }
-        if let Some(Row {
+        if let Some(MaglevRow {
             index,
             backend: current,
             previous_backend: previous,
@@ -64,7 +64,7 @@ impl Explanation {
             lines.push((
                 "flow table",
                 match &self.flow {
-                    Some(Known { state, assured, idle_s, backend }) => format!(
+                    Some(KnownFlow { state, assured, idle_s, backend }) => format!(
                         "tracked here: {state}, {}{} on {}",
                         if *assured { "assured" } else { "not assured" },
                         idle_s.map_or_else(String::new, |idle| format!(", idle {idle} s,")),
@@ -75,7 +75,7 @@ impl Explanation {
             ));
         }
         if let Some(backend) = &self.backend {
-            let from = match (&self.redispatched_from, self.backend_from) {
+            let from = match (&self.redispatched_from, self.backend_from.as_deref()) {
                 (Some(avoided), _) => format!("another Maglev entry, because no path to {avoided} is alive"),
                 (None, Some("flow")) => "the flow table".to_owned(),
                 (None, _) => "the Maglev entry".to_owned(),
@@ -92,7 +92,7 @@ impl Explanation {
             let mac = mac.as_deref().unwrap_or("MAC address not resolved");
             lines.push(("next hop", format!("{address} ({mac}) over {interface}{vlan}, {mode}{remote}")));
         }
-        let why = self.denied_for.filter(|why| *why != self.verdict);
+        let why = self.denied_for.as_deref().filter(|why| *why != self.verdict);
         let why = why.map_or_else(String::new, |why| format!(" (denied: {why})"));
         lines.push(("verdict", format!("{}: {}{why}", self.verdict, self.meaning)));
         let denied = self.denied.iter();

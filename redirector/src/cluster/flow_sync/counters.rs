@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::replicated_flows;
 
 /// All counters of flow replication.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Counters {
     /// Flow events from XDP.
     pub events: u64,
@@ -26,7 +26,7 @@ pub struct Counters {
 }
 
 /// Memory for one replicated flow, in bytes: flow entry, flow record and its part of [`replicated_flows`].
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 #[expect(missing_docs, reason = "the field names say the address family")]
 pub struct FlowBytes {
     pub ipv4: usize,
@@ -42,7 +42,7 @@ impl Default for FlowBytes {
 }
 
 /// Flows received from peers.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Received {
     /// Batches applied.
     pub batches: u64,
@@ -67,7 +67,7 @@ pub struct Received {
 }
 
 /// Sync state of a peer.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum SyncState {
     /// No connection.
@@ -80,7 +80,7 @@ pub enum SyncState {
 }
 
 /// Flows sent to one peer.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PeerCounters {
     /// Sync state.
     pub state: SyncState,
@@ -121,7 +121,7 @@ pub fn outdate(peers: &mut BTreeMap<u8, PeerCounters>) {
 }
 
 /// Lag in µs.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[expect(missing_docs, reason = "the field names say the quantile")]
 pub struct Lag {
     pub p50: u64,

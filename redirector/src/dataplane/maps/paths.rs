@@ -138,7 +138,7 @@ impl PathMaps {
 }
 
 /// Counted TCP packets of one path, or of several.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Counts {
     /// SYNs seen for the first time.
     pub syns: u64,

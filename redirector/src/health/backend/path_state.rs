@@ -21,7 +21,7 @@ use crate::health::heartbeat::FlapDamping;
 const HELD_DOWN_MAX: u32 = 128;
 
 /// A path's state as this node sees it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum PathState {
     /// It is used, but nothing has ever replied.
@@ -35,7 +35,7 @@ pub enum PathState {
 }
 
 /// The result of one kind of check.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum CheckResult {
     /// No result.

@@ -65,7 +65,7 @@ impl Drop for LockedMachine<'_> {
 }
 
 /// The status of a probe, for display.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ProbeStatus {
     /// The kind of probe.
     pub kind: String,

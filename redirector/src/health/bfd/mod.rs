@@ -25,4 +25,5 @@ mod speaker;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use speaker::{BfdStatus, Speaker};
+pub use speaker::BfdStatus;
+pub(crate) use speaker::Speaker;

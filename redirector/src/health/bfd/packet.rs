@@ -9,7 +9,7 @@ pub(super) const LENGTH_MAX: usize = 255;
 const VERSION: u8 = 1;
 
 /// State of a session.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 #[repr(u8)]
 pub enum BfdState {
@@ -62,7 +62,9 @@ pub(super) mod diagnostic {
 }
 
 /// Why a packet was discarded. Each reason has a counter.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error, utoipa::ToSchema,
+)]
 #[serde(rename_all = "kebab-case")]
 pub enum Discard {
     #[error("too short")]

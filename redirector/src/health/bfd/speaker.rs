@@ -47,9 +47,10 @@ pub(crate) enum StartError {
 }
 
 /// Status of a session.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct BfdStatus {
     /// Address of the peer.
+    #[schema(value_type = String)]
     pub peer: IpAddr,
     /// Interface; `None` for multihop sessions.
     pub interface: Option<String>,

@@ -47,7 +47,7 @@ pub struct PathMonitorPlan {
 }
 
 /// Statistics of a path monitor.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PathMonitorStats {
     /// Requests sent.
     pub sent: u64,

@@ -92,7 +92,7 @@ pub struct HeartbeatStats {
 }
 
 /// Summary of a histogram, in microseconds.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LatencySummary {
     /// The minimum.
     pub min: u64,

@@ -12,7 +12,7 @@ use crate::config::model::thresholds::Metric;
 const POINTS: f64 = 25.0;
 
 /// How bad the value of a metric is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
     /// Up to the first threshold.
@@ -51,7 +51,7 @@ impl MetricValue {
 }
 
 /// The status of a metric, for display.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 #[expect(missing_docs, reason = "the names say it")]
 pub struct MetricStatus {
     pub area: Area,
@@ -70,7 +70,7 @@ pub struct MetricStatus {
 }
 
 /// The status of an area, for display.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct AreaStatus {
     /// The area.
     pub area: Area,

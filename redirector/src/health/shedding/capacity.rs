@@ -38,7 +38,7 @@ pub(crate) struct Reading {
 }
 
 /// The measured capacity of a host.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Capacity {
     /// Packets per second at which the busiest CPU would be full.
     pub packets_per_second: u64,

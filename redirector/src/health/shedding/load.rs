@@ -27,7 +27,7 @@ pub(crate) struct Sample {
 }
 
 /// The parts of the load, in per cent.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Load {
     /// Time in soft interrupts of the busiest CPU.
     pub softirq: u8,

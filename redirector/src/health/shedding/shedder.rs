@@ -20,7 +20,7 @@ const INTERVAL: Duration = Duration::from_millis(80);
 const PARTS: usize = 64;
 
 /// Load of this node, as in `get health`.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LoadStatus {
     /// Load by source.
     pub load: Load,

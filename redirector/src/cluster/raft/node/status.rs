@@ -8,7 +8,7 @@ use crate::cluster::codec::FrameError;
 use crate::cluster::raft::log::disk::Disk;
 
 /// Role of a Raft node.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
     /// The disk cannot be read yet.

@@ -8,7 +8,7 @@ use crate::health::backend::probe::ProbeStatus;
 use crate::health::heartbeat::PathMonitorStats;
 
 /// State of a path, for `get paths`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PathStatus {
     /// Path id.
     pub path: u16,

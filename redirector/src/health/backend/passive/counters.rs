@@ -27,7 +27,7 @@ pub(crate) struct Flows {
 }
 
 /// Passive check of a path, as in `get paths`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PassiveCheckStatus {
     /// Recent counts of the sampled flows.
     pub recent: Counts,

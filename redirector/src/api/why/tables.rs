@@ -12,8 +12,8 @@ use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::{LocalNode, Path};
 
 use super::query::Query;
-use crate::cli::get::{ranges, vip_lines};
-use crate::cli::output::Names;
+use crate::api::view::names::Names;
+use crate::api::view::{ranges, vip_lines};
 use crate::dataplane::desired::DesiredTables;
 use crate::dataplane::maps::in_memory::MemoryTables;
 use crate::dataplane::maps::{Maps, MapsError, read as reading};

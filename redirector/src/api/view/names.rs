@@ -1,6 +1,5 @@
 //! Names for the numbers in the maps.
 
-use anyhow::{Result, bail};
 use redirector_ebpf::packet::headers::Mac;
 use redirector_ebpf::packet::protocol as number;
 use redirector_ebpf::tables::flow::FlowState;
@@ -8,6 +7,7 @@ use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::{RESOLVED, kind as carried};
 use redirector_ebpf::tables::service::{echo as ping, unmatched as policy};
 
+use crate::api::Problem;
 use crate::dataplane::desired::ids::{Registry, word};
 use crate::dataplane::maps::{Maps, MapsError};
 
@@ -43,10 +43,10 @@ impl Names {
     }
 
     /// Returns the id of a node by its name.
-    pub(crate) fn node_id(&self, name: &str) -> Result<u8> {
+    pub(crate) fn node_id(&self, name: &str) -> Result<u8, Problem> {
         match (1..=254).find(|id| self.node(*id) == name) {
             Some(id) => Ok(id),
-            None => bail!("no node is called `{name}`; `redirector get nodes` lists them"),
+            None => Err(Problem::not_found(format!("no node is called `{name}`; `redirector get nodes` lists them"))),
         }
     }
 
@@ -97,10 +97,13 @@ impl Names {
     }
 
     /// Returns the id of an object, or an error if there is none with this kind and name.
-    pub(crate) fn require(&self, kind: u32, name: &str) -> Result<u32> {
+    pub(crate) fn require(&self, kind: u32, name: &str) -> Result<u32, Problem> {
         match self.registry.id(kind, name) {
             Some(id) => Ok(id),
-            None => bail!("no {0} is called `{name}`; `redirector get {0}s` lists them", word(kind)),
+            None => Err(Problem::not_found(format!(
+                "no {0} is called `{name}`; `redirector get {0}s` lists them",
+                word(kind)
+            ))),
         }
     }
 }

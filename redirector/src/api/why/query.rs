@@ -3,19 +3,21 @@
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
-use anyhow::{Result, bail};
 use clap::ValueEnum;
 use redirector_ebpf::packet::headers::{
     Ethernet, Icmp, Ipv4, Ipv6, Mac, Ports, Tcp, Udp, Wire, ethertype, icmp, icmpv6,
 };
 use redirector_ebpf::packet::{Frame as _, Tuple, checksum, protocol, tcp};
+use serde::{Deserialize, Serialize};
 
+use crate::api::Problem;
 use crate::dataplane::maps::address::address;
 use crate::dataplane::maps::in_memory::MemoryFrame;
 
 /// Protocols of flows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Protocol {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Protocol {
     Tcp,
     Udp,
     /// ICMP of the VIP's family.
@@ -24,7 +26,7 @@ pub(super) enum Protocol {
 
 /// One end of a flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct End {
+pub(crate) struct End {
     address: IpAddr,
     port: Option<u16>,
 }
@@ -44,35 +46,51 @@ impl FromStr for End {
     }
 }
 
+impl Serialize for End {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self.port {
+            Some(port) => serializer.collect_str(&SocketAddr::new(self.address, port)),
+            None => serializer.collect_str(&self.address),
+        }
+    }
+}
+
 /// The flow that the user asks about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Query {
+pub(crate) struct Query {
     /// The client.
-    pub(super) source: SocketAddr,
+    pub(crate) source: SocketAddr,
     /// The VIP.
-    pub(super) destination: SocketAddr,
+    pub(crate) destination: SocketAddr,
     /// IP protocol number.
-    pub(super) protocol: u8,
+    pub(crate) protocol: u8,
     /// Whether the packet opens a new connection.
-    pub(super) opens: bool,
+    pub(crate) opens: bool,
     /// DSCP of its packets.
-    pub(super) dscp: u8,
+    pub(crate) dscp: u8,
 }
 
 impl Query {
-    pub(super) fn new(kind: Protocol, client: End, vip: End, syn: bool) -> Result<Self> {
+    pub(crate) fn new(kind: Protocol, client: End, vip: End, syn: bool) -> Result<Self, Problem> {
         let v6 = client.address.is_ipv6();
         if v6 != vip.address.is_ipv6() {
-            bail!("{} and {} are of different families", client.address, vip.address);
+            return Err(Problem::bad_request(format!(
+                "{} and {} are of different families",
+                client.address, vip.address
+            )));
         }
         if syn && kind != Protocol::Tcp {
-            bail!("`--syn` is for TCP only: other protocols have no packet that opens a flow");
+            return Err(Problem::bad_request(
+                "`--syn` is for TCP only: other protocols have no packet that opens a flow",
+            ));
         }
         let port = |end: End| match (end.port, kind) {
             (Some(port), _) => Ok(port),
             (None, Protocol::Icmp) => Ok(0),
-            (None, _) if end.address.is_ipv6() => bail!("{} has no port: write `[{0}]:PORT`", end.address),
-            (None, _) => bail!("{} has no port: write `{0}:PORT`", end.address),
+            (None, _) if end.address.is_ipv6() => {
+                Err(Problem::bad_request(format!("{} has no port: write `[{0}]:PORT`", end.address)))
+            }
+            (None, _) => Err(Problem::bad_request(format!("{} has no port: write `{0}:PORT`", end.address))),
         };
         let service = if kind == Protocol::Icmp { 0 } else { port(vip)? };
         Ok(Self {
@@ -90,16 +108,16 @@ impl Query {
     }
 
     /// Returns the same flow with this DSCP.
-    pub(super) fn marked(self, dscp: u8) -> Self {
+    pub(crate) fn marked(self, dscp: u8) -> Self {
         Self { dscp, ..self }
     }
 
-    pub(super) fn v6(&self) -> bool {
+    pub(crate) fn v6(&self) -> bool {
         self.source.is_ipv6()
     }
 
     /// Returns the flow's key in the tables.
-    pub(super) fn tuple(&self) -> Tuple {
+    pub(crate) fn tuple(&self) -> Tuple {
         Tuple {
             src: address(self.source.ip()),
             dst: address(self.destination.ip()),
@@ -111,7 +129,7 @@ impl Query {
 
     /// Returns a packet of the flow to this MAC address, without payload. Transport checksums are zero: no stage reads
     /// them.
-    pub(super) fn frame(&self, mac: u64) -> MemoryFrame {
+    pub(crate) fn frame(&self, mac: u64) -> MemoryFrame {
         let tuple = self.tuple();
         let (l3_len, kind) = if self.v6() { (40, ethertype::IPV6) } else { (20, ethertype::IPV4) };
         let l4_len: usize = if self.protocol == protocol::TCP { 20 } else { 8 };

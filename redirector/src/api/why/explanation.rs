@@ -14,107 +14,116 @@ use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::kind as carriage;
 use redirector_ebpf::tables::{Backend, BackendState, DenyReason, Path, Slot, Tables};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use super::query::Query;
 use crate::agent::{BackendStatus, PathStatus};
-use crate::cli::get::DeniedPackets;
-use crate::cli::output::{self, Names, class, mac, mode, state};
+use crate::api::view::DeniedPackets;
+use crate::api::view::names::{self, Names, class, mac, mode, state};
 use crate::dataplane::maps::address::ip;
 use crate::dataplane::maps::in_memory::MemoryTables;
 use crate::health::backend::path_state::PathState as Health;
 
 /// Where a flow goes, and why.
-#[derive(Debug, Serialize)]
-pub(super) struct Explanation {
-    pub(super) source: SocketAddr,
-    pub(super) destination: SocketAddr,
-    pub(super) protocol: &'static str,
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct Explanation {
+    #[schema(value_type = String)]
+    pub source: SocketAddr,
+    #[schema(value_type = String)]
+    pub destination: SocketAddr,
+    pub protocol: String,
     /// `new` or `established`. `any` for protocols without a packet that opens a flow.
-    pub(super) packet_kind: &'static str,
+    pub packet_kind: String,
     /// The node that was asked.
-    pub(super) node: String,
-    pub(super) service: Option<String>,
+    pub node: String,
+    pub service: Option<String>,
     /// The packet's priority: that of its service, or of its DSCP.
-    pub(super) priority: Option<&'static str>,
+    pub priority: Option<String>,
     /// The priority of its service.
-    pub(super) service_priority: Option<&'static str>,
+    pub service_priority: Option<String>,
     /// The packet's DSCP.
-    pub(super) dscp: u8,
-    pub(super) stateful: Option<bool>,
-    pub(super) pool: Option<String>,
-    pub(super) maglev_entry: Option<Row>,
-    pub(super) slot: u32,
-    pub(super) version: Option<u64>,
-    pub(super) ranks: Vec<Rank>,
+    pub dscp: u8,
+    pub stateful: Option<bool>,
+    pub pool: Option<String>,
+    pub maglev_entry: Option<MaglevRow>,
+    pub slot: u32,
+    pub version: Option<u64>,
+    pub ranks: Vec<Rank>,
     /// The slot's owner before the last change.
-    pub(super) previous_owner: Option<String>,
+    pub previous_owner: Option<String>,
     /// The node that serves the flow. `None`: any node does.
-    pub(super) owner: Option<String>,
-    pub(super) owner_reason: Option<String>,
+    pub owner: Option<String>,
+    pub owner_reason: Option<String>,
     /// This node's flow entry.
-    pub(super) flow: Option<Known>,
-    pub(super) backend: Option<String>,
+    pub flow: Option<KnownFlow>,
+    pub backend: Option<String>,
     /// Source of the backend: `flow` for the flow table, `row` for the Maglev entry, `other` for another Maglev entry
     /// after a redispatch.
-    pub(super) backend_from: Option<&'static str>,
-    pub(super) redispatched_from: Option<String>,
+    pub backend_from: Option<String>,
+    pub redispatched_from: Option<String>,
     /// Rank of the path to the backend.
-    pub(super) path: Option<u8>,
-    pub(super) path_reason: Option<String>,
+    pub path: Option<u8>,
+    pub path_reason: Option<String>,
     /// Where this node sends the packet.
-    pub(super) next_hop: Option<NextHop>,
-    pub(super) verdict: &'static str,
-    pub(super) meaning: &'static str,
+    pub next_hop: Option<NextHop>,
+    pub verdict: String,
+    pub meaning: String,
     /// Why the packet is denied. `verdict` is then the reply to its sender.
-    pub(super) denied_for: Option<&'static str>,
+    pub denied_for: Option<String>,
     /// Packets of the service that were denied so far, because of load or rate limits.
-    pub(super) denied: Vec<DeniedPackets>,
-    pub(super) notes: Vec<String>,
+    pub denied: Vec<DeniedPackets>,
+    pub notes: Vec<String>,
 }
 
 /// An entry of the pool's Maglev table.
-#[derive(Debug, Serialize)]
-pub(super) struct Row {
-    pub(super) index: u32,
-    pub(super) backend: Option<String>,
-    pub(super) previous_backend: Option<String>,
-    pub(super) is_migrating: bool,
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct MaglevRow {
+    pub index: u32,
+    pub backend: Option<String>,
+    pub previous_backend: Option<String>,
+    pub is_migrating: bool,
     /// Whether TCP flows on the previous backend are reset, because it is down.
-    pub(super) resets_old_flows: bool,
+    pub resets_old_flows: bool,
 }
 
 /// An owner of the slot, in order of rank.
-#[derive(Debug, Serialize)]
-pub(super) struct Rank {
-    pub(super) node: String,
-    pub(super) alive: bool,
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct Rank {
+    pub node: String,
+    pub alive: bool,
 }
 
 /// A flow entry.
-#[derive(Debug, Serialize)]
-pub(super) struct Known {
-    pub(super) state: &'static str,
-    pub(super) assured: bool,
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct KnownFlow {
+    pub state: String,
+    pub assured: bool,
     /// `None` for entries that are not assured: their timestamp wraps after 8 s.
-    pub(super) idle_s: Option<u64>,
-    pub(super) backend: Option<String>,
+    pub idle_s: Option<u64>,
+    pub backend: Option<String>,
 }
 
 /// Where this node sends a packet.
-#[derive(Debug, Serialize)]
-pub(super) struct NextHop {
-    pub(super) mode: &'static str,
-    pub(super) interface: String,
-    pub(super) vlan: Option<u16>,
-    pub(super) address: String,
-    pub(super) mac: Option<String>,
-    pub(super) remote: Option<IpAddr>,
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct NextHop {
+    pub mode: String,
+    pub interface: String,
+    pub vlan: Option<u16>,
+    pub address: String,
+    pub mac: Option<String>,
+    #[schema(value_type = Option<String>)]
+    pub remote: Option<IpAddr>,
 }
 
 impl Explanation {
     /// Passes a packet of the flow through the pipeline and records the results.
-    pub(super) fn new(tables: &MemoryTables, names: &Names, query: &Query) -> Self {
+    pub(crate) fn new(tables: &MemoryTables, names: &Names, query: &Query) -> Self {
         let node = &tables.desired.node;
         let hash = FlowHash::of(&node.hash_key, &query.tuple(), query.v6());
         let slot_number = hash.slot(node.slot_mask);
@@ -142,8 +151,8 @@ impl Explanation {
             true => tables.peer(context.owner),
             false => selected.and_then(|selected| tables.path(selected.path)),
         };
-        let known = entry.map(|entry| Known {
-            state: state(entry.state()),
+        let known = entry.map(|entry| KnownFlow {
+            state: state(entry.state()).to_owned(),
             assured: entry.is_assured(),
             idle_s: entry.is_assured().then(|| entry.idle(tables.now())),
             backend: names.backend_if(entry.backend()),
@@ -152,20 +161,21 @@ impl Explanation {
         let mut explanation = Self {
             source: query.source,
             destination: query.destination,
-            protocol: output::protocol(query.protocol),
+            protocol: names::protocol(query.protocol).to_owned(),
             packet_kind: match query.protocol {
                 protocol::TCP if query.opens => "new",
                 protocol::TCP => "established",
                 _ => "any",
-            },
+            }
+            .to_owned(),
             node: names.node(node.id),
             service: service.map(|service| names.service(service.id)),
-            priority: service.map(|service| class(admission::class(&service, &context.packet))),
-            service_priority: service.map(|service| class(service.class)),
+            priority: service.map(|service| class(admission::class(&service, &context.packet)).to_owned()),
+            service_priority: service.map(|service| class(service.class).to_owned()),
             dscp: query.dscp,
             stateful: service.map(|service| service.is_stateful()),
             pool: service.map(|service| names.pool(service.pool)),
-            maglev_entry: lookup.map(|lookup| Row {
+            maglev_entry: lookup.map(|lookup| MaglevRow {
                 index: entry_hash.maglev_index(rows),
                 backend: names.backend_if(lookup.maglev_entry.backend()),
                 previous_backend: names.backend_if(lookup.maglev_entry.previous_backend()),
@@ -180,21 +190,24 @@ impl Explanation {
             owner_reason: lookup.map(|lookup| owner_why(tables, &slot, &context, &lookup)),
             flow: known,
             backend: row.map(|_| names.backend(backend).1),
-            backend_from: row.map(|_| match context {
-                PacketContext { redispatched_from: 1.., .. } => "other",
-                PacketContext { has_flow_entry: true, .. } => "flow",
-                _ => "row",
+            backend_from: row.map(|_| {
+                match context {
+                    PacketContext { redispatched_from: 1.., .. } => "other",
+                    PacketContext { has_flow_entry: true, .. } => "flow",
+                    _ => "row",
+                }
+                .to_owned()
             }),
             redispatched_from: names.backend_if(context.redispatched_from),
             path: selected.map(|selected| selected.rank + 1),
             path_reason: row.map(|row| path_why(tables, &row)),
             next_hop: path.map(|path| next_hop(tables, names, path)),
-            verdict: verdict.reason.name(),
-            meaning: verdict.reason.meaning(),
+            verdict: verdict.reason.name().to_owned(),
+            meaning: verdict.reason.meaning().to_owned(),
             denied_for: usize::from(context.deny_reason)
                 .checked_sub(1)
                 .and_then(|why| DenyReason::ALL.get(why))
-                .map(|why| why.reason().name()),
+                .map(|why| why.reason().name().to_owned()),
             denied: Vec::new(),
             notes: Vec::new(),
         };
@@ -208,13 +221,13 @@ impl Explanation {
     }
 
     /// Adds how many packets of the service were denied so far.
-    pub(super) fn count(&mut self, denied: Vec<DeniedPackets>) {
+    pub(crate) fn count(&mut self, denied: Vec<DeniedPackets>) {
         self.denied = denied;
         self.denied.retain(|one| self.service.as_ref() == Some(&one.service) && one.packets > 0);
     }
 
     /// Adds the agent's reasons why backends of the Maglev entry, or their paths, are not used.
-    pub(super) fn explain(
+    pub(crate) fn explain(
         &mut self,
         names: &Names,
         paths: &HashMap<u16, PathStatus>,
@@ -302,7 +315,7 @@ fn path_why(tables: &MemoryTables, backend: &Backend) -> String {
 
 fn next_hop(tables: &MemoryTables, names: &Names, path: &Path) -> NextHop {
     NextHop {
-        mode: mode(path.kind),
+        mode: mode(path.kind).to_owned(),
         interface: names.interface(path.interface),
         vlan: (path.vlan != 0).then_some(path.vlan),
         address: names.neighbour(path.neighbour),
@@ -316,10 +329,10 @@ fn notes(tables: &MemoryTables, explanation: &Explanation, is_forwarded: bool) -
     let migrating = explanation.maglev_entry.as_ref().is_some_and(|row| row.is_migrating);
     if let (true, Some(owner), Some(backend)) = (is_forwarded, &explanation.owner, &explanation.backend) {
         let old = match &explanation.maglev_entry {
-            Some(Row { previous_backend: Some(previous), resets_old_flows: true, .. }) => {
+            Some(MaglevRow { previous_backend: Some(previous), resets_old_flows: true, .. }) => {
                 format!("; an older TCP flow is reset, because {previous} is down")
             }
-            Some(Row { previous_backend: Some(previous), .. }) if migrating => {
+            Some(MaglevRow { previous_backend: Some(previous), .. }) if migrating => {
                 format!("; a flow from before the pool's change stays on {previous}")
             }
             _ => String::new(),
@@ -327,7 +340,7 @@ fn notes(tables: &MemoryTables, explanation: &Explanation, is_forwarded: bool) -
         notes
             .push(format!("{owner} decides by its flow table: run `why` there. The Maglev entry names {backend}{old}"));
     }
-    if let (Some(known), "row") = (&explanation.flow, explanation.backend_from.unwrap_or_default()) {
+    if let (Some(known), "row") = (&explanation.flow, explanation.backend_from.as_deref().unwrap_or_default()) {
         let backend = known.backend.as_deref().unwrap_or("none");
         notes.push(format!("this node tracks the flow on {backend}, but has not used that entry"));
     }

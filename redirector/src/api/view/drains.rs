@@ -1,0 +1,38 @@
+//! Draining backends, how many flows are left on them, and for how long.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::{LocalMaps, Source};
+use crate::agent::{BackendStatus, DrainStatus};
+use crate::api::{Answer, Problem, Status};
+
+/// A draining backend.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct Drain {
+    pub pool: String,
+    pub name: String,
+    #[serde(flatten)]
+    pub status: DrainStatus,
+    /// Names of the nodes that have not reported a count.
+    pub unreported: Vec<String>,
+}
+
+/// Returns the draining backends. It needs the agent.
+pub(crate) fn drains(source: &dyn Source) -> Result<Vec<Drain>, Problem> {
+    let local = LocalMaps::open(source)?;
+    let backends = match source.status(Status::Backends)? {
+        Answer::Backends { backends } => backends,
+        other => return Err(other.into()),
+    };
+    let drain = |backend: BackendStatus| {
+        let (pool, name) = local.names.backend(backend.backend);
+        let status = backend.drain?;
+        let unreported = status.unreported_nodes.iter().map(|id| local.names.node(*id)).collect();
+        Some(Drain { pool, name, status, unreported })
+    };
+    let mut drains: Vec<Drain> = backends.into_iter().filter_map(drain).collect();
+    drains.sort_by(|a, b| (&a.pool, &a.name).cmp(&(&b.pool, &b.name)));
+    Ok(drains)
+}

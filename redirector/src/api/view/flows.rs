@@ -1,0 +1,324 @@
+//! The flows that this node tracks, filtered and in pages.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+
+use redirector_base::clock::now;
+use redirector_ebpf::flow_hash::FlowHash;
+use redirector_ebpf::pipeline::{owner, path};
+use redirector_ebpf::tables::flow::WAYS;
+use redirector_ebpf::tables::names::kind;
+use redirector_ebpf::tables::{AliveNodes, Slot};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use super::names::{protocol, state};
+use super::{LocalMaps, Names, Source, all, ranges};
+use crate::api::Problem;
+use crate::api::types::optional_text;
+use crate::config::Prefix;
+use crate::dataplane::desired::DesiredTables;
+use crate::dataplane::flows::Flow as TrackedFlow;
+use crate::dataplane::maps::in_memory::MemoryTables;
+use crate::dataplane::maps::{MapsError, read};
+
+/// Names of the states of flows.
+const STATES: [&str; 7] = ["syn-sent", "established", "closing", "udp-stream", "udp-new", "midstream", "other"];
+
+/// Flows in a page unless the client asks for another number.
+const PAGE_DEFAULT: usize = 1000;
+
+/// Most flows in a page. The agent holds a page in memory.
+pub(crate) const PAGE_MAX: usize = 10_000;
+
+// Arguments of the command, and parameters of the route.
+#[derive(Clone, Debug, Serialize, Deserialize, IntoParams, clap::Args)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct FlowFilter {
+    /// Show only flows of this service.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) service: Option<String>,
+    /// Show only flows on this backend: `pool/name`, or a name in any pool.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) backend: Option<String>,
+    /// Show only flows that currently use the path with this rank.
+    #[arg(long, value_name = "RANK", value_parser = clap::value_parser!(u8).range(1..=3))]
+    pub(crate) path: Option<u8>,
+    /// Show only flows whose slot this node currently owns.
+    #[arg(long, value_name = "NODE")]
+    pub(crate) owner: Option<String>,
+    /// Show only flows of clients in this prefix.
+    #[arg(long, value_name = "PREFIX", value_parser = prefix)]
+    #[serde(default, deserialize_with = "optional_text")]
+    #[param(value_type = Option<String>)]
+    pub(crate) source: Option<Prefix>,
+    /// Show only flows in this state.
+    #[arg(long, value_parser = STATES)]
+    pub(crate) state: Option<String>,
+    /// Show at most this many flows.
+    #[arg(long, value_name = "N")]
+    pub(crate) limit: Option<usize>,
+    /// Continue after the end of an earlier page.
+    #[arg(long, value_name = "CURSOR")]
+    pub(crate) after: Option<u64>,
+}
+
+fn prefix(text: &str) -> Result<Prefix, String> {
+    text.parse().map_err(|error| format!("it {error}"))
+}
+
+/// A part of the list of flows.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct FlowPage {
+    /// The flows.
+    pub flows: Vec<Flow>,
+    /// The value of `after` for the next page. `None`: this is the last one.
+    pub next: Option<u64>,
+    /// Stateless services that the filter includes. Their flows are tracked only while a Maglev entry is migrating.
+    pub untracked: Vec<String>,
+}
+
+/// A flow that this node tracks.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct Flow {
+    #[schema(value_type = String)]
+    pub source: SocketAddr,
+    #[schema(value_type = String)]
+    pub destination: SocketAddr,
+    pub protocol: String,
+    pub service: String,
+    pub backend: String,
+    pub pool: String,
+    /// Rank of the path that it currently uses. 0: none.
+    pub path: u8,
+    pub owner: String,
+    pub slot: u32,
+    pub state: String,
+    pub assured: bool,
+    pub idle_s: u64,
+    pub since_s: u64,
+}
+
+impl FlowFilter {
+    fn takes(&self, flow: &Flow) -> bool {
+        let is = |wanted: &Option<String>, found: &str| wanted.as_ref().is_none_or(|wanted| wanted == found);
+        let on_backend = self.backend.as_ref().is_none_or(|wanted| match wanted.split_once('/') {
+            Some((pool, backend)) => pool == flow.pool && backend == flow.backend,
+            None => *wanted == flow.backend,
+        });
+        is(&self.service, &flow.service)
+            && on_backend
+            && is(&self.owner, &flow.owner)
+            && self.path.is_none_or(|rank| rank == flow.path)
+            && self.source.is_none_or(|prefix| prefix.contains(flow.source.ip()))
+            && is(&self.state, &flow.state)
+    }
+
+    /// Rejects values that no flow can have.
+    fn check(&self, names: &Names) -> Result<(), Problem> {
+        if let Some(service) = &self.service {
+            names.require(kind::SERVICE, service)?;
+        }
+        if let Some(owner) = &self.owner {
+            names.node_id(owner)?;
+        }
+        if self.path.is_some_and(|rank| !(1..=3).contains(&rank)) {
+            return Err(Problem::bad_request("`path` is a rank from 1 to 3"));
+        }
+        match self.state.as_deref().is_none_or(|state| STATES.contains(&state)) {
+            true => Ok(()),
+            false => Err(Problem::bad_request(format!("`state` is one of {}", STATES.join(", ")))),
+        }
+    }
+}
+
+/// Returns one page of flows.
+pub(crate) fn flow_page(source: &dyn Source, filter: &FlowFilter) -> Result<FlowPage, Problem> {
+    let limit = filter.limit.unwrap_or(PAGE_DEFAULT);
+    if !(1..=PAGE_MAX).contains(&limit) {
+        return Err(Problem::bad_request(format!("`limit` is from 1 to {PAGE_MAX}: continue with `after`")));
+    }
+    let reader = FlowReader::open(source)?;
+    let mut found = reader.flows(filter)?;
+    let (positions, flows): (Vec<_>, _) = found.by_ref().take(limit).unzip();
+    let next = found.next().and(positions.last().copied());
+    Ok(FlowPage { flows, next, untracked: reader.untracked(filter)? })
+}
+
+/// Returns a flow's position in both tables. The IPv6 table follows the IPv4 table.
+fn position(flow: &TrackedFlow) -> u64 {
+    let (bucket, way) = flow.place;
+    let place = u64::from(bucket) * WAYS as u64 + way as u64;
+    (u64::from(flow.v6) << 40) | place
+}
+
+/// Fields that all flows on a backend share.
+struct OnBackend {
+    pool: String,
+    name: String,
+    rank: u8,
+}
+
+/// Lists flows. It has all other tables that this needs, read once.
+pub(crate) struct FlowReader {
+    local: LocalMaps,
+    slots: Vec<Slot>,
+    alive: AliveNodes,
+    backends: HashMap<u16, OnBackend>,
+    services: HashMap<u16, String>,
+    nodes: Vec<String>,
+    now: u64,
+}
+
+impl FlowReader {
+    pub(crate) fn open(source: &dyn Source) -> Result<Self, Problem> {
+        let local = LocalMaps::open(source)?;
+        let registry = &local.names.registry;
+        let services = registry.of(kind::SERVICE).into_iter().map(|(id, name)| (id as u16, name.to_owned())).collect();
+        Ok(Self {
+            slots: local.maps.slots()?,
+            alive: local.maps.alive.get(&0, 0).map_err(read("ALIVE_NODES"))?,
+            backends: backends(&local)?,
+            services,
+            nodes: (0..=u8::MAX).map(|id| local.names.node(id)).collect(),
+            now: now(),
+            local,
+        })
+    }
+
+    /// Returns the flows that match, each with its position. It ignores the filter's limit.
+    pub(crate) fn flows(&self, filter: &FlowFilter) -> Result<impl Iterator<Item = (u64, Flow)>, Problem> {
+        filter.check(&self.local.names)?;
+        let tracked = self.local.maps.flows.iter(&self.local.node.hash_key);
+        Ok(tracked
+            .filter(|flow| filter.after.is_none_or(|after| position(flow) > after))
+            .filter_map(|flow| Some((position(&flow), self.listed(&flow)?)))
+            .filter(|(_, flow)| filter.takes(flow)))
+    }
+
+    /// Returns the stateless services that the filter includes.
+    pub(crate) fn untracked(&self, filter: &FlowFilter) -> Result<Vec<String>, Problem> {
+        let LocalMaps { maps, names, .. } = &self.local;
+        let single = all(maps.services.iter(), "SERVICES")?.into_iter().map(|(_, line)| line);
+        let lines = single.chain(ranges(maps)?.into_iter().map(|(_, _, line)| line));
+        let mut stateless: Vec<_> =
+            lines.filter(|line| line.tracking == 0).map(|line| names.service(line.id)).collect();
+        stateless.sort_unstable();
+        stateless.dedup();
+        stateless.retain(|name| filter.service.as_ref().is_none_or(|wanted| wanted == name));
+        Ok(stateless)
+    }
+
+    /// Formats a flow. Returns `None` if its backend was removed in the meantime.
+    fn listed(&self, flow: &TrackedFlow) -> Option<Flow> {
+        let node = &self.local.node;
+        let backend = self.backends.get(&flow.entry.backend())?;
+        let slot = FlowHash::of(&node.hash_key, &flow.record.tuple, flow.v6).slot(node.slot_mask);
+        let owner = match self.slots.get(slot as usize).map_or(0, |slot| owner::first_alive(slot, &self.alive)) {
+            0 => node.id,
+            owner => owner,
+        };
+        let since_s = self.now.saturating_sub(flow.record.since) / 1_000_000_000;
+        Some(Flow {
+            source: flow.source(),
+            destination: flow.destination(),
+            protocol: protocol(flow.record.tuple.protocol).to_owned(),
+            service: self.services.get(&flow.record.service).map_or("-", String::as_str).to_owned(),
+            backend: backend.name.clone(),
+            pool: backend.pool.clone(),
+            path: backend.rank,
+            owner: self.nodes[usize::from(owner)].clone(),
+            slot,
+            state: state(flow.state()).to_owned(),
+            assured: flow.entry.is_assured(),
+            // The timestamp of an assured entry has whole seconds, so it may be older than the flow. The one of other
+            // entries wraps after 8 s, but is never refreshed.
+            idle_s: if flow.entry.is_assured() { flow.entry.idle(self.now).min(since_s) } else { since_s },
+            since_s,
+        })
+    }
+}
+
+/// Returns the backends, each with the rank of the path that XDP currently selects.
+fn backends(local: &LocalMaps) -> Result<HashMap<u16, OnBackend>, MapsError> {
+    let registry = &local.names.registry;
+    let mut tables = MemoryTables::new(DesiredTables::default(), 1);
+    let mut backends = HashMap::new();
+    for (&id, row) in registry.backends.iter() {
+        tables.paths_off.clear();
+        for path in row.paths.into_iter().filter(|path| *path != 0) {
+            tables.paths_off.insert(path, local.path_word(path)?);
+        }
+        let (pool, name) = local.names.backend(id);
+        let rank = path::choose(&tables, row).map_or(0, |choice| choice.rank + 1);
+        backends.insert(id, OnBackend { pool, name, rank });
+    }
+    Ok(backends)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        filter: FlowFilter,
+    }
+
+    fn parse(line: &str) -> Result<FlowFilter, clap::Error> {
+        Line::try_parse_from(["x"].into_iter().chain(line.split_whitespace())).map(|line| line.filter)
+    }
+
+    fn listed() -> Flow {
+        Flow {
+            source: "10.0.0.7:4000".parse().unwrap(),
+            destination: "10.77.0.1:80".parse().unwrap(),
+            protocol: "tcp".into(),
+            service: "stateful4".into(),
+            backend: "b1".into(),
+            pool: "ipip4".into(),
+            path: 1,
+            owner: "n1".into(),
+            slot: 123,
+            state: "established".into(),
+            assured: true,
+            idle_s: 0,
+            since_s: 12,
+        }
+    }
+
+    #[test]
+    fn flow_is_listed_with_all_fields() {
+        let text = concat!(
+            r#"{"source":"10.0.0.7:4000","destination":"10.77.0.1:80","protocol":"tcp","service":"stateful4","#,
+            r#""backend":"b1","pool":"ipip4","path":1,"owner":"n1","slot":123,"state":"established","assured":true,"#,
+            r#""idle_s":0,"since_s":12}"#
+        );
+        assert_eq!(serde_json::to_string(&listed()).unwrap(), text);
+    }
+
+    #[test]
+    fn filters_match_only_their_flows() {
+        let takes = |line: &str| parse(line).unwrap().takes(&listed());
+        for line in ["", "--service stateful4", "--backend b1", "--backend ipip4/b1", "--path 1", "--source 10.0.0.0/8"]
+        {
+            assert!(takes(line), "{line}");
+        }
+        for line in ["--service x", "--backend b2", "--backend l2/b1", "--path 2", "--source 10.1.0.0/16"] {
+            assert!(!takes(line), "{line}");
+        }
+        assert!(takes("--state established") && !takes("--state closing") && !takes("--source 2001:db8::/32"));
+    }
+
+    #[test]
+    fn invalid_filters_are_errors() {
+        for line in ["--path 4", "--path 0", "--source 10.0.0.1/8", "--state alive", "--limit x"] {
+            assert!(parse(line).is_err(), "{line}");
+        }
+    }
+}

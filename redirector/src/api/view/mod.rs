@@ -1,0 +1,155 @@
+//! Views: what a node shows about itself. Each has one type, and one function that joins the maps with the agent's
+//! answers. The API serves them, and commands print them. Most are available without the agent.
+
+mod backends;
+mod drains;
+mod events;
+mod flows;
+pub(crate) mod names;
+mod nodes;
+mod paths;
+mod services;
+mod slots;
+mod stats;
+mod vips;
+
+use std::thread;
+
+use aya::maps::MapError;
+pub use backends::Backend;
+pub(super) use backends::backend_statuses;
+pub(crate) use backends::backends;
+pub use drains::Drain;
+pub(crate) use drains::drains;
+pub use events::Event;
+pub(crate) use events::{EventOptions, EventReader, FOLLOW_INTERVAL};
+pub use flows::{Flow, FlowPage};
+pub(crate) use flows::{FlowFilter, FlowReader, PAGE_MAX, flow_page};
+use names::Names;
+pub(crate) use nodes::nodes;
+pub use nodes::{Link, Measured, MeasuredLink, Node, Sender};
+pub use paths::Path;
+pub(super) use paths::path_statuses;
+pub(crate) use paths::paths;
+pub use redirector_base::breaker::BreakerStatus;
+use redirector_ebpf::tables::{LocalNode, Traffic};
+pub use services::Service;
+pub(crate) use services::{ranges, services};
+pub use slots::{Owner, Slot};
+pub(crate) use slots::{owners, slots};
+pub(super) use stats::denied;
+pub(crate) use stats::stats;
+pub use stats::{DeniedPackets, Fill, FlowTables, Stats};
+pub use vips::Vip;
+pub(crate) use vips::{vip_lines, vips};
+
+use super::{Answer, Problem, Status};
+pub use crate::agent::HealthStatus;
+pub use crate::cluster::flow_sync::Counters as Replication;
+use crate::config::Config;
+use crate::dataplane::maps::{Maps, MapsError, read};
+pub use crate::health::bfd::BfdStatus;
+
+/// Where a view gets its data. The API is a source within the agent, and a command is one outside of it.
+pub(crate) trait Source: Sync {
+    /// Opens the node's pinned maps.
+    fn maps(&self) -> Result<Maps, Problem>;
+
+    /// Asks the agent for a part of its state.
+    fn status(&self, status: Status) -> Result<Answer, Problem>;
+
+    /// As [`Source::status`], with a short time limit, for views that also work without the agent.
+    fn status_soon(&self, status: Status) -> Option<Answer>;
+
+    /// Reads the node's configuration file, if there is one.
+    fn config(&self) -> Result<Option<Config>, Problem>;
+
+    /// Returns the node's id, if it is known without the maps.
+    fn node_id(&self) -> Result<Option<u8>, Problem>;
+}
+
+/// Returns this node's metrics with their thresholds, and its load. It needs the agent.
+pub(crate) fn health(source: &dyn Source) -> Result<HealthStatus, Problem> {
+    match source.status(Status::Health)? {
+        Answer::Health { health } => Ok(health),
+        other => Err(other.into()),
+    }
+}
+
+/// Returns the circuit breakers. It needs the agent.
+pub(crate) fn breakers(source: &dyn Source) -> Result<Vec<BreakerStatus>, Problem> {
+    match source.status(Status::Breakers)? {
+        Answer::Breakers { breakers } => Ok(breakers),
+        other => Err(other.into()),
+    }
+}
+
+/// Returns the BFD sessions. It needs the agent.
+pub(crate) fn bfd(source: &dyn Source) -> Result<Vec<BfdStatus>, Problem> {
+    match source.status(Status::Bfd)? {
+        Answer::Bfd { sessions } => Ok(sessions),
+        other => Err(other.into()),
+    }
+}
+
+/// Returns the counters of flow replication. It needs the agent.
+pub(crate) fn replication(source: &dyn Source) -> Result<Replication, Problem> {
+    match source.status(Status::Replication)? {
+        Answer::Replication { counters } => Ok(serde_json::from_value(counters).map_err(anyhow::Error::new)?),
+        other => Err(other.into()),
+    }
+}
+
+/// A node's maps, and the names of the objects in them.
+struct LocalMaps {
+    maps: Maps,
+    names: Names,
+    node: LocalNode,
+}
+
+impl LocalMaps {
+    fn open(source: &dyn Source) -> Result<Self, Problem> {
+        let maps = source.maps()?;
+        let names = Names::read(&maps)?;
+        let node = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
+        Ok(Self { maps, names, node })
+    }
+
+    /// Returns the MAC address of a next hop, if it is resolved.
+    fn mac(&self, neighbour: u32) -> Result<Option<String>, MapsError> {
+        let word = self.maps.neighbours.get(&neighbour, 0).map_err(read("NEIGHBOURS"))?;
+        Ok(names::mac(word))
+    }
+
+    /// Returns a path's state, one of [`redirector_ebpf::tables::path::alive`].
+    fn path_word(&self, path: u16) -> Result<u64, MapsError> {
+        self.maps.path_alive.get(&u32::from(path), 0).map_err(read("PATH_ALIVE"))
+    }
+
+    /// Returns the traffic to all backends, by id, and by the rank of the path.
+    fn backend_traffic(&self) -> Result<Vec<[Traffic; 4]>, MapsError> {
+        let by_rank = |cpus: &[[Traffic; 4]]| std::array::from_fn(|rank| sum(cpus.iter().map(|cpu| cpu[rank])));
+        self.maps.backend_traffic.sums(by_rank)
+    }
+}
+
+/// Asks the agent, and reads the maps meanwhile. In large sites, both take a while.
+fn while_asking<A: Default + Send, M>(ask: impl FnOnce() -> A + Send, read: impl FnOnce() -> M) -> (M, A) {
+    thread::scope(|scope| {
+        let answer = scope.spawn(ask);
+        (read(), answer.join().unwrap_or_default())
+    })
+}
+
+/// Adds up the counters of all CPUs.
+fn sum(counts: impl IntoIterator<Item = Traffic>) -> Traffic {
+    counts.into_iter().fold(Traffic::default(), |sum, count| Traffic {
+        packets: sum.packets.wrapping_add(count.packets),
+        bytes: sum.bytes.wrapping_add(count.bytes),
+    })
+}
+
+/// Collects all entries of a map.
+fn all<T>(entries: impl Iterator<Item = Result<T, MapError>>, name: &'static str) -> Result<Vec<T>, MapsError> {
+    entries.collect::<Result<_, _>>().map_err(read(name))
+}

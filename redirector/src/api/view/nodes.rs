@@ -1,0 +1,319 @@
+//! State of the nodes and of the links to them. It comes from the maps, so it is available without the agent. The agent
+//! adds its measurements and the state of consensus.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+
+use redirector_base::clock::now;
+use redirector_ebpf::abi::INTERFACES_MAX;
+use redirector_ebpf::packet::Address;
+use redirector_ebpf::tables::liveness::{NodeStatus, TrackedPeer, answered_at, slot, state};
+use redirector_ebpf::tables::path::kind;
+use redirector_ebpf::tables::{AliveNodes, Path};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::{LocalMaps, Names, Source};
+use crate::agent::{ConsensusStatus, LinkStatus, LivenessStatus, MemberStatus, PeerStatus};
+use crate::api::{Answer, Problem, Status};
+use crate::dataplane::maps::address::ip;
+use crate::dataplane::maps::peers::LivenessTables as _;
+use crate::dataplane::maps::{MapsError, read};
+use crate::health::heartbeat::{AGENT_SILENT, LatencySummary};
+
+/// A node, as this node sees it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct Node {
+    pub id: u8,
+    pub name: String,
+    #[serde(rename = "self")]
+    pub is_self: bool,
+    /// State of the node, as this node sees it.
+    pub state: String,
+    pub alive: bool,
+    /// Health score, 0 to 100.
+    pub health: Option<u8>,
+    /// Load in per cent.
+    pub load: Option<u8>,
+    /// Shed level.
+    pub shed_level: Option<u8>,
+    /// Milliseconds since its agent last updated its status.
+    pub agent_age_ms: Option<u64>,
+    /// Address at which it receives packets from other nodes.
+    #[schema(value_type = Option<String>)]
+    pub address: Option<IpAddr>,
+    /// How packets are forwarded to it.
+    pub forward: Option<String>,
+    pub interface: Option<String>,
+    pub next_hop: Option<String>,
+    pub mac: Option<String>,
+    pub primary_slots: usize,
+    /// Nodes that it sees alive, including itself.
+    pub sees_alive: Vec<String>,
+    /// Heartbeats to it, by interface.
+    pub links: Vec<Link>,
+    /// Its committed state. `None`: the agent does not answer, or takes no part in consensus.
+    pub cluster_state: Option<MemberStatus>,
+    /// Whether it is the Raft leader.
+    pub is_leader: bool,
+    /// State of consensus. Only for this node itself.
+    pub consensus: Option<Box<ConsensusStatus>>,
+    /// Measurements of this node's agent. `None`: it does not answer.
+    pub measured: Option<Measured>,
+    /// Timing of the heartbeat sender. Only for this node itself.
+    pub sender: Option<Sender>,
+}
+
+/// Heartbeats to a peer on one interface.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct Link {
+    pub interface: String,
+    pub requests: u64,
+    pub answered: u64,
+    /// Microseconds from the last answered request to its reply.
+    pub round_trip_us: Option<u64>,
+    /// Milliseconds since the last reply.
+    pub silent_ms: Option<u64>,
+}
+
+/// What this node's agent has measured about a peer.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct Measured {
+    #[serde(flatten)]
+    pub peer: PeerStatus,
+    pub false_suspicions_per_hour: f64,
+    pub links: Vec<MeasuredLink>,
+}
+
+/// What the agent has measured on one link to a peer.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct MeasuredLink {
+    pub interface_name: String,
+    #[serde(flatten)]
+    pub status: LinkStatus,
+}
+
+/// Timing of this node's heartbeat sender.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Sender {
+    /// Delay of its timer, in microseconds.
+    pub lateness_us: LatencySummary,
+    /// Rounds that it skipped, because it was late by more than an interval.
+    pub skipped: u64,
+    /// Whether it runs with real-time priority.
+    pub real_time: bool,
+}
+
+impl Sender {
+    fn of(status: &LivenessStatus) -> Self {
+        Self { lateness_us: status.lateness_us, skipped: status.skipped, real_time: status.real_time }
+    }
+}
+
+/// Returns this node, its peers, and nodes that only slots or the cluster's votes still name. A witness has no maps, and
+/// lists the agents that it reaches.
+pub(crate) fn nodes(source: &dyn Source) -> Result<Vec<Node>, Problem> {
+    let (liveness, consensus) = match source.status_soon(Status::Nodes) {
+        Some(Answer::Nodes { liveness, consensus }) => (liveness, consensus),
+        _ => (None, None),
+    };
+    let is_witness = match (&liveness, &consensus) {
+        (Some(_), _) => false,
+        (None, Some(_)) => true,
+        // A large configuration takes long to read, so only this case needs it.
+        (None, None) => source.config()?.is_some_and(|own| own.is_witness()),
+    };
+    if is_witness && consensus.is_none() {
+        return Err(Problem::unavailable("the witness does not answer: start it with `redirector witness`"));
+    }
+    let local = if is_witness { None } else { Some(LocalMaps::open(source)?) };
+    let mut nodes = local.as_ref().map_or_else(|| Ok(Vec::new()), list)?;
+    // Nodes that the configuration has removed vote until they have left.
+    let known: BTreeSet<u8> = nodes.iter().map(|node| node.id).collect();
+    let members = consensus.iter().flat_map(|consensus| &consensus.members);
+    let me = source.node_id()?.unwrap_or(0);
+    nodes.extend(members.filter(|one| !known.contains(&one.node)).map(|one| Node::of(one, me)));
+    // A witness that has not joined is no member, but its row carries the state of consensus.
+    if !nodes.iter().any(|node| node.is_self) {
+        let (name, state) = (format!("n{me}"), "unknown".to_owned());
+        nodes.push(Node { id: me, name, is_self: true, state, ..Node::default() });
+    }
+    nodes.sort_by_key(|node| node.id);
+    for node in &mut nodes {
+        if let Some(consensus) = &consensus {
+            node.is_leader = consensus.leader == Some(node.id);
+            node.cluster_state = consensus.members.iter().find(|member| member.node == node.id).cloned();
+        }
+        if node.is_self {
+            node.consensus = consensus.clone();
+            node.sender = liveness.as_ref().map(Sender::of);
+        }
+        if let (Some(status), Some(local)) = (&liveness, &local) {
+            node.measured = measured(status, &local.names, node.id);
+        }
+    }
+    Ok(nodes)
+}
+
+impl Node {
+    /// Creates a row for a member of which only the agent is known.
+    fn of(member: &MemberStatus, me: u8) -> Self {
+        let address = member.address.parse::<SocketAddr>().map(|address| address.ip()).ok();
+        Self {
+            id: member.node,
+            name: member.name.clone(),
+            is_self: member.node == me,
+            state: if member.is_connected { "reached" } else { "away" }.to_owned(),
+            alive: member.is_connected,
+            address,
+            ..Self::default()
+        }
+    }
+}
+
+fn measured(status: &LivenessStatus, names: &Names, id: u8) -> Option<Measured> {
+    let peer = status.peers.iter().find(|peer| peer.node == id)?.clone();
+    let named =
+        |link: &LinkStatus| MeasuredLink { interface_name: names.interface(link.interface), status: link.clone() };
+    let links = status.links.iter().filter(|link| link.node == id).map(named).collect();
+    let false_suspicions_per_hour = peer.false_suspicions as f64 / status.hours.max(f64::MIN_POSITIVE);
+    Some(Measured { peer, false_suspicions_per_hour, links })
+}
+
+fn list(local: &LocalMaps) -> Result<Vec<Node>, MapsError> {
+    let slots = local.maps.slots()?;
+    let alive = local.maps.alive.get(&0, 0).map_err(read("ALIVE_NODES"))?;
+    let mut is_owner = [false; 256];
+    slots.iter().flat_map(|slot| slot.ranks).for_each(|id| is_owner[usize::from(id)] = true);
+    let mut nodes = Vec::new();
+    for id in 1..=254u8 {
+        let path = local.maps.peer(id)?;
+        let is_self = id == local.node.id;
+        let is_peer = path != Path::default();
+        if !is_self && !is_peer && !is_owner[usize::from(id)] {
+            continue;
+        }
+        let own = [(local.node.hop4, false), (local.node.hop6, true)];
+        let own = own.into_iter().find(|(address, _)| *address != Address::default());
+        let seen = seen(local, id);
+        let sees = if is_self { alive } else { seen.alive };
+        let agent_age_ms = if is_self { own_agent_age(local) } else { seen.agent_age_ms };
+        let own_node_status = || NodeStatus::of(local.maps.liveness.condition().node_status.load());
+        let node_status = if is_self { agent_age_ms.map(|_| own_node_status()) } else { seen.node_status };
+        nodes.push(Node {
+            id,
+            name: local.names.node(id),
+            is_self,
+            state: state_of(local, id, is_self, &alive, &seen, agent_age_ms).to_owned(),
+            alive: alive.is_alive(id),
+            health: node_status.map(|node_status| node_status.health),
+            load: node_status.map(|node_status| node_status.load),
+            shed_level: node_status.map(|node_status| node_status.shed),
+            agent_age_ms,
+            address: match is_self {
+                true => own.map(|(address, v6)| ip(&address, v6)),
+                false => is_peer.then(|| ip(&path.remote, path.outer_v6 != 0)),
+            },
+            forward: is_peer.then(|| if path.kind == kind::HOP { "udp" } else { "l2" }.to_owned()),
+            interface: is_peer.then(|| local.names.interface(path.interface)),
+            next_hop: is_peer.then(|| local.names.neighbour(path.neighbour)),
+            mac: if is_peer { local.mac(path.neighbour)? } else { None },
+            primary_slots: slots.iter().filter(|slot| slot.ranks[0] == id).count(),
+            sees_alive: (1..=254).filter(|node| sees.is_alive(*node)).map(|node| local.names.node(node)).collect(),
+            links: seen.links,
+            ..Node::default()
+        });
+    }
+    Ok(nodes)
+}
+
+/// Content of a node's last heartbeats.
+#[derive(Default)]
+struct Seen {
+    links: Vec<Link>,
+    alive: AliveNodes,
+    state: u8,
+    node_status: Option<NodeStatus>,
+    agent_age_ms: Option<u64>,
+    answers: bool,
+}
+
+fn seen(local: &LocalMaps, id: u8) -> Seen {
+    let (maps, time) = (&local.maps.liveness, now());
+    let watch = maps.watch().unwrap_or_default();
+    let timeout = u64::from(watch.multiplier) * watch.interval + watch.reply_timeout_ns;
+    let mut seen = Seen::default();
+    let mut latest = 0;
+    for interface in (0..INTERFACES_MAX as u8).filter(|interface| maps.sent(id, *interface).sequence.load() != 0) {
+        let (sent, heard) = (maps.sent(id, interface), maps.heard(id, interface));
+        let answered = heard.last_reply.load();
+        let replied_at = (answered != 0).then(|| slot(&heard.times, answered).load());
+        let round_trip = heard.round_trip.load();
+        seen.links.push(Link {
+            interface: local.names.interface(interface),
+            requests: sent.sequence.load(),
+            answered,
+            round_trip_us: (round_trip != 0).then_some(u64::from(round_trip as u32 / 1000)),
+            silent_ms: replied_at.map(|replied_at| time.saturating_sub(replied_at) / 1_000_000),
+        });
+        seen.answers |= answered != 0 && time.saturating_sub(answered_at(watch.interval, sent, heard)) <= timeout;
+        let at = heard.at.load();
+        if at > latest {
+            latest = at;
+            let node_status = NodeStatus::of(heard.node_status.load());
+            seen.state = node_status.state;
+            seen.node_status = Some(node_status);
+            seen.agent_age_ms = Some(u64::from(node_status.agent_age) + time.saturating_sub(at) / 1_000_000);
+            seen.alive = AliveNodes { words: std::array::from_fn(|word| heard.view[word].load()) };
+        }
+    }
+    seen
+}
+
+/// Returns the milliseconds since this node's agent last updated its status. `None`: it never did.
+fn own_agent_age(local: &LocalMaps) -> Option<u64> {
+    let last = local.maps.liveness.condition().agent.load();
+    (last != 0).then(|| now().saturating_sub(last) / 1_000_000)
+}
+
+fn state_of(
+    local: &LocalMaps,
+    id: u8,
+    me: bool,
+    alive: &AliveNodes,
+    seen: &Seen,
+    agent_age: Option<u64>,
+) -> &'static str {
+    let maps = &local.maps.liveness;
+    let agent_is_silent = agent_age.is_some_and(|age| u128::from(age) >= AGENT_SILENT.as_millis());
+    if me {
+        let admitted = |id: &u8| maps.tracked_peer(*id).is_some_and(|(_, peer)| peer.alive_epoch != 0);
+        let peers: Vec<u8> = (1..=254).filter(admitted).collect();
+        let is_isolated = !peers.is_empty() && peers.iter().all(|peer| !alive.is_alive(*peer));
+        return match NodeStatus::of(maps.condition().node_status.load()).state {
+            _ if is_isolated => "isolated",
+            _ if agent_is_silent => "no-agent",
+            state::SYNCING => "syncing",
+            state::DRAINING => "draining",
+            _ => "alive",
+        };
+    }
+    let TrackedPeer { alive_epoch, .. } =
+        maps.tracked_peer(id).map_or_else(TrackedPeer::default, |(_, admission)| admission);
+    if alive.is_alive(id) {
+        return match seen.state {
+            state::DRAINING => "draining",
+            _ if agent_is_silent => "no-agent",
+            _ => "alive",
+        };
+    }
+    match (seen.answers, alive_epoch != 0 && maps.latch(id).alive_epoch.load() == u64::from(alive_epoch)) {
+        (true, _) => "syncing",
+        (false, true) => "suspect",
+        (false, false) => "unknown",
+    }
+}

@@ -1,0 +1,92 @@
+//! Paths to backends, in order of rank.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::net::IpAddr;
+
+use redirector_ebpf::tables::path::{alive, kind};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::names::mode;
+use super::{LocalMaps, Source, while_asking};
+use crate::agent::PathStatus;
+use crate::api::{Answer, Problem, Status};
+use crate::dataplane::maps::MapsError;
+use crate::dataplane::maps::address::ip;
+
+/// A path to a backend.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct Path {
+    pub pool: String,
+    pub backend: String,
+    pub rank: usize,
+    pub mode: String,
+    pub interface: String,
+    pub vlan: Option<u16>,
+    pub next_hop: String,
+    /// The next hop's MAC address, if it is resolved.
+    pub mac: Option<String>,
+    /// Remote address of the tunnel.
+    #[schema(value_type = Option<String>)]
+    pub remote: Option<IpAddr>,
+    pub mtu: u16,
+    pub alive: bool,
+    /// The agent's checks of the path. `None`: the agent does not answer.
+    pub health: Option<PathStatus>,
+    pub packets: u64,
+    pub bytes: u64,
+}
+
+/// Returns the paths, with the agent's checks if it runs.
+pub(crate) fn paths(source: &dyn Source) -> Result<Vec<Path>, Problem> {
+    let local = LocalMaps::open(source)?;
+    let (paths, mut statuses) = while_asking(|| path_statuses(source), || list(&local));
+    let with_status = |(id, path)| Path { health: statuses.remove(&id), ..path };
+    Ok(paths?.into_iter().map(with_status).collect())
+}
+
+/// Asks the agent for its checks of paths, by path id. Returns an empty map if it does not answer.
+pub(in crate::api) fn path_statuses(source: &dyn Source) -> HashMap<u16, PathStatus> {
+    let Some(Answer::Paths { paths }) = source.status_soon(Status::Paths) else { return HashMap::new() };
+    paths.into_iter().map(|status| (status.path, status)).collect()
+}
+
+/// Returns the paths with their ids, without the agent's part.
+fn list(local: &LocalMaps) -> Result<Vec<(u16, Path)>, MapsError> {
+    let registry = &local.names.registry;
+    let (alive_words, traffic) = (local.maps.alive_paths()?, local.backend_traffic()?);
+    let mut next_hops = HashMap::new();
+    let mut paths = Vec::new();
+    for (&id, row) in registry.backends.iter() {
+        let (pool, backend) = local.names.backend(id);
+        let traffic = traffic.get(usize::from(id)).copied().unwrap_or_default();
+        for (rank, path_id) in row.paths.into_iter().enumerate() {
+            let Some(path) = registry.paths.get(&path_id).filter(|_| path_id != 0) else { continue };
+            let (next_hop, mac) = match next_hops.entry(path.neighbour) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(new) => new.insert((local.names.neighbour(path.neighbour), local.mac(path.neighbour)?)),
+            };
+            let path = Path {
+                pool: pool.clone(),
+                backend: backend.clone(),
+                rank: rank + 1,
+                mode: mode(path.kind).to_owned(),
+                interface: local.names.interface(path.interface),
+                vlan: (path.vlan != 0).then_some(path.vlan),
+                next_hop: next_hop.clone(),
+                mac: mac.clone(),
+                remote: (path.kind != kind::L2).then(|| ip(&path.remote, path.outer_v6 != 0)),
+                mtu: path.mtu,
+                alive: alive_words.get(usize::from(path_id)) == Some(&alive::ON),
+                health: None,
+                packets: traffic[rank].packets,
+                bytes: traffic[rank].bytes,
+            };
+            paths.push((path_id, path));
+        }
+    }
+    paths.sort_by(|(_, a), (_, b)| (&a.pool, &a.backend, a.rank).cmp(&(&b.pool, &b.backend, b.rank)));
+    Ok(paths)
+}

@@ -1,0 +1,89 @@
+//! How many slots each node owns at each rank, and the owners of each slot.
+
+use redirector_ebpf::tables::Slot as Line;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::{LocalMaps, Names, Source};
+use crate::api::Problem;
+
+/// How many slots a node owns, by rank.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct Owner {
+    pub node: String,
+    pub primary: usize,
+    pub secondary: usize,
+    pub third: usize,
+    pub fourth: usize,
+    /// Slots that this node owned before their last change.
+    pub previous: usize,
+}
+
+/// A slot and its owners.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct Slot {
+    pub slot: usize,
+    pub ranks: Vec<String>,
+    pub previous: Option<String>,
+    pub version: u64,
+}
+
+/// Returns every slot.
+pub(crate) fn slots(source: &dyn Source) -> Result<Vec<Slot>, Problem> {
+    let LocalMaps { maps, names, .. } = LocalMaps::open(source)?;
+    Ok(maps.slots()?.iter().enumerate().map(|(slot, line)| one(&names, slot, line)).collect())
+}
+
+/// Returns the nodes that own slots.
+pub(crate) fn owners(source: &dyn Source) -> Result<Vec<Owner>, Problem> {
+    let LocalMaps { maps, names, .. } = LocalMaps::open(source)?;
+    Ok(count_by_rank(&names, &maps.slots()?))
+}
+
+fn one(names: &Names, slot: usize, line: &Line) -> Slot {
+    Slot {
+        slot,
+        ranks: line.ranks.iter().filter_map(|node| names.node_if(*node)).collect(),
+        previous: names.node_if(line.previous),
+        version: line.version,
+    }
+}
+
+fn count_by_rank(names: &Names, slots: &[Line]) -> Vec<Owner> {
+    let count = |of: &dyn Fn(&Line) -> bool| slots.iter().filter(|slot| of(slot)).count();
+    let is_named = |node: &u8| slots.iter().any(|slot| slot.ranks.contains(node) || slot.previous == *node);
+    let owner = |node: u8| {
+        let [primary, secondary, third, fourth] = std::array::from_fn(|rank| count(&|slot| slot.ranks[rank] == node));
+        Owner {
+            node: names.node(node),
+            primary,
+            secondary,
+            third,
+            fourth,
+            previous: count(&|slot| slot.previous == node),
+        }
+    };
+    (1..=254).filter(is_named).map(owner).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::dataplane::desired::ids::Registry;
+
+    #[test]
+    fn slots_are_counted_by_rank() {
+        let names = Names::new(Registry::default());
+        let slot = |ranks, previous| Line { ranks, previous, version: 1, ..Line::default() };
+        let slots = [slot([1, 2, 0, 0], 0), slot([2, 1, 3, 0], 3), slot([1, 3, 2, 0], 0)];
+        let row = |one: Owner| (one.node, [one.primary, one.secondary, one.third, one.fourth, one.previous]);
+        let (nodes, counts): (Vec<_>, Vec<_>) = count_by_rank(&names, &slots).into_iter().map(row).unzip();
+        assert_eq!(nodes, ["n1", "n2", "n3"]);
+        assert_eq!(counts, [[2, 1, 0, 0, 0], [1, 1, 1, 0, 0], [0, 1, 1, 0, 1]]);
+        let second = one(&names, 1, &slots[1]);
+        assert_eq!(second.ranks, ["n2", "n1", "n3"]);
+        assert_eq!(second.previous.as_deref(), Some("n3"));
+    }
+}

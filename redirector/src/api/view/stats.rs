@@ -1,0 +1,87 @@
+//! Packet counters by reason, and how full the flow tables are.
+
+use std::collections::BTreeMap;
+
+use redirector_ebpf::reason::Reason;
+use redirector_ebpf::tables::names::kind;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::names::class;
+use super::{LocalMaps, Names, Source};
+use crate::api::Problem;
+use crate::dataplane::maps::{Maps, MapsError};
+use crate::health::doctor::driver_drops;
+
+/// Packet counters, and how full the flow tables are.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct Stats {
+    /// Packets by reason.
+    pub reasons: BTreeMap<String, u64>,
+    /// Packets that the driver dropped after XDP had sent them, by interface. `reasons` counts them as sent. `None` if
+    /// the driver does not count them.
+    pub driver_drops: BTreeMap<String, Option<u64>>,
+    /// Packets denied because of load or rate limits.
+    pub denied: Vec<DeniedPackets>,
+    pub flows: FlowTables,
+}
+
+/// Packets of one service denied because of load or rate limits.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct DeniedPackets {
+    pub service: String,
+    /// Their priority, which can differ from their service's.
+    pub priority: String,
+    pub reason: String,
+    pub packets: u64,
+}
+
+/// How full the flow tables are.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct FlowTables {
+    pub ipv4: Fill,
+    pub ipv6: Fill,
+}
+
+/// Entries of a flow table.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct Fill {
+    pub used: usize,
+    pub capacity: usize,
+}
+
+/// Returns the counters.
+pub(crate) fn stats(source: &dyn Source) -> Result<Stats, Problem> {
+    let local = LocalMaps::open(source)?;
+    let counts = local.maps.all_reasons.sums(|cpus| cpus.iter().sum())?;
+    let count = |reason: &Reason| counts.get(*reason as usize).copied().unwrap_or_default();
+    let reasons = Reason::ALL.iter().map(|reason| (reason.name().to_owned(), count(reason))).collect();
+    let (capacity4, capacity6) = local.maps.flows.capacity();
+    let mut flows =
+        FlowTables { ipv4: Fill { used: 0, capacity: capacity4 }, ipv6: Fill { used: 0, capacity: capacity6 } };
+    for flow in local.maps.flows.iter(&local.node.hash_key) {
+        let fill = if flow.v6 { &mut flows.ipv6 } else { &mut flows.ipv4 };
+        fill.used += 1;
+    }
+    let interfaces = local.names.registry.names().filter(|(key, _)| key.kind == kind::INTERFACE);
+    let driver_drops = interfaces.map(|(_, name)| (name.to_owned(), driver_drops(name))).collect();
+    Ok(Stats { reasons, driver_drops, denied: denied(&local.maps, &local.names)?, flows })
+}
+
+/// Returns the denied packets so far, by service, priority and reason.
+pub(in crate::api) fn denied(maps: &Maps, names: &Names) -> Result<Vec<DeniedPackets>, MapsError> {
+    let denied = maps.denied()?.into_iter().map(|(key, packets)| {
+        let (service, kind, why) = key.parts();
+        DeniedPackets {
+            service: names.service(service),
+            priority: class(kind).to_owned(),
+            reason: why.reason().name().to_owned(),
+            packets,
+        }
+    });
+    Ok(denied.collect())
+}

@@ -1,0 +1,79 @@
+//! Virtual addresses, the nodes that hold them, and their default actions.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
+
+use redirector_ebpf::packet::Address;
+use redirector_ebpf::tables::Vip as Line;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::names::{echo, unmatched};
+use super::{LocalMaps, Source, all, ranges};
+use crate::api::{Answer, Problem, Status};
+use crate::config::Prefix;
+use crate::dataplane::maps::address::ip;
+use crate::dataplane::maps::{Maps, MapsError};
+use crate::vip;
+use crate::vip::plan::{self, HolderPlan};
+
+/// A virtual address, or a prefix of them.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct Vip {
+    pub address: String,
+    pub default_action: String,
+    pub icmp_echo: String,
+    /// Whether this node answers ARP or neighbour discovery for it.
+    pub is_held: bool,
+    /// Nodes that should hold it, best first. Empty if no node holds it, or if no configuration was given.
+    pub holders: Vec<String>,
+    pub services: Vec<String>,
+}
+
+/// Returns all VIPs.
+pub(crate) fn vips(source: &dyn Source) -> Result<Vec<Vip>, Problem> {
+    let local = LocalMaps::open(source)?;
+    let (held, plan) = (vip::held(&local.maps)?, holders(source)?);
+    let ranks =
+        |address: IpAddr| plan.get(&address).into_iter().flatten().map(|node| local.names.node(*node)).collect();
+    let mut services: HashMap<u32, BTreeSet<String>> = HashMap::new();
+    let single = all(local.maps.services.iter(), "SERVICES")?.into_iter().map(|(key, line)| (key.vip, line.id));
+    for (vip, service) in single.chain(ranges(&local.maps)?.into_iter().map(|(key, _, line)| (key.vip, line.id))) {
+        services.entry(vip).or_default().insert(local.names.service(service));
+    }
+    let row = |(address, line): (Prefix, Line)| Vip {
+        address: address.to_string(),
+        default_action: unmatched(line.unmatched).to_owned(),
+        icmp_echo: echo(line.echo).to_owned(),
+        is_held: address.is_single() && held.contains(&address.address()),
+        holders: if address.is_single() { ranks(address.address()) } else { Vec::new() },
+        services: services.remove(&line.id).unwrap_or_default().into_iter().collect(),
+    };
+    Ok(vip_lines(&local.maps)?.into_iter().map(row).collect())
+}
+
+/// Returns the planned holders: from the agent, or from the configuration if the agent does not answer.
+fn holders(source: &dyn Source) -> Result<HolderPlan, Problem> {
+    match source.status_soon(Status::Nodes) {
+        Some(Answer::Nodes { consensus: Some(consensus), .. }) if consensus.version != 0 => {
+            Ok(consensus.vips.into_iter().filter_map(|(vip, holders)| Some((vip.parse().ok()?, holders))).collect())
+        }
+        _ => Ok(source.config()?.map(|config| plan::of(&config)).unwrap_or_default()),
+    }
+}
+
+/// Returns all VIPs and prefixes of VIPs, in order.
+pub(crate) fn vip_lines(maps: &Maps) -> Result<BTreeMap<Prefix, Line>, MapsError> {
+    let v4 = |word: u32| IpAddr::from(word.to_ne_bytes());
+    let v6 = |words: [u32; 4]| ip(&Address { words }, true);
+    let mut lines = BTreeMap::new();
+    lines.extend(all(maps.vips4.iter(), "VIPS4")?.into_iter().map(|(word, line)| (v4(word).into(), line)));
+    lines.extend(all(maps.vips6.iter(), "VIPS6")?.into_iter().map(|(key, line)| (ip(&key, true).into(), line)));
+    let prefix = |address, bits: u32| Prefix::around(address, bits.min(128) as u8);
+    let prefixes4 = all(maps.prefixes4.iter(), "VIP_PREFIXES4")?;
+    lines.extend(prefixes4.into_iter().map(|(key, line)| (prefix(v4(key.data()), key.prefix_len()), line)));
+    let prefixes6 = all(maps.prefixes6.iter(), "VIP_PREFIXES6")?;
+    lines.extend(prefixes6.into_iter().map(|(key, line)| (prefix(v6(key.data()), key.prefix_len()), line)));
+    Ok(lines)
+}

@@ -1,0 +1,62 @@
+//! Explains where a flow goes, and why.
+//!
+//! Creates a packet of the flow and passes it through the same pipeline stages as XDP, on a copy of the tables. It
+//! writes nothing to the maps and counts nothing. The agent, if it runs, adds why paths and backends are not used.
+
+mod explanation;
+pub(crate) mod query;
+mod tables;
+
+pub use explanation::{Explanation, KnownFlow, MaglevRow, NextHop, Rank};
+use query::{End, Protocol, Query};
+use serde::{Deserialize, Serialize};
+use utoipa::IntoParams;
+
+use super::Problem;
+use super::types::text;
+use super::view::names::Names;
+use super::view::{self, Source};
+
+// Arguments of the command, and parameters of the route.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, IntoParams, clap::Args)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct Question {
+    /// Protocol of the flow.
+    #[arg(value_enum)]
+    #[param(value_type = String, pattern = "tcp|udp|icmp")]
+    protocol: Protocol,
+    /// The client's address and port, such as 10.0.0.1:1234 or [2001:db8::1]:1234. For ICMP, the port is the identifier
+    /// and may be missing.
+    #[serde(deserialize_with = "text")]
+    #[param(value_type = String)]
+    client: End,
+    /// The VIP's address and port. For ICMP, only the address.
+    #[serde(deserialize_with = "text")]
+    #[param(value_type = String)]
+    vip: End,
+    /// Ask about a new connection [default: an established one].
+    #[arg(long)]
+    #[serde(default)]
+    syn: bool,
+    /// DSCP of the packets. It may change their priority.
+    #[arg(long, value_name = "0..63", default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..64))]
+    #[serde(default)]
+    dscp: u8,
+}
+
+/// Answers a question about a flow.
+pub(crate) fn explain(source: &dyn Source, question: Question) -> Result<Explanation, Problem> {
+    let Question { protocol, client, vip, syn, dscp } = question;
+    if dscp > 63 {
+        return Err(Problem::bad_request("`dscp` is from 0 to 63"));
+    }
+    let query = Query::new(protocol, client, vip, syn)?.marked(dscp);
+    let maps = source.maps()?;
+    let names = Names::read(&maps)?;
+    let tables = tables::read(&maps, &names, &query)?;
+    let mut explanation = Explanation::new(&tables, &names, &query);
+    explanation.explain(&names, &view::path_statuses(source), &view::backend_statuses(source));
+    explanation.count(view::denied(&maps, &names)?);
+    Ok(explanation)
+}
