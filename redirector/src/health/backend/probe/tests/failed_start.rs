@@ -5,10 +5,11 @@ use crate::dataplane::desired::checks::VipPath;
 
 #[tokio::test]
 async fn probes_survive_a_failed_change_and_end_with_the_next() {
-    let (_listener, port) = listen().await;
+    // Circuit breakers are listed by name, which has the port.
+    let listeners = [listen().await, listen().await];
     // This directory has no maps, which a probe of a VIP needs.
     let (breakers, mut prober) = (Breakers::default(), Prober::new(Path::new("/")));
-    let [old, new] = [40, 41].map(|ms| target(tcp(port), Duration::from_millis(ms)));
+    let [old, new] = listeners.each_ref().map(|(_, port)| target(tcp(*port), Duration::from_millis(40)));
     let vips = Some(VipPath { path: Default::default(), ifindex: 1, mac: 0, vips: Vec::new() });
     let unfit = Target { vips, ..old.clone() };
     let before = prober.configure(BTreeMap::from([(1, old.clone())]), &breakers).unwrap();
