@@ -42,8 +42,12 @@ impl View {
 
     /// Returns whether a full sync of `node` includes the spare copy of a flow. One sender is enough.
     pub fn sends_spare(&self, node: u8, slot: u32, service: u16) -> bool {
-        self.spare_services.contains(&service)
-            && self.slots.get(slot as usize).is_some_and(|slot| first_alive(slot, &self.alive) == node)
+        self.spare_services.contains(&service) && self.owner(slot) == node
+    }
+
+    /// Returns the first live owner of a slot; 0 if it has none.
+    pub fn owner(&self, slot: u32) -> u8 {
+        self.slots.get(slot as usize).map_or(0, |slot| first_alive(slot, &self.alive))
     }
 
     /// Returns how many live ranks of a slot need its flows.

@@ -156,8 +156,11 @@ impl FlowReceiver {
     }
 
     fn is_new_spare(&self, copy: &FlowCopy, flows: &impl Flows) -> bool {
-        let slot = copy.key.slot(&self.own.hash_key, (self.view.slots.len() as u32).saturating_sub(1));
-        self.view.is_outside(slot, self.own.node) && flows.find(&copy.key).is_none()
+        self.view.is_outside(self.slot(copy), self.own.node) && flows.find(&copy.key).is_none()
+    }
+
+    fn slot(&self, copy: &FlowCopy) -> u32 {
+        copy.key.slot(&self.own.hash_key, (self.view.slots.len() as u32).saturating_sub(1))
     }
 
     fn reject(&mut self, rejected: BatchError) -> BatchOutcome {
@@ -238,7 +241,10 @@ impl FlowReceiver {
             }
         }
         let held = PeerCopy { backend, state: copy.state as u8, stamp: (last / SECOND % STAMPS) as u16 };
-        self.live.holds(&copy.key, from, held);
+        // The record of a node outside the ranks would replace that of an owner.
+        if !self.view.is_outside(self.slot(copy), from) {
+            self.live.holds(&copy.key, from, held);
+        }
         if matches!(merged.get(), MergeDecision::ConflictWon | MergeDecision::ConflictLost) {
             FlowOutcome::ConflictResolved
         } else {

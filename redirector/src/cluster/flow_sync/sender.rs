@@ -288,12 +288,16 @@ impl FlowSender {
             return;
         }
         self.live.seen(key, flow.entry.backend());
-        if self.view.is_outside(slot, self.own.node) && self.live.origin(&key) != self.own.node {
+        let is_outside = self.view.is_outside(slot, self.own.node);
+        if is_outside && self.live.origin(&key) != self.own.node {
             return;
         }
+        // A flow's record has room for three copies. So a node outside the ranks leaves the other owners to the first.
+        let owner = self.view.owner(slot);
+        let is_refreshed = |id: u8, peer: &Peer| peer.state() == SyncState::InSync && (!is_outside || id == owner);
         let pending = || Pending { key, changed: None, queued: now, is_correction: false };
         let mut is_outdated = false;
-        for (&id, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.state() == SyncState::InSync) {
+        for (&id, peer) in self.peers.iter_mut().filter(|(id, peer)| is_refreshed(**id, peer)) {
             if peer.wanted.holds(slot) && needs_update(flows, flow, self.live.held(&key, id), now) {
                 peer.push(pending());
                 is_outdated = true;
