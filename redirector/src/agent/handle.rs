@@ -26,10 +26,12 @@ fn status(node: &Agent, status: Status) -> Answer {
         }
         Status::Nodes => Answer::Nodes {
             liveness: Some(liveness.status()),
-            consensus: node.cluster.consensus_status(config.in_force.node.id, &node.config_answer()).map(|status| {
-                let time_left = config.time_to_confirm();
-                Box::new(ConsensusStatus { unconfirmed_s: time_left.map(|left| left.as_secs()), ..status })
-            }),
+            consensus: node.cluster.consensus_status(config.in_force.node.id, &node.config_answer(), &node.view()).map(
+                |status| {
+                    let time_left = config.time_to_confirm();
+                    Box::new(ConsensusStatus { unconfirmed_s: time_left.map(|left| left.as_secs()), ..status })
+                },
+            ),
         },
         Status::Replication => match node.cluster.messaging.as_ref().and_then(PeerMessaging::counters) {
             Some(counters) => Answer::Replication { counters: serde_json::to_value(counters).unwrap_or_default() },

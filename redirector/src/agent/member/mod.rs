@@ -6,6 +6,7 @@ pub(crate) mod connections;
 pub(crate) mod heartbeats;
 pub(crate) mod invalid_input;
 pub(crate) mod raft_client;
+mod redundancy;
 pub(crate) mod status;
 pub mod tick;
 
@@ -30,6 +31,7 @@ use super::events::EventRecorder;
 use super::host::HostHealth;
 use super::reconcile::installer::DataPlane;
 use crate::cluster::flow_sync::targets::FlowSync as _;
+use crate::cluster::peers::ClusterLiveness;
 use crate::cluster::state::{ClusterState, MemberState};
 use crate::config::Config;
 use crate::dataplane::desired::DesiredTables;
@@ -289,7 +291,12 @@ impl Cluster {
     }
 
     /// Returns the status of consensus. `own` is what this node answers about its configuration.
-    pub(crate) fn consensus_status(&self, me: u8, own: &ConfigAnswer) -> Option<ConsensusStatus> {
+    pub(crate) fn consensus_status(
+        &self,
+        me: u8,
+        own: &ConfigAnswer,
+        view: &ClusterLiveness,
+    ) -> Option<ConsensusStatus> {
         let alive = self.liveness.maps.alive();
         let delivered = self.messaging.as_ref().and_then(|messaging| messaging.delivered());
         let answer = |id| if id == me { Some(own) } else { self.peer_versions.of(id) };
@@ -316,7 +323,10 @@ impl Cluster {
             let failures = answer(node).into_iter().flat_map(|answer| &answer.half_failures);
             status.half_failures.extend(failures.map(|failure| format!("{} {failure}", name(node))));
         }
-        status.redundant &= status.half_failures.is_empty();
+        if let Some(state) = self.state().filter(|state| state.members.len() > 1) {
+            status.single_points_of_failure = redundancy::single_points_of_failure(&state, view, me);
+        }
+        status.redundant &= status.half_failures.is_empty() && status.single_points_of_failure.is_empty();
         // Its heartbeats show a peer's cluster even if its agent cannot be reached.
         let begun = self.begun_peers().into_iter().map(name).filter(|_| status.version == 0);
         status.rivals.extend(begun);

@@ -83,6 +83,8 @@ pub struct ConsensusStatus {
     pub broken_pairs: Vec<(String, String)>,
     /// Faults of live nodes that a detour or a stand-in makes up for, one sentence each.
     pub half_failures: Vec<String>,
+    /// What would not be served without some node, one sentence for each such node.
+    pub single_points_of_failure: Vec<String>,
     /// Why this node cannot talk to others, or take part in consensus.
     #[serde(default)]
     pub problem: Option<String>,
@@ -208,6 +210,7 @@ impl ConsensusStatus {
             flows_in_sync: copied,
             broken_pairs: Vec::new(),
             half_failures: Vec::new(),
+            single_points_of_failure: Vec::new(),
             has_spare_voter: status.has_quorum && reachable.saturating_sub(1) * 2 > voters,
             log: LogStatus {
                 damaged: counters.damaged,

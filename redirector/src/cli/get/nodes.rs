@@ -37,7 +37,13 @@ fn print_remarks(consensus: &ConsensusStatus, output: Output) -> Result<()> {
     for (node, suspect) in &consensus.broken_pairs {
         output.remark(&format!("{node} gets no heartbeats from {suspect}"))?;
     }
-    for problem in consensus.problem.iter().chain(&consensus.disk_problem).chain(&consensus.half_failures) {
+    for problem in consensus
+        .problem
+        .iter()
+        .chain(&consensus.disk_problem)
+        .chain(&consensus.half_failures)
+        .chain(&consensus.single_points_of_failure)
+    {
         output.remark(problem)?;
     }
     if let Some(why) = &consensus.stopped {

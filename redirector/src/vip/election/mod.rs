@@ -24,6 +24,7 @@
 //! So two nodes may hold a VIP for a moment. That does no harm, because every node serves it. A VIP is without a holder
 //! at most for the detection time, plus the time for the probes.
 
+mod rules;
 #[cfg(test)]
 mod tests;
 
@@ -33,6 +34,9 @@ use std::time::{Duration, Instant};
 
 use redirector_ebpf::tables::AliveNodes;
 
+pub use self::rules::ShouldHold;
+use self::rules::has_quorum;
+pub(crate) use self::rules::should_hold;
 use super::plan::HolderPlan;
 use crate::cluster::peers::{ClusterLiveness, Eligibility};
 
@@ -99,17 +103,6 @@ impl VipState {
             _ => None,
         }
     }
-}
-
-/// Whether this node should hold a VIP.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ShouldHold {
-    /// No: another node should, or this node is not in the plan.
-    Other,
-    /// Yes, if no other node answers for it.
-    Perhaps,
-    /// Yes.
-    Mine,
 }
 
 /// State machine for all VIPs of a plan on one node.
@@ -292,7 +285,7 @@ impl VipStateMachine {
         let all = self.timing.probes;
         match (self.view.eligibility, state) {
             // Without a majority, the successor takes the VIP only if its probes stay unanswered. So release it now.
-            (Eligibility::Draining, state) if state.holds() && !self.has_quorum() => {
+            (Eligibility::Draining, state) if state.holds() && !has_quorum(&self.view) => {
                 actions.push(VipAction::Release(vip));
                 return VipState::Off;
             }
@@ -377,46 +370,8 @@ impl VipStateMachine {
         VipState::Releasing(left.saturating_sub(1), now + self.timing.answer)
     }
 
-    /// Returns whether this node should hold a VIP: all better-ranked nodes are out.
     fn should_hold(&self, ranks: &[u8]) -> ShouldHold {
-        if self.view.eligibility == Eligibility::LastResort {
-            return ShouldHold::Perhaps;
-        }
-        let Some(rank) = ranks.iter().position(|node| *node == self.me) else { return ShouldHold::Other };
-        let Some(better) = ranks.get(..rank) else { return ShouldHold::Other };
-        let quorum = self.has_quorum();
-        let (mut all_are_out, mut one_has_failed) = (true, false);
-        for &node in better.iter().filter(|node| self.view.members.contains(node)) {
-            let has_failed = match quorum {
-                true => self.is_majority(|member| self.suspects(member, node)),
-                false => !self.view.alive.is_alive(node),
-            };
-            let is_out = has_failed || self.view.unwilling.is_alive(node);
-            if !is_out && !self.view.without_agent.is_alive(node) {
-                return ShouldHold::Other;
-            }
-            all_are_out &= is_out;
-            one_has_failed |= has_failed;
-        }
-        // Clients may have the address of the failed node, and a node without an agent announces nothing.
-        if quorum && (all_are_out || one_has_failed) { ShouldHold::Mine } else { ShouldHold::Perhaps }
-    }
-
-    /// Returns whether a member is known to suspect a node.
-    fn suspects(&self, member: u8, node: u8) -> bool {
-        if member == self.me {
-            return !self.view.alive.is_alive(node);
-        }
-        let heard = self.view.peers.get(&member).filter(|_| self.view.has_vote(member) && member != node);
-        heard.is_some_and(|view| !view.is_alive(node))
-    }
-
-    fn has_quorum(&self) -> bool {
-        self.is_majority(|member| self.view.has_vote(member))
-    }
-
-    fn is_majority(&self, agrees: impl Fn(u8) -> bool) -> bool {
-        self.view.members.iter().filter(|member| agrees(**member)).count() * 2 > self.view.members.len()
+        should_hold(&self.view, self.me, ranks)
     }
 }
 
