@@ -1,15 +1,10 @@
 //! Nodes that are half alive. VIPs are held by ARP and ND, and heartbeats and checks have their defaults.
 
-use std::fs::{self, File};
-use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use xtask::lab::{Between, Config, Cut, Json, Place, Role, Topology, VIPS4, VIPS6, vip4};
-use xtask::step;
+use xtask::lab::{Config, Cut, Json, Place, Topology, VIPS4, VIPS6, vip4};
 use xtask::traffic::{HTTP_PORT, Load};
 
 use super::failures::{Traffic, ensure_unbroken};
@@ -97,6 +92,7 @@ fn vip_moves_while_a_drained_node_is_upgraded() -> Result<()> {
 fn drained_node_serves_while_it_is_the_last() -> Result<()> {
     let cluster = start("lastresort", 2)?;
     cluster.lab.drain("n1")?;
+    wait_for_reason(&cluster, "n1", "without n2, no node would have the flows of its slots")?;
     ensure_served(&cluster, || cluster.lab.kill("n2").map(drop))?;
     ensure_served(&cluster, || {
         cluster.lab.heal()?;
@@ -138,16 +134,7 @@ fn place(name: &str) -> Result<Place> {
 fn ensure_vips_leave_dead_interface(name: &str, fault: fn(&Cluster, &Place) -> Result<Instant>) -> Result<()> {
     let topology = Topology { between: true, ..Topology::for_test(name) };
     let cluster = Cluster::without_agents(&topology, all_service_kinds(&topology, &["l2"]).with_holders())?;
-    for node in cluster.lab.nodes() {
-        let file = cluster.lab.config_file(&node);
-        let mut text: toml::Table = fs::read_to_string(&file)?.parse()?;
-        for (member, number) in text["member"].as_array_mut().context("no members")?.iter_mut().zip(1..) {
-            let address = Role::Node(number).addresses_on(Between::A)[0].to_string();
-            (member["address"], member["next_hop"]) = (address.clone().into(), address.into());
-            member["interface"] = Between::A.interface().into();
-        }
-        fs::write(&file, toml::to_string(&text)?)?;
-    }
+    cluster.lab.join_nodes_by_fabric_a()?;
     cluster.lab.route_vips_on_link()?;
     cluster.lab.start_agents()?;
     wait_until_redundant(&cluster)?;
@@ -194,15 +181,7 @@ fn clients_return_to_a_holder_that_was_cut_off_for_a_moment() -> Result<()> {
 fn successor_with_a_full_log_pipe_takes_over() -> Result<()> {
     let cluster = start("fullpipe", 3)?;
     let (holder, successor) = holder_and_successor(&cluster)?;
-    let path = cluster.lab.directory().join("pipe");
-    step::run(Command::new("mkfifo").arg(&path))?;
-    let mut pipe = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open(&path)?;
-    while pipe.write(&[b'\n'; 4096]).is_ok() {}
-    cluster.lab.kill_agent(&successor)?;
-    let agent = cluster.lab.redirector(&successor, &["run"])?;
-    let mut shell = Command::new("sh");
-    shell.args(["-c", r#"exec "$@" 2>"$0""#]).arg(&path).arg(agent.get_program()).args(agent.get_args());
-    cluster.lab.spawn(&successor, "agent", shell)?;
+    cluster.lab.block_log(&successor)?;
     wait_until_redundant(&cluster)?;
     ensure_served(&cluster, || cluster.lab.kill(&holder).map(drop))?;
     ensure!(cluster.lab.holder(vip4(1).into())? == successor, "another node took over");

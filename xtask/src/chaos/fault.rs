@@ -28,6 +28,8 @@ pub(super) enum Kind {
     Cpu,
     FrozenDisk,
     FullDisk,
+    /// The agent's standard error is a full pipe.
+    BlockedLog,
     /// From all other nodes.
     Partition,
     /// From one other node.
@@ -67,6 +69,10 @@ impl fmt::Display for Fault {
 pub(super) fn draw(shape: Shape, random: &mut Rng) -> Vec<Fault> {
     // Deaths are the most common faults.
     let mut kinds = [Kind::value_variants(), &[Kind::Kill, Kind::DeadBackend].repeat(3)].concat();
+    if shape.has_two_cards {
+        // A cut takes only the card with the VIPs.
+        kinds.extend([Kind::Cut; 6]);
+    }
     kinds.retain(|kind| shape.has_witness || *kind != Kind::KillWitness);
     let mut faults: Vec<Fault> = Vec::new();
     for _ in 0..random.usize(1..=3).min(2) {
@@ -115,15 +121,14 @@ impl Fault {
             Kind::Cpu => lab.load_cpu(target, 2),
             Kind::FrozenDisk => lab.freeze(target),
             Kind::FullDisk => lab.fill(target),
+            Kind::BlockedLog => lab.block_log(target),
             Kind::Partition => partition(&others, Cut::BothWays),
             Kind::PartitionFromOne => partition(&others[..1], Cut::BothWays),
             Kind::PartitionOneWay => partition(&others, Cut::OneWay),
             Kind::PartitionHeartbeats => partition(&others, Cut::Heartbeats),
             Kind::PartitionFromBackends => partition(&lab.backends(), Cut::BothWays),
             Kind::Drain => site.operate(&["drain", target]),
-            Kind::Restart => {
-                lab.process(&format!("{target}-agent"))?.stop().and_then(|()| lab.start_agent(target).map(drop))
-            }
+            Kind::Restart => restart(lab, target),
             Kind::ClosedPort => lab.refuse(target, "tcp dport 80 tcp flags syn reject with tcp reset"),
             Kind::DrainBackend => site.operate(&["set", "backend", &backend, "state=draining"]),
             Kind::Weight => site.operate(&["set", "backend", &backend, "weight=3"]),
@@ -139,6 +144,7 @@ impl Fault {
         let target = self.target.as_str();
         match self.kind {
             Kind::KillWitness => site.lab.start_witness(),
+            Kind::BlockedLog => restart(&site.lab, target),
             Kind::Drain => site.insist(&["undrain", target]),
             Kind::DrainBackend => site.insist(&["set", "backend", &format!("{}/{target}", POOLS[0]), "state=active"]),
             _ => Ok(()),
@@ -153,6 +159,11 @@ fn kill(site: &Site, node: &str) -> Result<()> {
         step::run(site.lab.host(node)?.command("ip").args(["route", "flush", "table", router::TABLE]))?;
     }
     Ok(())
+}
+
+fn restart(lab: &Lab, node: &str) -> Result<()> {
+    lab.process(&format!("{node}-agent"))?.stop()?;
+    lab.start_agent(node).map(drop)
 }
 
 fn cut_for(lab: &Lab, link: &Place, time: Duration) -> Result<()> {

@@ -25,20 +25,23 @@ pub(super) struct Shape {
     pub(super) has_witness: bool,
     /// Whether a router spreads the flows. Otherwise one node holds each VIP.
     pub(super) is_routed: bool,
+    /// Whether heartbeats and agents use another card than the VIPs.
+    pub(super) has_two_cards: bool,
 }
 
 impl Shape {
-    /// Returns the eight shapes in turn.
+    /// Returns the eight shapes in turn. Every other time, three nodes with ARP have two cards.
     pub(super) fn nth(number: u64) -> Self {
         let (nodes, has_witness) = [(2, false), (2, true), (3, false), (5, false)][number as usize % 4];
-        Self { nodes, has_witness, is_routed: number % 8 >= 4 }
+        Self { nodes, has_witness, is_routed: number % 8 >= 4, has_two_cards: number % 16 == 10 }
     }
 }
 
 impl fmt::Display for Shape {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let witness = if self.has_witness { " and a witness" } else { "" };
-        write!(f, "{} nodes{witness}, {}", self.nodes, if self.is_routed { "ECMP" } else { "ARP" })
+        let cards = if self.has_two_cards { " with two cards" } else { "" };
+        write!(f, "{} nodes{witness}{cards}, {}", self.nodes, if self.is_routed { "ECMP" } else { "ARP" })
     }
 }
 
@@ -54,7 +57,12 @@ pub(super) struct Site {
 impl Site {
     /// Starts TCP and UDP services for both IP versions. Half of them are stateful.
     pub(super) fn up(shape: Shape) -> Result<Self> {
-        let topology = Topology { nodes: shape.nodes, backends: BACKENDS, ..Topology::for_test("chaos") };
+        let topology = Topology {
+            nodes: shape.nodes,
+            backends: BACKENDS,
+            between: shape.has_two_cards,
+            ..Topology::for_test("chaos")
+        };
         let mut config = Config { has_witness: shape.has_witness, ..Config::standard(&topology).with_echo() };
         config.pool = POOLS.map(|name| Pool::of_all(&topology, name, "l2", false)).into();
         config.pool[0].backend.pop();
@@ -65,6 +73,9 @@ impl Site {
         lab.serve()?;
         lab.nodes().iter().try_for_each(|node| lab.give_disk(node))?;
         lab.configure(&config)?;
+        if shape.has_two_cards {
+            lab.join_nodes_by_fabric_a()?;
+        }
         if shape.has_witness {
             lab.start_witness()?;
         }

@@ -9,7 +9,7 @@ use std::{env, fs, thread};
 use anyhow::{Context, Result, bail, ensure};
 
 use super::config::{CLUSTER, PKI, WITNESS};
-use super::{Config, Json, Lab, Process, Role, Vip};
+use super::{Between, Config, Json, Lab, Process, Role, Vip};
 use crate::step;
 
 /// Time limit for a program to become ready. The kernel verifies the BPF programs of all hosts at once, which takes
@@ -54,6 +54,21 @@ impl Lab {
             .collect();
         for backend in self.backends() {
             self.host(&backend)?.ip(&vips)?;
+        }
+        Ok(())
+    }
+
+    /// Changes the nodes' files, so that heartbeats and agents use fabric A. VIPs stay on the shared segment.
+    pub fn join_nodes_by_fabric_a(&self) -> Result<()> {
+        for node in self.nodes() {
+            let file = self.config_file(&node);
+            let mut text: toml::Table = fs::read_to_string(&file)?.parse()?;
+            for (member, number) in text["member"].as_array_mut().context("no members")?.iter_mut().zip(1..) {
+                let address = Role::Node(number).addresses_on(Between::A)[0].to_string();
+                (member["address"], member["next_hop"]) = (address.clone().into(), address.into());
+                member["interface"] = Between::A.interface().into();
+            }
+            fs::write(&file, toml::to_string(&text)?)?;
         }
         Ok(())
     }

@@ -3,7 +3,11 @@
 //! The state of a fault is in the kernel and in the lab's files, so any process can end it with [`Lab::heal`].
 
 use std::fs;
+use std::fs::File;
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -65,6 +69,21 @@ impl Lab {
         let died = Instant::now();
         agent.kill()?;
         Ok(died)
+    }
+
+    /// Restarts a node's agent with a full pipe as its standard error.
+    pub fn block_log(&self, node: &str) -> Result<()> {
+        let path = self.directory.join(format!("{node}.pipe"));
+        if !path.exists() {
+            step::run(Command::new("mkfifo").arg(&path))?;
+        }
+        let mut pipe = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open(&path)?;
+        while pipe.write(&[b'\n'; 4096]).is_ok() {}
+        self.process(&format!("{node}-agent"))?.stop()?;
+        let (agent, mut shell) = (self.redirector(node, &["run"])?, Command::new("sh"));
+        // The agent opens the pipe for reading too, so that it stays full after this process has closed it.
+        shell.args(["-c", r#"exec "$@" 2<>"$0""#]).arg(&path).arg(agent.get_program()).args(agent.get_args());
+        self.wait_until_ready(node, &self.spawn(node, "agent", shell)?, &[])
     }
 
     /// Pauses a node's agent (SIGSTOP) until [`Lab::resume`].
