@@ -26,8 +26,8 @@ use crate::abi::INTERFACES_MAX;
 use crate::atomic::SharedU64;
 use crate::tables::LocalNode;
 use crate::tables::liveness::{
-    HeartbeatConfig, LinkRx, LinkTx, LocalStatus, SuspectLatch, TimerState, TrackedPeer, TrackedPeerCell, answered_at,
-    link,
+    HeartbeatConfig, LinkRx, LinkTx, LocalStatus, NodeStatus, SuspectLatch, TimerState, TrackedPeer, TrackedPeerCell,
+    answered_at, link,
 };
 
 /// Nanoseconds between two rounds.
@@ -38,6 +38,9 @@ pub const LATE: u64 = 4 * ROUND;
 
 /// The agent counts as stopped after this time without an update, nanoseconds.
 pub const AGENT_TIMEOUT: u64 = 5_000_000_000;
+
+/// A peer gets relayed packets only while its agent's last update is younger than this, milliseconds.
+const RELAY_AGENT_AGE_MS: u32 = 500;
 
 /// The tables that the check reads and writes.
 pub trait PeerLivenessTables {
@@ -98,6 +101,8 @@ pub fn begin_round<W: PeerLivenessTables>(tables: &W, now: u64) -> Option<bool> 
     timer.rounds.store(timer.rounds.load() + 1);
     timer.alive.store(0);
     timer.silent.store(0);
+    timer.is_relay_asked.store(0);
+    timer.is_agent_missing.store(0);
     let mut word = 0;
     while word < 4 {
         timer.newly_silent[word].store(0);
@@ -159,6 +164,33 @@ pub fn check_peer<W: PeerLivenessTables>(tables: &W, index: u32) -> Option<()> {
         current.store(egress);
     }
     Some(())
+}
+
+/// Records whether a peer asks for a relay, and whether it could serve relayed packets.
+#[inline(always)]
+fn collect_relay_request<W: PeerLivenessTables>(tables: &W, node: u8) -> Option<()> {
+    let (config, timer) = (tables.heartbeat_config()?, tables.timer_state()?);
+    let rx = tables.link_rx(link(node, tables.egress_interface(node)?.load() as u8))?;
+    let status = NodeStatus::of(rx.node_status.load());
+    timer.is_relay_asked.store(timer.is_relay_asked.load() | u64::from(status.asks_for_relay));
+    if is_overdue(config, &rx.at, timer.now.load()) || status.agent_age >= RELAY_AGENT_AGE_MS {
+        timer.is_agent_missing.store(1);
+    }
+    Some(())
+}
+
+/// Decides whether this node [relays](crate::pipeline::relay), after all peers have been checked.
+///
+/// A relay begins without an agent. It lasts while a peer asks for it, since a new agent lacks the relayed flows. It
+/// begins only after all peers have noticed that the agent is gone, so two nodes never relay to each other.
+#[inline(always)]
+pub fn update_relay<W: PeerLivenessTables>(tables: &W) -> Option<bool> {
+    let (config, timer, status) = (tables.heartbeat_config()?, tables.timer_state()?, tables.local_status()?);
+    let noticed_ns = u64::from(RELAY_AGENT_AGE_MS) * 1_000_000 + 2 * u64::from(config.multiplier) * config.interval;
+    let may_relay = timer.is_relay.load() != 0 || timer.now.load().saturating_sub(status.agent.load()) > noticed_ns;
+    let is_relay = may_relay && timer.is_relay_asked.load() != 0 && timer.is_agent_missing.load() == 0;
+    timer.is_relay.store(u64::from(is_relay));
+    Some(is_relay)
 }
 
 /// Returns whether more than the timeout of heartbeats has passed since `last`.
@@ -273,7 +305,7 @@ pub fn update_alive_bit<W: PeerLivenessTables>(tables: &W, index: u32) -> Option
         return Some(());
     }
     set(&timer.next_alive, node);
-    Some(())
+    collect_relay_request(tables, node)
 }
 
 /// Runs a whole round like the timer, but with ordinary loops. Returns the alive bits, without this node's own.
@@ -283,6 +315,7 @@ pub fn round<W: PeerLivenessTables>(tables: &W, now: u64) -> Option<[u64; 4]> {
     (0..peers).try_for_each(|index| check_peer(tables, index))?;
     decide_round(tables, can_suspect)?;
     (0..peers).try_for_each(|index| update_alive_bit(tables, index))?;
+    update_relay(tables)?;
     let alive = &tables.timer_state()?.next_alive;
     Some([alive[0].load(), alive[1].load(), alive[2].load(), alive[3].load()])
 }

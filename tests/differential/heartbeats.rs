@@ -85,7 +85,14 @@ impl Source {
         let mut up_to =
             |most: usize| if random.once_in(20) { random.number() as u8 } else { random.below(most + 1) as u8 };
         let (state, health, load, shed) = (up_to(3), up_to(100), up_to(100), up_to(3));
-        let node_status = NodeStatus { state, health, load, shed, agent_age: random.number() as u32 };
+        let node_status = NodeStatus {
+            state,
+            health,
+            load,
+            shed,
+            asks_for_relay: random.once_in(2),
+            agent_age: random.number() as u32,
+        };
         let view = AliveNodes { words: std::array::from_fn(|_| random.number()) };
         heartbeat.set_status(node_status, [random.number(), random.number(), random.number()], &view);
         if random.once_in(12) {
@@ -99,7 +106,8 @@ impl Source {
 /// A node that sends requests to nodes 2, 3 and 4 over its first interface.
 fn host() -> MemoryTables {
     let mut host = heartbeat::node(Family::V4, ME, &[2, 3, 4]);
-    let node_status = NodeStatus { state: state::SYNCING, health: 77, load: 33, shed: 2, agent_age: 0 };
+    let node_status =
+        NodeStatus { state: state::SYNCING, health: 77, load: 33, shed: 2, asks_for_relay: true, agent_age: 0 };
     host.condition.node_status.store(node_status.word());
     host.condition.applied.store(0x0102_0304_0506_0708);
     host.condition.slots.store(u64::MAX);

@@ -365,3 +365,19 @@ fn flow_is_served_untracked_over_insert_limit_and_dropped_without_backend() {
     let done = send(&tables, &https(3).syn().bytes());
     assert_eq!((done.verdict.reason, done.notes.len()), (Reason::NoBackend, 0));
 }
+
+#[test]
+fn relay_serves_only_connections_that_it_knows() {
+    let mut tables = owner("l2/a", "l2/a");
+    served(&tables, "SYN", &https(1).syn(), "l2/a", false, RECORDED);
+    served(&tables, "datagram", &sip(1), "l2/a", false, RECORDED);
+    tables.desired.node.is_relay = 1;
+    served(&tables, "known connection", &https(1), "l2/a", true, &[]);
+    for packet in [https(2).syn(), https(3), http(1).syn(), http(1), sip(1), sip(2)] {
+        let done = send(&tables, &packet.bytes());
+        assert_eq!((done.verdict.reason, done.context.owner), (Reason::Forwarded, 2));
+    }
+    assert_eq!(tables.entries(false).len(), 2, "a relayed flow was recorded");
+    tables.desired.alive.set(2, false);
+    served(&tables, "no other owner is alive", &http(1), "l2/a", false, &[]);
+}

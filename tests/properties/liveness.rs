@@ -1,9 +1,9 @@
 //! How the kernel timer suspects peers, with its maps in ordinary memory and a simulated clock.
 
 use proptest::prelude::*;
-use redirector_ebpf::peer_liveness::{AGENT_TIMEOUT, LATE, ROUND, round, shed_level};
+use redirector_ebpf::peer_liveness::{AGENT_TIMEOUT, LATE, PeerLivenessTables as _, ROUND, round, shed_level};
 use redirector_ebpf::tables::liveness::{
-    HeartbeatConfig, LinkRx, LinkTx, LocalStatus, MULTIPLIER_MAX, REMEMBERED, TrackedPeer, link, slot,
+    HeartbeatConfig, LinkRx, LinkTx, LocalStatus, MULTIPLIER_MAX, NodeStatus, REMEMBERED, TrackedPeer, link, slot,
 };
 use redirector_ebpf::tables::{AliveNodes, LocalNode};
 use suite::timer_state::Maps;
@@ -460,5 +460,31 @@ proptest! {
         status.agent.store(now + 1);
         let result = shed_level(&node, &status, now);
         prop_assert_eq!(result, level, "the agent reported after the timer had read the clock");
+    }
+}
+
+#[test]
+fn relay_begins_without_an_agent_and_lasts_while_it_is_asked_for() {
+    let mut node = MonitoringNode::new(2, 3);
+    node.now += 10_000 * MS;
+    // Age of this node's agent, whether peer 2 asks, age of the agent of peer 3, and the result.
+    for (label, own_age_ms, is_asked, peer_age_ms, is_relay) in [
+        ("the agent runs", 0, true, 0, false),
+        ("peers may not know yet that the agent is gone", 520, true, 0, false),
+        ("no peer asks", 2_000, false, 0, false),
+        ("a peer has no agent either", 2_000, true, 2_000, false),
+        ("a peer asks", 2_000, true, 0, true),
+        ("the agent is back", 0, true, 0, true),
+        ("it has caught up", 0, false, 0, false),
+        ("a peer asks another node", 0, true, 0, false),
+    ] {
+        node.maps.status.agent.store(node.now - own_age_ms * MS);
+        for (peer, asks_for_relay, agent_age) in [(2, is_asked, 0), (3, false, peer_age_ms)] {
+            let rx = node.rx((peer, FIRST));
+            rx.at.store(node.now);
+            rx.node_status.store(NodeStatus { asks_for_relay, agent_age, ..NodeStatus::default() }.word());
+        }
+        node.advance(ROUND);
+        assert_eq!(node.maps.timer_state().unwrap().is_relay.load() == 1, is_relay, "{label}");
     }
 }

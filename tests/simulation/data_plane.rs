@@ -183,6 +183,8 @@ impl Plane {
         self.tables.memory.watch = watch;
         let before = self.board.alive.get();
         let Some(words) = round(&Timer(&self.board, watch), now) else { return Vec::new() };
+        let is_relay = Timer(&self.board, watch).timer_state().map_or(0, |timer| timer.is_relay.load());
+        self.tables.memory.desired.node.is_relay = is_relay as u8;
         let mut alive = AliveNodes { words };
         alive.set(self.me, true);
         if alive == before {

@@ -103,14 +103,15 @@ impl World {
         }
     }
 
-    /// Checks that a packet is forwarded at most twice. Only a detour may add a hop, or lead back to a node.
+    /// Checks that a packet is forwarded at most twice. Only a detour or a relay may add a hop, or lead back to a node.
     pub(super) fn check_route(&mut self, connection: usize, visited: &[u8]) {
         let visits_node_twice = (1..visited.len()).any(|at| visited[..at].contains(&visited[at]));
         for node in visited {
             self.checks.mix(u64::from(*node) << 24 | connection as u64);
         }
         let mut planes = visited.iter().filter_map(|node| self.hosts[usize::from(*node) - 1].plane.as_ref());
-        let has_detour = planes.any(|plane| !plane.tables.memory.paths_off.is_empty());
+        let has_detour = planes
+            .any(|plane| !plane.tables.memory.paths_off.is_empty() || plane.tables.memory.desired.node.is_relay != 0);
         if visited.len() > 3 + usize::from(has_detour) || visits_node_twice && !has_detour {
             self.checks.fail(format_args!("a packet took the route {visited:?}"));
         }

@@ -118,7 +118,7 @@ extern "C" fn tick(_map: *mut c_void, _key: *mut u32, cell: *mut TimerCell) -> i
     let now = unsafe { aya_ebpf::helpers::bpf_ktime_get_ns() };
     let _ = round(now);
     let _ = check_paths();
-    let _ = lower_shed_level(now);
+    let _ = update_local_node(now);
     // SAFETY: the timer that called this function.
     let result = unsafe { bpf_timer_start(&raw mut (*cell).timer, ROUND, 0) };
     if result != 0 {
@@ -155,9 +155,9 @@ fn round(now: u64) -> Option<()> {
     Some(())
 }
 
-/// Lowers the shed level if the agent has stopped.
+/// Lowers the shed level if the agent has stopped, and begins or ends a relay.
 #[inline(always)]
-fn lower_shed_level(now: u64) -> Option<()> {
+fn update_local_node(now: u64) -> Option<()> {
     let node = maps::LOCAL_NODE.get_ptr_mut(0)?;
     // SAFETY: the map's value. The agent also writes it, and corrects the level afterwards.
     unsafe {
@@ -165,6 +165,11 @@ fn lower_shed_level(now: u64) -> Option<()> {
         let target = &raw mut (*node).shed_level;
         if target.read_volatile() != level {
             target.write_volatile(level);
+        }
+        let is_relay = u8::from(peer_liveness::update_relay(&MapLiveness)?);
+        let target = &raw mut (*node).is_relay;
+        if target.read_volatile() != is_relay {
+            target.write_volatile(is_relay);
         }
     }
     Some(())

@@ -9,7 +9,7 @@
 use super::context::PacketContext;
 use crate::abi::RANKS;
 use crate::tables::path::alive;
-use crate::tables::{BackendState, Tables};
+use crate::tables::{AliveNodes, BackendState, Slot, Tables};
 
 /// Returns the node for the detour of a packet whose path is chosen. 0: the packet takes that path.
 #[inline(always)]
@@ -33,14 +33,20 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
     if forwarded_by.is_final() {
         return (slot.previous == node.id && context.has_new_entry).then_some(forwarded_by.sender());
     }
+    Some(other_owner(slot, alive, node.id, forwarded_by.sender()))
+}
+
+/// Returns the first live owner of a slot besides this node and the packet's sender. With two nodes, only the sender is
+/// left.
+#[inline(always)]
+pub(super) fn other_owner(slot: &Slot, alive: &AliveNodes, me: u8, sender: u8) -> u8 {
     let mut rank = 0;
     while rank < RANKS {
         let other = slot.ranks[rank];
-        if other != 0 && other != node.id && other != forwarded_by.sender() && alive.is_alive(other) {
-            return Some(other);
+        if other != 0 && other != me && other != sender && alive.is_alive(other) {
+            return other;
         }
         rank += 1;
     }
-    // With two nodes, only the sender is left.
-    Some(forwarded_by.sender())
+    sender
 }

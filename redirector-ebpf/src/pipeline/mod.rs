@@ -20,6 +20,7 @@ pub mod parse;
 pub mod path;
 pub mod path_heartbeat;
 pub mod redispatch;
+pub mod relay;
 pub mod reply;
 pub mod service;
 pub mod slow_path;

@@ -9,7 +9,7 @@ use super::decide::{Decision, backend_without_entry, commit, decide, follow_back
 use super::destination::{Destination, select_path};
 use super::reply::{self, Reply};
 use super::subprograms::Subprograms;
-use super::{admission, flow, fragment, heartbeat, maglev, neighbour, parse, path, service, transmit};
+use super::{admission, flow, fragment, heartbeat, maglev, neighbour, parse, path, relay, service, transmit};
 use crate::flow_hash::{DestinationHash, FlowHash};
 use crate::forward_header;
 use crate::packet::{Frame, Packet, PacketKind, protocol};
@@ -153,6 +153,11 @@ fn serve<T: Subprograms>(
     service: &Service,
     context: &mut PacketContext,
 ) -> StageResult<Destination> {
+    // Called for every packet. Behind a condition, the verifier would check all following code twice.
+    let target = tables.find_relay_target(context);
+    if target != 0 {
+        return relay_packet(tables, node, service, context, target);
+    }
     let packet = &context.packet;
     let entry_hash = maglev::entry_hash(service, &node.hash_key, &packet.tuple, packet.v6, context.hash);
     let lookup = maglev::find_with_home(tables, service, entry_hash)?;
@@ -211,6 +216,26 @@ fn serve<T: Subprograms>(
     }
     (context.owner, context.backend) = (via, 0);
     Ok(Destination::Node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal))
+}
+
+/// Admits a packet, and [relays](super::relay) it to another node.
+#[inline(always)]
+fn relay_packet<T: Subprograms>(
+    tables: &T,
+    node: &LocalNode,
+    service: &Service,
+    context: &mut PacketContext,
+    target: u32,
+) -> StageResult<Destination> {
+    let (to, is_forwarded) = (target as u8, target & relay::FINAL != 0);
+    if let Err(deny_reason) = commit(tables, node, service, &context.packet, &Decision::Forward(to), || is_forwarded) {
+        return deny(node, context, deny_reason);
+    }
+    context.owner = to;
+    Ok(match is_forwarded {
+        true => Destination::Node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal),
+        false => Destination::Node(ForwardedBy::forwarded(node.id), Reason::Forwarded),
+    })
 }
 
 /// Denies a packet. Replies to its sender if configured, but never to fragments or ICMP.

@@ -70,8 +70,7 @@ pub struct LocalStatus {
     pub sender: SharedU64,
 }
 
-/// State, health score, load and shed level in the lower half of a word. In [`LinkRx`] the upper half holds the agent's
-/// age.
+/// What a node reports about itself, in the lower half of a word. In [`LinkRx`] the upper half holds the agent's age.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeStatus {
     /// A constant of [`state`].
@@ -82,6 +81,8 @@ pub struct NodeStatus {
     pub load: u8,
     /// Shed level, 0 to 3.
     pub shed: u8,
+    /// Whether peers without an agent must [relay](crate::pipeline::relay) their packets.
+    pub asks_for_relay: bool,
     /// Milliseconds since the agent's last update.
     pub agent_age: u32,
 }
@@ -94,6 +95,7 @@ impl NodeStatus {
             | (self.health as u64) << 8
             | (self.load as u64) << 16
             | (self.shed as u64) << 24
+            | (self.asks_for_relay as u64) << 31
             | (self.agent_age as u64) << 32
     }
 
@@ -104,7 +106,8 @@ impl NodeStatus {
             state: word as u8,
             health: (word >> 8) as u8,
             load: (word >> 16) as u8,
-            shed: (word >> 24) as u8,
+            shed: (word >> 24) as u8 & 0x7f,
+            asks_for_relay: word >> 31 & 1 == 1,
             agent_age: (word >> 32) as u32,
         }
     }
@@ -314,6 +317,12 @@ pub struct TimerState {
     pub alive_for_peers: [SharedU64; 4],
     /// This round: peers that stay alive.
     pub next_alive: [SharedU64; 4],
+    /// This round: 1 if an alive peer asks for a relay.
+    pub is_relay_asked: SharedU64,
+    /// This round: 1 if an alive peer is silent or has no agent.
+    pub is_agent_missing: SharedU64,
+    /// 1 while this node [relays](crate::pipeline::relay).
+    pub is_relay: SharedU64,
 }
 
 impl TimerState {
@@ -342,6 +351,6 @@ macro_rules! words {
 
 words! {
     LocalStatus = 6, LinkTx = 4 + REMEMBERED, LinkRx = 16 + REMEMBERED, TrackedPeerCell = 2, SuspectLatch = 3,
-    TimerState = 29,
+    TimerState = 32,
 }
 super::no_padding! { HeartbeatConfig = 32 + 24 + 4 + 4 + 2 + 2 + 4 }

@@ -243,8 +243,8 @@ pub struct LocalNode {
     pub reply_to_denied: u8,
     /// Minimum shed level, independent of the load.
     pub min_shed_level: u8,
-    /// Zero.
-    pub pad: u8,
+    /// 1: the node [relays](crate::pipeline::relay). The timer writes it in every round.
+    pub is_relay: u8,
 }
 
 impl LocalNode {

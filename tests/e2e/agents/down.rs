@@ -10,9 +10,11 @@ use xtask::traffic::{ECHO_PORT, HTTP_PORT, ask, fetch};
 
 use crate::backends::failover_table::last_loss;
 use crate::cli::matches_traffic::{holds_on_all, nodes, slots_by_owner};
+use crate::connections::idle::Idle;
 use crate::connections::replicated::{is_in_sync, send_new_flows_to};
 use crate::harness::{Cluster, all_service_kinds, targets, wait_until};
 use crate::nodes::failures::{Traffic, ensure_unbroken};
+use crate::nodes::half_failures::wait_until_redundant;
 
 const VICTIM: &str = "n2";
 const OTHERS: [&str; 2] = ["n1", "n3"];
@@ -73,15 +75,16 @@ fn node_without_agent_is_drained_without_loss() -> Result<()> {
     cluster.ensure_no_drops()
 }
 
-/// The tables of the node without agent still name the dead backend, and it owns a third of the slots. The other nodes
-/// must not wait for it.
-#[test]
-fn new_flows_leave_dead_backend_while_an_agent_is_away() -> Result<()> {
-    let topology = Topology { nodes: 3, backends: 3, ..Topology::for_test("stuck") };
+/// The tables of the node without agent still name the dead backend. It gets packets, and owns a part of the slots.
+fn ensure_new_flows_leave_dead_backend(name: &str, nodes: u8) -> Result<()> {
+    let topology = Topology { nodes, backends: 3, ..Topology::for_test(name) };
     let cluster = Cluster::up(&topology, all_service_kinds(&topology, &["l2"]))?;
+    let is_relay = || anyhow::Ok(cluster.maps(VICTIM)?.node.get(&0, 0)?.is_relay != 0);
+    wait_until_redundant(&cluster)?;
     let vips = targets(&cluster.config, ECHO_PORT);
-    vips.iter().try_for_each(|vip| cluster.lab.steer(&vip.ip().to_string(), &OTHERS))?;
     cluster.lab.pause(VICTIM)?;
+    wait_until("n1 sees no agent", || Ok(self::nodes(&cluster, "n1")?[VICTIM].state == "no-agent"))?;
+    ensure!(!is_relay()?, "{VICTIM} relays although its tables are right");
     let fault = cluster.lab.unplug("b1")?;
     let is_lost = |vip: SocketAddr| {
         let web = SocketAddr::new(vip.ip(), HTTP_PORT);
@@ -90,9 +93,23 @@ fn new_flows_leave_dead_backend_while_an_agent_is_away() -> Result<()> {
     };
     let loss = last_loss(&cluster, fault, &vips, is_lost)?;
     println!("last lost flow after {loss:.1?}");
-    // Its slots would move after 30 s if no backend had failed.
-    ensure!(loss < Duration::from_secs(20), "new flows were lost for {loss:.1?}");
+    ensure!(loss < Duration::from_secs(10), "new flows were lost for {loss:.1?}");
+    ensure!(is_relay()?, "{VICTIM} does not relay");
+    // Only the peers know the backends of these connections.
+    let mut relayed = Idle::open(&cluster, &cluster.config.targets(HTTP_PORT), 200)?;
     cluster.lab.resume(VICTIM)?;
+    wait_until("the relay ends", || Ok(!is_relay()?))?;
+    relayed.ensure_on(&["b2", "b3"])?;
     cluster.lab.heal()?;
     cluster.lab.wait_until_healthy()
+}
+
+#[test]
+fn new_flows_leave_dead_backend_while_an_agent_is_away() -> Result<()> {
+    ensure_new_flows_leave_dead_backend("stuck", 3)
+}
+
+#[test]
+fn new_flows_leave_dead_backend_while_one_of_two_agents_is_away() -> Result<()> {
+    ensure_new_flows_leave_dead_backend("stuck2", 2)
 }

@@ -72,8 +72,6 @@ impl Episode {
             self.count(&[Kind::Partition, Kind::PartitionFromOne, Kind::PartitionOneWay, Kind::PartitionHeartbeats]);
         if self.shape.nodes == 2 && gone == 2 {
             Some("no node can serve")
-        } else if without_agent > 0 && self.count(&[Kind::DeadBackend, Kind::ClosedPort]) > 0 {
-            Some("a node without an agent does not check backends")
         } else if self.shape.nodes == 2 && without_agent > 0 && gone + apart > 0 {
             Some("a node without an agent has lost its last peer")
         } else {

@@ -33,6 +33,7 @@ pub fn run_tick(
         let ahead = controller.ahead(maps, reconciler.known());
         delivered.to.retain(|peer| !reconciler.blocks_new_peers() && !ahead.contains(peer));
     }
+    controller.update_relays(maps, desired, delivered.as_ref(), committed, time);
     controller.step(maps, delivered.as_ref(), committed, time);
     reconciler.map(|reconciler| reconciler.report(controller, delivered.as_ref(), time))
 }

@@ -276,6 +276,9 @@ fn owner_why(tables: &MemoryTables, slot: &Slot, context: &PacketContext, lookup
     if context.verdict.reason == Reason::ForwardedFinal && context.path != 0 {
         return "a detour: no path from this node to the backend is alive".to_owned();
     }
+    if tables.desired.node.is_relay != 0 && context.verdict.reason == Reason::Forwarded {
+        return "a relay: a backend has failed while this node had no agent".to_owned();
+    }
     if !lookup.needs_owner {
         return "not needed: any node may serve a stateless service whose Maglev entry is not migrating".to_owned();
     }

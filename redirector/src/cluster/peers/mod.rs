@@ -2,6 +2,7 @@
 //! the maps, and writes its decisions to the alive bits. Without I/O.
 
 mod readiness;
+mod relay;
 mod view;
 
 use std::cmp::Reverse;
@@ -53,6 +54,8 @@ pub struct LivenessController {
     is_removed: bool,
     /// Status in the last heartbeat of each peer that replies.
     node_status: BTreeMap<u8, NodeStatus>,
+    /// Peers that must relay, and when each was last seen without an agent.
+    relays: BTreeMap<u8, u64>,
 }
 
 /// The status that this node sends in heartbeats.
@@ -110,6 +113,7 @@ impl LivenessController {
             hands_over: false,
             is_removed: false,
             node_status: BTreeMap::new(),
+            relays: BTreeMap::new(),
         }
     }
 
@@ -229,7 +233,10 @@ impl LivenessController {
     pub fn all_serve(&self) -> bool {
         let mut peers = self.detector.peers().values().map(|peer| peer.state);
         let gives_away = self.drains || self.hands_over;
-        self.own == SelfState::Active && !gives_away && peers.all(|state| matches!(state, Peer::Alive | Peer::Disabled))
+        self.own == SelfState::Active
+            && !gives_away
+            && self.relays.is_empty()
+            && peers.all(|state| matches!(state, Peer::Alive | Peer::Disabled))
     }
 
     /// Returns the links to peers, as node and interface.
@@ -360,7 +367,8 @@ impl LivenessController {
             (false, true) => state::DRAINING,
             (false, false) => state::ACTIVE,
         };
-        let node_status = NodeStatus { state: own_state, health, load, shed, agent_age: 0 };
+        let asks_for_relay = !self.relays.is_empty();
+        let node_status = NodeStatus { state: own_state, health, load, shed, asks_for_relay, agent_age: 0 };
         maps.condition().node_status.store(node_status.word());
     }
 

@@ -74,9 +74,11 @@ impl Planner {
     /// Returns whether new flows follow a change although some nodes have not installed it for `waited` ms.
     fn goes_on_without(&self, late: &[u8], pool: &Pool, waited: u64) -> bool {
         let are_suspect = late.iter().all(|id| self.suspected_since.contains_key(id));
+        // A node without an agent relays its packets when a backend has failed.
+        let is_away = |id| self.suspected_since.contains_key(id) || self.silent_since.contains_key(id);
         let timeout = match (are_suspect, pool.removes_failed_backend()) {
-            (true, true) => 0,
-            (true, false) | (false, true) => self.timeouts.late_at_failure,
+            (_, true) if late.iter().all(is_away) => 0,
+            (true, _) | (_, true) => self.timeouts.late_at_failure,
             (false, false) => self.timeouts.late,
         };
         pool.phase() == MigrationPhase::Announced && waited >= timeout

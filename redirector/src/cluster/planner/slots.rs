@@ -84,7 +84,7 @@ impl Planner {
     /// Returns whether a node's tables may still send new flows to a failed backend.
     fn uses_failed_backend(&self, state: &ClusterState, id: u8) -> bool {
         let installed = self.reports.get(&id).map_or(0, |(_, report)| report.installed);
-        state.pools.values().any(|pool| !pool.out.is_empty() && pool.since > installed)
+        state.has_failure_since(installed)
     }
 
     /// Returns how long packets of unknown flows are forwarded to the previous owner of a slot. Not for long if its agent

@@ -260,6 +260,11 @@ impl ClusterState {
         self.slots.iter().all(|slot| slot.ranks.iter().filter(|&&id| up[usize::from(id)]).count() >= 2)
     }
 
+    /// Returns whether a pool with a failed backend has changed after a log index.
+    pub fn has_failure_since(&self, index: u64) -> bool {
+        self.pools.values().any(|pool| !pool.out.is_empty() && pool.since > index)
+    }
+
     /// Returns a digest of the whole state.
     pub fn digest(&self) -> u64 {
         digest(self)

@@ -15,7 +15,7 @@ use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::tables::liveness::link;
 use redirector_ebpf::tables::names::{NameKey, kind};
 use redirector_ebpf::tables::path::{FINAL_BIT, RESOLVED, alive};
-use redirector_ebpf::tables::{Backend, ForwardedBy, Path, Pool};
+use redirector_ebpf::tables::{Backend, ForwardedBy, LocalNode, Path, Pool};
 
 use super::address::address;
 use super::{Maps, MapsError, committed, name_of, read, written};
@@ -42,7 +42,9 @@ pub fn install_after(maps: &mut Maps, desired: &DesiredTables, before: &DesiredT
     neighbour_ids(maps, desired)?;
     interfaces(maps, desired)?;
     peer_paths(maps, desired)?;
-    maps.node.set(0, desired.node, 0).map_err(written("LOCAL_NODE"))?;
+    // The timer would restore its flag only after a millisecond of packets.
+    let is_relay = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?.is_relay;
+    maps.node.set(0, LocalNode { is_relay, ..desired.node }, 0).map_err(written("LOCAL_NODE"))?;
     alive(maps, desired)?;
     committed::slots(maps, desired)?;
     if desired.paths != before.paths {

@@ -13,7 +13,7 @@ use redirector_ebpf::abi::SOURCE_CELLS;
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::packet::{Address, Frame, Packet, Tuple};
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
-use redirector_ebpf::pipeline::{PacketContext, detour, neighbour, path, redispatch, transmit_packet};
+use redirector_ebpf::pipeline::{PacketContext, detour, neighbour, path, redispatch, relay, transmit_packet};
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, WAYS};
 use redirector_ebpf::tables::flow_event::FlowEvent;
@@ -367,6 +367,10 @@ impl Subprograms for MemoryTables {
 
     fn find_redispatch(&self, context: &PacketContext) -> u64 {
         redispatch::find_redispatch(self, context).word()
+    }
+
+    fn find_relay_target(&self, context: &PacketContext) -> u32 {
+        relay::find_relay_target(self, context)
     }
 
     fn find_detour(&self, context: &PacketContext) -> u8 {

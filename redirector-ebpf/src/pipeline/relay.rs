@@ -1,0 +1,47 @@
+//! Relay: a node without an agent lets its peers choose backends.
+//!
+//! Its tables are frozen, so it would keep using a backend that has failed. Its peers ask for a relay in their
+//! heartbeats when that happens. Until then the node serves as usual, and an agent's restart changes no packet's way.
+//!
+//! | the packet | goes to |
+//! |---|---|
+//! | belongs to a TCP connection in the flow table | its backend: no peer may have a copy |
+//! | comes from a client | another owner of its slot |
+//! | comes from another node | another owner, as final |
+//! | is final | the backend of its flow entry; without one, back to its sender |
+//!
+//! A packet cannot circle, since [only one node relays](crate::peer_liveness::update_relay).
+
+use super::context::PacketContext;
+use super::detour::other_owner;
+use super::flow;
+use crate::packet::protocol;
+use crate::tables::Tables;
+
+/// Bit beside the id of a relay's target: the packet came from another node, so it leaves as final.
+pub const FINAL: u32 = 1 << 8;
+
+/// Returns the node to which a relay forwards a packet, with [`FINAL`]. 0: the relay decides about the packet itself.
+#[inline(always)]
+pub fn find_relay_target<T: Tables>(tables: &T, context: &PacketContext) -> u32 {
+    find(tables, context).unwrap_or(0)
+}
+
+#[inline(always)]
+fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u32> {
+    if tables.node()?.is_relay == 0 {
+        return None;
+    }
+    let (packet, forwarded_by) = (&context.packet, context.forwarded_by(tables));
+    let may_stay = packet.tuple.protocol == protocol::TCP || forwarded_by.is_final();
+    if may_stay && flow::find(tables, &flow::locate(tables, packet, context.hash).ok()?, packet).is_some() {
+        return None;
+    }
+    let (node, alive, sender) = (tables.node()?, tables.alive()?, forwarded_by.sender());
+    let to = match forwarded_by.is_final() {
+        true => sender,
+        false => other_owner(tables.slot(context.hash.slot(node.slot_mask))?, alive, node.id, sender),
+    };
+    let flags = if forwarded_by.is_none() { 0 } else { FINAL };
+    alive.is_alive(to).then_some(u32::from(to) | flags)
+}

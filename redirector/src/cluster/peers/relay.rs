@@ -1,0 +1,56 @@
+//! Decides when peers without an agent must [relay](redirector_ebpf::pipeline::relay) their packets.
+
+use std::time::Duration;
+
+use redirector_base::node_name::name;
+
+use super::readiness::FLOWS;
+use super::{CommittedView, LivenessController};
+use crate::cluster::flow_sync::targets::FlowSyncStatus;
+use crate::dataplane::desired::DesiredTables;
+use crate::dataplane::maps::peers::LivenessTables;
+use crate::health::heartbeat::AGENT_SILENT;
+
+impl LivenessController {
+    /// Asks for a relay when a peer without an agent may use a failed backend. The request ends when the peer's agent is
+    /// back, and has the committed state and the flows of this node.
+    pub(crate) fn update_relays(
+        &mut self,
+        maps: &impl LivenessTables,
+        desired: &DesiredTables,
+        delivered: Option<&FlowSyncStatus>,
+        committed: CommittedView<'_>,
+        time: u64,
+    ) {
+        let before = std::mem::take(&mut self.relays);
+        let alive = maps.alive();
+        for (&node, status) in self.node_status.iter().filter(|(node, _)| alive.is_alive(**node)) {
+            let is_away = Duration::from_millis(status.agent_age.into()) >= AGENT_SILENT;
+            if !is_away && !before.contains_key(&node) {
+                continue;
+            }
+            let heard = self.heard(maps, time).filter(|(peer, _)| *peer == node);
+            let applied = heard.map(|(_, heard)| heard.applied.load()).max().unwrap_or(0);
+            let has_caught_up = applied >= maps.condition().applied.load()
+                && delivered.is_none_or(|delivered| delivered.to.contains(&node));
+            let last_away = match before.get(&node) {
+                Some(_) if is_away => time,
+                Some(&at) if !has_caught_up && Duration::from_nanos(time.saturating_sub(at)) < FLOWS => at,
+                Some(_) => continue,
+                None if !may_use_failed_backend(applied, desired, committed) => continue,
+                None => {
+                    tracing::warn!(node = name(node), "a backend has failed: the node without an agent must relay");
+                    time
+                }
+            };
+            self.relays.insert(node, last_away);
+        }
+    }
+}
+
+/// Returns whether tables from the log index `applied` may send new flows to a backend that this node avoids.
+fn may_use_failed_backend(applied: u64, desired: &DesiredTables, committed: CommittedView<'_>) -> bool {
+    let has_substitutes = desired.diversions.values().any(|diversion| diversion.substitutes[0] != 0);
+    let has_changed = matches!(committed, CommittedView::On(state) if state.has_failure_since(applied));
+    has_changed || has_substitutes || !desired.services_on_backup().is_empty()
+}
