@@ -2,7 +2,7 @@
 
 /// Version of the layout and meaning of the pinned maps. It is part of the pin path: maps of another version are not
 /// reused.
-pub const ABI_VERSION: u32 = 12;
+pub const ABI_VERSION: u32 = 1;
 
 /// Maximum number of attached interfaces. Each has an instance of the fast path.
 pub const INTERFACES_MAX: usize = 16;
