@@ -1,21 +1,21 @@
 //! Jumps of the wall clock by years must not affect a cluster, since decisions use only monotonic time.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use xtask::lab::{Topology, VIPS4, VIPS6};
 
-use crate::cli::matches_traffic::holds_on_all;
-use crate::cluster::consensus::slot_tables_match;
-use crate::connections::replicated::is_in_sync;
+use crate::harness::consensus::slot_tables_match;
+use crate::harness::flows::is_in_sync;
+use crate::harness::traffic::{Traffic, ensure_no_suspicions, ensure_unbroken};
+use crate::harness::views::holds_on_all;
 use crate::harness::{Cluster, all_service_kinds, output_text, wait_until};
-use crate::nodes::failures::{Traffic, ensure_no_suspicions, ensure_unbroken};
 
 /// A library that replaces the C library's wall clock functions. It adds an offset in seconds from a file.
 const SHIM: &str = r#"

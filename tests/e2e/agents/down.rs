@@ -8,13 +8,12 @@ use anyhow::{Result, ensure};
 use xtask::lab::Topology;
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, ask, fetch};
 
-use crate::backends::failover_table::last_loss;
-use crate::cli::matches_traffic::{holds_on_all, nodes, slots_by_owner};
-use crate::connections::idle::Idle;
-use crate::connections::replicated::{is_in_sync, send_new_flows_to};
+use crate::harness::consensus::wait_until_redundant;
+use crate::harness::flows::{is_in_sync, send_new_flows_to};
+use crate::harness::loss::last_loss;
+use crate::harness::traffic::{Idle, Traffic, ensure_unbroken};
+use crate::harness::views::{holds_on_all, nodes, slots_by_owner};
 use crate::harness::{Cluster, all_service_kinds, targets, wait_until};
-use crate::nodes::failures::{Traffic, ensure_unbroken};
-use crate::nodes::half_failures::wait_until_redundant;
 
 const VICTIM: &str = "n2";
 const OTHERS: [&str; 2] = ["n1", "n3"];

@@ -4,6 +4,6 @@ mod audit;
 mod bpf_log;
 mod clock;
 mod down;
-pub(crate) mod restarts;
+mod restarts;
 mod startup;
 mod supervised;

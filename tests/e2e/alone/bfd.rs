@@ -10,10 +10,10 @@ use anyhow::{Context, Result, bail, ensure};
 use serde::Deserialize;
 use xtask::lab::{Config, Fabric, Json, Role, Topology};
 
+use crate::harness::bird::{ROUTER, next_hops, node_bird_config, router_bird_config, start_bird, wait_for_next_hops};
 use crate::harness::path_json::{Path, paths};
+use crate::harness::vips::configure;
 use crate::harness::{Cluster, output_text, wait_until};
-use crate::vips::bgp::{ROUTER, next_hops, node_bird_config, router_bird_config, start_bird, wait_for_next_hops};
-use crate::vips::holders::configure;
 
 /// Timers of the nodes and of BIRD. The negotiated ones differ from both.
 const OWN_MS: u64 = 100;

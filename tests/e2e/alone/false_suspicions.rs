@@ -8,10 +8,10 @@ use anyhow::{Context as _, Result, bail, ensure};
 use redirector_base::proc::CpuTime;
 use xtask::lab::{Cut, Json, Topology};
 
-use crate::cli::matches_traffic::holds_on_all;
-use crate::connections::replicated::{is_in_sync, send_new_flows_to};
+use crate::harness::flows::{is_in_sync, send_new_flows_to};
+use crate::harness::traffic::{Traffic, ensure_unbroken};
+use crate::harness::views::holds_on_all;
 use crate::harness::{Cluster, all_service_kinds, wait_until};
-use crate::nodes::failures::{Traffic, ensure_unbroken};
 
 /// Duration in seconds. Set it to 600 for a thorough check.
 const SECONDS_ENV: &str = "QUIET_SECONDS";

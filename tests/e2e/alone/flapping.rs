@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use xtask::lab::{Cut, Topology};
 
-use crate::cli::matches_traffic::holds_on_all;
+use crate::harness::traffic::{Traffic, ensure_unbroken};
+use crate::harness::views::holds_on_all;
 use crate::harness::{Cluster, all_service_kinds, wait_until};
-use crate::nodes::failures::{Traffic, ensure_unbroken};
 
 const FAILURES: usize = 4;
 /// Minimum hold-down after the first failure. It doubles with each further one.

@@ -1,71 +1,25 @@
 //! What clients notice when a backend fails, with the default settings for its flows.
 
 use std::collections::BTreeSet;
-use std::io::{Read as _, Write as _};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
-use std::os::fd::AsRawFd as _;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{self, JoinHandle};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use socket2::{Domain, Socket, Type};
 use xtask::lab::{Config, Json, Topology};
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, Stream, ask};
 
-use crate::agents::restarts::restart_all_agents;
+use crate::harness::agents::restart_all_agents;
+use crate::harness::servers::{HealthEndpoint, connect_from, forget, refuse};
 use crate::harness::{
     Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, add_backups, all_service_kinds, ensure_all_ok, targets, wait_until,
 };
-
-/// Port of the backends' health endpoints.
-const HEALTH_PORT: u16 = 8080;
 
 /// A flow counts as working if its last reply is younger than this.
 const RECENT: Duration = Duration::from_millis(500);
 
 /// What may pass until clients reach other backends. Two seconds on an idle machine, see `backends.md`.
 const LIMIT: Duration = Duration::from_secs(8);
-
-/// A health endpoint that reports success or, once `is_unwell` is set, status 503.
-pub(crate) struct HealthEndpoint {
-    pub(crate) is_unwell: Arc<AtomicBool>,
-    is_over: Arc<AtomicBool>,
-    thread: Option<JoinHandle<()>>,
-}
-
-impl HealthEndpoint {
-    pub(crate) fn start(cluster: &Cluster, host: &str) -> Result<Self> {
-        let (is_unwell, is_over) = (Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
-        let thread = cluster.lab.host(host)?.run(|| -> Result<_> {
-            let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, HEALTH_PORT))?;
-            listener.set_nonblocking(true)?;
-            let (is_unwell, is_over) = (is_unwell.clone(), is_over.clone());
-            Ok(thread::spawn(move || {
-                while !is_over.load(Ordering::Relaxed) {
-                    let Ok((mut stream, _)) = listener.accept() else {
-                        thread::sleep(Duration::from_millis(1));
-                        continue;
-                    };
-                    let _ = stream.set_nonblocking(false);
-                    let _ = stream.set_read_timeout(Some(Duration::from_millis(200)));
-                    let _ = stream.read(&mut [0; 1024]);
-                    let status = if is_unwell.load(Ordering::Relaxed) { "503 No" } else { "200 OK" };
-                    let _ = stream.write_all(format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n").as_bytes());
-                }
-            }))
-        })??;
-        Ok(Self { is_unwell, is_over, thread: Some(thread) })
-    }
-}
-
-impl Drop for HealthEndpoint {
-    fn drop(&mut self) {
-        self.is_over.store(true, Ordering::Relaxed);
-        self.thread.take().map(JoinHandle::join);
-    }
-}
 
 /// Starts two nodes and three backends on one segment. Services of all kinds, with default settings for flows.
 fn start_cluster(name: &str) -> Result<(Cluster, Vec<HealthEndpoint>)> {
@@ -162,18 +116,6 @@ fn ensure_resets(connections: &xtask::traffic::LongReport) -> Result<()> {
     let on_b1 = connections.backends.get("b1").copied().context("no connection to b1")?;
     let resets = connections.errors.iter().filter(|error| error.contains("Connection reset by peer")).count() as u64;
     ensure!((connections.broken, resets, connections.wrong) == (on_b1, on_b1, 0), "{connections:#?}");
-    Ok(())
-}
-
-/// Lets a backend's host refuse everything, as after the end of its servers.
-pub(crate) fn refuse(cluster: &Cluster, backend: &str) -> Result<()> {
-    let rules = format!(
-        "add table inet wall; add chain inet wall in {{ type filter hook input priority 0; }}; add rule inet wall in \
-         tcp dport {{ {HTTP_PORT}, {HEALTH_PORT} }} reject with tcp reset; add rule inet wall in udp dport \
-         {ECHO_PORT} reject"
-    );
-    let output = cluster.lab.host(backend)?.command("nft").arg(rules).output()?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(())
 }
 
@@ -322,33 +264,6 @@ fn clients_leave_a_backend_behind_a_broken_tunnel() -> Result<()> {
     let fault = Instant::now();
     cluster.lab.process("b1-decap")?.stop()?;
     ensure_resets(&leave_b1(&cluster, clients, fault)?)
-}
-
-/// Connects from this port.
-pub(crate) fn connect_from(port: u16, vip: SocketAddr) -> Result<TcpStream> {
-    let any: IpAddr = if vip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = Socket::new(Domain::for_address(vip), Type::STREAM, None)?;
-    socket.set_reuse_address(true)?;
-    socket.bind(&SocketAddr::new(any, port).into())?;
-    socket.connect_timeout(&vip.into(), REPLY_TIMEOUT).with_context(|| format!("from port {port} to {vip}"))?;
-    Ok(socket.into())
-}
-
-/// Forgets a connection without a packet, as a NAT gateway does.
-pub(crate) fn forget(connection: &TcpStream) -> Result<()> {
-    let on: libc::c_int = 1;
-    // SAFETY: the option's value outlives the call, and its size is given.
-    let result = unsafe {
-        libc::setsockopt(
-            connection.as_raw_fd(),
-            libc::IPPROTO_TCP,
-            libc::TCP_REPAIR,
-            (&raw const on).cast(),
-            size_of_val(&on) as u32,
-        )
-    };
-    ensure!(result == 0, "{}", std::io::Error::last_os_error());
-    Ok(())
 }
 
 /// A NAT gateway or a proxy uses its ports again. Their flows before were on b1.

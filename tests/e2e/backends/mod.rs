@@ -3,7 +3,7 @@
 mod dead;
 mod downloads;
 mod drains;
-pub(crate) mod failover_table;
-pub(crate) mod new_flows;
+mod failover_table;
+mod new_flows;
 mod recovery;
 mod removed;

@@ -1,57 +1,20 @@
 //! What is known to be dead gets no new flows, and what is healthy is not taken out. Checks have their defaults.
 
-use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Result, ensure};
 use xtask::lab::{Config, Fabric, Json, Lab, Pool, Role, Service, Topology, VIPS4, VIPS6, Vip, vip4};
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, Load, Stream, ask, fetch};
+use xtask::traffic::{ECHO_PORT, HTTP_PORT, Load, Stream};
 
-use super::dead::HealthEndpoint;
-use crate::agents::restarts::restart_all_agents;
-use crate::connections::idle::Idle;
+use crate::harness::agents::restart_all_agents;
+use crate::harness::backends::{TRY, answering, has_state, wait_for_backends, wait_for_port, wait_for_state};
+use crate::harness::consensus::wait_until_redundant;
+use crate::harness::servers::HealthEndpoint;
+use crate::harness::traffic::Idle;
 use crate::harness::{Cluster, WAIT_TIMEOUT, add_backups, all_service_kinds, ensure_all_ok, wait_until};
-use crate::nodes::half_failures::wait_until_redundant;
-
-/// Time limit for one try. A lost SYN is repeated only after a second.
-const TRY: Duration = Duration::from_millis(300);
-
-/// Sends 100 requests or queries from new ports. Returns the backends that answered, or the first error.
-fn answering(cluster: &Cluster, targets: &[SocketAddr]) -> Result<BTreeSet<String>> {
-    let one = |target: &SocketAddr| match target.port() {
-        HTTP_PORT => fetch(*target, "/", None, TRY).map(|response| response.backend),
-        _ => ask(*target, None, b"query", TRY),
-    };
-    cluster.lab.client().run(|| targets.iter().cycle().take(100).map(one).collect())?
-}
-
-/// Waits until all new flows to a port work, and reach exactly these backends.
-fn wait_for_port(cluster: &Cluster, port: u16, backends: &[&str]) -> Result<()> {
-    wait_until(&format!("new flows to port {port} reach {backends:?}"), || {
-        Ok(answering(cluster, &cluster.config.targets(port)).is_ok_and(|found| found.iter().eq(backends)))
-    })
-}
-
-/// The same for TCP and UDP.
-pub(crate) fn wait_for_backends(cluster: &Cluster, backends: &[&str]) -> Result<()> {
-    let started = Instant::now();
-    [HTTP_PORT, ECHO_PORT].into_iter().try_for_each(|port| wait_for_port(cluster, port, backends))?;
-    println!("new flows reach {backends:?} after {:.1?}", started.elapsed());
-    Ok(())
-}
-
-/// Returns whether n1 shows this state for a backend in all its pools.
-fn has_state(cluster: &Cluster, backend: &str, state: &str) -> Result<bool> {
-    let all: Vec<Json> = cluster.lab.ask("n1", &["get", "backends"])?;
-    Ok(all.iter().filter(|one| one["name"] == backend).all(|one| one["health"]["state"] == state))
-}
-
-pub(crate) fn wait_for_state(cluster: &Cluster, backend: &str, state: &str) -> Result<()> {
-    wait_until(&format!("{backend} is {state}"), || has_state(cluster, backend, state))
-}
 
 fn ensure_last_node_follows_its_checks(name: &str, nodes: u8) -> Result<()> {
     let topology = Topology { nodes, ..Topology::for_test(name) };

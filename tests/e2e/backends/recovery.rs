@@ -12,9 +12,9 @@ use redirector_ebpf::reason::Reason;
 use xtask::lab::{Config, Topology};
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, Load, LoadReport, LongConnections, Stream, Streaming};
 
-use super::dead::HealthEndpoint;
-use super::new_flows::wait_for_state;
-use crate::connections::replicated::send_new_flows_to;
+use crate::harness::backends::wait_for_state;
+use crate::harness::flows::send_new_flows_to;
+use crate::harness::servers::HealthEndpoint;
 use crate::harness::{
     Cluster, WAIT_TIMEOUT, add_backups, all_service_kinds, ensure_all_ok, output_text, pool_of, targets, wait_until,
 };

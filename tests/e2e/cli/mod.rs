@@ -2,5 +2,5 @@
 
 mod api;
 mod closed_pipe;
-pub(crate) mod matches_traffic;
+mod matches_traffic;
 mod tracing;

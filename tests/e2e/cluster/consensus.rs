@@ -4,16 +4,13 @@ use std::collections::BTreeSet;
 use std::process::Output;
 use std::{fs, thread};
 
-use anyhow::{Context, Result, ensure};
-use redirector::dataplane::maps::peers::LivenessTables as _;
-use redirector_ebpf::abi::INTERFACES_MAX;
-use redirector_ebpf::tables::Slot;
-use xtask::lab::{Config, Json, Topology};
+use anyhow::{Result, ensure};
+use xtask::lab::{Config, Topology};
 use xtask::traffic::{HTTP_PORT, Load};
 
-use super::disk::have_applied_config;
+use crate::harness::consensus::{committed_state, have_applied_config, nodes, slot_tables_match};
+use crate::harness::traffic::{Traffic, ensure_unbroken};
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, ensure_all_ok, output_text, targets, wait_until};
-use crate::nodes::failures::{Traffic, ensure_unbroken};
 
 /// Starts a cluster in which migrations end soon, and failed nodes are soon down.
 fn start_cluster(name: &str) -> Result<Cluster> {
@@ -38,17 +35,6 @@ fn apply_on(cluster: &Cluster, node: &str) -> Result<String> {
     cluster.run_ok(node, &["apply", &file.display().to_string()])
 }
 
-/// Returns `get nodes` of a node as JSON.
-pub(crate) fn nodes(cluster: &Cluster, by: &str) -> Result<Vec<Json>> {
-    cluster.lab.ask(by, &["get", "nodes"])
-}
-
-pub(crate) fn committed_state(cluster: &Cluster, by: &str, of: &str) -> Result<String> {
-    let nodes = nodes(cluster, by)?;
-    let node = nodes.iter().find(|node| node["name"] == of).with_context(|| format!("{by} does not list {of}"))?;
-    Ok(node["cluster_state"]["state"].as_str().unwrap_or("not committed").to_owned())
-}
-
 fn migrating(cluster: &Cluster, node: &str) -> Result<usize> {
     Ok(cluster
         .maglev_entries(node)?
@@ -56,29 +42,6 @@ fn migrating(cluster: &Cluster, node: &str) -> Result<usize> {
         .flat_map(|(_, maglev_entries)| maglev_entries)
         .filter(|maglev_entry| maglev_entry.is_migrating())
         .count())
-}
-
-/// Returns whether all nodes have the same slot table, and the same digests of it in their own status and in received
-/// heartbeats.
-pub(crate) fn slot_tables_match(cluster: &Cluster) -> Result<bool> {
-    slot_tables_match_on(cluster, &cluster.lab.nodes())
-}
-
-/// As [`slot_tables_match`], for the first nodes only.
-pub(crate) fn slot_tables_match_on(cluster: &Cluster, names: &[String]) -> Result<bool> {
-    let maps = names.iter().map(|node| cluster.maps(node)).collect::<Result<Vec<_>>>()?;
-    let tables: Vec<Vec<Slot>> = maps.iter().map(|maps| Ok(maps.slots()?)).collect::<Result<_>>()?;
-    let own_digests: Vec<u64> = maps.iter().map(|maps| maps.liveness.condition().slots.load()).collect();
-    let received_digests = maps.iter().flat_map(|maps| {
-        let ids = 1..=names.len() as u8;
-        ids.flat_map(move |id| {
-            (0..INTERFACES_MAX as u8).map(move |interface| maps.liveness.heard(id, interface).slots.load())
-        })
-    });
-    let is_same = |digest: u64| digest == own_digests[0];
-    Ok(tables.iter().all(|table| *table == tables[0])
-        && own_digests.iter().all(|digest| is_same(*digest))
-        && received_digests.filter(|digest| *digest != 0).all(is_same))
 }
 
 #[test]

@@ -7,45 +7,16 @@ use anyhow::{Context, Result, ensure};
 use redirector::cluster::codec;
 use redirector::cluster::codec::Kind;
 use redirector::cluster::raft::message::{Entry, Snapshot};
-use xtask::lab::{Config, Json, Topology};
+use xtask::lab::{Config, Topology};
 
-use super::consensus::slot_tables_match;
+use crate::harness::consensus::{apply_change, consensus_status, have_applied_config, slot_tables_match};
+use crate::harness::traffic::{Traffic, ensure_unbroken};
 use crate::harness::{Cluster, wait_until};
-use crate::nodes::failures::{Traffic, ensure_unbroken};
 
 fn start_cluster(name: &str) -> Result<Cluster> {
     let topology = Topology::for_test(name);
     let config = Config { down_after: Some("2s".into()), ..Config::standard(&topology).with_echo() };
     Cluster::without_agents(&topology, config)
-}
-
-/// Applies a changed timeout on a node, and returns the command's output.
-pub(crate) fn apply_change(cluster: &mut Cluster, at: &str, seconds: u32) -> Result<String> {
-    cluster.config.flow_timeouts.insert("udp".into(), format!("{seconds}s"));
-    cluster.lab.configure(&cluster.config)?;
-    let file = cluster.lab.config_file(at).display().to_string();
-    let mut output = String::new();
-    wait_until(&format!("{at} accepts the change"), || {
-        let result = cluster.run(at, &["apply", &file])?;
-        output = crate::harness::output_text(&result);
-        Ok(result.status.success())
-    })
-    .with_context(|| format!("last output of {at}: {output}"))?;
-    Ok(output)
-}
-
-/// Returns whether these nodes have applied the current configuration.
-pub(crate) fn have_applied_config(cluster: &Cluster, nodes: &[String]) -> Result<bool> {
-    nodes.iter().try_fold(true, |all, node| {
-        let file = cluster.lab.config_file(node).display().to_string();
-        Ok(all && cluster.run_ok(node, &["diff", &file])?.starts_with("0 changes"))
-    })
-}
-
-pub(crate) fn consensus_status(cluster: &Cluster, node: &str) -> Result<Json> {
-    let nodes: Vec<Json> = cluster.lab.ask(node, &["get", "nodes"])?;
-    let own = nodes.into_iter().find(|one| one["self"] == true).context("the node lists itself")?;
-    Ok(own["consensus"].clone())
 }
 
 fn log_file(cluster: &Cluster, node: &str) -> PathBuf {

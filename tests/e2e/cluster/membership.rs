@@ -7,10 +7,9 @@ use anyhow::{Context as _, Result, ensure};
 use redirector_ebpf::tables::ForwardedBy;
 use xtask::lab::{Json, Topology, VIPS4, VIPS6};
 
-use super::consensus::{nodes, slot_tables_match_on};
-use super::disk::have_applied_config;
+use crate::harness::consensus::{have_applied_config, nodes, slot_tables_match_on};
+use crate::harness::traffic::{Traffic, ensure_unbroken};
 use crate::harness::{Cluster, all_service_kinds, wait_until};
-use crate::nodes::failures::{Traffic, ensure_unbroken};
 
 /// Initial members. `n4` joins and leaves.
 const INITIAL: [&str; 3] = ["n1", "n2", "n3"];

@@ -1,7 +1,7 @@
 //! Consensus: members, disks, certificates and recovery.
 
-pub(crate) mod consensus;
-pub(crate) mod disk;
+mod consensus;
+mod disk;
 mod membership;
 mod recovery;
 mod removed_member;

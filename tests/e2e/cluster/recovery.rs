@@ -7,10 +7,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use xtask::lab::{Config, Json, Topology};
 
-use super::consensus::{committed_state, nodes, slot_tables_match};
-use super::disk::{apply_change, consensus_status, have_applied_config};
+use crate::harness::consensus::{
+    apply_change, committed_state, consensus_status, have_applied_config, nodes, slot_tables_match,
+};
+use crate::harness::traffic::{Traffic, ensure_unbroken};
 use crate::harness::{Cluster, all_service_kinds, wait_until};
-use crate::nodes::failures::{Traffic, ensure_unbroken};
 
 const CONFIRM: &str = "--yes";
 

@@ -6,7 +6,7 @@ use std::{fs, thread};
 use anyhow::{Context as _, Result, ensure};
 use xtask::lab::{Config, Cut, Topology};
 
-use super::consensus::nodes;
+use crate::harness::consensus::nodes;
 use crate::harness::{Cluster, output_text, wait_until};
 
 /// A router that nobody has.

@@ -6,9 +6,9 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use xtask::lab::{Topology, binary};
 
-use super::disk::{apply_change, consensus_status};
+use crate::harness::consensus::{apply_change, consensus_status};
+use crate::harness::traffic::{Traffic, ensure_unbroken};
 use crate::harness::{Cluster, all_service_kinds, output_text, wait_until};
-use crate::nodes::failures::{Traffic, ensure_unbroken};
 
 const CLUSTER: &str = "7";
 

@@ -4,10 +4,11 @@
 use anyhow::{Context, Result, ensure};
 use xtask::lab::{Config, Json, Lab, Topology};
 
-use super::consensus::{committed_state, nodes, slot_tables_match};
-use super::disk::{apply_change, consensus_status, have_applied_config};
+use crate::harness::consensus::{
+    apply_change, committed_state, consensus_status, have_applied_config, nodes, slot_tables_match,
+};
+use crate::harness::traffic::{Traffic, ensure_unbroken};
 use crate::harness::{Cluster, all_service_kinds, wait_until};
-use crate::nodes::failures::{Traffic, ensure_unbroken};
 
 const HOST: &str = Lab::WITNESS_HOST;
 const ID: u8 = 9;

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use redirector::config::text;
 use xtask::lab::{Config, Cut, Topology};
 
-use crate::cluster::disk::have_applied_config;
+use crate::harness::consensus::have_applied_config;
 use crate::harness::{Cluster, output_text, wait_until};
 
 /// Exit status of `apply` if a committed version is not in force on all live nodes.

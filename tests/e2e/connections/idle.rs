@@ -1,6 +1,5 @@
 //! A connection stays on its healthy backend, however idle it is and whatever changes.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -9,46 +8,16 @@ use anyhow::{Result, ensure};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::names::kind;
 use xtask::lab::{Config, Cut, Json, Role, Topology, VIPS4, VIPS6, vip4};
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, KeptConnection, LongConnections, Stream};
+use xtask::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream};
 
-use crate::agents::restarts::restart_all_agents;
-use crate::backends::new_flows::{wait_for_backends, wait_for_state};
-use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, add_backups, all_service_kinds, wait_at_most, wait_until};
-use crate::nodes::failures::ensure_unbroken;
-use crate::nodes::half_failures::wait_until_redundant;
+use crate::harness::agents::restart_all_agents;
+use crate::harness::backends::{wait_for_backends, wait_for_state};
+use crate::harness::consensus::wait_until_redundant;
+use crate::harness::traffic::{Idle, ensure_unbroken};
+use crate::harness::{Cluster, WAIT_TIMEOUT, add_backups, all_service_kinds, wait_at_most, wait_until};
 
 /// Longer than the migration of an entry without idle connections.
 const SILENCE: Duration = Duration::from_secs(80);
-
-/// Connections that send nothing by themselves.
-pub(crate) struct Idle(Vec<KeptConnection>);
-
-impl Idle {
-    pub(crate) fn open(cluster: &Cluster, targets: &[SocketAddr], count: usize) -> Result<Self> {
-        let open =
-            || (0..count).map(|number| KeptConnection::open(targets, number, REPLY_TIMEOUT)).collect::<Result<_>>();
-        Ok(Self(cluster.lab.client().run(open)??))
-    }
-
-    /// Sends a request on all connections at once. Returns the errors.
-    fn speak(&mut self) -> Result<Vec<String>> {
-        self.0.iter().try_for_each(KeptConnection::send)?;
-        let end = Instant::now() + WAIT_TIMEOUT / 2;
-        let receive = |one: &mut KeptConnection| {
-            let error = one.receive(end.saturating_duration_since(Instant::now())).err()?;
-            Some(format!("{} to {}: {error:#}", one.source, one.target))
-        };
-        Ok(self.0.iter_mut().filter_map(receive).collect())
-    }
-
-    pub(crate) fn ensure_on(&mut self, backends: &[&str]) -> Result<()> {
-        let errors = self.speak()?;
-        ensure!(errors.is_empty(), "{} of {} connections broke: {}", errors.len(), self.0.len(), errors[0]);
-        let found: BTreeSet<&str> = self.0.iter().map(|one| one.backend.as_str()).collect();
-        ensure!(found.iter().eq(backends), "the connections are on {found:?}");
-        Ok(())
-    }
-}
 
 /// Starts three nodes with services of all kinds. Also returns the web services.
 fn start(name: &str, change: impl Fn(&mut Config)) -> Result<(Cluster, Vec<SocketAddr>)> {

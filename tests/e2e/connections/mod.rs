@@ -1,5 +1,5 @@
 //! Open connections stay on their backends.
 
-pub(crate) mod idle;
+mod idle;
 mod pool_changes;
-pub(crate) mod replicated;
+mod replicated;

@@ -1,57 +1,19 @@
 //! Replicated flows: connections from before a pool change must survive the failure of their owner.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::collections::BTreeSet;
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use redirector_ebpf::flow_hash::FlowHash;
-use redirector_ebpf::tables::names::kind;
-use xtask::lab::{Config, Json, Topology, VIPS4, VIPS6};
+use xtask::lab::{Topology, VIPS4, VIPS6};
 use xtask::traffic::{HTTP_PORT, LongConnections, LongReport};
 
+use crate::harness::flows::{flows_off_maglev_choice, is_in_sync, send_new_flows_to};
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, targets, wait_until};
 
 const CONNECTIONS: usize = 200;
 /// Minimum share of connections on other backends than their Maglev entries, before each failure.
 const MIN_MOVED: f64 = 0.3;
-
-/// Drains all backends except one, which gets all new flows.
-pub(crate) fn send_new_flows_to(config: &mut Config, backend: &str) {
-    for member in config.pool.iter_mut().flat_map(|pool| &mut pool.backend) {
-        member.state = if member.name == backend { "active" } else { "draining" }.into();
-    }
-}
-
-/// Returns a node's flows that are on another backend than their Maglev entry.
-pub(crate) fn flows_off_maglev_choice(cluster: &Cluster, node: &str) -> Result<BTreeSet<(SocketAddr, SocketAddr)>> {
-    let maps = cluster.maps(node)?;
-    let key = maps.node.get(&0, 0)?.hash_key;
-    let registry = maps.registry()?;
-    let mut moved = BTreeSet::new();
-    for (id, _) in registry.of(kind::POOL) {
-        let maglev_entries = maps.maglev_entries(&maps.pools.get(&id, 0)?)?;
-        let of_pool = |backend: u16| registry.backends.get(&backend).is_some_and(|entry| u32::from(entry.pool) == id);
-        for flow in maps.flows.iter(&key).filter(|flow| of_pool(flow.entry.backend())) {
-            let index =
-                FlowHash::of(&key, &flow.record.tuple, flow.v6).maglev_index(maglev_entries.len() as u32) as usize;
-            if maglev_entries[index].backend() != flow.entry.backend() {
-                moved.insert((flow.source(), flow.destination()));
-            }
-        }
-    }
-    Ok(moved)
-}
-
-/// Returns whether these other nodes have acknowledged all flows of a node.
-pub(crate) fn is_in_sync(cluster: &Cluster, node: &str, to: &[impl AsRef<str>]) -> Result<bool> {
-    let counters: Json = cluster.lab.ask(node, &["get", "replication"])?;
-    let peers: BTreeMap<String, Json> = counters["peers"].parse()?;
-    let has_all = |peer: &Json| peer["state"] == "insync" && peer["backlog"] == 0;
-    let others = to.iter().map(AsRef::as_ref).filter(|other| *other != node);
-    Ok(others.filter_map(|other| other.strip_prefix('n')).all(|id| peers.get(id).is_some_and(has_all)))
-}
 
 /// For each node in turn: changes the pools, kills the node and revives it.
 fn kill_each_node_after_a_change(cluster: &mut Cluster, replicated: bool) -> Result<LongReport> {

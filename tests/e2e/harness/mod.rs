@@ -1,7 +1,18 @@
 //! Test cluster in a lab, with functions that many tests need.
 
+pub(crate) mod agents;
+pub(crate) mod backends;
+pub(crate) mod bird;
+pub(crate) mod consensus;
+pub(crate) mod flows;
+pub(crate) mod loss;
 pub(crate) mod path_json;
 pub(crate) mod raw_frames;
+pub(crate) mod requests;
+pub(crate) mod servers;
+pub(crate) mod traffic;
+pub(crate) mod views;
+pub(crate) mod vips;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};

@@ -7,60 +7,19 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use xtask::lab::{NodeView, Topology, VIPS4, VIPS6};
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, LongReport, Stream, StreamReport, Streaming};
 
-use crate::agents::restarts::{assured_flows, data_plane_ids};
-use crate::cli::matches_traffic::holds_on_all;
-use crate::connections::replicated::is_in_sync;
-use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, targets, wait_until};
-use crate::vips::takeover;
+use crate::harness::agents::{assured_flows, data_plane_ids};
+use crate::harness::flows::is_in_sync;
+use crate::harness::traffic::{CONNECTIONS, Traffic, ensure_no_suspicions, ensure_unbroken};
+use crate::harness::views::holds_on_all;
+use crate::harness::{Cluster, all_service_kinds, vips, wait_until};
 
-const PER_SECOND: u32 = 500;
-const FLOWS: usize = 32;
-const CONNECTIONS: usize = 64;
 /// Limit for a gap. Failovers and stalls of the machine are shorter, but an outage without failover is longer.
 const MAX_GAP: Duration = Duration::from_secs(5);
-/// Longer than any heartbeat timeout.
-const OBSERVATION: Duration = Duration::from_secs(2);
-
-/// A stream of datagrams and long TCP connections to all services.
-pub(crate) struct Traffic {
-    stream: Streaming,
-    long: LongConnections,
-}
-
-impl Traffic {
-    pub(crate) fn start(cluster: &Cluster) -> Result<Self> {
-        let (web, echo) = (targets(&cluster.config, HTTP_PORT), targets(&cluster.config, ECHO_PORT));
-        cluster.lab.client().run(|| {
-            let long = LongConnections::open(&web, CONNECTIONS, Duration::from_millis(150), WAIT_TIMEOUT)?;
-            Ok(Self { stream: Stream::new(PER_SECOND, &echo, FLOWS).start()?, long })
-        })?
-    }
-
-    /// Returns whether every flow of the stream had a reply within 200 ms.
-    pub(crate) fn all_flows_get_replies(&self) -> bool {
-        self.stream.silence() < Duration::from_millis(200)
-    }
-
-    /// Returns whether the connections have exchanged enough lines to have assured flows.
-    pub(crate) fn is_warmed_up(&self) -> bool {
-        self.long.lines() > 10 * CONNECTIONS as u64
-    }
-
-    pub(crate) fn finish(self) -> Result<(StreamReport, LongReport)> {
-        Ok((self.stream.finish()?, self.long.finish()))
-    }
-}
 
 fn start_cluster(name: &str) -> Result<Cluster> {
     let topology = Topology::for_test(name);
     Cluster::up(&topology, all_service_kinds(&topology, &["l2", "ipip"]))
-}
-
-pub(crate) fn ensure_unbroken(long: &LongReport) -> Result<()> {
-    ensure!(long.broken == 0 && long.wrong == 0 && long.lines > long.opened, "{long:#?}");
-    Ok(())
 }
 
 /// Kills each node in turn, while packets enter at the two others.
@@ -83,14 +42,14 @@ fn failure_of_a_vip_holder_breaks_no_connection() -> Result<()> {
     for node in cluster.lab.nodes() {
         ensure!(!cluster.lab.held_vips(&node)?.is_empty(), "{node} holds no VIP");
     }
-    let tap = takeover::listen(&cluster)?;
+    let tap = vips::listen(&cluster)?;
     let mut families = BTreeSet::new();
     kill_each_node(
         &cluster,
         |_, _| Ok(()),
         |vips, killed_at| {
             families.extend(vips.iter().map(IpAddr::is_ipv6));
-            takeover::wait_for_announcements(&cluster, &tap, vips, killed_at)
+            vips::wait_for_announcements(&cluster, &tap, vips, killed_at)
         },
     )?;
     ensure!(families.len() == 2, "only VIPs of one IP version were taken over");
@@ -219,14 +178,4 @@ fn stalled_agent_causes_no_suspicion() -> Result<()> {
     ensure_unbroken(&long)?;
     ensure!(stream.lost == 0 && stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
     cluster.ensure_no_drops()
-}
-
-pub(crate) fn ensure_no_suspicions(cluster: &Cluster) -> Result<()> {
-    let started = Instant::now();
-    while started.elapsed() < OBSERVATION {
-        let suspicions = cluster.lab.suspicions()?;
-        ensure!(suspicions.is_empty(), "{suspicions:?}");
-        thread::sleep(Duration::from_millis(100));
-    }
-    Ok(())
 }

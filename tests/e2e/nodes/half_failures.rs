@@ -7,11 +7,10 @@ use anyhow::{Context as _, Result, ensure};
 use xtask::lab::{Config, Cut, Json, Place, Topology, VIPS4, VIPS6, vip4};
 use xtask::traffic::{HTTP_PORT, Load};
 
-use super::failures::{Traffic, ensure_unbroken};
-use crate::cli::matches_traffic::holds_on_all;
-use crate::cluster::disk::consensus_status;
+use crate::harness::consensus::{consensus_status, wait_until_redundant};
+use crate::harness::traffic::{Traffic, ensure_unbroken};
+use crate::harness::vips::neighbour;
 use crate::harness::{Cluster, all_service_kinds, ensure_all_ok, wait_until};
-use crate::vips::holders::neighbour;
 
 /// Limit for a gap. Each fault here costs two seconds at most, and 45 s or more without its remedy.
 const MAX_GAP: Duration = Duration::from_secs(5);
@@ -26,12 +25,6 @@ fn start_with(topology: &Topology, config: Config) -> Result<Cluster> {
     cluster.lab.route_vips_on_link()?;
     wait_until_redundant(&cluster)?;
     Ok(cluster)
-}
-
-pub(crate) fn wait_until_redundant(cluster: &Cluster) -> Result<()> {
-    wait_until("all nodes say redundant", || {
-        holds_on_all(&cluster.lab.nodes(), |node| Ok(consensus_status(cluster, node)?["redundant"] == true))
-    })
 }
 
 /// Waits until a node says that the cluster is not redundant, and why.

@@ -8,9 +8,9 @@ use redirector_ebpf::reason::Reason;
 use serde::Deserialize;
 use xtask::lab::{Between, Cut, Json, Place, Topology, VIPS4, VIPS6};
 
-use super::failures::{Traffic, ensure_unbroken};
-use crate::cli::matches_traffic::holds_on_all;
-use crate::connections::replicated::is_in_sync;
+use crate::harness::flows::is_in_sync;
+use crate::harness::traffic::{Traffic, ensure_unbroken};
+use crate::harness::views::holds_on_all;
 use crate::harness::{Cluster, all_service_kinds, wait_until};
 
 /// Interface on the shared segment, which is the preferred link.

@@ -15,11 +15,11 @@ use redirector_ebpf::tables::{MaglevEntry, Slot};
 use xtask::lab::{Cut, Json, Topology, VIPS4, VIPS6, vip4, vip6};
 use xtask::traffic::{HTTP_PORT, Load, LongConnections};
 
-use crate::cli::matches_traffic::{
+use crate::harness::consensus::slot_tables_match;
+use crate::harness::flows::{flows_off_maglev_choice, is_in_sync, send_new_flows_to};
+use crate::harness::views::{
     committed_state, ensure_why_matches_packets, holds_on_all, new_flow, nodes, slots_by_owner, wait_until_node_sees,
 };
-use crate::cluster::consensus::slot_tables_match;
-use crate::connections::replicated::{flows_off_maglev_choice, is_in_sync, send_new_flows_to};
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, ensure_all_ok, raw_frames, targets, wait_until};
 
 const MAJORITY: [&str; 3] = ["n1", "n2", "n3"];

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use xtask::lab::{Config, Json, Topology};
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, Stream};
 
-use crate::cluster::disk::consensus_status;
+use crate::harness::consensus::consensus_status;
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, ensure_all_ok, targets, wait_until};
 
 /// Returns a node's entry in `get nodes` of n1.

@@ -13,7 +13,7 @@ use redirector_ebpf::reason::Reason;
 use xtask::lab::{BackendPath, Config, Topology};
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, fetch};
 
-use super::pmtu::set_mtu_probing;
+use crate::harness::servers::set_mtu_probing;
 use crate::harness::{Cluster, REPLY_TIMEOUT, all_service_kinds, targets, wait_until};
 
 fn start_cluster(name: &str) -> Result<Cluster> {

@@ -1,13 +1,13 @@
 //! Path MTU discovery: tunnels have a smaller MTU than the client.
 
-use std::net::{IpAddr, UdpSocket};
-use std::os::fd::AsRawFd;
+use std::net::UdpSocket;
 
 use anyhow::{Result, ensure};
 use redirector_ebpf::reason::Reason;
 use xtask::lab::Topology;
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, upload};
 
+use crate::harness::servers::set_mtu_probing;
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, pool_of, targets, wait_until};
 
 #[test]
@@ -55,20 +55,5 @@ fn every_ingress_node_reports_the_mtu(cluster: &Cluster) -> Result<()> {
             Ok(())
         })??;
     }
-    Ok(())
-}
-
-/// Sets a socket to `PMTUDISC_PROBE`: it ignores the known path MTU when it sends, and still reports ICMP errors.
-pub(crate) fn set_mtu_probing(socket: &UdpSocket, to: IpAddr) -> Result<()> {
-    let (level, option) = match to {
-        IpAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER),
-        IpAddr::V6(_) => (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER),
-    };
-    let mode: libc::c_int = 3;
-    // SAFETY: the option's value outlives the call, and its size is given.
-    let set = unsafe {
-        libc::setsockopt(socket.as_raw_fd(), level, option, (&raw const mode).cast(), size_of_val(&mode) as u32)
-    };
-    ensure!(set == 0, "{}", std::io::Error::last_os_error());
     Ok(())
 }

@@ -7,7 +7,7 @@ use redirector_ebpf::abi::FORWARD_PORT;
 use redirector_ebpf::reason::Reason;
 use xtask::lab::{Fabric, Role, Topology};
 
-use super::services::{check_datagrams, check_icmp_echo, check_requests, ports_without_service_are_rejected};
+use crate::harness::requests::{check_datagrams, check_icmp_echo, check_requests, ports_without_service_are_rejected};
 use crate::harness::{Cluster, all_service_kinds, wait_until};
 
 #[test]

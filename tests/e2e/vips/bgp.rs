@@ -1,21 +1,18 @@
 //! BIRD announces the VIPs' routes: a router with ECMP must send flows only to nodes that are ready.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, thread};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use redirector::vip::advertise::route::TABLE;
-use serde_json::Value;
-use xtask::lab::{Config, Fabric, Host, Role, Topology, VIPS4, VIPS6, vip4, vip6};
+use xtask::lab::{Config, Fabric, Role, Topology, VIPS4, VIPS6, vip4, vip6};
 use xtask::traffic::{HTTP_PORT, Load};
 
-use super::holders::configure;
-use crate::harness::{Cluster, WAIT_TIMEOUT, ensure_all_ok, output_text, targets, wait_until};
-
-pub(crate) const ROUTER: Role = Role::Fabric;
+use crate::harness::bird::{ROUTER, node_bird_config, router_bird_config, routes, start_bird, wait_for_next_hops};
+use crate::harness::vips::configure;
+use crate::harness::{Cluster, WAIT_TIMEOUT, ensure_all_ok, targets, wait_until};
 
 #[test]
 fn router_sends_only_to_nodes_that_announce_routes() -> Result<()> {
@@ -101,50 +98,10 @@ fn node_without_data_plane_withdraws_its_routes() -> Result<()> {
     wait_until("the routes are withdrawn", || Ok(announced(&cluster, "n1")?.is_empty()))
 }
 
-/// Waits until exactly these nodes are the router's next hops for all VIPs.
-pub(crate) fn wait_for_next_hops(cluster: &Cluster, nodes: &[u8]) -> Result<()> {
-    let router = cluster.lab.host("r1")?;
-    for vip in cluster.config.vip.iter().map(|vip| vip.address.parse::<IpAddr>()) {
-        let vip = vip?;
-        let family = usize::from(vip.is_ipv6());
-        let expected: BTreeSet<IpAddr> = nodes.iter().map(|node| Role::Node(*node).addresses()[family]).collect();
-        wait_until(&format!("the router sends {vip} to {nodes:?}"), || Ok(next_hops(&router, vip)? == expected))?;
-    }
-    Ok(())
-}
-
-/// Returns the next hops of a host's route to an address.
-pub(crate) fn next_hops(host: &Host, address: IpAddr) -> Result<BTreeSet<IpAddr>> {
-    let routes = routes(host, &["show", &address.to_string()])?;
-    let nested = routes.iter().filter_map(|route| route["nexthops"].as_array()).flatten();
-    let gateways = routes.iter().chain(nested).filter_map(|hop| hop["gateway"].as_str());
-    gateways.map(|hop| hop.parse().with_context(|| format!("{hop} is not an address"))).collect()
-}
-
 /// Returns the VIPs whose routes a node announces, from the agent's routing table.
 fn announced(cluster: &Cluster, node: &str) -> Result<BTreeSet<String>> {
     let all = routes(&cluster.lab.host(node)?, &["show", "table", &TABLE.to_string()])?;
     Ok(all.iter().filter_map(|route| route["dst"].as_str().map(str::to_owned)).collect())
-}
-
-/// Returns routes of both families. A missing table has none.
-fn routes(host: &Host, args: &[&str]) -> Result<Vec<Value>> {
-    let mut routes = Vec::new();
-    for family in ["-4", "-6"] {
-        if args
-            .get(1)
-            .is_some_and(|address| address.contains('.') && family == "-6" || address.contains(':') && family == "-4")
-        {
-            continue;
-        }
-        let output = host.command("ip").args(["-j", family, "route"]).args(args).output()?;
-        let missing = output_text(&output).contains("FIB table does not exist");
-        ensure!(output.status.success() || missing, "{}", output_text(&output));
-        if !missing && !output.stdout.is_empty() {
-            routes.extend(serde_json::from_slice::<Vec<Value>>(&output.stdout)?);
-        }
-    }
-    Ok(routes)
 }
 
 /// Starts BIRD on every node and on the router, with BGP between them.
@@ -154,58 +111,4 @@ fn start_birds(cluster: &Cluster) -> Result<()> {
         start_bird(cluster, *node, &node_bird_config(*node))?;
     }
     start_bird(cluster, ROUTER, &router_bird_config(&nodes))
-}
-
-pub(crate) fn start_bird(cluster: &Cluster, role: Role, text: &str) -> Result<()> {
-    let name = role.name(Fabric::Routed);
-    let file = cluster.lab.directory().join(format!("{name}.bird.conf"));
-    fs::write(&file, format!("router id {};\nprotocol device {{}}\n{text}", role.v4()))?;
-    let mut command = cluster.lab.host(&name)?.command("bird");
-    command.arg("-f").arg("-c").arg(&file).arg("-s").arg(file.with_extension("ctl"));
-    let bird = cluster.lab.spawn(&name, "bird", command).context("`cargo xtask setup test` installs bird2")?;
-    ensure!(bird.alive(), "{}", bird.log_tail());
-    Ok(())
-}
-
-/// Returns the BIRD configuration of a node, as in the README: it learns routes from the agent's table and announces
-/// them.
-pub(crate) fn node_bird_config(node: Role) -> String {
-    let protocols =
-        [("4", node.addresses()[0], ROUTER.addresses()[0]), ("6", node.addresses()[1], ROUTER.addresses()[1])];
-    let text = |(version, own, router): &(&str, IpAddr, IpAddr)| {
-        format!(
-            "protocol kernel vips{version} {{\n  kernel table {TABLE}; learn;\n  \
-             ipv{version} {{ import where krt_source = {TABLE}; export none; }};\n}}\n\
-             protocol bgp router{version} {{\n  local {own} as 65100; neighbor {router} as 65000; multihop 2;\n  \
-             connect delay time 1; connect retry time 1; error wait time 1, 2;\n  \
-             ipv{version} {{ import none; export where source = RTS_INHERIT; next hop self; }};\n}}\n"
-        )
-    };
-    protocols.iter().map(text).collect()
-}
-
-pub(crate) fn router_bird_config(nodes: &[Role]) -> String {
-    let mut text = String::new();
-    for (family, version) in ["4", "6"].into_iter().enumerate() {
-        let own = ROUTER.addresses()[family];
-        let bits = if family == 0 { 32 } else { 128 };
-        text += &format!(
-            "protocol kernel main{version} {{\n  merge paths on;\n  \
-             ipv{version} {{ import none; export where source = RTS_BGP; }};\n}}\nprotocol static links{version} {{\n  ipv{version};\n"
-        );
-        for node in nodes {
-            let (address, link) = (node.addresses()[family], node.name(Fabric::Routed));
-            text += &format!("  route {address}/{bits} via \"{link}\";\n");
-        }
-        text += "}\n";
-        for node in nodes {
-            let (address, name) = (node.addresses()[family], node.name(Fabric::Routed));
-            text += &format!(
-                "protocol bgp {name}v{version} {{\n  local {own} as 65000; neighbor {address} as 65100; multihop 2;\n  \
-                 connect delay time 1; connect retry time 1; error wait time 1, 2;\n  \
-                 ipv{version} {{ import all; export none; }};\n}}\n"
-            );
-        }
-    }
-    text
 }

@@ -1,21 +1,19 @@
 //! VIP holders: clients resolve VIPs by ARP and neighbour discovery, and VIPs move without breaking connections.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::net::IpAddr;
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use redirector::config;
-use redirector::vip::held;
-use redirector::vip::plan::{self, HolderPlan};
+use redirector::vip::plan::HolderPlan;
+use redirector::vip::{held, plan};
 use redirector_base::net::arp_nd::packet::{group_mac, solicited_node};
 use redirector_ebpf::reason::Reason;
-use toml::{Table, Value};
 use xtask::lab::{Config, Json, Role, Topology, VIPS4, VIPS6};
 use xtask::traffic::{HTTP_PORT, Load, LongConnections};
 
+use crate::harness::vips::{apply, configure, neighbour};
 use crate::harness::{Cluster, WAIT_TIMEOUT, ensure_all_ok, output_text, targets, wait_until};
 
 #[test]
@@ -97,37 +95,6 @@ fn holders_reply_without_agents(cluster: &Cluster, plan: &HolderPlan) -> Result<
     ensure_all_ok(&client.run(|| load.run())?)
 }
 
-/// Writes the nodes' files with this `advertise` for every VIP, and with these members disabled.
-pub(crate) fn configure(cluster: &Cluster, advertise: &str, disabled: &[u8]) -> Result<()> {
-    cluster.lab.configure(&cluster.config)?;
-    for node in cluster.lab.nodes() {
-        let file = cluster.lab.config_file(&node);
-        let mut text: Table = fs::read_to_string(&file)?.parse()?;
-        for vip in list(&mut text, "vip")? {
-            vip.insert("advertise".into(), advertise.into());
-        }
-        for member in list(&mut text, "member")? {
-            let id = member.get("id").and_then(Value::as_integer).context("a member without id")?;
-            member.insert("enabled".into(), (!disabled.iter().any(|disabled| i64::from(*disabled) == id)).into());
-        }
-        fs::write(&file, toml::to_string(&text)?)?;
-    }
-    Ok(())
-}
-
-fn list<'a>(text: &'a mut Table, name: &str) -> Result<impl Iterator<Item = &'a mut Table>> {
-    let list = text.get_mut(name).and_then(Value::as_array_mut).with_context(|| format!("no [[{name}]]"))?;
-    Ok(list.iter_mut().filter_map(Value::as_table_mut))
-}
-
-pub(crate) fn apply(cluster: &Cluster) -> Result<()> {
-    for node in cluster.lab.nodes() {
-        let file = cluster.lab.config_file(&node);
-        cluster.run_ok(&node, &["apply", &file.display().to_string()])?;
-    }
-    Ok(())
-}
-
 /// Makes the client resolve VIPs on its own segment, instead of routing over the nodes.
 fn route_vips_on_link(cluster: &Cluster) -> Result<()> {
     cluster.lab.client().ip(&[VIPS4, VIPS6].map(|vips| format!("route replace {vips} dev eth0")))
@@ -178,14 +145,4 @@ fn holders(cluster: &Cluster) -> Result<BTreeMap<IpAddr, BTreeSet<u8>>> {
         }
     }
     Ok(holders)
-}
-
-/// Returns the MAC address in the client's neighbour entry.
-pub(crate) fn neighbour(cluster: &Cluster, address: IpAddr) -> Result<Option<String>> {
-    let mut command: Command = cluster.lab.client().command("ip");
-    let output = command.args(["neighbour", "show", "to", &address.to_string(), "dev", "eth0"]).output()?;
-    ensure!(output.status.success(), "{}", output_text(&output));
-    Ok(output_text(&output)
-        .split_once("lladdr ")
-        .map(|(_, rest)| rest.split(' ').next().unwrap_or_default().to_owned()))
 }

@@ -1,5 +1,5 @@
 //! VIPs move between nodes.
 
-pub(crate) mod bgp;
-pub(crate) mod holders;
-pub(crate) mod takeover;
+mod bgp;
+mod holders;
+mod takeover;

@@ -1,0 +1,59 @@
+//! Restarts of agents, and what must outlive them.
+
+use std::net::SocketAddr;
+use std::thread;
+use std::time::Duration;
+
+use anyhow::Result;
+use aya::maps::MapInfo;
+use redirector::dataplane::program::load;
+use redirector_ebpf::tables::flow::FlowEntry;
+use redirector_ebpf::tables::names::NameKey;
+
+use crate::harness::Cluster;
+
+/// Ids that must stay the same when an agent restarts: those of maps, and those in the registry.
+#[derive(Debug, PartialEq)]
+pub(crate) struct DataPlaneIds {
+    pub(crate) maps: Vec<(String, u32)>,
+    registered_ids: Vec<(NameKey, String)>,
+}
+
+pub(crate) fn data_plane_ids(cluster: &Cluster, node: &str) -> Result<DataPlaneIds> {
+    let mut maps = Vec::new();
+    for entry in load::directory(&cluster.pins(node)?).read_dir()? {
+        let path = entry?.path();
+        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        if !name.starts_with("link-") {
+            maps.push((name, MapInfo::from_pin(&path)?.id()));
+        }
+    }
+    maps.sort();
+    let registry = cluster.maps(node)?.registry()?;
+    let mut registered_ids: Vec<_> = registry.names().map(|(key, name)| (key, name.to_owned())).collect();
+    registered_ids.sort();
+    Ok(DataPlaneIds { maps, registered_ids })
+}
+
+/// Client, VIP and backend of flows.
+pub(crate) type Flows = Vec<(SocketAddr, SocketAddr, u16)>;
+
+pub(crate) fn flows_with(cluster: &Cluster, node: &str, is_wanted: fn(FlowEntry) -> bool) -> Result<Flows> {
+    let maps = cluster.maps(node)?;
+    let key = maps.node.get(&0, 0)?.hash_key;
+    let flows = maps.flows.iter(&key).filter(|flow| is_wanted(flow.entry));
+    Ok(flows.map(|flow| (flow.source(), flow.destination(), flow.entry.backend())).collect())
+}
+
+pub(crate) fn assured_flows(cluster: &Cluster, node: &str) -> Result<Flows> {
+    flows_with(cluster, node, FlowEntry::is_assured)
+}
+
+/// Kills all agents at once, and starts them again.
+pub(crate) fn restart_all_agents(cluster: &Cluster) -> Result<()> {
+    for node in cluster.lab.nodes() {
+        cluster.lab.process(&format!("{node}-agent"))?.kill()?;
+    }
+    thread::sleep(Duration::from_millis(500));
+    cluster.lab.start_agents()
+}

@@ -1,0 +1,48 @@
+//! Waits until backends have a state, or get requests.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use xtask::lab::Json;
+use xtask::traffic::{ECHO_PORT, HTTP_PORT, ask, fetch};
+
+use crate::harness::{Cluster, wait_until};
+
+/// Time limit for one try. A lost SYN is repeated only after a second.
+pub(crate) const TRY: Duration = Duration::from_millis(300);
+
+/// Sends 100 requests or queries from new ports. Returns the backends that answered, or the first error.
+pub(crate) fn answering(cluster: &Cluster, targets: &[SocketAddr]) -> Result<BTreeSet<String>> {
+    let one = |target: &SocketAddr| match target.port() {
+        HTTP_PORT => fetch(*target, "/", None, TRY).map(|response| response.backend),
+        _ => ask(*target, None, b"query", TRY),
+    };
+    cluster.lab.client().run(|| targets.iter().cycle().take(100).map(one).collect())?
+}
+
+/// Waits until all new flows to a port work, and reach exactly these backends.
+pub(crate) fn wait_for_port(cluster: &Cluster, port: u16, backends: &[&str]) -> Result<()> {
+    wait_until(&format!("new flows to port {port} reach {backends:?}"), || {
+        Ok(answering(cluster, &cluster.config.targets(port)).is_ok_and(|found| found.iter().eq(backends)))
+    })
+}
+
+/// The same for TCP and UDP.
+pub(crate) fn wait_for_backends(cluster: &Cluster, backends: &[&str]) -> Result<()> {
+    let started = Instant::now();
+    [HTTP_PORT, ECHO_PORT].into_iter().try_for_each(|port| wait_for_port(cluster, port, backends))?;
+    println!("new flows reach {backends:?} after {:.1?}", started.elapsed());
+    Ok(())
+}
+
+/// Returns whether n1 shows this state for a backend in all its pools.
+pub(crate) fn has_state(cluster: &Cluster, backend: &str, state: &str) -> Result<bool> {
+    let all: Vec<Json> = cluster.lab.ask("n1", &["get", "backends"])?;
+    Ok(all.iter().filter(|one| one["name"] == backend).all(|one| one["health"]["state"] == state))
+}
+
+pub(crate) fn wait_for_state(cluster: &Cluster, backend: &str, state: &str) -> Result<()> {
+    wait_until(&format!("{backend} is {state}"), || has_state(cluster, backend, state))
+}

@@ -1,0 +1,79 @@
+//! The committed state, as the nodes show it.
+
+use anyhow::{Context as _, Result};
+use redirector::dataplane::maps::peers::LivenessTables as _;
+use redirector_ebpf::abi::INTERFACES_MAX;
+use redirector_ebpf::tables::Slot;
+use xtask::lab::Json;
+
+use crate::harness::views::holds_on_all;
+use crate::harness::{Cluster, wait_until};
+
+/// Returns `get nodes` of a node as JSON.
+pub(crate) fn nodes(cluster: &Cluster, by: &str) -> Result<Vec<Json>> {
+    cluster.lab.ask(by, &["get", "nodes"])
+}
+
+pub(crate) fn committed_state(cluster: &Cluster, by: &str, of: &str) -> Result<String> {
+    let nodes = nodes(cluster, by)?;
+    let node = nodes.iter().find(|node| node["name"] == of).with_context(|| format!("{by} does not list {of}"))?;
+    Ok(node["cluster_state"]["state"].as_str().unwrap_or("not committed").to_owned())
+}
+
+/// Returns whether all nodes have the same slot table, and the same digests of it in their own status and in received
+/// heartbeats.
+pub(crate) fn slot_tables_match(cluster: &Cluster) -> Result<bool> {
+    slot_tables_match_on(cluster, &cluster.lab.nodes())
+}
+
+/// As [`slot_tables_match`], for the first nodes only.
+pub(crate) fn slot_tables_match_on(cluster: &Cluster, names: &[String]) -> Result<bool> {
+    let maps = names.iter().map(|node| cluster.maps(node)).collect::<Result<Vec<_>>>()?;
+    let tables: Vec<Vec<Slot>> = maps.iter().map(|maps| Ok(maps.slots()?)).collect::<Result<_>>()?;
+    let own_digests: Vec<u64> = maps.iter().map(|maps| maps.liveness.condition().slots.load()).collect();
+    let received_digests = maps.iter().flat_map(|maps| {
+        let ids = 1..=names.len() as u8;
+        ids.flat_map(move |id| {
+            (0..INTERFACES_MAX as u8).map(move |interface| maps.liveness.heard(id, interface).slots.load())
+        })
+    });
+    let is_same = |digest: u64| digest == own_digests[0];
+    Ok(tables.iter().all(|table| *table == tables[0])
+        && own_digests.iter().all(|digest| is_same(*digest))
+        && received_digests.filter(|digest| *digest != 0).all(is_same))
+}
+
+/// Applies a changed timeout on a node, and returns the command's output.
+pub(crate) fn apply_change(cluster: &mut Cluster, at: &str, seconds: u32) -> Result<String> {
+    cluster.config.flow_timeouts.insert("udp".into(), format!("{seconds}s"));
+    cluster.lab.configure(&cluster.config)?;
+    let file = cluster.lab.config_file(at).display().to_string();
+    let mut output = String::new();
+    wait_until(&format!("{at} accepts the change"), || {
+        let result = cluster.run(at, &["apply", &file])?;
+        output = crate::harness::output_text(&result);
+        Ok(result.status.success())
+    })
+    .with_context(|| format!("last output of {at}: {output}"))?;
+    Ok(output)
+}
+
+/// Returns whether these nodes have applied the current configuration.
+pub(crate) fn have_applied_config(cluster: &Cluster, nodes: &[String]) -> Result<bool> {
+    nodes.iter().try_fold(true, |all, node| {
+        let file = cluster.lab.config_file(node).display().to_string();
+        Ok(all && cluster.run_ok(node, &["diff", &file])?.starts_with("0 changes"))
+    })
+}
+
+pub(crate) fn consensus_status(cluster: &Cluster, node: &str) -> Result<Json> {
+    let nodes: Vec<Json> = cluster.lab.ask(node, &["get", "nodes"])?;
+    let own = nodes.into_iter().find(|one| one["self"] == true).context("the node lists itself")?;
+    Ok(own["consensus"].clone())
+}
+
+pub(crate) fn wait_until_redundant(cluster: &Cluster) -> Result<()> {
+    wait_until("all nodes say redundant", || {
+        holds_on_all(&cluster.lab.nodes(), |node| Ok(consensus_status(cluster, node)?["redundant"] == true))
+    })
+}

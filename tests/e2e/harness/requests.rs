@@ -1,0 +1,116 @@
+//! Requests to every kind of service.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
+use std::os::fd::FromRawFd;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use xtask::lab::ObservedRoute;
+use xtask::traffic::{ECHO_PORT, HTTP_PORT, Load, ask};
+
+use crate::harness::{Cluster, REPLY_TIMEOUT, ensure_all_ok, pool_of, targets, wait_until};
+
+const RETRY: Duration = Duration::from_millis(500);
+
+/// Sends requests to all services, and compares their routes with the sniffer's records and the nodes' flow tables.
+pub(crate) fn check_requests(cluster: &Cluster) -> Result<()> {
+    let sniffer = cluster.lab.watch()?;
+    let load = Load::new(targets(&cluster.config, HTTP_PORT), 200, Duration::from_secs(3));
+    let load = cluster.lab.client().run(|| load.run())?;
+    let routes = sniffer.finish()?;
+    ensure_all_ok(&load)?;
+    ensure!(load.backends.len() == usize::from(cluster.lab.topology().backends), "not all backends served: {load:#?}");
+    ensure!(routes.len() as u64 >= load.sent, "{} of {} connections were recorded", routes.len(), load.sent);
+
+    let mut recorded: BTreeMap<(SocketAddr, SocketAddr), BTreeSet<String>> = BTreeMap::new();
+    for node in cluster.lab.nodes() {
+        let maps = cluster.maps(&node)?;
+        let key = maps.node.get(&0, 0)?.hash_key;
+        for flow in maps.flows.iter(&key) {
+            recorded.entry((flow.source(), flow.destination())).or_default().insert(node.clone());
+        }
+    }
+    let mut entered_elsewhere = 0;
+    for (flow, ObservedRoute { hops, tunnelled }) in &routes {
+        let pool = pool_of(&cluster.config, flow.1.ip());
+        let (backend, nodes) = hops.split_last().context("a route without hops")?;
+        ensure!(backend.starts_with('b') && *tunnelled != pool.starts_with("l2"), "{pool}: {hops:?}, {tunnelled}");
+        let recorded = recorded.get(flow).cloned().unwrap_or_default();
+        if pool.contains("stateless") {
+            ensure!(nodes.len() == 1 && recorded.is_empty(), "{pool}: {hops:?}, recorded at {recorded:?}");
+        } else {
+            let owner = nodes.last().context("a route without nodes")?;
+            // The next owners of its slot have copies.
+            ensure!(nodes.len() <= 2 && recorded.contains(owner), "{pool}: {hops:?}, recorded at {recorded:?}");
+            entered_elsewhere += u32::from(nodes.len() == 2);
+        }
+    }
+    ensure!(entered_elsewhere > 0, "no stateful connection entered at another node than its owner");
+    Ok(())
+}
+
+pub(crate) fn check_datagrams(cluster: &Cluster, payload: &[u8], each: usize) -> Result<()> {
+    cluster.lab.client().run(|| {
+        for target in targets(&cluster.config, ECHO_PORT) {
+            let replies = (0..each).map(|_| ask(target, None, payload, REPLY_TIMEOUT));
+            let backends: BTreeSet<String> = replies
+                .collect::<Result<_>>()
+                .with_context(|| format!("{} bytes to {}", payload.len(), pool_of(&cluster.config, target.ip())))?;
+            // Fragments have no ports, so those of a client all go to one backend.
+            let fragmented = payload.len() > 1400;
+            ensure!(fragmented || backends.len() > 1, "{each} flows to {target} all went to {backends:?}");
+        }
+        Ok(())
+    })?
+}
+
+pub(crate) fn check_icmp_echo(cluster: &Cluster) -> Result<()> {
+    cluster.lab.client().run(|| {
+        fs::write("/proc/sys/net/ipv4/ping_group_range", "0 0")?;
+        targets(&cluster.config, 0).into_iter().try_for_each(ping)
+    })?
+}
+
+/// Sends an ICMP echo request and checks the reply. The kernel sets identifier and checksum, and delivers only replies
+/// to this socket.
+fn ping(vip: SocketAddr) -> Result<()> {
+    let (domain, protocol, request) = match vip.ip() {
+        IpAddr::V4(_) => (libc::AF_INET, libc::IPPROTO_ICMP, 8),
+        IpAddr::V6(_) => (libc::AF_INET6, libc::IPPROTO_ICMPV6, 128),
+    };
+    // SAFETY: integers in; the descriptor is checked and owned from here on.
+    let socket = unsafe {
+        let fd = libc::socket(domain, libc::SOCK_DGRAM | libc::SOCK_CLOEXEC, protocol);
+        ensure!(fd >= 0, "no socket for echo requests: {}", std::io::Error::last_os_error());
+        UdpSocket::from_raw_fd(fd)
+    };
+    socket.connect(vip)?;
+    socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
+    let message = [&[request, 0, 0, 0, 0, 0, 0, 1], &b"are you there"[..]].concat();
+    socket.send(&message)?;
+    let mut reply = [0; 64];
+    let length = socket.recv(&mut reply).with_context(|| format!("{vip} does not reply to ICMP echo"))?;
+    ensure!(reply[..length].ends_with(b"are you there"), "{vip} sent another reply");
+    Ok(())
+}
+
+pub(crate) fn ports_without_service_are_rejected(cluster: &Cluster) -> Result<()> {
+    cluster.lab.client().run(|| {
+        for target in targets(&cluster.config, 4) {
+            let rejected = TcpStream::connect_timeout(&target, REPLY_TIMEOUT).err().map(|error| error.kind());
+            ensure!(rejected == Some(ErrorKind::ConnectionRefused), "TCP to {target}: {rejected:?}");
+            let socket = UdpSocket::bind((if target.is_ipv4() { "0.0.0.0" } else { "::" }, 0))?;
+            socket.connect(target)?;
+            socket.set_read_timeout(Some(RETRY))?;
+            // ICMP replies are rate limited, so one may be missing.
+            wait_until(&format!("UDP to {target} is rejected"), || {
+                let result = socket.send(b"anybody?").and_then(|_| socket.recv(&mut [0; 16]));
+                Ok(result.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused))
+            })?;
+        }
+        Ok(())
+    })?
+}

@@ -1,0 +1,97 @@
+//! Connections and streams that must survive a fault.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use xtask::traffic::{
+    ECHO_PORT, HTTP_PORT, KeptConnection, LongConnections, LongReport, Stream, StreamReport, Streaming,
+};
+
+use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, targets};
+
+/// Connections that send nothing by themselves.
+pub(crate) struct Idle(pub(crate) Vec<KeptConnection>);
+
+impl Idle {
+    pub(crate) fn open(cluster: &Cluster, targets: &[SocketAddr], count: usize) -> Result<Self> {
+        let open =
+            || (0..count).map(|number| KeptConnection::open(targets, number, REPLY_TIMEOUT)).collect::<Result<_>>();
+        Ok(Self(cluster.lab.client().run(open)??))
+    }
+
+    /// Sends a request on all connections at once. Returns the errors.
+    pub(crate) fn speak(&mut self) -> Result<Vec<String>> {
+        self.0.iter().try_for_each(KeptConnection::send)?;
+        let end = Instant::now() + WAIT_TIMEOUT / 2;
+        let receive = |one: &mut KeptConnection| {
+            let error = one.receive(end.saturating_duration_since(Instant::now())).err()?;
+            Some(format!("{} to {}: {error:#}", one.source, one.target))
+        };
+        Ok(self.0.iter_mut().filter_map(receive).collect())
+    }
+
+    pub(crate) fn ensure_on(&mut self, backends: &[&str]) -> Result<()> {
+        let errors = self.speak()?;
+        ensure!(errors.is_empty(), "{} of {} connections broke: {}", errors.len(), self.0.len(), errors[0]);
+        let found: BTreeSet<&str> = self.0.iter().map(|one| one.backend.as_str()).collect();
+        ensure!(found.iter().eq(backends), "the connections are on {found:?}");
+        Ok(())
+    }
+}
+
+const PER_SECOND: u32 = 500;
+
+const FLOWS: usize = 32;
+
+pub(crate) const CONNECTIONS: usize = 64;
+
+/// Longer than any heartbeat timeout.
+const OBSERVATION: Duration = Duration::from_secs(2);
+
+/// A stream of datagrams and long TCP connections to all services.
+pub(crate) struct Traffic {
+    pub(crate) stream: Streaming,
+    pub(crate) long: LongConnections,
+}
+
+impl Traffic {
+    pub(crate) fn start(cluster: &Cluster) -> Result<Self> {
+        let (web, echo) = (targets(&cluster.config, HTTP_PORT), targets(&cluster.config, ECHO_PORT));
+        cluster.lab.client().run(|| {
+            let long = LongConnections::open(&web, CONNECTIONS, Duration::from_millis(150), WAIT_TIMEOUT)?;
+            Ok(Self { stream: Stream::new(PER_SECOND, &echo, FLOWS).start()?, long })
+        })?
+    }
+
+    /// Returns whether every flow of the stream had a reply within 200 ms.
+    pub(crate) fn all_flows_get_replies(&self) -> bool {
+        self.stream.silence() < Duration::from_millis(200)
+    }
+
+    /// Returns whether the connections have exchanged enough lines to have assured flows.
+    pub(crate) fn is_warmed_up(&self) -> bool {
+        self.long.lines() > 10 * CONNECTIONS as u64
+    }
+
+    pub(crate) fn finish(self) -> Result<(StreamReport, LongReport)> {
+        Ok((self.stream.finish()?, self.long.finish()))
+    }
+}
+
+pub(crate) fn ensure_unbroken(long: &LongReport) -> Result<()> {
+    ensure!(long.broken == 0 && long.wrong == 0 && long.lines > long.opened, "{long:#?}");
+    Ok(())
+}
+
+pub(crate) fn ensure_no_suspicions(cluster: &Cluster) -> Result<()> {
+    let started = Instant::now();
+    while started.elapsed() < OBSERVATION {
+        let suspicions = cluster.lab.suspicions()?;
+        ensure!(suspicions.is_empty(), "{suspicions:?}");
+        thread::sleep(Duration::from_millis(100));
+    }
+    Ok(())
+}

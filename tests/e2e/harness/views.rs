@@ -1,0 +1,189 @@
+//! What commands show about nodes and flows.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use redirector::api::view::{Flow, Owner};
+use redirector::api::why::Explanation;
+use redirector_ebpf::tables::{AliveNodes, MaglevEntry, Slot};
+use serde::Deserialize;
+use xtask::lab::{Json, ObservedRoute, VIPS4, VIPS6, client_addresses};
+use xtask::traffic::{HTTP_PORT, Load};
+
+use crate::harness::{Cluster, ensure_all_ok, raw_frames, targets, wait_until};
+
+/// Number of connections whose routes are compared.
+const CONNECTIONS: u32 = 24;
+
+/// Attempts to find a node's tables unchanged during a comparison.
+const MAX_TRIES: u32 = 20;
+
+/// Part of an entry of `get nodes -o json`.
+#[derive(Clone, Debug, Deserialize)]
+pub(crate) struct Node {
+    pub(crate) name: String,
+    #[serde(rename = "self")]
+    pub(crate) is_self: bool,
+    pub(crate) state: String,
+    pub(crate) alive: bool,
+    pub(crate) primary_slots: usize,
+    pub(crate) cluster_state: Option<MemberState>,
+    pub(crate) consensus: Option<Consensus>,
+}
+
+/// Committed state of a node.
+#[derive(Clone, Debug, Deserialize)]
+pub(crate) struct MemberState {
+    pub(crate) state: String,
+}
+
+/// State of consensus on the queried node.
+#[derive(Clone, Debug, Deserialize)]
+pub(crate) struct Consensus {
+    pub(crate) quorum: bool,
+    pub(crate) redundant: bool,
+}
+
+/// Returns the nodes as one of them sees them, by name.
+pub(crate) fn nodes(cluster: &Cluster, by: &str) -> Result<BTreeMap<String, Node>> {
+    let nodes: Vec<Node> = cluster.lab.ask(by, &["get", "nodes"])?;
+    Ok(nodes.into_iter().map(|node| (node.name.clone(), node)).collect())
+}
+
+/// Waits until `get nodes` of a node fulfils a condition.
+pub(crate) fn wait_until_node_sees(
+    cluster: &Cluster,
+    by: &str,
+    what: &str,
+    holds: impl Fn(&BTreeMap<String, Node>) -> bool,
+) -> Result<()> {
+    let mut last = BTreeMap::new();
+    let waited = wait_until(&format!("{by} sees that {what}"), || {
+        last = nodes(cluster, by)?;
+        Ok(holds(&last))
+    });
+    waited.with_context(|| format!("{by} sees {last:#?}"))
+}
+
+/// Returns whether a condition holds on each of these nodes.
+pub(crate) fn holds_on_all(nodes: &[impl AsRef<str>], holds: impl Fn(&str) -> Result<bool>) -> Result<bool> {
+    nodes.iter().try_fold(true, |all, node| Ok(all && holds(node.as_ref())?))
+}
+
+/// Returns the committed state of a node, or an empty text.
+pub(crate) fn committed_state<'a>(nodes: &'a BTreeMap<String, Node>, of: &str) -> &'a str {
+    nodes.get(of).and_then(|node| node.cluster_state.as_ref()).map_or("", |member| &member.state)
+}
+
+/// Checks that connections which enter at a node take the route that `why` reports there, and that their owner lists
+/// them in `get flows`.
+pub(crate) fn ensure_why_matches_packets(cluster: &Cluster, at: &str) -> Result<()> {
+    cluster.lab.steer(VIPS4, &[at])?;
+    cluster.lab.steer(VIPS6, &[at])?;
+    // A change of the tables excuses no failed request.
+    let load = Load::new(targets(&cluster.config, HTTP_PORT), 5 * CONNECTIONS, Duration::from_millis(200));
+    ensure_all_ok(&cluster.lab.client().run(|| load.run())?)?;
+    with_stable_tables(cluster, at, || compare_why_with_packets(cluster, at))
+        .with_context(|| format!("connections that enter at {at}"))
+}
+
+/// Runs a comparison while a node's tables are stable, and repeats it if they change. Otherwise a packet and a later
+/// command may see different tables.
+pub(crate) fn with_stable_tables<T>(cluster: &Cluster, at: &str, holds: impl Fn() -> Result<T>) -> Result<T> {
+    for _ in 0..MAX_TRIES {
+        let before = tables(cluster, at)?;
+        let result = holds();
+        if tables(cluster, at)? == before {
+            return result;
+        }
+    }
+    bail!("the tables of {at} are never stable for long enough")
+}
+
+/// The tables on which the output of a node's commands depends, and how often it has suspected a peer. On a busy machine, a
+/// suspicion can begin and end during a comparison. A flow of a stateless service has an entry only while its Maglev entry
+/// migrates.
+#[derive(PartialEq)]
+pub(crate) struct SeenTables {
+    pub(crate) slots: Vec<Slot>,
+    maglev_entries: Vec<(String, Vec<MaglevEntry>)>,
+    pub(crate) alive: AliveNodes,
+    pub(crate) suspicions: u64,
+}
+
+/// Returns the tables that a node has now.
+pub(crate) fn tables(cluster: &Cluster, node: &str) -> Result<SeenTables> {
+    let maps = cluster.maps(node)?;
+    let seen: Vec<Json> = cluster.lab.ask(node, &["get", "nodes"])?;
+    let suspicions = seen.iter().filter_map(|peer| peer["measured"]["suspicions"].as_u64()).sum();
+    let maglev_entries = cluster.maglev_entries(node)?;
+    Ok(SeenTables { slots: maps.slots()?, maglev_entries, alive: maps.alive.get(&0, 0)?, suspicions })
+}
+
+fn compare_why_with_packets(cluster: &Cluster, at: &str) -> Result<()> {
+    let targets = targets(&cluster.config, HTTP_PORT);
+    let client = cluster.lab.client();
+    // Run `why` before the first packet: a replicated flow changes its output.
+    let flows = (0..CONNECTIONS).map(|number| new_flow(targets[number as usize % targets.len()]));
+    let explanations = flows.map(|(source, target)| {
+        let args = ["why", "tcp", &source.to_string(), &target.to_string(), "--syn"];
+        Ok(((source, target), cluster.lab.ask::<Explanation>(at, &args)?))
+    });
+    let explanations: BTreeMap<(SocketAddr, SocketAddr), Explanation> = explanations.collect::<Result<_>>()?;
+    let sniffer = cluster.lab.watch()?;
+    client.run(|| {
+        explanations.keys().try_for_each(|(source, target)| raw_frames::send_segment(*source, *target, raw_frames::SYN))
+    })??;
+    let backends = cluster.lab.backends();
+    wait_until("all packets have reached a backend", || {
+        Ok(explanations.keys().all(|ends| sniffer.last_hop(ends).is_some_and(|host| backends.contains(&host))))
+    })?;
+    let routes = sniffer.finish()?;
+    let mut listed: BTreeMap<&String, Vec<Flow>> = BTreeMap::new();
+    let mut forwarded = 0;
+    for (ends, why) in &explanations {
+        let ObservedRoute { hops, .. } =
+            routes.get(ends).with_context(|| format!("no packet of {ends:?} was recorded"))?;
+        let (backend, nodes) = hops.split_last().context("a route without hops")?;
+        let path = [Some(at), why.owner.as_deref().filter(|owner| *owner != at)];
+        ensure!(nodes.iter().map(String::as_str).eq(path.into_iter().flatten()), "{hops:?} differs from {why:?}");
+        ensure!(why.backend.as_ref() == Some(backend), "{hops:?} differs from {why:?}");
+        let Some(owner) = &why.owner else { continue };
+        forwarded += u32::from(owner != at);
+        if !listed.contains_key(owner) {
+            listed.insert(owner, cluster.lab.ask(owner, &["get", "flows"])?);
+        }
+        let has_ends = |flow: &&Flow| (flow.source, flow.destination) == *ends;
+        let flow = listed[owner].iter().find(has_ends).with_context(|| format!("{owner} does not list {ends:?}"))?;
+        ensure!(flow.backend == *backend && flow.owner == *owner, "{hops:?} is listed as {flow:?}");
+    }
+    ensure!(!listed.is_empty(), "no connection had an owner");
+    println!(
+        "{} connections entered at {at}, {forwarded} of them were forwarded, all as `why` said",
+        explanations.len()
+    );
+    Ok(())
+}
+
+/// Returns a new flow from an unused client address.
+pub(crate) fn new_flow(target: SocketAddr) -> (SocketAddr, SocketAddr) {
+    static NEXT: AtomicU16 = AtomicU16::new(20_000);
+    let host = client_addresses(target.ip()).len() + 100;
+    let address = match target.ip() {
+        IpAddr::V4(_) => IpAddr::from([10, 77, 3, host as u8]),
+        IpAddr::V6(_) => IpAddr::from([0xfd77, 0, 0, 0, 0, 0, 3, host as u16]),
+    };
+    (SocketAddr::new(address, NEXT.fetch_add(1, Ordering::Relaxed)), target)
+}
+
+/// Returns the numbers of slots by owner from `get slots`, and checks their sum.
+pub(crate) fn slots_by_owner(cluster: &Cluster, by: &str) -> Result<BTreeMap<String, usize>> {
+    let owners: Vec<Owner> = cluster.lab.ask(by, &["get", "slots"])?;
+    let owners: BTreeMap<String, usize> = owners.into_iter().map(|owner| (owner.node, owner.primary)).collect();
+    let slots = cluster.maps(by)?.slots()?.len();
+    ensure!(owners.values().sum::<usize>() == slots, "{owners:?} own {slots} slots");
+    Ok(owners)
+}

@@ -1,0 +1,110 @@
+//! Holders of VIPs, and their announcements.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::IpAddr;
+use std::process::Command;
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+use redirector_base::net::arp_nd::packet::{Mac, announcement, claimed_address};
+use toml::{Table, Value};
+
+use crate::harness::raw_frames::Tap;
+use crate::harness::{Cluster, output_text, wait_until};
+
+/// Writes the nodes' files with this `advertise` for every VIP, and with these members disabled.
+pub(crate) fn configure(cluster: &Cluster, advertise: &str, disabled: &[u8]) -> Result<()> {
+    cluster.lab.configure(&cluster.config)?;
+    for node in cluster.lab.nodes() {
+        let file = cluster.lab.config_file(&node);
+        let mut text: Table = fs::read_to_string(&file)?.parse()?;
+        for vip in list(&mut text, "vip")? {
+            vip.insert("advertise".into(), advertise.into());
+        }
+        for member in list(&mut text, "member")? {
+            let id = member.get("id").and_then(Value::as_integer).context("a member without id")?;
+            member.insert("enabled".into(), (!disabled.iter().any(|disabled| i64::from(*disabled) == id)).into());
+        }
+        fs::write(&file, toml::to_string(&text)?)?;
+    }
+    Ok(())
+}
+
+pub(crate) fn list<'a>(text: &'a mut Table, name: &str) -> Result<impl Iterator<Item = &'a mut Table>> {
+    let list = text.get_mut(name).and_then(Value::as_array_mut).with_context(|| format!("no [[{name}]]"))?;
+    Ok(list.iter_mut().filter_map(Value::as_table_mut))
+}
+
+pub(crate) fn apply(cluster: &Cluster) -> Result<()> {
+    for node in cluster.lab.nodes() {
+        let file = cluster.lab.config_file(&node);
+        cluster.run_ok(&node, &["apply", &file.display().to_string()])?;
+    }
+    Ok(())
+}
+
+/// Returns the MAC address in the client's neighbour entry.
+pub(crate) fn neighbour(cluster: &Cluster, address: IpAddr) -> Result<Option<String>> {
+    let mut command: Command = cluster.lab.client().command("ip");
+    let output = command.args(["neighbour", "show", "to", &address.to_string(), "dev", "eth0"]).output()?;
+    ensure!(output.status.success(), "{}", output_text(&output));
+    Ok(output_text(&output)
+        .split_once("lladdr ")
+        .map(|(_, rest)| rest.split(' ').next().unwrap_or_default().to_owned()))
+}
+
+/// Number of announcements in the burst.
+const BURST: usize = 5;
+
+/// Number of later repetitions for which the test waits.
+const REPEATS: usize = 2;
+
+/// MAC address that no host has. The parser ignores frames from the given address.
+const NO_MAC: Mac = [0; 6];
+
+/// Captures announcements of addresses at the client.
+pub(crate) fn listen(cluster: &Cluster) -> Result<Tap> {
+    let is_for_all = |frame: &[u8]| frame.first().is_some_and(|byte| byte & 1 == 1);
+    cluster
+        .lab
+        .client()
+        .run(|| Tap::open("eth0", move |frame| is_for_all(frame) && claimed_address(frame, NO_MAC).is_some()))?
+}
+
+/// Returns the times of each distinct announcement of a VIP.
+fn announcements(tap: &Tap, of: IpAddr, since: Instant) -> BTreeMap<Vec<u8>, Vec<Instant>> {
+    let mut announcements: BTreeMap<Vec<u8>, Vec<Instant>> = BTreeMap::new();
+    for (at, frame) in
+        tap.frames().into_iter().filter(|(at, frame)| *at > since && claimed_address(frame, NO_MAC) == Some(of))
+    {
+        announcements.entry(frame).or_default().push(at);
+    }
+    announcements
+}
+
+/// Waits until the new holders have announced these VIPs correctly.
+pub(crate) fn wait_for_announcements(cluster: &Cluster, tap: &Tap, vips: &[IpAddr], killed_at: Instant) -> Result<()> {
+    for &vip in vips {
+        let holder = cluster.lab.holder(vip)?;
+        let role = cluster.lab.topology().find(&holder).with_context(|| format!("{holder} is not a host"))?;
+        let expected = announcement(vip, role.mac_bytes());
+        wait_until(&format!("{holder} announces {vip} in a burst and repeats it"), || {
+            let announcements = announcements(tap, vip, killed_at);
+            Ok(expected
+                .iter()
+                .all(|frame| announcements.get(frame).is_some_and(|times| times.len() >= BURST + REPEATS)))
+        })?;
+        let announcements = announcements(tap, vip, killed_at);
+        for frame in &expected {
+            let times = &announcements[frame];
+            let (burst, repeats) = (times[BURST - 1] - times[0], times[BURST + REPEATS - 1] - times[BURST - 1]);
+            println!("{vip}: {BURST} announcements within {burst:?}, {REPEATS} more within {repeats:?}");
+            ensure!(burst < repeats, "{vip} was not announced in a burst: {times:?}");
+        }
+        // There must be no announcements with another MAC address or format.
+        let others: Vec<_> = announcements.keys().filter(|frame| !expected.contains(frame)).collect();
+        ensure!(others.is_empty(), "unexpected announcements of {vip}: {others:02x?}, expected only {expected:02x?}");
+    }
+    Ok(())
+}
