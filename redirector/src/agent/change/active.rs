@@ -9,8 +9,8 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result};
 use redirector_base::breaker::Breaker;
+use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
-use tokio::sync::oneshot::{self};
 
 use super::confirm::Confirmation;
 use super::outcome::ApplyError;
@@ -176,7 +176,7 @@ impl ActiveConfig {
         self.check_own_tables(&next)
     }
 
-    /// Names who changed the configuration file, whom nobody knows.
+    /// Returns the author that the history names for an edit of the file. The real user is unknown.
     pub(super) fn editor(&self) -> String {
         format!("file on {}", self.in_force.node.name)
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use redirector_ebpf::tables::{Service as Line, ServiceKey};
+use redirector_ebpf::tables::{Service as MapService, ServiceKey};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -38,27 +38,27 @@ type Ports = (u16, u16);
 pub(crate) fn services(source: &dyn Source) -> Result<Vec<Service>, Problem> {
     let local = LocalMaps::open(source)?;
     // The key is name, VIP and protocol, which is also the order of the list.
-    let mut found: BTreeMap<(String, u32, u8), (Line, Vec<Ports>)> = BTreeMap::new();
-    let single = all(local.maps.services.iter(), "SERVICES")?.into_iter().map(|(key, line)| (key, 64, line));
-    for (key, bits, line) in single.chain(ranges(&local.maps)?) {
-        let of = (local.names.service(line.id), key.vip, key.protocol);
-        found.entry(of).or_insert((line, Vec::new())).1.push(range(&key, bits));
+    let mut found: BTreeMap<(String, u32, u8), (MapService, Vec<Ports>)> = BTreeMap::new();
+    let single = all(local.maps.services.iter(), "SERVICES")?.into_iter().map(|(key, service)| (key, 64, service));
+    for (key, bits, service) in single.chain(ranges(&local.maps)?) {
+        let identity = (local.names.service(service.id), key.vip, key.protocol);
+        found.entry(identity).or_insert((service, Vec::new())).1.push(range(&key, bits));
     }
     let mut services = Vec::new();
-    for ((name, vip, number), (line, ports)) in found {
-        let traffic = local.maps.service_traffic.get(&u32::from(line.id), 0).map_err(read("SERVICE_TRAFFIC"))?;
+    for ((name, vip, number), (service, ports)) in found {
+        let traffic = local.maps.service_traffic.get(&u32::from(service.id), 0).map_err(read("SERVICE_TRAFFIC"))?;
         let traffic = sum(traffic.iter().copied());
         let protocol = protocol(number);
-        let pool = local.maps.pools.get(&u32::from(line.pool), 0).map_err(read("POOLS"))?;
+        let pool = local.maps.pools.get(&u32::from(service.pool), 0).map_err(read("POOLS"))?;
         services.push(Service {
             name,
             vip: local.names.vip(vip),
             protocol: protocol.to_owned(),
             ports: if protocol == "icmp" { Vec::new() } else { merged(ports) },
-            priority: class(line.class).to_owned(),
-            stateful: line.is_stateful(),
-            is_diverted: line.is_diverted(),
-            pool: local.names.pool(line.pool),
+            priority: class(service.class).to_owned(),
+            stateful: service.is_stateful(),
+            is_diverted: service.is_diverted(),
+            pool: local.names.pool(service.pool),
             is_panic_mode: pool.is_panic_mode != 0,
             packets: traffic.packets,
             bytes: traffic.bytes,
@@ -68,13 +68,13 @@ pub(crate) fn services(source: &dyn Source) -> Result<Vec<Service>, Problem> {
 }
 
 /// Returns the services on ranges of ports: key, prefix length of the key, service.
-pub(crate) fn ranges(maps: &Maps) -> Result<Vec<(ServiceKey, u32, Line)>, MapsError> {
+pub(crate) fn ranges(maps: &Maps) -> Result<Vec<(ServiceKey, u32, MapService)>, MapsError> {
     let key = |[vip, rest]: [u32; 2]| {
         let [protocol, pad, a, b] = rest.to_ne_bytes();
         ServiceKey { vip, protocol, pad, port: u16::from_ne_bytes([a, b]) }
     };
     let entries = all(maps.ranges.iter(), "PORT_RANGES")?;
-    Ok(entries.into_iter().map(|(prefix, line)| (key(prefix.data()), prefix.prefix_len(), line)).collect())
+    Ok(entries.into_iter().map(|(prefix, service)| (key(prefix.data()), prefix.prefix_len(), service)).collect())
 }
 
 /// Returns the ports that a key with this prefix length matches.

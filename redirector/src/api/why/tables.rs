@@ -28,7 +28,7 @@ pub(super) fn read(maps: &Maps, names: &Names, query: &Query) -> Result<MemoryTa
         let word = maps.neighbours.get(&id, 0).map_err(reading("NEIGHBOURS"))?;
         tables.neighbours.borrow_mut().insert(id, word);
     }
-    let tracked = flow(maps, &node.hash_key, query, &mut tables);
+    let tracked = copy_flow(maps, &node.hash_key, query, &mut tables);
     let packet = Packet { v6: query.v6(), tuple: query.tuple(), ..Packet::default() };
     let vip = service::find_vip(&tables, &packet).ok();
     let Some(service) = vip.and_then(|vip| service::find(&tables, &vip, &packet)) else { return Ok(tables) };
@@ -51,7 +51,7 @@ pub(super) fn read(maps: &Maps, names: &Names, query: &Query) -> Result<MemoryTa
 
 /// Copies the flow's two buckets, and returns the backends in them. The copy has no other bucket. Flow tags do not
 /// depend on the number of buckets.
-fn flow(maps: &Maps, key: &HashKey, query: &Query, tables: &mut MemoryTables) -> Vec<u16> {
+fn copy_flow(maps: &Maps, key: &HashKey, query: &Query, tables: &mut MemoryTables) -> Vec<u16> {
     let (v6, mut backends) = (query.v6(), Vec::new());
     for (index, flows) in (0..).zip(maps.flows.buckets(key, &query.tuple(), v6)) {
         tables.set_bucket(v6, index, flows.map(|flow| flow.map_or(0, |flow| flow.entry.0)));
@@ -80,9 +80,9 @@ fn desired(maps: &Maps, names: &Names, node: LocalNode) -> Result<DesiredTables,
         interfaces,
         vips: vip_lines(maps)?,
         services,
-        ranges: ranges(maps)?.into_iter().map(|(key, bits, line)| ((key, bits), line)).collect(),
-        backends: Arc::new(registry.backends.iter().map(|(id, row)| (*id, *row)).collect()),
-        paths: Arc::new(registry.paths.iter().map(|(id, row)| (*id, *row)).collect()),
+        ranges: ranges(maps)?.into_iter().map(|(key, bits, service)| ((key, bits), service)).collect(),
+        backends: Arc::new(registry.backends.iter().map(|(id, value)| (*id, *value)).collect()),
+        paths: Arc::new(registry.paths.iter().map(|(id, value)| (*id, *value)).collect()),
         peers,
         slots: maps.slots()?,
         alive: maps.alive.get(&0, 0).map_err(reading("ALIVE_NODES"))?,

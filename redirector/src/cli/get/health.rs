@@ -26,7 +26,7 @@ fn text(health: &HealthStatus) -> String {
     let capacity = match load.capacity {
         0 => "unknown".to_owned(),
         capacity => match &load.measured {
-            Some(learnt) => format!("{capacity} packets/s, measured {}", learnt.at()),
+            Some(measured) => format!("{capacity} packets/s, measured {}", measured.at()),
             None => format!("{capacity} packets/s"),
         },
     };

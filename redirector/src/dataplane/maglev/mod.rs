@@ -1,4 +1,4 @@
-//! Backend selection of pools: Maglev tables, migration between tables, slow start and drain estimates.
+//! Backend selection of pools: Maglev tables, and the migration between two of them.
 //!
 //! This module computes tables and does not install them. A table depends only on the pool's committed backends. So
 //! every node computes the same table, and nodes can compare digests.

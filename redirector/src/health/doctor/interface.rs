@@ -101,6 +101,7 @@ impl fmt::Display for Program {
     }
 }
 
+/// Reads the facts about an interface. `all` are the interfaces of this host, among them its bond or bridge.
 pub(super) async fn gather(
     interface: netlink::Interface,
     all: &[netlink::Interface],
@@ -128,7 +129,7 @@ pub(super) async fn gather(
     let is_changeable = |feature| features.as_ref()?.is_changeable(feature);
     Ok(Interface {
         driver: ethtool.and_then(Ethtool::driver),
-        page: page(),
+        page: rustix::param::page_size() as u32,
         programs: programs(&xdp),
         features: netlink::xdp_features(index).await?,
         trial,
@@ -166,8 +167,4 @@ pub(super) fn programs(attached: &[netlink::Attached]) -> Vec<Program> {
 pub(super) fn effective(interface: &str, setting: &str) -> Option<i64> {
     let of = |name: &str| net_setting(&format!("ipv4/conf/{name}/{setting}"));
     Some(of("all")?.max(of(interface)?))
-}
-
-fn page() -> u32 {
-    rustix::param::page_size() as u32
 }
