@@ -133,13 +133,23 @@ fn jumps_of_the_wall_clock_affect_nothing() -> Result<()> {
     cluster.lab.wait_until_healthy()
 }
 
-/// Only these parts may read the wall clock: output for users, validation of certificates, detection of clock steps,
-/// and the first incarnation of a node without a saved one.
+/// Only these parts may read the wall clock: output for users such as the times in the history,
+/// validation of certificates, detection of clock steps, and the first incarnation of a node without a saved one.
 #[test]
 fn no_decision_reads_the_wall_clock() -> Result<()> {
-    let for_users = ["pki/", "cli/", "event_log/", "doctor/latency_check.rs", "shedding/capacity.rs"];
-    let for_the_agent =
-        ["transport/clock.rs", "transport/identity.rs", "host_health/collector.rs", "agent/saved_config.rs"];
+    let for_users = [
+        "cluster/pki/",
+        "cli/",
+        "health/doctor/latency_check.rs",
+        "health/shedding/capacity.rs",
+        "agent/member/commands.rs",
+    ];
+    let for_the_agent = [
+        "cluster/transport/clock.rs",
+        "cluster/transport/identity.rs",
+        "health/host/collector.rs",
+        "agent/change/store.rs",
+    ];
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("redirector/src");
     let (mut folders, mut read) = (vec![root.clone()], Vec::new());
     while let Some(folder) = folders.pop() {
