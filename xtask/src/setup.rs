@@ -70,6 +70,7 @@ const PROGRAMS: &[Program] = &[
     program("qemu-system-x86_64", "qemu-system-x86", Purpose::Test, "boots other kernels"),
     program("busybox", "busybox-static", Purpose::Test, "is the userspace of those kernels"),
     program("bird", "bird2", Purpose::Test, "announces the routes to VIPs by BGP"),
+    program("curl", "curl", Purpose::Test, "is the client in the tests of the API"),
     program("mariadbd", "mariadb-server-core", Purpose::Test, "counts connections of probes that it takes for errors"),
     program("openssl", "openssl", Purpose::Test, "makes and serves old certificates"),
     program("cpio", "cpio", Purpose::Test, "packs their initramfs"),
