@@ -17,12 +17,13 @@ const MAX_ERRORS: u64 = 100;
 const PROBE: &str = "kind = \"mysql\"\ninterval = \"100ms\"\ntimeout = \"100ms\"";
 
 /// Starts MariaDB on a backend, with this user for all hosts. The server knows the node by name: it counts the errors of
-/// no others.
+/// no others. It has a temporary directory of its own, since a server that starts deletes all temporary tables there.
 fn start_server(cluster: &Cluster, backend: &str, user: &str) -> Result<()> {
     /// The parameters are the directory, the node's address and the user.
     const SCRIPT: &str = r#"set -e
 cd "$1"
-mkdir data
+mkdir data tmp
+export TMPDIR="$PWD/tmp"
 echo "$2 n1" > hosts
 mount --bind hosts /etc/hosts
 run() { exec mariadbd --no-defaults --user=root --datadir="$PWD/data" --skip-innodb --default-storage-engine=Aria "$@"; }
@@ -51,7 +52,9 @@ fn health(cluster: &Cluster, backend: &str) -> Result<Health> {
 /// Waits until a backend has answered `count` probes.
 fn wait_for_successes(cluster: &Cluster, backend: &str, count: u64) -> Result<()> {
     let successes = || Ok::<_, anyhow::Error>(health(cluster, backend)?.probe.context("there is no probe")?.succeeded);
-    wait_until(&format!("{backend} has answered {count} probes"), || Ok(successes()? >= count))
+    wait_until(&format!("{backend} has answered {count} probes"), || Ok(successes()? >= count)).with_context(|| {
+        cluster.lab.process(&format!("{backend}-mariadb")).map(|server| server.log_tail()).unwrap_or_default()
+    })
 }
 
 #[test]
