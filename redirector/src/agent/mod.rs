@@ -11,6 +11,7 @@
 mod backends;
 pub(crate) mod change;
 mod data_dir;
+pub mod diagnosis;
 mod event_loop;
 mod events;
 mod handle;

@@ -7,9 +7,8 @@ use std::time::Duration;
 use redirector_base::event_log;
 use redirector_base::event_log::EventLog;
 use serde::{Deserialize, Serialize};
-use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 

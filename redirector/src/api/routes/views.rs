@@ -28,6 +28,7 @@ type Outcome = Result<Response, Problem>;
 /// Returns the routes. All clients may use them.
 pub(super) fn readable() -> Routes {
     Routes::new()
+        .routes(routes!(status))
         .routes(routes!(nodes))
         .routes(routes!(services))
         .routes(routes!(backends))
@@ -111,6 +112,12 @@ async fn serve<T: Serialize>(
         Ok(with_age(response, source.age.into_inner()))
     })
     .await
+}
+
+/// Show the state of the whole cluster, and the problems that any node sees.
+#[utoipa::path(get, path = "/v1/status", tag = "read", responses((status = OK, body = view::Summary)))]
+async fn status(node: Node) -> Outcome {
+    serve(node, view::summary).await
 }
 
 /// Show the cluster's nodes as this node sees them.

@@ -11,6 +11,7 @@ mod paths;
 mod services;
 mod slots;
 mod stats;
+mod summary;
 mod vips;
 
 use std::thread;
@@ -40,11 +41,14 @@ pub(crate) use slots::{owners, slots};
 pub(super) use stats::denied;
 pub(crate) use stats::stats;
 pub use stats::{DeniedPackets, Fill, FlowTables, Stats};
+pub(crate) use summary::summary;
+pub use summary::{StateCount, Summary};
 pub use vips::Vip;
 pub(crate) use vips::{vip_lines, vips};
 
 use super::{Answer, Problem, Status};
 pub use crate::agent::HealthStatus;
+pub use crate::agent::diagnosis::{ClusterProblem, ProblemKind};
 pub use crate::cluster::flow_sync::Counters as Replication;
 use crate::config::Config;
 use crate::dataplane::maps::{Maps, MapsError, read};

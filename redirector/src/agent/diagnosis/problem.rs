@@ -1,0 +1,100 @@
+//! The problems that `status` names. Each kind has a runbook in `docs/troubleshooting.md`, with its name as the heading.
+
+use serde::{Deserialize, Serialize};
+
+macro_rules! kinds {
+    ($($variant:ident $name:literal $meaning:literal;)*) => {
+        /// What is wrong. Causes are ordered before their effects.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, utoipa::ToSchema)]
+        #[serde(rename_all = "kebab-case")]
+        pub enum ProblemKind {
+            $(#[doc = $meaning] $variant,)*
+        }
+
+        impl ProblemKind {
+            /// All kinds, in their order.
+            pub const ALL: &'static [Self] = &[$(Self::$variant),*];
+
+            /// Returns the name in JSON, in metrics and of the runbook.
+            pub const fn name(self) -> &'static str {
+                match self { $(Self::$variant => $name),* }
+            }
+        }
+    };
+}
+
+kinds! {
+    DataPlaneMissing "data-plane-missing" "This node has no maps, or XDP is not attached to one of its interfaces.";
+    AgentDown "agent-down" "A node forwards, but its agent does not answer.";
+    CertificateExpired "certificate-expired" "A certificate is not valid now.";
+    CaMismatch "ca-mismatch" "Two agents have certificates of different authorities.";
+    KeyMismatch "key-mismatch" "Two nodes have different keys for heartbeats.";
+    AgentPortBlocked "agent-port-blocked" "A node replies to heartbeats, but not at the port of the agents.";
+    HeartbeatsLost "heartbeats-lost" "A node's agent answers, but its heartbeats do not arrive.";
+    NodeDown "node-down" "A node or a witness answers nothing.";
+    InterfaceDown "interface-down" "An interface of a node has no carrier.";
+    DriverDrops "driver-drops" "A driver drops frames that XDP has sent.";
+    BackendAnswersArp "backend-answers-arp" "A backend answers ARP or ND for a VIP, so clients bypass the nodes.";
+    BackendAddressUnused "backend-address-unused" "No host answers ARP or ND for a backend's next hop.";
+    BackendBehindRouter "backend-behind-router" "A backend is behind a router, and its path does not cross routers.";
+    BackendLacksVip "backend-lacks-vip" "A backend answers at its own address, but not at the VIP.";
+    BackendWrongSource "backend-wrong-source" "A UDP server replies from another address than the VIP.";
+    BackendDown "backend-down" "A backend fails its checks for another reason.";
+    PathDown "path-down" "A path to a backend fails, and another one serves.";
+    ServiceDown "service-down" "A service has no healthy backend.";
+    ServiceDegraded "service-degraded" "A service runs in panic mode.";
+    VipNotHeld "vip-not-held" "No node answers ARP or ND for a VIP.";
+    BfdDown "bfd-down" "A BFD session with a router is not up.";
+    NotAMember "not-a-member" "A node takes no part in the cluster.";
+    NoCluster "no-cluster" "No cluster was created yet.";
+    NoMajority "no-majority" "A node reaches no majority of the voters.";
+    ConfigNotApplied "config-not-applied" "A node cannot use the newest configuration, or could not store the next one.";
+    ChangeUnconfirmed "change-unconfirmed" "A change is undone unless an operator confirms it.";
+    NodeUnhealthy "node-unhealthy" "A node gives slots away because of its health score.";
+    NodeOverloaded "node-overloaded" "A node denies new flows because of its load.";
+    CertificateExpiring "certificate-expiring" "A certificate expires within 30 days.";
+    NotRedundant "not-redundant" "The failure of one more node may break connections.";
+}
+
+/// Most problems of one kind in a list. A large site may lose tens of thousands of backends at once.
+pub const PROBLEMS_PER_KIND: usize = 100;
+
+/// Something that an operator must correct.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ClusterProblem {
+    /// What is wrong.
+    pub kind: ProblemKind,
+    /// Name of the node, service, VIP or backend, or `cluster`.
+    pub subject: String,
+    /// Why, in one sentence.
+    pub cause: String,
+    /// The command to run next. A comment in it says where, if the host matters.
+    pub next: String,
+    /// The nodes that report it.
+    #[serde(default)]
+    pub seen_by: Vec<String>,
+}
+
+impl ClusterProblem {
+    /// Creates a problem that no node has reported yet.
+    pub fn new(
+        kind: ProblemKind,
+        subject: impl Into<String>,
+        cause: impl Into<String>,
+        next: impl Into<String>,
+    ) -> Self {
+        Self { kind, subject: subject.into(), cause: cause.into(), next: next.into(), seen_by: Vec::new() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn name_of_a_problem_kind_is_that_in_json() {
+        for kind in ProblemKind::ALL {
+            assert_eq!(serde_json::to_value(kind).unwrap(), kind.name());
+        }
+    }
+}
