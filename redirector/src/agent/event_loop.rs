@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use super::member::connections::PeerMessaging;
+use super::peer_status::{self, StatusPeers};
 use super::reconcile::{Node as _, Part, reconcile};
 use super::request::{Handle, Snapshot};
 use super::{Agent, data_dir, handle};
@@ -68,7 +69,10 @@ pub async fn run<S>(
     settle(&mut node).await;
     let (snapshot, mut publish_at) = (Snapshot::default(), Instant::now());
     let (requests, mut requested) = Handle::new(snapshot.clone());
-    let _server = serve(&node.config.in_force, requests)?;
+    let cluster = node.config.in_force.cluster.id;
+    let transport = node.cluster.messaging.as_ref().map(|messaging| messaging.transport().clone());
+    let requests = requests.with_peers(transport.map(|transport| StatusPeers { transport, cluster }));
+    let _server = serve(&node.config.in_force, requests.clone())?;
     let [mut tick, mut checks, mut repair, mut refresh] =
         [TICK_INTERVAL, CHECK_INTERVAL, REPAIR_INTERVAL, REFRESH_INTERVAL].map(timer);
     tracing::info!(node = node.config.in_force.node.name, version = node.config.saved.version, "agent started");
@@ -90,7 +94,11 @@ pub async fn run<S>(
                 handle::answer(&mut node, query).await;
                 node.parts.mark(Part::Vips);
             }
-            Some(question) = next_question(&mut questions), if is_settled => node.answer_peer(question).await,
+            Some(question) = next_question(&mut questions), if is_settled => {
+                if let Some(question) = peer_status::answer(&requests, cluster, question) {
+                    node.answer_peer(question).await;
+                }
+            }
             Ok(()) = sessions.changed() => node.cluster.liveness.set_sessions(sessions.borrow_and_update().clone()),
             Ok(()) = decisions.changed() => node.parts.mark(Part::Configuration),
             Some(finished) = node.jobs.join_next() => node.finish_job(finished).await,

@@ -5,11 +5,13 @@ use std::collections::BTreeMap;
 
 use redirector_base::event_log::{EventLog, Kind};
 
+use super::history::FailoverTimes;
+use super::member::heartbeats::Liveness;
 use crate::cluster::flow_sync::Received;
 use crate::cluster::raft::driver::ConsensusOverview;
 use crate::cluster::raft::node::Event;
 use crate::cluster::transport;
-use crate::health::heartbeat::{FailureDetector, PeerState, SelfState};
+use crate::health::heartbeat::{PeerState, SelfState};
 
 /// Calls without a pause of detection until detection counts as resumed.
 const RESUMED_AFTER: u32 = 50;
@@ -22,6 +24,7 @@ const REPEAT_AFTER: u32 = 20;
 #[derive(Default)]
 pub(crate) struct EventRecorder {
     pub(super) event_log: EventLog,
+    pub(super) failover_times: FailoverTimes,
     peers: BTreeMap<u8, (PeerState, u64)>,
     own: Option<SelfState>,
     quorum: Option<bool>,
@@ -48,7 +51,8 @@ impl EventRecorder {
     }
 
     /// Reports the states of the peers and of this node.
-    pub(crate) fn states(&mut self, detector: &FailureDetector, own: SelfState) {
+    pub(super) fn states(&mut self, liveness: &Liveness) {
+        let (detector, own) = liveness.states();
         self.peers.retain(|id, _| detector.peers().contains_key(id));
         for (&id, peer) in detector.peers() {
             let Some((state, false_before)) = self.peers.insert(id, (peer.state, peer.false_suspicions)) else {
@@ -56,6 +60,9 @@ impl EventRecorder {
             };
             if state == peer.state {
                 continue;
+            }
+            if peer.state == PeerState::Suspect {
+                self.failover_times.suspected.record(liveness.silence(id).detect_ms());
             }
             let what = match peer.state {
                 PeerState::Unknown => "no state known any more",

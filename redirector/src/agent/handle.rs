@@ -43,6 +43,8 @@ fn status(node: &Agent, status: Status) -> Answer {
         Status::Breakers => Answer::Breakers { breakers: node.host.breakers.statuses() },
         Status::Bfd => Answer::Bfd { sessions: liveness.sessions() },
         Status::Paths => Answer::Paths { paths: liveness.path_status() },
+        Status::Services => Answer::Services { down: node.backends.down_services().clone() },
+        Status::Failovers => Answer::Failovers { times: node.events.failover_times.clone() },
         Status::Backends => {
             let backends = node.backends.status(&node.data_plane.desired, &liveness.paths, &node.drains);
             Answer::Backends { backends }

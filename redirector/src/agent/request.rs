@@ -8,8 +8,10 @@ use redirector_base::breaker;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
+use super::history::FailoverTimes;
 use super::member::raft_client::Durability;
 use super::member::status::ConsensusStatus;
+use super::peer_status::{PeerAnswer, StatusPeers};
 use super::{BackendStatus, HealthStatus, LaggingNode, LivenessStatus, PathStatus};
 use crate::cluster::state::backup::Backup;
 use crate::config::ObjectEdit;
@@ -119,10 +121,14 @@ pub enum Status {
     Bfd,
     /// The health score and the load.
     Health,
+    /// Which services are down.
+    Services,
+    /// How long failovers took.
+    Failovers,
 }
 
 impl Status {
-    pub(crate) const ALL: [Self; 9] = [
+    pub(crate) const ALL: [Self; 11] = [
         Self::Version,
         Self::Configuration,
         Self::Nodes,
@@ -132,6 +138,8 @@ impl Status {
         Self::Backends,
         Self::Bfd,
         Self::Health,
+        Self::Services,
+        Self::Failovers,
     ];
 }
 
@@ -180,6 +188,16 @@ pub enum Answer {
     Backends {
         /// All backends.
         backends: Vec<BackendStatus>,
+    },
+    /// Answer to [`Status::Services`].
+    Services {
+        /// Names of the services that are not up.
+        down: BTreeSet<String>,
+    },
+    /// Answer to [`Status::Failovers`].
+    Failovers {
+        /// Their times.
+        times: FailoverTimes,
     },
     /// Answer to [`Status::Bfd`].
     Bfd {
@@ -275,13 +293,28 @@ impl Snapshot {
 pub struct Handle {
     queries: mpsc::Sender<Query>,
     snapshot: Snapshot,
+    peers: Option<StatusPeers>,
 }
 
 impl Handle {
     /// Returns a handle, and the queue of its requests.
     pub(crate) fn new(snapshot: Snapshot) -> (Self, mpsc::Receiver<Query>) {
         let (queries, queue) = mpsc::channel(QUEUE_MAX);
-        (Self { queries, snapshot }, queue)
+        (Self { queries, snapshot, peers: None }, queue)
+    }
+
+    /// Lets the handle ask other agents.
+    pub(super) fn with_peers(self, peers: Option<StatusPeers>) -> Self {
+        Self { peers, ..self }
+    }
+
+    /// Asks all other nodes and witnesses for a part of their state, within two seconds. It does not wait for this agent.
+    /// A witness asks nobody, and neither does a node without a certificate.
+    pub async fn ask_peers(&self, status: Status) -> Vec<PeerAnswer> {
+        match &self.peers {
+            Some(peers) => peers.ask(status).await,
+            None => Vec::new(),
+        }
     }
 
     /// Sends a request in the name of a user, and waits for the answer.

@@ -14,6 +14,7 @@ use redirector_base::breaker::Breakers;
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::node_name;
 use redirector_base::signals::{ProcessSignal, ProcessSignals};
+use tokio::sync::mpsc;
 use tokio::time::interval;
 
 use super::data_dir::{self, DISK};
@@ -21,13 +22,14 @@ use super::events::EventRecorder;
 use super::member::commands;
 use super::member::connections::members;
 use super::member::status::ConsensusStatus;
+use super::peer_status;
 use super::request::{self, Answer, Reply, Request, Snapshot, Status, rejected};
 use crate::cluster::raft::driver;
 use crate::cluster::raft::driver::{ConsensusSettings, Handle};
 use crate::cluster::state::backup::Backup;
 use crate::cluster::state::{ClusterState, SharedConfig};
 use crate::cluster::transport;
-use crate::cluster::transport::{Identity, Transport};
+use crate::cluster::transport::{Identity, Incoming, Transport};
 use crate::config::{self, Config};
 
 /// Interval of checks for new events.
@@ -66,10 +68,10 @@ pub(crate) async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Han
     let data = &config.node.data_dir;
     data_dir::prepare(data).with_context(|| format!("cannot prepare the data directory {}", data.display()))?;
     let (handle, mut queries) = request::Handle::new(Snapshot::default());
-    let _server = serve(&config, handle)?;
+    let _server = serve(&config, handle.clone())?;
     let breakers = Breakers::default();
     let mut recorder = EventRecorder::new(EventLog::start(&config.node.data_dir, breakers.breaker("event log", DISK)));
-    let mut witness = Witness::start(config, identity, breakers)?;
+    let (mut witness, mut questions) = Witness::start(config, identity, breakers)?;
     let mut events = witness.handle.events();
     let mut decisions = witness.handle.state();
     let mut checks = interval(CHECK_INTERVAL);
@@ -78,6 +80,7 @@ pub(crate) async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Han
     loop {
         tokio::select! {
             Some(query) = queries.recv() => witness.handle_request(query.request, query.answer),
+            Some(question) = questions.recv() => drop(peer_status::answer(&handle, witness.config.cluster.id, question)),
             Ok(()) = decisions.changed() => witness.apply_members(),
             Ok(event) = events.recv() => recorder.consensus_event(&event),
             _ = checks.tick() => {
@@ -100,7 +103,8 @@ pub(crate) async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Han
 }
 
 impl Witness {
-    fn start(config: Config, identity: Identity, breakers: Breakers) -> Result<Self> {
+    /// Returns the witness, and the inbox for questions of other agents.
+    fn start(config: Config, identity: Identity, breakers: Breakers) -> Result<(Self, mpsc::Receiver<Incoming>)> {
         let members = members(&config, None);
         ensure!(members.iter().any(|(id, _)| *id == config.node.id), "the configuration does not list this witness");
         let (transport, inboxes) = transport::start(identity, config.node.id, config.cluster.agent_port, members)?;
@@ -117,7 +121,7 @@ impl Witness {
         let handle = driver::start(settings, Some((transport.clone(), inboxes.consensus)))?;
         let mut witness = Self { config, handle, transport, breakers, version: 0 };
         witness.apply_members();
-        Ok(witness)
+        Ok((witness, inboxes.control))
     }
 
     /// Applies the members of the committed configuration.

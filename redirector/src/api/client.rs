@@ -18,6 +18,7 @@ use tokio::runtime::Runtime;
 use super::access::GROUP;
 use super::types::{Draft, Edits, Recovery, Replacement};
 use super::{AGE_HEADER, Answer, Problem, Request, Status};
+use crate::agent::PeerAnswer;
 
 /// How long a client waits for the answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -151,6 +152,11 @@ impl Client {
     /// Returns a part of the agent's state.
     pub(crate) fn status(&self, status: Status) -> Result<Answer> {
         self.ask(&Request::Get { status })
+    }
+
+    /// Returns a part of the state of all other agents.
+    pub(crate) fn ask_peers(&self, status: Status) -> Result<Vec<PeerAnswer>> {
+        self.get(&format!("/internal/peers/{}", serde_json::to_value(status)?.as_str().unwrap_or_default()))
     }
 
     /// Returns the content of a backup file.

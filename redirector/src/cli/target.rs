@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use serde::de::DeserializeOwned;
 
 use super::connect::NodeAgent;
+use crate::agent::PeerAnswer;
 use crate::api::view::Source;
 use crate::api::{Answer, Client, Problem, Status};
 use crate::config::{self, Config, NodeConfig};
@@ -158,6 +159,10 @@ impl Source for Target {
 
     fn status_soon(&self, status: Status) -> Option<Answer> {
         NodeAgent(self.settings().ok()??).status_soon(status)
+    }
+
+    fn ask_peers(&self, status: Status) -> Result<Vec<PeerAnswer>, Problem> {
+        Ok(self.node.client()?.ask_peers(status).map_err(anyhow::Error::new)?)
     }
 
     fn config(&self) -> Result<Option<Config>, Problem> {

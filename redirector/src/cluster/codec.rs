@@ -48,6 +48,10 @@ pub enum Kind {
     Flows = 14,
     /// The answer to it.
     FlowsAnswer = 15,
+    /// A question to another node about a part of its state.
+    StatusRequest = 16,
+    /// The answer to it.
+    StatusAnswer = 17,
 }
 
 impl Kind {
@@ -61,7 +65,9 @@ impl Kind {
             | Self::Answer
             | Self::Tally
             | Self::ConfigRequest
-            | Self::ConfigAnswer => true,
+            | Self::ConfigAnswer
+            | Self::StatusRequest
+            | Self::StatusAnswer => true,
             Self::Identity
             | Self::Position
             | Self::Entry

@@ -6,6 +6,7 @@ pub(crate) mod drain;
 pub(crate) mod drain_counts;
 mod drain_estimate;
 mod map_state;
+mod service_state;
 mod verdicts;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -73,6 +74,8 @@ pub(super) struct BackendTracker {
     written: Option<Panics>,
     /// Whether the maps lack a change, since a write has failed.
     has_failed: bool,
+    /// Names of the services that are not up.
+    down_services: BTreeSet<String>,
     /// Slow-start steps.
     warming: Warming,
     /// Version of the last applied committed state.
@@ -174,7 +177,12 @@ impl BackendTracker {
         events: &EventRecorder,
     ) {
         let has_new_paths = self.look(desired, paths);
-        let Some(state) = state else { return };
+        let Some(state) = state else {
+            if has_new_paths {
+                self.judge_services(desired);
+            }
+            return;
+        };
         let is_new = has_new_paths || self.version != state.version;
         if is_new {
             self.follow(state, desired);
@@ -189,6 +197,7 @@ impl BackendTracker {
         let verdicts = self.decide(desired, state);
         self.set_panics(verdicts.panics, desired, events);
         self.set_out(verdicts.out, desired, events);
+        self.judge_services(desired);
         let mut has_new_services = self.has_failed || diversions != desired.diversions;
         if on_backup != desired.services_on_backup() {
             note_backups(desired, events);

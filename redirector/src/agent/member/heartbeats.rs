@@ -43,6 +43,20 @@ pub(crate) struct Liveness {
     started: Duration,
 }
 
+/// How a peer fell silent, by the monotonic clock.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Silence {
+    pub(crate) heard_at_ms: u64,
+    pub(crate) suspected_at_ms: u64,
+}
+
+impl Silence {
+    /// Returns the time from the last heartbeat to the suspicion.
+    pub(crate) fn detect_ms(self) -> u64 {
+        self.suspected_at_ms.saturating_sub(self.heard_at_ms)
+    }
+}
+
 /// Heartbeat statistics of one link.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LinkStatus {
@@ -162,6 +176,16 @@ impl Liveness {
     /// Returns the failure detector and the state of this node.
     pub(crate) fn states(&self) -> (&FailureDetector, SelfState) {
         (self.controller.detector(), self.controller.own())
+    }
+
+    /// Returns when a suspect peer was last heard, and when the timer suspected it.
+    pub(crate) fn silence(&self, node: u8) -> Silence {
+        let links = self.controller.links().iter().filter(|(peer, _)| *peer == node);
+        let heard_at = links.map(|(_, interface)| self.maps.heard(node, *interface).at.load()).max().unwrap_or(0);
+        // The timer does not suspect a peer that falls silent while it syncs. Its latch is older then.
+        let suspected_at = Some(self.maps.latch(node).at.load()).filter(|at| *at >= heard_at).unwrap_or_else(now);
+        let heard_at = if heard_at == 0 { suspected_at } else { heard_at };
+        Silence { heard_at_ms: heard_at / 1_000_000, suspected_at_ms: suspected_at / 1_000_000 }
     }
 
     /// Returns the alive peers and their incarnations.

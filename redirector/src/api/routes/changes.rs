@@ -41,6 +41,7 @@ pub(super) fn restricted() -> Routes {
         .routes(routes!(drain, undrain))
         .routes(routes!(reload_capacity))
         .route("/internal/status/{part}", get(status))
+        .route("/internal/peers/{part}", get(peer_statuses))
 }
 
 async fn change(node: Node, user: User, request: Request) -> Outcome {
@@ -50,6 +51,11 @@ async fn change(node: Node, user: User, request: Request) -> Outcome {
         }
         other => Err(other.into()),
     }
+}
+
+/// Returns a part of the state of all other agents, as [`status`] does for this one.
+async fn peer_statuses(node: Node, Path(part): Path<Status>) -> Response {
+    Json(node.agent.ask_peers(part).await).into_response()
 }
 
 /// Returns a part of the agent's state as it is. Commands that read the maps themselves complete their views with it.

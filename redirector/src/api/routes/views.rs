@@ -14,7 +14,7 @@ use serde::Serialize;
 use utoipa_axum::routes;
 
 use super::{Node, Routes, Served, with_age};
-use crate::agent::{Answer, Status};
+use crate::agent::{Answer, PeerAnswer, Status};
 use crate::api::Problem;
 use crate::api::access::Caller;
 use crate::api::view::{self, Event, EventOptions, EventReader, FOLLOW_INTERVAL, FlowFilter, Source};
@@ -41,6 +41,7 @@ pub(super) fn readable() -> Routes {
         .routes(routes!(health))
         .routes(routes!(breakers))
         .routes(routes!(bfd))
+        .routes(routes!(failovers))
         .routes(routes!(stats))
         .routes(routes!(flows))
         .routes(routes!(why))
@@ -75,6 +76,10 @@ impl Source for Inside {
 
     fn status_soon(&self, status: Status) -> Option<Answer> {
         self.status(status).ok()
+    }
+
+    fn ask_peers(&self, status: Status) -> Result<Vec<PeerAnswer>, Problem> {
+        Ok(self.runtime.block_on(self.node.agent.ask_peers(status)))
     }
 
     fn config(&self) -> Result<Option<Config>, Problem> {
@@ -190,6 +195,12 @@ async fn breakers(node: Node) -> Outcome {
 #[utoipa::path(get, path = "/v1/bfd", tag = "read", responses((status = OK, body = Vec<view::BfdStatus>)))]
 async fn bfd(node: Node) -> Outcome {
     serve(node, view::bfd).await
+}
+
+/// Show how long the failovers took that this agent has seen.
+#[utoipa::path(get, path = "/v1/failovers", tag = "read", responses((status = OK, body = view::FailoverTimes)))]
+async fn failovers(node: Node) -> Outcome {
+    serve(node, view::failovers).await
 }
 
 /// Show packet counters by reason, and how full the flow tables are.

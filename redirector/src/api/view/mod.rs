@@ -1,10 +1,12 @@
 //! Views: what a node shows about itself. Each has one type, and one function that joins the maps with the agent's
 //! answers. The API serves them, and commands print them. Most are available without the agent.
 
+mod availability;
 mod backends;
 mod drains;
 mod events;
 mod flows;
+mod incidents;
 pub(crate) mod names;
 mod nodes;
 mod paths;
@@ -16,6 +18,7 @@ mod vips;
 
 use std::thread;
 
+pub use availability::{Availability, Outage, Period, ServiceAvailability};
 use aya::maps::MapError;
 pub use backends::Backend;
 pub(super) use backends::backend_statuses;
@@ -26,6 +29,7 @@ pub use events::Event;
 pub(crate) use events::{EventOptions, EventReader, FOLLOW_INTERVAL};
 pub use flows::{Flow, FlowPage};
 pub(crate) use flows::{FlowFilter, FlowReader, PAGE_MAX, flow_page};
+pub use incidents::{FaultKind, Incident, Incidents, Stage, TimelineEntry};
 use names::Names;
 pub(crate) use nodes::nodes;
 pub use nodes::{Link, Measured, MeasuredLink, Node, Sender};
@@ -48,7 +52,9 @@ pub(crate) use vips::{vip_lines, vips};
 
 use super::{Answer, Problem, Status};
 pub use crate::agent::HealthStatus;
+use crate::agent::PeerAnswer;
 pub use crate::agent::diagnosis::{ClusterProblem, ProblemKind};
+pub use crate::agent::history::{FailoverTimes, TimeHistogram};
 pub use crate::cluster::flow_sync::Counters as Replication;
 use crate::config::Config;
 use crate::dataplane::maps::{Maps, MapsError, read};
@@ -64,6 +70,10 @@ pub(crate) trait Source: Sync {
 
     /// As [`Source::status`], with a short time limit, for views that also work without the agent.
     fn status_soon(&self, status: Status) -> Option<Answer>;
+
+    /// Asks all other nodes and witnesses for a part of their state, within two seconds. It needs this node's agent.
+    #[allow(dead_code, reason = "for views of the whole cluster")]
+    fn ask_peers(&self, status: Status) -> Result<Vec<PeerAnswer>, Problem>;
 
     /// Reads the node's configuration file, if there is one.
     fn config(&self) -> Result<Option<Config>, Problem>;
@@ -84,6 +94,14 @@ pub(crate) fn health(source: &dyn Source) -> Result<HealthStatus, Problem> {
 pub(crate) fn breakers(source: &dyn Source) -> Result<Vec<BreakerStatus>, Problem> {
     match source.status(Status::Breakers)? {
         Answer::Breakers { breakers } => Ok(breakers),
+        other => Err(other.into()),
+    }
+}
+
+/// Returns how long the failovers took that this agent has seen.
+pub(crate) fn failovers(source: &dyn Source) -> Result<FailoverTimes, Problem> {
+    match source.status(Status::Failovers)? {
+        Answer::Failovers { times } => Ok(times),
         other => Err(other.into()),
     }
 }

@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 
 use super::names::{class, protocol};
 use super::{LocalMaps, Source, all, sum};
-use crate::api::Problem;
+use crate::api::{Answer, Problem, Status};
 use crate::dataplane::maps::{Maps, MapsError, read};
 
 /// A service on one VIP and protocol.
@@ -20,6 +20,8 @@ pub struct Service {
     pub protocol: String,
     /// Ports and ranges of ports, as in the configuration. Empty for ICMP.
     pub ports: Vec<String>,
+    /// Whether a backend that gets its new flows passes its checks. `None`: the agent does not answer.
+    pub is_up: Option<bool>,
     pub priority: String,
     pub stateful: bool,
     pub pool: String,
@@ -44,6 +46,10 @@ pub(crate) fn services(source: &dyn Source) -> Result<Vec<Service>, Problem> {
         let identity = (local.names.service(service.id), key.vip, key.protocol);
         found.entry(identity).or_insert((service, Vec::new())).1.push(range(&key, bits));
     }
+    let down = match source.status_soon(Status::Services) {
+        Some(Answer::Services { down }) => Some(down),
+        _ => None,
+    };
     let mut services = Vec::new();
     for ((name, vip, number), (service, ports)) in found {
         let traffic = local.maps.service_traffic.get(&u32::from(service.id), 0).map_err(read("SERVICE_TRAFFIC"))?;
@@ -51,6 +57,7 @@ pub(crate) fn services(source: &dyn Source) -> Result<Vec<Service>, Problem> {
         let protocol = protocol(number);
         let pool = local.maps.pools.get(&u32::from(service.pool), 0).map_err(read("POOLS"))?;
         services.push(Service {
+            is_up: down.as_ref().map(|down| !down.contains(&name)),
             name,
             vip: local.names.vip(vip),
             protocol: protocol.to_owned(),
