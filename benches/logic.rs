@@ -8,6 +8,7 @@ use redirector::cluster::flow_sync::key::FlowKey;
 use redirector::cluster::flow_sync::wire::{Batch, BatchWriter, FlowCopy, Header};
 use redirector::dataplane::maglev::Member;
 use redirector::dataplane::{maglev, slots};
+use redirector_base::node::NodeId;
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
 use redirector_ebpf::heartbeat::{Heartbeat, HeartbeatKind};
 use redirector_ebpf::packet::{Address, Tuple, protocol};
@@ -48,17 +49,19 @@ fn maglev(bencher: Bencher<'_, '_>, backends: u16) {
 /// Computes the owners of all slots.
 #[divan::bench(args = [3, 8, 64])]
 fn slot_target(bencher: Bencher<'_, '_>, nodes: u8) {
-    let members: Vec<(u8, u32)> = (1..=nodes).map(|id| (id, 1)).collect();
+    let members: Vec<(NodeId, u32)> = NodeId::up_to(nodes).map(|id| (id, 1)).collect();
     bencher.counter(ItemsCount::new(SLOTS)).bench(|| slots::target(black_box(&members), SLOTS, 1));
 }
 
 /// Computes the owners of all slots after one node went down.
 #[divan::bench]
 fn slot_promotion(bencher: Bencher<'_, '_>) {
-    let ranks = slots::target(&[(1, 1), (2, 1), (3, 1), (4, 1), (5, 1)], SLOTS, 1).unwrap_or_default();
+    let ranks =
+        slots::target(&[(NodeId(1), 1), (NodeId(2), 1), (NodeId(3), 1), (NodeId(4), 1), (NodeId(5), 1)], SLOTS, 1)
+            .unwrap_or_default();
     bencher
         .counter(ItemsCount::new(SLOTS))
-        .bench(|| black_box(&ranks).iter().map(|&ranks| slots::promote(ranks, 3)).collect::<Vec<_>>());
+        .bench(|| black_box(&ranks).iter().map(|&ranks| slots::promote(ranks, NodeId(3))).collect::<Vec<_>>());
 }
 
 fn copy(number: u32) -> FlowCopy {
@@ -70,13 +73,13 @@ fn copy(number: u32) -> FlowCopy {
         idle: 3,
         age: 200,
         version: 9,
-        origin: 1,
+        origin: NodeId(1),
     }
 }
 
 /// A replication batch with this many flows.
 fn batch(flows: u32) -> Vec<u8> {
-    let header = Header { cluster: CLUSTER, sender: 1, incarnation: 5, sequence: 6, ..Header::default() };
+    let header = Header { cluster: CLUSTER, sender: NodeId(1), incarnation: 5, sequence: 6, ..Header::default() };
     let mut writer = BatchWriter::new(header, 1 << 18);
     for number in 0..flows {
         writer.push(&copy(number), "service", ["a", "b", "c", "d", "e", "f", "g", "h"][number as usize % 8]).ok();

@@ -93,7 +93,7 @@ impl Node {
     /// The Raft commit index that the node knows, and whether the cluster survives the loss of any one node.
     pub(crate) fn consensus(&self) -> Result<(u64, bool)> {
         match api::Client::new(api::path(&self.config.node)).ask(&Request::Get { status: Status::Nodes })? {
-            Answer::Nodes { consensus: Some(status), .. } => Ok((status.commit, status.redundant)),
+            Answer::Nodes { consensus: Some(status), .. } => Ok((status.commit.0, status.redundant)),
             Answer::Nodes { .. } => bail!("the agent does not run Raft"),
             other => bail!("unexpected reply from the agent: {other:?}"),
         }

@@ -12,10 +12,11 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use aya::maps::{Array, Map, MapData};
-use redirector::cluster::state::{ClusterState, Command, Member, ServingState};
+use redirector::cluster::state::{ClusterState, Command, LogIndex, Member, ServingState};
 use redirector::dataplane::maps::committed;
 use redirector::dataplane::slots;
 use redirector::dataplane::slots::Ranks;
+use redirector_base::node::NodeId;
 use serde::Serialize;
 use xtask::bench::machine::{Disturbance, DisturbanceMeter};
 use xtask::bench::percentiles::Percentiles;
@@ -114,8 +115,8 @@ impl Rewrite {
             drained: false,
             incarnation: 1,
         };
-        let mut state = ClusterState::genesis(1, member(), SLOTS as u32, String::new(), BTreeMap::new());
-        state.members = (1..=nodes).map(|id| (id, member())).collect();
+        let mut state = ClusterState::genesis(NodeId(1), member(), SLOTS as u32, String::new(), BTreeMap::new());
+        state.members = NodeId::up_to(nodes).map(|id| (id, member())).collect();
         let mut rewrite = Self { node, outer, state, index: 1 };
         rewrite.change(None)?;
         Ok(rewrite)
@@ -127,10 +128,13 @@ impl Rewrite {
         let mut times = Vec::new();
         for round in 0..rounds {
             let id = round % nodes + 1;
-            let (down, up) = (Command::NodeDown { id, incarnation: 1 }, Command::NodeUp { id, incarnation: 1 });
+            let (down, up) = (
+                Command::NodeDown { id: NodeId(id), incarnation: 1 },
+                Command::NodeUp { id: NodeId(id), incarnation: 1 },
+            );
             let died = self.change(Some(&down))?;
             // The node comes back, and every slot gets its previous owners again.
-            self.commit(&Command::NodeReturning { id, incarnation: 1 })?;
+            self.commit(&Command::NodeReturning { id: NodeId(id), incarnation: 1 })?;
             self.commit(&up)?;
             let ranked = self.change(None)?;
             times.push(if change == "death" { died } else { ranked });
@@ -140,7 +144,7 @@ impl Rewrite {
 
     fn commit(&mut self, command: &Command) -> Result<()> {
         self.index += 1;
-        Ok(self.state.apply(self.index, command)?)
+        Ok(self.state.apply(LogIndex(self.index), command)?)
     }
 
     /// Computes the owners of all slots, as a leader does.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use redirector::dataplane::desired::compile;
+use redirector_base::node::NodeId;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::MaglevEntry;
 use redirector_ebpf::tables::names::kind;
@@ -50,7 +51,7 @@ fn next_hop_of_removed_node_stays_until_its_alive_bit_is_off() {
     let goes_to_node_2 = |kernel: &Kernel| kernel.run(&frame).1[..6] == node::mac(2, 0);
     assert!(goes_to_node_2(&kernel));
 
-    config.members.retain(|member| member.id != 2);
+    config.members.retain(|member| member.id != NodeId(2));
     let key = config.cluster.key.expect("the configuration has a key").0;
     let named = kernel.registry();
     let hops = named.of(kind::NEIGHBOUR).len();

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 
 use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector::dataplane::maps::peers::LivenessTables as _;
+use redirector_base::node::NodeId;
 use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::heartbeat::{Heartbeat, HeartbeatKind, WORDS};
 use redirector_ebpf::reason::{Reason, XdpAction};
@@ -165,7 +166,7 @@ fn compare(host: &MemoryTables, kernel: &Kernel, counted: &mut [u64], frame: &[u
         assert_eq!(bytes, done.bytes, "`{}`", reason.name());
     }
     for node in [0, 1, 2, 3, 4, 5, 255] {
-        let (ours, kernels) = (heartbeat::link_rx(host, node), kernel.liveness().heard(node, 0));
+        let (ours, kernels) = (heartbeat::link_rx(host, node), kernel.liveness().heard(NodeId(node), 0));
         assert_eq!(
             without_times(kernels),
             without_times(ours),
@@ -192,7 +193,7 @@ fn program_handles_heartbeats_as_host_code_does() {
                 let peer = source.random.pick(&[2, 3, 4]);
                 let tx = &host.sent[link(peer, 0) as usize].sequence;
                 tx.store(tx.load() + 1);
-                kernel.liveness().sent(peer, 0).sequence.store(tx.load());
+                kernel.liveness().sent(NodeId(peer), 0).sequence.store(tx.load());
             }
             host.now.set(host.now.get() + 100_000);
         }
@@ -204,7 +205,7 @@ fn program_handles_heartbeats_as_host_code_does() {
         {
             let ours = &host.heard[link(node, interface) as usize];
             assert_eq!(
-                without_times(kernel.liveness().heard(node, interface)),
+                without_times(kernel.liveness().heard(NodeId(node), interface)),
                 without_times(ours),
                 "seed {seed}: node {node}, interface {interface}"
             );

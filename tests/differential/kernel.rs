@@ -22,6 +22,7 @@ use redirector::dataplane::maps::paths::{Counts, PathMaps};
 use redirector::dataplane::maps::peers::{LivenessMaps, LivenessTables as _};
 use redirector::dataplane::maps::{Maps, install};
 use redirector::dataplane::program::load;
+use redirector_base::node::NodeId;
 use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::decap::DecapParams;
 use redirector_ebpf::flow_hash::HashKey;
@@ -143,7 +144,8 @@ impl Kernel {
         for (node, interface) in
             (0..=u8::MAX).flat_map(|node| (0..INTERFACES_MAX as u8).map(move |interface| (node, interface)))
         {
-            let (tx, installed_tx) = (&host.sent[link(node, interface) as usize], self.liveness.sent(node, interface));
+            let (tx, installed_tx) =
+                (&host.sent[link(node, interface) as usize], self.liveness.sent(NodeId(node), interface));
             installed_tx.nonce_base.store(tx.nonce_base.load());
             installed_tx.sequence.store(tx.sequence.load());
         }

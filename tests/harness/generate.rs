@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use etherparse::{ArpPacket, EtherType, Ethernet2Header, Icmpv6Type};
 use redirector::dataplane::maps::in_memory::MemoryTables;
+use redirector_base::node::NodeId;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::path::kind;
 
@@ -166,7 +167,7 @@ impl Source {
         }
         let done = node::send(&self.senders[sender], &packet.to(mac(id, 0)).from(ROUTER).bytes());
         let mut frame = done.bytes;
-        let is_routed = self.senders[sender].desired.peers[&me].kind == kind::HOP;
+        let is_routed = self.senders[sender].desired.peers[&NodeId(me)].kind == kind::HOP;
         if is_routed && matches!(done.verdict.reason, Reason::Forwarded | Reason::ForwardedFinal) {
             frame[6..12].copy_from_slice(&ROUTER);
         }

@@ -120,7 +120,7 @@ pub fn links(config: &Config) -> Links {
         addresses.extend(own.filter(|_| interface == 0));
         let link = HostInterface {
             index: 2 + u32::from(interface),
-            mac: mac(me, interface),
+            mac: mac(me.0, interface),
             mtu: 1_500,
             addresses,
             is_reachable: true,
@@ -158,13 +158,13 @@ pub fn tables_of(desired: DesiredTables, config: &Config) -> MemoryTables {
     let mut resolved = Vec::new();
     for (&id, hop) in &tables.desired.neighbours {
         let peer = config.members.iter().find(|member| member.next_hop == hop.address && Some(member.id) == hop.peer);
-        resolved.push((id, mac_word(peer.map_or_else(|| mac_of(hop.address), |member| mac(member.id, 0)))));
+        resolved.push((id, mac_word(peer.map_or_else(|| mac_of(hop.address), |member| mac(member.id.0, 0)))));
     }
     tables.neighbours.borrow_mut().extend(resolved.into_iter().map(|(id, mac)| (id, mac | RESOLVED)));
     for member in config.members.iter().filter(|member| matches!(member.forward, Forward::L2)) {
         if member.id != config.node.id {
-            tables.peer_macs.insert(mac_word(mac(member.id, 0)), ForwardedBy::forwarded(member.id));
-            tables.peer_macs.insert(mac_word(final_mac(member.id, 0)), ForwardedBy::forwarded_final(member.id));
+            tables.peer_macs.insert(mac_word(mac(member.id.0, 0)), ForwardedBy::forwarded(member.id.0));
+            tables.peer_macs.insert(mac_word(final_mac(member.id.0, 0)), ForwardedBy::forwarded_final(member.id.0));
         }
     }
     tables

@@ -12,6 +12,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use node::{Authority, Node, wait_until};
 use redirector::cluster::flow_sync::{FlowBytes, SyncState};
+use redirector_base::node::NodeId;
 use redirector_ebpf::tables::flow::FlowState;
 use suite::node::mac;
 use suite::packet::{Packet, tcp_between};
@@ -67,7 +68,7 @@ fn node_serves_flows_of_down_node_on_their_backends() -> Result<()> {
         one.connect_to(&two);
         wait_until("node 2 is in sync with node 1", || {
             let peers = one.replication.counters().peers;
-            Ok(peers.get(&2).is_some_and(|peer| peer.state == SyncState::InSync))
+            Ok(peers.get(&NodeId(2)).is_some_and(|peer| peer.state == SyncState::InSync))
         })?;
 
         let mut sent = connect(&one, 0..FLOWS / 2)?;
@@ -84,7 +85,7 @@ fn node_serves_flows_of_down_node_on_their_backends() -> Result<()> {
         ensure!(closing == 100, "{closing} flows are closing");
 
         let (sender, receiver) = (one.replication.counters(), two.replication.counters());
-        let to_node_2 = &sender.peers[&2];
+        let to_node_2 = &sender.peers[&NodeId(2)];
         println!("sender {sender:#?}\nreceiver {:#?}", receiver.received);
         println!("{:.1} bytes a flow on the wire", to_node_2.bytes as f64 / to_node_2.sent as f64);
         ensure!(
@@ -130,17 +131,20 @@ fn damaged_batch_is_detected_and_resent_to_its_receiver_only() -> Result<()> {
         wait_until("nodes 2 and 3 have the flows of node 1", || Ok(two.flows()? == flows && three.flows()? == flows))?;
         wait_until("nodes 2 and 3 are in sync with node 1", || {
             let peers = one.replication.counters().peers;
-            Ok([2, 3].iter().all(|id| peers.get(id).is_some_and(|peer| peer.state == SyncState::InSync)))
+            Ok([2, 3].map(NodeId).iter().all(|id| peers.get(id).is_some_and(|peer| peer.state == SyncState::InSync)))
         })?;
         let [one, two, three] = [&one, &two, &three].map(|node| node.replication.counters());
         ensure!(damages.load(Ordering::Relaxed) == 0, "not all batches were damaged as planned");
         // Node 3 may send flows to node 2 too.
-        let sent_again = one.peers[&2].damaged + three.peers[&2].damaged;
+        let sent_again = one.peers[&NodeId(2)].damaged + three.peers[&NodeId(2)].damaged;
         ensure!(
             (sent_again, two.received.damaged) == (3, 3),
             "damaged batches resent and detected at node 2: {two:#?}"
         );
-        ensure!((one.peers[&3].damaged, three.received.damaged) == (0, 0), "damaged batches at node 3: {three:#?}");
+        ensure!(
+            (one.peers[&NodeId(3)].damaged, three.received.damaged) == (0, 0),
+            "damaged batches at node 3: {three:#?}"
+        );
         for received in [two.received, three.received] {
             ensure!(received.rejected + received.conflicts + received.unknown_names == 0, "{received:#?}");
         }
@@ -159,7 +163,7 @@ fn node_that_lost_its_maps_is_in_sync_after_it_has_all_flows() -> Result<()> {
         connect(&one, 0..500)?;
         let flows = one.flows()?;
         wait_until("node 2 has the flows", || Ok(two.flows()? == flows))?;
-        wait_until("node 2 has all flows of node 1", || Ok(two.replication.complete_from().contains(&1)))?;
+        wait_until("node 2 has all flows of node 1", || Ok(two.replication.complete_from().contains(&NodeId(1))))?;
         two.remove()?;
 
         // New flows start while node 2 is away. It must have them all before it reports that the sync is complete.
@@ -168,14 +172,19 @@ fn node_that_lost_its_maps_is_in_sync_after_it_has_all_flows() -> Result<()> {
         ensure!(two.flows()?.is_empty() && two.replication.complete_from().is_empty());
         let flows = one.flows()?;
         one.connect_to(&two);
-        wait_until("node 2 has all flows of node 1 again", || Ok(two.replication.complete_from().contains(&1)))?;
+        wait_until("node 2 has all flows of node 1 again", || {
+            Ok(two.replication.complete_from().contains(&NodeId(1)))
+        })?;
         ensure!(two.flows()? == flows, "only {} of {} flows", two.flows()?.len(), flows.len());
-        ensure!(one.replication.counters().peers[&2].full_syncs >= 2);
+        ensure!(one.replication.counters().peers[&NodeId(2)].full_syncs >= 2);
 
         // Later flows are replicated as usual.
         drop(connect(&one, 5_000..5_100)?);
         wait_until("node 2 has the later flows", || Ok(two.flows()?.len() == one.flows()?.len()))?;
-        println!("replication lag in µs, in this test's build profile: {:?}", one.replication.counters().peers[&2].lag);
+        println!(
+            "replication lag in µs, in this test's build profile: {:?}",
+            one.replication.counters().peers[&NodeId(2)].lag
+        );
         Ok(())
     })
 }

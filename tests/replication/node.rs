@@ -19,6 +19,7 @@ use redirector::dataplane::bpf::batch;
 use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector::dataplane::maps::{Maps, install};
 use redirector::dataplane::program::{attach, load};
+use redirector_base::node::NodeId;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::RESOLVED;
 use redirector_ebpf::tables::{MaglevEntry, Pool};
@@ -99,7 +100,7 @@ impl Node {
         for (&id, &word) in host.neighbours.borrow().iter() {
             install::set_neighbour(&mut maps, id, word & !RESOLVED, host.desired.neighbours[&id].peer)?;
         }
-        let (transport, inboxes) = transport::start(identity, id, 0, Vec::new())?;
+        let (transport, inboxes) = transport::start(identity, NodeId(id), 0, Vec::new())?;
         let inbox = damage_batches(inboxes.flows, damages.clone());
         let settings = ReplicationSettings { flush_interval: Duration::from_millis(50), resync_rate: 50_000 };
         let replication = flow_sync::start(settings, &directory, transport.clone(), inbox)?;
@@ -126,7 +127,7 @@ impl Node {
 
     /// Gives all nodes the addresses of the others, so that they connect.
     pub(crate) fn connect_all(nodes: &[&Self]) {
-        let address = |node: &&Self| (node.id, SocketAddr::from((Ipv4Addr::LOCALHOST, node.transport.port())));
+        let address = |node: &&Self| (NodeId(node.id), SocketAddr::from((Ipv4Addr::LOCALHOST, node.transport.port())));
         let addresses: Vec<_> = nodes.iter().map(address).collect();
         nodes.iter().for_each(|node| node.transport.set_members(addresses.clone()));
     }

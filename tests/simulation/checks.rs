@@ -9,7 +9,10 @@ use redirector::cluster::flow_sync::key::FlowKey;
 use redirector::cluster::peers::digest;
 use redirector::cluster::raft::log::disk::key;
 use redirector::cluster::raft::node::Role;
+use redirector::cluster::state::LogIndex;
+use redirector::config::ConfigVersion;
 use redirector::dataplane::maps::peers::LivenessTables as _;
+use redirector_base::node::NodeId;
 use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::tables::Slot;
 
@@ -44,22 +47,22 @@ pub(crate) struct Checks {
     /// The latest events.
     pub events: Vec<String>,
     /// Unanswered heartbeats, by sender and peer.
-    requests: BTreeMap<(u8, u8), VecDeque<SentHeartbeat>>,
+    requests: BTreeMap<(NodeId, NodeId), VecDeque<SentHeartbeat>>,
     /// Answers that arrived while their receiver was paused: nonce, and the latest time of delivery.
-    waiting_answers: BTreeMap<(u8, u8), Vec<(u64, u64)>>,
+    waiting_answers: BTreeMap<(NodeId, NodeId), Vec<(u64, u64)>>,
     /// Digest of each committed state, by version.
-    states: BTreeMap<u64, u64>,
+    states: BTreeMap<LogIndex, u64>,
     /// Digest of the Maglev tables, by the versions in which the pools last changed.
     rows: BTreeMap<Vec<u64>, u64>,
     /// Votes, by disk.
-    votes: BTreeMap<(u8, Vec<u8>), Vote>,
-    leaders: BTreeMap<u64, u8>,
+    votes: BTreeMap<(NodeId, Vec<u8>), Vote>,
+    leaders: BTreeMap<u64, NodeId>,
     /// Versions in each node's slot table.
-    slots: BTreeMap<u8, Vec<u64>>,
+    slots: BTreeMap<NodeId, Vec<u64>>,
     /// Log index and version of the last acknowledged change.
-    last: (u64, u64),
+    last: (LogIndex, ConfigVersion),
     /// Text of each acknowledged version.
-    acknowledged: BTreeMap<u64, String>,
+    acknowledged: BTreeMap<ConfigVersion, String>,
     /// Digest of all events.
     pub digest: u64,
     served_at: u64,
@@ -76,13 +79,13 @@ impl Checks {
     }
 
     /// Forgets what depended on a node's old tables.
-    pub(super) fn forget(&mut self, id: u8) {
+    pub(super) fn forget(&mut self, id: NodeId) {
         self.slots.remove(&id);
         self.requests.retain(|(sender, _), _| *sender != id);
         self.waiting_answers.retain(|(sender, _), _| *sender != id);
     }
 
-    pub(super) fn record_request(&mut self, sender: u8, peer: u8, request: SentHeartbeat) {
+    pub(super) fn record_request(&mut self, sender: NodeId, peer: NodeId, request: SentHeartbeat) {
         let all = self.requests.entry((sender, peer)).or_default();
         all.push_back(request);
         if all.len() > 64 {
@@ -90,7 +93,7 @@ impl Checks {
         }
     }
 
-    pub(super) fn record_answer(&mut self, sender: u8, peer: u8, nonce: u64) {
+    pub(super) fn record_answer(&mut self, sender: NodeId, peer: NodeId, nonce: u64) {
         if let Some(all) = self.requests.get_mut(&(sender, peer))
             && let Some(at) = all.iter().position(|sent| sent.nonce == nonce)
         {
@@ -98,22 +101,22 @@ impl Checks {
         }
     }
 
-    pub(super) fn record_waiting_answer(&mut self, sender: u8, peer: u8, nonce: u64, until: u64) {
+    pub(super) fn record_waiting_answer(&mut self, sender: NodeId, peer: NodeId, nonce: u64, until: u64) {
         self.waiting_answers.entry((sender, peer)).or_default().push((nonce, until));
     }
 
     /// Returns whether an answer still waits for delivery. It does not count if a later one has arrived, or if it
     /// was lost in its last millisecond.
-    fn has_waiting_answer(&mut self, sender: u8, peer: u8, now: u64) -> bool {
+    fn has_waiting_answer(&mut self, sender: NodeId, peer: NodeId, now: u64) -> bool {
         let Some(answers) = self.waiting_answers.get_mut(&(sender, peer)) else { return false };
         answers.retain(|(_, until)| *until >= now);
         let sent = self.requests.get(&(sender, peer));
         answers.iter().any(|(nonce, _)| sent.is_some_and(|all| all.iter().any(|sent| sent.nonce == *nonce)))
     }
 
-    pub(super) fn acknowledged(&mut self, index: u64, version: u64, text: String) {
+    pub(super) fn acknowledged(&mut self, index: LogIndex, version: ConfigVersion, text: String) {
         self.last = self.last.max((index, version));
-        self.mix(index ^ version << 32);
+        self.mix(index.0 ^ version.0 << 32);
         if let Some(other) = self.acknowledged.insert(version, text.clone())
             && other != text
         {
@@ -155,34 +158,34 @@ impl World {
             return;
         }
         seen.clone_from(&state);
-        if state.version == 0 {
+        if state.index == LogIndex::NONE {
             return;
         }
         let checks = &mut self.checks;
         let state_digest = state.digest();
-        checks.mix(state_digest ^ u64::from(id));
-        let known = *checks.states.entry(state.version).or_insert(state_digest);
+        checks.mix(state_digest ^ u64::from(id.0));
+        let known = *checks.states.entry(state.index).or_insert(state_digest);
         if known != state_digest {
-            checks.fail(format_args!("n{id} has a different state {} than other nodes", state.version));
+            checks.fail(format_args!("n{id} has a different state {} than other nodes", state.index));
         }
         let (index, version) = checks.last;
-        if state.version >= index && state.config.version < version {
-            checks.fail(format_args!("n{id} lost the acknowledged version {version} at {}", state.version));
+        if state.index >= index && state.config.version < version {
+            checks.fail(format_args!("n{id} lost the acknowledged version {version} at {}", state.index));
         }
         if checks.acknowledged.get(&state.config.version).is_some_and(|text| *text != state.config.text) {
             let version = state.config.version;
             checks.fail(format_args!("n{id}: version {version} is not what was acknowledged"));
         }
         let applied = plane.board.condition().applied.load();
-        if applied == state.version {
+        if applied == state.index.0 {
             let committed: Vec<Slot> = state.slots.iter().map(|slot| (*slot).into()).collect();
             if digest(plane.slots()) != digest(&committed) || plane.board.condition().slots.load() != digest(&committed)
             {
                 checks.fail(format_args!("n{id} applied {applied}, but its slot table differs"));
             }
         }
-        if agent.reconciler.installed() == state.version {
-            let since: Vec<u64> = state.pools.values().map(|pool| pool.since).collect();
+        if agent.reconciler.installed() == state.index {
+            let since: Vec<u64> = state.pools.values().map(|pool| pool.since.0).collect();
             let rows = std::hash::BuildHasher::hash_one(
                 &std::hash::BuildHasherDefault::<std::hash::DefaultHasher>::default(),
                 format!("{:?}", plane.maglev_entries()),
@@ -236,7 +239,7 @@ impl World {
 
     /// Checks that a suspected peer has missed enough heartbeats, and that no answer waits for delivery. A node
     /// without an agent may follow its peers instead.
-    pub(super) fn check_suspicion(&mut self, at: usize, peer: u8) {
+    pub(super) fn check_suspicion(&mut self, at: usize, peer: NodeId) {
         let host = &self.hosts[at];
         let Some(plane) = &host.plane else { return };
         let Ok(watch) = plane.board.watch() else { return };
@@ -253,19 +256,19 @@ impl World {
             sent.len() >= due && age(0) + MS >= long && age(due - 1) + MS >= watch.reply_timeout_ns
         });
         let is_overdue = |at: u64| time.saturating_sub(at) + MS > u64::from(watch.multiplier) * watch.interval;
-        let is_witness = |other: u8| {
+        let is_witness = |other: NodeId| {
             let heard = plane.board.heard(other, 0);
             other != peer
                 && heard.at.load() != 0
                 && !is_overdue(heard.at.load() + 2 * MS)
-                && heard.view[0].load() >> peer & 1 == 0
+                && heard.view[0].load() >> peer.0 & 1 == 0
         };
         let follows_peers = is_overdue(plane.board.condition().sender.load())
             && is_overdue(plane.board.heard(peer, 0).at.load())
             && self.hosts.iter().any(|other| is_witness(other.id));
         let id = host.id;
         let waits = self.checks.has_waiting_answer(id, peer, self.now);
-        self.checks.mix(u64::from(id) << 8 | u64::from(peer));
+        self.checks.mix(u64::from(id.0) << 8 | u64::from(peer.0));
         self.summary.suspicions += 1;
         if rejoined || follows_peers {
             return;
@@ -278,9 +281,9 @@ impl World {
     }
 
     /// Checks that a peer has all flows that it needs when a node marks it alive.
-    pub(super) fn check_marked_alive(&mut self, at: usize, peer: u8) {
+    pub(super) fn check_marked_alive(&mut self, at: usize, peer: NodeId) {
         let (host, other) = (&self.hosts[at], &self.hosts[usize::from(peer) - 1]);
-        self.checks.mix(u64::from(host.id) << 16 | u64::from(peer));
+        self.checks.mix(u64::from(host.id.0) << 16 | u64::from(peer.0));
         let (Some(plane), Some(theirs)) = (&host.plane, &other.plane) else {
             // The peer may have failed after its last reply.
             return;
@@ -326,7 +329,7 @@ impl World {
             let flow_key = FlowKey::new(&flow.record.tuple, flow.v6);
             let slot = flow_key.slot(&hash, mask) as usize;
             // A later owner may still be waiting for its copies.
-            if !live || first_alive(&memory.desired.slots[slot], &memory.desired.alive) != other.id {
+            if !live || first_alive(&memory.desired.slots[slot], &memory.desired.alive) != other.id.0 {
                 return None;
             }
             let copy = theirs.tables.memory.flows.find(&hash, &flow.record.tuple, flow.v6);
@@ -337,7 +340,7 @@ impl World {
     }
 
     /// Returns the nodes that hold the VIP.
-    pub(super) fn holders(&self) -> Vec<u8> {
+    pub(super) fn holders(&self) -> Vec<NodeId> {
         let holds = |host: &&Host| host.plane.as_ref().is_some_and(|plane| !plane.tables.memory.held.is_empty());
         self.hosts.iter().filter(|host| host.forwards()).filter(holds).map(|host| host.id).collect()
     }
@@ -346,7 +349,7 @@ impl World {
     fn check_service_is_up(&mut self) {
         let lives = self.hosts.iter().any(Host::is_agent_running);
         let serves = self.hosts.iter().any(|host| host.forwards() && host.is_serving);
-        let formed = self.checks.last.0 > 0;
+        let formed = self.checks.last.0 > LogIndex::NONE;
         if serves || !lives || !formed {
             self.checks.served_at = self.now;
         } else if self.now - self.checks.served_at.max(self.last_disturbance) > MAX_OUTAGE {
@@ -357,7 +360,7 @@ impl World {
     /// Returns whether there is one leader, one slot table, and two owners of each slot.
     pub(super) fn is_stable(&self) -> bool {
         let Some(first) = self.hosts[0].agent.as_ref() else { return false };
-        let (leader, version) = (first.status().leader, first.coordinator.state().version);
+        let (leader, version) = (first.status().leader, first.coordinator.state().index);
         let slots = self.hosts[0].plane.as_ref().map(|plane| digest(plane.slots()));
         leader.is_some()
             && self.hosts.iter().all(|host| {
@@ -367,7 +370,7 @@ impl World {
                 status.leader == leader
                     && leads == (leader == Some(host.id))
                     && (!leads || status.is_redundant)
-                    && agent.coordinator.state().version == version
+                    && agent.coordinator.state().index == version
                     && Some(digest(plane.slots())) == slots
             })
     }
@@ -385,9 +388,10 @@ impl World {
                         .and_then(|member| member.membership)
                         .is_some_and(|membership| membership.votes)
                 };
-                let others: Vec<u8> = (1..=HOSTS).filter(|id| *id != host.id).collect();
-                (1..=HOSTS).all(|id| state.is_up(id) && votes(id) && plane.tables.memory.desired.alive.is_alive(id))
-                    && agent.reconciler.installed() == state.version
+                let others: Vec<NodeId> = NodeId::up_to(HOSTS).filter(|id| *id != host.id).collect();
+                NodeId::up_to(HOSTS)
+                    .all(|id| state.is_up(id) && votes(id) && plane.tables.memory.desired.alive.is_alive(id.0))
+                    && agent.reconciler.installed() == state.index
                     && agent.are_in_sync(&others)
             })
     }
@@ -403,10 +407,10 @@ impl World {
                 let slot = connection.slot(&memory.desired.node.hash_key, memory.desired.slots.len() as u32 - 1);
                 let slot = memory.desired.slots[slot as usize];
                 let flow = memory.flows.find(&memory.desired.node.hash_key, &connection.tuple(), false);
-                if !slot.ranks.contains(&host.id) {
+                if !slot.ranks.contains(&host.id.0) {
                     // A previous owner with another backend has already broken the connection.
                     let strays = flow.is_some_and(|flow| plane.backend(flow.entry.backend()) != Some(backend));
-                    return slot.previous != host.id || !strays;
+                    return slot.previous != host.id.0 || !strays;
                 }
                 let time = host.time(self.now);
                 flow.is_some_and(|flow| {

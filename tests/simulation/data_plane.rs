@@ -11,6 +11,7 @@ use redirector::dataplane::maps::committed::MaglevChange;
 use redirector::dataplane::maps::in_memory::{MemoryFrame, MemoryTables};
 use redirector::dataplane::maps::peers::LivenessTables;
 use redirector::dataplane::maps::{MapsError, committed};
+use redirector_base::node::NodeId;
 use redirector_ebpf::abi::NODES;
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::flow_hash::HashKey;
@@ -53,15 +54,15 @@ impl LivenessTables for Board {
         &self.condition
     }
 
-    fn sent(&self, node: u8, interface: u8) -> &LinkTx {
-        &self.sent[link(node, interface) as usize]
+    fn sent(&self, node: NodeId, interface: u8) -> &LinkTx {
+        &self.sent[link(node.0, interface) as usize]
     }
 
-    fn heard(&self, node: u8, interface: u8) -> &LinkRx {
-        &self.heard[link(node, interface) as usize]
+    fn heard(&self, node: NodeId, interface: u8) -> &LinkRx {
+        &self.heard[link(node.0, interface) as usize]
     }
 
-    fn latch(&self, node: u8) -> &SuspectLatch {
+    fn latch(&self, node: NodeId) -> &SuspectLatch {
         &self.latches[usize::from(node)]
     }
 
@@ -117,7 +118,7 @@ pub struct Plane {
     pub tables: SimulatedTables,
     /// The liveness tables.
     pub board: Board,
-    me: u8,
+    me: NodeId,
 }
 
 /// The tables, with the functions by which the agent writes slots and Maglev entries.
@@ -177,7 +178,7 @@ impl Plane {
     }
 
     /// Runs one timer round. Returns the newly suspected peers.
-    pub fn tick(&mut self, now: u64) -> Vec<u8> {
+    pub fn tick(&mut self, now: u64) -> Vec<NodeId> {
         self.tables.memory.now.set(now);
         let watch = self.board.watch.get();
         self.tables.memory.watch = watch;
@@ -186,17 +187,17 @@ impl Plane {
         let is_relay = Timer(&self.board, watch).timer_state().map_or(0, |timer| timer.is_relay.load());
         self.tables.memory.desired.node.is_relay = is_relay as u8;
         let mut alive = AliveNodes { words };
-        alive.set(self.me, true);
+        alive.set(self.me.0, true);
         if alive == before {
             return Vec::new();
         }
         self.board.alive.set(alive);
         self.tables.memory.desired.alive = alive;
-        let latched = |node: &u8| {
+        let latched = |node: &NodeId| {
             let term = self.board.tracked_peer(*node).map_or(0, |(_, admission)| admission.alive_epoch);
             term != 0 && self.board.latch(*node).alive_epoch.load() == u64::from(term)
         };
-        (1..=254).filter(|node| before.is_alive(*node) && !alive.is_alive(*node)).filter(latched).collect()
+        NodeId::all().filter(|node| before.is_alive(node.0) && !alive.is_alive(node.0)).filter(latched).collect()
     }
 
     /// Returns the names and ids in the tables.

@@ -6,13 +6,14 @@ use std::io;
 use std::rc::Rc;
 
 use redirector::cluster::raft::log::disk::{Batch, Disk, Key, Memory};
+use redirector::config::ConfigVersion;
 use suite::random::Random;
 
 /// The saved configuration.
 #[derive(Clone, Debug)]
 pub struct Committed {
     /// Its version in the cluster.
-    pub version: u64,
+    pub version: ConfigVersion,
     /// Its text.
     pub text: String,
 }

@@ -1,6 +1,7 @@
 //! Random faults of hosts and of the network.
 
 use redirector::cluster::raft::node::Role;
+use redirector_base::node::NodeId;
 use redirector_ebpf::tables::path::alive;
 use suite::random::Random;
 
@@ -158,7 +159,8 @@ impl World {
                 self.cut(|one, other| part[usize::from(one) - 1] && !part[usize::from(other) - 1]);
             }
             Fault::NonTransitive => {
-                let (one, other) = (at as u8 + 1, (at + 1 + self.random.below(4)) as u8 % HOSTS + 1);
+                let other = (at + 1 + self.random.below(4)) as u8 % HOSTS + 1;
+                let (one, other) = (NodeId(at as u8 + 1), NodeId(other));
                 self.cut(|from, to| (from, to) == (one, other) || (from, to) == (other, one));
             }
             Fault::Storm => {
@@ -174,8 +176,8 @@ impl World {
         }
     }
 
-    pub(super) fn cut(&mut self, is_cut: impl Fn(u8, u8) -> bool) {
-        let pairs = (1..=HOSTS).flat_map(|one| (1..=HOSTS).map(move |other| (one, other)));
+    pub(super) fn cut(&mut self, is_cut: impl Fn(NodeId, NodeId) -> bool) {
+        let pairs = NodeId::up_to(HOSTS).flat_map(|one| NodeId::up_to(HOSTS).map(move |other| (one, other)));
         self.network.cuts.extend(pairs.filter(|&(one, other)| one != other && is_cut(one, other)));
         let cuts: Vec<String> = self.network.cuts.iter().map(|(from, to)| format!("{from}→{to}")).collect();
         self.log(format_args!("cut: {}", cuts.join(" ")));
@@ -193,7 +195,7 @@ impl World {
             let id = host.id;
             for bytes in waiting {
                 // The second to last byte of a node's MAC address is its id.
-                let from = bytes[10];
+                let from = NodeId(bytes[10]);
                 self.checks.record_waiting_answer(id, from, answered_nonce(&bytes), self.now + 3 * MS);
                 self.network.send_frame(from, id, &bytes, self.now + self.random.number() % (2 * MS), &mut self.random);
             }

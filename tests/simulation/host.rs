@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use redirector::cluster::state::ClusterState;
+use redirector_base::node::NodeId;
 use suite::random::Random;
 
 use super::SECOND;
@@ -19,7 +20,7 @@ const MIN_BOOT_TIME: u64 = SECOND;
 /// A host of the cluster.
 pub struct Host {
     /// Node id.
-    pub id: u8,
+    pub id: NodeId,
     /// Offset of its clock in ns, and its drift in parts per million.
     clock: (u64, i64),
     /// The disk.
@@ -51,7 +52,7 @@ pub struct Host {
 
 impl Host {
     /// Creates a host that has never run, with a random clock.
-    pub fn new(id: u8, text: String, fastest: i64, random: &mut Random) -> Self {
+    pub fn new(id: NodeId, text: String, fastest: i64, random: &mut Random) -> Self {
         let fast = random.below(2 * fastest as usize + 1) as i64 - fastest;
         Self {
             id,
@@ -98,7 +99,7 @@ impl Host {
             self.plane = Some(Plane::new(&file, bug));
         }
         if let (Some(plane), None) = (&mut self.plane, &self.agent) {
-            let boot = u64::from(self.id) << 32 | self.boots;
+            let boot = u64::from(self.id.0) << 32 | self.boots;
             let start = Start { text: &self.text, disk: &self.disk, now: time, life, boot, bug };
             self.agent = Some(Agent::start(&start, plane, random));
         }

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use redirector_base::node::NodeId;
 use suite::random::Random;
 
 use super::{MS, SECOND};
@@ -27,9 +28,9 @@ pub enum Content {
 /// A transmission on its way.
 pub struct Transmission {
     /// The sender.
-    pub from: u8,
+    pub from: NodeId,
     /// The receiver.
-    pub to: u8,
+    pub to: NodeId,
     /// The content.
     pub content: Content,
     /// The connection, or `None` for a frame.
@@ -49,25 +50,25 @@ pub struct Network {
     in_flight: BTreeMap<(u64, u64), Transmission>,
     sent: u64,
     /// Blocked directions, as sender and receiver.
-    pub cuts: BTreeSet<(u8, u8)>,
+    pub cuts: BTreeSet<(NodeId, NodeId)>,
     /// Percentage of lost frames.
     pub loss: usize,
     /// Percentage of duplicated frames.
     pub duplication: usize,
     /// Longest additional delay of a frame, in ns.
     pub jitter: u64,
-    connections: BTreeMap<(u8, u8), Connection>,
-    redial: BTreeMap<(u8, u8), u64>,
+    connections: BTreeMap<(NodeId, NodeId), Connection>,
+    redial: BTreeMap<(NodeId, NodeId), u64>,
     opened: u64,
 }
 
-fn pair(one: u8, other: u8) -> (u8, u8) {
+fn pair(one: NodeId, other: NodeId) -> (NodeId, NodeId) {
     (one.min(other), one.max(other))
 }
 
 impl Network {
     /// Returns whether frames from one host reach another.
-    pub fn is_open(&self, from: u8, to: u8) -> bool {
+    pub fn is_open(&self, from: NodeId, to: NodeId) -> bool {
         !self.cuts.contains(&(from, to))
     }
 
@@ -77,7 +78,7 @@ impl Network {
     }
 
     /// Sends a frame.
-    pub fn send_frame(&mut self, from: u8, to: u8, bytes: &[u8], now: u64, random: &mut Random) {
+    pub fn send_frame(&mut self, from: NodeId, to: NodeId, bytes: &[u8], now: u64, random: &mut Random) {
         if !self.is_open(from, to) || self.loss > 0 && random.below(100) < self.loss {
             return;
         }
@@ -90,7 +91,7 @@ impl Network {
     }
 
     /// Sends over the connection between two agents. Without a connection, the content is lost.
-    pub fn send(&mut self, from: u8, to: u8, content: Content, now: u64, random: &mut Random) {
+    pub fn send(&mut self, from: NodeId, to: NodeId, content: Content, now: u64, random: &mut Random) {
         let Some(connection) = self.connections.get(&pair(from, to)) else { return };
         let connection = Some(connection.id);
         // The connection retransmits what is lost.
@@ -103,7 +104,7 @@ impl Network {
 
     /// Returns the next arrival until `now`, with its time. Transmissions on an open connection wait until the receiver
     /// is reachable. `listens` says which agents run.
-    pub fn arrival(&mut self, now: u64, listens: impl Fn(u8) -> bool) -> Option<(u64, Transmission)> {
+    pub fn arrival(&mut self, now: u64, listens: impl Fn(NodeId) -> bool) -> Option<(u64, Transmission)> {
         loop {
             let (&key, _) = self.in_flight.first_key_value()?;
             if key.0 > now {
@@ -128,12 +129,12 @@ impl Network {
     }
 
     /// Opens and closes connections. `lives` has the agent process of each node, and whether it runs now.
-    pub fn update_connections(&mut self, lives: &BTreeMap<u8, (u64, bool)>, now: u64, random: &mut Random) {
+    pub fn update_connections(&mut self, lives: &BTreeMap<NodeId, (u64, bool)>, now: u64, random: &mut Random) {
         let pairs = |(&one, _)| lives.keys().filter(move |other| **other > one).map(move |&other| (one, other));
-        let both: Vec<(u8, u8)> = lives.iter().flat_map(pairs).collect();
-        let life = |id: u8| lives.get(&id).map_or(0, |(life, _)| *life);
+        let both: Vec<(NodeId, NodeId)> = lives.iter().flat_map(pairs).collect();
+        let life = |id: NodeId| lives.get(&id).map_or(0, |(life, _)| *life);
         self.connections.retain(|&(one, other), connection| {
-            let well = |id: u8| lives.get(&id).is_some_and(|(_, awake)| *awake);
+            let well = |id: NodeId| lives.get(&id).is_some_and(|(_, awake)| *awake);
             let open = !self.cuts.contains(&(one, other)) && !self.cuts.contains(&(other, one));
             let same = connection.lives == (life(one), life(other));
             if same && open && well(one) && well(other) {
@@ -150,7 +151,7 @@ impl Network {
                 self.redial.remove(&(one, other));
                 continue;
             }
-            let well = |id: u8| lives.get(&id).is_some_and(|(_, awake)| *awake);
+            let well = |id: NodeId| lives.get(&id).is_some_and(|(_, awake)| *awake);
             if !well(one) || !well(other) || !self.is_open(one, other) || !self.is_open(other, one) {
                 self.redial.remove(&(one, other));
                 continue;
@@ -165,8 +166,8 @@ impl Network {
     }
 
     /// Returns the agents that `id` has a connection with.
-    pub fn connected(&self, id: u8) -> Vec<u8> {
-        let other = |&(one, other): &(u8, u8)| match id {
+    pub fn connected(&self, id: NodeId) -> Vec<NodeId> {
+        let other = |&(one, other): &(NodeId, NodeId)| match id {
             _ if one == id => Some(other),
             _ if other == id => Some(one),
             _ => None,

@@ -2,6 +2,7 @@
 
 use redirector::dataplane::maps::peers::LivenessTables as _;
 use redirector::health::heartbeat::{HeartbeatPlan, HeartbeatScheduler, LinkPlan};
+use redirector_base::node::NodeId;
 use redirector_ebpf::peer_liveness::ROUND;
 use redirector_ebpf::tables::Path;
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, TrackedPeer, slot};
@@ -31,7 +32,7 @@ fn requests_of_previous_agent_cause_no_suspicion() {
         .word
         .store(TrackedPeer { node: PEER, ports: 1, preferred_interface: 0, alive_epoch: 1 }.word());
     let mut now = 1_000 * INTERVAL;
-    let (sent, heard) = (plane.board.sent(PEER, 0), plane.board.heard(PEER, 0));
+    let (sent, heard) = (plane.board.sent(NodeId(PEER), 0), plane.board.heard(NodeId(PEER), 0));
     (1..=5).for_each(|number| slot(&sent.times, number).store(now));
     sent.sequence.store(5);
     slot(&heard.times, 1).store(now);
@@ -39,8 +40,8 @@ fn requests_of_previous_agent_cause_no_suspicion() {
 
     now += 100 * INTERVAL;
     let mut scheduler = HeartbeatScheduler::new(1 << 40, now);
-    let link = LinkPlan { node: PEER, path: Path::default(), interface: 1, mac: 0 };
-    scheduler.set_plan(&plane.board, HeartbeatPlan { node: 1, cluster: 7, watch, links: vec![link] }, now);
+    let link = LinkPlan { node: NodeId(PEER), path: Path::default(), interface: 1, mac: 0 };
+    scheduler.set_plan(&plane.board, HeartbeatPlan { node: NodeId(1), cluster: 7, watch, links: vec![link] }, now);
     let started = now;
     while now < started + 10 * INTERVAL {
         if scheduler.round(now).is_some() {

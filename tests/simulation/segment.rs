@@ -2,6 +2,8 @@
 
 use std::net::IpAddr;
 
+use redirector_base::node::NodeId;
+
 use super::SECOND;
 use super::host::Host;
 use super::world::World;
@@ -13,9 +15,9 @@ const MAX_OUTAGE: u64 = 2 * SECOND;
 #[derive(Default)]
 pub(crate) struct Segment {
     /// The node whose card in this segment is dead. Its heartbeats use another one.
-    pub dead_card: Option<u8>,
+    pub dead_card: Option<NodeId>,
     /// The node that clients send to: the last one whose announcement they got.
-    announcer: Option<u8>,
+    announcer: Option<NodeId>,
     /// When the VIP was last served, or could not be.
     served_at: u64,
 }
@@ -61,7 +63,7 @@ impl World {
 
     /// Checks that a VIP which can be served is served: a node answers ARP, and clients send to a live node.
     pub(super) fn check_vip_is_served(&mut self) {
-        let works = |id: u8| self.is_on_segment(&self.hosts[usize::from(id) - 1]);
+        let works = |id: NodeId| self.is_on_segment(&self.hosts[usize::from(id) - 1]);
         let can_be_served = self.hosts.iter().any(|host| host.is_agent_running() && host.is_serving && works(host.id));
         let is_served = self.holders().into_iter().any(works) && self.segment.announcer.is_some_and(works);
         if is_served || !can_be_served {

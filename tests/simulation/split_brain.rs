@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use redirector::cluster::state::ServingState;
+use redirector_base::node::NodeId;
 
 use super::workload::Connection;
 use super::world::World;
@@ -31,8 +32,8 @@ impl World {
     /// Separates two nodes from the other three.
     pub(super) fn run_split_brain(&mut self) -> Result<(), Failure> {
         let first = self.random.below(5) as u8;
-        let minority = [first + 1, (first + 2) % 5 + 1];
-        let majority: Vec<u8> = (1..=5).filter(|id| !minority.contains(id)).collect();
+        let minority = [first + 1, (first + 2) % 5 + 1].map(NodeId);
+        let majority: Vec<NodeId> = NodeId::up_to(5).filter(|id| !minority.contains(id)).collect();
         self.change_at = u64::MAX;
         (self.recovered, self.has_faults, self.last_disturbance) = (false, true, self.now);
         self.connections.clear();
@@ -41,7 +42,7 @@ impl World {
         self.advance_until("the majority commits that the minority is down", 30 * SECOND, |world| {
             others.iter().all(|id| {
                 let agent = world.hosts[usize::from(*id) - 1].agent.as_ref();
-                let down = |id: &u8| {
+                let down = |id: &NodeId| {
                     agent.is_some_and(|agent| agent.coordinator.state().members[id].serving_state == ServingState::Down)
                 };
                 minority.iter().all(down)
@@ -90,7 +91,7 @@ impl World {
     }
 
     /// Opens flows on both sides. Returns those with different backends.
-    fn open_contested(&mut self, minority: u8, majority: u8) -> Result<Vec<Contested>, Failure> {
+    fn open_contested(&mut self, minority: NodeId, majority: NodeId) -> Result<Vec<Contested>, Failure> {
         let first = self.connections.len();
         for number in 0..FLOWS as u64 {
             let mut connection = Connection::new(59_000 + number, self.now, &mut self.random);
@@ -122,7 +123,7 @@ impl World {
         Ok(contested.collect())
     }
 
-    fn use_flows(&mut self, contested: &[Contested], minority: u8, majority: u8) -> Result<(), Failure> {
+    fn use_flows(&mut self, contested: &[Contested], minority: NodeId, majority: NodeId) -> Result<(), Failure> {
         for flow in contested {
             self.send(flow.at, minority);
             if flow.by_both {
@@ -133,7 +134,7 @@ impl World {
     }
 
     /// Returns the backend of a flow on each node that knows it.
-    fn choices(&self, at: usize) -> BTreeMap<u8, String> {
+    fn choices(&self, at: usize) -> BTreeMap<NodeId, String> {
         let tuple = self.connections[at].tuple();
         let choice = |host: &super::host::Host| {
             let plane = host.plane.as_ref()?;

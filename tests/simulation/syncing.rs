@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use redirector::cluster::flow_sync::targets::{CommittedView, FlowSyncStatus};
 use redirector::cluster::peers::{Host, LivenessController, heartbeat_key};
-use redirector::cluster::state::{ClusterState, Member, ServingState};
+use redirector::cluster::state::{ClusterState, LogIndex, Member, ServingState};
 use redirector::dataplane::desired::compile;
 use redirector::dataplane::maps::peers::LivenessTables as _;
 use redirector::health::heartbeat::SelfState;
+use redirector_base::node::NodeId;
 use redirector_ebpf::tables::AliveNodes;
 use redirector_ebpf::tables::liveness::{NodeStatus, slot, state};
 use simulation::data_plane::Plane;
@@ -29,8 +30,8 @@ fn committed_state() -> ClusterState {
         drained: false,
         incarnation,
     };
-    let members = (1..=ME).map(|id| (id, member(u64::from(INCARNATION)))).collect();
-    ClusterState { version: 1, members, ..ClusterState::default() }
+    let members = NodeId::up_to(ME).map(|id| (id, member(u64::from(INCARNATION)))).collect();
+    ClusterState { index: LogIndex::FIRST, members, ..ClusterState::default() }
 }
 
 /// Returns the state that node 3 reports, and its own state. Peers 1 and 2 consider the nodes in `view` alive, and node
@@ -41,7 +42,7 @@ fn reported(view: &[u8], from: &[u8]) -> (u8, SelfState) {
     let mut plane = Plane::new(&config, InjectedBug::None);
     let desired =
         compile(&config, key, &node::links(&config), plane.registry()).expect("the test configuration is valid");
-    let mut controller = LivenessController::new(ME);
+    let mut controller = LivenessController::new(NodeId(ME));
     let host = Host { boot_id: 1, next_incarnation: || Ok(INCARNATION), time: 0 };
     let keys = [heartbeat_key(key, 0)];
     controller.configure(&mut plane.board, &config, &keys, &desired, host).expect("writes to memory do not fail");
@@ -56,7 +57,8 @@ fn reported(view: &[u8], from: &[u8]) -> (u8, SelfState) {
         rx.node_status.store(NodeStatus { state: state::ACTIVE, health: 100, ..NodeStatus::default() }.word());
         rx.view.iter().zip(alive.words).for_each(|(word, bits)| word.store(bits));
     }
-    let sync_status = FlowSyncStatus { to: [1, 2].into(), from: from.iter().copied().collect() };
+    let sync_status =
+        FlowSyncStatus { to: [1, 2].map(NodeId).into(), from: from.iter().copied().map(NodeId).collect() };
     controller.step(&plane.board, Some(&sync_status), CommittedView::On(&committed_state()), NOW);
     (NodeStatus::of(plane.board.condition().node_status.load()).state, controller.own())
 }

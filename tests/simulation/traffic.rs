@@ -1,5 +1,6 @@
 //! Packets of clients: their route through the cluster, and the guarantees that they get.
 
+use redirector_base::node::NodeId;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::reason::Reason;
 use suite::node;
@@ -23,7 +24,7 @@ impl World {
                 self.opened += 1;
                 self.connections[at] = Connection::new(self.opened, self.now, &mut self.random);
             }
-            let fit: Vec<u8> =
+            let fit: Vec<NodeId> =
                 self.hosts.iter().filter(|host| host.forwards() && host.is_serving).map(|host| host.id).collect();
             if fit.is_empty() {
                 continue;
@@ -34,12 +35,12 @@ impl World {
     }
 
     /// Sends a packet to a node, and follows it while nodes forward it.
-    pub(super) fn send(&mut self, connection: usize, entry: u8) {
+    pub(super) fn send(&mut self, connection: usize, entry: NodeId) {
         let mut frame = self.connections[connection].packet().bytes();
         let (mut at, mut from, mut visited, mut sender) = (entry, ROUTER, Vec::new(), entry);
         self.summary.packets += 1;
         let lost = loop {
-            frame[..6].copy_from_slice(&node::mac(at, 0));
+            frame[..6].copy_from_slice(&node::mac(at.0, 0));
             frame[6..12].copy_from_slice(&from);
             visited.push(at);
             let host = &mut self.hosts[usize::from(at) - 1];
@@ -63,7 +64,7 @@ impl World {
                 }
                 Reason::Forwarded | Reason::ForwardedFinal if visited.len() < 10 => {
                     // The receiver's id is in its MAC address, also if the address marks the packet as final.
-                    let to = done.bytes[4];
+                    let to = NodeId(done.bytes[4]);
                     from = done.bytes[6..12].try_into().expect("six bytes");
                     frame = done.bytes;
                     sender = at;
@@ -84,7 +85,7 @@ impl World {
     }
 
     /// Checks that a node without a path to the backend sends the packets of clients on a detour, if all peers are well.
-    fn check_detour(&mut self, visited: &[u8]) {
+    fn check_detour(&mut self, visited: &[NodeId]) {
         let is_only_fault = self.hosts.iter().all(Host::is_agent_running) && self.has_recovered();
         if is_only_fault && visited.len() == 1 {
             self.checks.fail(format_args!("n{} sent a packet over a dead path", visited[0]));
@@ -92,7 +93,7 @@ impl World {
     }
 
     /// Records when the flow became assured at the node that served it.
-    pub(super) fn record_assured_flow(&mut self, connection: usize, node: u8) {
+    pub(super) fn record_assured_flow(&mut self, connection: usize, node: NodeId) {
         let connection = &self.connections[connection];
         let Host { plane: Some(plane), assured, .. } = &mut self.hosts[usize::from(node) - 1] else { return };
         let flow = plane.tables.memory.flows.find(&plane.hash_key(), &connection.tuple(), false);
@@ -104,10 +105,10 @@ impl World {
     }
 
     /// Checks that a packet is forwarded at most twice. Only a detour or a relay may add a hop, or lead back to a node.
-    pub(super) fn check_route(&mut self, connection: usize, visited: &[u8]) {
+    pub(super) fn check_route(&mut self, connection: usize, visited: &[NodeId]) {
         let visits_node_twice = (1..visited.len()).any(|at| visited[..at].contains(&visited[at]));
         for node in visited {
-            self.checks.mix(u64::from(*node) << 24 | connection as u64);
+            self.checks.mix(u64::from(node.0) << 24 | connection as u64);
         }
         let mut planes = visited.iter().filter_map(|node| self.hosts[usize::from(*node) - 1].plane.as_ref());
         let has_detour = planes
@@ -118,7 +119,7 @@ impl World {
     }
 
     /// Returns whether the entry node sees an owner of the slot alive.
-    fn reaches_an_owner(&self, connection: usize, entry: u8) -> bool {
+    fn reaches_an_owner(&self, connection: usize, entry: NodeId) -> bool {
         let Some(plane) = &self.hosts[usize::from(entry) - 1].plane else { return false };
         let slot = self.connections[connection].slot(&plane.hash_key(), plane.slots().len() as u32 - 1);
         let alive = &plane.tables.memory.desired.alive;
@@ -158,9 +159,9 @@ impl World {
     }
 
     /// Checks that guaranteed connections stay on their backend.
-    pub(super) fn check_backend(&mut self, at: usize, visited: &[u8], backend: String) {
+    pub(super) fn check_backend(&mut self, at: usize, visited: &[NodeId], backend: String) {
         let is_reached = self.reaches_an_owner(at, visited[0]);
-        let host = |node: u8| &self.hosts[usize::from(node) - 1];
+        let host = |node: NodeId| &self.hosts[usize::from(node) - 1];
         let by_rejoined =
             matches!(*visited, [.., sender, last] if !host(sender).is_agent_running() && !host(last).is_serving);
         let connection = &mut self.connections[at];
@@ -195,7 +196,7 @@ impl World {
 
     /// Checks that no packet is lost once the nodes have detected a fault. `sender` is the last node that sent the
     /// packet.
-    pub(super) fn check_service(&mut self, at: usize, visited: &[u8], sender: u8, lost: &str) {
+    pub(super) fn check_service(&mut self, at: usize, visited: &[NodeId], sender: NodeId, lost: &str) {
         let (_, timeout) = &self.heartbeats;
         // One timeout for the last heartbeat, and two if most peers become silent at once.
         let detection_time = 3 * timeout + 100 * MS;

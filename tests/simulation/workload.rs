@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use redirector_base::node::NodeId;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::packet::Tuple;
 use suite::node;
@@ -30,7 +31,7 @@ pub(crate) struct Connection {
     /// Whether it must stay on its backend.
     pub guaranteed: bool,
     /// A node that served it with another backend because it could not reach an owner of the slot.
-    pub strayed: Option<u8>,
+    pub strayed: Option<NodeId>,
 }
 
 impl Connection {
@@ -75,7 +76,7 @@ impl Connection {
 }
 
 /// Returns the configuration of a node after the operator's `change`.
-pub(crate) fn configuration(me: u8, heartbeats: &str, down_after: &str, change: u64) -> String {
+pub(crate) fn configuration(me: NodeId, heartbeats: &str, down_after: &str, change: u64) -> String {
     let mut text = format!(
         "# change {change}\n[node]\nid = {me}\n[cluster]\nid = 7\nkey = \"000102030405060708090a0b0c0d0e0f\"\n\
          ca = \"ca.crt\"\ncertificate = \"node.crt\"\nprivate_key = \"node.key\"\n\

@@ -7,7 +7,9 @@ use redirector::cluster::raft::driver::ProposeError;
 use redirector::cluster::raft::node::ProposalError;
 use redirector::cluster::state::{ClusterState, Origin};
 use redirector::config;
+use redirector::config::ConfigVersion;
 use redirector::dataplane::maps::peers::LivenessTables as _;
+use redirector_base::node::NodeId;
 use redirector_ebpf::heartbeat::{Heartbeat, WORDS};
 use redirector_ebpf::reason::Reason;
 use suite::random::Random;
@@ -72,7 +74,7 @@ impl World {
         let down_after = random.pick(&["1s", "2s", "10s"]);
         let fastest = random.pick(&[50, 200, 20_000]);
         let host = |id| configuration(id, heartbeats, down_after, 0);
-        let hosts: Vec<Host> = (1..=HOSTS).map(|id| Host::new(id, host(id), fastest, &mut random)).collect();
+        let hosts: Vec<Host> = NodeId::up_to(HOSTS).map(|id| Host::new(id, host(id), fastest, &mut random)).collect();
         if bug == InjectedBug::ForgetfulDisk {
             hosts.iter().for_each(|host| host.disk.acknowledge_early());
         }
@@ -167,7 +169,7 @@ impl World {
     }
 
     /// Logs what happened to a packet of the client in `SIM_FLOW`, and what all nodes know of its flow.
-    pub(super) fn log_packet(&mut self, connection: usize, visited: &[u8], what: &str) {
+    pub(super) fn log_packet(&mut self, connection: usize, visited: &[NodeId], what: &str) {
         let client = self.connections[connection].client.to_string();
         if std::env::var("SIM_FLOW").is_ok_and(|followed| followed == client) {
             self.log(format_args!("{client} by {visited:?}: {what}; {}", self.describe_flow(connection)));
@@ -192,9 +194,9 @@ impl World {
     fn bootstrap(&mut self) {
         let host = &mut self.hosts[0];
         let (Some(agent), Some(plane)) = (&mut host.agent, &host.plane) else { return };
-        let text = configuration(1, &self.heartbeats.0, self.down_after, 0);
+        let text = configuration(NodeId(1), &self.heartbeats.0, self.down_after, 0);
         let sizes = agent.sizes(plane);
-        let genesis = commands::genesis(agent.config(), &text, 1, sizes, agent.reconciler.incarnation());
+        let genesis = commands::genesis(agent.config(), &text, ConfigVersion(1), sizes, agent.reconciler.incarnation());
         agent.coordinator.with_node(|node| node.bootstrap(genesis)).expect("the log is empty and the disk works");
     }
 
@@ -252,7 +254,7 @@ impl World {
     fn deliver(&mut self) {
         loop {
             let hosts = &self.hosts;
-            let listens = |id: u8| hosts[usize::from(id) - 1].is_agent_running();
+            let listens = |id: NodeId| hosts[usize::from(id) - 1].is_agent_running();
             let Some((at, transmission)) = self.network.arrival(self.now, listens) else { return };
             let (from, to) = (transmission.from, transmission.to);
             let host = &mut self.hosts[usize::from(to) - 1];
@@ -312,7 +314,9 @@ impl World {
             self.log(format_args!("n{id} suspects n{peer}"));
             self.check_suspicion(at, peer);
         }
-        for peer in (1..=HOSTS).filter(|&peer| peer != id && after.is_alive(peer) && !before.is_alive(peer)) {
+        for peer in
+            NodeId::up_to(HOSTS).filter(|&peer| peer != id && after.is_alive(peer.0) && !before.is_alive(peer.0))
+        {
             self.log(format_args!("n{id} marks n{peer} alive"));
             self.check_marked_alive(at, peer);
         }
@@ -406,7 +410,7 @@ impl World {
     /// Proposes the operator's next change at a node.
     pub(super) fn propose_next_change(&mut self, at: usize) {
         self.proposed += 1;
-        let text = configuration(1, &self.heartbeats.0, self.down_after, self.proposed);
+        let text = configuration(NodeId(1), &self.heartbeats.0, self.down_after, self.proposed);
         self.propose_change(at, self.proposed, Change { text, proposed_at: self.now, passed: 0 });
         let now = self.now;
         self.changes.retain(|_, change| now - change.proposed_at < 30 * SECOND);
@@ -438,7 +442,8 @@ impl World {
                     )
                 })
                 .collect();
-            let alive: Vec<u8> = (1..=HOSTS).filter(|&peer| plane.tables.memory.desired.alive.is_alive(peer)).collect();
+            let alive: Vec<NodeId> =
+                NodeId::up_to(HOSTS).filter(|&peer| plane.tables.memory.desired.alive.is_alive(peer.0)).collect();
             let states: Vec<String> =
                 agent.controller.detector().peers().iter().map(|(id, peer)| format!("{id}:{:?}", peer.state)).collect();
             text += &format!(
@@ -447,7 +452,7 @@ impl World {
                 status.role,
                 status.term,
                 status.leader,
-                agent.coordinator.state().version,
+                agent.coordinator.state().index,
                 agent.reconciler.installed(),
                 if status.is_redundant { "redundant, " } else { "" },
                 agent.controller.own(),

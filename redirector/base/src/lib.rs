@@ -16,7 +16,7 @@ pub mod namespace;
 pub mod net;
 #[cfg(feature = "tokio")]
 pub mod netlink;
-pub mod node_name;
+pub mod node;
 pub mod proc;
 pub mod process;
 pub mod real_time;

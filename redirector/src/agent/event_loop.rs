@@ -75,7 +75,7 @@ pub async fn run<S>(
     let _server = serve(&node.config.in_force, requests.clone())?;
     let [mut tick, mut checks, mut repair, mut refresh] =
         [TICK_INTERVAL, CHECK_INTERVAL, REPAIR_INTERVAL, REFRESH_INTERVAL].map(timer);
-    tracing::info!(node = node.config.in_force.node.name, version = node.config.saved.version, "agent started");
+    tracing::info!(node = node.config.in_force.node.name, version = %node.config.saved.version, "agent started");
     node.events.event_log.note(Kind::Agent, None, "the agent has started");
 
     loop {

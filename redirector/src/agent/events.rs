@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use redirector_base::event_log::{EventLog, Kind};
+use redirector_base::node::NodeId;
 
 use super::history::FailoverTimes;
 use super::member::heartbeats::Liveness;
@@ -25,16 +26,16 @@ const REPEAT_AFTER: u32 = 20;
 pub(crate) struct EventRecorder {
     pub(super) event_log: EventLog,
     pub(super) failover_times: FailoverTimes,
-    peers: BTreeMap<u8, (PeerState, u64)>,
+    peers: BTreeMap<NodeId, (PeerState, u64)>,
     own: Option<SelfState>,
     quorum: Option<bool>,
     frozen: Option<u64>,
     /// A pause of detection: its timer rounds so far, and the calls since the last of them.
     freeze: Option<(u64, u32)>,
     heartbeats: Option<u64>,
-    counts: BTreeMap<(&'static str, Option<u8>), Count>,
+    counts: BTreeMap<(&'static str, Option<NodeId>), Count>,
     /// Peers that packets do not reach over the preferred interface, and the interface in use.
-    detours: BTreeMap<u8, String>,
+    detours: BTreeMap<NodeId, String>,
 }
 
 /// A counter as it was last logged.
@@ -86,7 +87,7 @@ impl EventRecorder {
     }
 
     /// Reports the interface for packets to a peer, and whether it is the preferred one.
-    pub(super) fn peer_interface(&mut self, node: u8, interface: &str, is_preferred: bool) {
+    pub(super) fn peer_interface(&mut self, node: NodeId, interface: &str, is_preferred: bool) {
         let what = match is_preferred {
             true if self.detours.remove(&node).is_some() => format!("packets to it use {interface} again"),
             false if self.detours.get(&node).is_none_or(|before| before != interface) => {
@@ -199,7 +200,7 @@ impl EventRecorder {
     }
 
     /// Logs by how much a counter has grown since its last line, unless that line is recent. Returns the logged growth.
-    fn log_growth(&mut self, kind: Kind, node: Option<u8>, what: &'static str, count: u64) -> u64 {
+    fn log_growth(&mut self, kind: Kind, node: Option<NodeId>, what: &'static str, count: u64) -> u64 {
         let known = self.counts.entry((what, node)).or_default();
         known.pause = known.pause.saturating_sub(1);
         // The counter of a node starts again if the node leaves and rejoins.
@@ -269,7 +270,7 @@ mod tests {
     fn newer_versions_are_logged_with_peer_and_remedy() {
         let text = logged("newer", |events| {
             [7, 7, 9].into_iter().for_each(|unknown| events.heartbeats(unknown));
-            events.consensus_event(&Event::Newer { from: 2, found: 9, known: 2 });
+            events.consensus_event(&Event::Newer { from: NodeId(2), found: 9, known: 2 });
         });
         assert_eq!(lines(&text, "\"2 heartbeats of an unknown version"), 1, "{text}");
         assert_eq!((lines(&text, "in format 9"), lines(&text, "\"node\":2")), (1, 1), "{text}");
@@ -284,15 +285,18 @@ mod tests {
                 rejected_certificates,
                 ..transport::PeerCounters::default()
             };
-            let peers = [(2, peer(4, 0)), (3, peer(0, 1))].into();
+            let peers = [(NodeId(2), peer(4, 0)), (NodeId(3), peer(0, 1))].into();
             events.transport(&transport::Counters { peers, ..transport::Counters::default() });
         });
-        let about = |node: u8, what: &str| {
+        let about = |node: NodeId, what: &str| {
             let node = format!("\"node\":{node}");
             text.lines().filter(|line| line.contains(&node) && line.contains(what)).count()
         };
         assert_eq!(
-            (about(2, "4 damaged or unreadable frames"), about(3, "1 connections failed the certificate check")),
+            (
+                about(NodeId(2), "4 damaged or unreadable frames"),
+                about(NodeId(3), "1 connections failed the certificate check")
+            ),
             (1, 1),
             "{text}"
         );

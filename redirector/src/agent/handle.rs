@@ -13,6 +13,7 @@ use super::request::{Answer, Query, Reply, Request, Snapshot, Status, rejected, 
 use crate::cluster::raft::driver::ProposeError;
 use crate::cluster::raft::node::ProposalError;
 use crate::cluster::state::backup::Backup;
+use crate::config::ConfigVersion;
 
 /// Pause before the next snapshot, as a multiple of the time that the last one took. So they take half a percent of a core.
 const PUBLISH_PAUSE: u32 = 200;
@@ -59,7 +60,7 @@ pub(super) fn publish(node: &Agent, snapshot: &Snapshot) -> Instant {
     started + started.elapsed() * PUBLISH_PAUSE
 }
 
-fn done(node: &Agent, version: u64, changes: Vec<String>) -> Answer {
+fn done(node: &Agent, version: ConfigVersion, changes: Vec<String>) -> Answer {
     let node = node.config.in_force.node.name.clone();
     Answer::Done { node, version, changes, warnings: Vec::new(), durable: None, lagging: Vec::new() }
 }
@@ -138,7 +139,7 @@ pub(crate) async fn answer(node: &mut Agent, query: Query) {
         },
         Request::Restore { backup } => match node.restore(&backup).await {
             Ok(restore) => {
-                let version = backup.version.max(version) + 1;
+                let version = backup.version.max(version).next();
                 return answer_when_done(restore, done(node, version, Vec::new()), answer);
             }
             Err(error) => wrong(error),

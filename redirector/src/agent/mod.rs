@@ -57,6 +57,7 @@ use tokio::task::JoinSet;
 
 use crate::cluster::peers::ClusterLiveness;
 use crate::cluster::planner::NodeReport;
+use crate::config::ConfigVersion;
 use crate::dataplane::maps::peers::LivenessTables as _;
 pub use crate::health::backend::checker::status::PathStatus;
 pub use crate::health::backend::passive::counters::PassiveCheckStatus;
@@ -87,7 +88,7 @@ struct Agent {
     /// The committed configuration, between the end of its slow work and the next [`reconcile::reconcile`].
     prepared: Option<Box<Prepared>>,
     /// The last version that all parts had, while the checks lack a change of the maps.
-    unchecked_since: Option<u64>,
+    unchecked_since: Option<ConfigVersion>,
     /// Whether the disk lacks a change of the heartbeat keys, or of the file's digest.
     is_unsaved: bool,
 }
@@ -172,7 +173,7 @@ impl Agent {
     fn notify_vip_thread(&self, vips: vip::Handle) {
         let mut base = self.view();
         base.alive = AliveNodes::default();
-        base.alive.set(self.config.in_force.node.id, true);
+        base.alive.set(self.config.in_force.node.id.0, true);
         self.cluster.liveness.notify_vip_thread(vips, base);
     }
 

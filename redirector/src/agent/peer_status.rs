@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_base::clock::now;
-use redirector_base::node_name::name;
+use redirector_base::node::{NodeId, name};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -27,7 +27,7 @@ const ACK_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PeerAnswer {
     /// Its id.
-    pub node: u8,
+    pub node: NodeId,
     /// Its name.
     pub name: String,
     /// Its answer, or why there is none. A witness rejects most questions.
@@ -60,7 +60,7 @@ impl StatusPeers {
         answers
     }
 
-    async fn ask_one(&self, node: u8, status: Status) -> Result<Answer, String> {
+    async fn ask_one(&self, node: NodeId, status: Status) -> Result<Answer, String> {
         let question = codec::seal(Kind::StatusRequest, self.cluster.into(), &status);
         let received = self.transport.datagrams_from(node);
         let is_dead = async {

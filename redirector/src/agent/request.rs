@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use redirector_base::breaker;
+use redirector_base::node::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
@@ -14,7 +15,7 @@ use super::member::status::ConsensusStatus;
 use super::peer_status::{PeerAnswer, StatusPeers};
 use super::{BackendStatus, HealthStatus, LaggingNode, LivenessStatus, PathStatus};
 use crate::cluster::state::backup::Backup;
-use crate::config::ObjectEdit;
+use crate::config::{ConfigVersion, ObjectEdit};
 use crate::health::bfd;
 
 /// Most requests that wait for the agent.
@@ -47,7 +48,7 @@ pub enum Request {
         /// The configuration.
         text: String,
         /// Version in force that the client expects.
-        expect: Option<u64>,
+        expect: Option<ConfigVersion>,
         /// Return to the version before unless an operator confirms this one within this time.
         confirm: Option<Duration>,
         /// Allow it to remove all services, or some that have traffic.
@@ -58,7 +59,7 @@ pub enum Request {
         /// The changes, which become one version.
         edits: Vec<ObjectEdit>,
         /// Version in force that the client expects.
-        expect: Option<u64>,
+        expect: Option<ConfigVersion>,
         /// Allow them to remove all services, or some that have traffic.
         force: bool,
     },
@@ -74,26 +75,26 @@ pub enum Request {
     /// Removes lost voters without a majority.
     Recover {
         /// The nodes to remove.
-        lost: BTreeSet<u8>,
+        lost: BTreeSet<NodeId>,
         /// Change nothing, and return whether it is possible.
         only_check: bool,
     },
     /// Moves all slots and VIPs off a node.
     Drain {
         /// The node.
-        node: u8,
+        node: NodeId,
         /// Reject if this node sees no other node that serves.
         unless_last: bool,
     },
     /// Returns whether a node is draining or drained.
     Draining {
         /// The node.
-        node: u8,
+        node: NodeId,
     },
     /// Ends the drain of a node.
     Undrain {
         /// The node.
-        node: u8,
+        node: NodeId,
     },
     /// Starts to rotate the heartbeat key.
     RotateHeartbeatKey,
@@ -152,7 +153,7 @@ pub enum Answer {
         /// Name of the node.
         node: String,
         /// Version in force.
-        version: u64,
+        version: ConfigVersion,
         /// Changes, applied or only compared.
         changes: Vec<String>,
         /// What an operator should know before applying the changes.
@@ -168,7 +169,7 @@ pub enum Answer {
     /// Answer to [`Status::Configuration`].
     Configuration {
         /// The version in force.
-        version: u64,
+        version: ConfigVersion,
         /// Its tables that all nodes share.
         text: String,
     },
@@ -235,7 +236,7 @@ pub enum Answer {
         reason: String,
         /// Version in force, if the client expected another one.
         #[serde(default)]
-        present: Option<u64>,
+        present: Option<ConfigVersion>,
         /// Whether the change may still be applied.
         #[serde(default)]
         is_unsure: bool,

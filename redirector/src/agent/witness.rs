@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use redirector_base::breaker::Breakers;
 use redirector_base::event_log::{EventLog, Kind};
-use redirector_base::node_name;
+use redirector_base::node;
 use redirector_base::signals::{ProcessSignal, ProcessSignals};
 use tokio::sync::mpsc;
 use tokio::time::interval;
@@ -30,7 +30,7 @@ use crate::cluster::state::backup::Backup;
 use crate::cluster::state::{ClusterState, SharedConfig};
 use crate::cluster::transport;
 use crate::cluster::transport::{Identity, Incoming, Transport};
-use crate::config::{self, Config};
+use crate::config::{self, Config, ConfigVersion};
 
 /// Interval of checks for new events.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -44,7 +44,7 @@ struct Witness {
     transport: Transport,
     breakers: Breakers,
     /// Version of the configuration in use.
-    version: u64,
+    version: ConfigVersion,
 }
 
 /// Runs the witness of a configuration file until it receives SIGINT or SIGTERM. `serve` is as in [`super::run`].
@@ -116,10 +116,10 @@ impl Witness {
             file: config.node.data_dir.join("raft.redb"),
             breaker: breakers.breaker("data directory", DISK),
             timeouts: commands::timeouts(&config),
-            planner: commands::planner(&config, 0),
+            planner: commands::planner(&config, ConfigVersion::NONE),
         };
         let handle = driver::start(settings, Some((transport.clone(), inboxes.consensus)))?;
-        let mut witness = Self { config, handle, transport, breakers, version: 0 };
+        let mut witness = Self { config, handle, transport, breakers, version: ConfigVersion::NONE };
         witness.apply_members();
         Ok((witness, inboxes.control))
     }
@@ -128,10 +128,10 @@ impl Witness {
     fn apply_members(&mut self) {
         let state = self.state();
         let SharedConfig { version, text } = &state.config;
-        if *version == 0 {
+        if *version == ConfigVersion::NONE {
             return;
         }
-        node_name::set(&state.names);
+        node::set_names(&state.names);
         if *version != self.version {
             self.version = *version;
             match config::merge(&format!("version {version}"), text, &self.config) {
@@ -141,7 +141,7 @@ impl Witness {
                     self.config = next;
                 }
                 Err(mistakes) => {
-                    tracing::error!(version, %mistakes, "invalid committed configuration, keeping the last one");
+                    tracing::error!(%version, %mistakes, "invalid committed configuration, keeping the last one");
                 }
             }
         }
@@ -172,7 +172,7 @@ impl Witness {
                 Answer::Nodes { liveness: None, consensus: Some(Box::new(self.status())) }
             }
             Request::Get { status: Status::Breakers } => Answer::Breakers { breakers: self.breakers.statuses() },
-            Request::Backup if self.version == 0 => {
+            Request::Backup if self.version == ConfigVersion::NONE => {
                 rejected(format!("{name} has not joined a cluster yet: there is nothing to back up"))
             }
             Request::Backup => Answer::Backup { backup: Backup::of(self.config.cluster.id, &self.state()) },

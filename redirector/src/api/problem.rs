@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::agent::Answer;
+use crate::config::ConfigVersion;
 use crate::dataplane::maps::MapsError;
 
 /// Why a request was not done.
@@ -19,7 +20,7 @@ pub struct Problem {
     pub error: String,
     /// The version in force, if the request expected another one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub present: Option<u64>,
+    pub present: Option<ConfigVersion>,
 }
 
 impl Problem {

@@ -5,12 +5,13 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::str::FromStr;
 
+use redirector_base::node::NodeId;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::agent::{Durability, LaggingNode};
-use crate::config::ObjectEdit;
+use crate::config::{ConfigVersion, ObjectEdit};
 
 /// A node and its configuration version.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -18,14 +19,14 @@ pub struct Version {
     /// Name of the node.
     pub node: String,
     /// The version in force.
-    pub version: u64,
+    pub version: ConfigVersion,
 }
 
 /// The configuration in force.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct Configuration {
     /// Its version.
-    pub version: u64,
+    pub version: ConfigVersion,
     /// The tables that all nodes share, as TOML.
     pub text: String,
 }
@@ -36,7 +37,7 @@ pub struct Changed {
     /// Name of the node that answers.
     pub node: String,
     /// The version in force.
-    pub version: u64,
+    pub version: ConfigVersion,
     /// One text for each change.
     pub changes: Vec<String>,
     /// What an operator should know about the changes.
@@ -75,7 +76,7 @@ pub(super) struct Replacement {
     #[serde(default = "unnamed")]
     pub(super) name: String,
     /// Apply only if this version is in force.
-    pub(super) expect: Option<u64>,
+    pub(super) expect: Option<ConfigVersion>,
     /// Return to the version before unless an operator confirms this one within this time, such as `60s`.
     pub(super) confirm: Option<String>,
     /// Allow the change to remove all services, or a service that has had traffic in the last minute.
@@ -93,7 +94,7 @@ fn unnamed() -> String {
 pub(super) struct Edits {
     pub(super) edits: Vec<ObjectEdit>,
     /// Apply only if this version is in force.
-    pub(super) expect: Option<u64>,
+    pub(super) expect: Option<ConfigVersion>,
     /// Allow the change to remove all services, or a service that has had traffic in the last minute.
     #[serde(default)]
     pub(super) force: bool,
@@ -104,7 +105,7 @@ pub(super) struct Edits {
 #[serde(deny_unknown_fields)]
 pub(super) struct Recovery {
     /// Their ids.
-    pub(super) lost: BTreeSet<u8>,
+    pub(super) lost: BTreeSet<NodeId>,
     /// Change nothing, and answer whether it is possible.
     pub(super) only_check: bool,
 }

@@ -5,6 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
+use redirector_base::node::NodeId;
 
 use super::connect::NodeAgent;
 use super::run::runtime;
@@ -59,8 +60,8 @@ impl UnsafeRecover {
             Err(error) if members.is_empty() => which.parse().map_err(|_| error),
             Err(error) => Err(error),
         };
-        let lost = self.lost.iter().map(id).collect::<Result<BTreeSet<u8>>>()?;
-        let names = lost.iter().map(u8::to_string).collect::<Vec<_>>().join(", ");
+        let lost = self.lost.iter().map(id).collect::<Result<BTreeSet<NodeId>>>()?;
+        let names = lost.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
         let node = agent.change(&Request::Recover { lost: lost.clone(), only_check: !self.yes })?.node;
         if !self.yes {
             bail!(
@@ -118,7 +119,7 @@ impl Join {
     }
 }
 
-fn member(members: &[MemberStatus], id: u8) -> Option<&MemberStatus> {
+fn member(members: &[MemberStatus], id: NodeId) -> Option<&MemberStatus> {
     members.iter().find(|member| member.node == id)
 }
 
@@ -144,13 +145,13 @@ pub(super) struct Member {
 
 impl Member {
     /// Returns the member's id and name.
-    fn find(&self, agent: &NodeAgent) -> Result<(u8, String)> {
+    fn find(&self, agent: &NodeAgent) -> Result<(NodeId, String)> {
         let members = agent.consensus()?.members;
         find_member(&members, &self.which).map(|member| (member.node, member.name.clone()))
     }
 
     /// Requests a change of the member. Returns the agent, the member's id and name, and how durable the change is.
-    fn change(&self, request: impl FnOnce(u8) -> Request) -> Result<(NodeAgent, u8, String, String)> {
+    fn change(&self, request: impl FnOnce(NodeId) -> Request) -> Result<(NodeAgent, NodeId, String, String)> {
         let agent = self.node.agent()?;
         let (id, name) = self.find(&agent)?;
         let durable = agent.change(&request(id))?.durable;
@@ -233,7 +234,7 @@ impl Drain {
 }
 
 /// Returns what happens if a drained node stops.
-fn if_stopped(members: &[MemberStatus], id: u8) -> &'static str {
+fn if_stopped(members: &[MemberStatus], id: NodeId) -> &'static str {
     let voters = || members.iter().filter(|member| member.raft_role.as_deref() == Some("voter"));
     let is_left = |member: &&MemberStatus| member.node != id && member.is_connected && member.state != "down";
     match voters().filter(is_left).count() * 2 > voters().count() {

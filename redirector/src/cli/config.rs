@@ -13,7 +13,7 @@ use super::target::Node;
 use super::{history, output};
 use crate::api::Changed;
 use crate::cluster::transport::Identity;
-use crate::config::{self, Config, ConfigFiles, Diagnostics, NamedText};
+use crate::config::{self, Config, ConfigFiles, ConfigVersion, Diagnostics, NamedText};
 use crate::health::backend::probe::authorities;
 use crate::health::doctor::latency_check;
 
@@ -127,7 +127,7 @@ pub(super) struct Diff {
     new: PathBuf,
     /// Compare the first version with this one, instead of the one in force.
     #[arg(value_name = "VERSION")]
-    to: Option<u64>,
+    to: Option<ConfigVersion>,
     #[command(flatten)]
     node: Node,
 }
@@ -159,7 +159,7 @@ pub(super) struct Apply {
     new: NewFile,
     /// Apply only if this version is in force, as shown by `diff` [default: the version when this command starts].
     #[arg(long, value_name = "VERSION")]
-    expect_version: Option<u64>,
+    expect_version: Option<ConfigVersion>,
     /// Return to the version before unless `redirector confirm` runs within this time, such as 60s.
     #[arg(long, value_name = "TIME", value_parser = confirmation)]
     confirm: Option<Duration>,

@@ -10,7 +10,7 @@ use crate::agent::change::store;
 use crate::agent::{ConsensusStatus, LaggingNode};
 use crate::api;
 use crate::api::{Answer, Changed, Client, ClientError, Configuration, Problem, Request, Status};
-use crate::config::{NodeConfig, ObjectEdit, text};
+use crate::config::{ConfigVersion, NodeConfig, ObjectEdit, text};
 
 /// How long a node may take to apply a version that the cluster has committed.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,7 +51,7 @@ impl From<Force> for ApplyOptions {
 #[derive(Debug, thiserror::Error)]
 #[error("version {version} is not in force everywhere:{nodes}")]
 pub(super) struct NotInForce {
-    version: u64,
+    version: ConfigVersion,
     /// A line for each such node.
     nodes: String,
 }
@@ -80,7 +80,7 @@ impl NodeAgent {
     }
 
     /// Returns the version in force, and its text.
-    pub(super) fn configuration(&self) -> Result<(u64, String)> {
+    pub(super) fn configuration(&self) -> Result<(ConfigVersion, String)> {
         let Configuration { version, text } = self.client().get("/v1/config")?;
         Ok((version, text))
     }
@@ -100,7 +100,7 @@ impl NodeAgent {
     ///
     /// # Errors
     /// The change is rejected, or not in force everywhere: [`NotInForce`].
-    pub(super) fn apply(&self, name: &str, text: &str, version: u64, options: ApplyOptions) -> Result<()> {
+    pub(super) fn apply(&self, name: &str, text: &str, version: ConfigVersion, options: ApplyOptions) -> Result<()> {
         self.diff(name, text)?;
         self.try_apply(name, text, version, options)??.print()
     }
@@ -143,7 +143,7 @@ impl NodeAgent {
         &self,
         name: &str,
         text: &str,
-        version: u64,
+        version: ConfigVersion,
         options: ApplyOptions,
     ) -> Result<Result<Changed, Problem>> {
         let (name, text, expect) = (name.to_owned(), text.to_owned(), Some(version));
@@ -182,7 +182,7 @@ impl NodeAgent {
     }
 
     /// Handles a change that was committed first. Nobody has reviewed what the text would undo.
-    fn handle_conflict(&self, name: &str, text: &str, present: u64) -> Result<Changed> {
+    fn handle_conflict(&self, name: &str, text: &str, present: ConfigVersion) -> Result<Changed> {
         let deadline = Instant::now() + APPLY_TIMEOUT;
         let done = loop {
             let done = self.compare(name, text)?;

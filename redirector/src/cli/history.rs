@@ -10,7 +10,7 @@ use super::output::{self, Output, Row, cell};
 use super::target::Node;
 use crate::agent::change::store::{self, SavedConfig};
 use crate::cluster::state::Origin;
-use crate::config::{self, Config};
+use crate::config::{self, Config, ConfigVersion};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct History {
@@ -23,7 +23,7 @@ pub(super) struct History {
 #[derive(Debug, clap::Args)]
 pub(super) struct Rollback {
     /// The version to return to, as shown by `history` [default: the last one that differs from the version in force].
-    version: Option<u64>,
+    version: Option<ConfigVersion>,
     #[command(flatten)]
     force: Force,
     #[command(flatten)]
@@ -33,7 +33,7 @@ pub(super) struct Rollback {
 /// A version, and how it differs from the one before it.
 #[derive(Serialize)]
 struct Line {
-    version: u64,
+    version: ConfigVersion,
     at_ms: u64,
     changed_by: String,
     /// One of the changes, and the number of the others. `diff` shows all.
@@ -51,7 +51,7 @@ impl Row for Line {
 }
 
 /// Prints the configuration in force, or an earlier version of it.
-pub(super) fn print(version: Option<u64>, node: &Node) -> Result<()> {
+pub(super) fn print(version: Option<ConfigVersion>, node: &Node) -> Result<()> {
     let text = match version {
         Some(version) => read(node, version)?,
         None => {
@@ -69,14 +69,14 @@ fn saved(node: &Node) -> Result<SavedConfig> {
 }
 
 /// Returns the text of a version.
-pub(super) fn read(node: &Node, version: u64) -> Result<String> {
+pub(super) fn read(node: &Node, version: ConfigVersion) -> Result<String> {
     saved(node)?
         .text_of(version)
         .with_context(|| format!("the history has no version {version}: see `redirector history`"))
 }
 
 /// Returns the last version before the one in force that differs from it. One that `confirm` has created does not.
-fn last_other(node: &Node) -> Result<u64> {
+fn last_other(node: &Node) -> Result<ConfigVersion> {
     let own = node.config()?;
     // A version of an older program may be invalid for this one.
     let parse = |text: &str| config::merge("an earlier version", text, &own).ok();
@@ -104,7 +104,7 @@ fn last_other(node: &Node) -> Result<u64> {
 }
 
 /// Prints what changed from one version to another.
-pub(super) fn compare(node: &Node, from: u64, to: u64) -> Result<()> {
+pub(super) fn compare(node: &Node, from: ConfigVersion, to: ConfigVersion) -> Result<()> {
     let own = node.config()?;
     let parsed =
         |version| -> Result<Config> { Ok(config::merge(&format!("version {version}"), &read(node, version)?, &own)?) };
@@ -115,7 +115,7 @@ pub(super) fn compare(node: &Node, from: u64, to: u64) -> Result<()> {
 impl History {
     pub(super) fn run(self) -> Result<()> {
         let saved = saved(&self.node)?;
-        let line = |(version, origin): (u64, &Origin)| Line {
+        let line = |(version, origin): (ConfigVersion, &Origin)| Line {
             version,
             at_ms: origin.at_ms,
             changed_by: origin.by.clone(),

@@ -5,6 +5,7 @@ use std::time::SystemTime;
 
 use anyhow::Result;
 use clap::Subcommand;
+use redirector_base::node::NodeId;
 use serde::Serialize;
 
 use super::output::{Output, Row, cell};
@@ -89,7 +90,7 @@ struct Line {
     subject: String,
     issuer: String,
     authority: bool,
-    node: Option<u8>,
+    node: Option<NodeId>,
     cluster: Option<u32>,
     not_before: String,
     not_after: String,
@@ -142,7 +143,7 @@ mod tests {
         let certificate = Certificate {
             subject: "CN=one".to_owned(),
             issuer: "CN=ca".to_owned(),
-            node: Some(pki::NodeName { node: 1, cluster: 7 }),
+            node: Some(pki::NodeName { node: NodeId(1), cluster: 7 }),
             cluster: Some(7),
             authority: false,
             not_before: at(100),

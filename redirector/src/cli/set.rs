@@ -7,6 +7,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
+use redirector_base::node::NodeId;
 
 use super::connect::Force;
 use super::target::Node;
@@ -87,7 +88,7 @@ impl Remove {
 }
 
 /// Removes a member or witness from the configuration.
-pub(super) fn remove_member(node: &Node, id: u8) -> Result<()> {
+pub(super) fn remove_member(node: &Node, id: NodeId) -> Result<()> {
     let forget = |kind| ObjectEdit { kind, name: id.to_string(), action: EditAction::Forget };
     node.agent()?.edit(vec![forget(ObjectKind::Member), forget(ObjectKind::Witness)], false)
 }

@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use redirector_base::node::NodeId;
 use serde::de::DeserializeOwned;
 
 use super::connect::NodeAgent;
@@ -169,7 +170,7 @@ impl Source for Target {
         Ok(Self::config(self)?)
     }
 
-    fn node_id(&self) -> Result<Option<u8>, Problem> {
+    fn node_id(&self) -> Result<Option<NodeId>, Problem> {
         Ok(self.settings()?.map(|settings| settings.id))
     }
 }

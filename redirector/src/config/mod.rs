@@ -21,6 +21,7 @@ pub mod parse;
 mod tests;
 pub mod text;
 pub(crate) mod validate;
+mod version;
 
 use std::fs::File;
 use std::io::Read as _;
@@ -46,6 +47,7 @@ use parse::sections;
 use toml::de::DeTable;
 pub use validate::detection_time::detection_times;
 pub use validate::warnings::warnings;
+pub use version::ConfigVersion;
 
 pub use crate::config::model::thresholds::{Metric, Thresholds};
 

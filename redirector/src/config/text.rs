@@ -3,8 +3,11 @@
 //! Only shared tables are committed. So neither keys nor passwords are in the Raft log.
 
 use memchr::{memchr, memchr_iter, memmem};
+use redirector_base::node::NodeId;
 use toml::de::DeTable;
 use toml_edit::{DocumentMut, Item, TableLike, TomlError, Value};
+
+use crate::config::ConfigVersion;
 
 /// The tables that belong to one node. Nodes and backends read them from their own files only.
 pub(super) const OWN: [&str; 6] = ["node", "cluster", "map_sizes", "interface", "bfd", "decap"];
@@ -26,7 +29,7 @@ pub fn shared(text: &str) -> Result<String, TomlError> {
 }
 
 /// Puts a line before a text that says which version it is.
-pub fn with_version(text: &str, version: u64) -> String {
+pub fn with_version(text: &str, version: ConfigVersion) -> String {
     format!("{VERSION}{version}.\n{text}")
 }
 
@@ -39,7 +42,7 @@ pub fn without_version(text: &str) -> &str {
 }
 
 /// Returns the version that the first line of a text names.
-pub fn version_of(text: &str) -> Option<u64> {
+pub fn version_of(text: &str) -> Option<ConfigVersion> {
     text.lines().next()?.strip_prefix(VERSION)?.strip_suffix('.')?.parse().ok()
 }
 
@@ -126,12 +129,12 @@ pub fn is_of_node(text: &str) -> bool {
 }
 
 /// Returns whether a text lists a node or witness. A text that lists none is that of a single node.
-pub fn lists_member(text: &str, id: u8) -> bool {
+pub fn lists_member(text: &str, id: NodeId) -> bool {
     let is_needed = |part: &Part<'_>| ["", "member", "witness"].contains(&part.table);
     let lists = parts(text).map(|parts| parts.into_iter().filter(is_needed).map(|part| part.text).collect::<String>());
     let Ok(document) = lists.as_deref().unwrap_or(text).parse::<DocumentMut>() else { return false };
     let mut members = ["member", "witness"].into_iter().filter_map(|kind| document.get(kind)).peekable();
-    let is_it = |member: &dyn TableLike| member.get("id").and_then(Item::as_integer) == Some(id.into());
+    let is_it = |member: &dyn TableLike| member.get("id").and_then(Item::as_integer) == Some(id.0.into());
     let lists = |list: &Item| match list {
         Item::ArrayOfTables(tables) => tables.iter().any(|table| is_it(table)),
         Item::Value(Value::Array(values)) => values.iter().filter_map(Value::as_inline_table).any(|table| is_it(table)),
@@ -169,8 +172,8 @@ mod tests {
     #[test]
     fn version_is_no_part_of_the_shared_tables() {
         let text = shared(FILE).unwrap();
-        let printed = with_version(&text, 17);
-        assert_eq!((version_of(&printed), version_of(&text)), (Some(17), None));
+        let printed = with_version(&text, ConfigVersion(17));
+        assert_eq!((version_of(&printed), version_of(&text)), (Some(ConfigVersion(17)), None));
         assert_eq!((shared(&printed).unwrap(), without_version(&printed)), (text.clone(), &*text));
     }
 
@@ -179,9 +182,9 @@ mod tests {
         let listed = "[[member]]\nid = 1\n[[member]]\nid = 2\n[[witness]]\nid = 9\n";
         let inline = "member = [{ id = 1 }, { id = 2 }]\nwitness = [{ id = 9 }]\n";
         for text in [listed, inline] {
-            assert_eq!([1, 2, 3, 9].map(|id| lists_member(text, id)), [true, true, false, true], "{text}");
+            assert_eq!([1, 2, 3, 9].map(|id| lists_member(text, NodeId(id))), [true, true, false, true], "{text}");
         }
-        assert!(lists_member("", 1) && !lists_member("[broken", 1));
+        assert!(lists_member("", NodeId(1)) && !lists_member("[broken", NodeId(1)));
     }
 
     #[test]

@@ -38,6 +38,7 @@ use redirector_base::breaker::{Breaker, Breakers, Policy};
 use redirector_base::event_log::EventLog;
 use redirector_base::netlink;
 use redirector_base::netlink::AttachedMode;
+use redirector_base::node::NodeId;
 pub use thread::{Handle, VipSettings, held};
 
 use crate::cluster::peers::{ClusterLiveness, Eligibility};
@@ -93,7 +94,7 @@ impl Vips {
     }
 
     /// Applies a configuration and the committed plan.
-    pub async fn configure(&mut self, config: &Config, committed: &BTreeMap<String, Vec<u8>>) {
+    pub async fn configure(&mut self, config: &Config, committed: &BTreeMap<String, Vec<NodeId>>) {
         self.handle.change(VipSettings::of(config, committed));
         self.routed = route::announced(config);
         self.update_routes().await;

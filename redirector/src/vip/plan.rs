@@ -10,16 +10,17 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use redirector_base::node::NodeId;
 use siphasher::sip::SipHasher24;
 
 use crate::config::{Advertise, Config};
 use crate::dataplane::slots;
 
 /// For each VIP the nodes that may hold it, best first.
-pub type HolderPlan = BTreeMap<IpAddr, Vec<u8>>;
+pub type HolderPlan = BTreeMap<IpAddr, Vec<NodeId>>;
 
 /// Computes the plan for these VIPs. `members` are pairs of node id and weight. A node with weight 0 holds no VIP.
-pub fn plan(vips: impl IntoIterator<Item = IpAddr>, members: &[(u8, u32)]) -> HolderPlan {
+pub fn plan(vips: impl IntoIterator<Item = IpAddr>, members: &[(NodeId, u32)]) -> HolderPlan {
     // Sorted by hash, so that the order of the arguments does not matter.
     let keyed: BTreeMap<(u64, IpAddr), ()> = vips.into_iter().map(|vip| ((hash(vip), vip), ())).collect();
     let keys: Vec<u64> = keyed.keys().map(|(key, _)| *key).collect();
@@ -28,7 +29,7 @@ pub fn plan(vips: impl IntoIterator<Item = IpAddr>, members: &[(u8, u32)]) -> Ho
 }
 
 /// Returns the plan of a configuration, with the committed lists where they exist.
-pub fn committed(config: &Config, committed: &BTreeMap<String, Vec<u8>>) -> HolderPlan {
+pub fn committed(config: &Config, committed: &BTreeMap<String, Vec<NodeId>>) -> HolderPlan {
     let mut plan = of(config);
     for (vip, ranks) in &mut plan {
         if let Some(ranks_committed) = committed.get(&vip.to_string()) {
@@ -69,20 +70,20 @@ mod tests {
         numbers.into_iter().map(|number| Ipv4Addr::from(0x0a00_0000 | number & 0xff_ffff).into()).collect()
     }
 
-    fn counted(nodes: impl Iterator<Item = u8>) -> HashMap<u8, usize> {
+    fn counted(nodes: impl Iterator<Item = NodeId>) -> HashMap<NodeId, usize> {
         let mut counts = HashMap::new();
         nodes.for_each(|node| *counts.entry(node).or_default() += 1);
         counts
     }
 
-    fn equal(nodes: &BTreeSet<u8>) -> Vec<(u8, u32)> {
+    fn equal(nodes: &BTreeSet<NodeId>) -> Vec<(NodeId, u32)> {
         nodes.iter().map(|node| (*node, 1)).collect()
     }
 
     proptest! {
         #[test]
         fn each_list_contains_every_node_once(
-            numbers in prop::collection::btree_set(any::<u32>(), 0..60), nodes in prop::collection::btree_set(1u8..=254, 1..12)
+            numbers in prop::collection::btree_set(any::<u32>(), 0..60), nodes in prop::collection::btree_set((1u8..=254).prop_map(NodeId), 1..12)
         ) {
             let plan = plan(vips(numbers.iter().copied()), &equal(&nodes));
             for ranks in plan.values() {
@@ -93,11 +94,11 @@ mod tests {
 
         #[test]
         fn holders_and_their_successors_are_spread_evenly(
-            numbers in prop::collection::btree_set(0u32..0xff_ffff, 1..200), nodes in prop::collection::btree_set(1u8..=254, 2..9)
+            numbers in prop::collection::btree_set(0u32..0xff_ffff, 1..200), nodes in prop::collection::btree_set((1u8..=254).prop_map(NodeId), 2..9)
         ) {
             let plan = plan(vips(numbers.iter().copied()), &equal(&nodes));
             let holders = counted(plan.values().map(|ranks| ranks[0]));
-            let of = |node: &u8| holders.get(node).copied().unwrap_or(0);
+            let of = |node: &NodeId| holders.get(node).copied().unwrap_or(0);
             let (least, most) = (nodes.iter().map(of).min().unwrap(), nodes.iter().map(of).max().unwrap());
             prop_assert!(most - least <= 1, "{holders:?}");
             for dead in &nodes {
@@ -109,7 +110,7 @@ mod tests {
 
         #[test]
         fn plan_does_not_depend_on_argument_order(
-            numbers in prop::collection::vec(any::<u32>(), 0..50), nodes in prop::collection::btree_set(1u8..=254, 1..9)
+            numbers in prop::collection::vec(any::<u32>(), 0..50), nodes in prop::collection::btree_set((1u8..=254).prop_map(NodeId), 1..9)
         ) {
             let (forth, mut back) = (vips(numbers.iter().copied()), vips(numbers.iter().rev().copied()));
             back.extend(forth.first().copied());
@@ -122,24 +123,24 @@ mod tests {
 
     #[test]
     fn vips_are_spread_by_weight() {
-        let plan = plan(vips(0..300), &[(1, 1), (2, 2), (3, 0)]);
+        let plan = plan(vips(0..300), &[(NodeId(1), 1), (NodeId(2), 2), (NodeId(3), 0)]);
         let holders = counted(plan.values().map(|ranks| ranks[0]));
-        assert_eq!(holders, HashMap::from([(1, 100), (2, 200)]));
+        assert_eq!(holders, HashMap::from([(NodeId(1), 100), (NodeId(2), 200)]));
     }
 
     #[test]
     fn plan_is_the_same_in_every_version() {
-        let plan = plan(vips(1..=6), &[(1, 1), (2, 1), (3, 1)]);
-        let holders: Vec<u8> = plan.values().map(|ranks| ranks[0]).collect();
-        assert_eq!(holders, [3, 2, 3, 2, 1, 1], "nodes of other versions compute this plan");
+        let plan = plan(vips(1..=6), &[(NodeId(1), 1), (NodeId(2), 1), (NodeId(3), 1)]);
+        let holders: Vec<NodeId> = plan.values().map(|ranks| ranks[0]).collect();
+        assert_eq!(holders, [3, 2, 3, 2, 1, 1].map(NodeId), "nodes of other versions compute this plan");
     }
 
     #[test]
     fn removed_node_moves_few_vips_of_other_nodes() {
         for nodes in [3u8, 5, 8] {
-            let members: Vec<(u8, u32)> = (1..=nodes).map(|id| (id, 1)).collect();
+            let members: Vec<(NodeId, u32)> = NodeId::up_to(nodes).map(|id| (id, 1)).collect();
             let (old, new) = (plan(vips(0..1_000), &members), plan(vips(0..1_000), &members[1..]));
-            let moved = old.iter().filter(|(vip, ranks)| ranks[0] != 1 && new[*vip][0] != ranks[0]).count();
+            let moved = old.iter().filter(|(vip, ranks)| ranks[0] != NodeId(1) && new[*vip][0] != ranks[0]).count();
             assert!(
                 moved <= 100,
                 "one of {nodes} nodes was removed, and {moved} of 1,000 VIPs moved between the others"

@@ -17,6 +17,7 @@ use redirector_base::clock::timespec;
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::net;
 use redirector_base::net::arp_nd::socket::Segment;
+use redirector_base::node::NodeId;
 use redirector_base::real_time::be_real_time;
 use redirector_ebpf::packet::Address;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
@@ -38,7 +39,7 @@ const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VipSettings {
     /// Id of this node.
-    pub me: u8,
+    pub me: NodeId,
     /// Directory of the pinned maps.
     pub pins: PathBuf,
     /// Plan of VIP holders.
@@ -51,7 +52,7 @@ pub struct VipSettings {
 
 impl VipSettings {
     /// Creates the settings from a configuration and the committed plan.
-    pub fn of(config: &Config, committed: &BTreeMap<String, Vec<u8>>) -> Self {
+    pub fn of(config: &Config, committed: &BTreeMap<String, Vec<NodeId>>) -> Self {
         let first = config.interfaces.first().map_or("", |interface| &interface.name);
         let held = config.vips.iter().filter(|vip| vip.advertise == Advertise::Arp);
         let interface = |vip: &crate::config::VipConfig| vip.interface.as_deref().unwrap_or(first).to_owned();

@@ -12,6 +12,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, Result, ensure};
 use redirector::api::view::{Backend, Event, FlowPage, Node, Service};
 use redirector::api::{Changed, Configuration, Problem, Version};
+use redirector::config::ConfigVersion;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use xtask::lab::{Config, Topology, binary, vip4};
@@ -68,7 +69,7 @@ impl Curl {
     }
 
     fn version(&self) -> Result<u64> {
-        Ok(self.get::<Version>("/v1/version")?.version)
+        Ok(self.get::<Version>("/v1/version")?.version.0)
     }
 }
 
@@ -134,7 +135,7 @@ fn description_is_complete(curl: &Curl) -> Result<()> {
 fn bad_requests_change_nothing(curl: &Curl) -> Result<()> {
     let before: Configuration = curl.get("/v1/config")?;
     let misspelt = set_weight(5, 999).replace("expect", "expected");
-    let unknown = set_weight(5, before.version).replace("b1", "b9");
+    let unknown = set_weight(5, before.version.0).replace("b1", "b9");
     let too_soon = json!({"text": before.text, "confirm": "1ms"}).to_string();
     for (method, path, body, status, part) in [
         ("GET", "/v1/nothing", "", 404, "openapi.json"),
@@ -170,9 +171,9 @@ fn change_needs_its_version_and_is_followed(cluster: &Cluster, curl: &Curl) -> R
     wait_until("the stored events are shown", || Ok(followers.iter().all(|one| !one.log_tail().trim().is_empty())))?;
     let version = curl.version()?;
     let changed: Changed = curl.send("PATCH", "/v1/config", &set_weight(7, version), 200)?;
-    ensure!(changed.version == version + 1 && changed.changes.len() == 1, "{changed:?}");
+    ensure!(changed.version.0 == version + 1 && changed.changes.len() == 1, "{changed:?}");
     let late: Problem = curl.send("PATCH", "/v1/config", &set_weight(8, version), 409)?;
-    ensure!(late.present == Some(version + 1) && curl.version()? == version + 1, "{late:?}");
+    ensure!(late.present == Some(ConfigVersion(version + 1)) && curl.version()? == version + 1, "{late:?}");
     wait_until("the change is shown", || Ok(followers.iter().all(|one| one.log_tail().contains("stateful4/b1"))))
 }
 

@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, Result};
 use redirector::dataplane::maps::peers::LivenessTables as _;
+use redirector_base::node::NodeId;
 use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::tables::Slot;
 use xtask::lab::Json;
@@ -34,7 +35,7 @@ pub(crate) fn slot_tables_match_on(cluster: &Cluster, names: &[String]) -> Resul
     let received_digests = maps.iter().flat_map(|maps| {
         let ids = 1..=names.len() as u8;
         ids.flat_map(move |id| {
-            (0..INTERFACES_MAX as u8).map(move |interface| maps.liveness.heard(id, interface).slots.load())
+            (0..INTERFACES_MAX as u8).map(move |interface| maps.liveness.heard(NodeId(id), interface).slots.load())
         })
     });
     let is_same = |digest: u64| digest == own_digests[0];

@@ -38,7 +38,7 @@ fn clients_resolve_vips_to_their_current_holders() -> Result<()> {
     ensure_all_ok(&client.run(|| load.run())?)?;
     for (vip, ranks) in &plan {
         let first = format!("n{}", ranks[0]);
-        ensure!(neighbour(&cluster, *vip)? == Some(Role::Node(ranks[0]).mac()), "{vip} does not resolve to {first}");
+        ensure!(neighbour(&cluster, *vip)? == Some(Role::Node(ranks[0].0).mac()), "{vip} does not resolve to {first}");
         let reason = if vip.is_ipv4() { Reason::ArpReplySent } else { Reason::NdReplySent };
         ensure!(cluster.count(&first, reason)? > 0, "XDP on {first} did not reply for {vip}");
     }
@@ -53,11 +53,13 @@ fn clients_resolve_vips_to_their_current_holders() -> Result<()> {
 
     let long = client.run(|| LongConnections::open(&web, 24, Duration::from_millis(150), WAIT_TIMEOUT))??;
     let drained_id = plan[&vips[0]][0];
-    configure(&cluster, "arp", &[drained_id])?;
+    configure(&cluster, "arp", &[drained_id.0])?;
     apply(&cluster)?;
     let next: BTreeMap<IpAddr, BTreeSet<u8>> = plan
         .iter()
-        .map(|(vip, ranks)| (*vip, BTreeSet::from([*ranks.iter().find(|node| **node != drained_id).unwrap_or(&0)])))
+        .map(|(vip, ranks)| {
+            (*vip, BTreeSet::from([ranks.iter().find(|node| **node != drained_id).map_or(0, |node| node.0)]))
+        })
         .collect();
     wait_until("the next holders have the VIPs of the drained node", || Ok(holders(&cluster)? == next))?;
     for (vip, nodes) in &next {
@@ -133,7 +135,7 @@ fn committed(cluster: &Cluster, node: &str) -> Result<HolderPlan> {
 }
 
 fn by_rank(plan: &HolderPlan, rank: usize) -> BTreeMap<IpAddr, BTreeSet<u8>> {
-    plan.iter().map(|(vip, ranks)| (*vip, BTreeSet::from([ranks[rank]]))).collect()
+    plan.iter().map(|(vip, ranks)| (*vip, BTreeSet::from([ranks[rank].0]))).collect()
 }
 
 /// Returns the holders of each VIP from the nodes' maps.

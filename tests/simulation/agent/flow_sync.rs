@@ -10,6 +10,7 @@ use redirector::cluster::flow_sync::targets::{FlowSync, FlowSyncStatus, SyncInpu
 use redirector::cluster::flow_sync::wire::Answer;
 use redirector::cluster::flow_sync::{PeerCounters, sender as copying};
 use redirector::dataplane::flows::{Flow, InsertResult};
+use redirector_base::node::NodeId;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord};
 
 use super::super::data_plane::Plane;
@@ -23,9 +24,9 @@ pub(super) struct FlowReplication {
     pub(super) sync_targets: SyncTargets,
     pub(super) next_view: Option<flow_sync::View>,
     pub(super) view_version: u64,
-    pub(super) peers: BTreeMap<u8, PeerCounters>,
-    pub(super) connected: Vec<u8>,
-    pub(super) in_flight: BTreeMap<(u8, u64), u64>,
+    pub(super) peers: BTreeMap<NodeId, PeerCounters>,
+    pub(super) connected: Vec<NodeId>,
+    pub(super) in_flight: BTreeMap<(NodeId, u64), u64>,
     pub(super) bug: InjectedBug,
 }
 
@@ -40,10 +41,10 @@ impl FlowSync for FlowReplication {
 
     fn delivered(&self) -> Option<FlowSyncStatus> {
         if self.bug == InjectedBug::EarlyDelivery {
-            return Some(FlowSyncStatus { to: (1..=254).collect(), from: (1..=254).collect() });
+            return Some(FlowSyncStatus { to: NodeId::all().collect(), from: NodeId::all().collect() });
         }
-        let connected = |id: &u8| self.connected.contains(id);
-        let complete_from: BTreeSet<u8> =
+        let connected = |id: &NodeId| self.connected.contains(id);
+        let complete_from: BTreeSet<NodeId> =
             self.receiver.complete_from(self.view_version).into_iter().filter(connected).collect();
         Some(FlowSyncStatus::of(&self.peers, complete_from))
     }
@@ -82,7 +83,7 @@ impl Flows for DiscardingFlows {
 }
 
 impl Agent {
-    pub(super) fn replicate_flows(&mut self, plane: &mut Plane, connected: &[u8], now: u64) {
+    pub(super) fn replicate_flows(&mut self, plane: &mut Plane, connected: &[NodeId], now: u64) {
         if self.replication.connected != connected {
             self.replication.connected = connected.to_vec();
             self.replication.receiver.handle_connected(connected);
@@ -100,7 +101,7 @@ impl Agent {
             sender.handle_connected(connected);
             self.replication.peers = sender.counters(now);
         }
-        let late: Vec<(u8, u64)> =
+        let late: Vec<(NodeId, u64)> =
             self.replication.in_flight.iter().filter(|(_, until)| **until <= now).map(|(flight, _)| *flight).collect();
         for (from, sequence) in late {
             self.replication.in_flight.remove(&(from, sequence));
@@ -119,7 +120,7 @@ impl Agent {
     }
 
     /// Handles a batch of flows from another node. Returns the answer.
-    pub fn handle_batch(&mut self, plane: &Plane, from: u8, bytes: &[u8], now: u64) -> Vec<u8> {
+    pub fn handle_batch(&mut self, plane: &Plane, from: NodeId, bytes: &[u8], now: u64) -> Vec<u8> {
         let (names, flows) = (&plane.tables.memory.desired.registry, Self::flows(plane));
         let receiver = &mut self.replication.receiver;
         let taken = match self.replication.bug {
@@ -133,7 +134,7 @@ impl Agent {
     }
 
     /// Handles the answer to a batch.
-    pub fn handle_batch_answer(&mut self, plane: &Plane, from: u8, sequence: u64, bytes: &[u8], now: u64) {
+    pub fn handle_batch_answer(&mut self, plane: &Plane, from: NodeId, sequence: u64, bytes: &[u8], now: u64) {
         if self.replication.in_flight.remove(&(from, sequence)).is_some() {
             let answer = Answer::read(bytes, self.config.cluster.id).ok();
             self.replication.sender.handle_answer(from, sequence, answer, now);

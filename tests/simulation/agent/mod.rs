@@ -24,8 +24,8 @@ use redirector::cluster::peers::{ClusterLiveness, Host as HostInfo, LivenessCont
 use redirector::cluster::raft::driver::coordinator::{Coordinator, Effect, PlannerConfig};
 use redirector::cluster::raft::driver::{CommitResult as Done, ProposeError, ROUND, TICK};
 use redirector::cluster::raft::node::{RaftNode, RaftStatus};
-use redirector::cluster::state::{ClusterState, Command};
-use redirector::config::{self, Config};
+use redirector::cluster::state::{ClusterState, Command, LogIndex};
+use redirector::config::{self, Config, ConfigVersion};
 use redirector::dataplane::desired::DesiredTables;
 use redirector::dataplane::flows::scan::{FlowScan, ScanTask};
 use redirector::dataplane::maps::committed;
@@ -36,6 +36,7 @@ use redirector::health::path_frame;
 use redirector::health::path_frame::FrameAddresses;
 use redirector::vip::watch::HolderWatch;
 use redirector::vip::{election as vip, plan};
+use redirector_base::node::NodeId;
 use redirector_ebpf::packet::headers::Mac;
 use steps::DiskWrite;
 use suite::node;
@@ -58,11 +59,11 @@ const TIMEOUT: u64 = SECOND;
 /// An output of the agent.
 pub enum AgentOutput {
     /// Send a heartbeat frame.
-    Heartbeat { to: u8, bytes: Vec<u8> },
+    Heartbeat { to: NodeId, bytes: Vec<u8> },
     /// Send a message to a node's coordinator.
-    SendMessage { to: u8, bytes: Vec<u8> },
+    SendMessage { to: NodeId, bytes: Vec<u8> },
     /// Send a batch of flows to a node.
-    SendFlows { to: u8, sequence: u64, bytes: Vec<u8> },
+    SendFlows { to: NodeId, sequence: u64, bytes: Vec<u8> },
     /// Send an ARP probe for a VIP.
     Probe(IpAddr),
     /// Announce a VIP by ARP.
@@ -170,9 +171,9 @@ impl Agent {
             .unwrap_or_else(|error| panic!("node {me} cannot open its log: {error}"));
         let planner = PlannerConfig { allowed_members: commands::others(&config), ..PlannerConfig::default() };
         let coordinator = Coordinator::new(raft_node, commands::timeouts(&config), planner);
-        let active_version = committed.map_or(0, |known| known.version);
+        let active_version = committed.map_or(ConfigVersion::NONE, |known| known.version);
         let applied = plane.board.condition().applied.load();
-        let reconciler = Reconciler::new(me, incarnation, Some(coordinator.state()), applied, active_version);
+        let reconciler = Reconciler::new(me, incarnation, Some(coordinator.state()), LogIndex(applied), active_version);
         let (origin, live) = (Instant::now(), Arc::new(ReplicatedFlows::new(me)));
         let own = Identity {
             node: me,
@@ -258,8 +259,8 @@ impl Agent {
     }
 
     /// Returns whether these peers are in sync.
-    pub fn are_in_sync(&self, to: &[u8]) -> bool {
-        let current = |id: &u8| self.replication.peers.get(id).is_some_and(|peer| peer.state == SyncState::InSync);
+    pub fn are_in_sync(&self, to: &[NodeId]) -> bool {
+        let current = |id: &NodeId| self.replication.peers.get(id).is_some_and(|peer| peer.state == SyncState::InSync);
         to.iter().all(current)
     }
 
@@ -278,7 +279,7 @@ impl Agent {
     }
 
     /// Runs all tasks that are due. `connected` are the agents with a connection to this one.
-    pub fn run(&mut self, plane: &mut Plane, connected: &[u8], now: u64) {
+    pub fn run(&mut self, plane: &mut Plane, connected: &[NodeId], now: u64) {
         if now >= self.due.heartbeats {
             self.send_heartbeats(plane, now);
         }
@@ -331,7 +332,7 @@ impl Agent {
             let (source, target) = (ip(&link.path.local), ip(&link.path.remote));
             let way = FrameAddresses {
                 source_mac: octets(link.mac),
-                target_mac: node::mac(link.node, 0),
+                target_mac: node::mac(link.node.0, 0),
                 vlan: 0,
                 source,
                 target,
@@ -374,7 +375,7 @@ impl Agent {
     }
 
     /// Handles a message of another coordinator.
-    pub fn handle_message(&mut self, plane: &mut Plane, from: u8, bytes: &[u8], now: u64) {
+    pub fn handle_message(&mut self, plane: &mut Plane, from: NodeId, bytes: &[u8], now: u64) {
         self.coordinator.handle_message(from, bytes, now / MS);
         self.run_effects(plane, now);
     }
@@ -386,7 +387,7 @@ impl Agent {
             && self.status().leader == Some(self.config.node.id)
         {
             let state = self.coordinator.state();
-            let (version, index) = (state.config.version + 1, state.version + 1);
+            let (version, index) = (state.config.version.next(), state.index.next());
             let done = Done { version, index, durable_on: 1, of: 5 };
             self.outputs.push(AgentOutput::ProposalResult(change, Ok(done)));
         }

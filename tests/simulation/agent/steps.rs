@@ -10,8 +10,8 @@ use redirector::agent::member::tick::run_tick;
 use redirector::agent::reconcile::tables::Reconciler;
 use redirector::agent::reconcile::{Installed, Node, Part, Parts, reconcile};
 use redirector::cluster::peers::{Host, heartbeat_key};
-use redirector::cluster::state::ClusterState;
-use redirector::config::{self, Config};
+use redirector::cluster::state::{ClusterState, LogIndex};
+use redirector::config::{self, Config, ConfigVersion};
 use redirector::vip::plan;
 
 use super::{Agent, compile};
@@ -25,7 +25,7 @@ const WRITE_TIME: u64 = 5 * MS;
 /// A write of a configuration to disk.
 pub(super) enum DiskWrite {
     Running { what: Committed, until: u64 },
-    Ended { version: u64, is_saved: bool },
+    Ended { version: ConfigVersion, is_saved: bool },
 }
 
 impl DiskWrite {
@@ -84,7 +84,7 @@ impl Node for Steps<'_> {
     }
 
     fn committed(&mut self) -> Option<Arc<ClusterState>> {
-        Some(self.agent.coordinator.state().clone()).filter(|state| state.version > 0)
+        Some(self.agent.coordinator.state().clone()).filter(|state| state.index > LogIndex::NONE)
     }
 
     /// The simulated network needs no addresses, and the key is never rotated.

@@ -31,6 +31,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::breaker::Breaker;
 use crate::clock::now;
+use crate::node::NodeId;
 
 /// Size of the queue, and the maximum number of events that the thread holds.
 const QUEUE_LENGTH: usize = 1024;
@@ -97,13 +98,13 @@ pub struct LoggedEvent {
     pub uptime_ms: u64,
     pub kind: Kind,
     /// The node that the event is about, unless it is this node.
-    pub node: Option<u8>,
+    pub node: Option<NodeId>,
     pub message: String,
 }
 
 impl LoggedEvent {
     /// Creates an event with the current time.
-    fn now(kind: Kind, node: Option<u8>, what: String) -> Self {
+    fn now(kind: Kind, node: Option<NodeId>, what: String) -> Self {
         let at_ms = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64);
         Self { at_ms, uptime_ms: now() / 1_000_000, kind, node, message: what }
     }
@@ -152,7 +153,7 @@ impl EventLog {
     }
 
     /// Logs an event with the current time. Never blocks.
-    pub fn note(&self, kind: Kind, node: Option<u8>, what: impl Into<String>) {
+    pub fn note(&self, kind: Kind, node: Option<NodeId>, what: impl Into<String>) {
         let Some(inputs) = &self.inputs else { return };
         // Count first, since the thread may write the event at once.
         self.counts.waiting.fetch_add(1, Relaxed);

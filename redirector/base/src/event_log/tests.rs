@@ -6,6 +6,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::breaker::Policy;
+use crate::node::NodeId;
 
 fn log(data: &TempDir) -> PathBuf {
     data.path().join("events.log")
@@ -28,7 +29,7 @@ fn start(data: &TempDir) -> EventLog {
 
 fn write_events(data: &TempDir, whats: &[&str]) {
     let event_log = start(data);
-    whats.iter().for_each(|what| event_log.note(Kind::Peer, Some(3), *what));
+    whats.iter().for_each(|what| event_log.note(Kind::Peer, Some(NodeId(3)), *what));
     event_log.flush();
 }
 
@@ -40,7 +41,7 @@ fn events_survive_restarts() {
     write_events(&data, &["three"]);
     assert_eq!(messages(&data), ["one", "two\nlines", "three"]);
     let Entry::Event(first) = &read(data.path()).unwrap()[0] else { panic!("it is damaged") };
-    assert_eq!((first.kind, first.node), (Kind::Peer, Some(3)));
+    assert_eq!((first.kind, first.node), (Kind::Peer, Some(NodeId(3))));
     assert!(first.at_ms > 0 && first.uptime_ms > 0);
 }
 

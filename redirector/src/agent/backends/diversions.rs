@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use redirector_base::node::NodeId;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::service::SUBSTITUTES;
 use redirector_ebpf::tables::{Backend, Diversion};
@@ -32,7 +33,7 @@ pub(crate) type Closed = BTreeSet<(u16, u16)>;
 pub(crate) struct Diversions {
     /// By service id.
     progress: BTreeMap<u16, Progress>,
-    members: BTreeMap<u8, Member>,
+    members: BTreeMap<NodeId, Member>,
 }
 
 /// How near a diversion is to its end.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use redirector_base::clock::now;
 use redirector_base::event_log::{EventLog, Kind};
-use redirector_base::node_name::name;
+use redirector_base::node::{NodeId, name};
 use redirector_ebpf::tables::AliveNodes;
 use redirector_ebpf::tables::names::kind;
 use serde::{Deserialize, Serialize};
@@ -37,7 +37,7 @@ pub struct DrainStatus {
     /// Flows left on this node.
     pub flows_here: u64,
     /// Alive nodes that have not reported a count.
-    pub unreported_nodes: Vec<u8>,
+    pub unreported_nodes: Vec<NodeId>,
     /// Whether all flows have ended.
     #[serde(default)]
     pub is_empty: bool,
@@ -79,7 +79,7 @@ struct Drain {
     /// Since when no flow was found.
     empty_since: Option<Duration>,
     estimator: DrainEstimator,
-    unreported: Vec<u8>,
+    unreported: Vec<NodeId>,
     /// State that was last written to the event log.
     noted: DrainState,
 }
@@ -239,7 +239,7 @@ impl BackendDrains {
             return;
         }
         let members = config.members.iter().map(|member| member.id);
-        let peers: Vec<u8> = members.filter(|id| *id != config.node.id && alive.is_alive(*id)).collect();
+        let peers: Vec<NodeId> = members.filter(|id| *id != config.node.id && alive.is_alive(id.0)).collect();
         self.count(config.node.id, &peers, messaging.map(PeerMessaging::drain_counts), time);
         if let Some(messaging) = messaging {
             messaging.send_drain_counts(config, &self.own_counts());
@@ -305,13 +305,14 @@ impl BackendDrains {
     }
 
     /// Updates the flows left, with those on the peers from `drain_counts`.
-    fn count(&mut self, me: u8, peers: &[u8], drain_counts: Option<&PeerDrainCounts>, time: Duration) {
+    fn count(&mut self, me: NodeId, peers: &[NodeId], drain_counts: Option<&PeerDrainCounts>, time: Duration) {
         let instant = Instant::now();
         for (id, drain) in &mut self.all {
             drain.here = if drain.is_over { Some(0) } else { self.served.get(id).copied() };
-            let of = |node: &u8| drain_counts.and_then(|counts| counts.of(*node, &drain.pool, &drain.name, instant));
+            let of =
+                |node: &NodeId| drain_counts.and_then(|counts| counts.of(*node, &drain.pool, &drain.name, instant));
             // A node forgets a removed backend when it has no flows on it.
-            let is_unreported = |node: &u8| !drain.is_removed && of(node).is_none();
+            let is_unreported = |node: &NodeId| !drain.is_removed && of(node).is_none();
             drain.unreported = peers.iter().copied().filter(is_unreported).collect();
             drain.unreported.extend(drain.here.is_none().then_some(me));
             let sum = peers.iter().filter_map(of).fold(drain.here.unwrap_or(0), u64::saturating_add);

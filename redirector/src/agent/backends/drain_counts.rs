@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use redirector_base::node_name::name;
+use redirector_base::node::{NodeId, name};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
@@ -40,7 +40,7 @@ impl DrainFlowCounts {
 }
 
 /// The last counts of each peer, and when they arrived.
-type ReceivedCounts = Arc<Mutex<BTreeMap<u8, (Instant, DrainFlowCounts)>>>;
+type ReceivedCounts = Arc<Mutex<BTreeMap<NodeId, (Instant, DrainFlowCounts)>>>;
 
 /// Flow counts of all peers.
 #[derive(Clone, Debug, Default)]
@@ -64,7 +64,7 @@ impl PeerDrainCounts {
         (drain_counts, waiting)
     }
 
-    fn receive(&self, cluster: u32, from: u8, payload: &[u8], now: Instant) {
+    fn receive(&self, cluster: u32, from: NodeId, payload: &[u8], now: Instant) {
         match DrainFlowCounts::open(cluster, payload) {
             Ok(counts) => drop(self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(from, (now, counts))),
             // A newer version may send more fields.
@@ -73,7 +73,7 @@ impl PeerDrainCounts {
     }
 
     /// Returns a peer's count of a backend, if it is recent.
-    pub(crate) fn of(&self, node: u8, pool: &str, backend: &str, now: Instant) -> Option<u64> {
+    pub(crate) fn of(&self, node: NodeId, pool: &str, backend: &str, now: Instant) -> Option<u64> {
         let received = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (at, counts) = received.get(&node)?;
         (now.saturating_duration_since(*at) <= VALID_FOR).then(|| counts.of(pool, backend)).flatten()
@@ -97,15 +97,18 @@ mod tests {
     fn only_recent_counts_of_this_cluster_are_used() {
         let counts = DrainFlowCounts([("web".to_owned(), [("b1".to_owned(), 7)].into())].into());
         let (drain_counts, now) = (PeerDrainCounts::default(), Instant::now());
-        drain_counts.receive(3, 2, &counts.seal(3), now);
+        drain_counts.receive(3, NodeId(2), &counts.seal(3), now);
         let of = |node, backend, now| drain_counts.of(node, "web", backend, now);
-        assert_eq!((of(2, "b1", now), of(2, "b2", now), of(4, "b1", now)), (Some(7), None, None));
+        assert_eq!(
+            (of(NodeId(2), "b1", now), of(NodeId(2), "b2", now), of(NodeId(4), "b1", now)),
+            (Some(7), None, None)
+        );
         for bad in [counts.seal(4), counts.seal(3)[1..].to_vec(), Vec::new(), vec![11; 4000]] {
-            drain_counts.receive(3, 2, &bad, now);
+            drain_counts.receive(3, NodeId(2), &bad, now);
         }
-        assert_eq!(of(2, "b1", now + VALID_FOR), Some(7), "invalid messages change nothing");
-        assert_eq!(of(2, "b1", now + VALID_FOR + Duration::from_millis(1)), None);
-        drain_counts.receive(3, 2, &DrainFlowCounts::default().seal(3), now + VALID_FOR);
-        assert_eq!(of(2, "b1", now + VALID_FOR), None, "the backend does not drain there");
+        assert_eq!(of(NodeId(2), "b1", now + VALID_FOR), Some(7), "invalid messages change nothing");
+        assert_eq!(of(NodeId(2), "b1", now + VALID_FOR + Duration::from_millis(1)), None);
+        drain_counts.receive(3, NodeId(2), &DrainFlowCounts::default().seal(3), now + VALID_FOR);
+        assert_eq!(of(NodeId(2), "b1", now + VALID_FOR), None, "the backend does not drain there");
     }
 }

@@ -24,7 +24,7 @@ use verdicts::{DownCauses, Out, Panics, Verdicts};
 use super::change::outcome::summary;
 use super::events::EventRecorder;
 use crate::cluster::planner::NodeReport;
-use crate::cluster::state::{ClusterState, WARMTH};
+use crate::cluster::state::{ClusterState, LogIndex, WARMTH};
 use crate::config::{BackendState, Config};
 use crate::dataplane::desired::DesiredTables;
 use crate::dataplane::maps::committed::ClusterTables;
@@ -78,8 +78,8 @@ pub(super) struct BackendTracker {
     down_services: BTreeSet<String>,
     /// Slow-start steps.
     warming: Warming,
-    /// Version of the last applied committed state.
-    version: u64,
+    /// Log index of the last applied committed state.
+    index: LogIndex,
 }
 
 /// What this node's checks say.
@@ -183,7 +183,7 @@ impl BackendTracker {
             }
             return;
         };
-        let is_new = has_new_paths || self.version != state.version;
+        let is_new = has_new_paths || self.index != state.index;
         if is_new {
             self.follow(state, desired);
         }
@@ -290,7 +290,7 @@ impl BackendTracker {
 
     /// Takes over which backends start slowly, are out or are joining.
     fn follow(&mut self, state: &ClusterState, desired: &DesiredTables) {
-        self.version = state.version;
+        self.index = state.index;
         self.warming.clone_from(&state.warming);
         self.awaited = Default::default();
         for (name, pool) in &state.pools {
@@ -436,7 +436,7 @@ fn is_replaced(pool: &str, panics: &Panics, desired: &DesiredTables) -> bool {
 
 /// Returns whether a state is as new as the maps. After a restart, a node's log may lack the last change.
 fn is_current(state: &ClusterState, maps: &Maps) -> bool {
-    state.version >= maps.liveness.condition().applied.load()
+    state.index.0 >= maps.liveness.condition().applied.load()
 }
 
 /// Logs for which services their backups serve now.

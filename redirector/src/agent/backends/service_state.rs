@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use redirector_ebpf::tables::names::kind;
 
 use super::BackendTracker;
+use crate::cluster::state::LogIndex;
 use crate::dataplane::desired::DesiredTables;
 
 impl BackendTracker {
@@ -29,7 +30,7 @@ impl BackendTracker {
         // No packet takes a detour in panic mode, or before there is a cluster.
         let has_detours = || {
             let name = desired.registry.name(kind::POOL, pool.into()).unwrap_or_default();
-            self.version != 0 && !self.panics.contains_key(name)
+            self.index != LogIndex::NONE && !self.panics.contains_key(name)
         };
         desired.pools.get(&pool).into_iter().flat_map(|pool| &pool.members).any(|backend| {
             !desired.backend_states.contains_key(&backend.id)

@@ -21,7 +21,7 @@ use super::{rules, store};
 use crate::agent::member::commands::is_alone;
 use crate::cluster::peers;
 use crate::cluster::state::ClusterState;
-use crate::config::{self, CLUSTER_FILE, Config, ConfigFiles, Diagnostics, Key, NamedText, XdpMode};
+use crate::config::{self, CLUSTER_FILE, Config, ConfigFiles, ConfigVersion, Diagnostics, Key, NamedText, XdpMode};
 
 /// The configuration of this node.
 pub(crate) struct ActiveConfig {
@@ -205,7 +205,7 @@ impl ActiveConfig {
     /// Proposes the configuration in force again, since the log of this node without peers has lost it.
     pub(crate) fn propose_again(&mut self) {
         let version = self.saved.version;
-        tracing::warn!(version, "the Raft log has lost the configuration in force, which is committed again");
+        tracing::warn!(%version, "the Raft log has lost the configuration in force, which is committed again");
         self.saved.is_committed = false;
         self.edited = Some(self.saved.text.clone());
     }
@@ -331,10 +331,10 @@ impl ActiveConfig {
             return None;
         }
         if let Err(error) = store::replace_text(&self.file, &text) {
-            tracing::warn!(%file, version, %error, "cannot write the configuration file: its next edit undoes the version");
+            tracing::warn!(%file, %version, %error, "cannot write the configuration file: its next edit undoes the version");
             return None;
         }
-        tracing::info!(%file, version, "wrote the new version to the configuration file");
+        tracing::info!(%file, %version, "wrote the new version to the configuration file");
         Some(digest(&text))
     }
 }
@@ -355,9 +355,9 @@ fn at_start(parsed: Config, shared: &NamedText, on_disk: Option<SavedConfig>) ->
         text: config::text::shared(text).unwrap_or_default(),
         ..SavedConfig::default()
     };
-    let Some(saved) = on_disk else { return (parsed, from_file(1)) };
+    let Some(saved) = on_disk else { return (parsed, from_file(ConfigVersion(1))) };
     if !saved.is_committed {
-        let version = saved.version + u64::from(saved.file != digest(text));
+        let version = if saved.file == digest(text) { saved.version } else { saved.version.next() };
         return (parsed, from_file(version));
     }
     match config::merge(&format!("{name}, as committed"), &saved.text, &parsed) {
@@ -370,11 +370,11 @@ fn at_start(parsed: Config, shared: &NamedText, on_disk: Option<SavedConfig>) ->
             (committed, saved)
         }
         // Nobody else uses the committed configuration. The file is committed as soon as possible.
-        Ok(committed) if replaces(text, &committed, &saved) => (parsed, from_file(saved.version + 1)),
+        Ok(committed) if replaces(text, &committed, &saved) => (parsed, from_file(saved.version.next())),
         Ok(committed) => (committed, saved),
         Err(mistakes) => {
             tracing::error!(%mistakes, "the committed configuration does not fit this node, using the file for now");
-            let saved = if is_alone(&parsed) { from_file(saved.version + 1) } else { saved };
+            let saved = if is_alone(&parsed) { from_file(saved.version.next()) } else { saved };
             (parsed, saved)
         }
     }
@@ -429,7 +429,7 @@ mod tests {
             let shared = NamedText { name: "redirector.toml".to_owned(), text: [NODE, members, IN_FILE].concat() };
             let parse = |vip| config::parse("test", &[NODE, members, vip].concat()).unwrap();
             let saved = on_disk.map(|(vip, is_committed, is_edited)| SavedConfig {
-                version: 7,
+                version: ConfigVersion(7),
                 file: if is_edited { 0 } else { digest(&shared.text) },
                 text: [members, vip].concat(),
                 is_committed,
@@ -439,7 +439,7 @@ mod tests {
             let (vip, version, is_committed) = expected;
             let case = format!("{members} {on_disk:?}");
             assert_eq!(config.vips, parse(vip).vips, "{case}");
-            assert_eq!((saved.version, saved.is_committed), (version, is_committed), "{case}");
+            assert_eq!((saved.version.0, saved.is_committed), (version, is_committed), "{case}");
         }
     }
 }

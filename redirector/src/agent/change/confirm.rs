@@ -6,6 +6,8 @@
 
 use std::time::{Duration, Instant};
 
+use crate::config::ConfigVersion;
+
 /// How long nodes wait for the leader's proposal, before they return by themselves.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -30,7 +32,7 @@ pub(crate) enum Step {
 #[derive(Debug, Default)]
 pub(crate) struct Confirmation {
     /// The version to which the time belongs. Two unconfirmed versions may follow each other between two steps.
-    version: u64,
+    version: ConfigVersion,
     since: Option<Instant>,
     has_proposed: bool,
     /// When this node has last proposed a version to which nodes had returned by themselves.
@@ -39,19 +41,26 @@ pub(crate) struct Confirmation {
 
 impl Confirmation {
     /// Goes on for a version that has been in force for this long. So a restart of the agent does not extend the time.
-    pub(super) fn resume(version: u64, age: Option<Duration>) -> Self {
+    pub(super) fn resume(version: ConfigVersion, age: Option<Duration>) -> Self {
         Self { version, since: age.and_then(|age| Instant::now().checked_sub(age)), ..Self::default() }
     }
 
     /// Returns the time that is left for the confirmation. `None`: the configuration is confirmed.
-    pub(crate) fn time_left(&self, version: u64, within: Duration, now: Instant) -> Option<Duration> {
+    pub(crate) fn time_left(&self, version: ConfigVersion, within: Duration, now: Instant) -> Option<Duration> {
         let since = self.since.filter(|_| version == self.version);
         let elapsed = since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since));
         (!within.is_zero()).then(|| within.saturating_sub(elapsed))
     }
 
     /// Returns the next step. `within` is the time for the confirmation; zero: the configuration is confirmed.
-    pub(crate) fn step(&mut self, version: u64, within: Duration, now: Instant, has_quorum: bool, leads: bool) -> Step {
+    pub(crate) fn step(
+        &mut self,
+        version: ConfigVersion,
+        within: Duration,
+        now: Instant,
+        has_quorum: bool,
+        leads: bool,
+    ) -> Step {
         if version != self.version {
             *self = Self { version, returned_proposed_at: self.returned_proposed_at, ..Self::default() };
         }
@@ -91,37 +100,40 @@ mod tests {
     #[test]
     fn leader_proposes_the_old_version_once() {
         let (mut leader, mut follower, start) = (Confirmation::default(), Confirmation::default(), Instant::now());
-        assert_eq!(leader.step(7, WITHIN, start, true, true), Step::Wait);
-        assert_eq!(follower.step(7, WITHIN, start, true, false), Step::Wait);
-        assert_eq!(leader.step(7, WITHIN, start + WITHIN, true, true), Step::Propose);
-        assert_eq!(leader.step(7, WITHIN, start + WITHIN, true, true), Step::Wait);
-        assert_eq!(follower.step(7, WITHIN, start + WITHIN, true, false), Step::Wait);
-        assert_eq!(follower.step(7, WITHIN, start + WITHIN + PROPOSAL_TIMEOUT, true, false), Step::Return);
+        assert_eq!(leader.step(ConfigVersion(7), WITHIN, start, true, true), Step::Wait);
+        assert_eq!(follower.step(ConfigVersion(7), WITHIN, start, true, false), Step::Wait);
+        assert_eq!(leader.step(ConfigVersion(7), WITHIN, start + WITHIN, true, true), Step::Propose);
+        assert_eq!(leader.step(ConfigVersion(7), WITHIN, start + WITHIN, true, true), Step::Wait);
+        assert_eq!(follower.step(ConfigVersion(7), WITHIN, start + WITHIN, true, false), Step::Wait);
+        assert_eq!(
+            follower.step(ConfigVersion(7), WITHIN, start + WITHIN + PROPOSAL_TIMEOUT, true, false),
+            Step::Return
+        );
     }
 
     #[test]
     fn node_without_majority_returns_by_itself() {
         let (mut node, start) = (Confirmation::default(), Instant::now());
-        assert_eq!(node.step(7, WITHIN, start, false, false), Step::Wait);
-        assert_eq!(node.step(7, WITHIN, start + WITHIN, false, false), Step::Return);
-        let left = |within, after| node.time_left(7, within, start + after);
+        assert_eq!(node.step(ConfigVersion(7), WITHIN, start, false, false), Step::Wait);
+        assert_eq!(node.step(ConfigVersion(7), WITHIN, start + WITHIN, false, false), Step::Return);
+        let left = |within, after| node.time_left(ConfigVersion(7), within, start + after);
         assert_eq!((left(WITHIN, WITHIN / 4), left(WITHIN, 2 * WITHIN)), (Some(WITHIN * 3 / 4), Some(Duration::ZERO)));
         assert_eq!(left(Duration::ZERO, Duration::ZERO), None);
-        let mut restarted = Confirmation::resume(7, Some(WITHIN));
-        assert_eq!(restarted.step(7, WITHIN, Instant::now(), false, false), Step::Return);
+        let mut restarted = Confirmation::resume(ConfigVersion(7), Some(WITHIN));
+        assert_eq!(restarted.step(ConfigVersion(7), WITHIN, Instant::now(), false, false), Step::Return);
         // The confirmation comes first.
-        assert_eq!(node.step(8, Duration::ZERO, start + WITHIN, false, false), Step::Wait);
+        assert_eq!(node.step(ConfigVersion(8), Duration::ZERO, start + WITHIN, false, false), Step::Wait);
     }
 
     #[test]
     fn each_version_has_its_full_time() {
         let (mut node, start) = (Confirmation::default(), Instant::now());
-        assert_eq!(node.step(7, WITHIN, start, false, false), Step::Wait);
+        assert_eq!(node.step(ConfigVersion(7), WITHIN, start, false, false), Step::Wait);
         // No step has seen version 8, which confirmed version 7.
         let next = start + WITHIN * 3 / 4;
-        assert_eq!(node.time_left(9, WITHIN, next), Some(WITHIN));
-        assert_eq!(node.step(9, WITHIN, next, false, false), Step::Wait);
-        assert_eq!(node.step(9, WITHIN, start + WITHIN, false, false), Step::Wait);
-        assert_eq!(node.step(9, WITHIN, next + WITHIN, false, false), Step::Return);
+        assert_eq!(node.time_left(ConfigVersion(9), WITHIN, next), Some(WITHIN));
+        assert_eq!(node.step(ConfigVersion(9), WITHIN, next, false, false), Step::Wait);
+        assert_eq!(node.step(ConfigVersion(9), WITHIN, start + WITHIN, false, false), Step::Wait);
+        assert_eq!(node.step(ConfigVersion(9), WITHIN, next + WITHIN, false, false), Step::Return);
     }
 }

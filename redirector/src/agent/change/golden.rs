@@ -3,11 +3,13 @@
 use std::fs;
 
 use redirector_base::event_log::EventLog;
+use redirector_base::node::NodeId;
 
 use super::preflight::{ConfigAnswer, ConfigRequest};
 use super::store::{self, SavedConfig};
 use crate::cluster::codec::Kind;
 use crate::cluster::golden::{self, Golden};
+use crate::config::ConfigVersion;
 
 #[test]
 fn saved_configuration_keeps_its_format() {
@@ -19,7 +21,7 @@ fn saved_configuration_keeps_its_format() {
         is_committed: true,
         history: state.history,
         heartbeat_keys: state.heartbeat_keys,
-        returned_to: Some(2),
+        returned_to: Some(ConfigVersion(2)),
     };
     let data = tempfile::tempdir().unwrap();
     store::write(data.path(), &saved).unwrap();
@@ -40,10 +42,10 @@ fn questions_keep_their_format() {
     golden.message(Kind::ConfigRequest, &ConfigRequest::Check { text: "# one\n".to_owned(), force: true });
     golden.message(Kind::ConfigRequest, &ConfigRequest::Version);
     let answer = ConfigAnswer {
-        version: 3,
+        version: ConfigVersion(3),
         problem: Some("a problem".to_owned()),
         cannot_vote: true,
-        suspects: [2].into(),
+        suspects: [NodeId(2)].into(),
         half_failures: vec!["has a fault".to_owned()],
         has_unsynced_flows: true,
     };

@@ -9,7 +9,7 @@ use crate::agent::member::raft_client::{Durability, Proposal};
 use crate::cluster::raft::driver::ProposeError;
 use crate::cluster::raft::node::BootstrapError;
 use crate::cluster::state::CommandError;
-use crate::config::{Diagnostics, EditError};
+use crate::config::{ConfigVersion, Diagnostics, EditError};
 use crate::dataplane::desired::CompileError;
 use crate::dataplane::maps::MapsError;
 use crate::health::backend::probe::authorities::AuthorityError;
@@ -19,7 +19,7 @@ use crate::health::doctor::latency_check::LatencyCheckError;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Applied {
     /// The version in force now.
-    pub version: u64,
+    pub version: ConfigVersion,
     /// The changes, one text each.
     pub changes: Vec<String>,
     /// Number of voters that have it on disk. `None` if nothing had to be committed.
@@ -32,7 +32,7 @@ pub struct Applied {
 
 impl Applied {
     /// The result if nothing had to change.
-    pub(super) fn unchanged(version: u64) -> Self {
+    pub(super) fn unchanged(version: ConfigVersion) -> Self {
         Self { version, changes: Vec::new(), durability: None, lagging: Vec::new() }
     }
 }
@@ -53,7 +53,7 @@ impl Change {
             Self::Asked(pending) => pending.decide().await,
         };
         match applied {
-            Ok(applied) => tracing::info!(version = applied.version, changes = applied.changes.len(), "{what}"),
+            Ok(applied) => tracing::info!(version = %applied.version, changes = applied.changes.len(), "{what}"),
             Err(error) => {
                 let error = anyhow::Error::new(error);
                 tracing::error!("the change is not applied, keeping the configuration in force: {error:#}");
@@ -134,9 +134,9 @@ pub enum ApplyError {
     #[error("the configuration in force is version {present}, not {expected}: check `redirector diff` again")]
     Version {
         /// Version in force.
-        present: u64,
+        present: ConfigVersion,
         /// Version that the client expected.
-        expected: u64,
+        expected: ConfigVersion,
     },
     /// The configuration would dissolve the cluster.
     #[error(
@@ -220,7 +220,7 @@ pub enum ApplyError {
 
 impl ApplyError {
     /// Returns the version in force, if the client expected another one.
-    pub(crate) fn present(&self) -> Option<u64> {
+    pub(crate) fn present(&self) -> Option<ConfigVersion> {
         match self {
             Self::Version { present, .. } => Some(*present),
             Self::Consensus(ProposeError::Rejected(CommandError::Version { present, .. })) => Some(*present),

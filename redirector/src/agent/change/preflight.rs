@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use redirector_base::event_log;
 use redirector_base::event_log::EventLog;
+use redirector_base::node::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{oneshot, watch};
@@ -18,6 +19,7 @@ use crate::cluster::raft::driver;
 use crate::cluster::raft::node::BootstrapError;
 use crate::cluster::state::ClusterState;
 use crate::cluster::transport::{Channel, RequestError, Transport};
+use crate::config::ConfigVersion;
 
 /// How long a node may take to check a configuration. A silent one does not prevent a change.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -56,13 +58,13 @@ pub(super) enum ConfigRequest {
 #[serde(default)]
 pub(crate) struct ConfigAnswer {
     /// The version in force.
-    pub(crate) version: u64,
+    pub(crate) version: ConfigVersion,
     /// Why the configuration does not fit, or why a newer version is not in force.
     pub(crate) problem: Option<String>,
     /// Whether its vote does not count for changes: it cannot write to its disk, or consensus does not run.
     pub(crate) cannot_vote: bool,
     /// Nodes that it does not reach by heartbeats.
-    pub(crate) suspects: BTreeSet<u8>,
+    pub(crate) suspects: BTreeSet<NodeId>,
     /// Faults that another node, or this one, makes up for. Each continues a sentence that starts with its name.
     pub(crate) half_failures: Vec<String>,
     /// Whether some nodes lack flows that it must send them.
@@ -101,18 +103,18 @@ pub(crate) struct ConfigPeers {
     pub(crate) transport: Transport,
     pub(crate) cluster: u32,
     /// Their names, by id.
-    pub(crate) nodes: BTreeMap<u8, String>,
+    pub(crate) nodes: BTreeMap<NodeId, String>,
     /// Those that are down: the cluster has committed it, or they do not reply to heartbeats. Their agents may still
     /// answer.
-    pub(crate) down: BTreeSet<u8>,
+    pub(crate) down: BTreeSet<NodeId>,
     /// Those whose heartbeats say that their agent is inactive. It may be dead, or only busy.
-    pub(crate) silent_agents: watch::Receiver<BTreeSet<u8>>,
+    pub(crate) silent_agents: watch::Receiver<BTreeSet<NodeId>>,
     /// Those whose agent was silent, and did not acknowledge a request either. They are not asked again while it is silent.
-    pub(crate) dead: BTreeSet<u8>,
+    pub(crate) dead: BTreeSet<NodeId>,
     /// Whether the configuration lacks a present voter.
     pub(crate) removes_voter: bool,
     /// Names of the nodes that the configuration removes as soon as it is in force, by id.
-    pub(crate) leaving: BTreeMap<u8, String>,
+    pub(crate) leaving: BTreeMap<NodeId, String>,
     /// The committed state.
     pub(crate) decisions: watch::Receiver<Arc<ClusterState>>,
     /// How long a node may take to put the configuration in force, before it is reported.
@@ -137,7 +139,7 @@ impl ConfigPeers {
     ///
     /// # Errors
     /// [`BootstrapError::Outdated`], or those of [`driver::wait_for_peers`].
-    pub(super) async fn check_newest(mut self, version: u64) -> Result<(), BootstrapError> {
+    pub(super) async fn check_newest(mut self, version: ConfigVersion) -> Result<(), BootstrapError> {
         driver::wait_for_peers(&self.transport).await?;
         for (node, answer) in self.ask(self.nodes.keys().copied().collect(), &ConfigRequest::Version).await {
             if let Some(newer) = answer.ok().map(|answer| answer.version).filter(|newer| *newer > version) {
@@ -147,15 +149,15 @@ impl ConfigPeers {
         Ok(())
     }
 
-    fn lagging(&self, id: u8, reason: String) -> LaggingNode {
+    fn lagging(&self, id: NodeId, reason: String) -> LaggingNode {
         LaggingNode { node: self.nodes[&id].clone(), reason, is_down: self.down.contains(&id) }
     }
 
     /// Waits until a version is in force on all nodes that are not down, and whose agents run. Returns the nodes on
     /// which it is not.
-    pub(crate) async fn wait_for(&mut self, version: u64) -> Vec<LaggingNode> {
+    pub(crate) async fn wait_for(&mut self, version: ConfigVersion) -> Vec<LaggingNode> {
         let deadline = Instant::now() + self.install_timeout;
-        let mut waiting: BTreeSet<u8> = self.nodes.keys().copied().collect();
+        let mut waiting: BTreeSet<NodeId> = self.nodes.keys().copied().collect();
         loop {
             let mut lagging = Vec::new();
             for (id, answer) in self.ask(waiting.clone(), &ConfigRequest::Version).await {
@@ -175,8 +177,8 @@ impl ConfigPeers {
     /// until it marks that node down.
     pub(super) async fn until_an_agent_is_dead(&mut self) {
         loop {
-            let is_live = |id: &u8| self.nodes.contains_key(id) && !self.down.contains(id);
-            let silent: BTreeSet<u8> = self.silent_agents.borrow().iter().copied().filter(is_live).collect();
+            let is_live = |id: &NodeId| self.nodes.contains_key(id) && !self.down.contains(id);
+            let silent: BTreeSet<NodeId> = self.silent_agents.borrow().iter().copied().filter(is_live).collect();
             self.ask(silent.clone(), &ConfigRequest::Version).await;
             if !self.dead.is_disjoint(&silent) {
                 return;
@@ -200,7 +202,11 @@ impl ConfigPeers {
     }
 
     /// Asks nodes at the same time. Does not wait for dead agents.
-    async fn ask(&mut self, nodes: BTreeSet<u8>, request: &ConfigRequest) -> Vec<(u8, Result<ConfigAnswer, String>)> {
+    async fn ask(
+        &mut self,
+        nodes: BTreeSet<NodeId>,
+        request: &ConfigRequest,
+    ) -> Vec<(NodeId, Result<ConfigAnswer, String>)> {
         let request = codec::seal(Kind::ConfigRequest, self.cluster.into(), request);
         self.dead.retain(|id| self.silent_agents.borrow().contains(id));
         let mut asked = JoinSet::new();
@@ -220,7 +226,7 @@ impl ConfigPeers {
     }
 
     /// Sends a sealed request to a node. Returns `None` if its agent is dead.
-    async fn ask_one(&self, node: u8, request: Vec<u8>) -> Option<Result<ConfigAnswer, String>> {
+    async fn ask_one(&self, node: NodeId, request: Vec<u8>) -> Option<Result<ConfigAnswer, String>> {
         let is_silent = || self.silent_agents.borrow().contains(&node);
         let is_dead = async {
             let received = self.transport.datagrams_from(node);
@@ -246,14 +252,14 @@ impl ConfigPeers {
 /// The versions that the other nodes have in force, as they last answered.
 #[derive(Debug, Default)]
 pub(crate) struct PeerVersions {
-    answers: BTreeMap<u8, ConfigAnswer>,
+    answers: BTreeMap<NodeId, ConfigAnswer>,
     asked_at: Option<Instant>,
-    waiting: Option<oneshot::Receiver<BTreeMap<u8, ConfigAnswer>>>,
+    waiting: Option<oneshot::Receiver<BTreeMap<NodeId, ConfigAnswer>>>,
 }
 
 impl PeerVersions {
     /// Returns the last answer of a node.
-    pub(crate) fn of(&self, node: u8) -> Option<&ConfigAnswer> {
+    pub(crate) fn of(&self, node: NodeId) -> Option<&ConfigAnswer> {
         self.answers.get(&node)
     }
 
@@ -296,7 +302,7 @@ impl PeerVersions {
 }
 
 /// Returns why a version is not in force on the node that answered. `None` if it is.
-fn reason(answer: Result<ConfigAnswer, String>, version: u64) -> Option<String> {
+fn reason(answer: Result<ConfigAnswer, String>, version: ConfigVersion) -> Option<String> {
     match answer {
         Ok(answer) if answer.version >= version => None,
         Ok(answer) => Some(answer.problem.unwrap_or_else(|| format!("it still uses version {}", answer.version))),
@@ -313,9 +319,12 @@ mod tests {
         let answer = |version, problem: Option<&str>| {
             Ok(ConfigAnswer { version, problem: problem.map(str::to_owned), ..ConfigAnswer::default() })
         };
-        assert_eq!(reason(answer(7, None), 7), None);
-        assert_eq!(reason(answer(6, None), 7).unwrap(), "it still uses version 6");
-        assert_eq!(reason(answer(6, Some("no interface `eth9`")), 7).unwrap(), "no interface `eth9`");
-        assert_eq!(reason(Err("no answer".to_owned()), 7).unwrap(), "no answer");
+        assert_eq!(reason(answer(ConfigVersion(7), None), ConfigVersion(7)), None);
+        assert_eq!(reason(answer(ConfigVersion(6), None), ConfigVersion(7)).unwrap(), "it still uses version 6");
+        assert_eq!(
+            reason(answer(ConfigVersion(6), Some("no interface `eth9`")), ConfigVersion(7)).unwrap(),
+            "no interface `eth9`"
+        );
+        assert_eq!(reason(Err("no answer".to_owned()), ConfigVersion(7)).unwrap(), "no answer");
     }
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use redirector_base::netlink;
-use redirector_base::node_name::name;
+use redirector_base::node::name;
 use redirector_ebpf::tables::names::kind;
 use tokio::sync::oneshot;
 
@@ -24,7 +24,7 @@ use crate::cluster::raft::node::{BootstrapError, ProposalError};
 use crate::cluster::state::History;
 use crate::cluster::state::backup::Backup;
 use crate::cluster::transport::Incoming;
-use crate::config::{self, Config, ConfigFiles, NamedText, ObjectEdit};
+use crate::config::{self, Config, ConfigFiles, ConfigVersion, NamedText, ObjectEdit};
 use crate::dataplane::desired::host_addresses;
 use crate::dataplane::maps::committed;
 use crate::health::backend::probe::authorities;
@@ -42,7 +42,7 @@ impl Agent {
         &mut self,
         name: &str,
         text: &str,
-        expect: Option<u64>,
+        expect: Option<ConfigVersion>,
         confirm: Option<Duration>,
         force: bool,
         by: &str,
@@ -64,7 +64,7 @@ impl Agent {
     pub(crate) async fn edit(
         &mut self,
         edits: &[ObjectEdit],
-        expect: Option<u64>,
+        expect: Option<ConfigVersion>,
         force: bool,
         by: &str,
     ) -> Result<(Change, Warnings), ApplyError> {
@@ -99,7 +99,7 @@ impl Agent {
             tracing::warn!(
                 file = name,
                 differences,
-                version,
+                %version,
                 "the file differs from the cluster's configuration, which stays in force: to change that, run \
                  `redirector apply`"
             );
@@ -112,7 +112,7 @@ impl Agent {
         &self,
         next: &Config,
         text: &str,
-        expected: Option<u64>,
+        expected: Option<ConfigVersion>,
         force: bool,
         by: &str,
     ) -> Result<Change, ApplyError> {
@@ -238,7 +238,7 @@ impl Agent {
                     let _ = answer.send(decided.is_ok());
                     match decided {
                         Ok(Applied { version, .. }) => {
-                            tracing::info!(version, "the edited configuration file is committed")
+                            tracing::info!(%version, "the edited configuration file is committed")
                         }
                         Err(error) => {
                             let error = anyhow::Error::new(error);
@@ -304,7 +304,7 @@ impl Agent {
         let next = self.config.merge("the backup", &backup.text)?;
         // Fails here if the configuration does not fit this host.
         self.data_plane.compile(&next, self.config.key).await?;
-        let version = backup.version.max(self.config.saved.version) + 1;
+        let version = backup.version.max(self.config.saved.version).next();
         let restored = SavedConfig {
             version,
             text: backup.text.clone(),

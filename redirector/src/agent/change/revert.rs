@@ -26,9 +26,9 @@ impl Agent {
             return;
         }
         let Some(before) = self.config.saved.before() else {
-            return tracing::error!(version, "cannot undo the unconfirmed version: the history has none before it");
+            return tracing::error!(%version, "cannot undo the unconfirmed version: the history has none before it");
         };
-        tracing::warn!(version, "nobody has confirmed the version in time: returning to the one before");
+        tracing::warn!(%version, "nobody has confirmed the version in time: returning to the one before");
         if step == Step::Propose {
             let next = self.config.config_of(&before).map_err(ApplyError::from);
             match next.and_then(|next| self.change(&next, &before.text, Some(version), true, NOT_CONFIRMED)) {

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::net::IpAddr;
 
 use redirector_base::netlink::Interface;
-use redirector_base::node_name::name;
+use redirector_base::node::name;
 use redirector_ebpf::tables::names::kind;
 
 use super::outcome::{ApplyError, summary};
@@ -122,11 +122,13 @@ mod tests {
     use std::collections::BTreeMap;
     use std::time::Duration;
 
+    use redirector_base::node::NodeId;
+
     use super::*;
     use crate::cluster::state::{Member, ServingState};
 
     /// Returns the configuration of node 1 with these members.
-    fn config(members: &[u8]) -> Config {
+    fn config(members: &[NodeId]) -> Config {
         let files = "ca = \"a\"\ncertificate = \"b\"\nprivate_key = \"c\"\nkey = \"000102030405060708090a0b0c0d0e0f\"";
         let mut text = format!("[node]\nid = 1\n[cluster]\n{files}\n[[interface]]\nname = \"eth0\"\n");
         for id in members {
@@ -136,7 +138,7 @@ mod tests {
     }
 
     /// Returns the state of a cluster with these nodes.
-    fn state(nodes: &[(u8, ServingState)]) -> ClusterState {
+    fn state(nodes: &[(NodeId, ServingState)]) -> ClusterState {
         let member = |serving_state| Member {
             address: String::new(),
             weight: 1,
@@ -146,7 +148,7 @@ mod tests {
             drained: false,
             incarnation: 1,
         };
-        let members: BTreeMap<u8, Member> =
+        let members: BTreeMap<NodeId, Member> =
             nodes.iter().map(|&(id, serving_state)| (id, member(serving_state))).collect();
         ClusterState { members, ..ClusterState::default() }
     }
@@ -154,12 +156,14 @@ mod tests {
     #[test]
     fn only_one_node_that_serves_can_be_removed_at_a_time() {
         use ServingState::{Down, Up};
-        let all_up = state(&[(1, Up), (2, Up), (3, Up)]);
-        let one_down = state(&[(1, Up), (2, Down), (3, Up)]);
-        let check = |members: &[u8], state| check_members(&config(&[1, 2, 3]), &config(members), Some(state));
-        check(&[1, 2], &all_up).unwrap();
-        check(&[1], &one_down).unwrap();
-        let rejected = check(&[1], &all_up).unwrap_err().to_string();
+        let all_up = state(&[(NodeId(1), Up), (NodeId(2), Up), (NodeId(3), Up)]);
+        let one_down = state(&[(NodeId(1), Up), (NodeId(2), Down), (NodeId(3), Up)]);
+        let check = |members: &[NodeId], state| {
+            check_members(&config(&[NodeId(1), NodeId(2), NodeId(3)]), &config(members), Some(state))
+        };
+        check(&[NodeId(1), NodeId(2)], &all_up).unwrap();
+        check(&[NodeId(1)], &one_down).unwrap();
+        let rejected = check(&[NodeId(1)], &all_up).unwrap_err().to_string();
         assert!(rejected.contains("n2 and n3"), "{rejected}");
         assert!(matches!(check(&[], &all_up), Err(ApplyError::NoMembers)));
     }
@@ -187,7 +191,7 @@ mod tests {
 
     #[test]
     fn unconfirmed_version_can_only_be_confirmed_or_undone() {
-        let before = config(&[1, 2]);
+        let before = config(&[NodeId(1), NodeId(2)]);
         let with = |vip: &str, seconds| {
             let mut config = before.clone();
             config.vips = config::parse("vips", &format!("[[interface]]\nname = \"eth0\"\n{vip}")).unwrap().vips;

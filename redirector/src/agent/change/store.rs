@@ -15,12 +15,13 @@ use redirector_base::file;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::state::{HeartbeatKeys, History};
+use crate::config::ConfigVersion;
 
 /// The configuration in force.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SavedConfig {
     /// Increases by one with each change.
-    pub(crate) version: u64,
+    pub(crate) version: ConfigVersion,
     /// Digest of the file that `run` last read. Shows whether the file was edited since.
     pub(crate) file: u64,
     /// Text of the configuration.
@@ -35,12 +36,12 @@ pub(crate) struct SavedConfig {
     pub(crate) heartbeat_keys: HeartbeatKeys,
     /// The earlier version whose text this is, if the node has returned to it by itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) returned_to: Option<u64>,
+    pub(crate) returned_to: Option<ConfigVersion>,
 }
 
 impl SavedConfig {
     /// Returns the version whose text is in force.
-    pub(crate) fn version_in_force(&self) -> u64 {
+    pub(crate) fn version_in_force(&self) -> ConfigVersion {
         self.returned_to.unwrap_or(self.version)
     }
 
@@ -52,7 +53,7 @@ impl SavedConfig {
     }
 
     /// Returns the text of the version in force, or of an earlier one. `None` if the history does not have it.
-    pub(crate) fn text_of(&self, version: u64) -> Option<String> {
+    pub(crate) fn text_of(&self, version: ConfigVersion) -> Option<String> {
         let mut record = self.clone();
         while record.version_in_force() > version {
             record = record.before()?;
@@ -295,7 +296,15 @@ mod tests {
     fn record() -> SavedConfig {
         let heartbeat_keys = HeartbeatKeys { current: u128::MAX, previous: Some(7), ..HeartbeatKeys::default() };
         let (text, history) = ("[node]\nid = 1\n".to_owned(), History::default());
-        SavedConfig { version: 3, file: 4, text, is_committed: true, history, heartbeat_keys, returned_to: None }
+        SavedConfig {
+            version: ConfigVersion(3),
+            file: 4,
+            text,
+            is_committed: true,
+            history,
+            heartbeat_keys,
+            returned_to: None,
+        }
     }
 
     fn scratch(name: &str) -> PathBuf {

@@ -119,9 +119,15 @@ mod tests {
 
     use super::*;
     use crate::agent::data_dir::DISK;
+    use crate::config::ConfigVersion;
 
     fn version(version: u64) -> SavedConfig {
-        SavedConfig { version, file: 4, text: "[node]\nid = 1\n".to_owned(), ..SavedConfig::default() }
+        SavedConfig {
+            version: ConfigVersion(version),
+            file: 4,
+            text: "[node]\nid = 1\n".to_owned(),
+            ..SavedConfig::default()
+        }
     }
 
     #[tokio::test]

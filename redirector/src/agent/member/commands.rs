@@ -6,6 +6,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use redirector_base::node::NodeId;
+
 use crate::cluster::planner::{PlannerTimeouts, PoolTimers};
 use crate::cluster::raft::driver::Genesis;
 use crate::cluster::raft::driver::coordinator::PlannerConfig;
@@ -14,7 +16,7 @@ use crate::cluster::state::{
     ClusterState, Command, ConfigChange, Member, Origin, PoolWeights, RaftMembership, ServingState, TextChange,
 };
 use crate::cluster::version::SupportedVersions;
-use crate::config::{BackendState, Config, FlowTimeoutsConfig, PoolConfig, PoolHealthConfig};
+use crate::config::{BackendState, Config, ConfigVersion, FlowTimeoutsConfig, PoolConfig, PoolHealthConfig};
 use crate::dataplane::slots::Ranks;
 use crate::vip;
 
@@ -34,7 +36,7 @@ fn definitions(config: &Config) -> BTreeMap<String, PoolWeights> {
 }
 
 /// Returns the nodes' weights for the distribution of slots.
-fn weights(config: &Config) -> BTreeMap<u8, u32> {
+fn weights(config: &Config) -> BTreeMap<NodeId, u32> {
     config.members.iter().map(|member| (member.id, if member.enabled { member.weight } else { 0 })).collect()
 }
 
@@ -48,7 +50,7 @@ fn address(config: &Config) -> String {
 }
 
 /// Returns the other nodes and witnesses in the configuration.
-pub fn others(config: &Config) -> BTreeSet<u8> {
+pub fn others(config: &Config) -> BTreeSet<NodeId> {
     config.voters().map(|(id, _)| id).filter(|id| *id != config.node.id).collect()
 }
 
@@ -58,12 +60,12 @@ pub fn is_alone(config: &Config) -> bool {
 }
 
 /// Returns the nodes that should hold each VIP, in order of preference.
-pub fn vips(config: &Config) -> BTreeMap<String, Vec<u8>> {
+pub fn vips(config: &Config) -> BTreeMap<String, Vec<NodeId>> {
     vip::plan::of(config).into_iter().map(|(vip, ranks)| (vip.to_string(), ranks)).collect()
 }
 
 /// Returns the planner's part of the configuration. `version` is 0 if it was not committed.
-pub fn planner(config: &Config, version: u64) -> PlannerConfig {
+pub fn planner(config: &Config, version: ConfigVersion) -> PlannerConfig {
     PlannerConfig {
         version,
         allowed_members: others(config),
@@ -140,7 +142,13 @@ pub(super) fn unix_ms() -> u64 {
 
 /// Returns the command that applies a configuration. If `state` has the expected version, the command has only what
 /// differs from it.
-pub fn apply(config: &Config, origin: Origin, text: &str, expect: Option<u64>, state: &ClusterState) -> Command {
+pub fn apply(
+    config: &Config,
+    origin: Origin,
+    text: &str,
+    expect: Option<ConfigVersion>,
+    state: &ClusterState,
+) -> Command {
     let text = match expect == Some(state.config.version) {
         true => TextChange::between(&state.config.text, text),
         false => TextChange::Whole(text.to_owned()),
@@ -150,7 +158,13 @@ pub fn apply(config: &Config, origin: Origin, text: &str, expect: Option<u64>, s
 
 /// Returns the first state of a cluster with this node only: its configuration, the version, and the sizes of its
 /// Maglev tables.
-pub fn genesis(config: &Config, text: &str, version: u64, sizes: BTreeMap<String, u32>, incarnation: u64) -> Genesis {
+pub fn genesis(
+    config: &Config,
+    text: &str,
+    version: ConfigVersion,
+    sizes: BTreeMap<String, u32>,
+    incarnation: u64,
+) -> Genesis {
     let (address, weight, text) = (address(config), weight(config), text.to_owned());
     let (me, slots, pools) = (config.node.id, config.cluster.slots, definitions(config));
     Box::new(move |disk| {
@@ -180,11 +194,11 @@ pub fn genesis(config: &Config, text: &str, version: u64, sizes: BTreeMap<String
 pub fn genesis_of(
     first: Genesis,
     config: &Config,
-    peers: &[(u8, u64)],
+    peers: &[(NodeId, u64)],
     slots: &[redirector_ebpf::tables::Slot],
 ) -> Genesis {
     let weights = weights(config);
-    let member = |&(id, incarnation): &(u8, u64)| {
+    let member = |&(id, incarnation): &(NodeId, u64)| {
         let (_, address) = config.voters().find(|(voter, _)| *voter == id)?;
         let address = SocketAddr::new(address, config.cluster.agent_port).to_string();
         let (weight, serving_state) = (weights.get(&id).copied()?, ServingState::Up);
@@ -193,8 +207,8 @@ pub fn genesis_of(
             Member { address, weight, membership: None, serving_state, draining: false, drained: false, incarnation },
         ))
     };
-    let members: Vec<(u8, Member)> = peers.iter().filter_map(member).collect();
-    let ranks: Vec<Ranks> = slots.iter().map(|slot| slot.ranks).collect();
+    let members: Vec<(NodeId, Member)> = peers.iter().filter_map(member).collect();
+    let ranks: Vec<Ranks> = slots.iter().map(|slot| slot.ranks.map(NodeId)).collect();
     Box::new(move |disk| {
         let mut state = first(disk);
         state.members.extend(members);
@@ -204,7 +218,7 @@ pub fn genesis_of(
                 let present = ranks.into_iter().filter(|id| members.contains_key(id));
                 let mut kept = Ranks::default();
                 kept.iter_mut().zip(present).for_each(|(rank, id)| *rank = id);
-                if kept[0] != 0 {
+                if kept[0] != NodeId::NONE {
                     slot.ranks = kept;
                 }
             }
@@ -215,8 +229,9 @@ pub fn genesis_of(
 
 /// Returns the command that corrects the weights of members, if they differ from the configuration.
 pub fn shares(config: &Config, state: &ClusterState) -> Option<Command> {
-    let is_other =
-        |(id, weight): &(u8, u32)| state.is_node(*id) && state.members.get(id).is_some_and(|one| one.weight != *weight);
-    let other: BTreeMap<u8, u32> = weights(config).into_iter().filter(is_other).collect();
+    let is_other = |(id, weight): &(NodeId, u32)| {
+        state.is_node(*id) && state.members.get(id).is_some_and(|one| one.weight != *weight)
+    };
+    let other: BTreeMap<NodeId, u32> = weights(config).into_iter().filter(is_other).collect();
     (!other.is_empty()).then_some(Command::SetWeights(other))
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use redirector_base::netlink;
+use redirector_base::node::NodeId;
 use redirector_base::signals::{ProcessSignal, ProcessSignals};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
@@ -36,9 +37,9 @@ pub(crate) struct PeerMessaging {
 }
 
 /// Returns the agent addresses of all members. Removed ones count until they have left the cluster, since their votes do.
-pub(crate) fn members(config: &Config, state: Option<&ClusterState>) -> Vec<(u8, SocketAddr)> {
+pub(crate) fn members(config: &Config, state: Option<&ClusterState>) -> Vec<(NodeId, SocketAddr)> {
     let configured = config.voters().map(|(id, address)| (id, SocketAddr::new(address, config.cluster.agent_port)));
-    let mut members: BTreeMap<u8, SocketAddr> = BTreeMap::new();
+    let mut members: BTreeMap<NodeId, SocketAddr> = BTreeMap::new();
     for (&id, member) in state.into_iter().flat_map(|state| &state.members) {
         if let (Some(_), Ok(address)) = (member.membership, member.address.parse()) {
             members.insert(id, address);

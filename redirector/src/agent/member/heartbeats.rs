@@ -9,6 +9,7 @@ use redirector_base::boot::boot_id;
 use redirector_base::breaker::Breakers;
 use redirector_base::clock::now;
 use redirector_base::event_log::EventLog;
+use redirector_base::node::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -19,6 +20,7 @@ use crate::agent::reconcile::tables::Reconciler;
 use crate::cluster::peers;
 use crate::cluster::peers::{ClusterLiveness, Host, LivenessController};
 use crate::cluster::planner::NodeReport;
+use crate::cluster::state::LogIndex;
 use crate::config::{Config, Key};
 use crate::dataplane::desired::DesiredTables;
 use crate::dataplane::maps::peers::{LivenessMaps, LivenessTables};
@@ -36,7 +38,7 @@ pub(crate) struct Liveness {
     pub(crate) controller: LivenessController,
     pub(crate) paths: Paths,
     /// The peers that serve although their agent is inactive, for tasks that wait for answers.
-    pub(super) silent_agents: watch::Sender<BTreeSet<u8>>,
+    pub(super) silent_agents: watch::Sender<BTreeSet<NodeId>>,
     /// The thread that runs BFD sessions, if any is configured.
     speaker: Option<Speaker>,
     event_log: EventLog,
@@ -61,7 +63,7 @@ impl Silence {
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LinkStatus {
     /// The peer.
-    pub node: u8,
+    pub node: NodeId,
     /// The interface id.
     pub interface: u8,
     /// Heartbeats that measured the round trip since the agent started: one in eight.
@@ -78,7 +80,7 @@ pub struct LinkStatus {
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PeerStatus {
     /// Node id.
-    pub node: u8,
+    pub node: NodeId,
     /// Name of the state.
     pub state: String,
     /// Time in this state, in ms.
@@ -154,8 +156,8 @@ impl Liveness {
     }
 
     /// Returns the version of the committed state in the maps.
-    pub(crate) fn applied(&self) -> u64 {
-        self.maps.condition().applied.load()
+    pub(crate) fn applied(&self) -> LogIndex {
+        LogIndex(self.maps.condition().applied.load())
     }
 
     /// Returns the incarnation of this node's maps.
@@ -179,7 +181,7 @@ impl Liveness {
     }
 
     /// Returns when a suspect peer was last heard, and when the timer suspected it.
-    pub(crate) fn silence(&self, node: u8) -> Silence {
+    pub(crate) fn silence(&self, node: NodeId) -> Silence {
         let links = self.controller.links().iter().filter(|(peer, _)| *peer == node);
         let heard_at = links.map(|(_, interface)| self.maps.heard(node, *interface).at.load()).max().unwrap_or(0);
         // The timer does not suspect a peer that falls silent while it syncs. Its latch is older then.
@@ -189,12 +191,12 @@ impl Liveness {
     }
 
     /// Returns the alive peers and their incarnations.
-    pub(crate) fn alive(&self) -> Vec<(u8, u64)> {
+    pub(crate) fn alive(&self) -> Vec<(NodeId, u64)> {
         self.controller.alive(&self.maps, now())
     }
 
     /// Returns the peers that have applied committed state.
-    pub(crate) fn begun_peers(&self) -> Vec<u8> {
+    pub(crate) fn begun_peers(&self) -> Vec<NodeId> {
         self.controller.begun_peers(&self.maps, now())
     }
 

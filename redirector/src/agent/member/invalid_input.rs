@@ -70,6 +70,8 @@ impl InvalidInputStats {
 
 #[cfg(test)]
 mod tests {
+    use redirector_base::node::NodeId;
+
     use super::*;
     use crate::cluster::transport::PeerCounters;
 
@@ -80,7 +82,7 @@ mod tests {
             damaged_frames,
             ..PeerCounters::default()
         };
-        let peers = [(2, peer(3, 0)), (3, peer(1, 5))].into();
+        let peers = [(NodeId(2), peer(3, 0)), (NodeId(3), peer(1, 5))].into();
         let transport = Transport { peers, unknown_senders: 7, ..Transport::default() };
         let consensus = ConsensusCounters { foreign: 2, out_of_turn: 1, ..ConsensusCounters::default() };
         let rejected = InvalidInputStats::of(&transport, &consensus);

@@ -19,7 +19,7 @@ use connections::PeerMessaging;
 use heartbeats::Liveness;
 use raft_client::ConsensusClient;
 use redirector_base::event_log::EventLog;
-use redirector_base::node_name::name;
+use redirector_base::node::{NodeId, name};
 use status::ConsensusStatus;
 use tokio::sync::watch;
 
@@ -32,8 +32,8 @@ use super::host::HostHealth;
 use super::reconcile::installer::DataPlane;
 use crate::cluster::flow_sync::targets::FlowSync as _;
 use crate::cluster::peers::ClusterLiveness;
-use crate::cluster::state::{ClusterState, MemberState};
-use crate::config::Config;
+use crate::cluster::state::{ClusterState, LogIndex, MemberState};
+use crate::config::{Config, ConfigVersion};
 use crate::dataplane::desired::DesiredTables;
 use crate::dataplane::maps::peers::LivenessTables as _;
 use crate::dataplane::program::load;
@@ -75,7 +75,7 @@ impl Cluster {
                 (None, Some(format!("this node cannot talk to other agents: {error:#}")))
             }
         };
-        let version = if config.saved.is_committed { config.saved.version } else { 0 };
+        let version = if config.saved.is_committed { config.saved.version } else { ConfigVersion::NONE };
         let consensus = ConsensusClient::start(in_force, messaging.as_mut(), &liveness, version, host.disk.clone())
             .map_err(|error| format!("this node takes no part in the cluster: {error:#}"))
             .inspect_err(|problem| tracing::error!("{problem}"));
@@ -117,11 +117,11 @@ impl Cluster {
             // Consensus refuses, and says how to go on.
             return Ok(());
         }
-        let staying: Vec<u8> = state.voters().filter(|id| next.voters().any(|(next, _)| next == *id)).collect();
+        let staying: Vec<NodeId> = state.voters().filter(|id| next.voters().any(|(next, _)| next == *id)).collect();
         let (transport, alive) = (consensus.transport(), self.liveness.maps.alive());
-        let answers = |id: u8| {
+        let answers = |id: NodeId| {
             let is_connected = transport.peers.get(&id).is_some_and(|peer| peer.connected);
-            id == next.node.id || is_connected && (alive.is_alive(id) || !state.is_node(id))
+            id == next.node.id || is_connected && (alive.is_alive(id.0) || !state.is_node(id))
         };
         let silent: Vec<String> = staying.iter().filter(|id| !answers(**id)).map(|id| name(*id)).collect();
         let removes_any = staying.len() < state.voters().count();
@@ -132,10 +132,10 @@ impl Cluster {
     }
 
     /// Returns whether some peers do not have all flows of this node, so that its failure would break connections.
-    pub(super) fn has_unsynced_flows(&self, me: u8) -> bool {
+    pub(super) fn has_unsynced_flows(&self, me: NodeId) -> bool {
         let alive = self.liveness.maps.alive();
         let delivered = self.messaging.as_ref().and_then(|messaging| messaging.delivered());
-        let is_alive = |id| id == me || alive.is_alive(id);
+        let is_alive = |id: NodeId| id == me || alive.is_alive(id.0);
         self.consensus.as_ref().is_some_and(|consensus| !consensus.are_flows_in_sync(is_alive, delivered.as_ref()))
     }
 
@@ -157,9 +157,9 @@ impl Cluster {
     }
 
     /// Returns the peers that are in a cluster by their heartbeats. Those that have lost their Raft logs ask to join.
-    fn begun_peers(&self) -> Vec<u8> {
+    fn begun_peers(&self) -> Vec<NodeId> {
         let candidates = self.consensus.as_ref().map(|consensus| consensus.overview().status.candidates);
-        let is_candidate = |id: &u8| candidates.as_ref().is_some_and(|candidates| candidates.contains(id));
+        let is_candidate = |id: &NodeId| candidates.as_ref().is_some_and(|candidates| candidates.contains(id));
         self.liveness.begun_peers().into_iter().filter(|id| !is_candidate(id)).collect()
     }
 
@@ -167,7 +167,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`ApplyError::NotAMember`], [`ApplyError::NotLost`].
-    pub(super) fn check_lost(&self, lost: &BTreeSet<u8>) -> Result<(), ApplyError> {
+    pub(super) fn check_lost(&self, lost: &BTreeSet<NodeId>) -> Result<(), ApplyError> {
         self.check_membership()?;
         let alive = self.liveness.alive().into_iter().find(|(node, _)| lost.contains(node));
         alive.map_or(Ok(()), |(node, _)| Err(ApplyError::NotLost(name(node))))
@@ -209,7 +209,7 @@ impl Cluster {
     }
 
     /// Returns the nodes that should hold each VIP, in order of preference.
-    pub(super) fn planned_vips(&self) -> BTreeMap<String, Vec<u8>> {
+    pub(super) fn planned_vips(&self) -> BTreeMap<String, Vec<NodeId>> {
         self.followed().map(|state| state.vips.clone()).unwrap_or_default()
     }
 
@@ -239,7 +239,7 @@ impl Cluster {
     }
 
     /// Proposes to drain a node, or to end its drain.
-    pub(super) fn drain(&self, node: u8, drains: bool) -> Result<PendingChange, ApplyError> {
+    pub(super) fn drain(&self, node: NodeId, drains: bool) -> Result<PendingChange, ApplyError> {
         self.check_membership()?;
         let action = if drains { "drains" } else { "no longer drains" };
         Ok(PendingChange::of(self.consensus()?.drain(node, drains), format!("{} {action}", name(node))))
@@ -251,12 +251,13 @@ impl Cluster {
         let state = self.state().unwrap_or_default();
         let others = next.members.iter().map(|member| member.id).filter(|id| *id != next.node.id);
         // Before there is a cluster, all nodes of the file may be asked.
-        let has_joined = |id: &u8| state.version == 0 || state.members.contains_key(id);
-        let nodes: BTreeMap<u8, String> = others.filter(has_joined).map(|id| (id, state.name(id))).collect();
-        let suspects: BTreeSet<u8> = self.liveness.controller.peers_in(&[PeerState::Suspect]).collect();
-        let is_committed = |id: &u8| state.members.get(id).is_some_and(|member| member.state() == MemberState::Down);
+        let has_joined = |id: &NodeId| state.index == LogIndex::NONE || state.members.contains_key(id);
+        let nodes: BTreeMap<NodeId, String> = others.filter(has_joined).map(|id| (id, state.name(id))).collect();
+        let suspects: BTreeSet<NodeId> = self.liveness.controller.peers_in(&[PeerState::Suspect]).collect();
+        let is_committed =
+            |id: &NodeId| state.members.get(id).is_some_and(|member| member.state() == MemberState::Down);
         let down = nodes.keys().copied().filter(|id| suspects.contains(id) || is_committed(id)).collect();
-        let is_missing = |id: &u8| next.voters().all(|(next, _)| next != *id);
+        let is_missing = |id: &NodeId| next.voters().all(|(next, _)| next != *id);
         let removes_voter = state.voters().any(|id| is_missing(&id));
         let leaving = match next.confirm_within.is_zero() {
             true => state.members.keys().filter(|id| is_missing(id)).map(|id| (*id, state.name(*id))).collect(),
@@ -293,7 +294,7 @@ impl Cluster {
     /// Returns the status of consensus. `own` is what this node answers about its configuration.
     pub(crate) fn consensus_status(
         &self,
-        me: u8,
+        me: NodeId,
         own: &ConfigAnswer,
         view: &ClusterLiveness,
     ) -> Option<ConsensusStatus> {
@@ -301,7 +302,7 @@ impl Cluster {
         let delivered = self.messaging.as_ref().and_then(|messaging| messaging.delivered());
         let answer = |id| if id == me { Some(own) } else { self.peer_versions.of(id) };
         let can_vote = |id| answer(id).is_none_or(|answer| !answer.cannot_vote);
-        let is_alive = |id| id == me || alive.is_alive(id);
+        let is_alive = |id: NodeId| id == me || alive.is_alive(id.0);
         let Some(consensus) = &self.consensus else {
             return self
                 .problem
@@ -314,7 +315,7 @@ impl Cluster {
         status.redundant &= status.flows_in_sync;
         // The committed state follows some seconds later.
         let troubled = [PeerState::Suspect, PeerState::AgentSilent];
-        let is_up = |id: u8| status.members.iter().any(|member| member.node == id && member.state == "up");
+        let is_up = |id: NodeId| status.members.iter().any(|member| member.node == id && member.state == "up");
         status.redundant &= !self.liveness.controller.peers_in(&troubled).any(is_up);
         for node in status.members.iter().map(|member| member.node).filter(|id| is_alive(*id)) {
             let suspects = answer(node).into_iter().flat_map(|answer| &answer.suspects);
@@ -328,12 +329,12 @@ impl Cluster {
         }
         status.redundant &= status.half_failures.is_empty() && status.single_points_of_failure.is_empty();
         // Its heartbeats show a peer's cluster even if its agent cannot be reached.
-        let begun = self.begun_peers().into_iter().map(name).filter(|_| status.version == 0);
+        let begun = self.begun_peers().into_iter().map(name).filter(|_| status.version == ConfigVersion::NONE);
         status.rivals.extend(begun);
         status.rivals.sort_unstable();
         status.rivals.dedup();
         status.problem.clone_from(&self.problem);
-        if status.version == 0 && own.cannot_vote {
+        if status.version == ConfigVersion::NONE && own.cannot_vote {
             status.disk_problem.clone_from(&own.problem);
         }
         for member in &mut status.members {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use redirector_base::breaker::Breaker;
+use redirector_base::node::NodeId;
 use redirector_ebpf::tables::Slot;
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast::error::TryRecvError;
@@ -25,9 +26,9 @@ use crate::cluster::planner::NodeReport;
 use crate::cluster::raft::driver::{ConsensusOverview, ConsensusSettings, Handle, ProposeError};
 use crate::cluster::raft::node::Role;
 use crate::cluster::raft::{driver, node};
-use crate::cluster::state::{ClusterState, Command, MigrationPhase, Origin};
+use crate::cluster::state::{ClusterState, Command, LogIndex, MigrationPhase, Origin};
 use crate::cluster::transport::{Counters, Transport};
-use crate::config::{self, Config};
+use crate::config::{self, Config, ConfigVersion};
 
 /// Time limit for this node to apply a committed change before the client gets its answer.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,9 +69,9 @@ pub(crate) struct ConsensusClient {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Progress {
     /// Version of the configuration that it has applied completely, including new backends. 0 if there is none.
-    version: u64,
+    version: ConfigVersion,
     /// Version of the configuration in force.
-    in_force: u64,
+    in_force: ConfigVersion,
     /// Why it could not apply the next one.
     problem: Option<String>,
 }
@@ -79,7 +80,7 @@ pub(crate) struct Progress {
 pub(crate) struct Proposal {
     handle: Handle,
     command: Option<Command>,
-    version: u64,
+    version: ConfigVersion,
     progress: watch::Receiver<Progress>,
     /// How long to wait until this node has applied it.
     apply_timeout: Duration,
@@ -92,7 +93,7 @@ impl ConsensusClient {
         config: &Config,
         messaging: Option<&mut PeerMessaging>,
         liveness: &Liveness,
-        in_force: u64,
+        in_force: ConfigVersion,
         disk: Arc<Breaker>,
     ) -> Result<Self> {
         let peers = messaging.and_then(PeerMessaging::take_consensus_inbox);
@@ -130,12 +131,12 @@ impl ConsensusClient {
     /// it on again.
     pub(crate) fn resign(&self) {
         let state = self.state.borrow().clone();
-        let is_leaving = |id: &u8| !config::text::lists_member(&state.config.text, *id);
+        let is_leaving = |id: &NodeId| !config::text::lists_member(&state.config.text, *id);
         self.handle.resign(state.voters().filter(is_leaving).collect());
     }
 
     /// Fetches the committed state from a node again.
-    pub(crate) fn refetch(&self, from: u8) {
+    pub(crate) fn refetch(&self, from: NodeId) {
         self.handle.refetch(from);
     }
 
@@ -157,7 +158,7 @@ impl ConsensusClient {
     /// Returns the committed state, or `None` if this node knows of none.
     pub(crate) fn state(&self) -> Option<Arc<ClusterState>> {
         let state = self.state.borrow().clone();
-        (state.version > 0).then_some(state)
+        (state.index > LogIndex::NONE).then_some(state)
     }
 
     /// Resets the reconciler if the log or its end was lost, since the versions before the loss mean nothing. Returns
@@ -210,7 +211,13 @@ impl ConsensusClient {
     }
 
     /// Proposes a configuration.
-    pub(crate) fn propose(&self, config: &Config, origin: Origin, text: &str, expect: Option<u64>) -> Proposal {
+    pub(crate) fn propose(
+        &self,
+        config: &Config,
+        origin: Origin,
+        text: &str,
+        expect: Option<ConfigVersion>,
+    ) -> Proposal {
         let apply_timeout = limit_wait(APPLY_TIMEOUT, config.confirm_within);
         let state = self.state.borrow().clone();
         let proposal = self.proposal(Some(commands::apply(config, origin, text, expect, &state)));
@@ -223,7 +230,7 @@ impl ConsensusClient {
     }
 
     /// Proposes to drain a node, or to end its drain.
-    pub(crate) fn drain(&self, node: u8, drains: bool) -> Proposal {
+    pub(crate) fn drain(&self, node: NodeId, drains: bool) -> Proposal {
         self.proposal(Some(if drains { Command::Drain(node) } else { Command::Undrain(node) }))
     }
 
@@ -244,9 +251,9 @@ impl ConsensusClient {
         config: &Config,
         saved: &SavedConfig,
         sizes: BTreeMap<String, u32>,
-        peers: &[(u8, u64)],
+        peers: &[(NodeId, u64)],
         slots: &[Slot],
-        begun: Vec<u8>,
+        begun: Vec<NodeId>,
     ) -> impl Future<Output = Result<(), node::BootstrapError>> + Send + use<> {
         let incarnation = self.reconciler.incarnation();
         let genesis = commands::genesis(config, &saved.text, saved.version, sizes, incarnation);
@@ -265,7 +272,7 @@ impl ConsensusClient {
     /// Removes the `lost` voters without a majority. With `only_check`, checks whether this is possible.
     pub(crate) fn recover(
         &self,
-        lost: BTreeSet<u8>,
+        lost: BTreeSet<NodeId>,
         only_check: bool,
     ) -> impl Future<Output = Result<(), node::RecoverError>> + Send + use<> {
         let handle = self.handle.clone();
@@ -292,9 +299,9 @@ impl ConsensusClient {
     /// and `can_vote` which nodes can write to their disks.
     pub(crate) fn status(
         &self,
-        is_alive: impl Fn(u8) -> bool,
+        is_alive: impl Fn(NodeId) -> bool,
         delivered: Option<&FlowSyncStatus>,
-        can_vote: impl Fn(u8) -> bool,
+        can_vote: impl Fn(NodeId) -> bool,
     ) -> ConsensusStatus {
         let transport = self.transport();
         let copied = self.are_flows_in_sync(&is_alive, delivered);
@@ -304,11 +311,15 @@ impl ConsensusClient {
     }
 
     /// Returns whether all alive peers with slots have the flows that this node must send them.
-    pub(super) fn are_flows_in_sync(&self, is_alive: impl Fn(u8) -> bool, delivered: Option<&FlowSyncStatus>) -> bool {
+    pub(super) fn are_flows_in_sync(
+        &self,
+        is_alive: impl Fn(NodeId) -> bool,
+        delivered: Option<&FlowSyncStatus>,
+    ) -> bool {
         let (state, me) = (self.state.borrow().clone(), self.handle.overview().borrow().me);
-        let has_flows = |id: u8| id == me || delivered.is_some_and(|delivered| delivered.to.contains(&id));
+        let has_flows = |id: NodeId| id == me || delivered.is_some_and(|delivered| delivered.to.contains(&id));
         // A node without slots does not receive flow copies.
-        let needs_flows = |id: u8| state.is_up(id) && !state.owns_nothing(id) && is_alive(id);
+        let needs_flows = |id: NodeId| state.is_up(id) && !state.owns_nothing(id) && is_alive(id);
         state.members.keys().all(|&id| !needs_flows(id) || has_flows(id))
     }
 
@@ -330,7 +341,7 @@ impl Proposal {
     pub(crate) async fn decide(
         mut self,
         is_stuck: impl Future<Output = ()>,
-    ) -> Result<(u64, Option<Durability>, Option<String>), ProposeError> {
+    ) -> Result<(ConfigVersion, Option<Durability>, Option<String>), ProposeError> {
         let (version, durable) = match self.command {
             None => (self.version, None),
             Some(command) => {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use redirector_base::node_name::name;
+use redirector_base::node::{NodeId, name};
 use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::tables::AliveNodes;
 
@@ -12,10 +12,10 @@ use crate::cluster::state::ClusterState;
 use crate::vip::election::{ShouldHold, should_hold};
 
 /// Describes what would not be served without some node, one sentence for each such node. `view` is that of node `me`.
-pub(super) fn single_points_of_failure(state: &ClusterState, view: &ClusterLiveness, me: u8) -> Vec<String> {
-    let mut losses: BTreeMap<u8, String> = BTreeMap::new();
+pub(super) fn single_points_of_failure(state: &ClusterState, view: &ClusterLiveness, me: NodeId) -> Vec<String> {
+    let mut losses: BTreeMap<NodeId, String> = BTreeMap::new();
     for (vip, ranks) in &state.vips {
-        let can_hold = |node: &&u8| eligibility(view, me, **node) == Eligibility::Ready;
+        let can_hold = |node: &&NodeId| eligibility(view, me, **node) == Eligibility::Ready;
         if let Some(&holder) = ranks.iter().find(can_hold)
             && !has_successor(view, me, holder, ranks)
         {
@@ -23,10 +23,10 @@ pub(super) fn single_points_of_failure(state: &ClusterState, view: &ClusterLiven
         }
     }
     let mut serving = AliveNodes::default();
-    state.members.keys().for_each(|&node| serving.set(node, state.is_up(node) && view.alive.is_alive(node)));
+    state.members.keys().for_each(|&node| serving.set(node.0, state.is_up(node) && view.alive.is_alive(node.0)));
     for slot in state.slots.iter().map(|slot| (*slot).into()) {
-        let owner = first_alive(&slot, &serving);
-        if owner != 0 && first_alive(&slot, &without(serving, owner)) == 0 {
+        let owner = NodeId(first_alive(&slot, &serving));
+        if owner != NodeId::NONE && first_alive(&slot, &without(serving, owner)) == 0 {
             losses.entry(owner).or_insert_with(|| "no node would have the flows of its slots".to_owned());
         }
     }
@@ -34,11 +34,11 @@ pub(super) fn single_points_of_failure(state: &ClusterState, view: &ClusterLiven
 }
 
 /// Returns whether another node would hold a VIP after the failure of its holder.
-fn has_successor(view: &ClusterLiveness, me: u8, holder: u8, ranks: &[u8]) -> bool {
+fn has_successor(view: &ClusterLiveness, me: NodeId, holder: NodeId, ranks: &[NodeId]) -> bool {
     let alive = without(view.alive, holder);
-    let survivors = view.members.iter().copied().filter(|node| alive.is_alive(*node));
+    let survivors = view.members.iter().copied().filter(|node| alive.is_alive(node.0));
     let mut after = ClusterLiveness { alive, peers: survivors.map(|node| (node, alive)).collect(), ..view.clone() };
-    after.unwilling.set(me, view.eligibility != Eligibility::Ready);
+    after.unwilling.set(me.0, view.eligibility != Eligibility::Ready);
     view.members.iter().filter(|node| **node != holder).any(|&node| {
         after.eligibility = eligibility(view, me, node);
         matches!(after.eligibility, Eligibility::Ready | Eligibility::LastResort)
@@ -47,20 +47,20 @@ fn has_successor(view: &ClusterLiveness, me: u8, holder: u8, ranks: &[u8]) -> bo
 }
 
 /// Returns whether a node may hold VIPs, as far as node `me` knows.
-fn eligibility(view: &ClusterLiveness, me: u8, node: u8) -> Eligibility {
+fn eligibility(view: &ClusterLiveness, me: NodeId, node: NodeId) -> Eligibility {
     if node == me {
         view.eligibility
     } else if !view.has_vote(node) {
         Eligibility::Ineligible
-    } else if view.unwilling.is_alive(node) {
+    } else if view.unwilling.is_alive(node.0) {
         Eligibility::LastResort
     } else {
         Eligibility::Ready
     }
 }
 
-fn without(mut nodes: AliveNodes, node: u8) -> AliveNodes {
-    nodes.set(node, false);
+fn without(mut nodes: AliveNodes, node: NodeId) -> AliveNodes {
+    nodes.set(node.0, false);
     nodes
 }
 
@@ -86,14 +86,15 @@ mod tests {
             ("the others are not in the plan", &[1], &[1, 2, 3], &[], &[], false),
         ] {
             let view = ClusterLiveness {
-                members: [1, 2, 3].into(),
+                members: [1, 2, 3].map(NodeId).into(),
                 alive: nodes(alive),
                 without_agent: nodes(without_agent),
                 unwilling: nodes(draining),
                 eligibility: Eligibility::Ready,
                 ..ClusterLiveness::default()
             };
-            assert_eq!(has_successor(&view, 1, 1, ranks), expected, "{label}");
+            let ranks: Vec<NodeId> = ranks.iter().copied().map(NodeId).collect();
+            assert_eq!(has_successor(&view, NodeId(1), NodeId(1), &ranks), expected, "{label}");
         }
     }
 }

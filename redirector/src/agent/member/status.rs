@@ -2,20 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use redirector_base::node_name::name;
+use redirector_base::node::{NodeId, name};
 use serde::{Deserialize, Serialize};
 
 use super::invalid_input::InvalidInputStats;
 use crate::cluster::raft::driver::ConsensusOverview;
 use crate::cluster::raft::node::Role;
-use crate::cluster::state::{ClusterState, Member, MemberState};
+use crate::cluster::state::{ClusterState, LogIndex, Member, MemberState};
 use crate::cluster::transport::Counters;
+use crate::config::ConfigVersion;
 
 /// A member in the committed state.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct MemberStatus {
     /// Node id.
-    pub node: u8,
+    pub node: NodeId,
     /// Its name.
     #[serde(default)]
     pub name: String,
@@ -40,10 +41,10 @@ pub struct MemberStatus {
     /// `voter` or `learner`. `None` without a Raft membership.
     pub raft_role: Option<String>,
     /// Index up to which it has the log. Only the leader knows it.
-    pub log_index: Option<u64>,
+    pub log_index: Option<LogIndex>,
     /// The version of the configuration that it has in force. `None` if it has not answered.
     #[serde(default)]
-    pub config_version: Option<u64>,
+    pub config_version: Option<ConfigVersion>,
     /// Why it does not use the newest version, or could not use the next one.
     #[serde(default)]
     pub problem: Option<String>,
@@ -55,17 +56,17 @@ pub struct ConsensusStatus {
     /// Raft role of this node.
     pub role: Role,
     /// The leader, if there is one.
-    pub leader: Option<u8>,
+    pub leader: Option<NodeId>,
     /// Raft term.
     pub term: u64,
     /// Index of the last committed log entry.
-    pub commit: u64,
+    pub commit: LogIndex,
     /// Index of the last log entry that this node's data plane has applied.
-    pub applied: u64,
+    pub applied: LogIndex,
     /// Index of the last log entry.
-    pub last_index: u64,
+    pub last_index: LogIndex,
     /// Version of the committed configuration; 0 without one.
-    pub version: u64,
+    pub version: ConfigVersion,
     /// Version of the formats that the members send and store. `None` outside a cluster.
     pub cluster_version: Option<u8>,
     /// Seconds that are left to confirm that version. `None`: it needs no confirmation.
@@ -120,7 +121,7 @@ pub struct ConsensusStatus {
     pub members: Vec<MemberStatus>,
     /// Nodes that should hold each VIP, in order of preference.
     #[serde(default)]
-    pub vips: BTreeMap<String, Vec<u8>>,
+    pub vips: BTreeMap<String, Vec<NodeId>>,
 }
 
 /// Damage and repairs of the log.
@@ -145,21 +146,21 @@ impl ConsensusStatus {
         overview: ConsensusOverview,
         state: &ClusterState,
         transport: &Counters,
-        is_alive: impl Fn(u8) -> bool,
+        is_alive: impl Fn(NodeId) -> bool,
         copied: bool,
-        can_vote: impl Fn(u8) -> bool,
+        can_vote: impl Fn(NodeId) -> bool,
     ) -> Self {
         let ConsensusOverview { me, status, counters } = overview;
-        let peer = |id: u8| transport.peers.get(&id);
-        let is_reached = |id: u8| id == me || peer(id).is_some_and(|peer| peer.connected);
+        let peer = |id: NodeId| transport.peers.get(&id);
+        let is_reached = |id: NodeId| id == me || peer(id).is_some_and(|peer| peer.connected);
         // The connection to a failed node can stay open for a while.
-        let is_down = |id: u8| state.members.get(&id).is_some_and(|member| member.state() == MemberState::Down);
-        let counts = |id: &u8| is_reached(*id) && !is_down(*id) && can_vote(*id);
+        let is_down = |id: NodeId| state.members.get(&id).is_some_and(|member| member.state() == MemberState::Down);
+        let counts = |id: &NodeId| is_reached(*id) && !is_down(*id) && can_vote(*id);
         let (voters, reachable) = (state.voters().count(), state.voters().filter(counts).count());
         let refused_by = transport.peers.iter().filter(|(_, peer)| peer.refuses_this_node);
         let refused_by: Vec<String> = refused_by.map(|(node, _)| name(*node)).collect();
         let incompatible = transport.peers.iter().filter(|(_, peer)| peer.has_no_common_version);
-        let member = |(&node, member): (&u8, &Member)| MemberStatus {
+        let member = |(&node, member): (&NodeId, &Member)| MemberStatus {
             node,
             name: state.name(node),
             state: match member.state() {

@@ -113,7 +113,7 @@ impl Agent {
         }
         let changes = self.config.changes_to(&next);
         self.put_in_force(next, desired, saved, refreshed).await?;
-        tracing::info!(version, changes = changes.len(), "committed configuration applied");
+        tracing::info!(%version, changes = changes.len(), "committed configuration applied");
         let message = format!("version {version} is in force: {}", summary(&changes));
         self.events.event_log.note(Kind::Change, None, message);
         if let Some(file) = self.config.update_file() {

@@ -363,7 +363,7 @@ impl DataPlane {
                 continue;
             }
             // If the map cannot be read, the next check reads it.
-            let Ok(selected) = self.maps.ways.get(&u32::from(node), 0) else { continue };
+            let Ok(selected) = self.maps.ways.get(&u32::from(node.0), 0) else { continue };
             let name = self.desired.registry.name(kind::INTERFACE, selected as u32 + 1).unwrap_or("another interface");
             events.peer_interface(node, name, selected == u64::from(first.interface));
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use redirector_base::clock::now;
-use redirector_base::node_name;
+use redirector_base::node;
 
 use super::installer::DataPlane;
 use super::tables::Reconciler;
@@ -55,7 +55,7 @@ impl Node for Agent {
         if let Err(error) = install::node_names(maps, &mut desired.registry, &state.names) {
             tracing::error!("cannot write the names of nodes: {:#}", anyhow::Error::new(error));
         }
-        node_name::set(&state.names);
+        node::set_names(&state.names);
         self.cluster.connect_members(&self.config.in_force);
         if state.heartbeat_keys == self.config.saved.heartbeat_keys {
             return false;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use redirector_base::node::NodeId;
 use redirector_ebpf::tables::liveness::HeartbeatConfig;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::{AliveNodes, MaglevEntry, Slot};
@@ -11,8 +12,9 @@ use redirector_ebpf::tables::{AliveNodes, MaglevEntry, Slot};
 use crate::cluster::flow_sync::targets::{CommittedView, FlowSyncStatus};
 use crate::cluster::peers::LivenessController;
 use crate::cluster::planner::NodeReport;
-use crate::cluster::state::{ClusterState, EntrySet, Member, MigrationPhase, ServingState};
+use crate::cluster::state::{ClusterState, EntrySet, LogIndex, Member, MigrationPhase, ServingState};
 use crate::cluster::{peers, state};
+use crate::config::ConfigVersion;
 use crate::dataplane::desired::DesiredTables;
 use crate::dataplane::flows::scan::ScanResult;
 use crate::dataplane::maglev::idle_entries::IdleEntries;
@@ -50,15 +52,15 @@ pub fn adopt(
 
 /// Records which part of the committed state is in this node's data plane.
 pub struct Reconciler {
-    me: u8,
+    me: NodeId,
     incarnation: u64,
     /// The state from which the slots and Maglev entries in the maps were computed. Empty at first.
     followed: Arc<ClusterState>,
-    /// Version of the last state that was applied completely.
-    installed: u64,
+    /// Log index of the last state that was applied completely.
+    installed: LogIndex,
     /// Version of the configuration in force; 0 if it was not committed.
-    in_force: u64,
-    resynced: u64,
+    in_force: ConfigVersion,
+    resynced: LogIndex,
     entries_with_old_flows: BTreeMap<String, EntrySet>,
     idle_entries: BTreeMap<String, IdleEntries>,
     awaited: Option<DeferredState>,
@@ -78,18 +80,24 @@ const SYNCING_TIMEOUT: u64 = 4_000_000_000;
 
 impl Reconciler {
     /// Creates the reconciler of a node that starts. `known` is the state in its log, or `None` if the log cannot be
-    /// read. `applied` is the version of the maps, `in_force` the version of the configuration. A node with an empty
+    /// read. `applied` is the log index of the maps, `in_force` the version of the configuration. A node with an empty
     /// log applies the first state that it receives.
-    pub fn new(me: u8, incarnation: u64, known: Option<&ClusterState>, applied: u64, in_force: u64) -> Self {
-        let has_none = known.is_some_and(|known| known.version == 0);
-        let (installed, in_force) = if has_none { (0, 0) } else { (applied, in_force) };
+    pub fn new(
+        me: NodeId,
+        incarnation: u64,
+        known: Option<&ClusterState>,
+        applied: LogIndex,
+        in_force: ConfigVersion,
+    ) -> Self {
+        let has_none = known.is_some_and(|known| known.index == LogIndex::NONE);
+        let (installed, in_force) = if has_none { (LogIndex::NONE, ConfigVersion::NONE) } else { (applied, in_force) };
         Self {
             me,
             incarnation,
             followed: Arc::default(),
             installed,
             in_force,
-            resynced: 0,
+            resynced: LogIndex::NONE,
             entries_with_old_flows: BTreeMap::new(),
             idle_entries: BTreeMap::new(),
             awaited: None,
@@ -98,20 +106,20 @@ impl Reconciler {
 
     /// Returns whether the data plane needs this state.
     pub fn is_behind(&self, state: &ClusterState) -> bool {
-        let is_first = self.followed.version == 0;
-        // A repaired state may have the same version as the wrong one before it.
-        let is_other = state.version == self.followed.version && *state != *self.followed;
-        state.version > self.installed || is_first && state.version == self.installed || is_other
+        let is_first = self.followed.index == LogIndex::NONE;
+        // A repaired state may have the same index as the wrong one before it.
+        let is_other = state.index == self.followed.index && *state != *self.followed;
+        state.index > self.installed || is_first && state.index == self.installed || is_other
     }
 
     /// Forgets all versions after the loss of the log. The node applies the next state that it receives.
     pub fn forget(&mut self) {
-        (self.installed, self.in_force) = (0, 0);
+        (self.installed, self.in_force) = (LogIndex::NONE, ConfigVersion::NONE);
     }
 
     /// Returns the state from which the slots and Maglev entries in the maps were computed.
     pub fn followed(&self) -> Option<&Arc<ClusterState>> {
-        (self.followed.version > 0).then_some(&self.followed)
+        (self.followed.index > LogIndex::NONE).then_some(&self.followed)
     }
 
     /// Returns the same state, or `Unknown` if there is none yet.
@@ -119,13 +127,13 @@ impl Reconciler {
         self.followed().map_or(CommittedView::Unknown, |state| CommittedView::On(state))
     }
 
-    /// Returns the version of the last state that was applied completely.
-    pub fn installed(&self) -> u64 {
+    /// Returns the log index of the last state that was applied completely.
+    pub fn installed(&self) -> LogIndex {
         self.installed
     }
 
     /// Returns the version of the configuration in force; 0 if it was not committed.
-    pub fn in_force(&self) -> u64 {
+    pub fn in_force(&self) -> ConfigVersion {
         self.in_force
     }
 
@@ -170,8 +178,10 @@ impl Reconciler {
             .followed()
             .and_then(|followed| followed.members.get(&self.me))
             .is_some_and(|member| member.serving_state == ServingState::Up && member.incarnation == self.incarnation);
-        let has_owner = |ranks: Ranks| ranks.iter().any(|&id| id != 0 && (id == self.me || alive.is_alive(id)));
-        let loses_owner = |(now, next): (&Slot, &state::Slot)| has_owner(now.ranks) && !has_owner(next.ranks);
+        let has_owner =
+            |ranks: Ranks| ranks.iter().any(|&id| id != NodeId::NONE && (id == self.me || alive.is_alive(id.0)));
+        let loses_owner =
+            |(now, next): (&Slot, &state::Slot)| has_owner(now.ranks.map(NodeId)) && !has_owner(next.ranks);
         match state.members.get(&self.me).map(|member| member.serving_state) {
             Some(ServingState::Down) => served,
             Some(ServingState::Syncing) => served && slots.iter().zip(&state.slots).any(loses_owner),
@@ -182,7 +192,7 @@ impl Reconciler {
     /// Returns the slot table for flow sync, with its digest.
     fn slots_for_sync(&self, slots: &[Slot], state: &ClusterState) -> (Vec<Slot>, u64) {
         let both = |(now, next): (&Slot, &state::Slot)| Slot {
-            ranks: sync_targets(now.ranks, next.ranks, self.me),
+            ranks: sync_targets(now.ranks.map(NodeId), next.ranks, self.me).map(|id| id.0),
             ..(*next).into()
         };
         let slots: Vec<Slot> = slots.iter().zip(&state.slots).map(both).collect();
@@ -196,10 +206,10 @@ impl Reconciler {
         self.awaited.as_ref().is_some_and(|awaited| awaited.since.is_none())
     }
 
-    /// Returns the version of the newest committed state that this node knows, applied or not.
-    pub fn known(&self) -> Option<u64> {
-        let awaited = self.awaited.as_ref().map(|awaited| awaited.state.version);
-        awaited.or_else(|| self.followed().map(|state| state.version))
+    /// Returns the log index of the newest committed state that this node knows, applied or not.
+    pub fn known(&self) -> Option<LogIndex> {
+        let awaited = self.awaited.as_ref().map(|awaited| awaited.state.index);
+        awaited.or_else(|| self.followed().map(|state| state.index))
     }
 
     /// Returns the slot table for flow sync and its digest, while this node keeps an older slot table on purpose.
@@ -209,7 +219,7 @@ impl Reconciler {
     }
 
     /// Records the version of the configuration in force.
-    pub fn set_active_version(&mut self, version: u64) {
+    pub fn set_active_version(&mut self, version: ConfigVersion) {
         self.in_force = version;
     }
 
@@ -246,7 +256,7 @@ impl Reconciler {
             // Later calls write other changes only.
             desired.committed_entries = Some(BTreeMap::new());
         }
-        liveness.condition().applied.store(state.version);
+        liveness.condition().applied.store(state.index.0);
         self.set_followed(state.clone(), is_complete);
         Ok(())
     }
@@ -264,14 +274,14 @@ impl Reconciler {
         let before = &self.followed.pools;
         self.entries_with_old_flows.retain(|name, _| before.get(name) == state.pools.get(name));
         if is_complete {
-            self.installed = state.version;
+            self.installed = state.index;
         }
         self.followed = state;
     }
 
     /// Returns the version of the configuration in force, once all its new backends are in the Maglev tables or down.
-    pub fn done(&self) -> Option<u64> {
-        let is_complete = self.installed == self.followed.version && self.installed > 0;
+    pub fn done(&self) -> Option<ConfigVersion> {
+        let is_complete = self.installed == self.followed.index && self.installed > LogIndex::NONE;
         let waits = |(name, pool): (&String, &Arc<state::Pool>)| {
             let awaits_checks = !pool.joining.is_subset(&pool.out) && !self.followed.panicking.contains_key(name);
             pool.phase() == MigrationPhase::Announced || awaits_checks
@@ -353,18 +363,18 @@ impl Reconciler {
         delivered: Option<&FlowSyncStatus>,
         time: u64,
     ) -> NodeReport {
-        let complete_from: Option<&BTreeSet<u8>> = delivered.map(|delivered| &delivered.from);
+        let complete_from: Option<&BTreeSet<NodeId>> = delivered.map(|delivered| &delivered.from);
         let unresponsive = controller.peers_in(&[Peer::Suspect, Peer::AgentSilent]);
-        let unresponsive: BTreeSet<u8> = unresponsive.chain(controller.outdated_peers(time)).collect();
+        let unresponsive: BTreeSet<NodeId> = unresponsive.chain(controller.outdated_peers(time)).collect();
         if let Some(state) = self.followed() {
             // A serving node may have flows that this node needs. A node that is down cannot send any.
             let me = self.me;
-            let owes_flows = |(&id, member): (&u8, &Member)| {
+            let owes_flows = |(&id, member): (&NodeId, &Member)| {
                 let serves = id != me && member.serving_state == ServingState::Up && !unresponsive.contains(&id);
                 serves && complete_from.is_some_and(|from| !from.contains(&id))
             };
             if !state.members.iter().any(owes_flows) {
-                self.resynced = state.version;
+                self.resynced = state.index;
             }
         }
         NodeReport {
@@ -383,8 +393,8 @@ impl Reconciler {
 
 /// Returns the nodes that need a slot's flows while this node uses other ranks than the committed ones. They are the
 /// next owners by both tables, since packets still go to some nodes by the old one.
-fn sync_targets(now: Ranks, next: Ranks, me: u8) -> Ranks {
-    let all = next[..2].iter().chain(&now).chain(&next[2..]).copied().filter(|id| ![0, me].contains(id));
+fn sync_targets(now: Ranks, next: Ranks, me: NodeId) -> Ranks {
+    let all = next[..2].iter().chain(&now).chain(&next[2..]).copied().filter(|id| ![NodeId::NONE, me].contains(id));
     let mut targets = Ranks::default();
     let mut count = 0;
     for id in all {
@@ -400,20 +410,20 @@ fn sync_targets(now: Ranks, next: Ranks, me: u8) -> Ranks {
 mod tests {
     use super::*;
 
-    fn committed(version: u64, serving_state: ServingState, ranks: [Ranks; 2]) -> ClusterState {
-        let member = |id: u8| Member {
+    fn committed(index: LogIndex, serving_state: ServingState, ranks: [Ranks; 2]) -> ClusterState {
+        let member = |id: NodeId| Member {
             address: String::new(),
             weight: 1,
             membership: None,
-            serving_state: if id == 4 { serving_state } else { ServingState::Up },
+            serving_state: if id == NodeId(4) { serving_state } else { ServingState::Up },
             draining: false,
             drained: false,
             incarnation: 1,
         };
         ClusterState {
-            version,
-            members: (1..=5).map(|id| (id, member(id))).collect(),
-            slots: ranks.map(|ranks| state::Slot { ranks, previous: 0, version }).into(),
+            index,
+            members: NodeId::up_to(5).map(|id| (id, member(id))).collect(),
+            slots: ranks.map(|ranks| state::Slot { ranks, previous: NodeId::NONE, since: index }).into(),
             ..ClusterState::default()
         }
     }
@@ -421,10 +431,12 @@ mod tests {
     /// Node 4 was isolated together with node 5.
     #[test]
     fn isolated_node_waits_for_flow_sync() {
-        let before = committed(3, ServingState::Up, [[4, 1, 2, 3], [1, 2, 5, 3]]);
-        let mut reconciler = Reconciler::new(4, 1, Some(&before), 3, 1);
+        let before = committed(LogIndex(3), ServingState::Up, [[4, 1, 2, 3].map(NodeId), [1, 2, 5, 3].map(NodeId)]);
+        let mut reconciler = Reconciler::new(NodeId(4), 1, Some(&before), LogIndex(3), ConfigVersion(1));
         let slots: Vec<Slot> = before.slots.iter().map(|slot| (*slot).into()).collect();
-        let after = |serving_state| Arc::new(committed(9, serving_state, [[1, 2, 3, 0], [1, 2, 3, 0]]));
+        let after = |serving_state| {
+            Arc::new(committed(LogIndex(9), serving_state, [[1, 2, 3, 0].map(NodeId), [1, 2, 3, 0].map(NodeId)]))
+        };
         let sees = |nodes: &[u8]| {
             let mut alive = AliveNodes::default();
             nodes.iter().for_each(|node| alive.set(*node, true));
@@ -457,7 +469,10 @@ mod tests {
             Some([1, 2, 3, 0]),
             "nodes that need its flows"
         );
-        assert_eq!(sync_targets([5, 4, 3, 1], [1, 2, 3, 0], 4), [1, 2, 5, 3]);
+        assert_eq!(
+            sync_targets([5, 4, 3, 1].map(NodeId), [1, 2, 3, 0].map(NodeId), NodeId(4)),
+            [1, 2, 5, 3].map(NodeId)
+        );
         assert!(reconciler.blocks_new_peers(), "node 5 may not have sent its flows yet");
         let at = |reconciler: &mut Reconciler, time| reconciler.should_defer(&returning, &slots, &no_nodes, time);
         assert!(
@@ -467,7 +482,7 @@ mod tests {
         assert!(!reconciler.blocks_new_peers());
         assert!(!at(&mut reconciler, 2 * SYNCING_TIMEOUT), "the new owners have failed");
         assert!(reconciler.awaited().is_none());
-        let mut rejoined = Reconciler::new(4, 2, Some(&before), 3, 1);
+        let mut rejoined = Reconciler::new(NodeId(4), 2, Some(&before), LogIndex(3), ConfigVersion(1));
         rejoined.set_followed(Arc::new(before), true);
         assert!(!at(&mut rejoined, 1), "its flows are lost");
     }

@@ -1,9 +1,11 @@
 //! The order of steps and their retries, on a node that only records them.
 
 use anyhow::ensure;
+use redirector_base::node::NodeId;
 
 use super::*;
-use crate::cluster::state::HeartbeatKeys;
+use crate::cluster::state::{HeartbeatKeys, LogIndex};
+use crate::config::ConfigVersion;
 
 struct Recorder {
     parts: Parts,
@@ -21,11 +23,11 @@ struct Recorder {
 impl Recorder {
     /// Returns a node with version 1 of the configuration in force. The cluster has committed `version`.
     fn with_committed(version: u64) -> Self {
-        let mut state = ClusterState { version: 9, ..ClusterState::default() };
-        state.config.version = version;
+        let mut state = ClusterState { index: LogIndex(9), ..ClusterState::default() };
+        state.config.version = ConfigVersion(version);
         Self {
             parts: Parts::default(),
-            reconciler: Reconciler::new(1, 1, Some(&state), 8, 1),
+            reconciler: Reconciler::new(NodeId(1), 1, Some(&state), LogIndex(8), ConfigVersion(1)),
             state,
             keys: HeartbeatKeys::default(),
             keys_in_use: HeartbeatKeys::default(),

@@ -8,6 +8,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use axum::{Extension, Json};
+use redirector_base::node::NodeId;
 use utoipa_axum::routes;
 
 use super::{JsonBody, Node, Routes, read_body, with_age};
@@ -168,9 +169,9 @@ async fn rotate_heartbeat_key(node: Node, user: User) -> Outcome {
 /// Show whether a node is draining or drained.
 #[utoipa::path(
     get, path = "/v1/nodes/{id}/drain", tag = "read",
-    params(("id" = u8, Path)), responses((status = OK, body = DrainState))
+    params(("id" = NodeId, Path)), responses((status = OK, body = DrainState))
 )]
-async fn drain_state(node: Node, Path(id): Path<u8>) -> Result<Json<DrainState>, Problem> {
+async fn drain_state(node: Node, Path(id): Path<NodeId>) -> Result<Json<DrainState>, Problem> {
     match node.agent.ask(Request::Draining { node: id }, String::new()).await {
         Answer::Draining { drains } => Ok(Json(DrainState { drains })),
         other => Err(other.into()),
@@ -180,18 +181,18 @@ async fn drain_state(node: Node, Path(id): Path<u8>) -> Result<Json<DrainState>,
 /// Start to move all slots and VIPs off a node.
 #[utoipa::path(
     put, path = "/v1/nodes/{id}/drain", tag = "admin",
-    params(("id" = u8, Path), DrainOptions), responses((status = OK, body = Changed))
+    params(("id" = NodeId, Path), DrainOptions), responses((status = OK, body = Changed))
 )]
-async fn drain(node: Node, user: User, Path(id): Path<u8>, Query(options): Query<DrainOptions>) -> Outcome {
+async fn drain(node: Node, user: User, Path(id): Path<NodeId>, Query(options): Query<DrainOptions>) -> Outcome {
     change(node, user, Request::Drain { node: id, unless_last: options.unless_last }).await
 }
 
 /// Give slots and VIPs to a drained node again.
 #[utoipa::path(
     delete, path = "/v1/nodes/{id}/drain", tag = "admin",
-    params(("id" = u8, Path)), responses((status = OK, body = Changed))
+    params(("id" = NodeId, Path)), responses((status = OK, body = Changed))
 )]
-async fn undrain(node: Node, user: User, Path(id): Path<u8>) -> Outcome {
+async fn undrain(node: Node, user: User, Path(id): Path<NodeId>) -> Outcome {
     change(node, user, Request::Undrain { node: id }).await
 }
 

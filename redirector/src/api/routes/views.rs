@@ -10,6 +10,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
 use futures_util::stream;
+use redirector_base::node::NodeId;
 use serde::Serialize;
 use utoipa_axum::routes;
 
@@ -87,7 +88,7 @@ impl Source for Inside {
         Ok(config::load(&self.node.file).ok())
     }
 
-    fn node_id(&self) -> Result<Option<u8>, Problem> {
+    fn node_id(&self) -> Result<Option<NodeId>, Problem> {
         Ok(Some(self.node.settings.id))
     }
 }

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 
 use redirector_base::clock::now;
+use redirector_base::node::NodeId;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::pipeline::{owner, path};
 use redirector_ebpf::tables::flow::WAYS;
@@ -182,7 +183,7 @@ impl FlowReader {
             alive: local.maps.alive.get(&0, 0).map_err(read("ALIVE_NODES"))?,
             backends: backends(&local)?,
             services,
-            nodes: (0..=u8::MAX).map(|id| local.names.node(id)).collect(),
+            nodes: (0..=u8::MAX).map(|id| local.names.node(NodeId(id))).collect(),
             now: now(),
             local,
         })

@@ -37,6 +37,7 @@ pub use paths::Path;
 pub(super) use paths::path_statuses;
 pub(crate) use paths::paths;
 pub use redirector_base::breaker::BreakerStatus;
+use redirector_base::node::NodeId;
 use redirector_ebpf::tables::{LocalNode, Traffic};
 pub use services::Service;
 pub(crate) use services::{ranges, services};
@@ -79,7 +80,7 @@ pub(crate) trait Source: Sync {
     fn config(&self) -> Result<Option<Config>, Problem>;
 
     /// Returns the node's id, if it is known without the maps.
-    fn node_id(&self) -> Result<Option<u8>, Problem>;
+    fn node_id(&self) -> Result<Option<NodeId>, Problem>;
 }
 
 /// Returns this node's metrics with their thresholds, and its load. It needs the agent.

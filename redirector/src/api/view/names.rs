@@ -1,5 +1,6 @@
 //! Names for the numbers in the maps.
 
+use redirector_base::node::NodeId;
 use redirector_ebpf::packet::headers::Mac;
 use redirector_ebpf::packet::protocol as number;
 use redirector_ebpf::tables::flow::FlowState;
@@ -33,18 +34,18 @@ impl Names {
     }
 
     /// Returns the name of a node, or `n` and its id if it has no name.
-    pub(crate) fn node(&self, id: u8) -> String {
-        self.registry.name(kind::NODE, u32::from(id)).map_or_else(|| format!("n{id}"), str::to_owned)
+    pub(crate) fn node(&self, id: NodeId) -> String {
+        self.registry.name(kind::NODE, u32::from(id.0)).map_or_else(|| format!("n{id}"), str::to_owned)
     }
 
     /// Returns the name of a node. 0 means none.
-    pub(crate) fn node_if(&self, id: u8) -> Option<String> {
-        (id != 0).then(|| self.node(id))
+    pub(crate) fn node_if(&self, id: NodeId) -> Option<String> {
+        (id != NodeId::NONE).then(|| self.node(id))
     }
 
     /// Returns the id of a node by its name.
-    pub(crate) fn node_id(&self, name: &str) -> Result<u8, Problem> {
-        match (1..=254).find(|id| self.node(*id) == name) {
+    pub(crate) fn node_id(&self, name: &str) -> Result<NodeId, Problem> {
+        match NodeId::all().find(|id| self.node(*id) == name) {
             Some(id) => Ok(id),
             None => Err(Problem::not_found(format!("no node is called `{name}`; `redirector get nodes` lists them"))),
         }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use redirector_base::clock::now;
+use redirector_base::node::NodeId;
 use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::liveness::{NodeStatus, TrackedPeer, answered_at, slot, state};
@@ -25,7 +26,7 @@ use crate::health::heartbeat::{AGENT_SILENT, LatencySummary};
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[expect(missing_docs, reason = "the names say it")]
 pub struct Node {
-    pub id: u8,
+    pub id: NodeId,
     pub name: String,
     #[serde(rename = "self")]
     pub is_self: bool,
@@ -133,9 +134,9 @@ pub(crate) fn nodes(source: &dyn Source) -> Result<Vec<Node>, Problem> {
     let local = if is_witness { None } else { Some(LocalMaps::open(source)?) };
     let mut nodes = local.as_ref().map_or_else(|| Ok(Vec::new()), list)?;
     // Nodes that the configuration has removed vote until they have left.
-    let known: BTreeSet<u8> = nodes.iter().map(|node| node.id).collect();
+    let known: BTreeSet<NodeId> = nodes.iter().map(|node| node.id).collect();
     let members = consensus.iter().flat_map(|consensus| &consensus.members);
-    let me = source.node_id()?.unwrap_or(0);
+    let me = source.node_id()?.unwrap_or(NodeId::NONE);
     nodes.extend(members.filter(|one| !known.contains(&one.node)).map(|one| Node::of(one, me)));
     // A witness that has not joined is no member, but its row carries the state of consensus.
     if !nodes.iter().any(|node| node.is_self) {
@@ -161,7 +162,7 @@ pub(crate) fn nodes(source: &dyn Source) -> Result<Vec<Node>, Problem> {
 
 impl Node {
     /// Creates a row for a member of which only the agent is known.
-    fn of(member: &MemberStatus, me: u8) -> Self {
+    fn of(member: &MemberStatus, me: NodeId) -> Self {
         let address = member.address.parse::<SocketAddr>().map(|address| address.ip()).ok();
         Self {
             id: member.node,
@@ -175,7 +176,7 @@ impl Node {
     }
 }
 
-fn measured(status: &LivenessStatus, names: &Names, id: u8) -> Option<Measured> {
+fn measured(status: &LivenessStatus, names: &Names, id: NodeId) -> Option<Measured> {
     let peer = status.peers.iter().find(|peer| peer.node == id)?.clone();
     let named =
         |link: &LinkStatus| MeasuredLink { interface_name: names.interface(link.interface), status: link.clone() };
@@ -190,9 +191,9 @@ fn list(local: &LocalMaps) -> Result<Vec<Node>, MapsError> {
     let mut is_owner = [false; 256];
     slots.iter().flat_map(|slot| slot.ranks).for_each(|id| is_owner[usize::from(id)] = true);
     let mut nodes = Vec::new();
-    for id in 1..=254u8 {
+    for id in NodeId::all() {
         let path = local.maps.peer(id)?;
-        let is_self = id == local.node.id;
+        let is_self = id.0 == local.node.id;
         let is_peer = path != Path::default();
         if !is_self && !is_peer && !is_owner[usize::from(id)] {
             continue;
@@ -209,7 +210,7 @@ fn list(local: &LocalMaps) -> Result<Vec<Node>, MapsError> {
             name: local.names.node(id),
             is_self,
             state: state_of(local, id, is_self, &alive, &seen, agent_age_ms).to_owned(),
-            alive: alive.is_alive(id),
+            alive: alive.is_alive(id.0),
             health: node_status.map(|node_status| node_status.health),
             load: node_status.map(|node_status| node_status.load),
             shed_level: node_status.map(|node_status| node_status.shed),
@@ -222,8 +223,8 @@ fn list(local: &LocalMaps) -> Result<Vec<Node>, MapsError> {
             interface: is_peer.then(|| local.names.interface(path.interface)),
             next_hop: is_peer.then(|| local.names.neighbour(path.neighbour)),
             mac: if is_peer { local.mac(path.neighbour)? } else { None },
-            primary_slots: slots.iter().filter(|slot| slot.ranks[0] == id).count(),
-            sees_alive: (1..=254).filter(|node| sees.is_alive(*node)).map(|node| local.names.node(node)).collect(),
+            primary_slots: slots.iter().filter(|slot| slot.ranks[0] == id.0).count(),
+            sees_alive: NodeId::all().filter(|node| sees.is_alive(node.0)).map(|node| local.names.node(node)).collect(),
             links: seen.links,
             ..Node::default()
         });
@@ -242,7 +243,7 @@ struct Seen {
     answers: bool,
 }
 
-fn seen(local: &LocalMaps, id: u8) -> Seen {
+fn seen(local: &LocalMaps, id: NodeId) -> Seen {
     let (maps, time) = (&local.maps.liveness, now());
     let watch = maps.watch().unwrap_or_default();
     let timeout = u64::from(watch.multiplier) * watch.interval + watch.reply_timeout_ns;
@@ -282,7 +283,7 @@ fn own_agent_age(local: &LocalMaps) -> Option<u64> {
 
 fn state_of(
     local: &LocalMaps,
-    id: u8,
+    id: NodeId,
     me: bool,
     alive: &AliveNodes,
     seen: &Seen,
@@ -291,9 +292,9 @@ fn state_of(
     let maps = &local.maps.liveness;
     let agent_is_silent = agent_age.is_some_and(|age| u128::from(age) >= AGENT_SILENT.as_millis());
     if me {
-        let admitted = |id: &u8| maps.tracked_peer(*id).is_some_and(|(_, peer)| peer.alive_epoch != 0);
-        let peers: Vec<u8> = (1..=254).filter(admitted).collect();
-        let is_isolated = !peers.is_empty() && peers.iter().all(|peer| !alive.is_alive(*peer));
+        let admitted = |id: &NodeId| maps.tracked_peer(*id).is_some_and(|(_, peer)| peer.alive_epoch != 0);
+        let peers: Vec<NodeId> = NodeId::all().filter(admitted).collect();
+        let is_isolated = !peers.is_empty() && peers.iter().all(|peer| !alive.is_alive(peer.0));
         return match NodeStatus::of(maps.condition().node_status.load()).state {
             _ if is_isolated => "isolated",
             _ if agent_is_silent => "no-agent",
@@ -304,7 +305,7 @@ fn state_of(
     }
     let TrackedPeer { alive_epoch, .. } =
         maps.tracked_peer(id).map_or_else(TrackedPeer::default, |(_, admission)| admission);
-    if alive.is_alive(id) {
+    if alive.is_alive(id.0) {
         return match seen.state {
             state::DRAINING => "draining",
             _ if agent_is_silent => "no-agent",

@@ -1,5 +1,6 @@
 //! How many slots each node owns at each rank, and the owners of each slot.
 
+use redirector_base::node::NodeId;
 use redirector_ebpf::tables::Slot as Line;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -45,27 +46,27 @@ pub(crate) fn owners(source: &dyn Source) -> Result<Vec<Owner>, Problem> {
 fn one(names: &Names, slot: usize, line: &Line) -> Slot {
     Slot {
         slot,
-        ranks: line.ranks.iter().filter_map(|node| names.node_if(*node)).collect(),
-        previous: names.node_if(line.previous),
+        ranks: line.ranks.iter().filter_map(|node| names.node_if(NodeId(*node))).collect(),
+        previous: names.node_if(NodeId(line.previous)),
         version: line.version,
     }
 }
 
 fn count_by_rank(names: &Names, slots: &[Line]) -> Vec<Owner> {
     let count = |of: &dyn Fn(&Line) -> bool| slots.iter().filter(|slot| of(slot)).count();
-    let is_named = |node: &u8| slots.iter().any(|slot| slot.ranks.contains(node) || slot.previous == *node);
-    let owner = |node: u8| {
-        let [primary, secondary, third, fourth] = std::array::from_fn(|rank| count(&|slot| slot.ranks[rank] == node));
+    let is_named = |node: &NodeId| slots.iter().any(|slot| slot.ranks.contains(&node.0) || slot.previous == node.0);
+    let owner = |node: NodeId| {
+        let [primary, secondary, third, fourth] = std::array::from_fn(|rank| count(&|slot| slot.ranks[rank] == node.0));
         Owner {
             node: names.node(node),
             primary,
             secondary,
             third,
             fourth,
-            previous: count(&|slot| slot.previous == node),
+            previous: count(&|slot| slot.previous == node.0),
         }
     };
-    (1..=254).filter(is_named).map(owner).collect()
+    NodeId::all().filter(is_named).map(owner).collect()
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 use super::names::{echo, unmatched};
 use super::{LocalMaps, Source, all, ranges};
 use crate::api::{Answer, Problem, Status};
-use crate::config::Prefix;
+use crate::config::{ConfigVersion, Prefix};
 use crate::dataplane::maps::address::ip;
 use crate::dataplane::maps::{Maps, MapsError};
 use crate::vip;
@@ -56,7 +56,7 @@ pub(crate) fn vips(source: &dyn Source) -> Result<Vec<Vip>, Problem> {
 /// Returns the planned holders: from the agent, or from the configuration if the agent does not answer.
 fn holders(source: &dyn Source) -> Result<HolderPlan, Problem> {
     match source.status_soon(Status::Nodes) {
-        Some(Answer::Nodes { consensus: Some(consensus), .. }) if consensus.version != 0 => {
+        Some(Answer::Nodes { consensus: Some(consensus), .. }) if consensus.version != ConfigVersion::NONE => {
             Ok(consensus.vips.into_iter().filter_map(|(vip, holders)| Some((vip.parse().ok()?, holders))).collect())
         }
         _ => Ok(source.config()?.map(|config| plan::of(&config)).unwrap_or_default()),

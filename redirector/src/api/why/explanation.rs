@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
+use redirector_base::node::NodeId;
 use redirector_ebpf::abi::PATHS;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::packet::protocol;
@@ -157,7 +158,7 @@ impl Explanation {
             idle_s: entry.is_assured().then(|| entry.idle(tables.now())),
             backend: names.backend_if(entry.backend()),
         });
-        let rank = |node: u8| Rank { node: names.node(node), alive: tables.desired.alive.is_alive(node) };
+        let rank = |node: u8| Rank { node: names.node(NodeId(node)), alive: tables.desired.alive.is_alive(node) };
         let mut explanation = Self {
             source: query.source,
             destination: query.destination,
@@ -168,7 +169,7 @@ impl Explanation {
                 _ => "any",
             }
             .to_owned(),
-            node: names.node(node.id),
+            node: names.node(NodeId(node.id)),
             service: service.map(|service| names.service(service.id)),
             priority: service.map(|service| class(admission::class(&service, &context.packet)).to_owned()),
             service_priority: service.map(|service| class(service.class).to_owned()),
@@ -185,8 +186,8 @@ impl Explanation {
             slot: slot_number,
             version: (slot != Slot::default()).then_some(slot.version),
             ranks: slot.ranks.into_iter().filter(|node| *node != 0).map(rank).collect(),
-            previous_owner: names.node_if(slot.previous),
-            owner: names.node_if(context.owner),
+            previous_owner: names.node_if(NodeId(slot.previous)),
+            owner: names.node_if(NodeId(context.owner)),
             owner_reason: lookup.map(|lookup| owner_why(tables, &slot, &context, &lookup)),
             flow: known,
             backend: row.map(|_| names.backend(backend).1),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use redirector_base::clock::now;
+use redirector_base::node::NodeId;
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::packet::Packet;
 use redirector_ebpf::pipeline::flow::tuple_index;
@@ -67,7 +68,7 @@ fn desired(maps: &Maps, names: &Names, node: LocalNode) -> Result<DesiredTables,
     let interfaces = maps.interfaces.iter().collect::<Result<_, _>>().map_err(reading("INTERFACES"))?;
     let services = maps.services.iter().collect::<Result<_, _>>().map_err(reading("SERVICES"))?;
     let mut peers = BTreeMap::new();
-    for id in 1..=254u8 {
+    for id in NodeId::all() {
         let path = maps.peer(id)?;
         if path != Path::default() {
             peers.insert(id, path);

@@ -21,6 +21,7 @@ use super::history;
 use super::output::Output;
 use super::target::{Node, Target};
 use crate::api::view;
+use crate::config::ConfigVersion;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Get {
@@ -28,7 +29,7 @@ pub(super) enum Get {
     Config {
         /// Print this earlier version, as shown by `history`.
         #[arg(long, value_name = "NUMBER")]
-        version: Option<u64>,
+        version: Option<ConfigVersion>,
         #[command(flatten)]
         node: Node,
     },

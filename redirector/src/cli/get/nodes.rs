@@ -7,6 +7,7 @@ use crate::agent::{ConsensusStatus, LinkStatus};
 use crate::api::view::{self, MeasuredLink, Node, Sender};
 use crate::cli::output::{Format, Output, Row, cell, yes};
 use crate::cli::target::Target;
+use crate::config::ConfigVersion;
 use crate::health::heartbeat::LatencySummary;
 
 pub(super) fn show(target: &Target, output: Output) -> Result<()> {
@@ -151,17 +152,19 @@ fn summary(consensus: &ConsensusStatus) -> &'static str {
         ConsensusStatus { disk_problem: Some(_), .. } => {
             "not a member yet: this node joins by itself, as soon as it can write to its disk"
         }
-        ConsensusStatus { version: 0, unlisted, .. } if !unlisted.is_empty() => {
+        ConsensusStatus { version: ConfigVersion::NONE, unlisted, .. } if !unlisted.is_empty() => {
             "not a member yet: add the [[member]] of these nodes to this node's file, and restart the agent"
         }
-        ConsensusStatus { version: 0, rivals, .. } if !rivals.is_empty() => {
+        ConsensusStatus { version: ConfigVersion::NONE, rivals, .. } if !rivals.is_empty() => {
             "this node joins the cluster by itself, as soon as a majority of the cluster's voters is reachable"
         }
         ConsensusStatus { rivals, .. } if !rivals.is_empty() => {
             "two clusters: on the nodes of the wrong one, stop the agent, run `redirector unload`, remove the data \
              directory, and start the agent"
         }
-        ConsensusStatus { version: 0, .. } => "there is no cluster yet: run `redirector bootstrap` on one node",
+        ConsensusStatus { version: ConfigVersion::NONE, .. } => {
+            "there is no cluster yet: run `redirector bootstrap` on one node"
+        }
         ConsensusStatus { quorum: false, .. } => "no majority: forwarding continues, but no change is possible",
         ConsensusStatus { members, .. } if members.len() == 1 => "not redundant: this is the only node",
         ConsensusStatus { redundant: true, has_spare_voter: true, .. } => "redundant: any one node may fail",

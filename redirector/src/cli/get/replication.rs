@@ -1,6 +1,7 @@
 //! `get replication`: how many flows each peer has received, and how many are waiting. The agent answers.
 
 use anyhow::Result;
+use redirector_base::node::NodeId;
 use serde::Serialize;
 
 use crate::api::view;
@@ -48,6 +49,6 @@ pub(super) fn show(target: &Target, output: Output) -> Result<()> {
     }
     let nodes = target.view("/v1/nodes", view::nodes)?;
     let name =
-        |id: u8| nodes.iter().find(|node| node.id == id).map_or_else(|| format!("n{id}"), |node| node.name.clone());
+        |id: NodeId| nodes.iter().find(|node| node.id == id).map_or_else(|| format!("n{id}"), |node| node.name.clone());
     output.list(counters.peers.into_iter().map(|(id, counters)| Line { node: name(id), counters }))
 }

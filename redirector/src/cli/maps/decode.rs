@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result, bail};
 use aya::Pod;
 use aya::maps::{Array, Map, MapData, MapError, PerCpuArray};
 use redirector_base::clock::now;
+use redirector_base::node::NodeId;
 use redirector_ebpf::abi::{INTERFACES_MAX, program};
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::reason::Reason;
@@ -123,7 +124,7 @@ impl Decoder {
                 Box::new(slots.map(|(index, slot)| entry(index, self.slot(&slot))))
             }
             "ALIVE_NODES" => array("ALIVE_NODES", maps.alive.iter(), |_, alive: AliveNodes| {
-                let nodes: Vec<_> = (1..=254).filter(|id| alive.is_alive(*id)).map(|id| names.node(id)).collect();
+                let nodes: Vec<_> = NodeId::all().filter(|id| alive.is_alive(id.0)).map(|id| names.node(id)).collect();
                 Some(json!({"nodes": nodes}))
             })?,
             "HEARTBEAT_CONF" | "LOCAL_STATUS" | "LINK_TX" | "LINK_RX" | "TRACKED_PEERS" | "PEER_LATCHES"
@@ -139,18 +140,19 @@ impl Decoder {
             "MONITOR_CONF" | "MONITOR_TX" | "MONITOR_RX" | "TRACKED_PATHS" | "PATH_LATCHES" | "PATH_TCP_STATS"
             | "RECENT_SYNS" => Box::new(paths::entries(&maps.path_health, names, name)?.into_iter()),
             "PEER_PATHS" => array("PEER_PATHS", maps.peers.iter(), |index, path: Path| {
-                let node = names.node((index as usize / INTERFACES_MAX) as u8);
+                let node = names.node(NodeId((index as usize / INTERFACES_MAX) as u8));
                 (path != Path::default()).then(|| self.path(Some(node), &path))
             })?,
             "PEER_EGRESS" => array("PEER_EGRESS", maps.ways.iter(), |index, port: u64| {
-                let is_member = maps.peer(index as u8).is_ok_and(|path| path != Path::default());
-                is_member.then(|| json!({"node": names.node(index as u8), "interface": names.interface(port as u8)}))
+                let is_member = maps.peer(NodeId(index as u8)).is_ok_and(|path| path != Path::default());
+                is_member
+                    .then(|| json!({"node": names.node(NodeId(index as u8)), "interface": names.interface(port as u8)}))
             })?,
             "PEER_MACS" => hash("PEER_MACS", maps.peer_macs.iter(), |word, forwarded_by| {
                 let forwarded_by = ForwardedBy(forwarded_by);
                 entry(
                     mac(word).unwrap_or_default(),
-                    json!({"node": names.node(forwarded_by.sender()), "final": forwarded_by.is_final()}),
+                    json!({"node": names.node(NodeId(forwarded_by.sender())), "final": forwarded_by.is_final()}),
                 )
             })?,
             "BACKENDS" => array("BACKENDS", maps.backends.iter(), |index, row: Backend| {
@@ -268,7 +270,7 @@ impl Decoder {
     fn node(&self, node: &LocalNode) -> Value {
         let limit = |rate: u32| (rate != 0).then_some(rate);
         json!({
-            "id": node.id, "name": self.names.node(node.id), "cluster": node.cluster, "slots": node.slot_mask + 1,
+            "id": node.id, "name": self.names.node(NodeId(node.id)), "cluster": node.cluster, "slots": node.slot_mask + 1,
             "shed_level": node.shed_level, "min_shed_level": node.min_shed_level, "is_relay": node.is_relay != 0,
             "replies_to_denied": node.reply_to_denied != 0, "trace": node.trace != 0, "prefixes": node.prefixes != 0,
             "hop4": some_address(&node.hop4, false), "hop6": some_address(&node.hop6, true),
@@ -280,8 +282,8 @@ impl Decoder {
     }
 
     fn slot(&self, slot: &Slot) -> Value {
-        let ranks: Vec<_> = slot.ranks.iter().filter_map(|node| self.names.node_if(*node)).collect();
-        json!({"ranks": ranks, "previous": self.names.node_if(slot.previous), "version": slot.version})
+        let ranks: Vec<_> = slot.ranks.iter().filter_map(|node| self.names.node_if(NodeId(*node))).collect();
+        json!({"ranks": ranks, "previous": self.names.node_if(NodeId(slot.previous)), "version": slot.version})
     }
 
     fn service_key(&self, key: &ServiceKey, bits: u32) -> String {
@@ -359,7 +361,7 @@ impl Decoder {
         let value = json!({
             "pool": self.names.pool(decision as u16), "service": self.names.service((decision >> 16) as u16),
             "backend": self.names.backend_if((decision >> 32) as u16),
-            "node": self.names.node_if((decision >> 49) as u8),
+            "node": self.names.node_if(NodeId((decision >> 49) as u8)),
         });
         entry(text, value)
     }

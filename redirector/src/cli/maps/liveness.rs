@@ -1,6 +1,7 @@
 //! Decodes the maps of node liveness.
 
 use redirector_base::clock::now;
+use redirector_base::node::NodeId;
 use redirector_ebpf::abi::{INTERFACES_MAX, NODES};
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::tables::AliveNodes;
@@ -16,8 +17,8 @@ use crate::dataplane::maps::peers::{LivenessMaps, LivenessTables as _};
 /// readable content.
 pub(super) fn entries(maps: &LivenessMaps, names: &Names, name: &str) -> Result<Vec<Entry>, MapsError> {
     let ago = |time: &SharedU64| now().saturating_sub(time.load()) / 1000;
-    let links = || (1..=254u8).flat_map(|node| (0..INTERFACES_MAX as u8).map(move |interface| (node, interface)));
-    let key = |node: u8, interface: u8| format!("{}/{}", names.node(node), names.interface(interface));
+    let links = || NodeId::all().flat_map(|node| (0..INTERFACES_MAX as u8).map(move |interface| (node, interface)));
+    let key = |node: NodeId, interface: u8| format!("{}/{}", names.node(node), names.interface(interface));
     Ok(match name {
         "HEARTBEAT_CONF" => {
             let watch = maps.watch()?;
@@ -48,7 +49,7 @@ pub(super) fn entries(maps: &LivenessMaps, names: &Names, name: &str) -> Result<
             .filter(|(_, heard)| heard.at.load() != 0)
             .map(|(key, heard)| {
                 let view = AliveNodes { words: std::array::from_fn(|at| heard.view[at].load()) };
-                let sees: Vec<_> = (1..=254).filter(|id| view.is_alive(*id)).map(|id| names.node(id)).collect();
+                let sees: Vec<_> = NodeId::all().filter(|id| view.is_alive(id.0)).map(|id| names.node(id)).collect();
                 let value = json!({
                     "incarnation": heard.incarnation.load(), "asked": heard.last_peer_request.load(),
                     "answered": heard.last_reply.load(), "us_ago": ago(&heard.at),
@@ -66,13 +67,13 @@ pub(super) fn entries(maps: &LivenessMaps, names: &Names, name: &str) -> Result<
                 let used = (0..INTERFACES_MAX as u8).filter(|interface| peer.ports >> interface & 1 == 1);
                 let interfaces: Vec<_> = used.map(|interface| names.interface(interface)).collect();
                 let value = json!({
-                    "node": names.node(peer.node), "interfaces": interfaces, "alive_epoch": peer.alive_epoch,
+                    "node": names.node(NodeId(peer.node)), "interfaces": interfaces, "alive_epoch": peer.alive_epoch,
                     "incarnation": watched.incarnation.load(),
                 });
                 entry(row, value)
             })
             .collect(),
-        "PEER_LATCHES" => (1..=254u8)
+        "PEER_LATCHES" => NodeId::all()
             .filter(|node| maps.latch(*node).alive_epoch.load() != 0)
             .map(|node| {
                 let latch = maps.latch(node);

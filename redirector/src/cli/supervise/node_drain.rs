@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use redirector_base::node::NodeId;
 use tokio::task::JoinHandle;
 
 use super::drain_marker::DrainMarker;
@@ -85,7 +86,7 @@ type StepResult = (bool, Result<Done>);
 /// Sends requests to the agent, and keeps the marker file.
 #[derive(Clone)]
 struct AgentClient {
-    node: u8,
+    node: NodeId,
     api: Client,
     /// Exists while this supervisor, or an earlier one of the same name, drains the node.
     marker: Arc<DrainMarker>,
@@ -138,7 +139,7 @@ impl NodeDrain {
         Self::at(name, config.node.id, &config.node.data_dir, api::path(&config.node))
     }
 
-    fn at(name: &str, node: u8, data: &Path, socket: PathBuf) -> Self {
+    fn at(name: &str, node: NodeId, data: &Path, socket: PathBuf) -> Self {
         let marker = Arc::new(DrainMarker::at(data.join(format!("supervisor-{name}.drains"))));
         let may_be_ours = marker.is_there();
         Self {
@@ -227,6 +228,7 @@ mod tests {
 
     use super::*;
     use crate::agent::request::{Answer, Handle, Snapshot};
+    use crate::config::ConfigVersion;
 
     #[test]
     fn next_step_for_every_goal_and_node_state() {
@@ -276,15 +278,17 @@ mod tests {
                 while let Some(query) = queries.blocking_recv() {
                     let done = || Answer::Done {
                         node: "n7".into(),
-                        version: 1,
+                        version: ConfigVersion(1),
                         changes: Vec::new(),
                         warnings: Vec::new(),
                         durable: None,
                         lagging: Vec::new(),
                     };
                     let answer = match query.request {
-                        Request::Draining { node: 7 } => Answer::Draining { drains: drains.load(Ordering::SeqCst) },
-                        Request::Drain { node: 7, unless_last: true } if is_last.load(Ordering::SeqCst) => {
+                        Request::Draining { node: NodeId(7) } => {
+                            Answer::Draining { drains: drains.load(Ordering::SeqCst) }
+                        }
+                        Request::Drain { node: NodeId(7), unless_last: true } if is_last.load(Ordering::SeqCst) => {
                             requests.lock().unwrap().push("drain in vain".into());
                             Answer::Rejected {
                                 reason: "the last".into(),
@@ -293,7 +297,7 @@ mod tests {
                                 is_temporary: false,
                             }
                         }
-                        Request::Drain { node: 7, unless_last: true } if is_slow.load(Ordering::SeqCst) => {
+                        Request::Drain { node: NodeId(7), unless_last: true } if is_slow.load(Ordering::SeqCst) => {
                             requests.lock().unwrap().push("drain".into());
                             Answer::Rejected {
                                 reason: "who knows".into(),
@@ -302,12 +306,12 @@ mod tests {
                                 is_temporary: false,
                             }
                         }
-                        Request::Drain { node: 7, unless_last: true } => {
+                        Request::Drain { node: NodeId(7), unless_last: true } => {
                             requests.lock().unwrap().push("drain".into());
                             drains.store(true, Ordering::SeqCst);
                             done()
                         }
-                        Request::Undrain { node: 7 } => {
+                        Request::Undrain { node: NodeId(7) } => {
                             requests.lock().unwrap().push("undrain".into());
                             drains.store(false, Ordering::SeqCst);
                             done()
@@ -321,7 +325,7 @@ mod tests {
         }
 
         fn supervisor(&self, name: &str) -> NodeDrain {
-            NodeDrain::at(name, 7, &self.data, self.data.join("n7.sock"))
+            NodeDrain::at(name, NodeId(7), &self.data, self.data.join("n7.sock"))
         }
 
         fn drains(&self) -> bool {
@@ -450,13 +454,13 @@ mod tests {
     async fn failing_disk_does_not_prevent_the_drain() {
         let node = Node::start("disk");
         let absent = node.data.join("absent");
-        let mut supervisor = NodeDrain::at("a", 7, &absent, node.data.join("n7.sock"));
+        let mut supervisor = NodeDrain::at("a", NodeId(7), &absent, node.data.join("n7.sock"));
         supervisor.want(unhealthy());
         look(&mut supervisor).await;
         assert!(node.drains() && supervisor.may_be_ours);
         fs::create_dir(&absent).unwrap();
         look(&mut supervisor).await;
-        assert!(NodeDrain::at("a", 7, &absent, node.data.join("n7.sock")).is_out());
+        assert!(NodeDrain::at("a", NodeId(7), &absent, node.data.join("n7.sock")).is_out());
         assert_eq!(node.requests(), ["drain"]);
     }
 

@@ -4,6 +4,7 @@ use std::fmt::{self, Display};
 use std::net::SocketAddr;
 use std::time::SystemTime;
 
+use redirector_base::node::NodeId;
 use redirector_ebpf::packet::Tuple;
 use redirector_ebpf::reason::XdpAction;
 use redirector_ebpf::tables::trace::PackedTrace;
@@ -61,9 +62,9 @@ impl TraceRecord {
             reason: traced.reason().map_or("unknown", |reason| reason.name()),
             service: traced.service().map(|id| names.service(id)),
             slot: (traced.owner() != 0).then(|| traced.slot()),
-            owner: names.node_if(traced.owner()),
+            owner: names.node_if(NodeId(traced.owner())),
             has_flow_entry: traced.has_flow_entry(),
-            from: names.node_if(traced.forwarded_by().sender()),
+            from: names.node_if(NodeId(traced.forwarded_by().sender())),
             path: backend.is_some().then(|| traced.rank() + 1),
             backend,
             redispatched_from: Some(traced.redispatched_from()).filter(|id| *id != 0).map(|id| names.backend(id).1),

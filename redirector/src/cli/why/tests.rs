@@ -1,5 +1,6 @@
 use std::sync::Arc;
 
+use redirector_base::node::NodeId;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::packet::headers::Ipv6;
 use redirector_ebpf::packet::{Frame as _, protocol};
@@ -61,7 +62,7 @@ fn tables(slot: Slot, row: MaglevEntry) -> MemoryTables {
             .into(),
         ),
         paths: Arc::new([(1, path(1)), (2, path(2)), (3, path(3))].into()),
-        peers: [(2, path(4))].into(),
+        peers: [(NodeId(2), path(4))].into(),
         slots: vec![slot; 16],
         alive,
         ..DesiredTables::default()

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use hdrhistogram::Histogram;
+use redirector_base::node::NodeId;
 use redirector_ebpf::tables::flow::{FlowRecord4, FlowRecord6};
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +23,7 @@ pub struct Counters {
     /// Flows received from peers.
     pub received: Received,
     /// Flows sent to peers, by node id.
-    pub peers: BTreeMap<u8, PeerCounters>,
+    pub peers: BTreeMap<NodeId, PeerCounters>,
 }
 
 /// Memory for one replicated flow, in bytes: flow entry, flow record and its part of [`replicated_flows`].
@@ -112,7 +113,7 @@ pub struct PeerCounters {
 }
 
 /// Marks peers in sync as syncing. Call it when peers may need more flows: the counters are older than that change.
-pub fn outdate(peers: &mut BTreeMap<u8, PeerCounters>) {
+pub fn outdate(peers: &mut BTreeMap<NodeId, PeerCounters>) {
     for peer in peers.values_mut() {
         if peer.state == SyncState::InSync {
             peer.state = SyncState::Syncing;

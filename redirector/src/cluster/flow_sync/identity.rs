@@ -1,12 +1,13 @@
 //! What identifies this node in batches.
 
+use redirector_base::node::NodeId;
 use redirector_ebpf::flow_hash::HashKey;
 
 /// Identity of this node.
 #[derive(Clone, Copy, Debug)]
 pub struct Identity {
     /// Node id.
-    pub node: u8,
+    pub node: NodeId,
     /// Cluster id.
     pub cluster: u32,
     /// Random number. It is drawn again whenever the node may have lost the flows that peers sent.

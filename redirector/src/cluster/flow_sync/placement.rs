@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use redirector_base::node::NodeId;
 use redirector_ebpf::abi::RANKS;
 use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::tables::{AliveNodes, Slot};
@@ -35,19 +36,19 @@ impl View {
     }
 
     /// Returns whether a slot has all its owners without `node`. Its copies of the slot's flows are spare copies.
-    pub fn is_outside(&self, slot: u32, node: u8) -> bool {
+    pub fn is_outside(&self, slot: u32, node: NodeId) -> bool {
         let Some(slot) = self.slots.get(slot as usize) else { return false };
-        slot.previous != node && slot.ranks.iter().all(|rank| ![0, node].contains(rank))
+        slot.previous != node.0 && slot.ranks.iter().all(|rank| ![0, node.0].contains(rank))
     }
 
     /// Returns whether a full sync of `node` includes the spare copy of a flow. One sender is enough.
-    pub fn sends_spare(&self, node: u8, slot: u32, service: u16) -> bool {
+    pub fn sends_spare(&self, node: NodeId, slot: u32, service: u16) -> bool {
         self.spare_services.contains(&service) && self.owner(slot) == node
     }
 
     /// Returns the first live owner of a slot; 0 if it has none.
-    pub fn owner(&self, slot: u32) -> u8 {
-        self.slots.get(slot as usize).map_or(0, |slot| first_alive(slot, &self.alive))
+    pub fn owner(&self, slot: u32) -> NodeId {
+        self.slots.get(slot as usize).map_or(NodeId::NONE, |slot| NodeId(first_alive(slot, &self.alive)))
     }
 
     /// Returns how many live ranks of a slot need its flows.
@@ -58,9 +59,9 @@ impl View {
 
 /// Returns whether `peer` needs this node's flows of a slot: it is one of the first `copies` live ranks. This node and
 /// the peer always count as alive, because a syncing peer's alive bit is off until it has its flows.
-pub(super) fn needs_copy(slot: &Slot, alive: &AliveNodes, copies: usize, me: u8, peer: u8) -> bool {
-    let counts_as_alive = |node: u8| node != 0 && (node == me || node == peer || alive.is_alive(node));
-    let mut owners = slot.ranks[..RANKS].iter().copied().filter(|node| counts_as_alive(*node)).take(copies);
+pub(super) fn needs_copy(slot: &Slot, alive: &AliveNodes, copies: usize, me: NodeId, peer: NodeId) -> bool {
+    let counts_as_alive = |node: NodeId| node != NodeId::NONE && (node == me || node == peer || alive.is_alive(node.0));
+    let mut owners = slot.ranks[..RANKS].iter().copied().map(NodeId).filter(|node| counts_as_alive(*node)).take(copies);
     peer != me && owners.any(|node| node == peer)
 }
 
@@ -70,7 +71,7 @@ pub(super) struct SlotSet(Vec<u64>);
 
 impl SlotSet {
     /// Returns the slots whose flows `peer` needs from this node.
-    pub(super) fn wanted(view: &View, me: u8, peer: u8) -> Self {
+    pub(super) fn wanted(view: &View, me: NodeId, peer: NodeId) -> Self {
         let mut words = vec![0; view.slots.len().div_ceil(64)];
         let is_wanted = |slot: &Slot| needs_copy(slot, &view.alive, view.copies(), me, peer);
         for (index, _) in view.slots.iter().enumerate().filter(|(_, slot)| is_wanted(slot)) {
@@ -101,9 +102,9 @@ pub(super) struct FlowClaim {
     /// owner.
     pub version: u32,
     /// Node that makes the claim.
-    pub node: u8,
+    pub node: NodeId,
     /// Node that chose the backend.
-    pub origin: u8,
+    pub origin: NodeId,
     /// Whether this is a copy, and the node `origin` can answer for itself. A copy may miss the flow's last packets.
     pub is_copy: bool,
     /// Whether the connection was closed.
@@ -167,7 +168,7 @@ pub(super) fn merge(mine: &FlowClaim, theirs: &FlowClaim) -> MergeDecision {
         (true, true) => {}
         _ => return MergeDecision::Keep,
     }
-    let strength = |claim: &FlowClaim| (claim.idle <= RECENT, claim.version, u8::MAX - claim.origin);
+    let strength = |claim: &FlowClaim| (claim.idle <= RECENT, claim.version, std::cmp::Reverse(claim.origin));
     if strength(theirs) > strength(mine) { MergeDecision::ConflictLost } else { MergeDecision::ConflictWon }
 }
 
@@ -203,7 +204,7 @@ mod tests {
             ([1, 2, 3, 4], &[3, 4], 3, &[1, 2, 4]),
             ([1, 2, 3, 4], &[1, 2], 1, &[2]),
         ] {
-            let of = |peer: &u8| needs_copy(&slot(ranks), &alive(living), 2, me, *peer);
+            let of = |peer: &u8| needs_copy(&slot(ranks), &alive(living), 2, NodeId(me), NodeId(*peer));
             let got: Vec<u8> = everyone.iter().copied().filter(of).collect();
             assert_eq!(got, copies, "{ranks:?}, alive {living:?}, from {me}");
         }
@@ -214,31 +215,31 @@ mod tests {
         let ranks = |at: u8| if at.is_multiple_of(3) { [1, 2, 3, 0] } else { [3, 1, 2, 0] };
         let mut view =
             View { slots: (0..200).map(|at| slot(ranks(at))).collect(), alive: alive(&[1, 2, 3]), ..View::default() };
-        let before = SlotSet::wanted(&view, 1, 2);
+        let before = SlotSet::wanted(&view, NodeId(1), NodeId(2));
         assert!((0..200).all(|at| before.holds(at) == at.is_multiple_of(3)) && !before.holds(200));
         view.alive.set(3, false);
-        let after = SlotSet::wanted(&view, 1, 2);
+        let after = SlotSet::wanted(&view, NodeId(1), NodeId(2));
         assert!(after.exceeds(&before) && !before.exceeds(&after) && !after.exceeds(&after));
         assert!(after.holds(199));
     }
 
-    fn claim(backend: u16, idle: u64, version: u32, origin: u8) -> FlowClaim {
+    fn claim(backend: u16, idle: u64, version: u32, origin: NodeId) -> FlowClaim {
         FlowClaim { backend, idle, version, node: origin, origin, is_copy: false, is_over: false }
     }
 
     #[test]
     fn conflict_is_decided_by_activity_then_version_then_node() {
-        let mine = claim(1, 6, 10, 2);
+        let mine = claim(1, 6, 10, NodeId(2));
         for (theirs, becomes) in [
-            (claim(1, 6, 0, 3), MergeDecision::Update),
-            (claim(1, 7, 99, 3), MergeDecision::Keep),
-            (claim(2, 0, 11, 2), MergeDecision::Update),
-            (claim(2, 6, 0, 2), MergeDecision::ConflictWon),
-            (claim(2, 5, 0, 9), MergeDecision::ConflictLost),
-            (claim(2, 6, 11, 9), MergeDecision::ConflictLost),
-            (claim(2, 6, 10, 1), MergeDecision::ConflictLost),
-            (claim(2, 6, 10, 3), MergeDecision::ConflictWon),
-            (claim(2, 6, 9, 1), MergeDecision::ConflictWon),
+            (claim(1, 6, 0, NodeId(3)), MergeDecision::Update),
+            (claim(1, 7, 99, NodeId(3)), MergeDecision::Keep),
+            (claim(2, 0, 11, NodeId(2)), MergeDecision::Update),
+            (claim(2, 6, 0, NodeId(2)), MergeDecision::ConflictWon),
+            (claim(2, 5, 0, NodeId(9)), MergeDecision::ConflictLost),
+            (claim(2, 6, 11, NodeId(9)), MergeDecision::ConflictLost),
+            (claim(2, 6, 10, NodeId(1)), MergeDecision::ConflictLost),
+            (claim(2, 6, 10, NodeId(3)), MergeDecision::ConflictWon),
+            (claim(2, 6, 9, NodeId(1)), MergeDecision::ConflictWon),
         ] {
             assert_eq!(merge(&mine, &theirs), becomes, "{theirs:?}");
         }
@@ -247,7 +248,7 @@ mod tests {
     #[test]
     fn closed_flow_is_not_reopened_by_older_claim() {
         let over = |claim| FlowClaim { is_over: true, ..claim };
-        let at = |idle| claim(1, idle, 1, 2);
+        let at = |idle| claim(1, idle, 1, NodeId(2));
         for (mine, theirs, becomes) in [
             (at(1), over(at(3)), MergeDecision::Update),
             (at(1), over(at(5)), MergeDecision::Keep),
@@ -264,8 +265,8 @@ mod tests {
     #[test]
     fn new_choice_of_the_same_node_replaces_its_earlier_one() {
         let over = |claim| FlowClaim { is_over: true, ..claim };
-        let copy = |claim| FlowClaim { node: 3, ..claim };
-        let (old, new) = (claim(1, 0, 1, 2), claim(2, 0, 1, 2));
+        let copy = |claim| FlowClaim { node: NodeId(3), ..claim };
+        let (old, new) = (claim(1, 0, 1, NodeId(2)), claim(2, 0, 1, NodeId(2)));
         for old in [copy(old), over(copy(old))] {
             assert_eq!(merge(&new, &old), MergeDecision::Keep, "{old:?}");
             assert_eq!(merge(&old, &new), MergeDecision::Update, "{old:?}");
@@ -274,8 +275,8 @@ mod tests {
 
     #[test]
     fn copy_yields_to_the_node_that_chose() {
-        let copy = |claim| FlowClaim { is_copy: true, node: 7, ..claim };
-        let (mine, theirs) = (claim(1, 30, 10, 2), claim(2, 30, 11, 9));
+        let copy = |claim| FlowClaim { is_copy: true, node: NodeId(7), ..claim };
+        let (mine, theirs) = (claim(1, 30, 10, NodeId(2)), claim(2, 30, 11, NodeId(9)));
         for (mine, theirs, from, becomes) in [
             (mine, copy(theirs), 8, MergeDecision::Keep),
             (copy(mine), theirs, 9, MergeDecision::Keep),
@@ -283,13 +284,13 @@ mod tests {
             // The node that chose has yielded to another choice.
             (copy(mine), copy(theirs), 2, MergeDecision::Update),
             // A flow in use wins, even if only a copy reports it.
-            (mine, copy(claim(2, 1, 0, 9)), 8, MergeDecision::ConflictLost),
-            (copy(mine), claim(2, 1, 0, 9), 9, MergeDecision::ConflictLost),
-            (copy(mine), copy(claim(2, 1, 0, 9)), 8, MergeDecision::ConflictLost),
-            (copy(claim(1, 1, 0, 2)), theirs, 9, MergeDecision::ConflictWon),
-            (copy(claim(1, 1, 0, 2)), copy(theirs), 2, MergeDecision::Keep),
+            (mine, copy(claim(2, 1, 0, NodeId(9))), 8, MergeDecision::ConflictLost),
+            (copy(mine), claim(2, 1, 0, NodeId(9)), 9, MergeDecision::ConflictLost),
+            (copy(mine), copy(claim(2, 1, 0, NodeId(9))), 8, MergeDecision::ConflictLost),
+            (copy(claim(1, 1, 0, NodeId(2))), theirs, 9, MergeDecision::ConflictWon),
+            (copy(claim(1, 1, 0, NodeId(2))), copy(theirs), 2, MergeDecision::Keep),
         ] {
-            let theirs = FlowClaim { node: from, ..theirs };
+            let theirs = FlowClaim { node: NodeId(from), ..theirs };
             assert_eq!(merge(&mine, &theirs), becomes, "{mine:?}, {theirs:?}");
         }
     }
@@ -301,7 +302,7 @@ mod tests {
             theirs in (0..20u64, 0..3u32, 1..=9u8),
         ) {
             prop_assume!(mine.2 != theirs.2);
-            let (mine, theirs) = (claim(1, mine.0, mine.1, mine.2), claim(2, theirs.0, theirs.1, theirs.2));
+            let (mine, theirs) = (claim(1, mine.0, mine.1, NodeId(mine.2)), claim(2, theirs.0, theirs.1, NodeId(theirs.2)));
             let here = merge(&mine, &theirs) == MergeDecision::ConflictWon;
             let there = merge(&theirs, &mine) == MergeDecision::ConflictWon;
             prop_assert!(here != there);

@@ -5,6 +5,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use redirector_base::node::NodeId;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
 use redirector_ebpf::tables::names::kind;
 
@@ -29,7 +30,7 @@ pub struct ResolvedConflict {
     /// The flow.
     pub key: FlowKey,
     /// Peer that sent the other choice.
-    pub teller: u8,
+    pub teller: NodeId,
 }
 
 /// Result of a received batch.
@@ -55,8 +56,8 @@ struct Sender {
 pub struct FlowReceiver {
     own: Identity,
     live: Arc<ReplicatedFlows>,
-    senders: BTreeMap<u8, Sender>,
-    connected: BTreeSet<u8>,
+    senders: BTreeMap<NodeId, Sender>,
+    connected: BTreeSet<NodeId>,
     view: View,
     /// Counters of received flows.
     pub counters: Received,
@@ -76,7 +77,7 @@ impl FlowReceiver {
     }
 
     /// Returns the peers from which this node has all flows that it needs, for slot table `version` or later.
-    pub fn complete_from(&self, version: u64) -> BTreeSet<u8> {
+    pub fn complete_from(&self, version: u64) -> BTreeSet<NodeId> {
         let complete = |sender: &Sender| sender.complete.is_some_and(|as_of| as_of >= version);
         self.senders.iter().filter(|(_, sender)| complete(sender)).map(|(id, _)| *id).collect()
     }
@@ -87,7 +88,7 @@ impl FlowReceiver {
     }
 
     /// Updates which peers are connected. Flows from disconnected peers may be missing.
-    pub fn handle_connected(&mut self, connected: &[u8]) {
+    pub fn handle_connected(&mut self, connected: &[NodeId]) {
         if !self.connected.iter().eq(connected) {
             self.connected = connected.iter().copied().collect();
         }
@@ -99,7 +100,7 @@ impl FlowReceiver {
     /// Stores the flows of a batch in the flow table. An invalid batch changes nothing.
     pub fn handle_batch(
         &mut self,
-        from: u8,
+        from: NodeId,
         bytes: &[u8],
         flows: &impl Flows,
         names: &Registry,
@@ -182,7 +183,7 @@ impl FlowReceiver {
     /// Stores one flow. `service` and `backend` are ids on this node.
     fn apply_flow(
         &mut self,
-        from: u8,
+        from: NodeId,
         copy: &FlowCopy,
         service: u16,
         backend: u16,
@@ -256,7 +257,7 @@ impl FlowReceiver {
 impl FlowReceiver {
     /// Returns whether node `at` has only a copy of the flow, while the node that chose the backend can decide for
     /// itself. That is so if `origin` is connected and gets this flow from `other`, the node with the other claim.
-    fn is_copy_of_present_origin(&self, origin: u8, at: u8, other: u8, copy: &FlowCopy) -> bool {
+    fn is_copy_of_present_origin(&self, origin: NodeId, at: NodeId, other: NodeId, copy: &FlowCopy) -> bool {
         let is_present = origin == self.own.node || self.connected.contains(&origin);
         if origin == at || !is_present || self.view.slots.is_empty() {
             return false;
@@ -277,8 +278,8 @@ fn claim_of(flow: &Flow, now: u64) -> FlowClaim {
         backend: entry.backend(),
         idle,
         version: flow.record.version,
-        node: 0,
-        origin: 0,
+        node: NodeId::NONE,
+        origin: NodeId::NONE,
         is_copy: false,
         is_over,
     }

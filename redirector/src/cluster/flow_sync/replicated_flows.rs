@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU8, AtomicU16, AtomicU64, Ordering};
 
 use dashmap::DashMap;
 use foldhash::fast::RandomState;
+use redirector_base::node::NodeId;
 use redirector_ebpf::tables::flow::{FlowEntry, stamps_between};
 
 use super::key::FlowKey;
@@ -46,7 +47,7 @@ impl PeerCopy {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct NodeCopy {
-    node: u8,
+    node: NodeId,
     state: u8,
     backend: u16,
     stamp: u16,
@@ -61,7 +62,7 @@ struct Flow {
     /// Backend that `origin` chose.
     backend: u16,
     /// Node that chose the backend.
-    origin: u8,
+    origin: NodeId,
     /// Round in which the flow was last seen in the flow table.
     round: u8,
 }
@@ -73,7 +74,7 @@ pub const FLOW_BYTES: usize = (size_of::<(FlowKey, Flow)>() + 1) * 16 / 7;
 /// All flows that need copies. Each flow needs several lookups, so this uses a hash that is faster than the standard
 /// library's. Each process draws its own seed.
 pub struct ReplicatedFlows {
-    me: u8,
+    me: NodeId,
     parts: [DashMap<FlowKey, Flow, RandomState>; Self::PARTS],
     /// Chooses the part for a flow.
     hash: RandomState,
@@ -88,7 +89,7 @@ impl ReplicatedFlows {
     pub const PARTS: usize = 64;
 
     /// Creates an empty map on node `me`.
-    pub fn new(me: u8) -> Self {
+    pub fn new(me: NodeId) -> Self {
         Self {
             me,
             parts: array::from_fn(|_| DashMap::with_hasher_and_shard_amount(RandomState::default(), SHARDS)),
@@ -113,7 +114,7 @@ impl ReplicatedFlows {
         &self.parts[self.hash.hash_one(key) as usize % Self::PARTS]
     }
 
-    fn new_flow(&self, backend: u16, origin: u8) -> Flow {
+    fn new_flow(&self, backend: u16, origin: NodeId) -> Flow {
         Flow { copies: [NodeCopy::default(); MAX_COPIES], backend, origin, round: self.round.load(Ordering::Relaxed) }
     }
 
@@ -128,24 +129,24 @@ impl ReplicatedFlows {
     }
 
     /// Records that the flow was inserted into this node's flow table, with a backend that `origin` chose.
-    pub fn learned(&self, key: FlowKey, backend: u16, origin: u8) {
+    pub fn learned(&self, key: FlowKey, backend: u16, origin: NodeId) {
         let mut flow = self.part(&key).entry(key).or_insert_with(|| self.new_flow(backend, origin));
         (flow.backend, flow.origin) = (backend, origin);
         flow.round = self.round.load(Ordering::Relaxed);
     }
 
     /// Returns the node that chose the flow's backend. This node, unless a peer sent the flow.
-    pub fn origin(&self, key: &FlowKey) -> u8 {
+    pub fn origin(&self, key: &FlowKey) -> NodeId {
         self.part(key).get(key).map_or(self.me, |flow| flow.origin)
     }
 
     /// Returns the copy that `node` has, if it is known.
-    pub fn held(&self, key: &FlowKey, node: u8) -> Option<PeerCopy> {
+    pub fn held(&self, key: &FlowKey, node: NodeId) -> Option<PeerCopy> {
         self.known(key, node).0
     }
 
     /// Returns the results of [`ReplicatedFlows::held`] and [`ReplicatedFlows::origin`] with one lookup.
-    pub fn known(&self, key: &FlowKey, node: u8) -> (Option<PeerCopy>, u8) {
+    pub fn known(&self, key: &FlowKey, node: NodeId) -> (Option<PeerCopy>, NodeId) {
         let epoch = self.generation(node);
         let Some(flow) = self.part(key).get(key) else { return (None, self.me) };
         let copy = flow.copies.iter().find(|copy| copy.node == node && copy.epoch == epoch);
@@ -155,11 +156,12 @@ impl ReplicatedFlows {
 
     /// Records the copy that `node` has. If too many nodes have copies, the oldest record is dropped, and that node may
     /// get the flow once more. So records of nodes that need no copy soon make room for those of the owners.
-    pub fn holds(&self, key: &FlowKey, node: u8, held: PeerCopy) {
+    pub fn holds(&self, key: &FlowKey, node: NodeId, held: PeerCopy) {
         let epoch = self.generation(node);
         let Some(mut flow) = self.part(key).get_mut(key) else { return };
         let earlier = flow.copies.iter().position(|copy| copy.node == node);
-        let unused = flow.copies.iter().position(|copy| copy.node == 0 || copy.epoch != self.generation(copy.node));
+        let unused =
+            flow.copies.iter().position(|copy| copy.node == NodeId::NONE || copy.epoch != self.generation(copy.node));
         flow.copies[earlier.or(unused).unwrap_or(0)..].rotate_left(1);
         flow.copies[MAX_COPIES - 1] =
             NodeCopy { node, state: held.state, backend: held.backend, stamp: held.stamp, epoch };
@@ -167,17 +169,17 @@ impl ReplicatedFlows {
 
     /// Returns a counter that changes when the copies of `node` are forgotten. The full sync of that node must then
     /// start again.
-    pub fn generation(&self, node: u8) -> u16 {
+    pub fn generation(&self, node: NodeId) -> u16 {
         self.epochs[usize::from(node)].load(Ordering::Relaxed)
     }
 
     /// Forgets all copies of `node`, because it may have lost them.
-    pub fn renew(&self, node: u8) {
+    pub fn renew(&self, node: NodeId) {
         self.epochs[usize::from(node)].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records the incarnation of `node`. If it has changed, all copies of the node are forgotten.
-    pub fn note_incarnation(&self, node: u8, incarnation: u64) {
+    pub fn note_incarnation(&self, node: NodeId, incarnation: u64) {
         let before = self.incarnations[usize::from(node)].swap(incarnation, Ordering::Relaxed);
         if before != 0 && before != incarnation {
             self.renew(node);
@@ -222,32 +224,32 @@ mod tests {
 
     #[test]
     fn renew_forgets_copies_of_one_node() {
-        let live = ReplicatedFlows::new(1);
+        let live = ReplicatedFlows::new(NodeId(1));
         live.seen(key(1), 4);
-        live.holds(&key(1), 2, HELD);
-        live.holds(&key(1), 3, HELD);
-        assert_eq!((live.held(&key(1), 2), live.held(&key(1), 3)), (Some(HELD), Some(HELD)));
-        live.renew(2);
-        assert_eq!((live.held(&key(1), 2), live.held(&key(1), 3)), (None, Some(HELD)));
-        assert_eq!(live.held(&key(2), 3), None);
+        live.holds(&key(1), NodeId(2), HELD);
+        live.holds(&key(1), NodeId(3), HELD);
+        assert_eq!((live.held(&key(1), NodeId(2)), live.held(&key(1), NodeId(3))), (Some(HELD), Some(HELD)));
+        live.renew(NodeId(2));
+        assert_eq!((live.held(&key(1), NodeId(2)), live.held(&key(1), NodeId(3))), (None, Some(HELD)));
+        assert_eq!(live.held(&key(2), NodeId(3)), None);
     }
 
     #[test]
     fn oldest_record_is_dropped_when_full() {
-        let live = ReplicatedFlows::new(1);
+        let live = ReplicatedFlows::new(NodeId(1));
         live.seen(key(1), 4);
-        let known_after = |nodes: &[u8]| {
+        let known_after = |nodes: &[NodeId]| {
             nodes.iter().for_each(|node| live.holds(&key(1), *node, HELD));
-            [2, 3, 4, 5].map(|node| live.held(&key(1), node).is_some())
+            [2, 3, 4, 5].map(NodeId).map(|node| live.held(&key(1), node).is_some())
         };
-        assert_eq!(known_after(&[2, 3, 4, 2, 5]), [true, false, true, true]);
-        assert_eq!(known_after(&[5, 5]), [true, false, true, true]);
-        assert_eq!(known_after(&[3]), [true, true, false, true]);
+        assert_eq!(known_after(&[2, 3, 4, 2, 5].map(NodeId)), [true, false, true, true]);
+        assert_eq!(known_after(&[5, 5].map(NodeId)), [true, false, true, true]);
+        assert_eq!(known_after(&[NodeId(3)]), [true, true, false, true]);
     }
 
     #[test]
     fn flows_missing_in_a_round_are_removed() {
-        let live = ReplicatedFlows::new(1);
+        let live = ReplicatedFlows::new(NodeId(1));
         (0..10).for_each(|port| live.seen(key(port), 4));
         let round = || {
             live.end_round();
@@ -256,14 +258,14 @@ mod tests {
         round();
         assert_eq!(live.len(), 10, "all flows were seen in the round that has ended");
         (0..5).for_each(|port| live.seen(key(port), 4));
-        live.learned(key(20), 7, 3);
+        live.learned(key(20), 7, NodeId(3));
         round();
         assert_eq!(live.len(), 6);
-        assert_eq!((live.origin(&key(0)), live.origin(&key(20))), (1, 3));
+        assert_eq!((live.origin(&key(0)), live.origin(&key(20))), (NodeId(1), NodeId(3)));
         live.seen(key(20), 7);
-        assert_eq!(live.origin(&key(20)), 3);
+        assert_eq!(live.origin(&key(20)), NodeId(3));
         live.seen(key(20), 8);
-        assert_eq!(live.origin(&key(20)), 1);
+        assert_eq!(live.origin(&key(20)), NodeId(1));
     }
 
     #[test]

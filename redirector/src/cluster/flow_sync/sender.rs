@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use redirector_base::node::NodeId;
 use redirector_ebpf::tables::names::kind;
 
 use super::counters::{PeerCounters, SyncState};
@@ -44,7 +45,7 @@ pub struct SendLimits {
 #[derive(Clone, Debug)]
 #[expect(missing_docs, reason = "the names say it")]
 pub struct Outgoing {
-    pub to: u8,
+    pub to: NodeId,
     /// Sequence number, counted per peer.
     pub sequence: u64,
     pub bytes: Vec<u8>,
@@ -57,7 +58,7 @@ pub struct FlowSender {
     view: View,
     as_of: u64,
     live: Arc<ReplicatedFlows>,
-    peers: BTreeMap<u8, Peer>,
+    peers: BTreeMap<NodeId, Peer>,
     /// Interval of empty batches to each peer.
     keepalive: Duration,
     /// Next flow table position to check in this refresh round.
@@ -111,7 +112,7 @@ impl FlowSender {
     }
 
     /// Updates which peers are connected.
-    pub fn handle_connected(&mut self, connected: &[u8]) {
+    pub fn handle_connected(&mut self, connected: &[NodeId]) {
         self.keepalive = keepalive_interval(connected.len());
         for (_, peer) in self.peers.iter_mut().filter(|(id, peer)| peer.is_connected() && !connected.contains(id)) {
             peer.disconnect();
@@ -128,7 +129,7 @@ impl FlowSender {
     }
 
     /// Sends a peer its sync status at once: it has a new connection, which may lead to a restarted agent.
-    pub fn handle_new_connection(&mut self, id: u8) {
+    pub fn handle_new_connection(&mut self, id: NodeId) {
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.repeat_status();
         }
@@ -150,7 +151,7 @@ impl FlowSender {
     pub fn handle_decided(&mut self, decided: ResolvedConflict, now: u64) {
         let ResolvedConflict { key, teller } = decided;
         let slot = self.slot(&key);
-        let needs_result = |id: u8, peer: &Peer| peer.is_connected() && (id == teller || peer.wanted.holds(slot));
+        let needs_result = |id: NodeId, peer: &Peer| peer.is_connected() && (id == teller || peer.wanted.holds(slot));
         for (&id, peer) in self.peers.iter_mut().filter(|(id, peer)| needs_result(**id, peer)) {
             peer.push(Pending { key, changed: None, queued: now, is_correction: id == teller });
         }
@@ -167,7 +168,7 @@ impl FlowSender {
     }
 
     /// Handles the answer to a batch. `None` means that no answer came.
-    pub fn handle_answer(&mut self, from: u8, sequence: u64, answer: Option<Answer>, now: u64) {
+    pub fn handle_answer(&mut self, from: NodeId, sequence: u64, answer: Option<Answer>, now: u64) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         let Some(flight) = peer.finish_batch(sequence) else { return };
         let Some(answer) = answer.filter(|answer| answer.node == from) else {
@@ -294,7 +295,7 @@ impl FlowSender {
         }
         // A flow's record has room for three copies. So a node outside the ranks leaves the other owners to the first.
         let owner = self.view.owner(slot);
-        let is_refreshed = |id: u8, peer: &Peer| peer.state() == SyncState::InSync && (!is_outside || id == owner);
+        let is_refreshed = |id: NodeId, peer: &Peer| peer.state() == SyncState::InSync && (!is_outside || id == owner);
         let pending = || Pending { key, changed: None, queued: now, is_correction: false };
         let mut is_outdated = false;
         for (&id, peer) in self.peers.iter_mut().filter(|(id, peer)| is_refreshed(**id, peer)) {
@@ -324,7 +325,7 @@ impl FlowSender {
         batches
     }
 
-    fn batch(&self, to: u8, peer: &mut Peer, flows: &impl Flows, names: &Registry, now: u64) -> Option<Outgoing> {
+    fn batch(&self, to: NodeId, peer: &mut Peer, flows: &impl Flows, names: &Registry, now: u64) -> Option<Outgoing> {
         // An IPv4 flow needs a little less than 24 bytes.
         let full = self.resync_rate.batch_bytes / 24;
         if !peer.needs_status(self.sync_status(peer), self.keepalive, now)
@@ -361,7 +362,7 @@ impl FlowSender {
     /// Moves waiting flows into a batch, and returns them.
     fn fill(
         &self,
-        to: u8,
+        to: NodeId,
         peer: &mut Peer,
         writer: &mut BatchWriter,
         flows: &impl Flows,
@@ -398,7 +399,7 @@ impl FlowSender {
     }
 
     /// Returns the counters of each peer.
-    pub fn counters(&mut self, now: u64) -> BTreeMap<u8, PeerCounters> {
+    pub fn counters(&mut self, now: u64) -> BTreeMap<NodeId, PeerCounters> {
         self.peers.iter_mut().map(|(&id, peer)| (id, peer.snapshot(now))).collect()
     }
 }
@@ -423,7 +424,7 @@ fn needs_update(flows: &impl Flows, flow: &Flow, held: Option<PeerCopy>, now: u6
         || behind >= (limit / REFRESH_PART).max(1)
 }
 
-fn copy_of(key: FlowKey, flow: &Flow, origin: u8, now: u64) -> FlowCopy {
+fn copy_of(key: FlowKey, flow: &Flow, origin: NodeId, now: u64) -> FlowCopy {
     FlowCopy {
         key,
         state: flow.state(),

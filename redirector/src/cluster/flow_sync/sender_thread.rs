@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam::channel::{Receiver, bounded};
 use redirector_base::clock::now;
-use redirector_base::node_name::name;
+use redirector_base::node::{NodeId, name};
 use redirector_base::waker::{ThreadWaker, WakingSender};
 use tokio::runtime::Handle;
 
@@ -43,7 +43,7 @@ const WARNING: Duration = Duration::from_secs(10);
 
 /// Result of a batch; no answer means that it failed.
 struct Answered {
-    from: u8,
+    from: NodeId,
     sequence: u64,
     answer: Option<Answer>,
 }
@@ -58,7 +58,7 @@ pub(super) struct Worker {
     answered: Receiver<Answered>,
     waker: ThreadWaker,
     /// The connected peers, and how many connections each had made.
-    connections: Vec<(u8, u64)>,
+    connections: Vec<(NodeId, u64)>,
     /// The transport's number of changes when they were read, and the time.
     connections_read: Option<(u64, Instant)>,
     last_slow_tick: Instant,
@@ -180,7 +180,7 @@ impl Worker {
         // Without the lock, the list could be older than the last batch, and its peer would count as disconnected.
         let mut receiver = lock(&self.shared.receiver);
         let connections = self.shared.transport.connections();
-        let connected: Vec<u8> = connections.iter().map(|(id, _)| *id).collect();
+        let connected: Vec<NodeId> = connections.iter().map(|(id, _)| *id).collect();
         receiver.handle_connected(&connected);
         drop(receiver);
         self.machine.handle_connected(&connected);

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use redirector_base::node::NodeId;
 use redirector_ebpf::abi::RANKS;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::{AliveNodes, Slot};
@@ -29,15 +30,15 @@ const MAX_WAITING_MS: u64 = 500;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FlowSyncStatus {
     /// Peers that have received all flows that this node must send them.
-    pub to: BTreeSet<u8>,
+    pub to: BTreeSet<NodeId>,
     /// Peers from which this node has received all flows that it needs.
-    pub from: BTreeSet<u8>,
+    pub from: BTreeSet<NodeId>,
 }
 
 impl FlowSyncStatus {
     /// Derives the status from the sync state of each peer. `complete_from` are the peers from which this node has all
     /// flows.
-    pub fn of(peers: &BTreeMap<u8, PeerCounters>, complete_from: BTreeSet<u8>) -> Self {
+    pub fn of(peers: &BTreeMap<NodeId, PeerCounters>, complete_from: BTreeSet<NodeId>) -> Self {
         let is_current = |peer: &PeerCounters| peer.state == SyncState::InSync && peer.waiting_ms < MAX_WAITING_MS;
         let to = peers.iter().filter(|(_, peer)| is_current(peer)).map(|(&id, _)| id).collect();
         Self { to, from: complete_from }
@@ -115,6 +116,6 @@ impl SyncTargets {
 /// Returns the nodes that are present in the committed state.
 fn present(state: &ClusterState) -> AliveNodes {
     let mut present = AliveNodes::default();
-    state.members.iter().filter(|(_, member)| member.is_present()).for_each(|(&id, _)| present.set(id, true));
+    state.members.iter().filter(|(_, member)| member.is_present()).for_each(|(&id, _)| present.set(id.0, true));
     present
 }

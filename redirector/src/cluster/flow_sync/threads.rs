@@ -9,7 +9,7 @@ use std::thread::{self, JoinHandle};
 
 use crossbeam::channel::{self, Sender, bounded};
 use redirector_base::clock::now;
-use redirector_base::node_name::name;
+use redirector_base::node::{NodeId, name};
 use redirector_base::waker::{ThreadWaker, WakingSender};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
@@ -66,8 +66,8 @@ pub fn start(
     let (known, node) = look_up(directory)?;
     // Zero means that the incarnation is unknown.
     let incarnation = getrandom::u64()? | 1;
-    let own = Identity { node: node.id, cluster: node.cluster, incarnation, hash_key: node.hash_key };
-    let live = Arc::new(ReplicatedFlows::new(node.id));
+    let own = Identity { node: NodeId(node.id), cluster: node.cluster, incarnation, hash_key: node.hash_key };
+    let live = Arc::new(ReplicatedFlows::new(NodeId(node.id)));
     let mut ring = Ring::open(directory)?;
     let shared = Arc::new(Shared {
         own,
@@ -167,13 +167,13 @@ impl Replication {
     }
 
     /// Returns the connected peers from which this node has all flows that it needs, for the current slot table.
-    pub fn complete_from(&self) -> BTreeSet<u8> {
+    pub fn complete_from(&self) -> BTreeSet<NodeId> {
         let version = *lock(&self.shared.view_version);
         lock(&self.shared.receiver).complete_from(version)
     }
 
     /// Calls `read` with the counters of each peer, without copying them.
-    pub fn read_peers<T>(&self, read: impl FnOnce(&BTreeMap<u8, PeerCounters>) -> T) -> T {
+    pub fn read_peers<T>(&self, read: impl FnOnce(&BTreeMap<NodeId, PeerCounters>) -> T) -> T {
         read(&lock(&self.shared.counters).peers)
     }
 

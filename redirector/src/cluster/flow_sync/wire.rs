@@ -6,6 +6,7 @@ mod tests;
 use std::collections::HashMap;
 
 use postcard::ser_flavors::Size;
+use redirector_base::node::NodeId;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::flow::FlowState;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -40,7 +41,7 @@ pub struct Header {
     #[serde(skip)]
     pub cluster: u32,
     /// Sender's node id.
-    pub sender: u8,
+    pub sender: NodeId,
     /// Sender's incarnation.
     pub incarnation: u64,
     /// Sequence number, counted per receiver.
@@ -72,7 +73,7 @@ pub struct FlowCopy {
     /// Version of its slot at that time.
     pub version: u32,
     /// Node that chose the backend.
-    pub origin: u8,
+    pub origin: NodeId,
 }
 
 /// A batch of flows.
@@ -107,7 +108,7 @@ pub struct Answer {
     /// What the receiver did with the batch.
     pub verdict: BatchStatus,
     /// Node id of the receiver.
-    pub node: u8,
+    pub node: NodeId,
     /// Cluster id.
     #[serde(skip)]
     pub cluster: u32,
@@ -127,8 +128,8 @@ fn read_state<'a, D: Deserializer<'a>>(deserializer: D) -> Result<FlowState, D::
     u8::deserialize(deserializer).map(FlowState::from_bits)
 }
 
-fn is_node(id: u8) -> bool {
-    (1..=254).contains(&id)
+fn is_node(id: NodeId) -> bool {
+    id.is_valid()
 }
 
 fn is_name(name: &str) -> bool {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raft::eraftpb::HardState;
+use redirector_base::node::NodeId;
 
 use super::{CLUSTER, Golden, hex};
 use crate::cluster::codec::Kind;
@@ -14,10 +15,11 @@ use crate::cluster::raft::message::{Body, Entry, Envelope, RaftMessage, Snapshot
 use crate::cluster::raft::node::{CommitResult, ProposalError, ProposeError};
 use crate::cluster::state::backup::Backup;
 use crate::cluster::state::{
-    ClusterState, Command, CommandError, ConfigChange, EntrySelection, Member, MigrationStep, Origin, PoolStep,
-    PoolWeights, RaftMembership, ServingState, TextChange,
+    ClusterState, Command, CommandError, ConfigChange, EntrySelection, LogIndex, Member, MigrationStep, Origin,
+    PoolStep, PoolWeights, RaftMembership, ServingState, TextChange,
 };
 use crate::cluster::version::{ClusterVersion, SupportedVersions};
+use crate::config::ConfigVersion;
 
 /// UUID of a disk. It needs more than 64 bits.
 const DISK: u128 = 0x0123_4567_89ab_cdef_0011_2233_4455_6677;
@@ -44,7 +46,7 @@ fn genesis() -> ClusterState {
         drained: false,
         incarnation: 1,
     };
-    ClusterState::genesis(1, member, 4, "# one\n".to_owned(), pools(&[("a", 1), ("b", 2)]))
+    ClusterState::genesis(NodeId(1), member, 4, "# one\n".to_owned(), pools(&[("a", 1), ("b", 2)]))
 }
 
 /// Returns a log with each kind of command. Its first index is 2.
@@ -56,42 +58,42 @@ fn commands() -> Vec<Command> {
     };
     let step = |since, advance| Command::PoolSteps(vec![PoolStep { pool: "web".to_owned(), since, advance }]);
     let join =
-        |id| Command::Join { id, disk: id.into(), address: format!("10.0.0.{id}:4201"), weight: 2, incarnation: 5 };
+        |id| Command::Join { id, disk: id.0.into(), address: format!("10.0.0.{id}:4201"), weight: 2, incarnation: 5 };
     vec![
-        apply(Some(1), TextChange::Whole("# two\n".to_owned())),
-        step(2, MigrationStep::Switch),
-        step(3, MigrationStep::Agree(EntrySelection::Some([0, 9].into_iter().collect()))),
-        step(4, MigrationStep::Settle),
-        step(5, MigrationStep::Fold),
-        step(5, MigrationStep::Agree(EntrySelection::All)),
+        apply(Some(ConfigVersion(1)), TextChange::Whole("# two\n".to_owned())),
+        step(LogIndex(2), MigrationStep::Switch),
+        step(LogIndex(3), MigrationStep::Agree(EntrySelection::Some([0, 9].into_iter().collect()))),
+        step(LogIndex(4), MigrationStep::Settle),
+        step(LogIndex(5), MigrationStep::Fold),
+        step(LogIndex(5), MigrationStep::Agree(EntrySelection::All)),
         apply(None, TextChange::between("# two\n", "# three\n")),
         Command::Admit(backend("c")),
         Command::Warm { pool: "web".to_owned(), steps: named("c", 2) },
-        Command::Elapse { pool: "web".to_owned(), version: 3, parts: named("b", 4) },
+        Command::Elapse { pool: "web".to_owned(), version: ConfigVersion(3), parts: named("b", 4) },
         Command::SetOut(backend("a")),
         Command::Panic(named("web", 33)),
-        Command::SetHomes { version: 3, homes: named("www", Some(("web".to_owned(), true))) },
-        join(2),
-        join(4),
-        Command::Witness { id: 3, disk: 3, address: "10.0.0.3:4201".to_owned() },
-        Command::Promote { id: 2, disk: 2 },
-        Command::Demote { id: 2, disk: 2 },
-        Command::NodeUp { id: 2, incarnation: 5 },
-        Command::Drain(2),
-        Command::Relieve(2),
-        Command::Undrain(2),
-        Command::NodeDown { id: 2, incarnation: 5 },
-        Command::NodeReturning { id: 2, incarnation: 6 },
-        Command::Leave(4),
-        Command::Retire { id: 3, disk: 3 },
-        Command::SetWeights([(1, 3)].into()),
-        Command::Forget { unchanged_since: 9 },
-        Command::Move { first: 1, ranks: vec![[2, 1, 0, 0], [1, 2, 0, 0]] },
-        Command::PlanVips(named("192.0.2.1", vec![2, 1])),
+        Command::SetHomes { version: ConfigVersion(3), homes: named("www", Some(("web".to_owned(), true))) },
+        join(NodeId(2)),
+        join(NodeId(4)),
+        Command::Witness { id: NodeId(3), disk: 3, address: "10.0.0.3:4201".to_owned() },
+        Command::Promote { id: NodeId(2), disk: 2 },
+        Command::Demote { id: NodeId(2), disk: 2 },
+        Command::NodeUp { id: NodeId(2), incarnation: 5 },
+        Command::Drain(NodeId(2)),
+        Command::Relieve(NodeId(2)),
+        Command::Undrain(NodeId(2)),
+        Command::NodeDown { id: NodeId(2), incarnation: 5 },
+        Command::NodeReturning { id: NodeId(2), incarnation: 6 },
+        Command::Leave(NodeId(4)),
+        Command::Retire { id: NodeId(3), disk: 3 },
+        Command::SetWeights([(NodeId(1), 3)].into()),
+        Command::Forget { unchanged_since: LogIndex(9) },
+        Command::Move { first: 1, ranks: vec![[2, 1, 0, 0].map(NodeId), [1, 2, 0, 0].map(NodeId)] },
+        Command::PlanVips(named("192.0.2.1", vec![NodeId(2), NodeId(1)])),
         Command::RotateHeartbeatKey { salt: u128::MAX },
-        Command::HeartbeatKeyStep { since: 32 },
-        Command::SetNames([(1, "left".to_owned())].into()),
-        Command::SetSupportedVersions([(2, SupportedVersions::new(1, 2))].into()),
+        Command::HeartbeatKeyStep { since: LogIndex(32) },
+        Command::SetNames([(NodeId(1), "left".to_owned())].into()),
+        Command::SetSupportedVersions([(NodeId(2), SupportedVersions::new(1, 2))].into()),
         Command::RaiseClusterVersion(ClusterVersion(1)),
     ]
 }
@@ -99,14 +101,14 @@ fn commands() -> Vec<Command> {
 /// Returns the state after all [`commands`]. So its golden file also guards their effects.
 pub(crate) fn state() -> ClusterState {
     let mut state = genesis();
-    for (index, command) in (2..).zip(commands()) {
+    for (index, command) in (2..).map(LogIndex).zip(commands()) {
         assert_eq!(state.apply(index, &command), Ok(()), "{command:?}");
     }
     state
 }
 
 fn snapshot(state: ClusterState) -> Snapshot {
-    Snapshot { term: 1, voters: vec![number(1, DISK)], learners: vec![number(2, 2)], state }
+    Snapshot { term: 1, voters: vec![number(NodeId(1), DISK)], learners: vec![number(NodeId(2), 2)], state }
 }
 
 fn entry() -> Entry {
@@ -154,12 +156,12 @@ fn state_keeps_its_format() {
 fn report_keeps_its_format() {
     let report = NodeReport {
         incarnation: 5,
-        suspects: [2].into(),
-        silent: [3].into(),
-        unhealthy_peers: [4].into(),
+        suspects: [NodeId(2)].into(),
+        silent: [NodeId(3)].into(),
+        unhealthy_peers: [NodeId(4)].into(),
         share: 3,
-        installed: 30,
-        resynced: 29,
+        installed: LogIndex(30),
+        resynced: LogIndex(29),
         entries_with_old_flows: named("web", [0, 9].into_iter().collect()),
         dead: backend("a"),
         has_withdrawn: true,
@@ -182,20 +184,20 @@ fn unknown_field_is_ignored_in_a_report_but_not_in_a_command() {
         crate::cluster::codec::seal(kind, key, &serde_json::from_str::<serde_json::Value>(json).unwrap())
     };
     let report = NodeReport::open(CLUSTER, &seal(Kind::Report, CLUSTER.into(), r#"{"installed":4,"new":1}"#));
-    assert_eq!(report, Ok(NodeReport { installed: 4, ..NodeReport::default() }));
+    assert_eq!(report, Ok(NodeReport { installed: LogIndex(4), ..NodeReport::default() }));
     let command = |json| Command::open(&seal(Kind::Command, 0, json));
-    assert_eq!(command(r#"{"Forget":{"unchanged_since":4}}"#), Ok(Command::Forget { unchanged_since: 4 }));
+    assert_eq!(command(r#"{"Forget":{"unchanged_since":4}}"#), Ok(Command::Forget { unchanged_since: LogIndex(4) }));
     assert!(command(r#"{"Forget":{"unchanged_since":4,"new":1}}"#).is_err());
 }
 
 #[test]
 fn forwarded_proposals_keep_their_format() {
     let mut golden = Golden::default();
-    golden.message(Kind::Ask, &Command::Drain(2));
+    golden.message(Kind::Ask, &Command::Drain(NodeId(2)));
     for answer in [
-        Ok(CommitResult { version: 4, index: 30, durable_on: 2, of: 3 }),
-        Err(ProposeError::Rejected(CommandError::Version { present: 4, expected: 3 })),
-        Err(ProposeError::NotTaken(ProposalError::NotLeader(2))),
+        Ok(CommitResult { version: ConfigVersion(4), index: LogIndex(30), durable_on: 2, of: 3 }),
+        Err(ProposeError::Rejected(CommandError::Version { present: ConfigVersion(4), expected: ConfigVersion(3) })),
+        Err(ProposeError::NotTaken(ProposalError::NotLeader(NodeId(2)))),
         Err(ProposeError::Unknown),
     ] {
         golden.message(Kind::Answer, &answer);
@@ -207,8 +209,8 @@ fn forwarded_proposals_keep_their_format() {
 fn raft_messages_keep_their_format() {
     let raft = RaftMessage {
         kind: 1,
-        to: number(2, 2),
-        from: number(1, DISK),
+        to: number(NodeId(2), 2),
+        from: number(NodeId(1), DISK),
         term: 3,
         log_term: 4,
         index: 5,
@@ -241,10 +243,10 @@ fn raft_messages_keep_their_format() {
 
 #[test]
 fn log_records_keep_their_format() {
-    let identity = Identity { cluster: CLUSTER, node: 1, disk: DISK };
+    let identity = Identity { cluster: CLUSTER, node: NodeId(1), disk: DISK };
     let mut log = Log::create(Memory::default(), identity).map_err(|(_, error)| error).unwrap();
     log.persist(Some(snapshot(genesis())), &[], None).unwrap();
-    let hard_state = HardState { term: 3, vote: number(1, DISK), commit: 2, ..HardState::default() };
+    let hard_state = HardState { term: 3, vote: number(NodeId(1), DISK), commit: 2, ..HardState::default() };
     log.persist(None, &[entry().into()], Some(&hard_state)).unwrap();
     let mut golden = Golden::default();
     for ((kind, index), record) in &log.disk.records {

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use redirector_base::node::NodeId;
 use redirector_ebpf::flow_hash::{FlowHash, HashKey, hash_by};
 use redirector_ebpf::forward_header;
 use redirector_ebpf::heartbeat::{Heartbeat, HeartbeatKind};
@@ -14,7 +15,7 @@ use super::{CLUSTER, Golden, hex};
 use crate::cluster::codec::Kind;
 use crate::cluster::flow_sync::key::FlowKey;
 use crate::cluster::flow_sync::wire::{Answer, BATCH_BYTES_MAX, Batch, BatchStatus, BatchWriter, FlowCopy, Header};
-use crate::cluster::state::{Pool, PoolWeights};
+use crate::cluster::state::{LogIndex, Pool, PoolWeights};
 use crate::dataplane::maps::address::address;
 use crate::dataplane::slots::target;
 
@@ -36,12 +37,19 @@ fn tuple((client, service): (&str, &str)) -> (Tuple, bool) {
 
 #[test]
 fn flow_batches_keep_their_format() {
-    let header =
-        Header { cluster: CLUSTER, sender: 1, incarnation: 2, sequence: 3, receiver: 4, complete: true, as_of: 5 };
+    let header = Header {
+        cluster: CLUSTER,
+        sender: NodeId(1),
+        incarnation: 2,
+        sequence: 3,
+        receiver: 4,
+        complete: true,
+        as_of: 5,
+    };
     let mut writer = BatchWriter::new(header, BATCH_BYTES_MAX);
     let flows = FLOWS.map(tuple).map(|(tuple, v6)| {
         let (key, state) = (FlowKey::new(&tuple, v6), FlowState::Established);
-        FlowCopy { key, state, service: 0, backend: 0, idle: 6, age: 700, version: 8, origin: 9 }
+        FlowCopy { key, state, service: 0, backend: 0, idle: 6, age: 700, version: 8, origin: NodeId(9) }
     });
     flows.iter().for_each(|flow| writer.push(flow, "www", "web/a").unwrap());
     let frame = writer.finish();
@@ -49,7 +57,7 @@ fn flow_batches_keep_their_format() {
     let mut golden = Golden::default();
     golden.frame("Flows", &frame);
     for verdict in [BatchStatus::Taken, BatchStatus::Damaged, BatchStatus::Stale, BatchStatus::Rejected] {
-        let answer = Answer { verdict, node: 2, cluster: 0, incarnation: 4, sequence: 3, missed: vec![1] };
+        let answer = Answer { verdict, node: NodeId(2), cluster: 0, incarnation: 4, sequence: 3, missed: vec![1] };
         golden.message(Kind::FlowsAnswer, &answer);
     }
     golden.check("flow-batches.txt");
@@ -114,7 +122,7 @@ fn flow_hash_keeps_its_values() {
 #[test]
 fn maglev_table_keeps_its_entries() {
     let weights = [("a", 1), ("b", 1), ("c", 3), ("d", 0)].map(|(name, weight)| (name.to_owned(), weight));
-    let pool = Pool::settled(PoolWeights(weights.into()), 1);
+    let pool = Pool::settled(PoolWeights(weights.into()), LogIndex(1));
     let (entries, names) = pool.named_entries();
     let mut golden = Golden::default();
     for row in entries.chunks(64) {
@@ -126,7 +134,9 @@ fn maglev_table_keeps_its_entries() {
 #[test]
 fn slots_keep_their_ranks() {
     let mut golden = Golden::default();
-    for ranks in target(&[(1, 1), (2, 1), (3, 2), (4, 1), (9, 3)], 32, 1).unwrap() {
+    for ranks in
+        target(&[(NodeId(1), 1), (NodeId(2), 1), (NodeId(3), 2), (NodeId(4), 1), (NodeId(9), 3)], 32, 1).unwrap()
+    {
         golden.line(format_args!("{ranks:?}"));
     }
     golden.check("slot-ranks.txt");

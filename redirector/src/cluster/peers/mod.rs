@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use redirector_base::node_name::name;
+use redirector_base::node::{NodeId, name};
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, LinkRx, NodeStatus, answered_at, state};
 use redirector_ebpf::tables::{AliveNodes, Slot};
 use siphasher::sip::SipHasher24;
@@ -20,6 +20,7 @@ pub use view::{ClusterLiveness, Eligibility};
 use self::readiness::{FLOWS, Readiness, is_up_as};
 use super::flow_sync::targets::{CommittedView, FlowSyncStatus};
 use super::state::ClusterState;
+use crate::cluster::state::LogIndex;
 use crate::config::{Config, Key};
 use crate::dataplane::desired::DesiredTables;
 use crate::dataplane::maps::peers::LivenessTables;
@@ -36,13 +37,13 @@ const AGENT_LATE_MS: u32 = 250;
 /// The state of the peers and of this node. All times are monotonic, in ns.
 pub struct LivenessController {
     detector: FailureDetector,
-    allowed: BTreeMap<u8, bool>,
-    links: Vec<(u8, u8)>,
+    allowed: BTreeMap<NodeId, bool>,
+    links: Vec<(NodeId, u8)>,
     /// For each peer, the interface that packets to it use while it replies there.
-    first: BTreeMap<u8, u8>,
+    first: BTreeMap<NodeId, u8>,
     interval: u64,
     timeout: u64,
-    me: u8,
+    me: NodeId,
     incarnation: u32,
     readiness: Readiness,
     own: SelfState,
@@ -53,9 +54,9 @@ pub struct LivenessController {
     /// Whether the cluster's configuration lacks this node.
     is_removed: bool,
     /// Status in the last heartbeat of each peer that replies.
-    node_status: BTreeMap<u8, NodeStatus>,
+    node_status: BTreeMap<NodeId, NodeStatus>,
     /// Peers that must relay, and when each was last seen without an agent.
-    relays: BTreeMap<u8, u64>,
+    relays: BTreeMap<NodeId, u64>,
 }
 
 /// The status that this node sends in heartbeats.
@@ -96,7 +97,7 @@ pub fn heartbeat_key(key: [u8; 16], salt: u128) -> Key {
 
 impl LivenessController {
     /// Creates the controller of node `me`, without peers.
-    pub fn new(me: u8) -> Self {
+    pub fn new(me: NodeId) -> Self {
         Self {
             detector: FailureDetector::default(),
             allowed: BTreeMap::new(),
@@ -137,13 +138,13 @@ impl LivenessController {
             .filter(|member| member.id != config.node.id)
             .map(|member| (member.id, member.enabled))
             .collect();
-        let mut interfaces: BTreeMap<u8, u16> = BTreeMap::new();
+        let mut interfaces: BTreeMap<NodeId, u16> = BTreeMap::new();
         for (node, interface) in desired.links.keys() {
             *interfaces.entry(*node).or_default() |= 1 << interface;
         }
-        let first = |node: &u8| desired.peers.get(node).map_or(0, |path| path.interface);
+        let first = |node: &NodeId| desired.peers.get(node).map_or(0, |path| path.interface);
         let listed: Vec<_> = interfaces.iter().map(|(node, interfaces)| (*node, *interfaces, first(node))).collect();
-        let nodes: Vec<u8> = interfaces.keys().copied().collect();
+        let nodes: Vec<NodeId> = interfaces.keys().copied().collect();
         let interval = config.liveness.heartbeat.interval;
         let key = |index: usize| keys.get(index).copied();
         let watch = HeartbeatConfig {
@@ -171,7 +172,7 @@ impl LivenessController {
         self.links = desired.links.keys().copied().collect();
         self.first = desired.peers.iter().map(|(node, path)| (*node, path.interface)).collect();
         maps.condition().slots.store(digest(&desired.slots));
-        let link = |((node, interface), path): (&(u8, u8), &redirector_ebpf::tables::Path)| LinkPlan {
+        let link = |((node, interface), path): (&(NodeId, u8), &redirector_ebpf::tables::Path)| LinkPlan {
             node: *node,
             path: *path,
             interface: desired.interfaces[usize::from(*interface)].ifindex,
@@ -199,7 +200,7 @@ impl LivenessController {
     }
 
     /// Returns the peers in one of these states.
-    pub fn peers_in<'a>(&'a self, states: &'a [Peer]) -> impl Iterator<Item = u8> + 'a {
+    pub fn peers_in<'a>(&'a self, states: &'a [Peer]) -> impl Iterator<Item = NodeId> + 'a {
         let those = self.detector.peers().iter().filter(|(_, peer)| states.contains(&peer.state));
         those.map(|(&node, _)| node)
     }
@@ -240,7 +241,7 @@ impl LivenessController {
     }
 
     /// Returns the links to peers, as node and interface.
-    pub fn links(&self) -> &[(u8, u8)] {
+    pub fn links(&self) -> &[(NodeId, u8)] {
         &self.links
     }
 
@@ -260,8 +261,8 @@ impl LivenessController {
     }
 
     /// Returns the peers that are draining, or that move everything away because of their health.
-    pub fn unhealthy_peers(&self) -> BTreeSet<u8> {
-        let is_unhealthy = |(_, node_status): &(&u8, &NodeStatus)| node_status.state == state::DRAINING;
+    pub fn unhealthy_peers(&self) -> BTreeSet<NodeId> {
+        let is_unhealthy = |(_, node_status): &(&NodeId, &NodeStatus)| node_status.state == state::DRAINING;
         self.node_status.iter().filter(is_unhealthy).map(|(&node, _)| node).collect()
     }
 
@@ -273,10 +274,10 @@ impl LivenessController {
     }
 
     /// Returns the alive peers that serve and neither drain nor sync, with their health scores.
-    pub fn serving(&self, maps: &impl LivenessTables) -> impl Iterator<Item = (u8, u8)> {
+    pub fn serving(&self, maps: &impl LivenessTables) -> impl Iterator<Item = (NodeId, u8)> {
         let (alive, node_status) = (maps.alive(), self.node_status.iter());
         let serve =
-            node_status.filter(move |(node, node_status)| alive.is_alive(**node) && node_status.state == state::ACTIVE);
+            node_status.filter(move |(node, node_status)| alive.is_alive(node.0) && node_status.state == state::ACTIVE);
         serve.map(|(&node, node_status)| (node, node_status.health))
     }
 
@@ -373,10 +374,10 @@ impl LivenessController {
     }
 
     /// Returns the alive peers and the incarnations from their heartbeats.
-    pub fn alive(&self, maps: &impl LivenessTables, time: u64) -> Vec<(u8, u64)> {
+    pub fn alive(&self, maps: &impl LivenessTables, time: u64) -> Vec<(NodeId, u64)> {
         let alive = maps.alive();
-        let mut peers: BTreeMap<u8, u64> = BTreeMap::new();
-        for (node, heard) in self.heard(maps, time).filter(|(node, _)| alive.is_alive(*node)) {
+        let mut peers: BTreeMap<NodeId, u64> = BTreeMap::new();
+        for (node, heard) in self.heard(maps, time).filter(|(node, _)| alive.is_alive(node.0)) {
             let incarnation = peers.entry(node).or_default();
             *incarnation = (*incarnation).max(heard.incarnation.load() & u64::from(u32::MAX));
         }
@@ -384,24 +385,25 @@ impl LivenessController {
     }
 
     /// Returns the last heartbeat of each link on which one arrived within the timeout.
-    fn heard<'a>(&'a self, maps: &'a impl LivenessTables, time: u64) -> impl Iterator<Item = (u8, &'a LinkRx)> {
+    fn heard<'a>(&'a self, maps: &'a impl LivenessTables, time: u64) -> impl Iterator<Item = (NodeId, &'a LinkRx)> {
         let heard = self.links.iter().map(|(node, interface)| (*node, maps.heard(*node, *interface)));
         heard.filter(move |(_, heard)| time.saturating_sub(heard.at.load()) <= self.timeout)
     }
 
     /// Returns the peers that have applied a newer state than this node knows. That state may say that this node is
     /// down.
-    pub(crate) fn ahead(&self, maps: &impl LivenessTables, known: Option<u64>) -> BTreeSet<u8> {
+    pub(crate) fn ahead(&self, maps: &impl LivenessTables, known: Option<LogIndex>) -> BTreeSet<NodeId> {
         let Some(known) = known else { return BTreeSet::new() };
-        let ahead =
-            |(node, interface): &(u8, u8)| (maps.heard(*node, *interface).applied.load() > known).then_some(*node);
+        let ahead = |(node, interface): &(NodeId, u8)| {
+            (maps.heard(*node, *interface).applied.load() > known.0).then_some(*node)
+        };
         self.links.iter().filter_map(ahead).collect()
     }
 
     fn observe(
         &self,
         maps: &impl LivenessTables,
-        node: u8,
+        node: NodeId,
         allowed: bool,
         time: u64,
         delivered: Option<&FlowSyncStatus>,
@@ -432,13 +434,13 @@ impl LivenessController {
     }
 
     /// Returns whether a peer answered on a link within the timeout.
-    fn answers(&self, maps: &impl LivenessTables, node: u8, interface: u8, time: u64) -> bool {
+    fn answers(&self, maps: &impl LivenessTables, node: NodeId, interface: u8, time: u64) -> bool {
         let answered_at = answered_at(self.interval, maps.sent(node, interface), maps.heard(node, interface));
         answered_at != 0 && time.saturating_sub(answered_at) <= self.timeout
     }
 
     /// Returns whether a syncing peer has waited long enough for flows.
-    fn waited(&self, node: u8, time: u64) -> bool {
+    fn waited(&self, node: NodeId, time: u64) -> bool {
         let peer = self.detector.peers().get(&node).filter(|peer| peer.state == Peer::Syncing);
         peer.is_some_and(|peer| Duration::from_nanos(time).saturating_sub(peer.since) > FLOWS)
     }
@@ -447,7 +449,7 @@ impl LivenessController {
     pub fn view(&self, maps: &impl LivenessTables, config: &Config, attached: bool, time: u64) -> ClusterLiveness {
         let mut view = voices(maps, &self.links, self.timeout, time);
         view.members.extend(config.members.iter().map(|member| member.id).chain([self.me]));
-        view.alive.set(self.me, true);
+        view.alive.set(self.me.0, true);
         let is_disabled = config.members.iter().any(|member| member.id == self.me && !member.enabled);
         view.eligibility = if !attached || self.own == SelfState::Syncing {
             Eligibility::Ineligible
@@ -463,7 +465,7 @@ impl LivenessController {
 }
 
 /// Returns which nodes each peer considers alive. Peers that were silent for the timeout are left out.
-pub(crate) fn voices(maps: &impl LivenessTables, links: &[(u8, u8)], timeout: u64, time: u64) -> ClusterLiveness {
+pub(crate) fn voices(maps: &impl LivenessTables, links: &[(NodeId, u8)], timeout: u64, time: u64) -> ClusterLiveness {
     let mut view = ClusterLiveness { alive: maps.alive(), ..ClusterLiveness::default() };
     for (node, interface) in links {
         let heard = maps.heard(*node, *interface);
@@ -473,8 +475,8 @@ pub(crate) fn voices(maps: &impl LivenessTables, links: &[(u8, u8)], timeout: u6
         let peer_view = AliveNodes { words: std::array::from_fn(|word| heard.view[word].load()) };
         view.peers.insert(*node, peer_view);
         let status = NodeStatus::of(heard.node_status.load());
-        view.unwilling.set(*node, status.state == state::DRAINING);
-        view.without_agent.set(*node, status.agent_age >= AGENT_LATE_MS);
+        view.unwilling.set(node.0, status.state == state::DRAINING);
+        view.without_agent.set(node.0, status.agent_age >= AGENT_LATE_MS);
     }
     view
 }

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use redirector_base::node::NodeId;
 use redirector_ebpf::tables::AliveNodes;
 use redirector_ebpf::tables::liveness::{LinkRx, NodeStatus};
 
 use super::{CommittedView, LivenessController};
 use crate::cluster::flow_sync::targets::FlowSyncStatus;
-use crate::cluster::state::{ClusterState, ServingState};
+use crate::cluster::state::{ClusterState, LogIndex, ServingState};
 use crate::dataplane::maps::peers::LivenessTables;
 use crate::health::heartbeat::{AGENT_SILENT, SelfState};
 
@@ -29,10 +30,10 @@ pub(super) struct Readiness {
     unaware_since: Option<u64>,
     /// Since when the node has waited for flows of its peers.
     owed_since: Option<u64>,
-    /// Version of the applied state while a peer has a newer one, and since when.
-    outdated: Option<(u64, u64)>,
+    /// Index of the applied state while a peer has a newer one, and since when.
+    outdated: Option<(LogIndex, u64)>,
     /// The same of peers with an older state than this node.
-    outdated_peers: BTreeMap<u8, (u64, u64)>,
+    outdated_peers: BTreeMap<NodeId, (LogIndex, u64)>,
 }
 
 impl LivenessController {
@@ -67,14 +68,14 @@ impl LivenessController {
     /// Returns whether a peer that serves has applied newer committed state for long, while this node's tables stay the
     /// same. Then its agent cannot reach the others.
     pub(super) fn is_outdated(&mut self, maps: &impl LivenessTables, time: u64) -> bool {
-        let applied = maps.condition().applied.load();
+        let applied = LogIndex(maps.condition().applied.load());
         let ahead = self.ahead(maps, Some(applied));
-        if applied == 0 || !self.serving(maps).any(|(node, _)| ahead.contains(&node)) {
+        if applied == LogIndex::NONE || !self.serving(maps).any(|(node, _)| ahead.contains(&node)) {
             self.readiness.outdated = None;
             return false;
         }
         let since = match self.readiness.outdated {
-            Some((version, since)) if version == applied => since,
+            Some((index, since)) if index == applied => since,
             _ => time,
         };
         self.readiness.outdated = Some((applied, since));
@@ -83,24 +84,24 @@ impl LivenessController {
 
     /// Updates which peers have applied older state than this node.
     pub(super) fn watch_peer_versions(&mut self, maps: &impl LivenessTables, time: u64) {
-        let own = maps.condition().applied.load();
-        if self.heard(maps, time).all(|(_, heard)| heard.applied.load() >= own) {
+        let own = LogIndex(maps.condition().applied.load());
+        if self.heard(maps, time).all(|(_, heard)| heard.applied.load() >= own.0) {
             return self.readiness.outdated_peers.clear();
         }
-        let mut applied: BTreeMap<u8, u64> = BTreeMap::new();
+        let mut applied: BTreeMap<NodeId, LogIndex> = BTreeMap::new();
         for (node, heard) in self.heard(maps, time) {
-            let version = applied.entry(node).or_default();
-            *version = heard.applied.load().max(*version);
+            let index = applied.entry(node).or_default();
+            *index = LogIndex(heard.applied.load()).max(*index);
         }
-        applied.retain(|_, version| *version < own);
+        applied.retain(|_, index| *index < own);
         let known = std::mem::take(&mut self.readiness.outdated_peers);
-        let since = |node, version| known.get(&node).filter(|(known, _)| *known == version).map_or(time, |(_, at)| *at);
-        let outdated = applied.into_iter().map(|(node, version)| (node, (version, since(node, version))));
+        let since = |node, index| known.get(&node).filter(|(known, _)| *known == index).map_or(time, |(_, at)| *at);
+        let outdated = applied.into_iter().map(|(node, index)| (node, (index, since(node, index))));
         self.readiness.outdated_peers = outdated.collect();
     }
 
     /// Returns the peers whose agents have got no new state for long, and so cannot send their flows either.
-    pub fn outdated_peers(&self, time: u64) -> impl Iterator<Item = u8> + '_ {
+    pub fn outdated_peers(&self, time: u64) -> impl Iterator<Item = NodeId> + '_ {
         let is_old = move |since: u64| time.saturating_sub(since) >= OUTDATED_TIMEOUT.as_nanos() as u64;
         self.readiness.outdated_peers.iter().filter(move |(_, (_, since))| is_old(*since)).map(|(&node, _)| node)
     }
@@ -119,8 +120,8 @@ impl LivenessController {
     }
 
     /// Returns the reachable peers that have applied committed state.
-    pub fn begun_peers(&self, maps: &impl LivenessTables, time: u64) -> Vec<u8> {
-        let mut begun: Vec<u8> =
+    pub fn begun_peers(&self, maps: &impl LivenessTables, time: u64) -> Vec<NodeId> {
+        let mut begun: Vec<NodeId> =
             self.heard(maps, time).filter(|(_, heard)| heard.applied.load() != 0).map(|(node, _)| node).collect();
         begun.dedup();
         begun
@@ -130,7 +131,7 @@ impl LivenessController {
     /// be old. If there is no such peer, this node serves.
     fn hears_serving_peer(&self, maps: &impl LivenessTables, state: &ClusterState, time: u64) -> bool {
         let serves = |node, heard: &LinkRx| is_up_as(state, node, heard.incarnation.load() as u32);
-        self.heard(maps, time).any(|(node, heard)| serves(node, heard) || heard.applied.load() > state.version)
+        self.heard(maps, time).any(|(node, heard)| serves(node, heard) || heard.applied.load() > state.index.0)
     }
 
     /// Returns whether this node must wait until it knows the committed state.
@@ -155,7 +156,7 @@ impl LivenessController {
         let voters = || self.heard(maps, time).filter(|(_, heard)| has_agent(heard));
         let counts = |heard: &LinkRx| {
             let view = AliveNodes { words: std::array::from_fn(|word| heard.view[word].load()) };
-            view.is_alive(self.me)
+            view.is_alive(self.me.0)
         };
         let is_out = voters().any(|(_, heard)| !counts(heard));
         let missing = |delivered: &FlowSyncStatus| voters().any(|(node, _)| !delivered.from.contains(&node));
@@ -176,7 +177,7 @@ impl LivenessController {
 
 /// Returns whether the committed state lists a node as up, with this incarnation. With a newer incarnation, it has lost
 /// its flows.
-pub(super) fn is_up_as(committed: &ClusterState, node: u8, incarnation: u32) -> bool {
+pub(super) fn is_up_as(committed: &ClusterState, node: NodeId, incarnation: u32) -> bool {
     let member = committed.members.get(&node);
     member
         .is_some_and(|member| member.serving_state == ServingState::Up && member.incarnation == u64::from(incarnation))

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use redirector_base::node_name::name;
+use redirector_base::node::name;
 
 use super::readiness::FLOWS;
 use super::{CommittedView, LivenessController};
 use crate::cluster::flow_sync::targets::FlowSyncStatus;
+use crate::cluster::state::LogIndex;
 use crate::dataplane::desired::DesiredTables;
 use crate::dataplane::maps::peers::LivenessTables;
 use crate::health::heartbeat::AGENT_SILENT;
@@ -24,7 +25,7 @@ impl LivenessController {
     ) {
         let before = std::mem::take(&mut self.relays);
         let alive = maps.alive();
-        for (&node, status) in self.node_status.iter().filter(|(node, _)| alive.is_alive(**node)) {
+        for (&node, status) in self.node_status.iter().filter(|(node, _)| alive.is_alive(node.0)) {
             let is_away = Duration::from_millis(status.agent_age.into()) >= AGENT_SILENT;
             if !is_away && !before.contains_key(&node) {
                 continue;
@@ -37,7 +38,7 @@ impl LivenessController {
                 Some(_) if is_away => time,
                 Some(&at) if !has_caught_up && Duration::from_nanos(time.saturating_sub(at)) < FLOWS => at,
                 Some(_) => continue,
-                None if !may_use_failed_backend(applied, desired, committed) => continue,
+                None if !may_use_failed_backend(LogIndex(applied), desired, committed) => continue,
                 None => {
                     tracing::warn!(node = name(node), "a backend has failed: the node without an agent must relay");
                     time
@@ -49,7 +50,7 @@ impl LivenessController {
 }
 
 /// Returns whether tables from the log index `applied` may send new flows to a backend that this node avoids.
-fn may_use_failed_backend(applied: u64, desired: &DesiredTables, committed: CommittedView<'_>) -> bool {
+fn may_use_failed_backend(applied: LogIndex, desired: &DesiredTables, committed: CommittedView<'_>) -> bool {
     let has_substitutes = desired.diversions.values().any(|diversion| diversion.substitutes[0] != 0);
     let has_changed = matches!(committed, CommittedView::On(state) if state.has_failure_since(applied));
     has_changed || has_substitutes || !desired.services_on_backup().is_empty()

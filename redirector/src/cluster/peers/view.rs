@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use redirector_base::node::NodeId;
 use redirector_ebpf::tables::AliveNodes;
 
 /// Whether this node may hold VIPs.
@@ -22,11 +23,11 @@ pub enum Eligibility {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterLiveness {
     /// All members of the cluster, including this node. Each has one vote.
-    pub members: BTreeSet<u8>,
+    pub members: BTreeSet<NodeId>,
     /// Nodes that this node considers alive, including itself.
     pub alive: AliveNodes,
     /// Nodes that each peer considers alive, from its last heartbeat.
-    pub peers: BTreeMap<u8, AliveNodes>,
+    pub peers: BTreeMap<NodeId, AliveNodes>,
     /// Peers that report that they hold no VIPs, because they drain or are unhealthy.
     pub unwilling: AliveNodes,
     /// Peers whose XDP replies, but whose agent is inactive.
@@ -46,17 +47,17 @@ impl ClusterLiveness {
     }
 
     /// Returns whether a peer takes a VIP over when the nodes before it are out.
-    pub fn can_take_over(&self, peer: u8) -> bool {
-        self.has_vote(peer) && !self.unwilling.is_alive(peer)
+    pub fn can_take_over(&self, peer: NodeId) -> bool {
+        self.has_vote(peer) && !self.unwilling.is_alive(peer.0)
     }
 
     /// Returns whether the view of a node counts.
-    pub(crate) fn has_vote(&self, node: u8) -> bool {
-        self.alive.is_alive(node) && !self.without_agent.is_alive(node)
+    pub(crate) fn has_vote(&self, node: NodeId) -> bool {
+        self.alive.is_alive(node.0) && !self.without_agent.is_alive(node.0)
     }
 
     /// Returns the peers that do not consider a node alive.
-    pub(crate) fn suspecting(&self, node: u8) -> impl Iterator<Item = u8> {
-        self.peers.iter().filter(move |(_, alive)| !alive.is_alive(node)).map(|(peer, _)| *peer)
+    pub(crate) fn suspecting(&self, node: NodeId) -> impl Iterator<Item = NodeId> {
+        self.peers.iter().filter(move |(_, alive)| !alive.is_alive(node.0)).map(|(peer, _)| *peer)
     }
 }

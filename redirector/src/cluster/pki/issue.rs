@@ -11,6 +11,7 @@ use rcgen::{
 };
 use redirector_base::file;
 use redirector_base::file::{PUBLIC, SECRET};
+use redirector_base::node::NodeId;
 
 use super::certificate::Certificate;
 use super::{Error, NodeName, name};
@@ -66,7 +67,7 @@ pub fn init(directory: &Path, cluster: u32, force: bool) -> Result<Issued, Error
 /// # Errors
 /// [`Error`]. Existing files stay unchanged, unless writing a file fails.
 pub fn issue(directory: &Path, node: u16, out: &Path, days: u32) -> Result<Issued, Error> {
-    let node = u8::try_from(node).ok().filter(|id| (1..=254).contains(id)).ok_or(Error::NodeId(node))?;
+    let node = u8::try_from(node).ok().map(NodeId).filter(|id| id.is_valid()).ok_or(Error::NodeId(node))?;
     check_directory(directory)?;
     check_directory(out)?;
     let (authority, issuer) = authority(directory)?;

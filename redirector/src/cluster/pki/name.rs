@@ -3,12 +3,14 @@
 use std::fmt;
 use std::str::FromStr;
 
+use redirector_base::node::NodeId;
+
 /// The name of a node, such as `node-3.cluster-7.redirector`. It is a DNS name (subject alternative name) that is never
 /// resolved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct NodeName {
     /// The node's id, 1 to 254.
-    pub node: u8,
+    pub node: NodeId,
     /// The cluster's id.
     pub cluster: u32,
 }
@@ -41,7 +43,7 @@ impl FromStr for NodeName {
     fn from_str(text: &str) -> Result<Self, NotANode> {
         let parts = text.strip_prefix("node-").and_then(|rest| rest.split_once('.'));
         let name = parts.and_then(|(node, domain)| {
-            let node = node.parse().ok().filter(|node| (1..=254).contains(node))?;
+            let node = node.parse().ok().filter(|node: &NodeId| node.is_valid())?;
             Some(Self { node, cluster: cluster_of(domain)? })
         });
         // Accept only the canonical form, so that two different texts never mean the same node.

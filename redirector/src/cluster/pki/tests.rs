@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use proptest::prelude::*;
+use redirector_base::node::NodeId;
 
 use super::*;
 
@@ -33,7 +34,7 @@ fn authority_and_node_certificate_are_created() {
     let node = issue(scratch.path(), 254, &out, 365).unwrap();
     assert_eq!((node.certificate, mode(&node.key)), (out.join("node-254.crt"), 0o600));
     let certificate = &Certificate::read(&out.join("node-254.crt")).unwrap()[0];
-    assert_eq!((certificate.authority, certificate.node), (false, Some(NodeName { node: 254, cluster: 7 })));
+    assert_eq!((certificate.authority, certificate.node), (false, Some(NodeName { node: NodeId(254), cluster: 7 })));
     assert_eq!(
         (certificate.cluster, days_left(certificate), certificate.issuer.as_str()),
         (Some(7), 365, "CN=Redirector cluster 7 CA")
@@ -127,7 +128,7 @@ fn leftover_file_is_replaced_with_correct_permissions() {
 #[test]
 fn only_canonical_names_are_accepted() {
     for (node, cluster) in [(1, 0), (254, u32::MAX), (10, 7)] {
-        let name = NodeName { node, cluster };
+        let name = NodeName { node: NodeId(node), cluster };
         assert_eq!(name.to_string().parse(), Ok(name));
     }
     let wrong = [

@@ -6,6 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use redirector_base::node::NodeId;
+
 use super::{NodeReport, Planner, PlannerInput, note};
 use crate::cluster::state::{ClusterState, Command, DRAIN_PARTS, MigrationPhase, Pool, WARMTH};
 use crate::health::backend::down_cause::DownCause;
@@ -13,8 +15,8 @@ use crate::health::backend::pool_verdict::{Backend, PoolDecision, judge};
 
 impl Planner {
     /// Returns the nodes that have a say about backends: the present ones, unless they are known to be unable to report.
-    fn judges(&self, state: &ClusterState, now: u64) -> Vec<u8> {
-        let is_away = |id: &u8| self.suspected_since.contains_key(id) || self.silent_since.contains_key(id);
+    fn judges(&self, state: &ClusterState, now: u64) -> Vec<NodeId> {
+        let is_away = |id: &NodeId| self.suspected_since.contains_key(id) || self.silent_since.contains_key(id);
         let present = state.members.keys().copied().filter(|id| state.is_present(*id));
         present.filter(|id| self.report(*id, now).is_some() || !is_away(id)).collect()
     }
@@ -39,13 +41,13 @@ impl Planner {
     pub(super) fn backends(&mut self, view: &PlannerInput<'_>, now: u64) -> Option<Command> {
         let state = view.state;
         let present = self.judges(state, now);
-        let fresh: Vec<u8> = present.iter().copied().filter(|&id| self.report(id, now).is_some()).collect();
+        let fresh: Vec<NodeId> = present.iter().copied().filter(|&id| self.report(id, now).is_some()).collect();
         if fresh.len() * 2 <= present.len() {
             return None;
         }
         let (mut next, mut panicking) = (BTreeMap::new(), BTreeMap::new());
         let reports: Vec<&NodeReport> = fresh.iter().filter_map(|&id| self.report(id, now)).collect();
-        let is_same_state = self.checked_at == state.version;
+        let is_same_state = self.checked_at == state.index;
         if is_same_state && self.are_all_healthy && reports.iter().all(|report| report.dead.is_empty()) {
             return None;
         }
@@ -54,7 +56,7 @@ impl Planner {
             !is_reported && pool.out.is_empty() && !state.panicking.contains_key(name)
         };
         let (quiet, busy): (Vec<_>, Vec<_>) = state.pools.iter().partition(|(name, pool)| is_quiet(name, pool));
-        (self.checked_at, self.are_all_healthy) = (state.version, busy.is_empty());
+        (self.checked_at, self.are_all_healthy) = (state.index, busy.is_empty());
         // All backends of these pools were alive at the last check, and still are.
         let is_known = |name: &String, pool: &Pool| match self.healthy.get(name) {
             Some(configured) => is_same_state || *configured == pool.configured,

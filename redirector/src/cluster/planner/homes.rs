@@ -8,6 +8,8 @@
 
 use std::collections::BTreeMap;
 
+use redirector_base::node::NodeId;
+
 use super::{Planner, PlannerInput};
 use crate::cluster::state::{ClusterState, Command, ServiceHome};
 
@@ -47,7 +49,7 @@ impl Planner {
         pool: &'a String,
         now: u64,
     ) -> Option<(&'a String, bool)> {
-        let could_stop = |id: u8| {
+        let could_stop = |id: NodeId| {
             let report = self.report(id, now).filter(|report| report.installed >= home.since)?;
             report.diverted.get(service).copied()
         };

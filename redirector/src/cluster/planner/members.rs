@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use redirector_base::node::NodeId;
+
 use super::{Planner, PlannerInput, note};
 use crate::cluster::state::{ClusterState, Command};
 
@@ -24,8 +26,8 @@ impl Planner {
             note(&mut self.removed_since, id, view.removed_members.contains(&id), now);
         }
         self.removed_since.retain(|id, _| view.state.members.contains_key(id));
-        let others_vote = |id: u8| view.state.voters().any(|voter| voter != id);
-        let is_due = |&(&id, &since): &(&u8, &u64)| now - since >= self.timeouts.removal && others_vote(id);
+        let others_vote = |id: NodeId| view.state.voters().any(|voter| voter != id);
+        let is_due = |&(&id, &since): &(&NodeId, &u64)| now - since >= self.timeouts.removal && others_vote(id);
         self.removed_since.iter().find(is_due).map(|(&id, _)| Command::Leave(id))
     }
 

@@ -46,10 +46,13 @@ mod voters;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use redirector_base::node::NodeId;
 pub(crate) use report::NodeReport;
 
 use super::raft::node::{JoinCandidate, RaftStatus, Role};
 use super::state::{ClusterState, Command, Member, PoolWeights, ServingState};
+use crate::cluster::state::LogIndex;
+use crate::config::ConfigVersion;
 
 /// Timeouts of the planner, in ms.
 #[derive(Clone, Copy, Debug)]
@@ -163,13 +166,13 @@ pub(crate) struct PlannerInput<'a> {
     /// Status of the Raft node.
     pub status: &'a RaftStatus,
     /// Join candidates by node.
-    pub strangers: BTreeMap<u8, &'a JoinCandidate>,
+    pub strangers: BTreeMap<NodeId, &'a JoinCandidate>,
     /// Nodes that may become members, since the configuration lists them.
-    pub allowed_members: &'a BTreeSet<u8>,
+    pub allowed_members: &'a BTreeSet<NodeId>,
     /// Members that the configuration does not list any more.
-    pub removed_members: BTreeSet<u8>,
+    pub removed_members: BTreeSet<NodeId>,
     /// Desired holders of each VIP by the configuration, in order of rank.
-    pub vips: &'a BTreeMap<String, Vec<u8>>,
+    pub vips: &'a BTreeMap<String, Vec<NodeId>>,
     /// The pool of each service. `None` unless this node has the committed configuration in force.
     pub service_pools: Option<&'a BTreeMap<String, String>>,
     /// Times from the configuration.
@@ -196,28 +199,28 @@ pub struct PoolTimers {
 /// Plans the leader's own proposals.
 pub(crate) struct Planner {
     timeouts: PlannerTimeouts,
-    reports: BTreeMap<u8, (u64, NodeReport)>,
-    suspected_since: BTreeMap<u8, u64>,
-    well_since: BTreeMap<u8, u64>,
-    silent_since: BTreeMap<u8, u64>,
-    idle_since: BTreeMap<u8, u64>,
+    reports: BTreeMap<NodeId, (u64, NodeReport)>,
+    suspected_since: BTreeMap<NodeId, u64>,
+    well_since: BTreeMap<NodeId, u64>,
+    silent_since: BTreeMap<NodeId, u64>,
+    idle_since: BTreeMap<NodeId, u64>,
     incomplete_since: Option<u64>,
-    removed_since: BTreeMap<u8, u64>,
+    removed_since: BTreeMap<NodeId, u64>,
     under_way: BTreeSet<ProposalKind>,
     target: slots::Target,
     forwarding: slots::Forwarding,
     voters: voters::Voters,
     settled_at: BTreeMap<String, u64>,
-    /// Version of the last state in which no pool migrated.
-    settled_version: u64,
+    /// Log index of the last state in which no pool migrated.
+    settled_index: LogIndex,
     /// Version of the last configuration whose services all had their homes.
-    homes_version: u64,
+    homes_version: ConfigVersion,
     /// By pool: the log index of its last step, and when this planner learned of it.
-    stepped_at: BTreeMap<String, (u64, u64)>,
+    stepped_at: BTreeMap<String, (LogIndex, u64)>,
     /// Whether a report has other backends that are down than the one before.
     has_news: bool,
-    /// Version of the last state that all present nodes had installed.
-    installed: u64,
+    /// Log index of the last state that all present nodes had installed.
+    installed: LogIndex,
     /// Backends that a majority of the nodes has found down, by pool and name.
     dead: BTreeSet<(String, String)>,
     /// Since when a majority has found the other backends alive, by pool and name.
@@ -225,12 +228,12 @@ pub(crate) struct Planner {
     /// Pools whose backends were all alive at the last check, with their definition. They need no other check until a
     /// node reports a dead backend.
     healthy: BTreeMap<String, PoolWeights>,
-    /// Version of the state at that check.
-    checked_at: u64,
+    /// Log index of the state at that check.
+    checked_at: LogIndex,
     /// Whether all pools were healthy at that check.
     are_all_healthy: bool,
     /// Version of the configuration when removed backends were last forgotten.
-    cleaned_at: u64,
+    cleaned_at: ConfigVersion,
     /// By pool and backend: the slow-start step, and since when.
     warm_since: BTreeMap<(String, String), (u8, u64)>,
     /// By pool and backend: the parts of the drain time passed, and since when.
@@ -254,24 +257,24 @@ impl Planner {
             forwarding: slots::Forwarding::default(),
             voters: voters::Voters::default(),
             settled_at: BTreeMap::new(),
-            settled_version: 0,
-            homes_version: 0,
+            settled_index: LogIndex::NONE,
+            homes_version: ConfigVersion::NONE,
             stepped_at: BTreeMap::new(),
             dead: BTreeSet::new(),
             has_news: false,
-            installed: 0,
+            installed: LogIndex::NONE,
             alive_since: BTreeMap::new(),
             healthy: BTreeMap::new(),
-            checked_at: 0,
+            checked_at: LogIndex::NONE,
             are_all_healthy: false,
-            cleaned_at: 0,
+            cleaned_at: ConfigVersion::NONE,
             warm_since: BTreeMap::new(),
             drained_since: BTreeMap::new(),
         }
     }
 
     /// Stores a node's report.
-    pub(crate) fn handle_report(&mut self, from: u8, report: NodeReport, now: u64) {
+    pub(crate) fn handle_report(&mut self, from: NodeId, report: NodeReport, now: u64) {
         let dead = self.reports.get(&from).map(|(_, before)| &before.dead);
         self.has_news |= dead != Some(&report.dead);
         self.reports.insert(from, (now, report));
@@ -280,11 +283,11 @@ impl Planner {
     /// Returns whether clients wait for a decision that is possible since the last call: nodes have reported other backends
     /// as down, or all present nodes have installed the state, so that pools can take the next step of their migration.
     pub(crate) fn take_news(&mut self, state: &ClusterState) -> bool {
-        let has_state = |id: &u8| self.reports.get(id).is_some_and(|(_, report)| report.installed >= state.version);
+        let has_state = |id: &NodeId| self.reports.get(id).is_some_and(|(_, report)| report.installed >= state.index);
         let mut present = state.members.iter().filter(|(_, member)| member.is_present()).map(|(id, _)| id);
-        let is_installed = state.version > self.installed && present.all(has_state);
+        let is_installed = state.index > self.installed && present.all(has_state);
         if is_installed {
-            self.installed = state.version;
+            self.installed = state.index;
         }
         std::mem::take(&mut self.has_news) || is_installed
     }
@@ -340,7 +343,7 @@ impl Planner {
     }
 
     /// Returns a node's report, unless it is too old.
-    fn report(&self, id: u8, now: u64) -> Option<&NodeReport> {
+    fn report(&self, id: NodeId, now: u64) -> Option<&NodeReport> {
         self.reports.get(&id).filter(|(at, _)| now - at <= self.timeouts.report).map(|(_, report)| report)
     }
 
@@ -348,9 +351,9 @@ impl Planner {
     fn majority_reports(
         &self,
         state: &ClusterState,
-        id: u8,
+        id: NodeId,
         now: u64,
-        says: impl Fn(&NodeReport) -> &BTreeSet<u8>,
+        says: impl Fn(&NodeReport) -> &BTreeSet<NodeId>,
     ) -> bool {
         let others = state.members.iter().filter(|&(&other, member)| other != id && member.is_present());
         let (mut all, mut those) = (0, 0);
@@ -378,14 +381,14 @@ impl Planner {
     }
 
     fn serving_state(&mut self, state: &ClusterState, now: u64) -> Option<Command> {
-        let for_long = |since: &BTreeMap<u8, u64>, id, long| since.get(&id).is_some_and(|&at| now - at >= long);
+        let for_long = |since: &BTreeMap<NodeId, u64>, id, long| since.get(&id).is_some_and(|&at| now - at >= long);
         self.set_target(state, now);
         let nodes = || state.members.iter().filter(|(_, member)| !member.is_witness());
-        let is_dead = |&(&id, member): &(&u8, &Member)| {
+        let is_dead = |&(&id, member): &(&NodeId, &Member)| {
             member.is_present() && for_long(&self.suspected_since, id, self.timeouts.down)
         };
         // Two nodes that cannot reach each other suspect each other. The one that reports and is healthier stays.
-        let worth = |id: u8| (self.report(id, now).map(|report| report.share), Reverse(id));
+        let worth = |id: NodeId| (self.report(id, now).map(|report| report.share), Reverse(id));
         if let Some((&id, member)) = nodes().filter(is_dead).min_by_key(|(id, _)| worth(**id)) {
             return Some(Command::NodeDown { id, incarnation: member.incarnation });
         }
@@ -405,13 +408,13 @@ impl Planner {
     /// Plans the VIPs. It waits while configured nodes are still joining: otherwise the first nodes would get all VIPs
     /// and lose them again soon.
     fn vips(&mut self, view: &PlannerInput<'_>, now: u64) -> Option<Command> {
-        let is_member = |id: &u8| view.state.is_node(*id);
+        let is_member = |id: &NodeId| view.state.is_node(*id);
         if view.vips.values().flatten().all(is_member) {
             self.incomplete_since = None;
         } else if now - *self.incomplete_since.get_or_insert(now) < self.timeouts.down {
             return None;
         }
-        let members = |ranks: &[u8]| ranks.iter().copied().filter(is_member).collect::<Vec<u8>>();
+        let members = |ranks: &[NodeId]| ranks.iter().copied().filter(is_member).collect::<Vec<NodeId>>();
         let plan = view.vips.iter().map(|(vip, ranks)| (vip.clone(), members(ranks)));
         // This runs ten times a second, and there may be thousands of VIPs.
         let mut both = view.vips.iter().zip(&view.state.vips);
@@ -429,7 +432,7 @@ impl Planner {
             note(&mut self.idle_since, id, is_idle, now);
         }
         self.idle_since.retain(|id, _| state.members.contains_key(id));
-        let is_done = |(&id, &since): (&u8, &u64)| {
+        let is_done = |(&id, &since): (&NodeId, &u64)| {
             let has_withdrawn = self.report(id, now).is_some_and(|report| report.has_withdrawn);
             (has_withdrawn && now - since >= self.timeouts.draining).then_some(Command::Relieve(id))
         };

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use redirector_base::node::NodeId;
+
 use super::{NodeReport, Planner};
 use crate::cluster::state::{
     ClusterState, Command, EntrySelection, EntrySet, MigrationPhase, MigrationStep, Pool, PoolStep,
@@ -18,7 +20,7 @@ impl Planner {
     /// service to other backends than the rest of the cluster, until it has caught up. The migration ends only after
     /// that, so flows that its slots' owners do not know keep these backends.
     pub(super) fn pools(&mut self, state: &ClusterState, now: u64) -> Option<Command> {
-        if self.settled_version == state.version {
+        if self.settled_index == state.index {
             return None;
         }
         let is_unsettled = |pool: &Arc<Pool>| pool.phase() != MigrationPhase::Settled;
@@ -26,7 +28,7 @@ impl Planner {
         self.stepped_at.retain(|name, _| state.pools.get(name).is_some_and(is_unsettled));
         let mut steps = Vec::new();
         if !state.pools.values().any(is_unsettled) {
-            self.settled_version = state.version;
+            self.settled_index = state.index;
             return None;
         }
         for (name, pool) in state.pools.iter().filter(|(_, pool)| is_unsettled(pool)) {
@@ -72,7 +74,7 @@ impl Planner {
     }
 
     /// Returns whether new flows follow a change although some nodes have not installed it for `waited` ms.
-    fn goes_on_without(&self, late: &[u8], pool: &Pool, waited: u64) -> bool {
+    fn goes_on_without(&self, late: &[NodeId], pool: &Pool, waited: u64) -> bool {
         let are_suspect = late.iter().all(|id| self.suspected_since.contains_key(id));
         // A node without an agent relays its packets when a backend has failed.
         let is_away = |id| self.suspected_since.contains_key(id) || self.silent_since.contains_key(id);

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use redirector_base::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::codec;
 use crate::cluster::codec::{FrameError, Kind};
-use crate::cluster::state::EntrySet;
+use crate::cluster::state::{EntrySet, LogIndex};
 use crate::cluster::version::SupportedVersions;
 use crate::health::host::FULL_SHARE;
 
@@ -19,19 +20,19 @@ pub struct NodeReport {
     /// Incarnation of the node.
     pub incarnation: u64,
     /// The nodes that it suspects.
-    pub suspects: BTreeSet<u8>,
+    pub suspects: BTreeSet<NodeId>,
     /// The nodes whose data plane replies, but whose agent has been silent for too long.
-    pub silent: BTreeSet<u8>,
+    pub silent: BTreeSet<NodeId>,
     /// The nodes whose heartbeats ask to move their slots away.
-    pub unhealthy_peers: BTreeSet<u8>,
+    pub unhealthy_peers: BTreeSet<NodeId>,
     /// The share of slots that its health allows, in quarters.
     pub share: u8,
-    /// Version of the state in its data plane.
-    pub installed: u64,
-    /// It has the flows of all slots that list it and have not changed since this version.
-    pub resynced: u64,
+    /// Log index of the state in its data plane.
+    pub installed: LogIndex,
+    /// It has the flows of all slots that list it and have not changed since this log index.
+    pub resynced: LogIndex,
     /// Entries with flows that are not on their current backend, by pool. A missing pool has not been checked since the
-    /// installed version, or all its migrating entries may have such flows.
+    /// installed state, or all its migrating entries may have such flows.
     pub entries_with_old_flows: BTreeMap<String, EntrySet>,
     /// Backends without a working path from this node, by pool.
     pub dead: BTreeMap<String, BTreeSet<String>>,
@@ -61,8 +62,8 @@ impl Default for NodeReport {
             silent: BTreeSet::new(),
             unhealthy_peers: BTreeSet::new(),
             share: FULL_SHARE,
-            installed: 0,
-            resynced: 0,
+            installed: LogIndex::NONE,
+            resynced: LogIndex::NONE,
             entries_with_old_flows: BTreeMap::new(),
             dead: BTreeMap::new(),
             has_withdrawn: false,

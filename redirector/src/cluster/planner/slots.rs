@@ -5,8 +5,10 @@
 
 use std::collections::VecDeque;
 
+use redirector_base::node::NodeId;
+
 use super::{NodeReport, Planner};
-use crate::cluster::state::{ClusterState, Command, ServingState, Slot};
+use crate::cluster::state::{ClusterState, Command, LogIndex, ServingState, Slot};
 use crate::dataplane::slots;
 use crate::dataplane::slots::Ranks;
 use crate::health::host::FULL_SHARE;
@@ -20,14 +22,14 @@ const MAX_FRACTION: usize = 16;
 /// The target ranks of all slots. Cached, since they take a while to compute.
 #[derive(Default)]
 pub(super) struct Target {
-    weights: Vec<(u8, u32)>,
+    weights: Vec<(NodeId, u32)>,
     ranks: Vec<Ranks>,
 }
 
-/// Versions of recent slot changes with their times, while packets are forwarded to previous owners.
+/// Log indexes of recent slot changes with their times, while packets are forwarded to previous owners.
 #[derive(Default)]
 pub(super) struct Forwarding {
-    changed: VecDeque<(u64, u64)>,
+    changed: VecDeque<(LogIndex, u64)>,
 }
 
 impl Planner {
@@ -45,10 +47,10 @@ impl Planner {
 
     /// Returns whether a node is ranked in every slot where it should be first or second, and has the flows of all its
     /// slots.
-    pub(super) fn has_its_flows(&self, state: &ClusterState, id: u8, report: &NodeReport) -> bool {
+    pub(super) fn has_its_flows(&self, state: &ClusterState, id: NodeId, report: &NodeReport) -> bool {
         state.slots.iter().zip(&self.target.ranks).all(|(slot, target)| {
             let is_ranked = slot.ranks.contains(&id);
-            (is_ranked || !target[..2].contains(&id)) && (!is_ranked || report.resynced >= slot.version)
+            (is_ranked || !target[..2].contains(&id)) && (!is_ranked || report.resynced >= slot.since)
         })
     }
 
@@ -57,7 +59,7 @@ impl Planner {
     pub(super) fn set_target(&mut self, state: &ClusterState, now: u64) {
         let mut weights = state.weights();
         let is_silent =
-            |id: &u8| self.silent_since.get(id).is_some_and(|&at| now - at >= self.silent_timeout(state, *id));
+            |id: &NodeId| self.silent_since.get(id).is_some_and(|&at| now - at >= self.silent_timeout(state, *id));
         weights.retain(|(id, _)| !is_silent(id));
         if weights.is_empty() {
             weights = state.weights();
@@ -74,7 +76,7 @@ impl Planner {
     }
 
     /// Returns how long a node without an agent keeps its slots.
-    fn silent_timeout(&self, state: &ClusterState, id: u8) -> u64 {
+    fn silent_timeout(&self, state: &ClusterState, id: NodeId) -> u64 {
         match self.uses_failed_backend(state, id) {
             true => self.timeouts.silent.min(self.timeouts.silent_at_failure),
             false => self.timeouts.silent,
@@ -82,8 +84,8 @@ impl Planner {
     }
 
     /// Returns whether a node's tables may still send new flows to a failed backend.
-    fn uses_failed_backend(&self, state: &ClusterState, id: u8) -> bool {
-        let installed = self.reports.get(&id).map_or(0, |(_, report)| report.installed);
+    fn uses_failed_backend(&self, state: &ClusterState, id: NodeId) -> bool {
+        let installed = self.reports.get(&id).map_or(LogIndex::NONE, |(_, report)| report.installed);
         state.has_failure_since(installed)
     }
 
@@ -98,7 +100,7 @@ impl Planner {
 
     /// Returns the share of slots that a node's health allows, in quarters. A failing disk may delay a node's report,
     /// so its heartbeats to other nodes count too.
-    fn share(&self, state: &ClusterState, id: u8, now: u64) -> u8 {
+    fn share(&self, state: &ClusterState, id: NodeId, now: u64) -> u8 {
         if self.majority_reports(state, id, now, |report| &report.unhealthy_peers) {
             return 0;
         }
@@ -108,22 +110,22 @@ impl Planner {
     /// Returns the next ranks of a slot on the way to `target`.
     fn next_ranks(&self, state: &ClusterState, slot: &Slot, target: Ranks, now: u64) -> Ranks {
         let [primary, secondary, ..] = slot.ranks;
-        let has_flows = |id: u8| {
-            let confirmed = || self.report(id, now).is_some_and(|report| report.resynced >= slot.version);
+        let has_flows = |id: NodeId| {
+            let confirmed = || self.report(id, now).is_some_and(|report| report.resynced >= slot.since);
             let ranked = slot.ranks.contains(&id)
                 && state.members.get(&id).is_some_and(|one| one.serving_state == ServingState::Up);
-            id == 0 || id == primary || ranked && confirmed()
+            id == NodeId::NONE || id == primary || ranked && confirmed()
         };
-        if target[0] == 0 {
+        if target[0] == NodeId::NONE {
             return slot.ranks;
         }
-        if primary == 0 || has_flows(target[0]) && has_flows(target[1]) {
+        if primary == NodeId::NONE || has_flows(target[0]) && has_flows(target[1]) {
             return target;
         }
-        let mut ranks = [0; 4];
+        let mut ranks = Ranks::default();
         let mut rank = 0;
         for id in [primary, secondary].into_iter().chain(target) {
-            if id != 0 && rank < ranks.len() && !ranks.contains(&id) {
+            if id != NodeId::NONE && rank < ranks.len() && !ranks.contains(&id) {
                 ranks[rank] = id;
                 rank += 1;
             }
@@ -136,7 +138,7 @@ impl Planner {
 impl Forwarding {
     /// Clears the previous owners of slots that changed at least `long` ms ago.
     pub(super) fn step(&mut self, state: &ClusterState, now: u64, long: u64) -> Option<Command> {
-        let newest = state.slots.iter().filter(|slot| slot.previous != 0).map(|slot| slot.version).max();
+        let newest = state.slots.iter().filter(|slot| slot.previous != NodeId::NONE).map(|slot| slot.since).max();
         let Some(newest) = newest else {
             self.changed.clear();
             return None;
@@ -146,7 +148,7 @@ impl Forwarding {
         }
         let (unchanged_since, _) = *self.changed.front().filter(|(_, at)| now - at >= long)?;
         self.changed.pop_front();
-        let is_asked = |slot: &Slot| slot.previous != 0 && slot.version <= unchanged_since;
+        let is_asked = |slot: &Slot| slot.previous != NodeId::NONE && slot.since <= unchanged_since;
         state.slots.iter().any(is_asked).then_some(Command::Forget { unchanged_since })
     }
 }

@@ -7,9 +7,11 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use redirector_base::node::NodeId;
+
 use super::PlannerInput;
 use crate::cluster::raft::node::{JoinCandidate, Peer};
-use crate::cluster::state::Command;
+use crate::cluster::state::{Command, LogIndex};
 
 /// Most voters of a cluster, with its witnesses. Three of seven may fail at the same time.
 const MAX_VOTERS: usize = 7;
@@ -19,7 +21,7 @@ const MAX_LAG: u64 = 16;
 
 /// Plans voters and learners. It remembers how far each of them had the log, and when it last worked.
 #[derive(Default)]
-pub(super) struct Voters(BTreeMap<u8, (u64, u64)>);
+pub(super) struct Voters(BTreeMap<NodeId, (LogIndex, u64)>);
 
 /// Whether a voter or learner is reachable and writes its log. The worst comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,7 +35,7 @@ enum Health {
 
 /// What the rule needs to know about a voter or learner.
 struct RaftMember {
-    id: u8,
+    id: NodeId,
     disk: u128,
     votes: bool,
     is_witness: bool,
@@ -57,7 +59,9 @@ impl Voters {
                 votes: membership.votes,
                 is_witness: member.is_witness(),
                 is_leader: status.leader == Some(peer.id),
-                has_log: peer.matched.is_some_and(|matched| matched > 0 && matched + MAX_LAG >= status.last),
+                has_log: peer
+                    .matched
+                    .is_some_and(|matched| matched > LogIndex::NONE && matched.0 + MAX_LAG >= status.last.0),
                 health: self.health(peer, status.commit, now, timeout),
             });
         }
@@ -71,8 +75,8 @@ impl Voters {
     }
 
     /// Judges a voter or learner. One whose disk fails still answers, but does not get any further in the log.
-    fn health(&mut self, peer: &Peer, commit: u64, now: u64, timeout: u64) -> Health {
-        let matched = peer.matched.unwrap_or(0);
+    fn health(&mut self, peer: &Peer, commit: LogIndex, now: u64, timeout: u64) -> Health {
+        let matched = peer.matched.unwrap_or(LogIndex::NONE);
         let (before, worked_at) = self.0.entry(peer.id).or_insert((matched, now));
         if peer.is_heard && (matched >= commit || matched > *before) {
             (*before, *worked_at) = (matched, now);
@@ -106,7 +110,7 @@ fn change_votes(members: &[RaftMember]) -> Option<Command> {
 }
 
 /// Returns the next step to add a join candidate. Its node's old disk is removed first.
-fn add_candidate(view: &PlannerInput<'_>, id: u8, candidate: &JoinCandidate) -> Option<Command> {
+fn add_candidate(view: &PlannerInput<'_>, id: NodeId, candidate: &JoinCandidate) -> Option<Command> {
     let member = view.state.members.get(&id);
     match member {
         Some(member) if member.is_witness() != candidate.witness => return None,
@@ -130,7 +134,7 @@ mod tests {
 
     /// Describes each member by a letter. The first one leads.
     fn members(letters: &str) -> Vec<RaftMember> {
-        let member = |(id, letter): (u8, char)| {
+        let member = |(id, letter): (NodeId, char)| {
             let (votes, has_log, health) = match letter {
                 'V' | 'W' => (true, true, Health::Working),
                 's' => (true, true, Health::Silent),
@@ -141,35 +145,35 @@ mod tests {
                 _ => panic!("unknown letter {letter}"),
             };
             let is_witness = "WXw".contains(letter);
-            RaftMember { id, disk: id.into(), votes, is_witness, is_leader: id == 1, has_log, health }
+            RaftMember { id, disk: id.0.into(), votes, is_witness, is_leader: id == NodeId(1), has_log, health }
         };
-        (1..).zip(letters.chars()).map(member).collect()
+        NodeId::all().zip(letters.chars()).map(member).collect()
     }
 
     #[test]
     fn at_most_seven_members_vote_and_failed_voters_are_replaced() {
-        let promote = |id: u8| Some(Command::Promote { id, disk: id.into() });
-        let demote = |id: u8| Some(Command::Demote { id, disk: id.into() });
+        let promote = |id: NodeId| Some(Command::Promote { id, disk: id.0.into() });
+        let demote = |id: NodeId| Some(Command::Demote { id, disk: id.0.into() });
         for (letters, expected, why) in [
             ("V", None, "a single node votes"),
-            ("VVL", promote(3), "all members of a small cluster vote"),
-            ("VbL", promote(3), "a learner that lacks entries waits"),
-            ("VfL", promote(3), "so does one that does not work"),
+            ("VVL", promote(NodeId(3)), "all members of a small cluster vote"),
+            ("VbL", promote(NodeId(3)), "a learner that lacks entries waits"),
+            ("VfL", promote(NodeId(3)), "so does one that does not work"),
             ("VVF", None, "there is no learner"),
-            ("VVFL", promote(4), "there is room for one more"),
-            ("VVVVVVL", promote(7), "the seventh voter"),
+            ("VVFL", promote(NodeId(4)), "there is room for one more"),
+            ("VVVVVVL", promote(NodeId(7)), "the seventh voter"),
             ("VVVVVVVL", None, "there are seven voters"),
             ("VVVsVVVL", None, "a voter may be silent for a while"),
-            ("VVVFVVVL", demote(4), "a failed voter makes room first"),
-            ("VVVfVVVL", promote(8), "then a learner replaces it"),
+            ("VVVFVVVL", demote(NodeId(4)), "a failed voter makes room first"),
+            ("VVVfVVVL", promote(NodeId(8)), "then a learner replaces it"),
             ("VVVFVVVf", None, "no learner works"),
-            ("VFFFVVVLLL", demote(4), "one after the other"),
-            ("VVVVVVVVV", demote(9), "a cluster of an older version has too many voters"),
-            ("VVVFVVVVs", demote(4), "those that work keep their votes"),
-            ("VVVVVVVw", promote(8), "a witness always votes"),
-            ("VVVVVVVW", demote(7), "and counts"),
+            ("VFFFVVVLLL", demote(NodeId(4)), "one after the other"),
+            ("VVVVVVVVV", demote(NodeId(9)), "a cluster of an older version has too many voters"),
+            ("VVVFVVVVs", demote(NodeId(4)), "those that work keep their votes"),
+            ("VVVVVVVw", promote(NodeId(8)), "a witness always votes"),
+            ("VVVVVVVW", demote(NodeId(7)), "and counts"),
             ("VVVVVVXL", None, "and is not replaced"),
-            ("VWw", promote(3), "there may be several"),
+            ("VWw", promote(NodeId(3)), "there may be several"),
         ] {
             assert_eq!(change_votes(&members(letters)), expected, "{letters}: {why}");
         }
@@ -177,21 +181,21 @@ mod tests {
 
     #[test]
     fn member_has_failed_when_silent_or_stuck_for_long() {
-        let peer = |matched, is_heard| Peer { id: 2, votes: true, matched: Some(matched), is_heard };
+        let peer = |matched, is_heard| Peer { id: NodeId(2), votes: true, matched: Some(matched), is_heard };
         let mut voters = Voters::default();
         for (now, peer, commit, expected, why) in [
-            (0, peer(0, true), 5, Health::Silent, "a new leader does not know yet how far it is"),
-            (100, peer(3, true), 5, Health::Working, "it catches up"),
-            (200, peer(5, true), 5, Health::Working, "it has all that is committed"),
-            (5_000, peer(5, true), 5, Health::Working, "nothing new is committed"),
-            (5_100, peer(5, true), 6, Health::Silent, "its disk may be slow"),
-            (14_900, peer(5, true), 9, Health::Silent, "not for long enough"),
-            (15_000, peer(5, true), 9, Health::Failed, "its disk has failed"),
-            (15_100, peer(9, true), 9, Health::Working, "it has recovered"),
-            (15_200, peer(9, false), 9, Health::Silent, "it is not heard"),
-            (25_100, peer(9, false), 9, Health::Failed, "it is down"),
+            (0, peer(LogIndex::NONE, true), 5, Health::Silent, "a new leader does not know yet how far it is"),
+            (100, peer(LogIndex(3), true), 5, Health::Working, "it catches up"),
+            (200, peer(LogIndex(5), true), 5, Health::Working, "it has all that is committed"),
+            (5_000, peer(LogIndex(5), true), 5, Health::Working, "nothing new is committed"),
+            (5_100, peer(LogIndex(5), true), 6, Health::Silent, "its disk may be slow"),
+            (14_900, peer(LogIndex(5), true), 9, Health::Silent, "not for long enough"),
+            (15_000, peer(LogIndex(5), true), 9, Health::Failed, "its disk has failed"),
+            (15_100, peer(LogIndex(9), true), 9, Health::Working, "it has recovered"),
+            (15_200, peer(LogIndex(9), false), 9, Health::Silent, "it is not heard"),
+            (25_100, peer(LogIndex(9), false), 9, Health::Failed, "it is down"),
         ] {
-            assert_eq!(voters.health(&peer, commit, now, 10_000), expected, "at {now} ms: {why}");
+            assert_eq!(voters.health(&peer, LogIndex(commit), now, 10_000), expected, "at {now} ms: {why}");
         }
     }
 }

@@ -4,6 +4,7 @@
 //! the size of its input.
 
 use raft::eraftpb::{self, EntryType, MessageType};
+use redirector_base::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::codec;
@@ -115,13 +116,13 @@ const KINDS: [(u8, MessageType); 10] = [
 ];
 
 /// Returns the Raft id of a node's disk: the node's id and 56 bits of the disk's UUID.
-pub fn number(node: u8, disk: u128) -> u64 {
-    u64::from(node) << 56 | (disk as u64 & ((1 << 56) - 1))
+pub fn number(node: NodeId, disk: u128) -> u64 {
+    u64::from(node.0) << 56 | (disk as u64 & ((1 << 56) - 1))
 }
 
 /// Returns the node of a Raft id.
-pub fn node_of(number: u64) -> u8 {
-    (number >> 56) as u8
+pub fn node_of(number: u64) -> NodeId {
+    NodeId((number >> 56) as u8)
 }
 
 impl Envelope {
@@ -141,7 +142,7 @@ impl Envelope {
 impl Snapshot {
     /// Returns the index of the last entry it contains.
     pub fn index(&self) -> u64 {
-        self.state.version
+        self.state.index.0
     }
 
     /// Returns whether a Raft id is a voter or learner in it.

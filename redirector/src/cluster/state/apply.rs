@@ -3,13 +3,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use redirector_base::node::NodeId;
+
 use super::command::{Command, CommandError, ConfigChange, MigrationStep, PoolStep};
 use super::pool::{Pool, PoolWeights};
 use super::{ClusterState, Member, RaftMembership, ServiceHome, ServingState, slots};
+use crate::cluster::state::LogIndex;
+use crate::config::ConfigVersion;
 use crate::dataplane::slots::Ranks;
 
 /// Applies a command as a whole, or changes nothing.
-pub(super) fn apply(state: &mut ClusterState, index: u64, command: &Command) -> Result<(), CommandError> {
+pub(super) fn apply(state: &mut ClusterState, index: LogIndex, command: &Command) -> Result<(), CommandError> {
     match command {
         Command::Apply(change) => configure(state, index, change),
         Command::PlanVips(vips) => plan_vips(state, vips),
@@ -21,7 +25,7 @@ pub(super) fn apply(state: &mut ClusterState, index: u64, command: &Command) -> 
         Command::SetWeights(weights) => set_weights(state, weights),
         Command::Move { first, ranks } => move_slots(state, index, *first, ranks),
         Command::Forget { unchanged_since } => {
-            slots::forget(state, |slot| slot.version <= *unchanged_since, index);
+            slots::forget(state, |slot| slot.since <= *unchanged_since, index);
             Ok(())
         }
         Command::PoolSteps(steps) => {
@@ -113,11 +117,11 @@ pub(super) fn apply(state: &mut ClusterState, index: u64, command: &Command) -> 
     }
 }
 
-fn member(state: &mut ClusterState, id: u8) -> Result<&mut Member, CommandError> {
+fn member(state: &mut ClusterState, id: NodeId) -> Result<&mut Member, CommandError> {
     state.members.get_mut(&id).ok_or(CommandError::Unknown(id))
 }
 
-fn configure(state: &mut ClusterState, index: u64, change: &ConfigChange) -> Result<(), CommandError> {
+fn configure(state: &mut ClusterState, index: LogIndex, change: &ConfigChange) -> Result<(), CommandError> {
     let ConfigChange { expect, origin, text, pools } = change;
     let present = state.config.version;
     if let Some(expected) = expect.filter(|expected| *expected != present) {
@@ -127,13 +131,17 @@ fn configure(state: &mut ClusterState, index: u64, change: &ConfigChange) -> Res
     set_pools(state, index, pools)?;
     if state.config.text != text || state.history.present.confirm_within != origin.confirm_within {
         state.history.push(present, undo, origin.clone());
-        state.config.version += 1;
+        state.config.version = present.next();
         state.config.text = text;
     }
     Ok(())
 }
 
-fn set_pools(state: &mut ClusterState, index: u64, pools: &BTreeMap<String, PoolWeights>) -> Result<(), CommandError> {
+fn set_pools(
+    state: &mut ClusterState,
+    index: LogIndex,
+    pools: &BTreeMap<String, PoolWeights>,
+) -> Result<(), CommandError> {
     let is_blocked = |(name, pool): &(&String, &Arc<Pool>)| {
         !pool.takes_change() && pools.get(*name).is_some_and(|definition| *definition != pool.configured)
     };
@@ -166,7 +174,12 @@ fn warming<'a>(all: &'a BTreeMap<String, BTreeMap<String, u8>>, pool: &str) -> &
     all.get(pool).unwrap_or(&NONE)
 }
 
-fn warm(state: &mut ClusterState, index: u64, name: &str, steps: &BTreeMap<String, u8>) -> Result<(), CommandError> {
+fn warm(
+    state: &mut ClusterState,
+    index: LogIndex,
+    name: &str,
+    steps: &BTreeMap<String, u8>,
+) -> Result<(), CommandError> {
     let pool = state.pools.get_mut(name).map(Arc::make_mut).ok_or(CommandError::OutOfTurn)?;
     if !pool.takes_change() {
         return Err(CommandError::Unsettled(name.to_owned()));
@@ -186,7 +199,7 @@ fn warm(state: &mut ClusterState, index: u64, name: &str, steps: &BTreeMap<Strin
 fn elapse(
     state: &mut ClusterState,
     name: &str,
-    version: u64,
+    version: ConfigVersion,
     parts: &BTreeMap<String, u8>,
 ) -> Result<(), CommandError> {
     let pool = state.pools.get(name).ok_or(CommandError::OutOfTurn)?;
@@ -202,7 +215,7 @@ fn elapse(
     Ok(())
 }
 
-fn plan_vips(state: &mut ClusterState, vips: &BTreeMap<String, Vec<u8>>) -> Result<(), CommandError> {
+fn plan_vips(state: &mut ClusterState, vips: &BTreeMap<String, Vec<NodeId>>) -> Result<(), CommandError> {
     match vips.values().flatten().find(|id| !state.is_node(**id)) {
         Some(&id) => Err(CommandError::Unknown(id)),
         None => {
@@ -212,7 +225,7 @@ fn plan_vips(state: &mut ClusterState, vips: &BTreeMap<String, Vec<u8>>) -> Resu
     }
 }
 
-fn down(state: &mut ClusterState, index: u64, id: u8, incarnation: u64) -> Result<(), CommandError> {
+fn down(state: &mut ClusterState, index: LogIndex, id: NodeId, incarnation: u64) -> Result<(), CommandError> {
     let member = member(state, id)?;
     if member.incarnation != incarnation || !member.is_present() {
         return Err(CommandError::Stale(id));
@@ -222,7 +235,7 @@ fn down(state: &mut ClusterState, index: u64, id: u8, incarnation: u64) -> Resul
     Ok(())
 }
 
-fn returning(state: &mut ClusterState, index: u64, id: u8, incarnation: u64) -> Result<(), CommandError> {
+fn returning(state: &mut ClusterState, index: LogIndex, id: NodeId, incarnation: u64) -> Result<(), CommandError> {
     let member = member(state, id)?;
     if member.is_witness() {
         return Err(CommandError::Witness(id));
@@ -242,7 +255,7 @@ fn returning(state: &mut ClusterState, index: u64, id: u8, incarnation: u64) -> 
     Ok(())
 }
 
-fn up(state: &mut ClusterState, id: u8, incarnation: u64) -> Result<(), CommandError> {
+fn up(state: &mut ClusterState, id: NodeId, incarnation: u64) -> Result<(), CommandError> {
     let member = member(state, id)?;
     if member.incarnation != incarnation || member.serving_state != ServingState::Syncing {
         return Err(CommandError::Stale(id));
@@ -251,7 +264,7 @@ fn up(state: &mut ClusterState, id: u8, incarnation: u64) -> Result<(), CommandE
     Ok(())
 }
 
-fn drain(state: &mut ClusterState, id: u8) -> Result<(), CommandError> {
+fn drain(state: &mut ClusterState, id: NodeId) -> Result<(), CommandError> {
     if member(state, id)?.is_witness() {
         return Err(CommandError::Witness(id));
     }
@@ -261,7 +274,7 @@ fn drain(state: &mut ClusterState, id: u8) -> Result<(), CommandError> {
     member(state, id).map(|member| member.draining = true)
 }
 
-fn relieve(state: &mut ClusterState, index: u64, id: u8) -> Result<(), CommandError> {
+fn relieve(state: &mut ClusterState, index: LogIndex, id: NodeId) -> Result<(), CommandError> {
     if !member(state, id)?.draining || !state.owns_nothing(id) {
         return Err(CommandError::Stale(id));
     }
@@ -269,7 +282,7 @@ fn relieve(state: &mut ClusterState, index: u64, id: u8) -> Result<(), CommandEr
     member(state, id).map(|member| member.drained = true)
 }
 
-fn set_weights(state: &mut ClusterState, weights: &BTreeMap<u8, u32>) -> Result<(), CommandError> {
+fn set_weights(state: &mut ClusterState, weights: &BTreeMap<NodeId, u32>) -> Result<(), CommandError> {
     if let Some(&id) = weights.keys().find(|id| !state.members.contains_key(id)) {
         return Err(CommandError::Unknown(id));
     }
@@ -279,9 +292,9 @@ fn set_weights(state: &mut ClusterState, weights: &BTreeMap<u8, u32>) -> Result<
     Ok(())
 }
 
-fn move_slots(state: &mut ClusterState, index: u64, first: u32, ranks: &[Ranks]) -> Result<(), CommandError> {
+fn move_slots(state: &mut ClusterState, index: LogIndex, first: u32, ranks: &[Ranks]) -> Result<(), CommandError> {
     let present = slots::present(state);
-    let present = |id: u8| id == 0 || present[usize::from(id)];
+    let present = |id: NodeId| id == NodeId::NONE || present[usize::from(id)];
     let fits = (first as usize).checked_add(ranks.len()).is_some_and(|end| end <= state.slots.len());
     if !fits || !ranks.iter().all(|&ranks| slots::are_ranks(ranks) && ranks.into_iter().all(present)) {
         return Err(CommandError::Ranks { first });
@@ -292,17 +305,17 @@ fn move_slots(state: &mut ClusterState, index: u64, first: u32, ranks: &[Ranks])
 
 pub(super) fn pool_step(
     state: &mut ClusterState,
-    index: u64,
+    index: LogIndex,
     name: &str,
-    since: u64,
+    since: LogIndex,
     advance: &MigrationStep,
 ) -> Result<(), CommandError> {
     let pool = state.pools.get_mut(name).filter(|pool| pool.since == since).ok_or(CommandError::OutOfTurn)?;
     Arc::make_mut(pool).advance(advance, index)
 }
 
-fn join(state: &mut ClusterState, id: u8, new: Member) -> Result<(), CommandError> {
-    if id == 0 || id == u8::MAX {
+fn join(state: &mut ClusterState, id: NodeId, new: Member) -> Result<(), CommandError> {
+    if !id.is_valid() {
         return Err(CommandError::Unknown(id));
     }
     match state.members.get_mut(&id) {
@@ -314,12 +327,12 @@ fn join(state: &mut ClusterState, id: u8, new: Member) -> Result<(), CommandErro
     Ok(())
 }
 
-fn others_vote(state: &ClusterState, id: u8) -> bool {
+fn others_vote(state: &ClusterState, id: NodeId) -> bool {
     let votes = |member: &Member| member.membership.is_some_and(|membership| membership.votes);
     state.members.iter().any(|(&other, member)| other != id && votes(member))
 }
 
-fn demote(state: &mut ClusterState, id: u8, disk: u128) -> Result<(), CommandError> {
+fn demote(state: &mut ClusterState, id: NodeId, disk: u128) -> Result<(), CommandError> {
     if !others_vote(state, id) {
         return Err(CommandError::LastVoter(id));
     }
@@ -328,7 +341,7 @@ fn demote(state: &mut ClusterState, id: u8, disk: u128) -> Result<(), CommandErr
     membership.map(|membership| membership.votes = false).ok_or(CommandError::Stale(id))
 }
 
-fn retire(state: &mut ClusterState, id: u8, disk: u128) -> Result<(), CommandError> {
+fn retire(state: &mut ClusterState, id: NodeId, disk: u128) -> Result<(), CommandError> {
     let member = member(state, id)?;
     if member.membership.is_none_or(|membership| membership.disk != disk) {
         return Err(CommandError::Stale(id));
@@ -340,7 +353,7 @@ fn retire(state: &mut ClusterState, id: u8, disk: u128) -> Result<(), CommandErr
     Ok(())
 }
 
-fn leave(state: &mut ClusterState, index: u64, id: u8) -> Result<(), CommandError> {
+fn leave(state: &mut ClusterState, index: LogIndex, id: NodeId) -> Result<(), CommandError> {
     member(state, id)?;
     if !others_vote(state, id) {
         return Err(CommandError::LastVoter(id));

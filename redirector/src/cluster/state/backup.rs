@@ -1,9 +1,12 @@
 //! Backup file of a cluster: the configuration, its version, and the members. JSON with a checksum, so that a damaged
 //! or edited file is not restored.
 
+use redirector_base::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterState, MemberState};
+use crate::cluster::state::LogIndex;
+use crate::config::ConfigVersion;
 
 /// Format of the file.
 const FORMAT: u32 = 1;
@@ -12,7 +15,7 @@ const FORMAT: u32 = 1;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// Node id.
-    pub id: u8,
+    pub id: NodeId,
     /// Address of its agent.
     pub address: String,
     /// `node`, `drained` (also while it drains) or `witness`.
@@ -25,9 +28,9 @@ pub struct Backup {
     /// Id of the cluster.
     pub cluster: u32,
     /// Version of the configuration.
-    pub version: u64,
+    pub version: ConfigVersion,
     /// Index of the last applied log entry.
-    pub index: u64,
+    pub index: LogIndex,
     /// Members of the cluster.
     pub members: Vec<Member>,
     /// The configuration as TOML.
@@ -65,7 +68,7 @@ pub enum BackupError {
 impl Backup {
     /// Creates a backup of a cluster's committed state.
     pub fn of(cluster: u32, state: &ClusterState) -> Self {
-        let member = |(&id, member): (&u8, &super::Member)| Member {
+        let member = |(&id, member): (&NodeId, &super::Member)| Member {
             id,
             address: member.address.clone(),
             role: match member.state() {
@@ -78,7 +81,7 @@ impl Backup {
         Self {
             cluster,
             version: state.config.version,
-            index: state.version,
+            index: state.index,
             members: state.members.iter().map(member).collect(),
             text: state.config.text.clone(),
         }
@@ -119,8 +122,14 @@ mod tests {
     use super::*;
 
     fn backup() -> Backup {
-        let member = Member { id: 3, address: "10.0.0.3:4201".to_owned(), role: "witness".to_owned() };
-        Backup { cluster: 7, version: 4, index: 900, members: vec![member], text: "[node]\nid = 1\n".to_owned() }
+        let member = Member { id: NodeId(3), address: "10.0.0.3:4201".to_owned(), role: "witness".to_owned() };
+        Backup {
+            cluster: 7,
+            version: ConfigVersion(4),
+            index: LogIndex(900),
+            members: vec![member],
+            text: "[node]\nid = 1\n".to_owned(),
+        }
     }
 
     #[test]

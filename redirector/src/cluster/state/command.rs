@@ -2,14 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use redirector_base::node_name::name;
+use redirector_base::node::{NodeId, name};
 use serde::{Deserialize, Serialize};
 
 use super::pool::{EntrySelection, PoolWeights};
 use super::{Origin, TextChange};
 use crate::cluster::codec;
 use crate::cluster::codec::{FrameError, Kind};
+use crate::cluster::state::LogIndex;
 use crate::cluster::version::{ClusterVersion, SupportedVersions};
+use crate::config::ConfigVersion;
 use crate::dataplane::slots::Ranks;
 
 /// A proposed change. The log stores the names of variants and fields, so they must not change.
@@ -20,19 +22,19 @@ pub enum Command {
     /// Changes the configuration.
     Apply(ConfigChange),
     /// Sets the nodes that may hold each VIP, in order of rank.
-    PlanVips(BTreeMap<String, Vec<u8>>),
+    PlanVips(BTreeMap<String, Vec<NodeId>>),
     /// Marks a node down. In its slots the nodes behind it move up.
-    NodeDown { id: u8, incarnation: u64 },
+    NodeDown { id: NodeId, incarnation: u64 },
     /// Marks a node as syncing: it is back, or has lost its maps. It owns nothing until it has its flows.
-    NodeReturning { id: u8, incarnation: u64 },
+    NodeReturning { id: NodeId, incarnation: u64 },
     /// Marks a node up, since it has the flows of its slots.
-    NodeUp { id: u8, incarnation: u64 },
+    NodeUp { id: NodeId, incarnation: u64 },
     /// Starts to drain a node.
-    Drain(u8),
+    Drain(NodeId),
     /// Ends the drain of a node. It may own slots again.
-    Undrain(u8),
+    Undrain(NodeId),
     /// Sets the nodes' relative shares of the slots.
-    SetWeights(BTreeMap<u8, u32>),
+    SetWeights(BTreeMap<NodeId, u32>),
     /// Sets new ranks for consecutive slots, from `first` on.
     Move {
         first: u32,
@@ -40,52 +42,52 @@ pub enum Command {
         ranks: Vec<Ranks>,
     },
     /// Clears the previous owners of slots that have not changed since this log index.
-    Forget { unchanged_since: u64 },
+    Forget { unchanged_since: LogIndex },
     /// Adds a disk as a learner. Its node becomes a member if it is none.
-    Join { id: u8, disk: u128, address: String, weight: u32, incarnation: u64 },
+    Join { id: NodeId, disk: u128, address: String, weight: u32, incarnation: u64 },
     /// Makes a learner a voter.
-    Promote { id: u8, disk: u128 },
+    Promote { id: NodeId, disk: u128 },
     /// Removes a lost disk from Raft. Its node stays a member.
-    Retire { id: u8, disk: u128 },
+    Retire { id: NodeId, disk: u128 },
     /// Removes a member.
-    Leave(u8),
+    Leave(NodeId),
     /// Completes a drain: the node owns nothing, and is no longer the previous owner of any slot.
-    Relieve(u8),
+    Relieve(NodeId),
     /// Sets the backends, by pool, that get no new flows, since they are down on a majority of the nodes. All other
     /// configured backends of these pools get new flows.
     SetOut(BTreeMap<String, BTreeSet<String>>),
     /// Adds a witness's disk as a learner. A witness votes and has no data plane.
-    Witness { id: u8, disk: u128, address: String },
+    Witness { id: NodeId, disk: u128, address: String },
     /// Sets the slow-start steps of a pool's backends, out of [`WARMTH`](super::WARMTH). All others have their full
     /// weight.
     Warm { pool: String, steps: BTreeMap<String, u8> },
     /// Sets how many of [`DRAIN_PARTS`](super::DRAIN_PARTS) of their drain time a pool's backends have used. All others
     /// have used none. `version` is that of the configuration that drains them.
-    Elapse { pool: String, version: u64, parts: BTreeMap<String, u8> },
+    Elapse { pool: String, version: ConfigVersion, parts: BTreeMap<String, u8> },
     /// Sets the pools in panic mode, each with its share of healthy backends in per cent.
     Panic(BTreeMap<String, u8>),
     /// Starts to rotate the heartbeat key. `salt` is that of the new key.
     RotateHeartbeatKey { salt: u128 },
     /// Takes the next step of the heartbeat key's rotation, if the last one was at log index `since`.
-    HeartbeatKeyStep { since: u64 },
+    HeartbeatKeyStep { since: LogIndex },
     /// Sets the cluster versions that these members support.
-    SetSupportedVersions(BTreeMap<u8, SupportedVersions>),
+    SetSupportedVersions(BTreeMap<NodeId, SupportedVersions>),
     /// Raises the cluster version. Fails unless all members support the new one, also those that are down.
     RaiseClusterVersion(ClusterVersion),
     /// Sets the names of nodes and witnesses.
-    SetNames(BTreeMap<u8, String>),
+    SetNames(BTreeMap<NodeId, String>),
     /// Takes the migrations of several pools one step further. A pool that has changed since is skipped.
     PoolSteps(Vec<PoolStep>),
     /// Makes a voter a learner.
     Demote {
         /// The node.
-        id: u8,
+        id: NodeId,
         /// The disk's UUID.
         disk: u128,
     },
     /// Sets the home pools of these services, and whether they are diverted. `None` removes a service. `version` is that
     /// of the configuration.
-    SetHomes { version: u64, homes: BTreeMap<String, Option<(String, bool)>> },
+    SetHomes { version: ConfigVersion, homes: BTreeMap<String, Option<(String, bool)>> },
     /// Gives added backends their share, by pool, since they have passed their first checks.
     Admit(BTreeMap<String, BTreeSet<String>>),
 }
@@ -95,7 +97,7 @@ pub enum Command {
 #[serde(deny_unknown_fields)]
 pub struct ConfigChange {
     /// The change fails if another version is the present one.
-    pub expect: Option<u64>,
+    pub expect: Option<ConfigVersion>,
     /// What the history says about the new version.
     pub origin: Origin,
     /// The change of the text.
@@ -111,7 +113,7 @@ pub struct ConfigChange {
 pub struct PoolStep {
     pub pool: String,
     /// Log index of the step before this one.
-    pub since: u64,
+    pub since: LogIndex,
     pub advance: MigrationStep,
 }
 
@@ -133,18 +135,18 @@ pub enum MigrationStep {
 #[expect(missing_docs, reason = "the messages say it")]
 pub enum CommandError {
     #[error("the active version is {present}, not {expected}: check `redirector diff` again")]
-    Version { present: u64, expected: u64 },
+    Version { present: ConfigVersion, expected: ConfigVersion },
     #[error("the change was made for another configuration: try again")]
     OtherConfig,
     #[error("{} is not a member of the cluster", name(*.0))]
-    Unknown(u8),
+    Unknown(NodeId),
     /// The command is outdated: the node has another incarnation, disk or state now.
     #[error("the state of {} has changed since this was proposed", name(*.0))]
-    Stale(u8),
+    Stale(NodeId),
     #[error("{} is the last voter: the cluster cannot work without it", name(*.0))]
-    LastVoter(u8),
+    LastVoter(NodeId),
     #[error("{} is the last node that owns slots: undrain or add another one first", name(*.0))]
-    LastOwner(u8),
+    LastOwner(NodeId),
     #[error("invalid ranks for the slots from {first} on")]
     Ranks { first: u32 },
     #[error("the pool has changed since this was proposed")]
@@ -152,21 +154,21 @@ pub enum CommandError {
     #[error("pool `{0}` has too many unfinished changes: wait until old flows have ended")]
     Unsettled(String),
     #[error("{} is in Raft with another disk, which must be removed first", name(*.0))]
-    AlreadyJoined(u8),
+    AlreadyJoined(NodeId),
     #[error("member {0} cannot change between node and witness: remove it by `redirector leave` first")]
-    OtherKind(u8),
+    OtherKind(NodeId),
     #[error("{} is a witness and cannot own slots", name(*.0))]
-    Witness(u8),
+    Witness(NodeId),
     #[error("the heartbeat key is being rotated already: all nodes that are up must take each step")]
     KeyIsChanging,
     #[error("{} supports only {supported}, not cluster version {version}: upgrade it first", name(*node))]
-    UnsupportedVersion { node: u8, supported: SupportedVersions, version: ClusterVersion },
+    UnsupportedVersion { node: NodeId, supported: SupportedVersions, version: ClusterVersion },
 }
 
 impl Command {
     /// Returns the command that replaces the text and the pools.
     #[cfg(test)]
-    pub(crate) fn apply_text(text: &str, expect: Option<u64>, pools: BTreeMap<String, PoolWeights>) -> Self {
+    pub(crate) fn apply_text(text: &str, expect: Option<ConfigVersion>, pools: BTreeMap<String, PoolWeights>) -> Self {
         let text = TextChange::Whole(text.to_owned());
         Self::Apply(ConfigChange { expect, origin: Origin::default(), text, pools })
     }

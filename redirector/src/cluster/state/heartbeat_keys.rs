@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::command::CommandError;
+use crate::cluster::state::LogIndex;
 
 /// Salts of the heartbeat keys. Each node derives the keys from the cluster's key and a salt, so the Raft log contains no
 /// key.
@@ -17,7 +18,7 @@ pub struct HeartbeatKeys {
     /// The key before, which nodes still accept.
     pub previous: Option<u128>,
     /// Log index of the last step.
-    pub since: u64,
+    pub since: LogIndex,
 }
 
 impl HeartbeatKeys {
@@ -33,10 +34,10 @@ impl HeartbeatKeys {
 
     /// Returns the same keys for the first state of a cluster, whose log has other indexes.
     pub fn in_new_cluster(self) -> Self {
-        Self { since: u64::from(self.is_changing()), ..self }
+        Self { since: if self.is_changing() { LogIndex::FIRST } else { LogIndex::NONE }, ..self }
     }
 
-    pub(super) fn rotate(&mut self, salt: u128, index: u64) -> Result<(), CommandError> {
+    pub(super) fn rotate(&mut self, salt: u128, index: LogIndex) -> Result<(), CommandError> {
         if self.is_changing() {
             return Err(CommandError::KeyIsChanging);
         }
@@ -45,7 +46,7 @@ impl HeartbeatKeys {
     }
 
     /// Takes the next step: uses the new key, then forgets the old one.
-    pub(super) fn advance(&mut self, since: u64, index: u64) -> Result<(), CommandError> {
+    pub(super) fn advance(&mut self, since: LogIndex, index: LogIndex) -> Result<(), CommandError> {
         if self.since != since || !self.is_changing() {
             return Err(CommandError::OutOfTurn);
         }

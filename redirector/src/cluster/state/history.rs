@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::TextChange;
+use crate::config::ConfigVersion;
 
 /// Number of versions before the present one that are kept.
 const EARLIER_MAX: usize = 49;
@@ -43,7 +44,7 @@ pub struct History {
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct EarlierVersion {
-    version: u64,
+    version: ConfigVersion,
     origin: Origin,
     /// Makes its text from that of the version after it.
     undo: TextChange,
@@ -56,7 +57,7 @@ impl History {
     }
 
     /// Records that another version replaces the present one, whose number is `version`. `undo` leads back to its text.
-    pub(super) fn push(&mut self, version: u64, undo: TextChange, next: Origin) {
+    pub(super) fn push(&mut self, version: ConfigVersion, undo: TextChange, next: Origin) {
         let origin = std::mem::replace(&mut self.present, next);
         self.earlier.push_front(Arc::new(EarlierVersion { version, origin, undo }));
         let mut bytes = 0;
@@ -69,13 +70,13 @@ impl History {
     }
 
     /// Returns the numbers and origins of the earlier versions. The newest is first.
-    pub fn earlier(&self) -> impl Iterator<Item = (u64, &Origin)> {
+    pub fn earlier(&self) -> impl Iterator<Item = (ConfigVersion, &Origin)> {
         self.earlier.iter().map(|earlier| (earlier.version, &earlier.origin))
     }
 
     /// Makes the version before the present one the present one. `text` is that of the present version. Returns the
     /// number and the text of the version before, or `None` if there is none.
-    pub fn rewind(&mut self, text: &str) -> Option<(u64, String)> {
+    pub fn rewind(&mut self, text: &str) -> Option<(ConfigVersion, String)> {
         let (text, _) = self.earlier.front()?.undo.apply(text)?;
         let before = self.earlier.pop_front()?;
         self.present = before.origin.clone();
@@ -92,7 +93,7 @@ mod tests {
         let mut history = History::default();
         for (pair, version) in texts.windows(2).zip(1..) {
             let origin = Origin { at_ms: version + 1, ..Origin::default() };
-            history.push(version, TextChange::between(&pair[1], &pair[0]), origin);
+            history.push(ConfigVersion(version), TextChange::between(&pair[1], &pair[0]), origin);
         }
         history
     }
@@ -104,7 +105,7 @@ mod tests {
         let mut text = texts[52].clone();
         for expected in (4..=52).rev() {
             let (version, before) = history.rewind(&text).unwrap();
-            assert_eq!((version, history.present.at_ms, &before), (expected, expected, &format!("# {expected}")));
+            assert_eq!((version.0, history.present.at_ms, &before), (expected, expected, &format!("# {expected}")));
             text = before;
         }
         assert_eq!(history.rewind(&text), None);

@@ -11,6 +11,7 @@ pub(crate) mod backup;
 mod command;
 mod heartbeat_keys;
 mod history;
+mod log_index;
 mod pool;
 mod slots;
 #[cfg(test)]
@@ -25,7 +26,9 @@ use std::sync::Arc;
 pub use command::{Command, CommandError, ConfigChange, MigrationStep, PoolStep};
 pub use heartbeat_keys::HeartbeatKeys;
 pub use history::{History, Origin};
+pub use log_index::LogIndex;
 pub use pool::{DRAIN_PARTS, EntrySelection, EntrySet, MigrationPhase, Pool, PoolChange, PoolWeights, WARMTH};
+use redirector_base::node::NodeId;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher24;
 pub use slots::Slot;
@@ -33,6 +36,7 @@ pub use text_change::{Splice, TextChange};
 
 use crate::cluster::codec;
 use crate::cluster::version::{ClusterVersion, SupportedVersions};
+use crate::config::ConfigVersion;
 use crate::dataplane::slots::Ranks;
 
 /// The committed state as of one log index.
@@ -40,13 +44,13 @@ use crate::dataplane::slots::Ranks;
 #[serde(deny_unknown_fields)]
 pub struct ClusterState {
     /// Index of the last applied log entry.
-    pub version: u64,
+    pub index: LogIndex,
     /// Version of the formats that the members send and store.
     pub cluster_version: ClusterVersion,
     /// The members that have reported other versions than just that one.
-    pub supported_versions: BTreeMap<u8, SupportedVersions>,
+    pub supported_versions: BTreeMap<NodeId, SupportedVersions>,
     /// The members of the cluster, by id.
-    pub members: BTreeMap<u8, Member>,
+    pub members: BTreeMap<NodeId, Member>,
     /// The shared configuration.
     pub config: SharedConfig,
     /// The owners of each slot.
@@ -58,7 +62,7 @@ pub struct ClusterState {
     /// Where the untracked flows of each service are, by its name.
     pub homes: Arc<BTreeMap<String, ServiceHome>>,
     /// The nodes that may hold each VIP, in order of rank.
-    pub vips: BTreeMap<String, Vec<u8>>,
+    pub vips: BTreeMap<String, Vec<NodeId>>,
     /// UUIDs of the disks that an operator has removed. Their nodes must join with a new log.
     pub given_up: BTreeSet<u128>,
     /// Backends in slow start, by pool, and how many of [`WARMTH`] steps of their weight they have.
@@ -70,7 +74,7 @@ pub struct ClusterState {
     /// The heartbeat keys.
     pub heartbeat_keys: HeartbeatKeys,
     /// Names of nodes and witnesses. All others are called `n` and their id.
-    pub names: BTreeMap<u8, String>,
+    pub names: BTreeMap<NodeId, String>,
     /// Earlier versions of the configuration, and whether the present one awaits its confirmation.
     pub history: History,
 }
@@ -80,7 +84,7 @@ pub struct ClusterState {
 #[serde(deny_unknown_fields)]
 pub struct SharedConfig {
     /// Grows by one with each change.
-    pub version: u64,
+    pub version: ConfigVersion,
     /// The configuration in TOML.
     pub text: String,
 }
@@ -94,7 +98,7 @@ pub struct ServiceHome {
     /// Whether all nodes track its flows.
     pub is_diverted: bool,
     /// Log index of the last change.
-    pub since: u64,
+    pub since: LogIndex,
 }
 
 /// A member of the cluster.
@@ -185,54 +189,57 @@ impl Member {
 
 impl ClusterState {
     /// Creates the first state of a cluster: one node, which owns every slot.
-    pub fn genesis(id: u8, member: Member, slots: u32, text: String, pools: BTreeMap<String, PoolWeights>) -> Self {
-        let ranks: Ranks = [id, 0, 0, 0];
+    pub fn genesis(id: NodeId, member: Member, slots: u32, text: String, pools: BTreeMap<String, PoolWeights>) -> Self {
+        let ranks: Ranks = [id, NodeId::NONE, NodeId::NONE, NodeId::NONE];
         Self {
-            version: 1,
+            index: LogIndex::FIRST,
             cluster_version: SupportedVersions::OWN.newest,
             members: BTreeMap::from([(id, member)]),
-            config: SharedConfig { version: 1, text },
-            slots: vec![Slot { ranks, previous: 0, version: 1 }; slots as usize],
-            pools: pools.into_iter().map(|(name, definition)| (name, Pool::settled(definition, 1).into())).collect(),
+            config: SharedConfig { version: ConfigVersion::FIRST, text },
+            slots: vec![Slot { ranks, previous: NodeId::NONE, since: LogIndex::FIRST }; slots as usize],
+            pools: pools
+                .into_iter()
+                .map(|(name, definition)| (name, Pool::settled(definition, LogIndex::FIRST).into()))
+                .collect(),
             ..Self::default()
         }
     }
 
     /// Applies a log entry without a command.
-    pub fn skip(&mut self, index: u64) {
-        self.version = index;
+    pub fn skip(&mut self, index: LogIndex) {
+        self.index = index;
     }
 
-    /// Applies a command as a whole. An invalid one changes only the version.
+    /// Applies a command as a whole. An invalid one changes only the index.
     ///
     /// [`CommandError`]. Every node gets the same result.
-    pub fn apply(&mut self, index: u64, command: &Command) -> Result<(), CommandError> {
-        self.version = index;
+    pub fn apply(&mut self, index: LogIndex, command: &Command) -> Result<(), CommandError> {
+        self.index = index;
         apply::apply(self, index, command)
     }
 
     /// Returns the nodes that should own slots, with their relative shares.
-    pub fn weights(&self) -> Vec<(u8, u32)> {
+    pub fn weights(&self) -> Vec<(NodeId, u32)> {
         self.members.iter().map(|(&id, member)| (id, member.due())).filter(|&(_, weight)| weight > 0).collect()
     }
 
     /// Returns the name of a node or witness.
-    pub fn name(&self, id: u8) -> String {
+    pub fn name(&self, id: NodeId) -> String {
         self.names.get(&id).cloned().unwrap_or_else(|| format!("n{id}"))
     }
 
     /// Returns whether other nodes may forward packets to a node.
-    pub fn is_present(&self, id: u8) -> bool {
+    pub fn is_present(&self, id: NodeId) -> bool {
         self.members.get(&id).is_some_and(Member::is_present)
     }
 
     /// Returns whether a node serves and has its flows.
-    pub fn is_up(&self, id: u8) -> bool {
+    pub fn is_up(&self, id: NodeId) -> bool {
         self.members.get(&id).is_some_and(|member| member.serving_state == ServingState::Up)
     }
 
     /// Returns whether a member has a data plane.
-    pub fn is_node(&self, id: u8) -> bool {
+    pub fn is_node(&self, id: NodeId) -> bool {
         self.members.get(&id).is_some_and(|member| !member.is_witness())
     }
 
@@ -244,7 +251,7 @@ impl ClusterState {
     }
 
     /// Returns whether no slot lists a node in its ranks.
-    pub fn owns_nothing(&self, id: u8) -> bool {
+    pub fn owns_nothing(&self, id: NodeId) -> bool {
         !self.slots.iter().any(|slot| slot.ranks.contains(&id))
     }
 
@@ -254,14 +261,14 @@ impl ClusterState {
     }
 
     /// Returns whether every slot has two owners that serve and for which `counts` returns true.
-    pub fn has_two_owners_of(&self, counts: impl Fn(u8) -> bool) -> bool {
+    pub fn has_two_owners_of(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         let mut up = [false; 256];
         self.members.keys().for_each(|&id| up[usize::from(id)] = self.is_up(id) && counts(id));
         self.slots.iter().all(|slot| slot.ranks.iter().filter(|&&id| up[usize::from(id)]).count() >= 2)
     }
 
     /// Returns whether a pool with a failed backend has changed after a log index.
-    pub fn has_failure_since(&self, index: u64) -> bool {
+    pub fn has_failure_since(&self, index: LogIndex) -> bool {
         self.pools.values().any(|pool| !pool.out.is_empty() && pool.since > index)
     }
 

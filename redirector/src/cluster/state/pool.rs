@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{CommandError, MigrationStep};
 use crate::cluster::codec;
+use crate::cluster::state::LogIndex;
 use crate::dataplane::maglev;
 use crate::dataplane::maglev::{Member, TableCache, migration, stable_hash};
 
@@ -54,7 +55,7 @@ pub struct Pool {
     /// The steps since then.
     pub steps: Vec<PoolChange>,
     /// Log index of the last step.
-    pub since: u64,
+    pub since: LogIndex,
 }
 
 /// A step of a pool's migration; see [`migration`].
@@ -166,7 +167,7 @@ impl FromIterator<usize> for EntrySet {
 
 impl Pool {
     /// Creates a pool without migrating entries.
-    pub fn settled(definition: PoolWeights, since: u64) -> Self {
+    pub fn settled(definition: PoolWeights, since: LogIndex) -> Self {
         let (configured, out, joining) = (definition.clone(), BTreeSet::new(), BTreeSet::new());
         Self { configured, out, joining, size: definition.size() as u32, base: definition, steps: Vec::new(), since }
     }
@@ -262,7 +263,7 @@ impl Pool {
     }
 
     /// Sets the configured backends. Starts a migration if the table changes.
-    pub(super) fn change(&mut self, definition: &PoolWeights, warming: &BTreeMap<String, u8>, index: u64) {
+    pub(super) fn change(&mut self, definition: &PoolWeights, warming: &BTreeMap<String, u8>, index: LogIndex) {
         self.joining.extend(definition.0.keys().filter(|backend| !self.configured.0.contains_key(*backend)).cloned());
         self.configured.clone_from(definition);
         self.out.retain(|backend| definition.0.contains_key(backend));
@@ -274,7 +275,7 @@ impl Pool {
     }
 
     /// Sets the backends that are out. Starts a migration if the table changes.
-    pub(super) fn set_out(&mut self, out: &BTreeSet<String>, warming: &BTreeMap<String, u8>, index: u64) {
+    pub(super) fn set_out(&mut self, out: &BTreeSet<String>, warming: &BTreeMap<String, u8>, index: LogIndex) {
         self.out.clone_from(out);
         self.lead(warming, index);
     }
@@ -295,7 +296,7 @@ impl Pool {
     }
 
     /// Starts a migration to the table that it should have, unless it has that already.
-    pub(super) fn lead(&mut self, warming: &BTreeMap<String, u8>, index: u64) {
+    pub(super) fn lead(&mut self, warming: &BTreeMap<String, u8>, index: LogIndex) {
         let target = self.target(warming);
         if *self.latest() != target {
             self.steps.push(PoolChange::Announce(target));
@@ -324,7 +325,7 @@ impl Pool {
     }
 
     /// Takes the next step of its migration.
-    pub(super) fn advance(&mut self, step: &MigrationStep, index: u64) -> Result<(), CommandError> {
+    pub(super) fn advance(&mut self, step: &MigrationStep, index: LogIndex) -> Result<(), CommandError> {
         match (step, self.phase()) {
             (MigrationStep::Switch, MigrationPhase::Announced) => self.steps.push(PoolChange::Switch),
             (MigrationStep::Agree(entries), MigrationPhase::Switched) => {

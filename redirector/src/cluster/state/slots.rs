@@ -1,39 +1,41 @@
 //! Changes of slot ownership.
 
+use redirector_base::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::ClusterState;
+use crate::cluster::state::LogIndex;
 use crate::dataplane::slots::{Ranks, promote};
 
 /// Ownership of one slot. It is stored without field names, so its layout is frozen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slot {
-    /// Nodes by rank; 0 means none.
+    /// Nodes by rank; [`NodeId::NONE`] means none.
     pub ranks: Ranks,
-    /// The primary before the last change, as long as it may know flows that the new one does not; 0 means none.
-    pub previous: u8,
+    /// The primary before the last change, as long as it may know flows that the new one does not; [`NodeId::NONE`] means none.
+    pub previous: NodeId,
     /// Log index of the last change.
-    pub version: u64,
+    pub since: LogIndex,
 }
 
 impl From<Slot> for redirector_ebpf::tables::Slot {
     fn from(slot: Slot) -> Self {
-        Self { ranks: slot.ranks, previous: slot.previous, pad: [0; 3], version: slot.version }
+        Self { ranks: slot.ranks.map(|id| id.0), previous: slot.previous.0, pad: [0; 3], version: slot.since.0 }
     }
 }
 
 impl Slot {
     /// Sets new ranks. The old primary becomes the previous owner if it is alive. Otherwise the previous owner stays,
     /// since it may know flows that the others do not.
-    fn rank(&mut self, ranks: Ranks, index: u64, is_alive: impl Fn(u8) -> bool) {
+    fn rank(&mut self, ranks: Ranks, index: LogIndex, is_alive: impl Fn(NodeId) -> bool) {
         let old = self.ranks[0];
-        if old != ranks[0] && old != 0 && is_alive(old) {
+        if old != ranks[0] && old != NodeId::NONE && is_alive(old) {
             self.previous = old;
         }
         if self.previous == ranks[0] || !is_alive(self.previous) {
-            self.previous = 0;
+            self.previous = NodeId::NONE;
         }
-        (self.ranks, self.version) = (ranks, index);
+        (self.ranks, self.since) = (ranks, index);
     }
 }
 
@@ -45,17 +47,17 @@ pub(super) fn present(state: &ClusterState) -> [bool; 256] {
 }
 
 /// Takes a node that is down out of all slots. The nodes behind it move up.
-pub(super) fn take_out(state: &mut ClusterState, id: u8, index: u64) {
+pub(super) fn take_out(state: &mut ClusterState, id: NodeId, index: LogIndex) {
     let ClusterState { members, slots, .. } = state;
-    let is_alive = |node: u8| node != id && members.get(&node).is_some_and(super::Member::is_present);
+    let is_alive = |node: NodeId| node != id && members.get(&node).is_some_and(super::Member::is_present);
     for slot in slots.iter_mut().filter(|slot| slot.ranks.contains(&id) || slot.previous == id) {
         slot.rank(promote(slot.ranks, id), index, is_alive);
     }
 }
 
-pub(super) fn rank(state: &mut ClusterState, first: usize, ranks: &[Ranks], index: u64) {
+pub(super) fn rank(state: &mut ClusterState, first: usize, ranks: &[Ranks], index: LogIndex) {
     let present = present(state);
-    let is_alive = |node: u8| present[usize::from(node)];
+    let is_alive = |node: NodeId| present[usize::from(node)];
     for (slot, &ranks) in state.slots[first..].iter_mut().zip(ranks) {
         if slot.ranks != ranks {
             slot.rank(ranks, index, is_alive);
@@ -64,16 +66,16 @@ pub(super) fn rank(state: &mut ClusterState, first: usize, ranks: &[Ranks], inde
 }
 
 /// Clears the previous owner of the slots for which `matches` returns true.
-pub(super) fn forget(state: &mut ClusterState, matches: impl Fn(&Slot) -> bool, index: u64) {
-    for slot in state.slots.iter_mut().filter(|slot| slot.previous != 0 && matches(slot)) {
-        (slot.previous, slot.version) = (0, index);
+pub(super) fn forget(state: &mut ClusterState, matches: impl Fn(&Slot) -> bool, index: LogIndex) {
+    for slot in state.slots.iter_mut().filter(|slot| slot.previous != NodeId::NONE && matches(slot)) {
+        (slot.previous, slot.since) = (NodeId::NONE, index);
     }
 }
 
 /// Returns whether these are valid ranks: at least one node, no node twice, and no gaps.
 pub(super) fn are_ranks(ranks: Ranks) -> bool {
-    let count = ranks.iter().take_while(|&&id| id != 0).count();
+    let count = ranks.iter().take_while(|&&id| id != NodeId::NONE).count();
     count > 0
-        && ranks[count..].iter().all(|&id| id == 0)
+        && ranks[count..].iter().all(|&id| id == NodeId::NONE)
         && (1..count).all(|rank| !ranks[..rank].contains(&ranks[rank]))
 }

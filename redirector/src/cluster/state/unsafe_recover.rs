@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use redirector_base::node::NodeId;
+
 use super::{ClusterState, Member, Origin, RaftMembership, TextChange, slots};
+use crate::cluster::state::LogIndex;
 
 /// The lost nodes may have committed configurations that this node does not know. This gap keeps versions unique.
 const GAP: u64 = 1000;
@@ -10,15 +13,15 @@ const GAP: u64 = 1000;
 impl ClusterState {
     /// Changes the state for a cluster with one voter: `me`, with a new disk UUID. The nodes in `lost` are removed. All
     /// others stay members but must join Raft again, since their disks hold votes and acknowledgements from before.
-    pub fn recover(&mut self, index: u64, me: u8, disk: u128, lost: &BTreeSet<u8>) {
-        self.version = index;
+    pub fn recover(&mut self, index: LogIndex, me: NodeId, disk: u128, lost: &BTreeSet<NodeId>) {
+        self.index = index;
         // The version before an unconfirmed one must stay the one that returns.
         if !self.history.is_unconfirmed() {
             let by = "unsafe-recover".to_owned();
             let origin = Origin { by, at_ms: self.history.present.at_ms, ..Origin::default() };
             self.history.push(self.config.version, TextChange::Splices(Vec::new()), origin);
         }
-        self.config.version += GAP;
+        self.config.version.0 += GAP;
         let memberships = self.members.values().filter_map(|member| member.membership);
         self.given_up.extend(memberships.map(|membership| membership.disk));
         for &id in lost.iter().filter(|id| **id != me) {
@@ -33,9 +36,10 @@ impl ClusterState {
     }
 
     /// Returns the members that vote.
-    pub fn voters(&self) -> impl Iterator<Item = u8> {
-        let votes =
-            |(&id, member): (&u8, &Member)| member.membership.is_some_and(|membership| membership.votes).then_some(id);
+    pub fn voters(&self) -> impl Iterator<Item = NodeId> {
+        let votes = |(&id, member): (&NodeId, &Member)| {
+            member.membership.is_some_and(|membership| membership.votes).then_some(id)
+        };
         self.members.iter().filter_map(votes)
     }
 }

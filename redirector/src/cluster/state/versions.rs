@@ -2,17 +2,19 @@
 
 use std::collections::BTreeMap;
 
+use redirector_base::node::NodeId;
+
 use super::{ClusterState, CommandError};
 use crate::cluster::version::{ClusterVersion, SupportedVersions};
 
 impl ClusterState {
     /// Returns the cluster versions that a member supports. It has joined, so it supports at least the present one.
-    pub fn supported_by(&self, id: u8) -> SupportedVersions {
+    pub fn supported_by(&self, id: NodeId) -> SupportedVersions {
         let present = SupportedVersions { oldest: self.cluster_version, newest: self.cluster_version };
         self.supported_versions.get(&id).copied().unwrap_or(present)
     }
 
-    pub(super) fn set_supported_versions(&mut self, versions: &BTreeMap<u8, SupportedVersions>) {
+    pub(super) fn set_supported_versions(&mut self, versions: &BTreeMap<NodeId, SupportedVersions>) {
         // A member may have left after the proposal.
         self.supported_versions.extend(versions.iter().filter(|(id, _)| self.members.contains_key(id)));
     }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use redirector_base::node::NodeId;
 use serde::Serialize;
 
 use super::frame::HEADER;
@@ -11,9 +12,9 @@ use crate::cluster::version::ClusterVersion;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Counters {
     /// Counters by node id.
-    pub peers: BTreeMap<u8, PeerCounters>,
+    pub peers: BTreeMap<NodeId, PeerCounters>,
     /// Nodes of this cluster that are not members here, and tried to connect in the last 10 s.
-    pub unlisted: BTreeSet<u8>,
+    pub unlisted: BTreeSet<NodeId>,
     /// Incoming connections that failed because either node rejected the other's certificate, or because the peer is
     /// not a member.
     pub unknown_senders: u64,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::{ConnectError, Connection, ConnectionError};
-use redirector_base::node_name::name;
+use redirector_base::node::name;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::frame::{FrameError, Kind};

@@ -9,7 +9,7 @@ use std::time::Duration;
 use std::{fmt, io, thread};
 
 use quinn::{Endpoint, EndpointConfig, TokioRuntime};
-use redirector_base::node_name::name;
+use redirector_base::node::{NodeId, name};
 use socket2::{Domain, Socket, Type};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{mpsc, oneshot};
@@ -66,9 +66,9 @@ impl Drop for End {
 /// network namespace. With port 0, the kernel chooses a port.
 pub fn start(
     identity: Identity,
-    own: u8,
+    own: NodeId,
     port: u16,
-    members: Vec<(u8, SocketAddr)>,
+    members: Vec<(NodeId, SocketAddr)>,
 ) -> Result<(Transport, Inboxes), StartError> {
     if identity.name.node != own {
         return Err(StartError::NotMine { certificate: identity.name.node, own });
@@ -141,7 +141,7 @@ impl Transport {
 
     /// Sends a one-way message. It is dropped and counted if the peer is disconnected or the queue is full. Order is
     /// kept per peer and channel, while the connection lives.
-    pub fn send(&self, to: u8, channel: Channel, payload: Vec<u8>) {
+    pub fn send(&self, to: NodeId, channel: Channel, payload: Vec<u8>) {
         match self.shared.peer(to) {
             Some(peer) => send::tell(&peer, channel, payload),
             None => tracing::debug!(to = name(to), ?channel, "message dropped: the node is not a member"),
@@ -154,7 +154,7 @@ impl Transport {
     /// [`RequestError`], within the timeout. If the peer is disconnected, it fails at once.
     pub async fn request(
         &self,
-        to: u8,
+        to: NodeId,
         channel: Channel,
         payload: Vec<u8>,
         timeout: Duration,
@@ -165,19 +165,19 @@ impl Transport {
 
     /// Returns how many datagrams have arrived on the connection to a peer. `None` without a connection. A peer whose
     /// process runs acknowledges a request at once, even if its answer takes long.
-    pub fn datagrams_from(&self, id: u8) -> Option<u64> {
+    pub fn datagrams_from(&self, id: NodeId) -> Option<u64> {
         Some(self.shared.peer(id)?.connection()?.stats().udp_rx.datagrams)
     }
 
     /// Returns the connected peers, sorted by id.
-    pub fn connected(&self) -> Vec<u8> {
+    pub fn connected(&self) -> Vec<NodeId> {
         let peers = self.shared.peers.read().unwrap_or_else(PoisonError::into_inner);
         peers.values().filter(|peer| peer.is_connected()).map(|peer| peer.id).collect()
     }
 
     /// Returns the connected peers, sorted by id, and how many connections each has made. A new connection may lead to
     /// another agent than the last one.
-    pub fn connections(&self) -> Vec<(u8, u64)> {
+    pub fn connections(&self) -> Vec<(NodeId, u64)> {
         let peers = self.shared.peers.read().unwrap_or_else(PoisonError::into_inner);
         peers.values().filter(|peer| peer.is_connected()).map(|peer| (peer.id, peer.connections_made())).collect()
     }
@@ -189,8 +189,8 @@ impl Transport {
 
     /// Replaces the list of members. Connections to removed members close. New members are dialled, and those with a new
     /// address too.
-    pub fn set_members(&self, members: Vec<(u8, SocketAddr)>) {
-        let mut members: BTreeMap<u8, SocketAddr> = members.into_iter().collect();
+    pub fn set_members(&self, members: Vec<(NodeId, SocketAddr)>) {
+        let mut members: BTreeMap<NodeId, SocketAddr> = members.into_iter().collect();
         members.remove(&self.shared.own.node);
         let mut peers = self.shared.peers.write().unwrap_or_else(PoisonError::into_inner);
         peers.retain(|id, peer| match members.remove(id) {
@@ -206,7 +206,7 @@ impl Transport {
         peers.extend(members.into_iter().map(|(id, address)| (id, self.add_peer(id, address))));
     }
 
-    fn add_peer(&self, id: u8, address: SocketAddr) -> Arc<Peer> {
+    fn add_peer(&self, id: NodeId, address: SocketAddr) -> Arc<Peer> {
         let shared = &self.shared;
         let [consensus, flows, control] = Channel::ALL.map(|_| SendQueue::new());
         let (queues, changes) = ([consensus.0, flows.0, control.0], shared.connection_changes.clone());

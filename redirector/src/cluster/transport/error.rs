@@ -2,7 +2,7 @@
 
 use std::io;
 
-use redirector_base::node_name::name;
+use redirector_base::node::{NodeId, name};
 
 use super::FrameError;
 
@@ -11,7 +11,7 @@ use super::FrameError;
 #[expect(missing_docs, reason = "the messages say it")]
 pub enum StartError {
     #[error("the certificate is for node {certificate}, this is node {own}: run `redirector pki issue --node {own}`")]
-    NotMine { certificate: u8, own: u8 },
+    NotMine { certificate: NodeId, own: NodeId },
     #[error("the certificate is for cluster {certificate}, but this is cluster {own}")]
     Cluster { certificate: u32, own: u32 },
     #[error("TLS rejects the certificate or its key: {0}")]
@@ -27,19 +27,19 @@ pub enum StartError {
 #[expect(missing_docs, reason = "the messages say it")]
 pub enum RequestError {
     #[error("{} is not a member", name(*.0))]
-    Unknown(u8),
+    Unknown(NodeId),
     #[error("{} is not connected", name(*.0))]
-    Away(u8),
+    Away(NodeId),
     #[error("too many requests to {} are waiting for an answer", name(*.0))]
-    Busy(u8),
+    Busy(NodeId),
     #[error("{} did not answer in time", name(*.0))]
-    Late(u8),
+    Late(NodeId),
     #[error("lost the connection to {} before the answer", name(*.0))]
-    Lost(u8),
+    Lost(NodeId),
     #[error("{} declined to answer", name(*.0))]
-    Declined(u8),
+    Declined(NodeId),
     #[error("the request is too long: {0}")]
     Oversized(FrameError),
     #[error("{} answered with a bad frame: {error}", name(*peer))]
-    Damaged { peer: u8, error: FrameError },
+    Damaged { peer: NodeId, error: FrameError },
 }

@@ -46,6 +46,7 @@ pub use endpoint::{Transport, start};
 pub use error::{RequestError, StartError};
 pub use frame::{FrameError, PAYLOAD_MAX};
 pub use identity::{Identity, IdentityError};
+use redirector_base::node::NodeId;
 use tokio::sync::{mpsc, oneshot};
 
 /// Topic of a message. Each channel has its own queues, streams and inbox.
@@ -63,7 +64,7 @@ pub enum Channel {
 #[derive(Debug)]
 pub struct Incoming {
     /// Node id of the sender, from its certificate.
-    pub from: u8,
+    pub from: NodeId,
     /// Payload.
     pub payload: Vec<u8>,
     /// Sends the answer to a request; `None` for a one-way message. If it is dropped, the peer learns that there is no

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quinn::{Connection, VarInt};
+use redirector_base::node::NodeId;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 
@@ -23,8 +24,8 @@ const GRACE: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct Peer {
-    pub(super) id: u8,
-    own: u8,
+    pub(super) id: NodeId,
+    own: NodeId,
     address: Mutex<SocketAddr>,
     /// Tells that the address has changed.
     pub(super) moved: Notify,
@@ -51,8 +52,8 @@ struct Connections {
 
 impl Peer {
     pub(super) fn new(
-        own: u8,
-        id: u8,
+        own: NodeId,
+        id: NodeId,
         address: SocketAddr,
         lanes: [SendQueue; 3],
         changes: Arc<AtomicU64>,

@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
 use quinn::{Connection, RecvStream, SendStream};
-use redirector_base::node_name::name;
+use redirector_base::node::name;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 

@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use quinn::{ClientConfig, Endpoint};
+use redirector_base::node::NodeId;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -21,20 +22,20 @@ pub(super) struct Shared {
     /// Local port of the socket.
     pub(super) port: u16,
     pub(super) client: RwLock<ClientConfig>,
-    pub(super) peers: RwLock<BTreeMap<u8, Arc<Peer>>>,
+    pub(super) peers: RwLock<BTreeMap<NodeId, Arc<Peer>>>,
     /// How often a connection for sending has changed.
     pub(super) connection_changes: Arc<AtomicU64>,
     pub(super) inboxes: [mpsc::Sender<Incoming>; 3],
     pub(super) strangers: AtomicU64,
     pub(super) crowded: AtomicU64,
     /// Nodes of this cluster that are not members here, and when they last tried to connect.
-    pub(super) unlisted: Mutex<BTreeMap<u8, Instant>>,
+    pub(super) unlisted: Mutex<BTreeMap<NodeId, Instant>>,
     /// Limits log lines about connections from unknown nodes.
     pub(super) pace: LogLimiter,
 }
 
 impl Shared {
-    pub(super) fn peer(&self, id: u8) -> Option<Arc<Peer>> {
+    pub(super) fn peer(&self, id: NodeId) -> Option<Arc<Peer>> {
         self.peers.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
     }
 

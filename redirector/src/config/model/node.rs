@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ValueEnum;
+use redirector_base::node::NodeId;
 use serde::{Serialize, Serializer};
 
 use crate::config::parse::values::serialize_duration as duration;
@@ -70,7 +71,7 @@ pub struct Config {
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct NodeConfig {
     /// 1 to 254, unique in the cluster.
-    pub id: u8,
+    pub id: NodeId,
     /// Name in logs and output. Default: the host's name.
     pub name: String,
     /// Directory on a BPF file system for pinned maps and BPF links.
@@ -351,7 +352,7 @@ pub enum XdpMode {
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct MemberConfig {
     /// Node id.
-    pub id: u8,
+    pub id: NodeId,
     /// Address at which peers reach it.
     pub address: IpAddr,
     /// Interface through which this node reaches it.
@@ -375,7 +376,7 @@ pub struct MemberConfig {
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct WitnessConfig {
     /// Id. No node has the same one.
-    pub id: u8,
+    pub id: NodeId,
     /// Address of its agent.
     pub address: IpAddr,
 }
@@ -387,7 +388,7 @@ impl Config {
     }
 
     /// Returns the ids of all voters and the addresses of their agents.
-    pub fn voters(&self) -> impl Iterator<Item = (u8, IpAddr)> {
+    pub fn voters(&self) -> impl Iterator<Item = (NodeId, IpAddr)> {
         let nodes = self.members.iter().map(|member| (member.id, member.address));
         nodes.chain(self.witnesses.iter().map(|witness| (witness.id, witness.address)))
     }

@@ -95,7 +95,7 @@ mod tests {
             ("[[vip]]\naddress = \"192.0.2.1\"\n", Some(1)),
         ] {
             fs::write(&file, text).unwrap();
-            assert_eq!(crate::config::load_node(&file).ok().map(|node| node.id), id, "{text}");
+            assert_eq!(crate::config::load_node(&file).ok().map(|node| node.id.0), id, "{text}");
         }
         fs::remove_file(file).unwrap();
     }

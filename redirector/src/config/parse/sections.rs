@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use redirector_base::node::NodeId;
 use redirector_ebpf::abi::BACKENDS_MAX;
 
 use super::reader::{Item, Reader};
@@ -86,7 +87,7 @@ pub(crate) fn shared(root: &mut Reader<'_>, own: &Config) -> Config {
 }
 
 /// This node's id if the file has no [[member]] and sets no id.
-const ONLY_NODE: u8 = 1;
+const ONLY_NODE: NodeId = NodeId(1);
 
 pub(crate) fn node(root: &mut Reader<'_>) -> NodeConfig {
     let is_only = !root.has("member");
@@ -105,9 +106,9 @@ pub(crate) fn node(root: &mut Reader<'_>) -> NodeConfig {
         }
         return node;
     };
-    let id = r.number("id", NODES);
+    let id = r.number("id", NODES).map(NodeId);
     if !is_only || r.has("id") {
-        node.id = r.must("id", id, 0, "add id = 1, or another number from 1 to 254 that no other node has");
+        node.id = r.must("id", id, NodeId::NONE, "add id = 1, or another number from 1 to 254 that no other node has");
     }
     node.name = r.parsed("name", values::name).unwrap_or(node.name);
     for (name, setting) in
@@ -278,12 +279,12 @@ fn interface(mut r: Reader<'_>) -> InterfaceConfig {
 }
 
 fn member(mut r: Reader<'_>) -> MemberConfig {
-    let id = r.number("id", NODES);
+    let id = r.number("id", NODES).map(NodeId);
     let address = r.parsed("address", values::address);
     let interface = r.parsed("interface", values::interface);
     let address = r.must("address", address, NOWHERE, "add the address at which its peers reach it");
     let member = MemberConfig {
-        id: r.must("id", id, 0, "add the id that this member has in its own [node]"),
+        id: r.must("id", id, NodeId::NONE, "add the id that this member has in its own [node]"),
         address,
         interface: r.must("interface", interface, String::new(), "add the interface that this node reaches it by"),
         next_hop: r.parsed("next_hop", values::address).unwrap_or(address),
@@ -298,10 +299,10 @@ fn member(mut r: Reader<'_>) -> MemberConfig {
 }
 
 fn witness(mut r: Reader<'_>) -> WitnessConfig {
-    let id = r.number("id", NODES);
+    let id = r.number("id", NODES).map(NodeId);
     let address = r.parsed("address", values::address);
     let witness = WitnessConfig {
-        id: r.must("id", id, 0, "add the id from the witness's own [node]"),
+        id: r.must("id", id, NodeId::NONE, "add the id from the witness's own [node]"),
         address: r.must("address", address, NOWHERE, "add the address at which the nodes' agents reach it"),
     };
     r.done();

@@ -363,7 +363,7 @@ fn single_node_needs_only_an_interface() {
     let interface = "[[interface]]\nname = \"eth0\"\n";
     for text in [interface.to_owned(), format!("[node]\nname = \"n\"\n{interface}")] {
         let config = parse("test", &text).unwrap();
-        assert_eq!((config.node.id, config.node.data_dir.to_str()), (1, Some("/var/lib/redirector")), "{text}");
+        assert_eq!((config.node.id.0, config.node.data_dir.to_str()), (1, Some("/var/lib/redirector")), "{text}");
     }
     let wrong = parse("test", &format!("[node]\nid = 0\n{interface}")).unwrap_err().to_string();
     assert!(wrong.contains("node.id"), "{wrong}");

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 
+use redirector_base::node::NodeId;
+
 use crate::config::parse::diagnostic::DiagnosticCollector;
 use crate::config::{BackendConfig, Config, PoolConfig};
 
@@ -52,8 +54,8 @@ pub(super) fn check_backends(config: &Config, notes: &DiagnosticCollector) {
 #[derive(Clone, Copy)]
 enum Owner<'a> {
     Backend(&'a PoolConfig, &'a BackendConfig),
-    Node(u8),
-    Witness(u8),
+    Node(NodeId),
+    Witness(NodeId),
     BfdNeighbour,
 }
 

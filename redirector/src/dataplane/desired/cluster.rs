@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use redirector_base::node::NodeId;
 use redirector_ebpf::abi::{FORWARD_PORT, NODES};
 use redirector_ebpf::tables::path::kind as carried;
 use redirector_ebpf::tables::{LocalNode, Path, Slot};
@@ -42,7 +43,7 @@ impl DesiredTables {
             flow_inserts_per_s: limits.flow_inserts_per_second,
             replies: limits.replies_per_second,
             idle,
-            id: config.node.id,
+            id: config.node.id.0,
             shed_level: limits.min_shed_level,
             min_shed_level: limits.min_shed_level,
             prefixes: u8::from(config.vips.iter().any(|vip| !vip.address.is_single())),
@@ -54,7 +55,7 @@ impl DesiredTables {
 
     pub(super) fn members(&mut self, config: &Config, links: &Links) -> Result<(), CompileError> {
         let mut weights = vec![(config.node.id, 1)];
-        self.alive.set(config.node.id, true);
+        self.alive.set(config.node.id.0, true);
         if !config.members.is_empty() {
             weights = config.members.iter().map(|member| (member.id, member.weight)).collect();
         }
@@ -66,7 +67,7 @@ impl DesiredTables {
                 }
                 continue;
             }
-            self.alive.set(member.id, member.enabled);
+            self.alive.set(member.id.0, member.enabled);
             let own = config.members.iter().find(|own| own.id == config.node.id);
             let peer = matches!(member.forward, Forward::L2).then_some(member.id);
             let neighbour = self.member_hop(&member.interface, member.next_hop, peer)?;
@@ -102,13 +103,16 @@ impl DesiredTables {
         }
         weights.sort_unstable();
         let ranks = slots::target(&weights, config.cluster.slots as usize, 1).unwrap_or_default();
-        self.slots = ranks.into_iter().map(|ranks| Slot { ranks, version: 1, ..Slot::default() }).collect();
+        self.slots = ranks
+            .into_iter()
+            .map(|ranks| Slot { ranks: ranks.map(|id| id.0), version: 1, ..Slot::default() })
+            .collect();
         debug_assert!(usize::from(u8::MAX) < NODES);
         Ok(())
     }
 
     /// Adds the next hop to a node, and returns its id. `peer` is the node if packets are forwarded to it by MAC address.
-    fn member_hop(&mut self, interface: &str, address: IpAddr, peer: Option<u8>) -> Result<u32, CompileError> {
+    fn member_hop(&mut self, interface: &str, address: IpAddr, peer: Option<NodeId>) -> Result<u32, CompileError> {
         let (id, (_, xdp_interface)) = (self.neighbour(interface, address)?, self.interface(interface)?);
         let hop = NextHop { interface: xdp_interface.ifindex, address, peer };
         let entry = self.neighbours.entry(id).or_insert(hop);
@@ -122,7 +126,7 @@ impl DesiredTables {
         &mut self,
         member: &MemberLinkConfig,
         links: &Links,
-        peer: Option<u8>,
+        peer: Option<NodeId>,
     ) -> Result<Path, CompileError> {
         let neighbour = self.member_hop(&member.interface, member.next_hop, peer)?;
         let (interface, xdp_interface) = self.interface(&member.interface)?;

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use ids::{IdsExhausted, Registry};
 pub use pools::PoolInputs;
+use redirector_base::node::NodeId;
 use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::names::{NameKey, kind as named};
@@ -57,7 +58,7 @@ pub struct NextHop {
     /// Its address.
     pub address: IpAddr,
     /// The node with this address, if packets are forwarded to it by MAC address.
-    pub peer: Option<u8>,
+    pub peer: Option<NodeId>,
 }
 
 impl NextHop {
@@ -161,11 +162,11 @@ pub struct DesiredTables {
     pub watched: Arc<BTreeMap<u16, PathChecks>>,
     pub neighbours: BTreeMap<u32, NextHop>,
     /// The preferred path to each other node.
-    pub peers: BTreeMap<u8, Path>,
+    pub peers: BTreeMap<NodeId, Path>,
     /// All paths for packets to other nodes, by node and interface.
-    pub ways: BTreeMap<(u8, u8), Path>,
+    pub ways: BTreeMap<(NodeId, u8), Path>,
     /// Paths of the heartbeats, by node and interface.
-    pub links: BTreeMap<(u8, u8), Path>,
+    pub links: BTreeMap<(NodeId, u8), Path>,
     pub slots: Vec<Slot>,
     /// Committed Maglev entries, by pool; other pools keep theirs. `None` if this node knows no committed state: then
     /// slots and Maglev entries follow from the configuration.
@@ -199,7 +200,7 @@ pub enum CompileError {
     )]
     NotHere {
         /// This node.
-        node: u8,
+        node: NodeId,
         /// The configured address.
         address: IpAddr,
     },

@@ -11,6 +11,7 @@ use aya::Pod;
 use aya::maps::lpm_trie::{Key, LpmTrie};
 use aya::maps::{HashMap, MapData, MapError};
 use redirector_base::clock::now;
+use redirector_base::node::NodeId;
 use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::tables::liveness::link;
 use redirector_ebpf::tables::names::{NameKey, kind};
@@ -88,12 +89,12 @@ fn paths(maps: &mut Maps, desired: &DesiredTables, before: &DesiredTables) -> Re
 /// exists.
 fn peer_paths(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
     for (&(id, interface), path) in &desired.ways {
-        maps.peers.set(link(id, interface), path, 0).map_err(written("PEER_PATHS"))?;
+        maps.peers.set(link(id.0, interface), path, 0).map_err(written("PEER_PATHS"))?;
     }
     for (&id, first) in &desired.peers {
-        let selected = maps.ways.get(&u32::from(id), 0).map_err(read("PEER_EGRESS"))?;
+        let selected = maps.ways.get(&u32::from(id.0), 0).map_err(read("PEER_EGRESS"))?;
         if !desired.ways.contains_key(&(id, selected as u8)) {
-            maps.ways.set(u32::from(id), u64::from(first.interface), 0).map_err(written("PEER_EGRESS"))?;
+            maps.ways.set(u32::from(id.0), u64::from(first.interface), 0).map_err(written("PEER_EGRESS"))?;
         }
     }
     Ok(())
@@ -135,14 +136,14 @@ fn names(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
 ///
 /// # Errors
 /// [`MapsError::Use`].
-pub fn node_names(maps: &mut Maps, registry: &mut Registry, names: &BTreeMap<u8, String>) -> Result<(), MapsError> {
-    let named = |id: u32| u8::try_from(id).ok().and_then(|id| names.get(&id)).map(String::as_str);
+pub fn node_names(maps: &mut Maps, registry: &mut Registry, names: &BTreeMap<NodeId, String>) -> Result<(), MapsError> {
+    let named = |id: u32| u8::try_from(id).ok().and_then(|id| names.get(&NodeId(id))).map(String::as_str);
     let old: Vec<u32> =
         registry.of(kind::NODE).into_iter().filter(|(id, name)| named(*id) != Some(name)).map(|(id, _)| id).collect();
     for id in old {
         release_id(maps, registry, kind::NODE, id)?;
     }
-    for (id, name) in names.iter().map(|(id, name)| (u32::from(*id), name)) {
+    for (id, name) in names.iter().map(|(id, name)| (u32::from(id.0), name)) {
         if registry.name(kind::NODE, id).is_none() {
             let key = NameKey { kind: kind::NODE, id };
             maps.names.insert(key, name_of(name), 0).map_err(written("NAMES"))?;
@@ -307,17 +308,17 @@ pub fn collect_garbage(maps: &mut Maps, desired: &mut DesiredTables, scan: &Scan
 /// get the address. This is not done at once, because a removed node may forward packets until it learns of its
 /// removal.
 fn remove_former_members(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
-    for node in (1..=254).filter(|node| !desired.peers.contains_key(node)) {
+    for node in NodeId::all().filter(|node| !desired.peers.contains_key(node)) {
         if maps.peer(node)? != Path::default() {
             for interface in 0..INTERFACES_MAX as u8 {
-                maps.peers.set(link(node, interface), Path::default(), 0).map_err(written("PEER_PATHS"))?;
+                maps.peers.set(link(node.0, interface), Path::default(), 0).map_err(written("PEER_PATHS"))?;
             }
         }
     }
     let peer_macs: Vec<(u64, u32)> = maps.peer_macs.iter().collect::<Result<_, _>>().map_err(read("PEER_MACS"))?;
     for (mac, _) in peer_macs
         .into_iter()
-        .filter(|(_, forwarded_by)| !desired.peers.contains_key(&ForwardedBy(*forwarded_by).sender()))
+        .filter(|(_, forwarded_by)| !desired.peers.contains_key(&NodeId(ForwardedBy(*forwarded_by).sender())))
     {
         maps.peer_macs.remove(&mac).or_else(ignore_missing).map_err(written("PEER_MACS"))?;
     }
@@ -373,7 +374,7 @@ fn release_id(maps: &mut Maps, registry: &mut Registry, kind: u32, id: u32) -> R
 ///
 /// # Errors
 /// [`MapsError::Use`].
-pub fn set_neighbour(maps: &mut Maps, id: u32, mac: u64, peer: Option<u8>) -> Result<(), MapsError> {
+pub fn set_neighbour(maps: &mut Maps, id: u32, mac: u64, peer: Option<NodeId>) -> Result<(), MapsError> {
     let before = maps.neighbours.get(&id, 0).map_err(read("NEIGHBOURS"))?;
     if before != mac | RESOLVED {
         maps.neighbours.set(id, mac | RESOLVED, 0).map_err(written("NEIGHBOURS"))?;
@@ -385,6 +386,6 @@ pub fn set_neighbour(maps: &mut Maps, id: u32, mac: u64, peer: Option<u8>) -> Re
             maps.peer_macs.remove(&stale).or_else(ignore_missing).map_err(written("PEER_MACS"))?;
         }
     }
-    maps.peer_macs.insert(mac, ForwardedBy::forwarded(node).0, 0).map_err(written("PEER_MACS"))?;
-    maps.peer_macs.insert(mac ^ FINAL_BIT, ForwardedBy::forwarded_final(node).0, 0).map_err(written("PEER_MACS"))
+    maps.peer_macs.insert(mac, ForwardedBy::forwarded(node.0).0, 0).map_err(written("PEER_MACS"))?;
+    maps.peer_macs.insert(mac ^ FINAL_BIT, ForwardedBy::forwarded_final(node.0).0, 0).map_err(written("PEER_MACS"))
 }

@@ -16,6 +16,7 @@ use aya::maps::xdp::DevMap;
 use aya::maps::{Array, ArrayOfMaps, HashMap, Map, MapData, MapError, PerCpuArray, PerCpuHashMap};
 use paths::PathMaps;
 use peers::LivenessMaps;
+use redirector_base::node::NodeId;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::liveness::link;
 use redirector_ebpf::tables::names::{Name, NameKey, kind};
@@ -155,9 +156,9 @@ impl Maps {
     ///
     /// # Errors
     /// [`MapsError::Use`].
-    pub fn peer(&self, node: u8) -> Result<Path, MapsError> {
-        let port = self.ways.get(&u32::from(node), 0).map_err(read("PEER_EGRESS"))?;
-        self.peers.get(&link(node, port as u8), 0).map_err(read("PEER_PATHS"))
+    pub fn peer(&self, node: NodeId) -> Result<Path, MapsError> {
+        let port = self.ways.get(&u32::from(node.0), 0).map_err(read("PEER_EGRESS"))?;
+        self.peers.get(&link(node.0, port as u8), 0).map_err(read("PEER_PATHS"))
     }
 
     /// Reads the registry: all names, and the map entries of backends and paths.

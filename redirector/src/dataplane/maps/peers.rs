@@ -4,6 +4,7 @@
 use std::path::Path as FilePath;
 
 use aya::maps::{Array, MapData};
+use redirector_base::node::NodeId;
 use redirector_ebpf::abi::NODES;
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::tables::AliveNodes;
@@ -33,13 +34,13 @@ pub trait LivenessTables {
     fn condition(&self) -> &LocalStatus;
 
     /// Returns the counters of heartbeats sent to a node over an interface.
-    fn sent(&self, node: u8, interface: u8) -> &LinkTx;
+    fn sent(&self, node: NodeId, interface: u8) -> &LinkTx;
 
     /// Returns the record of heartbeats received from a node over an interface.
-    fn heard(&self, node: u8, interface: u8) -> &LinkRx;
+    fn heard(&self, node: NodeId, interface: u8) -> &LinkRx;
 
     /// Returns a node's suspect latch.
-    fn latch(&self, node: u8) -> &SuspectLatch;
+    fn latch(&self, node: NodeId) -> &SuspectLatch;
 
     /// Returns the alive bits of all nodes.
     fn alive(&self) -> AliveNodes;
@@ -48,24 +49,24 @@ pub trait LivenessTables {
     fn watched(&self, row: usize) -> &TrackedPeerCell;
 
     /// Returns a node's entry in the list of tracked peers, with its index.
-    fn tracked_peer(&self, node: u8) -> Option<(usize, TrackedPeer)> {
+    fn tracked_peer(&self, node: NodeId) -> Option<(usize, TrackedPeer)> {
         let rows = (0..NODES).map(|row| (row, TrackedPeer::of(self.watched(row).word.load())));
-        rows.take_while(|(row, _)| *row < NODES).find(|(_, row)| row.node == node && node != 0)
+        rows.take_while(|(row, _)| *row < NODES).find(|(_, row)| row.node == node.0 && node != NodeId::NONE)
     }
 
     /// Returns whether a node was marked alive and the timer has not suspected it since. The alive bit follows in the
     /// timer's next round.
-    fn is_marked_alive(&self, node: u8) -> bool {
+    fn is_marked_alive(&self, node: NodeId) -> bool {
         let alive_epoch = self.tracked_peer(node).map_or(0, |(_, tracked_peer)| u64::from(tracked_peer.alive_epoch));
         alive_epoch != 0 && self.latch(node).alive_epoch.load() != alive_epoch
     }
 
     /// Tracks exactly these nodes, given as (node, interface bits, preferred interface). Nodes that are tracked already
     /// keep their index and alive epoch. Returns the length of the list.
-    fn track_peers(&self, nodes: &[(u8, u16, u8)]) -> u32 {
+    fn track_peers(&self, nodes: &[(NodeId, u16, u8)]) -> u32 {
         for row in 0..NODES {
             let current = TrackedPeer::of(self.watched(row).word.load());
-            if current.node != 0 && !nodes.iter().any(|(node, ..)| *node == current.node) {
+            if current.node != 0 && !nodes.iter().any(|(node, ..)| *node == NodeId(current.node)) {
                 self.watched(row).word.store(0);
             }
         }
@@ -76,14 +77,14 @@ pub trait LivenessTables {
             let alive_epoch = current.map_or(0, |(_, tracked_peer)| tracked_peer.alive_epoch);
             self.watched(row)
                 .word
-                .store(TrackedPeer { node, ports: interfaces, preferred_interface, alive_epoch }.word());
+                .store(TrackedPeer { node: node.0, ports: interfaces, preferred_interface, alive_epoch }.word());
         }
         (0..NODES).rev().find(|row| self.watched(*row).word.load() != 0).map_or(0, |row| row as u32 + 1)
     }
 
     /// Marks a node alive with this incarnation, by writing a new alive epoch. Without an incarnation, clears its alive
     /// state.
-    fn set_alive(&self, node: u8, incarnation: Option<u32>) {
+    fn set_alive(&self, node: NodeId, incarnation: Option<u32>) {
         let Some((row, tracked_peer)) = self.tracked_peer(node) else { return };
         let place = self.watched(row);
         let alive_epoch = match incarnation {
@@ -147,15 +148,15 @@ impl LivenessTables for LivenessMaps {
         self.condition.shared(0)
     }
 
-    fn sent(&self, node: u8, interface: u8) -> &LinkTx {
-        self.sent.shared(link(node, interface) as usize)
+    fn sent(&self, node: NodeId, interface: u8) -> &LinkTx {
+        self.sent.shared(link(node.0, interface) as usize)
     }
 
-    fn heard(&self, node: u8, interface: u8) -> &LinkRx {
-        self.heard.shared(link(node, interface) as usize)
+    fn heard(&self, node: NodeId, interface: u8) -> &LinkRx {
+        self.heard.shared(link(node.0, interface) as usize)
     }
 
-    fn latch(&self, node: u8) -> &SuspectLatch {
+    fn latch(&self, node: NodeId) -> &SuspectLatch {
         self.latches.shared(usize::from(node))
     }
 

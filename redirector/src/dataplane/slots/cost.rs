@@ -1,10 +1,11 @@
 //! The cost of a node for a slot. The nodes with the lowest costs own it.
 
+use redirector_base::node::NodeId;
 /// Returns the cost of a node for a key: an exponential variable with the weight as its rate. So a node is the cheapest
 /// with a probability proportional to its weight. The logarithm is `libm`'s, which gives the same result on every
 /// platform.
-pub(super) fn cost(key: u64, (id, weight): (u8, u32)) -> f64 {
-    let hash = mixed(mixed(key) ^ u64::from(id) << 56);
+pub(super) fn cost(key: u64, (id, weight): (NodeId, u32)) -> f64 {
+    let hash = mixed(mixed(key) ^ u64::from(id.0) << 56);
     let uniform = ((hash >> 11) + 1) as i64 as f64 / (1u64 << 53) as f64;
     -libm::log(uniform) / f64::from(weight)
 }

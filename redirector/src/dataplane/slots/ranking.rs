@@ -19,10 +19,12 @@
 #[cfg(test)]
 mod tests;
 
+use redirector_base::node::NodeId;
+
 use super::cost::cost;
 
-/// The nodes of a slot: primary, secondary and two more. 0 means none.
-pub type Ranks = [u8; 4];
+/// The nodes of a slot: primary, secondary and two more. [`NodeId::NONE`] means none.
+pub type Ranks = [NodeId; 4];
 
 /// This version does not know the algorithm number. It must not guess, since all nodes must compute the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -33,17 +35,17 @@ pub struct UnknownAlgorithm(
 );
 
 /// Ranks the nodes for each slot. `members` are (node id, weight). A node with weight 0 owns nothing.
-pub fn target(members: &[(u8, u32)], slots: usize, algorithm: u32) -> Result<Vec<Ranks>, UnknownAlgorithm> {
+pub fn target(members: &[(NodeId, u32)], slots: usize, algorithm: u32) -> Result<Vec<Ranks>, UnknownAlgorithm> {
     if algorithm != 1 {
         return Err(UnknownAlgorithm(algorithm));
     }
     let slots: Vec<u64> = (0..slots as u64).collect();
     let ranked = rank(members, &slots, Ranks::default().len()).into_iter();
-    Ok(ranked.map(|nodes| std::array::from_fn(|rank| nodes.get(rank).copied().unwrap_or(0))).collect())
+    Ok(ranked.map(|nodes| std::array::from_fn(|rank| nodes.get(rank).copied().unwrap_or(NodeId::NONE))).collect())
 }
 
 /// Ranks up to `ranks` nodes for each key. The order of the keys matters: the first ones find more free shares.
-pub(crate) fn rank(members: &[(u8, u32)], keys: &[u64], ranks: usize) -> Vec<Vec<u8>> {
+pub(crate) fn rank(members: &[(NodeId, u32)], keys: &[u64], ranks: usize) -> Vec<Vec<NodeId>> {
     let nodes = nodes_with_weight(members);
     if nodes.is_empty() {
         return vec![Vec::new(); keys.len()];
@@ -74,16 +76,17 @@ pub(crate) fn rank(members: &[(u8, u32)], keys: &[u64], ranks: usize) -> Vec<Vec
 }
 
 /// Takes a node that is down out of a slot's ranks. The nodes behind it move up.
-pub fn promote(ranks: Ranks, failed: u8) -> Ranks {
-    let mut promoted = [0; 4];
-    let survivors = ranks.into_iter().filter(|&id| id != failed && id != 0);
+pub fn promote(ranks: Ranks, failed: NodeId) -> Ranks {
+    let mut promoted = Ranks::default();
+    let survivors = ranks.into_iter().filter(|&id| id != failed && id != NodeId::NONE);
     promoted.iter_mut().zip(survivors).for_each(|(rank, id)| *rank = id);
     promoted
 }
 
 /// Returns the nodes with weight, sorted by id.
-fn nodes_with_weight(members: &[(u8, u32)]) -> Vec<(u8, u32)> {
-    let mut nodes: Vec<(u8, u32)> = members.iter().copied().filter(|&(id, weight)| id > 0 && weight > 0).collect();
+fn nodes_with_weight(members: &[(NodeId, u32)]) -> Vec<(NodeId, u32)> {
+    let mut nodes: Vec<(NodeId, u32)> =
+        members.iter().copied().filter(|&(id, weight)| id != NodeId::NONE && weight > 0).collect();
     nodes.sort();
     nodes.dedup_by_key(|node| node.0);
     nodes
@@ -91,7 +94,7 @@ fn nodes_with_weight(members: &[(u8, u32)]) -> Vec<(u8, u32)> {
 
 /// Returns how many keys each node may be the first of, and for each first node, how many of its keys each other node
 /// may be the second of.
-fn free_places(keys: usize, nodes: &[(u8, u32)]) -> (Vec<usize>, Vec<Vec<usize>>) {
+fn free_places(keys: usize, nodes: &[(NodeId, u32)]) -> (Vec<usize>, Vec<Vec<usize>>) {
     let first = shares(keys, nodes, None);
     let second = (0..nodes.len()).map(|node| shares(first[node], nodes, Some(node))).collect();
     (first, second)
@@ -99,7 +102,7 @@ fn free_places(keys: usize, nodes: &[(u8, u32)]) -> (Vec<usize>, Vec<Vec<usize>>
 
 /// Divides `places` by weight, without the node `except`. Each share is rounded down. Nodes with the greatest
 /// remainders get one more, the lower index first.
-fn shares(places: usize, nodes: &[(u8, u32)], except: Option<usize>) -> Vec<usize> {
+fn shares(places: usize, nodes: &[(NodeId, u32)], except: Option<usize>) -> Vec<usize> {
     let weight = |node: usize| if Some(node) == except { 0 } else { u64::from(nodes[node].1) };
     let total: u64 = (0..nodes.len()).map(weight).sum();
     if total == 0 {

@@ -16,6 +16,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use redirector_base::node::NodeId;
 use redirector_ebpf::tables::liveness::{NodeStatus, state};
 use serde::Serialize;
 
@@ -195,12 +196,12 @@ pub enum SelfState {
 /// The state of all peers.
 #[derive(Debug, Default)]
 pub struct FailureDetector {
-    peers: BTreeMap<u8, Peer>,
+    peers: BTreeMap<NodeId, Peer>,
 }
 
 impl FailureDetector {
     /// Sets the list of peers. Peers that stay keep their state.
-    pub fn set_peers(&mut self, nodes: &[u8], now: Duration) {
+    pub fn set_peers(&mut self, nodes: &[NodeId], now: Duration) {
         self.peers.retain(|id, _| nodes.contains(id));
         for id in nodes {
             self.peers.entry(*id).or_insert_with(|| Peer::new(now));
@@ -208,12 +209,12 @@ impl FailureDetector {
     }
 
     /// All peers by node id.
-    pub fn peers(&self) -> &BTreeMap<u8, Peer> {
+    pub fn peers(&self) -> &BTreeMap<NodeId, Peer> {
         &self.peers
     }
 
     /// The peer with this node id.
-    pub fn peer_mut(&mut self, node: u8) -> Option<&mut Peer> {
+    pub fn peer_mut(&mut self, node: NodeId) -> Option<&mut Peer> {
         self.peers.get_mut(&node)
     }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use aya::maps::{Array, MapData};
 use redirector_base::net::packet_socket::PacketSocket;
+use redirector_base::node::NodeId;
 use redirector_ebpf::heartbeat::Heartbeat;
 use redirector_ebpf::tables::liveness::slot;
 use redirector_ebpf::tables::path::RESOLVED;
@@ -35,7 +36,7 @@ pub struct MonitorTarget {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PathMonitorPlan {
     /// This node's id.
-    pub node: u8,
+    pub node: NodeId,
     /// The cluster's id.
     pub cluster: u32,
     /// This host's boot id.
@@ -202,7 +203,7 @@ fn request(plan: &PathMonitorPlan, monitor: u16, sent: &PathMonitorTx, nonce_bas
     let turn = [number, nonce_base.wrapping_add(number), time];
     let (key, key_id) = &plan.key;
     let mut heartbeat =
-        Heartbeat::path_request(*key_id, plan.cluster, plan.node, plan.boot_id, u32::from(monitor), turn);
+        Heartbeat::path_request(*key_id, plan.cluster, plan.node.0, plan.boot_id, u32::from(monitor), turn);
     heartbeat.seal_with(key);
     slot(&sent.times, number).store(time);
     sent.sequence.store(number);

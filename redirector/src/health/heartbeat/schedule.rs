@@ -2,6 +2,7 @@
 
 use std::ops::RangeInclusive;
 
+use redirector_base::node::NodeId;
 use redirector_ebpf::heartbeat::{Heartbeat, HeartbeatKind};
 use redirector_ebpf::pipeline::heartbeat::age_ms;
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, NodeStatus, slot};
@@ -17,7 +18,7 @@ const LOOK: RangeInclusive<u64> = 4_000_000..=10_000_000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkPlan {
     /// The peer.
-    pub node: u8,
+    pub node: NodeId,
     /// The path to the peer: interface, VLAN, next hop and both addresses.
     pub path: Path,
     /// The kernel's index of the interface.
@@ -30,7 +31,7 @@ pub struct LinkPlan {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HeartbeatPlan {
     /// This node's id.
-    pub node: u8,
+    pub node: NodeId,
     /// The cluster's id.
     pub cluster: u32,
     /// The heartbeat configuration, as stored in the map.
@@ -133,7 +134,7 @@ impl HeartbeatScheduler {
             }
             let number = last + 1;
             let mut heartbeat = Heartbeat::default();
-            heartbeat.set_head(&plan.watch, plan.cluster, HeartbeatKind::Request, plan.node, node);
+            heartbeat.set_head(&plan.watch, plan.cluster, HeartbeatKind::Request, plan.node.0, node.0);
             heartbeat.set_sequence(number, self.nonce_base.wrapping_add(number), 0, time);
             heartbeat.set_answered_nonce(heard.peer_nonce.load());
             heartbeat.set_status(node_status, tables, &view);

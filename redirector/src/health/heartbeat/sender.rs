@@ -15,6 +15,7 @@ use aya::maps::{Array, MapData};
 use redirector_base::clock::{now, sleep_until};
 use redirector_base::net;
 use redirector_base::net::packet_socket::PacketSocket;
+use redirector_base::node::NodeId;
 use redirector_base::real_time::be_real_time;
 use redirector_ebpf::tables::liveness::{measures_round_trip, slot};
 use redirector_ebpf::tables::path::RESOLVED;
@@ -333,7 +334,7 @@ impl Work {
     fn record(&mut self, lateness: u64) {
         let Ok(mut stats) = self.shared.stats.try_lock() else { return };
         if std::mem::take(&mut self.has_old_stats) {
-            let is_planned = |key: &(u8, u8)| self.links.iter().any(|link| link.key() == *key);
+            let is_planned = |key: &(NodeId, u8)| self.links.iter().any(|link| link.key() == *key);
             stats.links.retain(|key, _| is_planned(key));
             self.monitors.forget_old(&mut stats.monitors);
         }
@@ -353,12 +354,12 @@ impl Work {
 
 impl Link {
     /// Returns the peer and the interface.
-    fn key(&self) -> (u8, u8) {
+    fn key(&self) -> (NodeId, u8) {
         (self.plan.node, self.plan.path.interface)
     }
 
     /// Adds new answers to the statistics.
-    fn record(&mut self, maps: &LivenessMaps, stats: &mut BTreeMap<(u8, u8), LinkStats>) {
+    fn record(&mut self, maps: &LivenessMaps, stats: &mut BTreeMap<(NodeId, u8), LinkStats>) {
         let (node, interface) = self.key();
         let (sent, heard) = (maps.sent(node, interface), maps.heard(node, interface));
         let answered = heard.last_reply.load();

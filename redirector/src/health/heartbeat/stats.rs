@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use hdrhistogram::Histogram;
+use redirector_base::node::NodeId;
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::tables::liveness::{REMEMBERED, slot};
 use serde::{Deserialize, Serialize};
@@ -84,7 +85,7 @@ impl Default for SenderStats {
 #[derive(Clone, Debug, Default)]
 pub struct HeartbeatStats {
     /// By node and interface.
-    pub links: BTreeMap<(u8, u8), LinkStats>,
+    pub links: BTreeMap<(NodeId, u8), LinkStats>,
     /// Of the sender thread.
     pub sender: SenderStats,
     /// By path monitor id.

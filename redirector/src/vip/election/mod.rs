@@ -32,6 +32,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use redirector_base::node::NodeId;
 use redirector_ebpf::tables::AliveNodes;
 
 pub use self::rules::ShouldHold;
@@ -108,10 +109,10 @@ impl VipState {
 /// State machine for all VIPs of a plan on one node.
 #[derive(Debug)]
 pub struct VipStateMachine {
-    me: u8,
+    me: NodeId,
     timing: Timing,
     view: ClusterLiveness,
-    vips: BTreeMap<IpAddr, (Vec<u8>, VipState)>,
+    vips: BTreeMap<IpAddr, (Vec<NodeId>, VipState)>,
     /// When a draining node releases its remaining VIPs.
     give_up: Option<Instant>,
     /// VIPs that this node holds since their holder is alive but does not answer.
@@ -123,7 +124,7 @@ pub struct VipStateMachine {
 impl VipStateMachine {
     /// Creates a state machine without a view. VIPs in `held` stay held. The caller must release those that are not in
     /// the plan.
-    pub fn new(me: u8, timing: Timing, plan: &HolderPlan, held: &BTreeSet<IpAddr>) -> Self {
+    pub fn new(me: NodeId, timing: Timing, plan: &HolderPlan, held: &BTreeSet<IpAddr>) -> Self {
         let state = |vip| if held.contains(vip) { VipState::Held } else { VipState::Off };
         let vips = plan.iter().map(|(vip, ranks)| (*vip, (ranks.clone(), state(vip)))).collect();
         Self {
@@ -177,7 +178,7 @@ impl VipStateMachine {
     pub fn handle_plan(&mut self, plan: &HolderPlan, now: Instant) -> Vec<VipAction> {
         let removed = self.vips.iter().filter(|(vip, (_, state))| !plan.contains_key(vip) && state.holds());
         let mut actions: Vec<VipAction> = removed.map(|(vip, _)| VipAction::Release(*vip)).collect();
-        let state = |vip: &IpAddr, ranks: &Vec<u8>| match self.vips.get(vip) {
+        let state = |vip: &IpAddr, ranks: &Vec<NodeId>| match self.vips.get(vip) {
             // The old holder is not out, so this node probes first, like a node that returns.
             Some((before, VipState::Standby)) if before != ranks => VipState::Off,
             known => known.map_or(VipState::Off, |(_, state)| *state),
@@ -221,7 +222,7 @@ impl VipStateMachine {
 
     /// Returns the VIPs that this node would take over next. It must watch whether their holders answer.
     pub fn watched(&self) -> BTreeSet<IpAddr> {
-        let is_next = |ranks: &[u8]| {
+        let is_next = |ranks: &[NodeId]| {
             let mut able = ranks.iter().filter(|node| **node == self.me || self.view.can_take_over(**node));
             able.nth(1) == Some(&self.me)
         };
@@ -258,7 +259,7 @@ impl VipStateMachine {
         self.vips.values().filter_map(|(_, state)| state.due()).min()
     }
 
-    fn update_all(&mut self, mut next: impl FnMut(&Self, IpAddr, &[u8], VipState) -> VipState) {
+    fn update_all(&mut self, mut next: impl FnMut(&Self, IpAddr, &[NodeId], VipState) -> VipState) {
         let mut vips = std::mem::take(&mut self.vips);
         for (vip, (ranks, state)) in &mut vips {
             *state = next(self, *vip, ranks, *state);
@@ -276,7 +277,7 @@ impl VipStateMachine {
     fn after_change(
         &self,
         vip: IpAddr,
-        ranks: &[u8],
+        ranks: &[NodeId],
         state: VipState,
         lost: bool,
         now: Instant,
@@ -328,7 +329,7 @@ impl VipStateMachine {
     fn after_timeout(
         &self,
         vip: IpAddr,
-        ranks: &[u8],
+        ranks: &[NodeId],
         state: VipState,
         now: Instant,
         actions: &mut Vec<VipAction>,
@@ -370,7 +371,7 @@ impl VipStateMachine {
         VipState::Releasing(left.saturating_sub(1), now + self.timing.answer)
     }
 
-    fn should_hold(&self, ranks: &[u8]) -> ShouldHold {
+    fn should_hold(&self, ranks: &[NodeId]) -> ShouldHold {
         should_hold(&self.view, self.me, ranks)
     }
 }

@@ -1,5 +1,7 @@
 //! Which node should hold a VIP, by the view of one node.
 
+use redirector_base::node::NodeId;
+
 use crate::cluster::peers::{ClusterLiveness, Eligibility};
 
 /// Whether this node should hold a VIP.
@@ -14,7 +16,7 @@ pub enum ShouldHold {
 }
 
 /// Returns whether node `me` should hold a VIP: all better-ranked nodes are out.
-pub(crate) fn should_hold(view: &ClusterLiveness, me: u8, ranks: &[u8]) -> ShouldHold {
+pub(crate) fn should_hold(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> ShouldHold {
     if view.eligibility == Eligibility::LastResort {
         return ShouldHold::Perhaps;
     }
@@ -25,10 +27,10 @@ pub(crate) fn should_hold(view: &ClusterLiveness, me: u8, ranks: &[u8]) -> Shoul
     for &node in better.iter().filter(|node| view.members.contains(node)) {
         let has_failed = match quorum {
             true => is_majority(view, |member| suspects(view, me, member, node)),
-            false => !view.alive.is_alive(node),
+            false => !view.alive.is_alive(node.0),
         };
-        let is_out = has_failed || view.unwilling.is_alive(node);
-        if !is_out && !view.without_agent.is_alive(node) {
+        let is_out = has_failed || view.unwilling.is_alive(node.0);
+        if !is_out && !view.without_agent.is_alive(node.0) {
             return ShouldHold::Other;
         }
         all_are_out &= is_out;
@@ -39,18 +41,18 @@ pub(crate) fn should_hold(view: &ClusterLiveness, me: u8, ranks: &[u8]) -> Shoul
 }
 
 /// Returns whether a member is known to suspect a node.
-fn suspects(view: &ClusterLiveness, me: u8, member: u8, node: u8) -> bool {
+fn suspects(view: &ClusterLiveness, me: NodeId, member: NodeId, node: NodeId) -> bool {
     if member == me {
-        return !view.alive.is_alive(node);
+        return !view.alive.is_alive(node.0);
     }
     let heard = view.peers.get(&member).filter(|_| view.has_vote(member) && member != node);
-    heard.is_some_and(|view| !view.is_alive(node))
+    heard.is_some_and(|view| !view.is_alive(node.0))
 }
 
 pub(super) fn has_quorum(view: &ClusterLiveness) -> bool {
     is_majority(view, |member| view.has_vote(member))
 }
 
-fn is_majority(view: &ClusterLiveness, agrees: impl Fn(u8) -> bool) -> bool {
+fn is_majority(view: &ClusterLiveness, agrees: impl Fn(NodeId) -> bool) -> bool {
     view.members.iter().filter(|member| agrees(**member)).count() * 2 > view.members.len()
 }

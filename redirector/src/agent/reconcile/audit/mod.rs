@@ -7,13 +7,14 @@ use std::collections::BTreeMap;
 
 use redirector_base::clock::now;
 use redirector_base::event_log::{EventLog, Kind};
-use redirector_base::node_name::name;
+use redirector_base::node::{NodeId, name};
 use rules::{Audit, Finding, TableDigests};
 
 use super::tables::Reconciler;
 use crate::agent::member::heartbeats::Liveness;
 use crate::agent::member::raft_client::ConsensusClient;
 use crate::cluster::raft::node::Role;
+use crate::cluster::state::LogIndex;
 use crate::dataplane::desired::DesiredTables;
 use crate::dataplane::maps::Maps;
 use crate::dataplane::maps::peers::LivenessTables as _;
@@ -27,8 +28,8 @@ pub(super) struct AuditLoop {
     audit: Audit,
     /// Number of audits so far.
     count: u32,
-    /// Version of the committed state at the last audit that read the maps.
-    version: u64,
+    /// Log index of the committed state at the last audit that read the maps.
+    index: LogIndex,
 }
 
 impl AuditLoop {
@@ -50,13 +51,13 @@ impl AuditLoop {
         if consensus.reconciler.awaited().is_some() {
             return;
         }
-        let version = consensus.reconciler.followed().map_or(0, |state| state.version);
+        let index = consensus.reconciler.followed().map_or(LogIndex::NONE, |state| state.index);
         self.count = self.count.wrapping_add(1);
-        if version != self.version || self.count.is_multiple_of(MAP_AUDIT_EVERY) {
-            self.version = version;
+        if index != self.index || self.count.is_multiple_of(MAP_AUDIT_EVERY) {
+            self.index = index;
             self.audit_maps(&consensus.reconciler, liveness, desired, maps, event_log);
         }
-        self.compare_digests(consensus, liveness, desired.node.id, event_log);
+        self.compare_digests(consensus, liveness, NodeId(desired.node.id), event_log);
     }
 
     fn audit_maps(
@@ -97,16 +98,16 @@ impl AuditLoop {
         condition.pools.store(result.pools);
     }
 
-    fn compare_digests(&mut self, consensus: &ConsensusClient, liveness: &Liveness, me: u8, event_log: &EventLog) {
+    fn compare_digests(&mut self, consensus: &ConsensusClient, liveness: &Liveness, me: NodeId, event_log: &EventLog) {
         let (maps, status) = (&liveness.maps, consensus.overview().status);
         let condition = maps.condition();
         let own = TableDigests {
-            applied: condition.applied.load(),
+            applied: LogIndex(condition.applied.load()),
             slots: condition.slots.load(),
             pools: condition.pools.load(),
         };
         let mut peers = BTreeMap::new();
-        let mut latest: BTreeMap<u8, u64> = BTreeMap::new();
+        let mut latest: BTreeMap<NodeId, u64> = BTreeMap::new();
         for &(node, interface) in liveness.controller.links() {
             let heard = maps.heard(node, interface);
             let at = heard.at.load();
@@ -122,7 +123,7 @@ impl AuditLoop {
                 }
                 Finding::Differs { node, applied, is_mine } => {
                     let what = format!("its tables differ from this node's at log index {applied}");
-                    tracing::error!(node = name(node), applied, is_mine, "tables differ");
+                    tracing::error!(node = name(node), %applied, is_mine, "tables differ");
                     event_log.note(Kind::Mismatch, Some(node), what);
                     if is_mine && status.role == Role::Leader {
                         event_log.note(

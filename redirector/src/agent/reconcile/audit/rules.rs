@@ -16,6 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
+use redirector_base::node::NodeId;
 use redirector_ebpf::tables::liveness::LinkRx;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::{MaglevEntry, Slot};
@@ -23,7 +24,7 @@ use siphasher::sip::SipHasher24;
 
 use crate::agent::reconcile::tables::Reconciler;
 use crate::cluster::peers::digest;
-use crate::cluster::state::{ClusterState, Pool};
+use crate::cluster::state::{ClusterState, LogIndex, Pool};
 use crate::dataplane::desired::ids::Registry;
 use crate::dataplane::desired::{DesiredPool, DesiredPools, DesiredTables};
 use crate::dataplane::maps::committed::ClusterTables;
@@ -40,7 +41,7 @@ const ENTRIES_AT_ONCE: usize = 1 << 16;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TableDigests {
     /// Index of the last applied log entry; 0 without committed state.
-    pub applied: u64,
+    pub applied: LogIndex,
     /// Digest of the slot table.
     pub slots: u64,
     /// Digest of the Maglev tables.
@@ -50,7 +51,7 @@ pub(super) struct TableDigests {
 impl TableDigests {
     /// Reads the digests from a peer's last heartbeat.
     pub(super) fn of(heard: &LinkRx) -> Self {
-        Self { applied: heard.applied.load(), slots: heard.slots.load(), pools: heard.pools.load() }
+        Self { applied: LogIndex(heard.applied.load()), slots: heard.slots.load(), pools: heard.pools.load() }
     }
 }
 
@@ -60,16 +61,16 @@ pub(super) enum Finding {
     /// A peer's tables have differed for some time.
     Differs {
         /// The peer.
-        node: u8,
+        node: NodeId,
         /// Index of the applied log entry.
-        applied: u64,
+        applied: LogIndex,
         /// Whether this node differs from the majority.
         is_mine: bool,
     },
     /// The tables are equal again.
     Agrees {
         /// The peer.
-        node: u8,
+        node: NodeId,
     },
 }
 
@@ -94,8 +95,8 @@ pub(super) struct Audit {
     digest: Option<u64>,
     /// The first unchanged pool that the next audit reads.
     next: u16,
-    differing: BTreeMap<u8, (TableDigests, TableDigests, u64)>,
-    reported: BTreeMap<u8, ()>,
+    differing: BTreeMap<NodeId, (TableDigests, TableDigests, u64)>,
+    reported: BTreeMap<NodeId, ()>,
 }
 
 /// What the maps contain.
@@ -136,7 +137,7 @@ impl Audit {
             let differ = |(actual, committed): &(&Slot, &crate::cluster::state::Slot)| **actual != (**committed).into();
             let count = slots.iter().zip(&state.slots).filter(differ).count();
             if count > 0 || slots.len() != state.slots.len() {
-                wrong.push(format!("{count} slots differ from the committed state {}", state.version));
+                wrong.push(format!("{count} slots differ from the committed state {}", state.index));
             }
         }
         self.add_next(&mut due, desired);
@@ -224,15 +225,15 @@ impl Audit {
     pub(super) fn compare(
         &mut self,
         own: TableDigests,
-        leader: Option<u8>,
-        me: u8,
-        peers: &BTreeMap<u8, TableDigests>,
+        leader: Option<NodeId>,
+        me: NodeId,
+        peers: &BTreeMap<NodeId, TableDigests>,
         time: u64,
     ) -> Vec<Finding> {
         let mut findings = Vec::new();
         self.differing.retain(|node, _| peers.contains_key(node));
         for (&node, &theirs) in peers {
-            if own.applied == 0 || theirs.applied != own.applied {
+            if own.applied == LogIndex::NONE || theirs.applied != own.applied {
                 self.differing.remove(&node);
             } else if theirs == own {
                 self.differing.remove(&node);
@@ -258,7 +259,7 @@ impl Audit {
 
 /// Returns whether this node is probably the wrong one. It is if another digest has more votes at the same log index.
 /// On a tie, the leader's digest wins.
-fn is_wrong(own: TableDigests, leader: Option<u8>, me: u8, peers: &BTreeMap<u8, TableDigests>) -> bool {
+fn is_wrong(own: TableDigests, leader: Option<NodeId>, me: NodeId, peers: &BTreeMap<NodeId, TableDigests>) -> bool {
     let mut votes: BTreeMap<TableDigests, (usize, bool)> = BTreeMap::from([(own, (1, leader == Some(me)))]);
     for (node, theirs) in peers.iter().filter(|(_, theirs)| theirs.applied == own.applied) {
         let vote = votes.entry(*theirs).or_default();
@@ -301,41 +302,55 @@ fn digest_of_pools(digests: &BTreeMap<u16, u64>, registry: &Registry) -> u64 {
 mod tests {
     use super::*;
 
-    const RIGHT: TableDigests = TableDigests { applied: 7, slots: 1, pools: 2 };
-    const WRONG: TableDigests = TableDigests { applied: 7, slots: 1, pools: 3 };
+    const RIGHT: TableDigests = TableDigests { applied: LogIndex(7), slots: 1, pools: 2 };
+    const WRONG: TableDigests = TableDigests { applied: LogIndex(7), slots: 1, pools: 3 };
 
-    fn peers(theirs: &[(u8, TableDigests)]) -> BTreeMap<u8, TableDigests> {
+    fn peers(theirs: &[(NodeId, TableDigests)]) -> BTreeMap<NodeId, TableDigests> {
         theirs.iter().copied().collect()
     }
 
     #[test]
     fn lasting_difference_is_reported_once() {
         let mut audit = Audit::default();
-        let others = peers(&[(2, RIGHT), (3, WRONG)]);
-        assert_eq!(audit.compare(RIGHT, Some(2), 1, &others, 0), []);
-        let behind = peers(&[(2, RIGHT), (3, TableDigests { applied: 6, ..WRONG })]);
-        assert_eq!(audit.compare(RIGHT, Some(2), 1, &behind, MIN_DIFFERING / 2), []);
-        assert_eq!(audit.compare(RIGHT, Some(2), 1, &others, MIN_DIFFERING), []);
-        let differs = Finding::Differs { node: 3, applied: 7, is_mine: false };
-        assert_eq!(audit.compare(RIGHT, Some(2), 1, &others, 2 * MIN_DIFFERING), [differs]);
-        assert_eq!(audit.compare(RIGHT, Some(2), 1, &others, 3 * MIN_DIFFERING), []);
-        let same = peers(&[(2, RIGHT), (3, RIGHT)]);
-        assert_eq!(audit.compare(RIGHT, Some(2), 1, &same, 3 * MIN_DIFFERING), [Finding::Agrees { node: 3 }]);
+        let others = peers(&[(NodeId(2), RIGHT), (NodeId(3), WRONG)]);
+        assert_eq!(audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &others, 0), []);
+        let behind = peers(&[(NodeId(2), RIGHT), (NodeId(3), TableDigests { applied: LogIndex(6), ..WRONG })]);
+        assert_eq!(audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &behind, MIN_DIFFERING / 2), []);
+        assert_eq!(audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &others, MIN_DIFFERING), []);
+        let differs = Finding::Differs { node: NodeId(3), applied: LogIndex(7), is_mine: false };
+        assert_eq!(audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &others, 2 * MIN_DIFFERING), [differs]);
+        assert_eq!(audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &others, 3 * MIN_DIFFERING), []);
+        let same = peers(&[(NodeId(2), RIGHT), (NodeId(3), RIGHT)]);
+        assert_eq!(
+            audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &same, 3 * MIN_DIFFERING),
+            [Finding::Agrees { node: NodeId(3) }]
+        );
     }
 
     #[test]
     fn majority_wins_and_the_leader_breaks_ties() {
-        assert!(is_wrong(WRONG, Some(1), 1, &peers(&[(2, RIGHT), (3, RIGHT)])), "a leader alone is wrong");
-        assert!(!is_wrong(RIGHT, Some(2), 1, &peers(&[(2, WRONG), (3, RIGHT)])));
-        assert!(is_wrong(WRONG, Some(2), 1, &peers(&[(2, RIGHT)])));
-        assert!(!is_wrong(RIGHT, Some(1), 1, &peers(&[(2, WRONG)])));
-        assert!(!is_wrong(RIGHT, Some(3), 1, &peers(&[(2, WRONG), (3, TableDigests { applied: 8, ..WRONG })])));
+        assert!(
+            is_wrong(WRONG, Some(NodeId(1)), NodeId(1), &peers(&[(NodeId(2), RIGHT), (NodeId(3), RIGHT)])),
+            "a leader alone is wrong"
+        );
+        assert!(!is_wrong(RIGHT, Some(NodeId(2)), NodeId(1), &peers(&[(NodeId(2), WRONG), (NodeId(3), RIGHT)])));
+        assert!(is_wrong(WRONG, Some(NodeId(2)), NodeId(1), &peers(&[(NodeId(2), RIGHT)])));
+        assert!(!is_wrong(RIGHT, Some(NodeId(1)), NodeId(1), &peers(&[(NodeId(2), WRONG)])));
+        assert!(!is_wrong(
+            RIGHT,
+            Some(NodeId(3)),
+            NodeId(1),
+            &peers(&[(NodeId(2), WRONG), (NodeId(3), TableDigests { applied: LogIndex(8), ..WRONG })])
+        ));
     }
 
     #[test]
     fn nothing_is_compared_without_committed_state() {
         let mut audit = Audit::default();
-        let (own, others) = (TableDigests { applied: 0, ..RIGHT }, peers(&[(2, TableDigests { applied: 0, ..WRONG })]));
-        assert!((0..9).all(|at| audit.compare(own, None, 1, &others, at * MIN_DIFFERING).is_empty()));
+        let (own, others) = (
+            TableDigests { applied: LogIndex::NONE, ..RIGHT },
+            peers(&[(NodeId(2), TableDigests { applied: LogIndex::NONE, ..WRONG })]),
+        );
+        assert!((0..9).all(|at| audit.compare(own, None, NodeId(1), &others, at * MIN_DIFFERING).is_empty()));
     }
 }

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use redirector_base::node::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{ClusterProblem, LocalMaps, ProblemKind, Source, backend_statuses, nodes, services, vips};
 use crate::api::Problem;
+use crate::config::ConfigVersion;
 
 /// Most names in a [`StateCount`].
 const NAMES_MAX: usize = 10;
@@ -17,7 +19,7 @@ pub struct Summary {
     /// Name of the node that has made it.
     pub node: String,
     /// Version of the committed configuration. `None` without an agent, or without a cluster.
-    pub version: Option<u64>,
+    pub version: Option<ConfigVersion>,
     /// Name of the Raft leader.
     pub leader: Option<String>,
     /// Whether any one node may fail.
@@ -77,8 +79,8 @@ pub(crate) fn summary(source: &dyn Source) -> Result<Summary, Problem> {
     }
     let vip_state = |holders: &[String]| if holders.is_empty() { "routed" } else { "held" };
     Ok(Summary {
-        node: local.names.node(local.node.id),
-        version: consensus.map(|consensus| consensus.version).filter(|version| *version != 0),
+        node: local.names.node(NodeId(local.node.id)),
+        version: consensus.map(|consensus| consensus.version).filter(|version| *version != ConfigVersion::NONE),
         leader: nodes.iter().find(|node| node.is_leader).map(|node| node.name.clone()),
         is_redundant: consensus.is_some_and(|consensus| consensus.redundant),
         certificate_expires_at_s: None,

@@ -4,6 +4,7 @@ mod rejection;
 mod world;
 
 use proptest::prelude::*;
+use redirector_base::node::NodeId;
 use redirector_ebpf::tables::flow::FlowState;
 use world::{MILLISECOND, SECOND, World};
 
@@ -14,13 +15,13 @@ fn change_reaches_the_other_owner_within_100_ms() {
     let mut world = World::new(2);
     world.run(500 * MILLISECOND);
     for port in 0..300 {
-        world.record(1, port, 3, FlowState::Established);
+        world.record(NodeId(1), port, 3, FlowState::Established);
         world.run(7 * MILLISECOND);
     }
-    world.close(1, 5);
+    world.close(NodeId(1), 5);
     world.run(100 * MILLISECOND);
     world.assert_same();
-    let counters = world.counters(1, 2);
+    let counters = world.counters(NodeId(1), NodeId(2));
     assert_eq!((counters.state, counters.acknowledged), (SyncState::InSync, 301));
     assert!((1_000..=100_000).contains(&counters.lag.max), "{:?}", counters.lag);
 }
@@ -28,44 +29,44 @@ fn change_reaches_the_other_owner_within_100_ms() {
 #[test]
 fn reconnected_peer_is_in_sync_only_after_full_sync() {
     let mut world = World::new(2);
-    world.connect(1, 2, false);
+    world.connect(NodeId(1), NodeId(2), false);
     for port in 0..4_000 {
-        world.record(1, port, 1, FlowState::Established);
+        world.record(NodeId(1), port, 1, FlowState::Established);
     }
     world.run(SECOND);
-    assert!(world.node(2).flows.is_empty());
-    world.connect(1, 2, true);
+    assert!(world.node(NodeId(2)).flows.is_empty());
+    world.connect(NodeId(1), NodeId(2), true);
     world.run(200 * MILLISECOND);
-    let some = world.node(2).flows.len();
+    let some = world.node(NodeId(2)).flows.len();
     assert!(some > 0 && some <= 400, "{some} flows at 1,000 a second");
-    assert_eq!(world.counters(1, 2).state, SyncState::Syncing);
-    assert!(!world.complete(2).contains(&1));
+    assert_eq!(world.counters(NodeId(1), NodeId(2)).state, SyncState::Syncing);
+    assert!(!world.complete(NodeId(2)).contains(&NodeId(1)));
     world.run(5 * SECOND);
-    assert!(world.complete(2).contains(&1));
-    assert_eq!(world.counters(1, 2).state, SyncState::InSync);
+    assert!(world.complete(NodeId(2)).contains(&NodeId(1)));
+    assert_eq!(world.counters(NodeId(1), NodeId(2)).state, SyncState::InSync);
     world.assert_same();
     // After a disconnect, flows may be missing again.
-    world.connect(1, 2, false);
+    world.connect(NodeId(1), NodeId(2), false);
     world.run(10 * MILLISECOND);
-    assert!(!world.complete(2).contains(&1));
+    assert!(!world.complete(NodeId(2)).contains(&NodeId(1)));
 }
 
 #[test]
 fn spare_copies_reach_all_nodes_once() {
     let mut world = World::new(6);
     world.copy_to_all();
-    (0..100).for_each(|port| world.record(1, port, 1, FlowState::Established));
+    (0..100).for_each(|port| world.record(NodeId(1), port, 1, FlowState::Established));
     world.run(2 * SECOND);
-    assert!(world.node(6).flows.len() < 100);
+    assert!(world.node(NodeId(6)).flows.len() < 100);
     world.give_spares();
     world.run(2 * SECOND);
-    world.record(1, 100, 2, FlowState::Established);
+    world.record(NodeId(1), 100, 2, FlowState::Established);
     world.run(100 * MILLISECOND);
     assert!(world.nodes.values().all(|node| node.flows.len() == 101));
     world.run(25 * SECOND);
-    let sent = world.counters(6, 5).sent;
+    let sent = world.counters(NodeId(6), NodeId(5)).sent;
     world.run(25 * SECOND);
-    assert_eq!(world.counters(6, 5).sent, sent, "idle flows are sent again");
+    assert_eq!(world.counters(NodeId(6), NodeId(5)).sent, sent, "idle flows are sent again");
 }
 
 #[test]
@@ -73,106 +74,109 @@ fn spare_copies_leave_room_for_own_slots() {
     let mut world = World::new(6);
     world.copy_to_all();
     world.give_spares();
-    (0..3_000).for_each(|port| world.record(1, port, 1, FlowState::Established));
+    (0..3_000).for_each(|port| world.record(NodeId(1), port, 1, FlowState::Established));
     world.run(15 * SECOND);
     world.assert_same();
-    assert!(world.node(6).flows.len() < 3_000);
+    assert!(world.node(NodeId(6)).flows.len() < 3_000);
 }
 
 #[test]
 fn restarted_peer_gets_all_flows() {
     let mut world = World::new(2);
-    (0..200).for_each(|port| world.record(1, port, 1, FlowState::Established));
+    (0..200).for_each(|port| world.record(NodeId(1), port, 1, FlowState::Established));
     world.run(2 * SECOND);
     // The new agent starts before a node notices the lost connection.
-    world.restart(2, true);
-    assert!(world.complete(2).is_empty());
+    world.restart(NodeId(2), true);
+    assert!(world.complete(NodeId(2)).is_empty());
     world.run(4 * SECOND);
     world.assert_same();
-    assert_eq!((world.node(2).flows.len(), world.counters(1, 2).full_syncs), (200, 2));
-    assert!(world.complete(2).contains(&1));
+    assert_eq!((world.node(NodeId(2)).flows.len(), world.counters(NodeId(1), NodeId(2)).full_syncs), (200, 2));
+    assert!(world.complete(NodeId(2)).contains(&NodeId(1)));
 }
 
 #[test]
 fn restarted_peer_gets_all_flows_at_once_over_its_new_connection() {
     let mut world = World::new(2);
-    (0..200).for_each(|port| world.record(1, port, 1, FlowState::Established));
+    (0..200).for_each(|port| world.record(NodeId(1), port, 1, FlowState::Established));
     world.run(2 * SECOND);
-    world.restart(2, true);
-    world.node_mut(1).machine.handle_new_connection(2);
+    world.restart(NodeId(2), true);
+    world.node_mut(NodeId(1)).machine.handle_new_connection(NodeId(2));
     // This is shorter than the interval of keepalives.
     world.run(SECOND);
     world.assert_same();
-    assert!(world.complete(2).contains(&1));
+    assert!(world.complete(NodeId(2)).contains(&NodeId(1)));
 }
 
 #[test]
 fn flows_beyond_the_queue_limit_are_sent_later() {
     let mut world = World::new(2);
     world.run(SECOND);
-    world.deaf(2, true);
-    (0..3_000).for_each(|port| world.record(1, port, 1, FlowState::Established));
+    world.deaf(NodeId(2), true);
+    (0..3_000).for_each(|port| world.record(NodeId(1), port, 1, FlowState::Established));
     world.run(SECOND);
-    assert!(world.counters(1, 2).overflows > 0 && world.counters(1, 2).backlog <= world::PENDING as u64);
-    world.deaf(2, false);
+    assert!(
+        world.counters(NodeId(1), NodeId(2)).overflows > 0
+            && world.counters(NodeId(1), NodeId(2)).backlog <= world::PENDING as u64
+    );
+    world.deaf(NodeId(2), false);
     world.run(8 * SECOND);
     world.assert_same();
-    assert!(world.complete(2).contains(&1));
+    assert!(world.complete(NodeId(2)).contains(&NodeId(1)));
 }
 
 #[test]
 fn full_sync_sends_flows_of_lost_events() {
     let mut world = World::new(2);
     world.run(SECOND);
-    (0..100).for_each(|port| world.record_unheard(1, port, 1));
+    (0..100).for_each(|port| world.record_unheard(NodeId(1), port, 1));
     world.run(200 * MILLISECOND);
-    assert!(world.node(2).flows.is_empty());
-    world.nodes.get_mut(&1).unwrap().machine.handle_loss();
+    assert!(world.node(NodeId(2)).flows.is_empty());
+    world.nodes.get_mut(&NodeId(1)).unwrap().machine.handle_loss();
     world.run(SECOND);
     world.assert_same();
-    assert_eq!(world.node(2).flows.len(), 100);
+    assert_eq!(world.node(NodeId(2)).flows.len(), 100);
 }
 
 #[test]
 fn active_flows_are_refreshed_and_ended_flows_expire() {
     let mut world = World::new(2);
     world.run(SECOND);
-    world.record(1, 1, 1, FlowState::Closing);
-    world.record(1, 2, 1, FlowState::Closing);
+    world.record(NodeId(1), 1, 1, FlowState::Closing);
+    world.record(NodeId(1), 2, 1, FlowState::Closing);
     // Three times the idle timeout of 40 s. Only the first flow stays active, and only on node 1.
     for _ in 0..120 {
-        world.touch(1, 1);
+        world.touch(NodeId(1), 1);
         world.run(SECOND);
         world.sweep();
-        let [here, there] = [1, 2].map(|id| world.node(id).flow(1));
+        let [here, there] = [1, 2].map(NodeId).map(|id| world.node(id).flow(1));
         assert!(here.is_some() && there.is_some());
     }
-    assert!(world.node(1).flow(2).is_none() && world.node(2).flow(2).is_none());
-    assert!(world.counters(1, 2).sent < 20, "{:?}", world.counters(1, 2));
-    assert_eq!([1, 2].map(|id| world.node(id).live.len()), [1, 1]);
+    assert!(world.node(NodeId(1)).flow(2).is_none() && world.node(NodeId(2)).flow(2).is_none());
+    assert!(world.counters(NodeId(1), NodeId(2)).sent < 20, "{:?}", world.counters(NodeId(1), NodeId(2)));
+    assert_eq!([1, 2].map(NodeId).map(|id| world.node(id).live.len()), [1, 1]);
     // Replication alone must not keep an ended flow alive.
     world.run(200 * SECOND);
     world.sweep();
-    assert!(world.node(1).flow(1).is_none() && world.node(2).flow(1).is_none());
+    assert!(world.node(NodeId(1)).flow(1).is_none() && world.node(NodeId(2)).flow(1).is_none());
 }
 
 #[test]
 fn isolated_nodes_agree_on_one_backend_after_reconnect() {
     let mut world = World::new(2);
-    world.connect(1, 2, false);
-    (0..20).for_each(|port| world.record(1, port, 1, FlowState::Established));
-    (0..20).for_each(|port| world.record(2, port, 2, FlowState::Established));
+    world.connect(NodeId(1), NodeId(2), false);
+    (0..20).for_each(|port| world.record(NodeId(1), port, 1, FlowState::Established));
+    (0..20).for_each(|port| world.record(NodeId(2), port, 2, FlowState::Established));
     // All connections but the first three stay active on node 2.
     world.run(20 * SECOND);
-    (3..20).for_each(|port| world.touch(2, port));
-    world.connect(1, 2, true);
+    (3..20).for_each(|port| world.touch(NodeId(2), port));
+    world.connect(NodeId(1), NodeId(2), true);
     world.run(4 * SECOND);
     world.assert_same();
     for port in 0..20 {
-        let backend = world.backend(1, port);
+        let backend = world.backend(NodeId(1), port);
         assert_eq!(backend, Some(if port < 3 { "pool/b1" } else { "pool/b2" }), "{port}");
     }
-    let lost = [1, 2].map(|id| world.node(id).receiver.counters.conflicts_lost);
+    let lost = [1, 2].map(NodeId).map(|id| world.node(id).receiver.counters.conflicts_lost);
     assert_eq!(lost, [17, 3]);
 }
 
@@ -180,18 +184,18 @@ fn isolated_nodes_agree_on_one_backend_after_reconnect() {
 fn reused_ports_keep_the_backend_of_the_new_connection() {
     let mut world = World::new(2);
     for port in 0..64 {
-        world.record(1, port, 2, FlowState::Established);
+        world.record(NodeId(1), port, 2, FlowState::Established);
         world.run(MILLISECOND);
-        world.close(1, port);
+        world.close(NodeId(1), port);
     }
     // The first full sync is still running, so node 2 sends back the closed connections.
     world.run(12 * MILLISECOND);
     let backend = |port: u16| 1 + port as u8 % 2;
-    (0..64).for_each(|port| world.record(1, port, backend(port), FlowState::Established));
+    (0..64).for_each(|port| world.record(NodeId(1), port, backend(port), FlowState::Established));
     world.run(5 * SECOND);
-    (0..64).for_each(|port| world.touch(1, port));
+    (0..64).for_each(|port| world.touch(NodeId(1), port));
     world.run(20 * SECOND);
-    for (node, port) in [1, 2].into_iter().flat_map(|node| (0..64).map(move |port| (node, port))) {
+    for (node, port) in [1, 2].map(NodeId).into_iter().flat_map(|node| (0..64).map(move |port| (node, port))) {
         assert_eq!(world.backend(node, port), Some(&*format!("pool/b{}", backend(port))), "{port} at node {node}");
         assert_eq!(world.node(node).flow(port).unwrap().state(), FlowState::Established, "{port} at node {node}");
     }
@@ -200,25 +204,25 @@ fn reused_ports_keep_the_backend_of_the_new_connection() {
 /// A copy may miss a flow's last packets. So it must not decide a conflict, for or against a flow.
 #[test]
 fn copies_follow_the_node_that_serves_the_flow() {
-    for served in [1, 3] {
+    for served in [1, 3].map(NodeId) {
         let mut world = World::new(4);
         world.copy_to_all();
-        [(1, 3), (1, 4), (2, 3), (2, 4)].into_iter().for_each(|(a, b)| world.connect(a, b, false));
-        (0..20).for_each(|port| world.record(1, port, 1, FlowState::Established));
-        (0..20).for_each(|port| world.record(3, port, 2, FlowState::Established));
+        [(1, 3), (1, 4), (2, 3), (2, 4)].into_iter().for_each(|(a, b)| world.connect(NodeId(a), NodeId(b), false));
+        (0..20).for_each(|port| world.record(NodeId(1), port, 1, FlowState::Established));
+        (0..20).for_each(|port| world.record(NodeId(3), port, 2, FlowState::Established));
         for _ in 0..20 {
             world.run(SECOND);
             (0..20).for_each(|port| world.touch(served, port));
         }
         // The nodes with copies reconnect first.
         for (a, b) in [(2, 4), (2, 3), (1, 4), (1, 3)] {
-            world.connect(a, b, true);
+            world.connect(NodeId(a), NodeId(b), true);
             world.run(2 * SECOND);
             (0..20).for_each(|port| world.touch(served, port));
         }
         world.run(12 * SECOND);
-        let backend = if served == 1 { "pool/b1" } else { "pool/b2" };
-        for (node, port) in (1..=4).flat_map(|node| (0..20).map(move |port| (node, port))) {
+        let backend = if served == NodeId(1) { "pool/b1" } else { "pool/b2" };
+        for (node, port) in NodeId::up_to(4).flat_map(|node| (0..20).map(move |port| (node, port))) {
             assert_eq!(world.backend(node, port), Some(backend), "{port} at node {node}");
         }
     }
@@ -228,62 +232,62 @@ fn copies_follow_the_node_that_serves_the_flow() {
 fn damaged_batch_has_no_effect_and_is_sent_again() {
     let mut world = World::new(2);
     world.run(SECOND);
-    world.damage(1);
-    (0..50).for_each(|port| world.record(1, port, 1, FlowState::Established));
-    while world.node(2).receiver.counters.damaged == 0 {
+    world.damage(NodeId(1));
+    (0..50).for_each(|port| world.record(NodeId(1), port, 1, FlowState::Established));
+    while world.node(NodeId(2)).receiver.counters.damaged == 0 {
         world.run(MILLISECOND);
     }
-    assert!(world.node(2).flows.is_empty());
+    assert!(world.node(NodeId(2)).flows.is_empty());
     world.run(SECOND);
     world.assert_same();
-    assert_eq!((world.counters(1, 2).damaged, world.node(2).receiver.counters.damaged), (1, 1));
+    assert_eq!((world.counters(NodeId(1), NodeId(2)).damaged, world.node(NodeId(2)).receiver.counters.damaged), (1, 1));
 }
 
 #[test]
 fn flow_with_unknown_names_is_sent_again_until_names_are_known() {
     let mut world = World::new(2);
     world.run(SECOND);
-    world.forget_names(2);
-    world.record(1, 1, 1, FlowState::Established);
+    world.forget_names(NodeId(2));
+    world.record(NodeId(1), 1, 1, FlowState::Established);
     world.run(2 * SECOND);
-    assert!(world.node(2).flows.is_empty());
-    assert!(world.node(2).receiver.counters.unknown_names > 0);
-    world.learn_names(2);
+    assert!(world.node(NodeId(2)).flows.is_empty());
+    assert!(world.node(NodeId(2)).receiver.counters.unknown_names > 0);
+    world.learn_names(NodeId(2));
     world.run(12 * SECOND);
     world.assert_same();
-    assert_eq!(world.backend(2, 1), Some("pool/b1"));
+    assert_eq!(world.backend(NodeId(2), 1), Some("pool/b1"));
 }
 
 #[test]
 fn next_rank_gets_copies_after_an_owner_fails() {
     let mut world = World::new(3);
-    (0..600).for_each(|port| world.record(1, port, 1, FlowState::Established));
+    (0..600).for_each(|port| world.record(NodeId(1), port, 1, FlowState::Established));
     world.run(3 * SECOND);
     world.assert_same();
-    let before = world.node(3).flows.len();
-    world.kill(2);
+    let before = world.node(NodeId(3)).flows.len();
+    world.kill(NodeId(2));
     world.run(3 * SECOND);
     world.assert_same();
-    assert!(before < 600 && world.node(3).flows.len() > before);
-    assert!(world.complete(3).contains(&1));
+    assert!(before < 600 && world.node(NodeId(3)).flows.len() > before);
+    assert!(world.complete(NodeId(3)).contains(&NodeId(1)));
 }
 
 #[derive(Clone, Debug)]
 enum Fault {
-    Record(u8, u16, u8),
-    Close(u8, u16),
-    Unheard(u8, u16),
-    Cut(u8, u8),
-    Heal(u8, u8),
-    Restart(u8, bool),
-    Deaf(u8, bool),
-    Damage(u8),
-    Lose(u8),
+    Record(NodeId, u16, u8),
+    Close(NodeId, u16),
+    Unheard(NodeId, u16),
+    Cut(NodeId, NodeId),
+    Heal(NodeId, NodeId),
+    Restart(NodeId, bool),
+    Deaf(NodeId, bool),
+    Damage(NodeId),
+    Lose(NodeId),
     Wait(u16),
 }
 
 fn fault() -> impl Strategy<Value = Fault> {
-    let (node, port) = (1..=3u8, 0..400u16);
+    let (node, port) = ((1..=3u8).prop_map(NodeId), 0..400u16);
     prop_oneof![
         30 => (node.clone(), port.clone(), 1..=3u8).prop_map(|(n, p, b)| Fault::Record(n, p, b)),
         10 => (node.clone(), port.clone()).prop_map(|(n, p)| Fault::Close(n, p)),
@@ -322,13 +326,13 @@ proptest! {
                 Fault::Wait(time) => world.run(u64::from(time) * MILLISECOND),
             }
         }
-        for node in 1..=3 {
+        for node in NodeId::up_to(3) {
             world.deaf(node, false);
-            (1..=3).for_each(|other| world.connect(node, other, true));
+            NodeId::up_to(3).for_each(|other| world.connect(node, other, true));
         }
         world.run(25 * SECOND);
         world.assert_same();
-        for node in 1..=3 {
+        for node in NodeId::up_to(3) {
             prop_assert_eq!(world.complete(node).len(), 2);
         }
     }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use redirector_base::node::NodeId;
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::packet::{Address, Tuple, protocol};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
@@ -110,7 +111,7 @@ pub(super) struct Node {
 }
 
 impl Node {
-    fn new(id: u8, incarnation: u64, view: View) -> Self {
+    fn new(id: NodeId, incarnation: u64, view: View) -> Self {
         let live = Arc::new(ReplicatedFlows::new(id));
         let own = Identity { node: id, cluster: CLUSTER, incarnation, hash_key: HASH_KEY };
         let flush_interval = Duration::from_millis(50);
@@ -138,8 +139,8 @@ impl Node {
 }
 
 /// Each node uses its own ids for the same names.
-fn names(id: u8) -> Registry {
-    let id = u32::from(id);
+fn names(id: NodeId) -> Registry {
+    let id = u32::from(id.0);
     let backend = |number: u32| (NameKey { kind: kind::BACKEND, id: 10 * id + number }, format!("pool/b{number}"));
     Registry::new((1..=3).map(backend).chain([(NameKey { kind: kind::SERVICE, id: 100 + id }, "web".to_owned())]))
 }
@@ -155,15 +156,15 @@ pub(super) fn key(port: u16) -> FlowKey {
 
 /// A message in the network: a batch or the answer to one.
 enum Message {
-    Batch { from: u8, batch: Outgoing },
-    Answer { from: u8, to: u8, sequence: u64, answer: Option<Answer> },
+    Batch { from: NodeId, batch: Outgoing },
+    Answer { from: NodeId, to: NodeId, sequence: u64, answer: Option<Answer> },
 }
 
 pub(super) struct World {
-    pub(super) nodes: BTreeMap<u8, Node>,
+    pub(super) nodes: BTreeMap<NodeId, Node>,
     pub(super) now: u64,
     view: View,
-    cuts: BTreeSet<(u8, u8)>,
+    cuts: BTreeSet<(NodeId, NodeId)>,
     messages: Vec<(u64, Message)>,
     incarnations: u64,
 }
@@ -172,25 +173,25 @@ impl World {
     /// Creates nodes that are all connected. The slots rank them in turn.
     pub(super) fn new(count: u8) -> Self {
         let mut alive = AliveNodes::default();
-        (1..=count).for_each(|id| alive.set(id, true));
+        NodeId::up_to(count).for_each(|id| alive.set(id.0, true));
         let ranks = |slot: u8| {
             std::array::from_fn(|rank| if rank < usize::from(count) { (slot + rank as u8) % count + 1 } else { 0 })
         };
         let slots = (0..SLOTS as u8).map(|slot| Slot { ranks: ranks(slot), version: 1, ..Slot::default() }).collect();
         let view = View { slots, alive, ..View::default() };
-        let nodes = (1..=count).map(|id| (id, Node::new(id, u64::from(id), view.clone()))).collect();
+        let nodes = NodeId::up_to(count).map(|id| (id, Node::new(id, u64::from(id.0), view.clone()))).collect();
         Self { nodes, now: 10_000 * SECOND, view, cuts: BTreeSet::new(), messages: Vec::new(), incarnations: 1_000 }
     }
 
-    pub(super) fn node(&self, id: u8) -> &Node {
+    pub(super) fn node(&self, id: NodeId) -> &Node {
         &self.nodes[&id]
     }
 
-    pub(super) fn node_mut(&mut self, id: u8) -> &mut Node {
+    pub(super) fn node_mut(&mut self, id: NodeId) -> &mut Node {
         self.nodes.get_mut(&id).expect("a node")
     }
 
-    fn connected(&self, a: u8, b: u8) -> bool {
+    fn connected(&self, a: NodeId, b: NodeId) -> bool {
         a != b && self.nodes[&a].alive && self.nodes[&b].alive && !self.cuts.contains(&(a.min(b), a.max(b)))
     }
 
@@ -205,7 +206,7 @@ impl World {
 
     fn tick(&mut self) {
         let now = self.now;
-        let connected: Vec<(u8, Vec<u8>)> = self
+        let connected: Vec<(NodeId, Vec<NodeId>)> = self
             .nodes
             .keys()
             .map(|&a| (a, self.nodes.keys().copied().filter(|b| self.connected(a, *b)).collect()))
@@ -244,7 +245,7 @@ impl World {
         }
     }
 
-    fn deliver_batch(&mut self, from: u8, batch: Outgoing) {
+    fn deliver_batch(&mut self, from: NodeId, batch: Outgoing) {
         let (now, sequence, connected) = (self.now, batch.sequence, self.connected(from, batch.to));
         let node = self.node_mut(batch.to);
         let answer = if connected && !node.deaf {
@@ -260,7 +261,7 @@ impl World {
     }
 
     /// Records an assured flow on a node.
-    pub(super) fn record(&mut self, id: u8, port: u16, backend: u8, state: FlowState) {
+    pub(super) fn record(&mut self, id: NodeId, port: u16, backend: u8, state: FlowState) {
         self.record_unheard(id, port, backend);
         let flow = self.node(id).flow(port).expect("it was just recorded");
         self.node(id).flows.set(key(port), flow.record, flow.entry.refreshed(state, true, self.now));
@@ -268,15 +269,15 @@ impl World {
     }
 
     /// Records an assured flow, but loses the event.
-    pub(super) fn record_unheard(&mut self, id: u8, port: u16, backend: u8) {
+    pub(super) fn record_unheard(&mut self, id: NodeId, port: u16, backend: u8) {
         let (now, state) = (self.now, FlowState::Established);
-        let backend = u16::from(10 * id + backend);
+        let backend = u16::from(10 * id.0 + backend);
         let entry = FlowEntry::first(1, backend, state, false, now).refreshed(state, true, now);
-        let record = FlowRecord { tuple: tuple(port), service: 100 + u16::from(id), since: now, version: 1 };
+        let record = FlowRecord { tuple: tuple(port), service: 100 + u16::from(id.0), since: now, version: 1 };
         self.node(id).flows.set(key(port), record, entry);
     }
 
-    fn send_event(&mut self, id: u8, port: u16) {
+    fn send_event(&mut self, id: NodeId, port: u16) {
         let now = self.now;
         let node = self.node_mut(id);
         let backend = node.flow(port).expect("a flow").entry.backend();
@@ -284,13 +285,13 @@ impl World {
     }
 
     /// A node sees a packet of a flow.
-    pub(super) fn touch(&mut self, id: u8, port: u16) {
+    pub(super) fn touch(&mut self, id: NodeId, port: u16) {
         let flow = self.node(id).flow(port).expect("a flow");
         self.node(id).flows.set(key(port), flow.record, flow.entry.refreshed(flow.state(), true, self.now));
     }
 
     /// Closes a flow, if it exists.
-    pub(super) fn close(&mut self, id: u8, port: u16) {
+    pub(super) fn close(&mut self, id: NodeId, port: u16) {
         if let Some(flow) = self.node(id).flow(port) {
             let entry = flow.entry.refreshed(FlowState::Closing, true, self.now);
             self.node(id).flows.set(key(port), flow.record, entry);
@@ -309,7 +310,7 @@ impl World {
         }
     }
 
-    pub(super) fn connect(&mut self, a: u8, b: u8, up: bool) {
+    pub(super) fn connect(&mut self, a: NodeId, b: NodeId, up: bool) {
         let pair = (a.min(b), a.max(b));
         if up {
             self.cuts.remove(&pair)
@@ -319,22 +320,22 @@ impl World {
     }
 
     /// Sets whether batches to the node are lost.
-    pub(super) fn deaf(&mut self, id: u8, deaf: bool) {
+    pub(super) fn deaf(&mut self, id: NodeId, deaf: bool) {
         self.node_mut(id).deaf = deaf;
     }
 
     /// Damages the node's next batch that contains flows.
-    pub(super) fn damage(&mut self, id: u8) {
+    pub(super) fn damage(&mut self, id: NodeId) {
         self.node_mut(id).damage = true;
     }
 
     /// Loses the node's next answer.
-    pub(super) fn lose_answer(&mut self, id: u8) {
+    pub(super) fn lose_answer(&mut self, id: NodeId) {
         self.node_mut(id).lose_answer = true;
     }
 
     /// Starts a new agent. With `everything`, the node has also lost its flow table.
-    pub(super) fn restart(&mut self, id: u8, everything: bool) {
+    pub(super) fn restart(&mut self, id: NodeId, everything: bool) {
         self.incarnations += 1;
         let mut node = Node::new(id, self.incarnations, self.view.clone());
         let old = self.nodes.remove(&id).expect("a node");
@@ -352,14 +353,14 @@ impl World {
 
     /// Nodes outside the ranks now get spare copies.
     pub(super) fn give_spares(&mut self) {
-        self.view.spare_services = self.nodes.keys().map(|id| 100 + u16::from(*id)).collect();
+        self.view.spare_services = self.nodes.keys().map(|id| 100 + u16::from(id.0)).collect();
         self.set_view();
     }
 
     /// The node fails, and all others notice it.
-    pub(super) fn kill(&mut self, id: u8) {
+    pub(super) fn kill(&mut self, id: NodeId) {
         self.node_mut(id).alive = false;
-        self.view.alive.set(id, false);
+        self.view.alive.set(id.0, false);
         self.set_view();
     }
 
@@ -370,25 +371,25 @@ impl World {
         }
     }
 
-    pub(super) fn forget_names(&mut self, id: u8) {
+    pub(super) fn forget_names(&mut self, id: NodeId) {
         self.node_mut(id).names = Registry::default();
     }
 
-    pub(super) fn learn_names(&mut self, id: u8) {
+    pub(super) fn learn_names(&mut self, id: NodeId) {
         self.node_mut(id).names = names(id);
     }
 
-    pub(super) fn counters(&mut self, id: u8, peer: u8) -> PeerCounters {
+    pub(super) fn counters(&mut self, id: NodeId, peer: NodeId) -> PeerCounters {
         let now = self.now;
         self.node_mut(id).machine.counters(now)[&peer].clone()
     }
 
-    pub(super) fn complete(&self, id: u8) -> BTreeSet<u8> {
+    pub(super) fn complete(&self, id: NodeId) -> BTreeSet<NodeId> {
         self.node(id).receiver.complete_from(self.view.version())
     }
 
     /// Returns the name of a flow's backend on a node.
-    pub(super) fn backend(&self, id: u8, port: u16) -> Option<&str> {
+    pub(super) fn backend(&self, id: NodeId, port: u16) -> Option<&str> {
         let node = self.node(id);
         node.names.name(kind::BACKEND, u32::from(node.flow(port)?.entry.backend()))
     }

@@ -1,4 +1,5 @@
 use proptest::prelude::*;
+use redirector_base::node::NodeId;
 use redirector_ebpf::packet::{Address, Tuple, protocol};
 
 use super::*;
@@ -9,7 +10,7 @@ fn header() -> impl Strategy<Value = Header> {
     (1..=254u8, any::<u64>(), any::<u64>(), any::<u64>(), any::<bool>(), any::<u64>()).prop_map(
         |(sender, incarnation, sequence, receiver, complete, as_of)| Header {
             cluster: CLUSTER,
-            sender,
+            sender: NodeId(sender),
             incarnation,
             sequence,
             receiver,
@@ -28,7 +29,7 @@ fn flow() -> impl Strategy<Value = FlowCopy> {
         (FlowState::Other, protocol::ICMP),
     ]);
     let addresses = (any::<bool>(), any::<[u32; 4]>(), any::<[u32; 4]>(), any::<u16>(), any::<u16>());
-    let numbers = (0..5u16, 0..5u16, 0..=8191u16, any::<u32>(), any::<u32>(), 1..=254u8);
+    let numbers = (0..5u16, 0..5u16, 0..=8191u16, any::<u32>(), any::<u32>(), (1..=254u8).prop_map(NodeId));
     (kinds, addresses, numbers).prop_map(
         |((state, protocol), (v6, src, dst, sport, dport), (service, backend, idle, age, version, origin))| {
             let address = |words: [u32; 4]| if v6 { Address { words } } else { Address::v4(words[0]) };
@@ -125,7 +126,7 @@ proptest! {
             let mut writer = BatchWriter::new(batch.header, BATCH_BYTES_MAX);
             for flow in &batch.flows {
                 let (service, backend) = (usize::from(flow.service), usize::from(flow.backend));
-                prop_assert!((1..=254).contains(&flow.origin) && flow.idle <= 8191);
+                prop_assert!(flow.origin.is_valid() && flow.idle <= 8191);
                 writer.push(flow, &batch.services[service], &batch.backends[backend]).unwrap();
             }
         }
@@ -140,7 +141,7 @@ proptest! {
         flip in 1..=255u8,
     ) {
         let (incarnation, sequence) = numbers;
-        let answer = Answer { verdict, node: 3, cluster: CLUSTER, incarnation, sequence, missed };
+        let answer = Answer { verdict, node: NodeId(3), cluster: CLUSTER, incarnation, sequence, missed };
         let mut bytes = answer.write();
         prop_assert_eq!(Answer::read(&bytes, CLUSTER), Ok(answer));
         prop_assert_eq!(Answer::read(&bytes, CLUSTER + 1), Err(FOREIGN));
@@ -159,11 +160,20 @@ fn sample_flow() -> FlowCopy {
         protocol: protocol::TCP,
     };
     let key = FlowKey::new(&tuple, false);
-    FlowCopy { key, state: FlowState::Established, service: 3, backend: 9, idle: 1, age: 2, version: 5, origin: 1 }
+    FlowCopy {
+        key,
+        state: FlowState::Established,
+        service: 3,
+        backend: 9,
+        idle: 1,
+        age: 2,
+        version: 5,
+        origin: NodeId(1),
+    }
 }
 
 const HEAD: Header =
-    Header { cluster: CLUSTER, sender: 1, incarnation: 2, sequence: 3, receiver: 5, complete: true, as_of: 4 };
+    Header { cluster: CLUSTER, sender: NodeId(1), incarnation: 2, sequence: 3, receiver: 5, complete: true, as_of: 4 };
 
 /// Nodes of different versions use this format, so it must not change by accident.
 #[test]
@@ -196,8 +206,8 @@ fn other_versions_clusters_and_invalid_fields_are_rejected() {
     let udp = FlowKey::new(&Tuple { protocol: protocol::UDP, ..sample_flow().key.tuple() }, false);
     type Change = fn(&mut Batch, FlowKey);
     let cases: [(&str, Change); 15] = [
-        ("node id", |batch, _| batch.header.sender = 0),
-        ("node id", |batch, _| batch.header.sender = 255),
+        ("node id", |batch, _| batch.header.sender = NodeId::NONE),
+        ("node id", |batch, _| batch.header.sender = NodeId(255)),
         ("name", |batch, _| batch.services[0].clear()),
         ("name", |batch, _| batch.services[0] = "a".repeat(255)),
         ("name", |batch, _| batch.backends[0] = "a\0b".to_owned()),
@@ -209,8 +219,8 @@ fn other_versions_clusters_and_invalid_fields_are_rejected() {
         ("service", |batch, _| batch.flows[0].service = 1),
         ("backend", |batch, _| batch.flows[0].backend = 1),
         ("idle time", |batch, _| batch.flows[0].idle = 8192),
-        ("origin", |batch, _| batch.flows[0].origin = 0),
-        ("origin", |batch, _| batch.flows[0].origin = 255),
+        ("origin", |batch, _| batch.flows[0].origin = NodeId::NONE),
+        ("origin", |batch, _| batch.flows[0].origin = NodeId(255)),
     ];
     for (field, change) in cases {
         let mut batch = Batch::read(&bytes, CLUSTER).unwrap();

@@ -1,5 +1,7 @@
 //! Backends that fail, come back, start slowly and drain.
 
+use redirector_base::node::NodeId;
+
 use super::*;
 use crate::cluster::state::{DRAIN_PARTS, Slot, WARMTH};
 
@@ -10,7 +12,7 @@ fn with_slow_start(nodes: u8, backends: &[&str], weight: u32, ms: u64) -> World 
     let backends = backends.iter().map(|name| ((*name).to_owned(), weight)).collect();
     let pools = BTreeMap::from([("web".to_owned(), PoolWeights(backends))]);
     let apply = Command::apply_text("a", None, pools);
-    world.state.apply(world.state.version + 1, &apply).unwrap();
+    world.state.apply(world.state.index.next(), &apply).unwrap();
     world.times.slow_starts = BTreeMap::from([("web".to_owned(), ms)]);
     world
 }
@@ -22,9 +24,9 @@ fn backend_is_out_while_down_on_majority() {
     let names = ["one", "two"].map(|name| (name.to_owned(), 1));
     let pools = BTreeMap::from([("web".to_owned(), PoolWeights(names.into()))]);
     let apply = Command::apply_text("a", None, pools);
-    world.state.apply(world.state.version + 1, &apply).unwrap();
+    world.state.apply(world.state.index.next(), &apply).unwrap();
     let out = |world: &World| world.state.pools["web"].out.iter().cloned().collect::<Vec<_>>();
-    let find = |world: &mut World, nodes: &[u8], backends: &[&str]| {
+    let find = |world: &mut World, nodes: &[NodeId], backends: &[&str]| {
         for (id, report) in &mut world.reports {
             let dead = backends.iter().filter(|_| nodes.contains(id)).map(|name| (*name).to_owned());
             report.dead = BTreeMap::from([("web".to_owned(), dead.collect())]);
@@ -39,21 +41,21 @@ fn backend_is_out_while_down_on_majority() {
             world.pass();
         }
     };
-    find(&mut world, &[1], &["one"]);
+    find(&mut world, &[NodeId(1)], &["one"]);
     live(&mut world);
     assert!(out(&world).is_empty(), "down on one node only");
-    find(&mut world, &[1, 3], &["one"]);
+    find(&mut world, &[1, 3].map(NodeId), &["one"]);
     world.pass();
     assert_eq!(out(&world), ["one"], "down on a majority");
     live(&mut world);
     assert_eq!((out(&world), world.state.pools["web"].phase()), (vec!["one".to_owned()], MigrationPhase::Settled));
     let entries = world.state.pools["web"].maglev_entries(|name| u16::from(name == "one") + 1);
     assert!(entries.iter().all(|entry| entry.backend() == 1), "all entries name the other backend");
-    find(&mut world, &[1, 2, 3], &["one", "two"]);
+    find(&mut world, &[1, 2, 3].map(NodeId), &["one", "two"]);
     live(&mut world);
     let entries = world.state.pools["web"].maglev_entries(|name| u16::from(name == "one") + 1);
     assert!(entries.iter().any(|entry| entry.backend() == 2), "if all are down, all are used");
-    find(&mut world, &[2], &["two"]);
+    find(&mut world, &[NodeId(2)], &["two"]);
     live(&mut world);
     assert!(out(&world).is_empty(), "alive on a majority");
     let entries = world.state.pools["web"].maglev_entries(|name| u16::from(name == "one") + 1);
@@ -116,7 +118,7 @@ fn repeated_failure_restarts_slow_start() {
     let live = |world: &mut World, rounds: usize, dead: bool| {
         for _ in 0..rounds {
             world.catch_up();
-            let report = world.reports.get_mut(&1).unwrap();
+            let report = world.reports.get_mut(&NodeId(1)).unwrap();
             report.entries_with_old_flows.insert("web".to_owned(), EntrySet::default());
             let names = dead.then(|| "one".to_owned()).into_iter().collect();
             report.dead = BTreeMap::from([("web".to_owned(), names)]);
@@ -141,7 +143,7 @@ fn pool_with_endless_migration_still_takes_out_failed_backends() {
     let live = |world: &mut World, dead: bool| {
         for _ in 0..if dead { 8 } else { 40 } {
             world.catch_up();
-            let report = world.reports.get_mut(&1).unwrap();
+            let report = world.reports.get_mut(&NodeId(1)).unwrap();
             report.entries_with_old_flows.insert("web".to_owned(), every_maglev_entry.clone());
             let names = dead.then(|| "one".to_owned()).into_iter().collect();
             report.dead = BTreeMap::from([("web".to_owned(), names)]);
@@ -169,7 +171,7 @@ fn pool_with_endless_migration_still_takes_out_failed_backends() {
 fn failed_backend_waits_one_second_for_late_nodes() {
     let mut world = with_slow_start(3, &["one", "two", "three"], 1, 0);
     let down = BTreeMap::from([("web".to_owned(), BTreeSet::from(["one".to_owned()]))]);
-    let late = world.reports.remove(&3).unwrap();
+    let late = world.reports.remove(&NodeId(3)).unwrap();
     world.reports.values_mut().for_each(|report| report.dead.clone_from(&down));
     let mut waits = 0;
     while world.state.pools["web"].phase() != MigrationPhase::Switched {
@@ -190,7 +192,7 @@ fn failed_backend_waits_one_second_for_late_nodes() {
         world.state.pools["web"].phase()
     };
     assert_eq!(live(&mut world), MigrationPhase::Switched, "the migration must not end without node 3");
-    world.reports.insert(3, late);
+    world.reports.insert(NodeId(3), late);
     assert_eq!(live(&mut world), MigrationPhase::Settled);
 }
 
@@ -204,8 +206,8 @@ fn new_weight_does_not_wait_for_long_for_late_nodes() {
 
 fn new_weight_waits_for_node_3(is_suspect: bool, expected: usize) {
     let mut world = with_slow_start(3, &["one", "two"], 1, 0);
-    let late = world.reports.remove(&3).unwrap();
-    world.reports.values_mut().for_each(|report| report.suspects.extend(is_suspect.then_some(3)));
+    let late = world.reports.remove(&NodeId(3)).unwrap();
+    world.reports.values_mut().for_each(|report| report.suspects.extend(is_suspect.then_some(NodeId(3))));
     set_weight_of_one(&mut world, "a", 5);
     let live = |world: &mut World| {
         world.catch_up();
@@ -218,7 +220,7 @@ fn new_weight_waits_for_node_3(is_suspect: bool, expected: usize) {
     assert_eq!(waits, Some(expected));
     (0..50).for_each(|_| assert_eq!(live(&mut world), MigrationPhase::Switched, "it must not end without node 3"));
     world.reports.values_mut().for_each(|report| report.suspects.clear());
-    world.reports.insert(3, late);
+    world.reports.insert(NodeId(3), late);
     assert!((0..10).any(|_| live(&mut world) == MigrationPhase::Settled));
 }
 
@@ -228,14 +230,14 @@ fn failed_backend_moves_slots_of_node_without_agent_early() {
     for (is_down, expected) in [(false, 30_000), (true, 1_000)] {
         let mut world = with_slow_start(3, &["one", "two", "three"], 1, 0);
         world.settle();
-        world.reports.remove(&3);
+        world.reports.remove(&NodeId(3));
         let dead = BTreeMap::from([("web".to_owned(), BTreeSet::from(["one".to_owned()]))]);
         for report in world.reports.values_mut() {
-            report.silent.insert(3);
+            report.silent.insert(NodeId(3));
             report.dead = if is_down { dead.clone() } else { BTreeMap::new() };
         }
         let began = world.now;
-        let uses_node = |slot: &Slot| slot.ranks[0] == 3 || is_down && slot.previous == 3;
+        let uses_node = |slot: &Slot| slot.ranks[0] == NodeId(3) || is_down && slot.previous == NodeId(3);
         while world.state.slots.iter().any(uses_node) {
             world.catch_up();
             world.pass();
@@ -251,7 +253,7 @@ fn set_weight_of_one(world: &mut World, text: &str, weight: u32) {
     let backends = [("one".to_owned(), weight), ("two".to_owned(), 1)];
     let pools = BTreeMap::from([("web".to_owned(), PoolWeights(backends.into()))]);
     let apply = Command::apply_text(text, None, pools);
-    world.state.apply(world.state.version + 1, &apply).unwrap();
+    world.state.apply(world.state.index.next(), &apply).unwrap();
 }
 
 /// Advances time by `ms` while all entries have old flows. Returns the parts of `one`'s drain time that have passed.
@@ -327,7 +329,7 @@ fn find(world: &mut World, rounds: usize, dead: &[(&[u8], &str)]) {
         world.catch_up();
         for (id, report) in &mut world.reports {
             report.entries_with_old_flows.insert("web".to_owned(), EntrySet::default());
-            let own = dead.iter().filter(|(nodes, _)| nodes.contains(id)).map(|(_, name)| (*name).to_owned());
+            let own = dead.iter().filter(|(nodes, _)| nodes.contains(&id.0)).map(|(_, name)| (*name).to_owned());
             report.dead = BTreeMap::from([("web".to_owned(), own.collect())]);
         }
         world.pass();
@@ -416,7 +418,7 @@ fn second_failure_starts_panic_mode_at_once() {
         assert!(world.state.pools["web"].out.len() < 2, "both are out");
     }
     assert_eq!((world.state.pools["web"].out.len(), world.state.panicking.len()), (0, 1));
-    world.state.apply(world.state.version + 1, &Command::apply_text("none", None, BTreeMap::new())).unwrap();
+    world.state.apply(world.state.index.next(), &Command::apply_text("none", None, BTreeMap::new())).unwrap();
     assert!(world.state.panicking.is_empty(), "a removed pool is not in panic mode");
     find(&mut world, 5, &[]);
 }
@@ -437,8 +439,8 @@ fn removed_backend_is_down_if_most_nodes_that_watch_it_say_so() {
             for _ in 0..30 {
                 world.catch_up();
                 for (id, report) in &mut world.reports {
-                    report.removed = if watched_by.contains(id) { name() } else { BTreeMap::new() };
-                    report.dead = if dead_on.contains(id) { name() } else { BTreeMap::new() };
+                    report.removed = if watched_by.contains(&id.0) { name() } else { BTreeMap::new() };
+                    report.dead = if dead_on.contains(&id.0) { name() } else { BTreeMap::new() };
                 }
                 world.pass();
             }

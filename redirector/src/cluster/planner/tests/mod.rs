@@ -1,7 +1,10 @@
 mod backends;
+mod witness;
+
+use redirector_base::node::NodeId;
 
 use super::*;
-use crate::cluster::state::{EntrySet, Member, MemberState, MigrationPhase, PoolWeights, RaftMembership};
+use crate::cluster::state::{EntrySet, LogIndex, Member, MemberState, MigrationPhase, PoolWeights, RaftMembership};
 use crate::dataplane::slots::target;
 use crate::health::host::FULL_SHARE;
 
@@ -11,31 +14,31 @@ const SLOTS: u32 = 256;
 struct World {
     state: ClusterState,
     planner: Planner,
-    reports: BTreeMap<u8, NodeReport>,
-    vips: BTreeMap<String, Vec<u8>>,
+    reports: BTreeMap<NodeId, NodeReport>,
+    vips: BTreeMap<String, Vec<NodeId>>,
     times: PoolTimers,
     /// Members that the configuration does not list any more.
-    removed: BTreeSet<u8>,
+    removed: BTreeSet<NodeId>,
     now: u64,
 }
 
 impl World {
     fn of(nodes: u8) -> Self {
-        let member = |id: u8| Member {
+        let member = |id: NodeId| Member {
             address: String::new(),
             weight: 1,
-            membership: Some(RaftMembership { disk: id.into(), votes: true }),
+            membership: Some(RaftMembership { disk: id.0.into(), votes: true }),
             serving_state: ServingState::Up,
             draining: false,
             drained: false,
             incarnation: 1,
         };
-        let mut state = ClusterState::genesis(1, member(1), SLOTS, String::new(), BTreeMap::new());
-        state.members.extend((2..=nodes).map(|id| (id, member(id))));
+        let mut state = ClusterState::genesis(NodeId(1), member(NodeId(1)), SLOTS, String::new(), BTreeMap::new());
+        state.members.extend((2..=nodes).map(NodeId).map(|id| (id, member(id))));
         let ranks = target(&state.weights(), SLOTS as usize, 1).unwrap();
-        state.apply(2, &Command::Move { first: 0, ranks }).unwrap();
+        state.apply(LogIndex(2), &Command::Move { first: 0, ranks }).unwrap();
         let report = NodeReport { incarnation: 1, ..NodeReport::default() };
-        let reports = (1..=nodes).map(|id| (id, report.clone())).collect();
+        let reports = NodeId::up_to(nodes).map(|id| (id, report.clone())).collect();
         Self {
             state,
             planner: Planner::new(PlannerTimeouts::default()),
@@ -51,10 +54,10 @@ impl World {
         RaftStatus {
             role: Role::Leader,
             term: 1,
-            leader: Some(1),
-            commit: self.state.version,
-            applied: self.state.version,
-            last: self.state.version,
+            leader: Some(NodeId(1)),
+            commit: self.state.index,
+            applied: self.state.index,
+            last: self.state.index,
             peers: Vec::new(),
             rivals: BTreeSet::new(),
             candidates: BTreeSet::new(),
@@ -84,7 +87,7 @@ impl World {
         };
         let plans = self.planner.plan(&view, self.now);
         for (concern, command) in &plans {
-            self.state.apply(self.state.version + 1, command).unwrap();
+            self.state.apply(self.state.index.next(), command).unwrap();
             self.planner.finished(*concern);
         }
         plans.into_iter().map(|(_, command)| command).collect()
@@ -93,7 +96,7 @@ impl World {
     /// All reporting nodes have installed the state and have all flows.
     fn catch_up(&mut self) {
         for report in self.reports.values_mut() {
-            (report.installed, report.resynced) = (self.state.version, self.state.version);
+            (report.installed, report.resynced) = (self.state.index, self.state.index);
         }
     }
 
@@ -106,7 +109,7 @@ impl World {
 
     fn is_on_target(&self) -> bool {
         let target = target(&self.state.weights(), SLOTS as usize, 1).unwrap();
-        self.state.slots.iter().zip(target).all(|(slot, target)| slot.ranks == target && slot.previous == 0)
+        self.state.slots.iter().zip(target).all(|(slot, target)| slot.ranks == target && slot.previous == NodeId::NONE)
     }
 }
 
@@ -114,15 +117,15 @@ impl World {
 fn node_suspected_by_majority_is_marked_down() {
     let mut world = World::of(3);
     world.settle();
-    world.reports.remove(&3);
-    world.reports.get_mut(&1).unwrap().suspects.insert(3);
+    world.reports.remove(&NodeId(3));
+    world.reports.get_mut(&NodeId(1)).unwrap().suspects.insert(NodeId(3));
     for _ in 0..300 {
         assert!(world.pass().is_empty(), "one of two nodes is no majority");
     }
-    world.reports.get_mut(&2).unwrap().suspects.insert(3);
-    let rounds = (0..300).position(|_| world.pass().contains(&Command::NodeDown { id: 3, incarnation: 1 }));
+    world.reports.get_mut(&NodeId(2)).unwrap().suspects.insert(NodeId(3));
+    let rounds = (0..300).position(|_| world.pass().contains(&Command::NodeDown { id: NodeId(3), incarnation: 1 }));
     assert_eq!(rounds, Some(100));
-    assert!(world.state.slots.iter().all(|slot| !slot.ranks.contains(&3)));
+    assert!(world.state.slots.iter().all(|slot| !slot.ranks.contains(&NodeId(3))));
     world.settle();
     assert!(world.is_on_target());
 }
@@ -131,14 +134,14 @@ fn node_suspected_by_majority_is_marked_down() {
 fn member_that_the_configuration_does_not_list_is_removed() {
     let mut world = World::of(3);
     world.settle();
-    world.removed.insert(3);
-    assert_eq!((0..50).position(|_| world.pass().contains(&Command::Leave(3))), Some(20), "x 100 ms");
+    world.removed.insert(NodeId(3));
+    assert_eq!((0..50).position(|_| world.pass().contains(&Command::Leave(NodeId(3)))), Some(20), "x 100 ms");
     world.settle();
-    assert_eq!(world.state.members.keys().copied().collect::<Vec<_>>(), [1, 2]);
-    world.removed.insert(2);
-    world.state.members.get_mut(&1).unwrap().membership = None;
+    assert_eq!(world.state.members.keys().copied().collect::<Vec<_>>(), [1, 2].map(NodeId));
+    world.removed.insert(NodeId(2));
+    world.state.members.get_mut(&NodeId(1)).unwrap().membership = None;
     for _ in 0..50 {
-        assert!(!world.pass().contains(&Command::Leave(2)), "the last voter was removed");
+        assert!(!world.pass().contains(&Command::Leave(NodeId(2))), "the last voter was removed");
     }
 }
 
@@ -148,8 +151,9 @@ fn short_suspicion_changes_nothing() {
     world.settle();
     for _ in 0..20 {
         for suspect in [true, false] {
-            for id in [1, 2] {
-                world.reports.get_mut(&id).unwrap().suspects = if suspect { [3].into() } else { BTreeSet::new() };
+            for id in [1, 2].map(NodeId) {
+                world.reports.get_mut(&id).unwrap().suspects =
+                    if suspect { [NodeId(3)].into() } else { BTreeSet::new() };
             }
             (0..90).for_each(|_| assert!(world.pass().is_empty()));
         }
@@ -160,23 +164,26 @@ fn short_suspicion_changes_nothing() {
 fn returning_node_gets_slots_only_with_their_flows() {
     let mut world = World::of(3);
     world.settle();
-    world.state.apply(world.state.version + 1, &Command::NodeDown { id: 3, incarnation: 1 }).unwrap();
-    world.reports.remove(&3);
+    world.state.apply(world.state.index.next(), &Command::NodeDown { id: NodeId(3), incarnation: 1 }).unwrap();
+    world.reports.remove(&NodeId(3));
     world.settle();
-    world.reports.insert(3, NodeReport { incarnation: 5, ..NodeReport::default() });
+    world.reports.insert(NodeId(3), NodeReport { incarnation: 5, ..NodeReport::default() });
     for _ in 0..300 {
-        let others = world.state.version;
-        for id in [1, 2] {
+        let others = world.state.index;
+        for id in [1, 2].map(NodeId) {
             let report = world.reports.get_mut(&id).unwrap();
             (report.installed, report.resynced) = (others, others);
         }
         world.pass();
-        assert!(world.state.slots.iter().all(|slot| !slot.ranks[..2].contains(&3)), "it does not have their flows yet");
+        assert!(
+            world.state.slots.iter().all(|slot| !slot.ranks[..2].contains(&NodeId(3))),
+            "it does not have their flows yet"
+        );
     }
-    assert_eq!(world.state.members[&3].state(), MemberState::Syncing);
-    assert!(world.state.slots.iter().all(|slot| slot.ranks[2] == 3), "it receives copies of the flows");
+    assert_eq!(world.state.members[&NodeId(3)].state(), MemberState::Syncing);
+    assert!(world.state.slots.iter().all(|slot| slot.ranks[2] == NodeId(3)), "it receives copies of the flows");
     world.settle();
-    assert_eq!(world.state.members[&3].state(), MemberState::Up);
+    assert_eq!(world.state.members[&NodeId(3)].state(), MemberState::Up);
     assert!(world.is_on_target());
 }
 
@@ -184,21 +191,22 @@ fn returning_node_gets_slots_only_with_their_flows() {
 fn owner_keeps_slot_until_next_owner_has_the_flows() {
     let mut world = World::of(8);
     world.settle();
-    world.state.apply(world.state.version + 1, &Command::Drain(4)).unwrap();
+    world.state.apply(world.state.index.next(), &Command::Drain(NodeId(4))).unwrap();
     for _ in 0..2000 {
         let before = world.state.slots.clone();
-        let resynced: BTreeMap<u8, u64> = world.reports.iter().map(|(&id, report)| (id, report.resynced)).collect();
+        let resynced: BTreeMap<NodeId, LogIndex> =
+            world.reports.iter().map(|(&id, report)| (id, report.resynced)).collect();
         world.pass();
         for (old, new) in before.iter().zip(&world.state.slots) {
             for &id in new.ranks[..2].iter().filter(|&id| !old.ranks[..2].contains(id)) {
-                assert!(old.ranks.contains(&id) && resynced[&id] >= old.version);
+                assert!(old.ranks.contains(&id) && resynced[&id] >= old.since);
             }
         }
         if world.now.is_multiple_of(700) {
             world.catch_up();
         }
     }
-    assert!(world.state.slots.iter().all(|slot| !slot.ranks.contains(&4)));
+    assert!(world.state.slots.iter().all(|slot| !slot.ranks.contains(&NodeId(4))));
     world.settle();
     assert!(world.is_on_target());
 }
@@ -207,17 +215,17 @@ fn owner_keeps_slot_until_next_owner_has_the_flows() {
 fn node_without_agent_loses_its_slots_until_agent_is_back() {
     let mut world = World::of(3);
     world.settle();
-    for id in [1, 2] {
-        world.reports.get_mut(&id).unwrap().silent.insert(3);
+    for id in [1, 2].map(NodeId) {
+        world.reports.get_mut(&id).unwrap().silent.insert(NodeId(3));
     }
     let ticks = PlannerTimeouts::default().silent / 100;
     for _ in 0..ticks {
         assert_eq!(world.pass(), [], "the agent may only be restarting");
     }
     world.settle();
-    assert!(world.state.slots.iter().all(|slot| slot.ranks[0] != 3 && slot.ranks[1] != 3));
-    assert_eq!(world.state.members[&3].state(), MemberState::Up, "it still forwards packets");
-    for id in [1, 2] {
+    assert!(world.state.slots.iter().all(|slot| slot.ranks[0] != NodeId(3) && slot.ranks[1] != NodeId(3)));
+    assert_eq!(world.state.members[&NodeId(3)].state(), MemberState::Up, "it still forwards packets");
+    for id in [1, 2].map(NodeId) {
         world.reports.get_mut(&id).unwrap().silent.clear();
     }
     world.settle();
@@ -237,7 +245,7 @@ fn previous_owner_is_cleared_after_new_flows_expired() {
             assert_eq!(world.pass(), [], "only the previous owners may know some flows");
         }
         assert!(matches!(world.pass()[..], [Command::Forget { .. }]));
-        assert!(world.state.slots.iter().all(|slot| slot.previous == 0));
+        assert!(world.state.slots.iter().all(|slot| slot.previous == NodeId::NONE));
     }
 }
 
@@ -248,12 +256,12 @@ fn pool_step_waits_until_all_nodes_installed_the_last() {
     for (text, backend) in [("a", "one"), ("b", "two")] {
         let pools = BTreeMap::from([("web".to_owned(), PoolWeights(BTreeMap::from([(backend.to_owned(), 1)])))]);
         let apply = Command::apply_text(text, None, pools);
-        world.state.apply(world.state.version + 1, &apply).unwrap();
+        world.state.apply(world.state.index.next(), &apply).unwrap();
     }
     let phase = |world: &World| world.state.pools["web"].phase();
     let lag = |world: &mut World| {
-        for id in [1, 2] {
-            world.reports.get_mut(&id).unwrap().installed = world.state.version;
+        for id in [1, 2].map(NodeId) {
+            world.reports.get_mut(&id).unwrap().installed = world.state.index;
         }
         (0..50).for_each(|_| assert_eq!(world.pass(), []));
     };
@@ -268,13 +276,18 @@ fn pool_step_waits_until_all_nodes_installed_the_last() {
     for report in world.reports.values_mut() {
         report.entries_with_old_flows.insert("web".to_owned(), EntrySet::default());
     }
-    world.reports.get_mut(&2).unwrap().entries_with_old_flows.insert("web".to_owned(), [5].into_iter().collect());
+    world
+        .reports
+        .get_mut(&NodeId(2))
+        .unwrap()
+        .entries_with_old_flows
+        .insert("web".to_owned(), [5].into_iter().collect());
     (0..100).for_each(|_| assert_eq!(world.pass(), [], "a migration ends partially only after a while"));
     (0..300).for_each(|_| drop((world.catch_up(), world.pass())));
     assert_eq!(phase(&world), MigrationPhase::Switched);
     let entries = world.state.pools["web"].maglev_entries(|name| u16::from(name == "two"));
     assert_eq!((0..entries.len()).filter(|&entry| entries[entry].is_migrating()).collect::<Vec<_>>(), [5]);
-    world.reports.get_mut(&2).unwrap().entries_with_old_flows.insert("web".to_owned(), EntrySet::default());
+    world.reports.get_mut(&NodeId(2)).unwrap().entries_with_old_flows.insert("web".to_owned(), EntrySet::default());
     world.pass();
     assert_eq!(phase(&world), MigrationPhase::Agreed);
     lag(&mut world);
@@ -288,10 +301,14 @@ fn lost_disk_is_replaced_and_unknown_node_is_not_added() {
     let mut world = World::of(3);
     world.settle();
     let mut net = crate::cluster::raft::tests::net::Net::empty(2, 1);
-    net.machines.get_mut(&1).unwrap().bootstrap(|disk| crate::cluster::raft::tests::net::genesis(1, disk)).unwrap();
+    net.machines
+        .get_mut(&NodeId(1))
+        .unwrap()
+        .bootstrap(|disk| crate::cluster::raft::tests::net::genesis(NodeId(1), disk))
+        .unwrap();
     net.run(60);
-    let stranger = net.machines[&1].strangers().next().unwrap().1.clone();
-    let next_command = |state: &ClusterState, id: u8, welcome: &[u8]| {
+    let stranger = net.machines[&NodeId(1)].strangers().next().unwrap().1.clone();
+    let next_command = |state: &ClusterState, id: NodeId, welcome: &[NodeId]| {
         let (mut status, welcome) = (world.status(), welcome.iter().copied().collect());
         status.peers =
             vec![crate::cluster::raft::node::Peer { id, votes: false, matched: Some(status.last), is_heard: true }];
@@ -310,22 +327,22 @@ fn lost_disk_is_replaced_and_unknown_node_is_not_added() {
         voters::Voters::default().step(&view, 0, 0)
     };
     let mut state = world.state.clone();
-    assert_eq!(next_command(&state, 9, &[]), None);
-    assert!(matches!(next_command(&state, 9, &[9]), Some(Command::Join { id: 9, .. })));
+    assert_eq!(next_command(&state, NodeId(9), &[]), None);
+    assert!(matches!(next_command(&state, NodeId(9), &[NodeId(9)]), Some(Command::Join { id: NodeId(9), .. })));
     for expected in ["Retire", "Join", "Promote"] {
-        let command = next_command(&state, 2, &[]).unwrap();
+        let command = next_command(&state, NodeId(2), &[]).unwrap();
         assert!(format!("{command:?}").starts_with(expected), "{command:?}");
-        state.apply(state.version + 1, &command).unwrap();
+        state.apply(state.index.next(), &command).unwrap();
     }
-    assert_eq!(state.members[&2].membership, Some(RaftMembership { disk: stranger.disk, votes: true }));
+    assert_eq!(state.members[&NodeId(2)].membership, Some(RaftMembership { disk: stranger.disk, votes: true }));
 }
 
 #[test]
 fn old_reports_are_ignored() {
     let mut world = World::of(3);
     world.settle();
-    for id in [1, 2] {
-        world.reports.get_mut(&id).unwrap().suspects.insert(3);
+    for id in [1, 2].map(NodeId) {
+        world.reports.get_mut(&id).unwrap().suspects.insert(NodeId(3));
     }
     world.pass();
     world.reports.clear();
@@ -338,39 +355,42 @@ fn old_reports_are_ignored() {
 fn node_is_drained_when_it_owns_and_holds_nothing() {
     let mut world = World::of(3);
     world.settle();
-    world.state.apply(world.state.version + 1, &Command::Drain(3)).unwrap();
+    world.state.apply(world.state.index.next(), &Command::Drain(NodeId(3))).unwrap();
     world.settle();
-    assert!(world.state.owns_nothing(3));
-    assert_eq!(world.state.members[&3].state(), MemberState::Draining, "it still holds VIPs");
-    world.reports.get_mut(&3).unwrap().has_withdrawn = true;
-    assert_eq!(world.pass(), [Command::Relieve(3)]);
-    assert_eq!(world.state.members[&3].state(), MemberState::Drained);
-    assert!(world.state.slots.iter().all(|slot| slot.previous != 3));
+    assert!(world.state.owns_nothing(NodeId(3)));
+    assert_eq!(world.state.members[&NodeId(3)].state(), MemberState::Draining, "it still holds VIPs");
+    world.reports.get_mut(&NodeId(3)).unwrap().has_withdrawn = true;
+    assert_eq!(world.pass(), [Command::Relieve(NodeId(3))]);
+    assert_eq!(world.state.members[&NodeId(3)].state(), MemberState::Drained);
+    assert!(world.state.slots.iter().all(|slot| slot.previous != NodeId(3)));
     world.settle();
     assert!(world.pass().is_empty());
-    world.state.apply(world.state.version + 1, &Command::Undrain(3)).unwrap();
+    world.state.apply(world.state.index.next(), &Command::Undrain(NodeId(3))).unwrap();
     world.settle();
-    assert!(world.is_on_target() && world.state.members[&3].state() == MemberState::Up);
+    assert!(world.is_on_target() && world.state.members[&NodeId(3)].state() == MemberState::Up);
 }
 
 #[test]
 fn vip_plan_waits_for_joining_nodes() {
     let mut world = World::of(3);
     world.settle();
-    world.vips = BTreeMap::from([("192.0.2.1".to_owned(), vec![2, 3, 1])]);
+    world.vips = BTreeMap::from([("192.0.2.1".to_owned(), [2, 3, 1].map(NodeId).to_vec())]);
     assert_eq!(world.pass(), [Command::PlanVips(world.vips.clone())]);
     assert_eq!(world.pass(), []);
-    world.vips = BTreeMap::from([("192.0.2.1".to_owned(), vec![4, 2, 3, 1])]);
+    world.vips = BTreeMap::from([("192.0.2.1".to_owned(), [4, 2, 3, 1].map(NodeId).to_vec())]);
     (0..100).for_each(|_| assert_eq!(world.pass(), [], "node 4 may join yet"));
-    world.vips.insert("192.0.2.2".to_owned(), vec![1, 4, 2, 3]);
-    let without = BTreeMap::from([("192.0.2.1".to_owned(), vec![2, 3, 1]), ("192.0.2.2".to_owned(), vec![1, 2, 3])]);
+    world.vips.insert("192.0.2.2".to_owned(), vec![NodeId(1), NodeId(4), NodeId(2), NodeId(3)]);
+    let without = BTreeMap::from([
+        ("192.0.2.1".to_owned(), [2, 3, 1].map(NodeId).to_vec()),
+        ("192.0.2.2".to_owned(), [1, 2, 3].map(NodeId).to_vec()),
+    ]);
     assert_eq!(world.pass(), [Command::PlanVips(without)]);
 }
 
 /// Returns the number of slots that each node is primary of.
 fn shares(world: &World) -> Vec<usize> {
-    let count = |id: u8| world.state.slots.iter().filter(|slot| slot.ranks[0] == id).count();
-    (1..=world.state.members.len() as u8).map(count).collect()
+    let count = |id: NodeId| world.state.slots.iter().filter(|slot| slot.ranks[0] == id).count();
+    world.state.members.keys().copied().map(count).collect()
 }
 
 #[test]
@@ -379,24 +399,24 @@ fn slot_share_follows_health_unless_all_are_unhealthy() {
     world.settle();
     let even = shares(&world);
     for share in [3, 2, 1] {
-        world.reports.get_mut(&3).unwrap().share = share;
+        world.reports.get_mut(&NodeId(3)).unwrap().share = share;
         world.settle();
         let (now, of) = (shares(&world), world.state.slots.len());
         let expected = of * usize::from(share) / (8 + usize::from(share));
         assert!(now[2].abs_diff(expected) <= of / 50 && now[0].abs_diff(now[1]) <= of / 50, "{share}: {now:?}");
     }
     // The node asks to lose its slots: by its own report or, if its disk delays that, by its heartbeats.
-    world.reports.get_mut(&3).unwrap().share = 0;
+    world.reports.get_mut(&NodeId(3)).unwrap().share = 0;
     world.settle();
     assert_eq!(shares(&world)[2], 0);
-    world.reports.get_mut(&3).unwrap().share = 4;
-    for id in [1, 2] {
-        world.reports.get_mut(&id).unwrap().unhealthy_peers.insert(3);
+    world.reports.get_mut(&NodeId(3)).unwrap().share = 4;
+    for id in [1, 2].map(NodeId) {
+        world.reports.get_mut(&id).unwrap().unhealthy_peers.insert(NodeId(3));
     }
     world.settle();
     assert_eq!(shares(&world)[2], 0);
-    assert!(world.state.slots.iter().all(|slot| slot.ranks[1] != 3), "it is not secondary of any slot either");
-    for id in [1, 2] {
+    assert!(world.state.slots.iter().all(|slot| slot.ranks[1] != NodeId(3)), "it is not secondary of any slot either");
+    for id in [1, 2].map(NodeId) {
         world.reports.get_mut(&id).unwrap().unhealthy_peers.clear();
     }
     world.settle();
@@ -407,75 +427,16 @@ fn slot_share_follows_health_unless_all_are_unhealthy() {
     assert_eq!(shares(&world), even);
 }
 
-/// Two nodes and a witness, node 9, which never reports on other nodes.
-fn with_witness() -> World {
-    let mut world = World::of(2);
-    let (disk, address) = (9, String::new());
-    world.state.apply(3, &Command::Witness { id: 9, disk, address }).unwrap();
-    world.state.apply(4, &Command::Promote { id: 9, disk }).unwrap();
-    world.reports.insert(9, NodeReport::default());
-    world.settle();
-    assert!(world.is_on_target() && world.state.weights().len() == 2);
-    world
-}
-
-#[test]
-fn one_node_and_witness_mark_the_other_node_down() {
-    let mut world = with_witness();
-    world.reports.remove(&2);
-    world.reports.get_mut(&1).unwrap().suspects.insert(2);
-    let rounds = (0..300).position(|_| world.pass().contains(&Command::NodeDown { id: 2, incarnation: 1 }));
-    assert_eq!(rounds, Some(100));
-    world.reports.get_mut(&1).unwrap().suspects.clear();
-    world.reports.insert(2, NodeReport { incarnation: 2, ..NodeReport::default() });
-    world.settle();
-    assert!(world.is_on_target());
-    assert_eq!(world.state.members[&9].state(), MemberState::Witness, "the planner never changes a witness");
-}
-
-#[test]
-fn of_two_partitioned_nodes_only_the_less_healthy_is_down() {
-    for (share, expected) in [([FULL_SHARE, FULL_SHARE], 2), ([1, FULL_SHARE], 1), ([FULL_SHARE, 1], 2)] {
-        let mut world = with_witness();
-        for (id, other) in [(1, 2), (2, 1)] {
-            let report = world.reports.get_mut(&id).unwrap();
-            report.suspects.insert(other);
-            report.share = share[usize::from(id) - 1];
-        }
-        let down = (0..300).flat_map(|_| world.pass()).filter(|command| matches!(command, Command::NodeDown { .. }));
-        assert_eq!(down.collect::<Vec<_>>(), [Command::NodeDown { id: expected, incarnation: 1 }], "{share:?}");
-    }
-}
-
-#[test]
-fn planner_does_not_wait_for_witness() {
-    let mut world = with_witness();
-    world.reports.remove(&9);
-    for backend in ["one", "two"] {
-        let pools = BTreeMap::from([("web".to_owned(), PoolWeights([(backend.to_owned(), 1)].into()))]);
-        let change = Command::apply_text("", None, pools);
-        world.state.apply(world.state.version + 1, &change).unwrap();
-    }
-    assert_ne!(world.state.pools["web"].phase(), MigrationPhase::Settled);
-    for id in [1, 2] {
-        world.reports.get_mut(&id).unwrap().entries_with_old_flows.insert("web".to_owned(), EntrySet::default());
-    }
-    world.vips = BTreeMap::from([("10.0.0.1".to_owned(), vec![9, 2, 1])]);
-    world.settle();
-    assert_eq!(world.state.pools["web"].phase(), MigrationPhase::Settled);
-    assert_eq!(world.state.vips["10.0.0.1"], [2, 1]);
-}
-
 #[test]
 fn each_step_of_a_new_heartbeat_key_waits_for_all_nodes() {
     let mut world = World::of(3);
     world.settle();
-    world.state.apply(world.state.version + 1, &Command::RotateHeartbeatKey { salt: 7 }).unwrap();
+    world.state.apply(world.state.index.next(), &Command::RotateHeartbeatKey { salt: 7 }).unwrap();
     let salts = |world: &World| world.state.heartbeat_keys.salts().collect::<Vec<_>>();
     for accepted in [vec![0, 7], vec![7, 0], vec![7]] {
         assert_eq!(salts(&world), accepted);
         world.catch_up();
-        world.reports.get_mut(&3).unwrap().installed = 1;
+        world.reports.get_mut(&NodeId(3)).unwrap().installed = LogIndex(1);
         (0..9).for_each(|_| assert!(world.pass().is_empty(), "node 3 has not installed {accepted:?}"));
         world.catch_up();
         assert_eq!(world.pass().len(), usize::from(accepted.len() > 1));
@@ -487,9 +448,9 @@ fn members_have_the_names_that_they_report() {
     let mut world = World::of(2);
     world.settle();
     for (reported, name) in [("lb2", "lb2"), ("", "lb2"), ("l b", "lb2"), ("n2", "n2")] {
-        reported.clone_into(&mut world.reports.get_mut(&2).unwrap().name);
+        reported.clone_into(&mut world.reports.get_mut(&NodeId(2)).unwrap().name);
         world.pass();
-        assert_eq!((world.state.name(1), world.state.name(2)), ("n1".to_owned(), name.to_owned()));
+        assert_eq!((world.state.name(NodeId(1)), world.state.name(NodeId(2))), ("n1".to_owned(), name.to_owned()));
     }
     assert!(world.state.names.is_empty());
 }

@@ -4,6 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use redirector_base::node::NodeId;
+
 use super::{CommitResult, ConsensusOverview, ProposeError};
 use crate::cluster::codec;
 use crate::cluster::codec::Kind;
@@ -11,13 +13,14 @@ use crate::cluster::planner::{NodeReport, Planner, PlannerInput, PlannerTimeouts
 use crate::cluster::raft::log::disk::Disk;
 use crate::cluster::raft::node::{Action, Event, ProposalId, RaftNode, RaftStatus, Role};
 use crate::cluster::state::{ClusterState, Command};
+use crate::config::ConfigVersion;
 
 /// An output of the coordinator. `A` identifies the proposer that waits for an answer.
 #[expect(missing_docs, reason = "the names say it")]
 pub enum Effect<A> {
     /// Send a message to a node, if it is reachable.
     Send {
-        to: u8,
+        to: NodeId,
         bytes: Vec<u8>,
     },
     Answer(A, Result<CommitResult, ProposeError>),
@@ -36,13 +39,13 @@ const REPORT: u64 = 200;
 #[derive(Clone, Debug, Default)]
 pub struct PlannerConfig {
     /// Version of the configuration; 0 if it was not committed.
-    pub version: u64,
+    pub version: ConfigVersion,
     /// Nodes that may become members.
-    pub allowed_members: BTreeSet<u8>,
+    pub allowed_members: BTreeSet<NodeId>,
     /// Whether the version awaits its confirmation. Until then, nobody joins or leaves.
     pub awaits_confirmation: bool,
     /// Desired holders of each VIP, in order of rank.
-    pub vips: BTreeMap<String, Vec<u8>>,
+    pub vips: BTreeMap<String, Vec<NodeId>>,
     /// The pool of each service.
     pub service_pools: BTreeMap<String, String>,
     /// Times for slow start and drains.
@@ -63,8 +66,8 @@ pub struct Coordinator<D: Disk, A> {
     pub config: PlannerConfig,
     report: NodeReport,
     /// The leader that got the current report last, and when.
-    reported: Option<(u8, u64)>,
-    node: u8,
+    reported: Option<(NodeId, u64)>,
+    node: NodeId,
     cluster: u32,
     /// When this node, as a leading witness, last tried to pass leadership on.
     yielded_at: Option<u64>,
@@ -94,7 +97,7 @@ impl<D: Disk, A> Coordinator<D, A> {
     }
 
     /// Handles a message from another node's coordinator.
-    pub fn handle_message(&mut self, from: u8, payload: &[u8], now: u64) {
+    pub fn handle_message(&mut self, from: NodeId, payload: &[u8], now: u64) {
         if codec::says(payload, Kind::Report) {
             match NodeReport::open(self.cluster, payload) {
                 Ok(report) => {
@@ -158,7 +161,7 @@ impl<D: Disk, A> Coordinator<D, A> {
         let PlannerConfig { version, allowed_members, awaits_confirmation, vips, service_pools, times } = &self.config;
         // Another version may list more members.
         let may_leave = *version == state.config.version && !awaits_confirmation;
-        let is_removed = |id: &&u8| may_leave && **id != self.node && !allowed_members.contains(id);
+        let is_removed = |id: &&NodeId| may_leave && **id != self.node && !allowed_members.contains(id);
         let view = PlannerInput {
             state,
             removed_members: state.members.keys().filter(is_removed).copied().collect(),
@@ -201,7 +204,7 @@ impl<D: Disk, A> Coordinator<D, A> {
         for action in actions {
             match action {
                 Action::Send { to, bytes } => self.outputs.push_back(Effect::Send { to, bytes }),
-                Action::Applied { index, outcome, .. } => tracing::debug!(index, ?outcome, "committed"),
+                Action::Applied { index, outcome, .. } => tracing::debug!(%index, ?outcome, "committed"),
                 Action::Done { proposal, result } => self.answer(proposal, result),
                 Action::StateChanged => {}
                 Action::Event(event) => self.outputs.push_back(Effect::LogEvent(event)),

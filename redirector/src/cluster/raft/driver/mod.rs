@@ -19,7 +19,7 @@ use coordinator::{Coordinator, PlannerConfig};
 use crossbeam::atomic::AtomicCell;
 use crossbeam::channel::{TrySendError, bounded};
 use redirector_base::breaker::Breaker;
-use redirector_base::node_name::name;
+use redirector_base::node::{NodeId, name};
 use redirector_base::waker::{ThreadWaker, WakingSender};
 use thread::{Call, Thread};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
@@ -32,7 +32,7 @@ use super::node::{BootstrapError, Counters, Event, ProposalError, RaftConfig, Ra
 pub use super::node::{CommitResult, ProposeError};
 use crate::cluster::codec::Kind;
 use crate::cluster::planner::{NodeReport, PlannerTimeouts};
-use crate::cluster::state::{ClusterState, Command, ServingState};
+use crate::cluster::state::{ClusterState, Command, LogIndex, ServingState};
 use crate::cluster::transport::{Channel, Incoming, Transport};
 use crate::cluster::{codec, transport};
 
@@ -85,7 +85,7 @@ pub struct ConsensusSettings {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names say it")]
 pub struct ConsensusOverview {
-    pub me: u8,
+    pub me: NodeId,
     pub status: RaftStatus,
     pub counters: Counters,
 }
@@ -163,7 +163,7 @@ async fn receive(mut inbox: mpsc::Receiver<Incoming>, handle: Handle) {
 }
 
 /// Proposes a command that another node has forwarded, and sends it the result.
-async fn propose_for(handle: Handle, from: u8, payload: Vec<u8>, reply: oneshot::Sender<Vec<u8>>) {
+async fn propose_for(handle: Handle, from: NodeId, payload: Vec<u8>, reply: oneshot::Sender<Vec<u8>>) {
     let cluster = handle.cluster.into();
     let result = match codec::open(Kind::Ask, cluster, &payload) {
         Ok(command) if may_ask(&handle.state.borrow(), from, &command) => handle.propose_here(command).await,
@@ -180,7 +180,7 @@ async fn propose_for(handle: Handle, from: u8, payload: Vec<u8>, reply: oneshot:
 
 /// Returns whether a member may have this command proposed: a node passes on what an operator asked for. A witness only
 /// votes.
-fn may_ask(state: &ClusterState, from: u8, command: &Command) -> bool {
+fn may_ask(state: &ClusterState, from: NodeId, command: &Command) -> bool {
     let is_witness = state.members.get(&from).is_some_and(|member| member.serving_state == ServingState::Witness);
     command.is_of_operator() && !is_witness
 }
@@ -236,7 +236,7 @@ impl Handle {
         }
     }
 
-    async fn propose_at(&self, leader: u8, command: &Command) -> Result<CommitResult, ProposeError> {
+    async fn propose_at(&self, leader: NodeId, command: &Command) -> Result<CommitResult, ProposeError> {
         use crate::cluster::transport::RequestError::{Away, Busy, Oversized, Unknown};
         let Some(transport) = &self.transport else {
             return Err(ProposeError::NotTaken(ProposalError::NotLeader(leader)));
@@ -291,15 +291,15 @@ impl Handle {
 
     /// Creates a cluster with this node as its only member, unless a peer is already a member of one. `begun` are peers
     /// that are in a cluster by their heartbeats. Those that have lost their Raft logs ask to join one.
-    pub async fn bootstrap(&self, genesis: Genesis, begun: Vec<u8>) -> Result<(), BootstrapError> {
+    pub async fn bootstrap(&self, genesis: Genesis, begun: Vec<NodeId>) -> Result<(), BootstrapError> {
         if let Some(transport) = &self.transport {
             wait_for_peers(transport).await?;
             self.ask(RaftNode::send_hello).await?;
             sleep(HELLO_TIMEOUT).await;
         }
         self.ask(move |node| {
-            let joins = |id: &u8| node.strangers().any(|(candidate, _)| candidate == *id);
-            match begun.into_iter().find(|id| node.state().version == 0 && !joins(id)) {
+            let joins = |id: &NodeId| node.strangers().any(|(candidate, _)| candidate == *id);
+            match begun.into_iter().find(|id| node.state().index == LogIndex::NONE && !joins(id)) {
                 Some(other) => Err(BootstrapError::Elsewhere(other)),
                 None => node.bootstrap(genesis),
             }
@@ -312,21 +312,21 @@ impl Handle {
     ///
     /// # Errors
     /// [`RecoverError`]; nothing has changed then.
-    pub async fn recover(&self, lost: BTreeSet<u8>, only_check: bool) -> Result<(), RecoverError> {
+    pub async fn recover(&self, lost: BTreeSet<NodeId>, only_check: bool) -> Result<(), RecoverError> {
         self.ask(RaftNode::query_members).await?;
         sleep(SURVEY_TIMEOUT).await;
         self.ask(move |node| if only_check { node.check_recovery(&lost) } else { node.recover(&lost) }).await?
     }
 
     /// Replaces the committed state by that of another node, because the audit found a difference.
-    pub fn refetch(&self, from: u8) {
+    pub fn refetch(&self, from: NodeId) {
         // If the queue is full, the audit repeats the request.
         self.call(move |thread| thread.coordinator.with_node(|node| node.refetch(from)));
     }
 
     /// Passes leadership to another node, if this one leads, but not to one that is `leaving`. Call it before a stop or an
     /// upgrade.
-    pub fn resign(&self, leaving: BTreeSet<u8>) {
+    pub fn resign(&self, leaving: BTreeSet<NodeId>) {
         // If the queue is full, the others elect a leader after their timeout.
         self.call(move |thread| thread.coordinator.with_node(|node| node.resign(&leaving)));
     }

@@ -21,6 +21,7 @@ use disk::{Batch, Disk, Key, key};
 pub use open::{OpenError, OpenedLog};
 use raft::eraftpb::{self, ConfState, HardState};
 use raft::{GetEntriesContext, RaftState, StorageError};
+use redirector_base::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::message::{Entry, Snapshot};
@@ -36,7 +37,7 @@ pub struct Identity {
     /// The cluster.
     pub cluster: u32,
     /// The node.
-    pub node: u8,
+    pub node: NodeId,
     /// UUID of the disk.
     pub disk: u128,
 }

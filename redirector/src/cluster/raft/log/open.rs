@@ -4,6 +4,8 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io;
 
+use redirector_base::node::NodeId;
+
 use super::disk::{Batch, Disk, Key, key};
 use super::{Damage, EntryChecksum, Identity, Log, Position};
 use crate::cluster::codec;
@@ -40,7 +42,7 @@ pub enum OpenError {
 
 impl<D: Disk> OpenedLog<D> {
     /// Reads and checks a disk.
-    pub fn of(mut disk: D, cluster: u32, node: u8) -> Result<Self, OpenError> {
+    pub fn of(mut disk: D, cluster: u32, node: NodeId) -> Result<Self, OpenError> {
         let records = match disk.read() {
             Ok(records) => records,
             Err(error) if error.kind() == io::ErrorKind::InvalidData => return Ok(Self::Lost(disk, error.to_string())),

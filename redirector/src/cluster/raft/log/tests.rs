@@ -1,13 +1,14 @@
 use std::path::PathBuf;
 
 use raft::Storage as _;
+use redirector_base::node::NodeId;
 
 use super::disk::Memory;
 use super::redb::File;
 use super::*;
-use crate::cluster::state::ClusterState;
+use crate::cluster::state::{ClusterState, LogIndex};
 
-const IDENTITY: Identity = Identity { cluster: 7, node: 3, disk: 99 };
+const IDENTITY: Identity = Identity { cluster: 7, node: NodeId(3), disk: 99 };
 
 fn entry(index: u64, term: u64) -> eraftpb::Entry {
     eraftpb::Entry { index, term, data: format!("entry {index}").into_bytes().into(), ..Default::default() }
@@ -18,7 +19,7 @@ fn snapshot(index: u64) -> Snapshot {
         term: 1,
         voters: vec![1, 2],
         learners: vec![],
-        state: ClusterState { version: index, ..ClusterState::default() },
+        state: ClusterState { index: LogIndex(index), ..ClusterState::default() },
     }
 }
 
@@ -42,7 +43,7 @@ fn content<D: Disk>(log: &Log<D>) -> (Identity, Position, Option<Snapshot>, Vec<
 }
 
 fn open<D: Disk>(disk: D) -> Result<OpenedLog<D>, OpenError> {
-    OpenedLog::of(disk, 7, 3)
+    OpenedLog::of(disk, 7, NodeId(3))
 }
 
 /// Returns whether a damaged disk gives the original records, reports what is missing, or is lost. It must never give
@@ -127,8 +128,8 @@ fn damaged_entries_before_the_snapshot_are_dropped() {
 #[test]
 fn foreign_log_and_newer_format_are_errors() {
     let log = written(Memory::default());
-    assert!(matches!(OpenedLog::of(log.disk.clone(), 7, 4), Err(OpenError::Foreign(IDENTITY))));
-    assert!(matches!(OpenedLog::of(log.disk.clone(), 8, 3), Err(OpenError::Foreign(IDENTITY))));
+    assert!(matches!(OpenedLog::of(log.disk.clone(), 7, NodeId(4)), Err(OpenError::Foreign(IDENTITY))));
+    assert!(matches!(OpenedLog::of(log.disk.clone(), 8, NodeId(3)), Err(OpenError::Foreign(IDENTITY))));
     let mut disk = log.disk;
     let record = disk.records.get_mut(&key(Kind::Position, 0)).unwrap();
     record[1] = 200;

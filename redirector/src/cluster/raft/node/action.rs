@@ -1,20 +1,21 @@
 //! Inputs and outputs of a Raft node.
 
-use redirector_base::node_name::name;
+use redirector_base::node::{NodeId, name};
 use serde::{Deserialize, Serialize};
 
 use super::{COMMAND_BYTES, Role};
-use crate::cluster::state::{Command, CommandError};
+use crate::cluster::state::{Command, CommandError, LogIndex};
 use crate::cluster::version::{ClusterVersion, SupportedVersions};
+use crate::config::ConfigVersion;
 
 /// Configuration of a Raft node.
 #[derive(Clone, Debug, Default)]
 #[expect(missing_docs, reason = "the names say it")]
 pub struct RaftConfig {
     pub cluster: u32,
-    pub node: u8,
+    pub node: NodeId,
     pub name: String,
-    pub peers: Vec<u8>,
+    pub peers: Vec<NodeId>,
     /// Address of its agent.
     pub address: String,
     /// Weight for slots, used when the node joins.
@@ -39,9 +40,9 @@ pub struct ProposalId(pub u64);
 #[expect(missing_docs, reason = "the names say it")]
 pub enum Action {
     /// Send a message to a node, if it is reachable.
-    Send { to: u8, bytes: Vec<u8> },
+    Send { to: NodeId, bytes: Vec<u8> },
     /// A command was committed and applied to the state. With an error as outcome, it was invalid and changed nothing.
-    Applied { index: u64, command: Command, outcome: Result<(), CommandError> },
+    Applied { index: LogIndex, command: Command, outcome: Result<(), CommandError> },
     /// The result of a proposal of this node.
     Done { proposal: ProposalId, result: Result<CommitResult, ProposeError> },
     /// The state, the role or the set of voters and learners has changed.
@@ -55,8 +56,8 @@ pub enum Action {
 #[expect(missing_docs, reason = "the names say it")]
 pub struct CommitResult {
     /// Version of the configuration after the change.
-    pub version: u64,
-    pub index: u64,
+    pub version: ConfigVersion,
+    pub index: LogIndex,
     /// Number of voters known to have it on disk.
     pub durable_on: usize,
     pub of: usize,
@@ -81,7 +82,7 @@ pub enum ProposeError {
 #[expect(missing_docs, reason = "the messages say it")]
 pub enum ProposalError {
     #[error("{} is the leader", name(*.0))]
-    NotLeader(u8),
+    NotLeader(NodeId),
     #[error(
         "no majority of the voters is reachable: changes are possible again when more nodes are back. If they are lost for \
          good, see `redirector unsafe-recover --help`"
@@ -125,34 +126,34 @@ pub enum Event {
     #[error("damaged records in the Raft log: {entries} entries, {snapshots} snapshots; fetching them from peers")]
     Damaged { entries: usize, snapshots: usize },
     #[error("damaged records in the Raft log repaired, the last ones from {}", name(*from))]
-    Repaired { from: u8 },
+    Repaired { from: NodeId },
     #[error("the committed state at index {index} was wrong, replaced by that of {}", name(*from))]
-    Refetched { from: u8, index: u64 },
+    Refetched { from: NodeId, index: LogIndex },
     #[error("{} asked for a change that it must not ask for: refused", name(*.0))]
-    Refused(u8),
+    Refused(NodeId),
     #[error(
         "{} is in another cluster: stop its agent, run `redirector unload` there, remove its data directory and \
          start it again; then it joins this cluster",
         name(*.0)
     )]
-    OtherCluster(u8),
+    OtherCluster(NodeId),
     #[error(
         "{} sends consensus messages in format {found}, this version reads formats up to {known}: upgrade \
          this node; until then it ignores them",
         name(*from)
     )]
-    Newer { from: u8, found: u8, known: u8 },
+    Newer { from: NodeId, found: u8, known: u8 },
     #[error(
         "recovered by an operator: this node is the only voter, node(s) {} are removed, and all other nodes join again",
         list(.0)
     )]
-    Recovered(Vec<u8>),
+    Recovered(Vec<NodeId>),
     #[error(
         "an operator has removed this node from the cluster of {}: its log is set aside, and it joins again if it has a \
          [[member]]",
         name(*.0)
     )]
-    Removed(u8),
+    Removed(NodeId),
     #[error("Raft log lost ({why}): it is set aside, and this node joins again as a learner")]
     Rejoining { why: String },
     #[error("cannot write the Raft log: {0}")]
@@ -177,23 +178,23 @@ pub enum BootstrapError {
          configuration lists this node; `redirector join` waits for that",
         name(*.0)
     )]
-    Elsewhere(u8),
+    Elsewhere(NodeId),
     #[error(
         "{} does not accept this node, since its configuration has no [[member]] for it. If there is a cluster, add \
          this node there by `redirector add member`; it then joins by itself",
         name(*.0)
     )]
-    Refused(u8),
+    Refused(NodeId),
     #[error(
         "{} tries to connect, but has no [[member]] in this node's configuration: correct the file, and restart the agent",
         name(*.0)
     )]
-    Unlisted(u8),
+    Unlisted(NodeId),
     #[error(
         "{} has version {newer} of the configuration, and this node only version {version}: run the command there",
         name(*node)
     )]
-    Outdated { node: u8, newer: u64, version: u64 },
+    Outdated { node: NodeId, newer: ConfigVersion, version: ConfigVersion },
     #[error("cannot write the Raft log")]
     Io(#[from] std::io::Error),
 }
@@ -211,27 +212,27 @@ pub enum RecoverError {
          removes a node",
         list(.0)
     )]
-    Majority(Vec<u8>),
+    Majority(Vec<NodeId>),
     #[error(
         "nothing was changed: {} is to be removed but still answers: stop its agent for good, or do not name it",
         name(*.0)
     )]
-    Answers(u8),
+    Answers(NodeId),
     #[error(
         "nothing was changed: {} is a member, does not answer and is not to be removed: bring it back, or add \
          `--remove {}` if it is lost",
         name(*.0),
         .0
     )]
-    Silent(u8),
+    Silent(NodeId),
     #[error("nothing was changed: {} has a longer log, which may hold more changes: recover on that node", name(*.0))]
-    Ahead(u8),
+    Ahead(NodeId),
     #[error("nothing was changed: {} has the same log, and only one node may recover: run the command there", name(*.0))]
-    Same(u8),
+    Same(NodeId),
     #[error("nothing was changed: {} is this node: name the lost nodes", name(*.0))]
-    Oneself(u8),
+    Oneself(NodeId),
     #[error("nothing was changed: {} is not a member: `redirector get nodes` lists the members", name(*.0))]
-    Unknown(u8),
+    Unknown(NodeId),
     #[error("nothing was changed: this is a witness and has no data plane: recover on another node")]
     Witness,
     #[error("nothing was changed: this node's log is incomplete, or its disk fails")]
@@ -242,7 +243,7 @@ pub enum RecoverError {
     Io(#[from] std::io::Error),
 }
 
-fn list(nodes: &[u8]) -> String {
+fn list(nodes: &[NodeId]) -> String {
     nodes.iter().map(|node| name(*node)).collect::<Vec<_>>().join(", ")
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use raft::Storage as _;
 use raft::eraftpb::{self, EntryType};
+use redirector_base::node::NodeId;
 
 use super::conf_change::conf_change;
 use super::running::{Pending, Running};
@@ -12,7 +13,7 @@ use crate::cluster::codec;
 use crate::cluster::codec::FrameError;
 use crate::cluster::raft::log::disk::Disk;
 use crate::cluster::raft::message::{Body, Snapshot, node_of};
-use crate::cluster::state::{ClusterState, Command, CommandError};
+use crate::cluster::state::{ClusterState, Command, CommandError, LogIndex};
 
 impl<D: Disk> Running<D> {
     /// Applies committed entries and reports the results of this node's proposals.
@@ -29,7 +30,7 @@ impl<D: Disk> Running<D> {
                 };
                 let result = result.map(|()| CommitResult {
                     version: own.state.config.version,
-                    index: entry.index,
+                    index: LogIndex(entry.index),
                     durable_on: self.count_durable(entry.index),
                     of: self.voters.len(),
                 });
@@ -43,7 +44,7 @@ impl<D: Disk> Running<D> {
         let changes_membership = entry.get_entry_type() != EntryType::EntryNormal;
         let bytes = if changes_membership { &entry.context } else { &entry.data };
         if bytes.is_empty() {
-            Arc::make_mut(&mut own.state).skip(entry.index);
+            Arc::make_mut(&mut own.state).skip(LogIndex(entry.index));
             return None;
         }
         let command = match Command::open(bytes) {
@@ -54,7 +55,7 @@ impl<D: Disk> Running<D> {
             }
         };
         let change = conf_change(&own.state, &command);
-        let outcome = replay(Arc::make_mut(&mut own.state), entry.index, &command, changes_membership);
+        let outcome = replay(Arc::make_mut(&mut own.state), LogIndex(entry.index), &command, changes_membership);
         if let (Ok(()), Some(change)) = (&outcome, change) {
             match self.raw.apply_conf_change(&change) {
                 Ok(conf_state) => {
@@ -65,7 +66,7 @@ impl<D: Disk> Running<D> {
                 Err(error) => self.stopped = Some(format!("log entry {}: {error}", entry.index)),
             }
         }
-        own.out.push(Action::Applied { index: entry.index, command, outcome: outcome.clone() });
+        own.out.push(Action::Applied { index: LogIndex(entry.index), command, outcome: outcome.clone() });
         own.out.push(Action::StateChanged);
         Some(outcome)
     }
@@ -74,19 +75,19 @@ impl<D: Disk> Running<D> {
     pub(super) fn ask_for_state(&mut self, own: &mut NodeCommon) {
         if let Some((from, left)) = own.refetch {
             own.refetch = if left > 0 { Some((from, left - 1)) } else { None };
-            let body = Body::Fetch { entries: Vec::new(), snapshot: Some(own.state.version) };
+            let body = Body::Fetch { entries: Vec::new(), snapshot: Some(own.state.index.0) };
             own.send(from, self.log().identity.disk, body);
         }
     }
 
     /// Replaces the committed state by that of another node, after applying this node's log up to its own index. Voters
     /// and learners are Raft's and stay.
-    pub(super) fn take_state(&mut self, own: &mut NodeCommon, from: u8, sealed: &[u8]) {
+    pub(super) fn take_state(&mut self, own: &mut NodeCommon, from: NodeId, sealed: &[u8]) {
         let opened = codec::key(sealed).and_then(|index| Snapshot::open(index, sealed).ok());
-        let Some(Snapshot { mut state, .. }) = opened.filter(|theirs| theirs.index() <= own.state.version) else {
+        let Some(Snapshot { mut state, .. }) = opened.filter(|theirs| theirs.index() <= own.state.index.0) else {
             return;
         };
-        for index in state.version + 1..=own.state.version {
+        for index in state.index.0 + 1..=own.state.index.0 {
             match self.log().entry(index).map(|entry| replay_entry(&mut state, entry)) {
                 Some(Ok(())) => {}
                 _ => return,
@@ -102,7 +103,7 @@ impl<D: Disk> Running<D> {
         {
             own.disk_fails(&error);
         }
-        own.out.push(Action::Event(Event::Refetched { from, index: own.state.version }));
+        own.out.push(Action::Event(Event::Refetched { from, index: own.state.index }));
         own.out.push(Action::StateChanged);
     }
 
@@ -115,7 +116,7 @@ impl<D: Disk> Running<D> {
     }
 
     pub(super) fn snapshot(&self, state: &Arc<ClusterState>) -> Option<Snapshot> {
-        let term = self.log().term(state.version).ok().filter(|&term| term > 0)?;
+        let term = self.log().term(state.index.0).ok().filter(|&term| term > 0)?;
         let (voters, learners) = (self.voters.clone(), self.learners.clone());
         (!voters.is_empty()).then(|| Snapshot { term, voters, learners, state: ClusterState::clone(state) })
     }
@@ -123,8 +124,8 @@ impl<D: Disk> Running<D> {
     /// Takes a snapshot when one is due, and drops the entries well before it.
     pub(super) fn compact(&mut self, own: &mut NodeCommon) {
         let kept = self.log().snapshot().map_or(0, |(snapshot, _)| snapshot.index());
-        let is_due = own.state.version >= kept + own.config.snapshot_every
-            || self.log().needs_newer.get() && own.state.version > kept;
+        let is_due = own.state.index.0 >= kept + own.config.snapshot_every
+            || self.log().needs_newer.get() && own.state.index.0 > kept;
         if self.held.is_some() || self.stopped.is_some() || !is_due {
             return;
         }
@@ -140,10 +141,10 @@ pub(super) fn replay_entry(state: &mut ClusterState, entry: &eraftpb::Entry) -> 
     let changes_membership = entry.get_entry_type() != EntryType::EntryNormal;
     let bytes = if changes_membership { &entry.context } else { &entry.data };
     if bytes.is_empty() {
-        state.skip(entry.index);
+        state.skip(LogIndex(entry.index));
     } else {
         // An invalid command changes nothing, on every node.
-        drop(replay(state, entry.index, &Command::open(bytes)?, changes_membership));
+        drop(replay(state, LogIndex(entry.index), &Command::open(bytes)?, changes_membership));
     }
     Ok(())
 }
@@ -151,7 +152,7 @@ pub(super) fn replay_entry(state: &mut ClusterState, entry: &eraftpb::Entry) -> 
 /// Applies an entry's command to a state.
 fn replay(
     state: &mut ClusterState,
-    index: u64,
+    index: LogIndex,
     command: &Command,
     changes_membership: bool,
 ) -> Result<(), CommandError> {

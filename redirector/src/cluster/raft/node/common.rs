@@ -3,41 +3,44 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use redirector_base::node::NodeId;
+
 use super::repair::Repair;
 use super::running::Running;
 use super::{AGAIN, Action, Event, NodeCommon, Phase, ProposalError, ProposalId, ProposeError};
 use crate::cluster::raft::log::disk::Disk;
 use crate::cluster::raft::log::{Damage, Identity, Log, OpenError, OpenedLog};
 use crate::cluster::raft::message::{Body, Envelope};
+use crate::cluster::state::LogIndex;
 
 impl NodeCommon {
     /// Returns a node that recently said it is a member of a cluster.
-    pub(super) fn begun_elsewhere(&self) -> Option<u8> {
+    pub(super) fn begun_elsewhere(&self) -> Option<NodeId> {
         self.begun.iter().find(|(_, (at, _))| self.tick - at <= 8 * AGAIN).map(|(&node, _)| node)
     }
 
     /// Returns whether a node votes or learns in this node's cluster. Others may be members by the configuration only.
-    pub(super) fn has_joined(&self, node: u8) -> bool {
+    pub(super) fn has_joined(&self, node: NodeId) -> bool {
         self.state.members.get(&node).is_some_and(|member| member.membership.is_some())
     }
 
     /// Returns whether a node has joined this node's cluster with this disk.
-    pub(super) fn is_disk_of(&self, node: u8, disk: u128) -> bool {
+    pub(super) fn is_disk_of(&self, node: NodeId, disk: u128) -> bool {
         let membership = self.state.members.get(&node).and_then(|member| member.membership);
         membership.is_some_and(|membership| membership.disk == disk)
     }
 
     /// Returns the nodes that are in a cluster without this node. Their disks are not those that have joined here.
-    pub(super) fn rivals(&self) -> BTreeSet<u8> {
+    pub(super) fn rivals(&self) -> BTreeSet<NodeId> {
         let current = self.begun.iter().filter(|(_, (at, _))| self.tick - at <= 8 * AGAIN);
         current.filter(|(node, (_, disk))| !self.is_disk_of(**node, *disk)).map(|(&node, _)| node).collect()
     }
 
     /// Handles a node's message that it is a member of a cluster. If this node is in a cluster without it, there are
     /// two clusters.
-    pub(super) fn hears_of_a_cluster(&mut self, node: u8, disk: u128) {
+    pub(super) fn hears_of_a_cluster(&mut self, node: NodeId, disk: u128) {
         self.begun.insert(node, (self.tick, disk));
-        if self.state.version > 0 && self.rivals().contains(&node) && self.reported_rivals.insert(node) {
+        if self.state.index > LogIndex::NONE && self.rivals().contains(&node) && self.reported_rivals.insert(node) {
             self.out.push(Action::Event(Event::OtherCluster(node)));
         }
     }
@@ -105,13 +108,13 @@ impl NodeCommon {
     }
 
     /// Returns all other known nodes.
-    pub(super) fn peers(&self) -> Vec<u8> {
+    pub(super) fn peers(&self) -> Vec<NodeId> {
         let known = self.config.peers.iter().chain(self.state.members.keys()).copied();
-        let peers: BTreeSet<u8> = known.filter(|&id| id != self.config.node).collect();
+        let peers: BTreeSet<NodeId> = known.filter(|&id| id != self.config.node).collect();
         peers.into_iter().collect()
     }
 
-    pub(super) fn send(&mut self, to: u8, disk: u128, body: Body) {
+    pub(super) fn send(&mut self, to: NodeId, disk: u128, body: Body) {
         let bytes = Envelope { disk, body }.seal(self.config.cluster);
         self.out.push(Action::Send { to, bytes });
     }

@@ -1,13 +1,14 @@
 //! Commands that change Raft's voters and learners.
 
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
+use redirector_base::node::NodeId;
 
 use crate::cluster::raft::message::number;
 use crate::cluster::state::{ClusterState, Command};
 
 /// Returns how a command changes voters and learners. `None` if it does not.
 pub(super) fn conf_change(state: &ClusterState, command: &Command) -> Option<ConfChangeV2> {
-    let membership = |id: &u8| state.members.get(id).and_then(|member| member.membership);
+    let membership = |id: &NodeId| state.members.get(id).and_then(|member| member.membership);
     let (kind, membership) = match command {
         Command::Join { id, disk, .. } | Command::Witness { id, disk, .. } => {
             (ConfChangeType::AddLearnerNode, number(*id, *disk))

@@ -43,6 +43,7 @@ pub use action::{
     Action, BootstrapError, CommitResult, Event, JoinCandidate, ProposalError, ProposalId, ProposeError, RaftConfig,
     RecoverError,
 };
+use redirector_base::node::NodeId;
 use repair::{Done, Repair};
 use rng::SeededRng;
 use running::Running;
@@ -52,7 +53,7 @@ use super::log::disk::Disk;
 use super::log::{Damage, Identity, Log, OpenError};
 use super::message::{Body, Envelope, Snapshot, number};
 use crate::cluster::codec::FrameError;
-use crate::cluster::state::{ClusterState, Command};
+use crate::cluster::state::{ClusterState, Command, LogIndex};
 use crate::cluster::version::SupportedVersions;
 
 /// Ticks between a leader's Raft heartbeats.
@@ -96,19 +97,19 @@ struct NodeCommon {
     out: Vec<Action>,
     counters: Counters,
     proposals: u64,
-    heard: BTreeMap<u8, u64>,
-    strangers: BTreeMap<u8, JoinCandidate>,
+    heard: BTreeMap<NodeId, u64>,
+    strangers: BTreeMap<NodeId, JoinCandidate>,
     disk_fails: bool,
     /// Nodes that said that they are members of a cluster, when, and their disks.
-    begun: BTreeMap<u8, (u64, u128)>,
+    begun: BTreeMap<NodeId, (u64, u128)>,
     /// Nodes in other clusters that were reported already.
-    reported_rivals: BTreeSet<u8>,
+    reported_rivals: BTreeSet<NodeId>,
     /// The node to fetch the committed state from, and the number of attempts left.
-    refetch: Option<(u8, u32)>,
+    refetch: Option<(NodeId, u32)>,
     /// Nodes that answered a survey: term and index of their last entry, and the tick of the answer.
-    surveyed: BTreeMap<u8, ((u64, u64), u64)>,
+    surveyed: BTreeMap<NodeId, ((u64, u64), u64)>,
     /// Peers reported for a newer format: the format, and the tick of the report.
-    newer: BTreeMap<u8, (u8, u64)>,
+    newer: BTreeMap<NodeId, (u8, u64)>,
 }
 
 enum Phase<D: Disk> {
@@ -148,7 +149,7 @@ impl<D: Disk> RaftNode<D> {
     /// disk.
     pub fn bootstrap(&mut self, genesis: impl FnOnce(u128) -> ClusterState) -> Result<(), BootstrapError> {
         self.try_blank();
-        if self.own.state.version == 0
+        if self.own.state.index == LogIndex::NONE
             && let Some(node) = self.own.begun_elsewhere()
         {
             return Err(BootstrapError::Elsewhere(node));
@@ -175,7 +176,7 @@ impl<D: Disk> RaftNode<D> {
     }
 
     /// Counts a rejected message. A newer format is also reported as an event, but not for each message.
-    pub fn reject(&mut self, from: u8, error: FrameError) {
+    pub fn reject(&mut self, from: NodeId, error: FrameError) {
         let Self { own, .. } = self;
         own.counters.reject(error);
         if let FrameError::Newer { found, known } = error {
@@ -189,7 +190,7 @@ impl<D: Disk> RaftNode<D> {
     }
 
     /// Handles a message. The transport has authenticated the sender.
-    pub fn handle_message(&mut self, from: u8, bytes: &[u8]) {
+    pub fn handle_message(&mut self, from: NodeId, bytes: &[u8]) {
         let letter = match Envelope::open(self.own.config.cluster, bytes) {
             Ok(letter) if from != self.own.config.node => letter,
             rejected => return self.reject(from, rejected.err().unwrap_or(FrameError::Foreign)),
@@ -279,7 +280,7 @@ impl<D: Disk> RaftNode<D> {
     }
 
     /// Returns whether a node with these versions can be in this node's cluster. If not, it is told so and stops.
-    pub fn admit(&mut self, node: u8, versions: SupportedVersions) -> bool {
+    pub fn admit(&mut self, node: NodeId, versions: SupportedVersions) -> bool {
         let version = self.own.state.cluster_version;
         if self.own.state.members.is_empty() || versions.contains(version) {
             return true;
@@ -290,13 +291,13 @@ impl<D: Disk> RaftNode<D> {
     }
 
     /// Remembers a join candidate, and answers if this node is a member of a cluster.
-    fn handle_hello(&mut self, from: u8, versions: SupportedVersions, stranger: JoinCandidate) {
+    fn handle_hello(&mut self, from: NodeId, versions: SupportedVersions, stranger: JoinCandidate) {
         if !self.admit(from, versions) {
             self.own.strangers.remove(&from);
             return;
         }
         self.own.strangers.insert(from, stranger);
-        if let (Phase::Running(running), 1..) = (&self.phase, self.own.state.version) {
+        if let (Phase::Running(running), 1..) = (&self.phase, self.own.state.index.0) {
             let disk = running.log().identity.disk;
             self.own.send(from, disk, Body::Begun);
         }
@@ -310,7 +311,7 @@ impl<D: Disk> RaftNode<D> {
     }
 
     /// Replaces the committed state by that of another node. The caller knows that most nodes have a different state.
-    pub fn refetch(&mut self, from: u8) {
+    pub fn refetch(&mut self, from: NodeId) {
         if let Phase::Running(running) = &mut self.phase {
             self.own.refetch = Some((from, REFETCH_ATTEMPTS));
             running.ask_for_state(&mut self.own);
@@ -324,7 +325,7 @@ impl<D: Disk> RaftNode<D> {
     }
 
     /// Passes leadership to another voter that is not `leaving`, if this node leads.
-    pub fn resign(&mut self, leaving: &BTreeSet<u8>) {
+    pub fn resign(&mut self, leaving: &BTreeSet<NodeId>) {
         if let Phase::Running(running) = &mut self.phase {
             running.resign(&mut self.own, leaving);
         }
@@ -371,8 +372,8 @@ impl<D: Disk> RaftNode<D> {
     }
 
     /// Returns the join candidates heard recently, by node.
-    pub fn strangers(&self) -> impl Iterator<Item = (u8, &JoinCandidate)> {
-        let is_one = |(id, stranger): &(&u8, &JoinCandidate)| {
+    pub fn strangers(&self) -> impl Iterator<Item = (NodeId, &JoinCandidate)> {
+        let is_one = |(id, stranger): &(&NodeId, &JoinCandidate)| {
             let membership = self.own.state.members.get(id).and_then(|member| member.membership);
             membership.is_none_or(|membership| membership.disk != stranger.disk)
                 && self.own.tick - stranger.tick <= 4 * AGAIN

@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use redirector_base::node::NodeId;
+
 use super::{AGAIN, Action, Event, NodeCommon};
 use crate::cluster::codec;
 use crate::cluster::raft::log::disk::Disk;
@@ -21,7 +23,7 @@ const MAX_USELESS: u32 = 8;
 pub(super) struct Repair<D> {
     pub(super) log: Log<D>,
     pub(super) damage: Damage,
-    useless_answers: BTreeMap<u8, u32>,
+    useless_answers: BTreeMap<NodeId, u32>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +51,7 @@ impl<D: Disk> Repair<D> {
     pub(super) fn take(
         &mut self,
         own: &mut NodeCommon,
-        from: u8,
+        from: NodeId,
         entries: Vec<Entry>,
         commit: u64,
         snapshot: Option<Vec<u8>>,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use raft::eraftpb::{self, MessageType};
 use raft::{ProgressState, Raft, RawNode, Ready, SnapshotStatus, StateRole};
+use redirector_base::node::NodeId;
 
 use super::conf_change::{conf_change, ends_vote};
 use super::status::{Peer, Role};
@@ -15,7 +16,7 @@ use super::{
 use crate::cluster::raft::log::Log;
 use crate::cluster::raft::log::disk::Disk;
 use crate::cluster::raft::message::{Body, RaftMessage, Snapshot, node_of, number};
-use crate::cluster::state::Command;
+use crate::cluster::state::{Command, LogIndex};
 use crate::cluster::version::ClusterVersion;
 
 const MESSAGE_BYTES: u64 = 1 << 20;
@@ -35,7 +36,7 @@ pub(super) struct Running<D: Disk> {
     pub(super) pending: BTreeMap<u64, Pending>,
     snapshots_sent: BTreeMap<u64, u64>,
     pub(super) stopped: Option<String>,
-    published_role: (Role, u64, Option<u8>),
+    published_role: (Role, u64, Option<NodeId>),
 }
 
 /// A proposal of this node in the log.
@@ -106,9 +107,9 @@ impl<D: Disk> Running<D> {
 
     /// Returns the leader. raft-rs never forgets the last one on a learner, which starts no elections. So there, only a
     /// leader that was heard lately counts.
-    pub(super) fn leader(&self) -> Option<u8> {
+    pub(super) fn leader(&self) -> Option<NodeId> {
         let is_lost = self.raft().state != StateRole::Leader && self.raft().pass_election_timeout();
-        Some(node_of(self.raft().leader_id)).filter(|&node| node != 0 && !is_lost)
+        Some(node_of(self.raft().leader_id)).filter(|&node| node != NodeId::NONE && !is_lost)
     }
 
     pub(super) fn role(&self) -> Role {
@@ -125,7 +126,7 @@ impl<D: Disk> Running<D> {
         let peer = |&membership: &u64, votes| Peer {
             id: node_of(membership),
             votes,
-            matched: self.raft().prs().get(membership).filter(|_| leads).map(|progress| progress.matched),
+            matched: self.raft().prs().get(membership).filter(|_| leads).map(|progress| LogIndex(progress.matched)),
             is_heard: own.hears(node_of(membership)),
         };
         let voters = self.voters.iter().map(|membership| peer(membership, true));
@@ -142,7 +143,7 @@ impl<D: Disk> Running<D> {
         }
     }
 
-    pub(super) fn handle(&mut self, own: &mut NodeCommon, from: u8, disk: u128, step: RaftMessage) {
+    pub(super) fn handle(&mut self, own: &mut NodeCommon, from: NodeId, disk: u128, step: RaftMessage) {
         if step.from != number(from, disk) || step.to != self.raft().id {
             own.counters.wrong_membership += 1;
             return;
@@ -231,8 +232,8 @@ impl<D: Disk> Running<D> {
 
     /// Passes leadership to the reachable voter with the longest log, but to a witness only if no other node is
     /// reachable, and never to a node that is `leaving`.
-    pub(super) fn resign(&mut self, own: &mut NodeCommon, leaving: &BTreeSet<u8>) {
-        let may_lead = |node: u8| own.hears(node) && !leaving.contains(&node);
+    pub(super) fn resign(&mut self, own: &mut NodeCommon, leaving: &BTreeSet<NodeId>) {
+        let may_lead = |node: NodeId| own.hears(node) && !leaving.contains(&node);
         let others =
             self.voters.iter().filter(|&&membership| membership != self.raft().id && may_lead(node_of(membership)));
         let matched = |membership: u64| self.raft().prs().get(membership).map_or(0, |progress| progress.matched);
@@ -369,16 +370,16 @@ impl<D: Disk> Running<D> {
 
     /// Returns whether this node was a member and was removed.
     fn has_left(&self, own: &NodeCommon) -> bool {
-        own.state.version > 0 && !own.state.members.contains_key(&own.config.node)
+        own.state.index > LogIndex::NONE && !own.state.members.contains_key(&own.config.node)
     }
 
     /// Informs configured nodes that are not members that there is a cluster.
     fn announce_cluster(&self, own: &mut NodeCommon) {
-        if own.state.version == 0 || self.has_left(own) {
+        if own.state.index == LogIndex::NONE || self.has_left(own) {
             return;
         }
         let rivals = own.rivals();
-        let is_missing = |peer: &u8| !own.has_joined(*peer) || rivals.contains(peer);
+        let is_missing = |peer: &NodeId| !own.has_joined(*peer) || rivals.contains(peer);
         for peer in own.config.peers.clone().into_iter().filter(is_missing).collect::<Vec<_>>() {
             own.send(peer, self.log().identity.disk, Body::Begun);
         }

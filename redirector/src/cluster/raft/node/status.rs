@@ -3,9 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use redirector_base::node::NodeId;
+
 use super::{ELECTION, Phase, RaftNode};
 use crate::cluster::codec::FrameError;
 use crate::cluster::raft::log::disk::Disk;
+use crate::cluster::state::LogIndex;
 
 /// Role of a Raft node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize, utoipa::ToSchema)]
@@ -68,10 +71,10 @@ impl Counters {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names say it")]
 pub struct Peer {
-    pub id: u8,
+    pub id: NodeId,
     pub votes: bool,
     /// Index up to which it has the log. Only the leader knows.
-    pub matched: Option<u64>,
+    pub matched: Option<LogIndex>,
     /// Whether it was heard within the shortest election timeout.
     pub is_heard: bool,
 }
@@ -82,18 +85,18 @@ pub struct Peer {
 pub struct RaftStatus {
     pub role: Role,
     pub term: u64,
-    pub leader: Option<u8>,
+    pub leader: Option<NodeId>,
     /// The known commit index.
-    pub commit: u64,
+    pub commit: LogIndex,
     /// Index of the last applied entry.
-    pub applied: u64,
-    pub last: u64,
+    pub applied: LogIndex,
+    pub last: LogIndex,
     /// All voters and learners, with this node.
     pub peers: Vec<Peer>,
     /// Nodes that are in a cluster without this node.
-    pub rivals: BTreeSet<u8>,
+    pub rivals: BTreeSet<NodeId>,
     /// Nodes that are in no cluster, and ask to join one.
-    pub candidates: BTreeSet<u8>,
+    pub candidates: BTreeSet<NodeId>,
     /// Whether a majority of the voters is reachable, as far as this node knows.
     pub has_quorum: bool,
     /// Whether any one node may fail without loss of flows: there is a majority, and every slot has two owners that
@@ -104,7 +107,7 @@ pub struct RaftStatus {
 impl<D: Disk> RaftNode<D> {
     /// Returns the status.
     pub fn status(&self) -> RaftStatus {
-        let applied = self.own.state.version;
+        let applied = self.own.state.index;
         let still = |role| RaftStatus {
             role,
             term: 0,
@@ -131,9 +134,9 @@ impl<D: Disk> RaftNode<D> {
             role: running.role(),
             term: raft.term,
             leader: running.leader(),
-            commit: raft.raft_log.committed,
+            commit: LogIndex(raft.raft_log.committed),
             applied,
-            last: raft.raft_log.last_index(),
+            last: LogIndex(raft.raft_log.last_index()),
             has_quorum,
             is_redundant: has_quorum && self.own.has_two_owners_each(),
             peers: running.peers(&self.own),
@@ -159,7 +162,7 @@ impl super::NodeCommon {
     }
 
     /// Returns whether a node was heard within the shortest election timeout.
-    pub(super) fn hears(&self, node: u8) -> bool {
+    pub(super) fn hears(&self, node: NodeId) -> bool {
         node == self.config.node || self.heard.get(&node).is_some_and(|&at| self.tick - at <= ELECTION as u64)
     }
 }

@@ -11,11 +11,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use redirector_base::node::NodeId;
+
 use super::commit::replay_entry;
 use super::{Action, Damage, Event, Identity, Phase, RaftNode, RecoverError};
 use crate::cluster::raft::log::disk::Disk;
 use crate::cluster::raft::message::{Body, Snapshot, number};
-use crate::cluster::state::ClusterState;
+use crate::cluster::state::{ClusterState, LogIndex};
 
 /// Ticks for which an answer to a survey is valid.
 const FRESH: u64 = 100;
@@ -37,7 +39,7 @@ impl<D: Disk> RaftNode<D> {
     /// Checks whether [`Self::recover`] is possible.
     ///
     /// [`RecoverError`].
-    pub fn check_recovery(&self, lost: &BTreeSet<u8>) -> Result<(), RecoverError> {
+    pub fn check_recovery(&self, lost: &BTreeSet<NodeId>) -> Result<(), RecoverError> {
         self.state_to_recover(lost).map(drop)
     }
 
@@ -45,7 +47,7 @@ impl<D: Disk> RaftNode<D> {
     /// within `FRESH` ticks.
     ///
     /// [`RecoverError`]. Then nothing has changed.
-    pub fn recover(&mut self, lost: &BTreeSet<u8>) -> Result<(), RecoverError> {
+    pub fn recover(&mut self, lost: &BTreeSet<NodeId>) -> Result<(), RecoverError> {
         let mut state = self.state_to_recover(lost)?;
         // Always so: the check needs this phase too.
         let Phase::Running(mut running) = std::mem::replace(&mut self.phase, Phase::Stopped) else {
@@ -55,7 +57,7 @@ impl<D: Disk> RaftNode<D> {
         let term = running.raft().term + 1;
         let mut log = running.into_log();
         let identity = Identity { disk: self.own.draws.uuid(), ..log.identity };
-        state.recover(state.version + GAP, identity.node, identity.disk, lost);
+        state.recover(LogIndex(state.index.0 + GAP), identity.node, identity.disk, lost);
         let voters = vec![number(identity.node, identity.disk)];
         let written = log.begin_again(identity, Snapshot { term, voters, learners: Vec::new(), state });
         self.phase = self.own.begin(log, Damage::default());
@@ -68,10 +70,10 @@ impl<D: Disk> RaftNode<D> {
     }
 
     /// Checks the conditions, and returns the state after all entries of the log.
-    fn state_to_recover(&self, lost: &BTreeSet<u8>) -> Result<ClusterState, RecoverError> {
+    fn state_to_recover(&self, lost: &BTreeSet<NodeId>) -> Result<ClusterState, RecoverError> {
         let Phase::Running(running) = &self.phase else { return Err(RecoverError::NotReady) };
         let (me, state) = (self.own.config.node, &self.own.state);
-        if state.version == 0 || !state.members.contains_key(&me) {
+        if state.index == LogIndex::NONE || !state.members.contains_key(&me) {
             return Err(RecoverError::NotBegun);
         }
         if state.members[&me].is_witness() {
@@ -83,9 +85,9 @@ impl<D: Disk> RaftNode<D> {
         if let Some(&id) = lost.iter().find(|id| !state.members.contains_key(id)) {
             return Err(RecoverError::Unknown(id));
         }
-        let is_fresh = |id: &u8| self.own.surveyed.get(id).is_some_and(|(_, at)| self.own.tick - at <= FRESH);
-        let voters: Vec<u8> = state.voters().collect();
-        let reachable: Vec<u8> = voters.iter().copied().filter(|id| *id == me || is_fresh(id)).collect();
+        let is_fresh = |id: &NodeId| self.own.surveyed.get(id).is_some_and(|(_, at)| self.own.tick - at <= FRESH);
+        let voters: Vec<NodeId> = state.voters().collect();
+        let reachable: Vec<NodeId> = voters.iter().copied().filter(|id| *id == me || is_fresh(id)).collect();
         if reachable.len() * 2 > voters.len() {
             return Err(RecoverError::Majority(reachable));
         }
@@ -101,7 +103,7 @@ impl<D: Disk> RaftNode<D> {
             return Err(RecoverError::Ahead(id));
         }
         // Two operators may run it on two nodes at the same time.
-        let is_first = |id: &u8| *id < me && !state.members[id].is_witness() && self.own.surveyed[id].0 == own;
+        let is_first = |id: &NodeId| *id < me && !state.members[id].is_witness() && self.own.surveyed[id].0 == own;
         if let Some(id) = others().find(is_first) {
             return Err(RecoverError::Same(id));
         }
@@ -109,7 +111,7 @@ impl<D: Disk> RaftNode<D> {
             return Err(RecoverError::NotReady);
         }
         let mut recovered = ClusterState::clone(state);
-        for index in state.version + 1..=own.1 {
+        for index in state.index.0 + 1..=own.1 {
             let entry = running.log().entry(index).ok_or(RecoverError::NotReady)?;
             replay_entry(&mut recovered, entry).map_err(|_| RecoverError::Newer(index))?;
         }
@@ -117,7 +119,7 @@ impl<D: Disk> RaftNode<D> {
     }
 
     /// Sets the log aside and joins again, since an operator has removed this disk.
-    pub(super) fn rejoin_as_new(&mut self, from: u8) {
+    pub(super) fn rejoin_as_new(&mut self, from: NodeId) {
         let disk = match std::mem::replace(&mut self.phase, Phase::Stopped) {
             Phase::Running(mut running) => {
                 running.expire_proposals(&mut self.own, 0);

@@ -1,31 +1,33 @@
 //! Clusters of Raft nodes under packet loss, partitions, restarts and lost disks.
 
 use proptest::prelude::*;
+use redirector_base::node::NodeId;
 
 use super::net::{Net, ProposalResult, genesis, text};
 use crate::cluster::codec;
 use crate::cluster::codec::Kind;
 use crate::cluster::raft::message::{Body, Entry, Envelope, RaftMessage, number};
 use crate::cluster::raft::node::{BootstrapError, Event, ProposalError, Role};
-use crate::cluster::state::{Command, CommandError};
+use crate::cluster::state::{Command, CommandError, LogIndex};
+use crate::config::ConfigVersion;
 
 #[test]
 fn single_node_cluster_commits_at_once() {
     let mut net = Net::empty(1, 1);
-    let machine = net.machines.get_mut(&1).unwrap();
-    machine.bootstrap(|disk| genesis(1, disk)).unwrap();
+    let machine = net.machines.get_mut(&NodeId(1)).unwrap();
+    machine.bootstrap(|disk| genesis(NodeId(1), disk)).unwrap();
     assert_eq!(machine.status().role, Role::Leader);
-    assert!(matches!(machine.bootstrap(|disk| genesis(1, disk)), Err(BootstrapError::Begun)));
-    let result = net.propose(1, &text("a"));
+    assert!(matches!(machine.bootstrap(|disk| genesis(NodeId(1), disk)), Err(BootstrapError::Begun)));
+    let result = net.propose(NodeId(1), &text("a"));
     assert!(
         matches!(result, Some(ProposalResult::Committed { outcome: Ok(()), durable_on: 1, of: 1, .. })),
         "{result:?}"
     );
 
-    net.kill(1);
-    net.start(1);
-    assert_eq!(net.machines[&1].status().role, Role::Leader);
-    assert_eq!(net.state(1).config.text, "a");
+    net.kill(NodeId(1));
+    net.start(NodeId(1));
+    assert_eq!(net.machines[&NodeId(1)].status().role, Role::Leader);
+    assert_eq!(net.state(NodeId(1)).config.text, "a");
 }
 
 #[test]
@@ -33,9 +35,9 @@ fn node_with_peers_does_not_create_a_cluster() {
     let mut net = Net::empty(3, 2);
     net.run(1000);
     for machine in net.machines.values() {
-        assert_eq!((machine.status().role, machine.state().version), (Role::Learner, 0));
+        assert_eq!((machine.status().role, machine.state().index), (Role::Learner, LogIndex::NONE));
     }
-    assert_eq!(net.propose(1, &text("a")), Some(ProposalResult::Rejected(ProposalError::NotJoined)));
+    assert_eq!(net.propose(NodeId(1), &text("a")), Some(ProposalResult::Rejected(ProposalError::NotJoined)));
 }
 
 #[test]
@@ -48,10 +50,10 @@ fn three_nodes_commit_the_same_state() {
     };
     net.until_agreed();
     assert!(net.machines.values().all(|machine| machine.state().config.text == "a"));
-    let follower = (1..=3).find(|&id| id != leader).unwrap();
+    let follower = NodeId::up_to(3).find(|&id| id != leader).unwrap();
     assert_eq!(net.propose(follower, &text("b")), Some(ProposalResult::Rejected(ProposalError::NotLeader(leader))));
-    let stale = Command::apply_text("b", Some(1), Default::default());
-    let rejected = CommandError::Version { present: 2, expected: 1 };
+    let stale = Command::apply_text("b", Some(ConfigVersion(1)), Default::default());
+    let rejected = CommandError::Version { present: ConfigVersion(2), expected: ConfigVersion(1) };
     let result = net.propose(leader, &stale);
     assert!(matches!(result, Some(ProposalResult::Committed { outcome: Err(why), .. }) if why == rejected));
     assert!(net.machines[&leader].status().is_redundant);
@@ -68,7 +70,7 @@ fn proposal_without_majority_fails() {
     let index = net.commit(&text("majority"));
     net.heal();
     net.until_agreed();
-    assert!(net.state(leader).version >= index);
+    assert!(net.state(leader).index >= index);
     assert_eq!(net.state(leader).config.text, "majority");
 }
 
@@ -88,14 +90,14 @@ fn proposal_during_partition_is_never_reported_committed() {
 #[test]
 fn node_with_lost_disk_rejoins_as_learner() {
     let mut net = Net::of(3, 6);
-    let old = net.state(1).members[&2].membership.unwrap();
-    *net.kill(2) = Default::default();
-    net.start(2);
+    let old = net.state(NodeId(1)).members[&NodeId(2)].membership.unwrap();
+    *net.kill(NodeId(2)) = Default::default();
+    net.start(NodeId(2));
     net.run(200);
-    assert_eq!(net.machines[&2].status().role, Role::Learner);
-    assert_eq!(net.state(2).version, 0, "it has no state before it is a learner");
-    net.add_voter(2);
-    assert_ne!(net.state(2).members[&2].membership.unwrap().disk, old.disk);
+    assert_eq!(net.machines[&NodeId(2)].status().role, Role::Learner);
+    assert_eq!(net.state(NodeId(2)).index, LogIndex::NONE, "it has no state before it is a learner");
+    net.add_voter(NodeId(2));
+    assert_ne!(net.state(NodeId(2)).members[&NodeId(2)].membership.unwrap().disk, old.disk);
     net.until_agreed();
 }
 
@@ -103,14 +105,17 @@ fn node_with_lost_disk_rejoins_as_learner() {
 fn node_with_damaged_vote_rejoins_as_learner() {
     for kind in [Kind::Position, Kind::Identity] {
         let mut net = Net::of(3, 7);
-        let disk = net.kill(3);
+        let disk = net.kill(NodeId(3));
         disk.records.get_mut(&(kind as u8, 0)).unwrap()[18] ^= 1;
-        net.start(3);
+        net.start(NodeId(3));
         net.run(1);
-        assert!(matches!(net.events.last(), Some((3, Event::Role { .. }))));
-        assert!(net.events.iter().any(|(id, event)| *id == 3 && matches!(event, Event::Rejoining { .. })));
-        assert_eq!((net.machines[&3].status().role, net.state(3).version), (Role::Learner, 0));
-        net.add_voter(3);
+        assert!(matches!(net.events.last(), Some((NodeId(3), Event::Role { .. }))));
+        assert!(net.events.iter().any(|(id, event)| *id == NodeId(3) && matches!(event, Event::Rejoining { .. })));
+        assert_eq!(
+            (net.machines[&NodeId(3)].status().role, net.state(NodeId(3)).index),
+            (Role::Learner, LogIndex::NONE)
+        );
+        net.add_voter(NodeId(3));
         net.until_agreed();
     }
 }
@@ -122,19 +127,19 @@ fn damaged_record_is_fetched_from_a_peer() {
         net.commit(&text(&round.to_string()));
     }
     net.until_agreed();
-    let digest = net.state(1).digest();
+    let digest = net.state(NodeId(1)).digest();
     for kind in [Kind::Entry, Kind::Mark, Kind::Snapshot] {
-        let membership = net.state(3).members[&3].membership;
-        let disk = net.kill(3);
+        let membership = net.state(NodeId(3)).members[&NodeId(3)].membership;
+        let disk = net.kill(NodeId(3));
         let (_, record) = disk.records.range_mut((kind as u8, 0)..=(kind as u8, u64::MAX)).next_back().unwrap();
         let middle = record.len() / 2;
         record[middle] ^= 0x10;
-        net.start(3);
-        net.until("the repair", |net| net.machines[&3].status().role == Role::Follower);
+        net.start(NodeId(3));
+        net.until("the repair", |net| net.machines[&NodeId(3)].status().role == Role::Follower);
         net.until_agreed();
-        assert_eq!(net.state(3).members[&3].membership, membership, "the node keeps its Raft id");
-        assert_eq!(net.state(3).digest(), digest);
-        let counters = net.machines[&3].counters();
+        assert_eq!(net.state(NodeId(3)).members[&NodeId(3)].membership, membership, "the node keeps its Raft id");
+        assert_eq!(net.state(NodeId(3)).digest(), digest);
+        let counters = net.machines[&NodeId(3)].counters();
         let found = usize::from(kind != Kind::Mark);
         assert_eq!((counters.damaged, counters.repaired, counters.rejoins), (found, found, 0), "{kind:?}");
     }
@@ -147,27 +152,27 @@ fn damaged_nodes_repair_each_other() {
         net.commit(&text(&round.to_string()));
     }
     net.until_agreed();
-    let digest = net.state(1).digest();
-    for id in 1..=3u8 {
+    let digest = net.state(NodeId(1)).digest();
+    for id in NodeId::up_to(3u8) {
         let disk = net.kill(id);
         let entries = (Kind::Entry as u8, 0)..=(Kind::Entry as u8, u64::MAX);
         let (_, record) = disk.records.range_mut(entries).rev().nth(usize::from(id)).unwrap();
         record[20] ^= 1;
     }
-    (1..=3).for_each(|id| net.start(id));
+    NodeId::up_to(3).for_each(|id| net.start(id));
     net.until_agreed();
     assert!(net.machines.values().all(|machine| machine.counters().repaired == 1 && machine.counters().rejoins == 0));
-    assert_eq!(net.state(1).config.text, "19");
-    assert_eq!(net.state(1).slots_digest(), net.state(3).slots_digest());
-    assert_ne!(net.state(1).digest(), digest, "a new leader has committed an empty entry");
+    assert_eq!(net.state(NodeId(1)).config.text, "19");
+    assert_eq!(net.state(NodeId(1)).slots_digest(), net.state(NodeId(3)).slots_digest());
+    assert_ne!(net.state(NodeId(1)).digest(), digest, "a new leader has committed an empty entry");
 }
 
 #[test]
 fn command_of_newer_format_stops_the_node() {
     let mut net = Net::empty(1, 15);
-    net.machines.get_mut(&1).unwrap().bootstrap(|disk| genesis(1, disk)).unwrap();
+    net.machines.get_mut(&NodeId(1)).unwrap().bootstrap(|disk| genesis(NodeId(1), disk)).unwrap();
     net.commit(&text("a"));
-    let disk = net.kill(1);
+    let disk = net.kill(NodeId(1));
     let (&(kind, index), record) = disk
         .records
         .range((Kind::Entry as u8, 0)..)
@@ -181,12 +186,12 @@ fn command_of_newer_format_stops_the_node() {
     let checksum = crc32c::crc32c(&entry.data[..body]).to_le_bytes();
     entry.data[body..].copy_from_slice(&checksum);
     disk.records.insert((kind, index), codec::seal(Kind::Entry, index, &entry));
-    net.start(1);
-    assert_eq!(net.machines[&1].status().role, Role::Stopped);
+    net.start(NodeId(1));
+    assert_eq!(net.machines[&NodeId(1)].status().role, Role::Stopped);
     net.run(1);
     let (_, Event::Stopped(why)) = net.events.last().unwrap() else { panic!("{:?}", net.events) };
     assert!(why.contains("format 9") && why.contains("upgrade this node"), "{why}");
-    assert_eq!(net.state(1).config.text, "genesis", "no later entry is applied");
+    assert_eq!(net.state(NodeId(1)).config.text, "genesis", "no later entry is applied");
 }
 
 #[test]
@@ -209,14 +214,14 @@ fn node_with_full_disk_does_not_vote_until_disk_has_space() {
 #[test]
 fn node_far_behind_catches_up_by_snapshot() {
     let mut net = Net::of(3, 10);
-    net.cut_off(&[3]);
+    net.cut_off(&[NodeId(3)]);
     for round in 0..400 {
         net.commit(&text(&round.to_string()));
     }
     net.heal();
     net.loss = 20;
     net.until_agreed();
-    assert_eq!(net.state(3).config.text, "399");
+    assert_eq!(net.state(NodeId(3)).config.text, "399");
 }
 
 #[test]
@@ -227,7 +232,7 @@ fn leaving_leader_passes_leadership_first() {
     net.until("another leader", |net| net.machines[&leader].status().role == Role::Follower);
     net.commit(&Command::Leave(leader));
     net.run(20);
-    let left = (1..=3).find(|&id| id != leader).unwrap();
+    let left = NodeId::up_to(3).find(|&id| id != leader).unwrap();
     assert!(!net.state(left).members.contains_key(&leader));
     net.run(500);
     assert!(!net.state(left).members.contains_key(&leader), "a removed node does not join again by itself");
@@ -238,12 +243,12 @@ fn leaving_leader_passes_leadership_first() {
 fn invalid_messages_are_rejected_and_counted() {
     let mut net = Net::of(3, 12);
     let leader = net.leader();
-    let follower = (1..=3).find(|&id| id != leader).unwrap();
+    let follower = NodeId::up_to(3).find(|&id| id != leader).unwrap();
     let machine = net.machines.get_mut(&follower).unwrap();
     machine.handle_message(leader, b"short");
     machine.handle_message(leader, &[0; 100]);
     assert_eq!(machine.counters().bad_checksums, 2);
-    let membership = |id: u8| {
+    let membership = |id: NodeId| {
         (machine.state().members[&id].membership.unwrap().disk, machine.state().members[&id].membership.unwrap())
     };
     let ((disk, _), (own, _)) = (membership(leader), membership(follower));
@@ -254,20 +259,25 @@ fn invalid_messages_are_rejected_and_counted() {
         term: status.term,
         ..RaftMessage::default()
     };
-    let heartbeat = RaftMessage { kind: 6, commit: status.last + 5, ..step.clone() };
+    let heartbeat = RaftMessage { kind: 6, commit: status.last.0 + 5, ..step.clone() };
     let snapshot = RaftMessage { kind: 5, snapshot: Some(vec![1; 50]), ..step.clone() };
-    let entry =
-        Entry { term: status.term, index: status.last + 1, is_conf_change: false, data: vec![7; 40], context: vec![] };
+    let entry = Entry {
+        term: status.term,
+        index: status.last.0 + 1,
+        is_conf_change: false,
+        data: vec![7; 40],
+        context: vec![],
+    };
     let damaged = RaftMessage {
         kind: 1,
-        index: status.last,
+        index: status.last.0,
         log_term: status.term,
         entries: vec![entry.clone()],
         ..step.clone()
     };
-    let rewritten = Entry { index: status.commit, term: 0, data: vec![], ..entry };
+    let rewritten = Entry { index: status.commit.0, term: 0, data: vec![], ..entry };
     let contradiction =
-        RaftMessage { kind: 1, index: status.commit - 1, log_term: 0, entries: vec![rewritten], ..step.clone() };
+        RaftMessage { kind: 1, index: status.commit.0 - 1, log_term: 0, entries: vec![rewritten], ..step.clone() };
     let unknown = RaftMessage { kind: 77, ..step.clone() };
     for step in [heartbeat, snapshot, damaged, contradiction, unknown] {
         machine.handle_message(leader, &Envelope { disk, body: Body::Raft(step) }.seal(7));
@@ -312,19 +322,19 @@ fn same_seed_gives_same_run() {
 /// A fault or an action in a random run.
 #[derive(Clone, Debug)]
 enum Fault {
-    Partition(Vec<u8>),
-    OneWay(u8, u8),
+    Partition(Vec<NodeId>),
+    OneWay(NodeId, NodeId),
     Loss(u64),
-    Kill(u8),
-    Damage(u8, prop::sample::Index),
-    Full(u8),
+    Kill(NodeId),
+    Damage(NodeId, prop::sample::Index),
+    Full(NodeId),
     Heal,
     Wait(u64),
-    Apply(u8),
+    Apply(NodeId),
 }
 
 fn faults(nodes: u8) -> impl Strategy<Value = Vec<Fault>> {
-    let node = move || 1..=nodes;
+    let node = move || (1..=nodes).prop_map(NodeId);
     let fault = prop_oneof![
         1 => prop::collection::vec(node(), 1..3).prop_map(Fault::Partition),
         1 => (node(), node()).prop_map(|(from, to)| Fault::OneWay(from, to)),
@@ -341,7 +351,7 @@ fn faults(nodes: u8) -> impl Strategy<Value = Vec<Fault>> {
 
 /// Checks that acknowledged changes survive faults, and that there are never more than seven voters.
 fn check_acknowledged_changes(mut net: Net, faults: Vec<Fault>) -> Result<(), TestCaseError> {
-    let mut acknowledged = 0;
+    let mut acknowledged = LogIndex::NONE;
     for (number, fault) in faults.into_iter().enumerate() {
         match fault {
             Fault::Partition(ids) => net.cut_off(&ids),
@@ -387,7 +397,7 @@ fn check_acknowledged_changes(mut net: Net, faults: Vec<Fault>) -> Result<(), Te
     net.until_agreed();
     net.commit(&text("after all"));
     net.until_agreed();
-    prop_assert!(net.state(1).version > acknowledged);
+    prop_assert!(net.state(NodeId(1)).index > acknowledged);
     prop_assert!(net.machines.values().all(|machine| machine.counters().rejoins == 0));
     Ok(())
 }
@@ -413,10 +423,10 @@ proptest! {
 #[test]
 fn wrong_committed_state_is_replaced_and_stays_correct() {
     let mut net = Net::of(3, 21);
-    (0..20).for_each(|round| assert!(net.commit(&text(&round.to_string())) > 0));
+    (0..20).for_each(|round| assert!(net.commit(&text(&round.to_string())) > LogIndex::NONE));
     net.until_agreed();
     let leader = net.leader();
-    let victim = (1..=3).find(|&id| id != leader).unwrap();
+    let victim = NodeId::up_to(3).find(|&id| id != leader).unwrap();
     let right = net.state(leader).digest();
     net.machines.get_mut(&victim).unwrap().corrupt(|state| state.slots[3].ranks.swap(0, 1));
     assert_ne!(net.state(victim).digest(), right);
@@ -438,24 +448,24 @@ fn wrong_committed_state_is_replaced_and_stays_correct() {
 #[test]
 fn second_cluster_is_rejected_or_reported() {
     let mut net = Net::empty(3, 22);
-    net.machines.get_mut(&1).unwrap().bootstrap(|disk| genesis(1, disk)).unwrap();
-    net.machines.get_mut(&2).unwrap().send_hello();
+    net.machines.get_mut(&NodeId(1)).unwrap().bootstrap(|disk| genesis(NodeId(1), disk)).unwrap();
+    net.machines.get_mut(&NodeId(2)).unwrap().send_hello();
     net.run(10);
-    let second = net.machines.get_mut(&2).unwrap().bootstrap(|disk| genesis(2, disk));
-    assert!(matches!(second, Err(BootstrapError::Elsewhere(1))), "{second:?}");
-    assert_eq!(net.state(2).version, 0);
+    let second = net.machines.get_mut(&NodeId(2)).unwrap().bootstrap(|disk| genesis(NodeId(2), disk));
+    assert!(matches!(second, Err(BootstrapError::Elsewhere(NodeId(1)))), "{second:?}");
+    assert_eq!(net.state(NodeId(2)).index, LogIndex::NONE);
 
     let mut net = Net::empty(3, 23);
     net.is_divided = true;
-    net.cut_off(&[2]);
-    for id in [1, 2] {
+    net.cut_off(&[NodeId(2)]);
+    for id in [1, 2].map(NodeId) {
         net.machines.get_mut(&id).unwrap().bootstrap(|disk| genesis(id, disk)).unwrap();
     }
     net.run(200);
     assert!(!net.events.iter().any(|(_, event)| matches!(event, Event::OtherCluster(_))));
     net.heal();
     net.run(200);
-    for (id, rival) in [(1, 2), (2, 1)] {
+    for (id, rival) in [(NodeId(1), NodeId(2)), (NodeId(2), NodeId(1))] {
         let events = net.events.iter().filter(|events| **events == (id, Event::OtherCluster(rival))).count();
         assert_eq!(events, 1, "events on node {id} about node {rival}'s cluster");
     }

@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use redirector_base::node::NodeId;
+
 use crate::cluster::planner::{Planner, PlannerInput, PlannerTimeouts, PoolTimers};
 use crate::cluster::raft::log::disk::Memory;
 use crate::cluster::raft::node::{
     Action, CommitResult, Event, ProposalError, ProposalId, ProposeError, RaftConfig, RaftNode, Role,
 };
-use crate::cluster::state::{ClusterState, Command, CommandError, Member, RaftMembership, ServingState};
+use crate::cluster::state::{ClusterState, Command, CommandError, LogIndex, Member, RaftMembership, ServingState};
 use crate::cluster::version::SupportedVersions;
 use crate::dataplane::slots::target;
 
@@ -16,36 +18,36 @@ pub(crate) const SLOTS: u32 = 64;
 /// Result of a proposal.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum ProposalResult {
-    Committed { index: u64, outcome: Result<(), CommandError>, durable_on: usize, of: usize },
+    Committed { index: LogIndex, outcome: Result<(), CommandError>, durable_on: usize, of: usize },
     Rejected(ProposalError),
     Unknown,
 }
 
 pub(crate) struct Net {
-    pub(crate) machines: BTreeMap<u8, RaftNode<Memory>>,
-    pub(super) disks: BTreeMap<u8, Memory>,
-    pub(super) results: BTreeMap<(u8, ProposalId), ProposalResult>,
-    pub(crate) events: Vec<(u8, Event)>,
+    pub(crate) machines: BTreeMap<NodeId, RaftNode<Memory>>,
+    pub(super) disks: BTreeMap<NodeId, Memory>,
+    pub(super) results: BTreeMap<(NodeId, ProposalId), ProposalResult>,
+    pub(crate) events: Vec<(NodeId, Event)>,
     /// Commands applied at each index, with the digest of the state; they must be the same on all nodes.
-    applied: BTreeMap<u64, (Command, u64)>,
+    applied: BTreeMap<LogIndex, (Command, u64)>,
     /// Sender and receiver between which all messages are lost.
-    pub(crate) cut: BTreeSet<(u8, u8)>,
+    pub(crate) cut: BTreeSet<(NodeId, NodeId)>,
     /// Whether there are several clusters, so that each may have a leader.
     pub(super) is_divided: bool,
     /// Message loss in per cent.
     pub(super) loss: u64,
-    in_flight: BTreeMap<(u64, u64), (u8, u8, Vec<u8>)>,
+    in_flight: BTreeMap<(u64, u64), (NodeId, NodeId, Vec<u8>)>,
     sent: u64,
     now: u64,
     chance: u64,
     starts: u128,
     nodes: u8,
     /// Nodes that start as witnesses from now on.
-    pub(super) witnesses: BTreeSet<u8>,
+    pub(super) witnesses: BTreeSet<NodeId>,
     /// The versions that nodes claim from their next start on.
-    pub(super) versions: BTreeMap<u8, SupportedVersions>,
+    pub(super) versions: BTreeMap<NodeId, SupportedVersions>,
     /// They choose the voters. Without them, the test does.
-    planners: BTreeMap<u8, Planner>,
+    planners: BTreeMap<NodeId, Planner>,
 }
 
 /// Milliseconds of a tick.
@@ -58,13 +60,13 @@ impl Net {
     /// Creates a cluster in which all nodes vote.
     pub(crate) fn of(nodes: u8, seed: u64) -> Self {
         let mut net = Self::empty(nodes, seed);
-        net.machines.get_mut(&1).unwrap().bootstrap(|disk| genesis(1, disk)).unwrap();
-        for id in 2..=nodes {
+        net.machines.get_mut(&NodeId(1)).unwrap().bootstrap(|disk| genesis(NodeId(1), disk)).unwrap();
+        for id in (2..=nodes).map(NodeId) {
             net.add_voter(id);
         }
-        let ranks = target(&net.state(1).weights(), SLOTS as usize, 1).unwrap();
+        let ranks = target(&net.state(NodeId(1)).weights(), SLOTS as usize, 1).unwrap();
         net.commit(&Command::Move { first: 0, ranks });
-        for id in 2..=nodes {
+        for id in (2..=nodes).map(NodeId) {
             net.commit(&Command::NodeUp { id, incarnation: 1 });
         }
         net
@@ -75,8 +77,8 @@ impl Net {
     pub(super) fn with_planners(nodes: u8, seed: u64) -> Self {
         let mut net = Self::empty(nodes, seed);
         let timeouts = PlannerTimeouts { voter: 2_000, ..PlannerTimeouts::default() };
-        net.planners = (1..=nodes).map(|id| (id, Planner::new(timeouts))).collect();
-        net.machines.get_mut(&1).unwrap().bootstrap(|disk| genesis(1, disk)).unwrap();
+        net.planners = NodeId::up_to(nodes).map(|id| (id, Planner::new(timeouts))).collect();
+        net.machines.get_mut(&NodeId(1)).unwrap().bootstrap(|disk| genesis(NodeId(1), disk)).unwrap();
         net.until("all nodes to join", |net| {
             net.machines.values().all(|machine| machine.state().members.len() == usize::from(nodes))
         });
@@ -89,7 +91,7 @@ impl Net {
     pub(crate) fn empty(nodes: u8, seed: u64) -> Self {
         let mut net = Self {
             machines: BTreeMap::new(),
-            disks: (1..=nodes).map(|id| (id, Memory::default())).collect(),
+            disks: NodeId::up_to(nodes).map(|id| (id, Memory::default())).collect(),
             results: BTreeMap::new(),
             events: Vec::new(),
             applied: BTreeMap::new(),
@@ -106,18 +108,18 @@ impl Net {
             versions: BTreeMap::new(),
             planners: BTreeMap::new(),
         };
-        (1..=nodes).for_each(|id| net.start(id));
+        NodeId::up_to(nodes).for_each(|id| net.start(id));
         net
     }
 
-    pub(crate) fn start(&mut self, id: u8) {
+    pub(crate) fn start(&mut self, id: NodeId) {
         self.starts += 1;
         self.results.retain(|(at, _), _| *at != id);
         let config = RaftConfig {
             cluster: 7,
             node: id,
             name: format!("n{id}"),
-            peers: (1..=self.nodes).filter(|&peer| peer != id).collect(),
+            peers: NodeId::up_to(self.nodes).filter(|&peer| peer != id).collect(),
             address: format!("node{id}"),
             weight: 1,
             witness: self.witnesses.contains(&id),
@@ -131,20 +133,20 @@ impl Net {
     }
 
     /// Stops a node and returns its disk.
-    pub(super) fn kill(&mut self, id: u8) -> &mut Memory {
+    pub(super) fn kill(&mut self, id: NodeId) -> &mut Memory {
         let mut machine = self.machines.remove(&id).unwrap();
         let disk = std::mem::take(machine.disk_mut().unwrap());
         self.disks.entry(id).or_insert(disk)
     }
 
-    pub(crate) fn state(&self, id: u8) -> &ClusterState {
+    pub(crate) fn state(&self, id: NodeId) -> &ClusterState {
         self.machines[&id].state()
     }
 
     /// Separates these nodes from all others, in both directions.
-    pub(super) fn cut_off(&mut self, ids: &[u8]) {
-        for one in 1..=self.nodes {
-            for other in 1..=self.nodes {
+    pub(super) fn cut_off(&mut self, ids: &[NodeId]) {
+        for one in NodeId::up_to(self.nodes) {
+            for other in NodeId::up_to(self.nodes) {
                 if ids.contains(&one) != ids.contains(&other) {
                     self.cut.insert((one, other));
                 }
@@ -182,7 +184,8 @@ impl Net {
 
     /// Proposes what the leaders' planners want to change about voters and learners.
     fn plan_voters(&mut self) {
-        let (allowed_members, vips, times) = ((1..=self.nodes).collect(), BTreeMap::new(), PoolTimers::default());
+        let (allowed_members, vips, times) =
+            (NodeId::up_to(self.nodes).collect(), BTreeMap::new(), PoolTimers::default());
         for (id, planner) in &mut self.planners {
             let Some(machine) = self.machines.get_mut(id) else { continue };
             let (state, status, strangers) = (machine.state(), &machine.status(), machine.strangers().collect());
@@ -223,7 +226,7 @@ impl Net {
     }
 
     fn collect(&mut self) {
-        let ids: Vec<u8> = self.machines.keys().copied().collect();
+        let ids: Vec<NodeId> = self.machines.keys().copied().collect();
         for id in ids {
             let machine = self.machines.get_mut(&id).unwrap();
             let actions = machine.poll();
@@ -235,7 +238,7 @@ impl Net {
                     Action::Applied { index, command, .. } => {
                         // The digest belongs to this index only if a single command was applied.
                         let digest = if applies == 1 { digest } else { 0 };
-                        let version = self.machines[&id].state().version;
+                        let version = self.machines[&id].state().index;
                         let known = self.applied.entry(index).or_insert_with(|| (command.clone(), 0));
                         assert_eq!(known.0, command, "node {id} applied another command at {index}");
                         if digest != 0 && version == index {
@@ -248,9 +251,12 @@ impl Net {
                             Ok(CommitResult { index, durable_on, of, .. }) => {
                                 ProposalResult::Committed { index, outcome: Ok(()), durable_on, of }
                             }
-                            Err(ProposeError::Rejected(why)) => {
-                                ProposalResult::Committed { index: 0, outcome: Err(why), durable_on: 0, of: 0 }
-                            }
+                            Err(ProposeError::Rejected(why)) => ProposalResult::Committed {
+                                index: LogIndex::NONE,
+                                outcome: Err(why),
+                                durable_on: 0,
+                                of: 0,
+                            },
                             Err(ProposeError::NotTaken(why)) => ProposalResult::Rejected(why),
                             Err(ProposeError::Unknown | ProposeError::Ended) => ProposalResult::Unknown,
                         };
@@ -264,13 +270,13 @@ impl Net {
         if self.is_divided {
             return;
         }
-        let leaders: Vec<(u8, u64)> = self.leaders();
+        let leaders: Vec<(NodeId, u64)> = self.leaders();
         for (at, one) in leaders.iter().enumerate() {
             assert!(leaders[..at].iter().all(|other| other.1 != one.1), "two leaders in one term: {leaders:?}");
         }
     }
 
-    fn send(&mut self, from: u8, to: u8, bytes: Vec<u8>) {
+    fn send(&mut self, from: NodeId, to: NodeId, bytes: Vec<u8>) {
         let lost = self.draw() % 100 < self.loss;
         let delay = self.draw() % 3;
         if !lost && !self.cut.contains(&(from, to)) {
@@ -279,19 +285,19 @@ impl Net {
         }
     }
 
-    fn leaders(&self) -> Vec<(u8, u64)> {
+    fn leaders(&self) -> Vec<(NodeId, u64)> {
         let statuses = self.machines.iter().map(|(&id, machine)| (id, machine.status()));
         statuses.filter(|(_, status)| status.role == Role::Leader).map(|(id, status)| (id, status.term)).collect()
     }
 
     /// Waits for a leader, and returns the one with the highest term.
-    pub(crate) fn leader(&mut self) -> u8 {
+    pub(crate) fn leader(&mut self) -> NodeId {
         let follows_one = |net: &Self| net.leaders().iter().any(|&(id, _)| net.machines[&id].status().has_quorum);
         self.until("a leader", follows_one);
         self.leaders().into_iter().max_by_key(|leader| leader.1).unwrap().0
     }
 
-    pub(crate) fn propose(&mut self, id: u8, command: &Command) -> Option<ProposalResult> {
+    pub(crate) fn propose(&mut self, id: NodeId, command: &Command) -> Option<ProposalResult> {
         let proposal = self.machines.get_mut(&id).unwrap().propose(command);
         self.collect();
         for _ in 0..400 {
@@ -304,7 +310,7 @@ impl Net {
     }
 
     /// Proposes a command to the leader until it is committed.
-    pub(crate) fn commit(&mut self, command: &Command) -> u64 {
+    pub(crate) fn commit(&mut self, command: &Command) -> LogIndex {
         for _ in 0..40 {
             let leader = self.leader();
             match self.propose(leader, command) {
@@ -317,7 +323,7 @@ impl Net {
     }
 
     /// Adds a join candidate as a learner and then as a voter.
-    pub(crate) fn add_voter(&mut self, id: u8) {
+    pub(crate) fn add_voter(&mut self, id: NodeId) {
         self.until("a join request", |net| {
             let greeted = |machine: &RaftNode<Memory>| machine.strangers().any(|(stranger, _)| stranger == id);
             net.leaders().iter().any(|(leader, _)| greeted(&net.machines[leader]))
@@ -334,7 +340,7 @@ impl Net {
             true => Command::Witness { id, disk, address },
             false => Command::Join { id, disk, address, weight: stranger.weight, incarnation },
         });
-        self.until("the learner's log", |net| net.state(id).version == net.state(leader).version);
+        self.until("the learner's log", |net| net.state(id).index == net.state(leader).index);
         self.commit(&Command::Promote { id, disk });
         self.until("a vote", |net| net.machines[&id].status().role == Role::Follower);
     }
@@ -354,7 +360,7 @@ impl Net {
     }
 }
 
-pub(crate) fn genesis(id: u8, disk: u128) -> ClusterState {
+pub(crate) fn genesis(id: NodeId, disk: u128) -> ClusterState {
     let member = Member {
         address: format!("node{id}"),
         weight: 1,

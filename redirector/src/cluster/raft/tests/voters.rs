@@ -1,16 +1,19 @@
 //! Clusters with more members than voters. Planners choose the voters.
 
+use redirector_base::node::NodeId;
+
 use super::net::{Net, ProposalResult, text};
 use crate::cluster::raft::node::Role;
 use crate::cluster::state::Command;
+use crate::config::ConfigVersion;
 
-fn voters(net: &mut Net) -> Vec<u8> {
+fn voters(net: &mut Net) -> Vec<NodeId> {
     let leader = net.leader();
     net.state(leader).voters().collect()
 }
 
 /// Kills the leader and other voters.
-fn kill_voters(net: &mut Net, count: usize) -> Vec<u8> {
+fn kill_voters(net: &mut Net, count: usize) -> Vec<NodeId> {
     let leader = net.leader();
     let mut ids = voters(net);
     ids.sort_by_key(|id| *id != leader);
@@ -22,10 +25,10 @@ fn kill_voters(net: &mut Net, count: usize) -> Vec<u8> {
 }
 
 /// Waits until seven nodes vote, and none of `lost`.
-fn wait_for_replacement(net: &mut Net, lost: &[u8]) {
+fn wait_for_replacement(net: &mut Net, lost: &[NodeId]) {
     net.until("other voters", |net| {
         let leader = net.machines.values().find(|machine| machine.status().role == Role::Leader);
-        let voters: Vec<u8> = leader.map(|leader| leader.state().voters().collect()).unwrap_or_default();
+        let voters: Vec<NodeId> = leader.map(|leader| leader.state().voters().collect()).unwrap_or_default();
         voters.len() == 7 && lost.iter().all(|id| !voters.contains(id))
     });
 }
@@ -33,20 +36,20 @@ fn wait_for_replacement(net: &mut Net, lost: &[u8]) {
 #[test]
 fn seven_of_nine_nodes_vote_and_all_have_the_log() {
     let mut net = Net::with_planners(9, 101);
-    assert_eq!(voters(&mut net), [1, 2, 3, 4, 5, 6, 7]);
+    assert_eq!(voters(&mut net), [1, 2, 3, 4, 5, 6, 7].map(NodeId));
     let leader = net.leader();
     let result = net.propose(leader, &text("a"));
     assert!(matches!(result, Some(ProposalResult::Committed { outcome: Ok(()), of: 7, .. })), "{result:?}");
     net.until_agreed();
     assert!(net.machines.values().all(|machine| machine.state().config.text == "a"));
-    assert_eq!([8, 9].map(|id| net.machines[&id].status().role), [Role::Learner; 2]);
+    assert_eq!([8, 9].map(NodeId).map(|id| net.machines[&id].status().role), [Role::Learner; 2]);
 }
 
 #[test]
 fn seven_nodes_all_keep_their_votes() {
     let mut net = Net::with_planners(7, 102);
     let leader = net.leader();
-    let victim = (1..=7).find(|id| *id != leader).unwrap();
+    let victim = NodeId::up_to(7).find(|id| *id != leader).unwrap();
     net.kill(victim);
     net.run(500);
     assert_eq!(voters(&mut net).len(), 7);
@@ -62,8 +65,8 @@ fn five_of_nine_nodes_may_die_if_voters_are_replaced_in_between() {
     net.commit(&text("five are dead"));
     dead.into_iter().for_each(|id| net.start(id));
     net.until_agreed();
-    let configuration = &net.state(1).config;
-    assert_eq!((configuration.version, configuration.text.as_str()), (3, "five are dead"));
+    let configuration = &net.state(NodeId(1)).config;
+    assert_eq!((configuration.version, configuration.text.as_str()), (ConfigVersion(3), "five are dead"));
     assert_eq!(voters(&mut net).len(), 7);
 }
 
@@ -93,9 +96,9 @@ fn removed_voter_is_replaced() {
 #[test]
 fn learner_notices_that_there_is_no_majority() {
     let mut net = Net::with_planners(9, 106);
-    assert!(net.machines[&9].status().has_quorum);
+    assert!(net.machines[&NodeId(9)].status().has_quorum);
     kill_voters(&mut net, 4);
     net.run(200);
-    let status = net.machines[&9].status();
+    let status = net.machines[&NodeId(9)].status();
     assert_eq!((status.leader, status.has_quorum), (None, false));
 }

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use redirector_base::node::NodeId;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
@@ -66,24 +67,24 @@ impl Authority {
     }
 
     /// Issues a certificate. The node trusts the authorities in the file `trusted_ca`.
-    fn files(&self, node: u8, trusted_ca: &Path) -> IdentityFiles {
+    fn files(&self, node: NodeId, trusted_ca: &Path) -> IdentityFiles {
         let out = self.scratch.directory("nodes");
-        let issued = pki::issue(&self.ca, node.into(), &out, 30).unwrap();
+        let issued = pki::issue(&self.ca, node.0.into(), &out, 30).unwrap();
         IdentityFiles { ca: trusted_ca.to_owned(), certificate: issued.certificate, private_key: issued.key }
     }
 
-    fn identity(&self, node: u8) -> Identity {
+    fn identity(&self, node: NodeId) -> Identity {
         Identity::read(&self.files(node, &self.ca.join("ca.crt"))).unwrap()
     }
 
-    fn node(&self, id: u8) -> TestNode {
+    fn node(&self, id: NodeId) -> TestNode {
         TestNode::of(self.identity(id))
     }
 }
 
 /// A listening node without members.
 struct TestNode {
-    id: u8,
+    id: NodeId,
     transport: Transport,
     inboxes: Inboxes,
 }
@@ -95,7 +96,7 @@ impl TestNode {
         Self { id, transport, inboxes }
     }
 
-    fn address_entry(&self) -> (u8, SocketAddr) {
+    fn address_entry(&self) -> (NodeId, SocketAddr) {
         (self.id, self.address())
     }
 
@@ -103,7 +104,7 @@ impl TestNode {
         (Ipv4Addr::LOCALHOST, self.transport.port()).into()
     }
 
-    fn counts(&self, peer: u8) -> PeerCounters {
+    fn counts(&self, peer: NodeId) -> PeerCounters {
         self.transport.counters().peers.remove(&peer).unwrap_or_default()
     }
 
@@ -111,7 +112,7 @@ impl TestNode {
         self.transport.counters().unknown_senders
     }
 
-    async fn wait_connected(&self, peer: u8) {
+    async fn wait_connected(&self, peer: NodeId) {
         until("a connection", || self.transport.connected().contains(&peer)).await;
     }
 }
@@ -130,7 +131,7 @@ async fn connect_all(nodes: &[&TestNode]) {
 /// Creates two connected nodes of a new cluster.
 async fn pair() -> (Authority, TestNode, TestNode) {
     let authority = Authority::of(7);
-    let (one, two) = (authority.node(1), authority.node(2));
+    let (one, two) = (authority.node(NodeId(1)), authority.node(NodeId(2)));
     connect_all(&[&one, &two]).await;
     (authority, one, two)
 }
@@ -148,6 +149,6 @@ async fn next(inbox: &mut mpsc::Receiver<Incoming>) -> Incoming {
 }
 
 /// Returns the counters by peer.
-fn peer_counters(node: &TestNode) -> BTreeMap<u8, PeerCounters> {
+fn peer_counters(node: &TestNode) -> BTreeMap<NodeId, PeerCounters> {
     node.transport.counters().peers
 }

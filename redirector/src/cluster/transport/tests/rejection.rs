@@ -4,6 +4,7 @@ use std::net::UdpSocket;
 use std::sync::Arc;
 
 use quinn::{ApplicationClose, Connection, ConnectionError, Endpoint, EndpointConfig, TokioRuntime};
+use redirector_base::node::NodeId;
 
 use super::*;
 use crate::cluster::transport::frame::{HEADER, Kind, VERSION, header};
@@ -34,7 +35,7 @@ impl Rogue {
     }
 
     /// Connects without waiting to be accepted.
-    async fn connect_unaccepted(&self, node: u8, address: SocketAddr) -> Connection {
+    async fn connect_unaccepted(&self, node: NodeId, address: SocketAddr) -> Connection {
         let name = pki::NodeName { node, cluster: 7 }.to_string();
         let connecting = self.endpoint.connect_with(self.configs.client.clone(), address, &name).unwrap();
         timeout(TIMEOUT, connecting).await.unwrap().unwrap()
@@ -44,7 +45,7 @@ impl Rogue {
         self.dial_at(node.id, node.address()).await
     }
 
-    pub(super) async fn dial_at(&self, node: u8, address: SocketAddr) -> Connection {
+    pub(super) async fn dial_at(&self, node: NodeId, address: SocketAddr) -> Connection {
         let connection = self.connect_unaccepted(node, address).await;
         let mut welcome = timeout(TIMEOUT, connection.accept_uni()).await.unwrap().unwrap();
         let bytes = timeout(TIMEOUT, welcome.read_to_end(100)).await.unwrap().unwrap();
@@ -56,12 +57,12 @@ impl Rogue {
 /// Creates a node and a rogue that is connected as node 2.
 async fn connected_rogue() -> (TestNode, Rogue, Connection) {
     let authority = Authority::of(7);
-    let node = authority.node(1);
-    let rogue = Rogue::new(&authority.identity(2));
+    let node = authority.node(NodeId(1));
+    let rogue = Rogue::new(&authority.identity(NodeId(2)));
     // Nothing listens at this address, so only the rogue dials.
-    node.transport.set_members(vec![(2, SocketAddr::from((Ipv4Addr::LOCALHOST, 9)))]);
+    node.transport.set_members(vec![(NodeId(2), SocketAddr::from((Ipv4Addr::LOCALHOST, 9)))]);
     let connection = rogue.dial(&node).await;
-    node.wait_connected(2).await;
+    node.wait_connected(NodeId(2)).await;
     (node, rogue, connection)
 }
 
@@ -91,7 +92,7 @@ fn certified_for(authority: &Authority, from: i32, to: i32) -> Identity {
 }
 
 fn signed(authority: &Authority, wanted: rcgen::CertificateParams) -> Identity {
-    let mut files = authority.files(2, &authority.ca.join("ca.crt"));
+    let mut files = authority.files(NodeId(2), &authority.ca.join("ca.crt"));
     let mut identity = Identity::read(&files).unwrap();
     let ca_key = rcgen::KeyPair::from_pem(&fs::read_to_string(authority.ca.join("ca.key")).unwrap()).unwrap();
     let ca = fs::read_to_string(&files.ca).unwrap();
@@ -114,21 +115,22 @@ fn signed(authority: &Authority, wanted: rcgen::CertificateParams) -> Identity {
 async fn second_host_does_not_replace_a_connected_peer() {
     let (authority, one, two) = pair().await;
     let elsewhere = SocketAddr::from(([127, 0, 0, 9], 0));
-    let connection = Rogue::at(elsewhere, &authority.identity(2)).connect_unaccepted(1, one.address()).await;
+    let connection =
+        Rogue::at(elsewhere, &authority.identity(NodeId(2))).connect_unaccepted(NodeId(1), one.address()).await;
     let reason = timeout(TIMEOUT, connection.closed()).await.unwrap().to_string();
     assert!(reason.contains("is connected from 127.0.0.1 already"), "{reason}");
-    assert!(one.transport.connected() == [2] && two.transport.connected() == [1]);
+    assert!(one.transport.connected() == [NodeId(2)] && two.transport.connected() == [NodeId(1)]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn certificate_must_name_exactly_one_other_member() {
     let authority = Authority::of(7);
-    let node = authority.node(1);
-    node.transport.set_members(vec![(2, SocketAddr::from((Ipv4Addr::LOCALHOST, 9)))]);
+    let node = authority.node(NodeId(1));
+    node.transport.set_members(vec![(NodeId(2), SocketAddr::from((Ipv4Addr::LOCALHOST, 9)))]);
     let two = "node-2.cluster-7.redirector";
     let identities = [
-        (authority.identity(1), "is the name of the node that was dialled"),
-        (authority.identity(3), "is not a member"),
+        (authority.identity(NodeId(1)), "is the name of the node that was dialled"),
+        (authority.identity(NodeId(3)), "is not a member"),
         (certified(&authority, &[two, "node-3.cluster-7.redirector"]), "names no node"),
         (certified(&authority, &["node-02.cluster-7.redirector"]), "names no node"),
         (certified(&authority, &["cluster-7.redirector"]), "names no node"),
@@ -139,7 +141,7 @@ async fn certificate_must_name_exactly_one_other_member() {
         (certified_for(&authority, 4000, 4001), "error"),
     ];
     for (count, (identity, words)) in identities.iter().enumerate() {
-        let connection = Rogue::new(identity).connect_unaccepted(1, node.address()).await;
+        let connection = Rogue::new(identity).connect_unaccepted(NodeId(1), node.address()).await;
         let reason = timeout(TIMEOUT, connection.closed()).await.unwrap().to_string();
         assert!(reason.contains(words), "{reason:?} does not say {words:?}");
         until("the count", || node.strangers() == count as u64 + 1).await;
@@ -174,7 +176,7 @@ async fn bad_frames_are_counted_and_the_connection_stays_open() {
     ];
     for (count, bytes) in bad.iter().enumerate() {
         send(&connection, bytes).await;
-        until("the refusal", || node.counts(2).damaged_frames == count as u64 + 1).await;
+        until("the refusal", || node.counts(NodeId(2)).damaged_frames == count as u64 + 1).await;
         send(&connection, &frame(Kind::OneWay, &[count as u8])).await;
         let mut payload = next(&mut node.inboxes.flows).await.payload;
         if payload == b"good" {
@@ -189,7 +191,7 @@ async fn bad_frames_are_counted_and_the_connection_stays_open() {
     stream.write_all(&damaged).await.unwrap();
     let _ = stream.finish();
     assert!(timeout(TIMEOUT, answer.read_to_end(100)).await.unwrap().is_err());
-    assert_eq!(node.counts(2).damaged_frames, bad.len() as u64 + 1);
+    assert_eq!(node.counts(NodeId(2)).damaged_frames, bad.len() as u64 + 1);
     assert!(node.inboxes.flows.try_recv().is_err());
     assert!(connection.close_reason().is_none());
 }
@@ -208,7 +210,7 @@ async fn too_many_bad_frames_close_the_connection() {
     };
     assert_eq!(error_code, code::DAMAGED);
     assert!(String::from_utf8_lossy(&reason).contains("16 bad frames"), "{reason:?}");
-    assert_eq!(node.counts(2).damaged_frames, u64::from(receive::STRIKES));
+    assert_eq!(node.counts(NodeId(2)).damaged_frames, u64::from(receive::STRIKES));
     // The peer may connect again: its fault may be fixed.
     rogue.dial(&node).await;
 }
@@ -226,47 +228,47 @@ async fn unknown_version_closes_the_connection_and_names_both_versions() {
     assert_eq!(error_code, code::VERSION);
     let reason = String::from_utf8_lossy(&reason);
     assert!(reason.contains("version 2") && reason.contains("version 1"), "{reason}");
-    assert_eq!(node.counts(2).damaged_frames, 1);
+    assert_eq!(node.counts(NodeId(2)).damaged_frames, 1);
     until("the end of the connection", || node.transport.connected().is_empty()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn newer_node_connects_with_the_common_version() {
     let authority = Authority::of(7);
-    let node = authority.node(1);
-    node.transport.set_members(vec![(2, SocketAddr::from((Ipv4Addr::LOCALHOST, 9)))]);
-    let newer = Rogue::with_versions(ANY, &authority.identity(2), SupportedVersions::new(1, 3));
+    let node = authority.node(NodeId(1));
+    node.transport.set_members(vec![(NodeId(2), SocketAddr::from((Ipv4Addr::LOCALHOST, 9)))]);
+    let newer = Rogue::with_versions(ANY, &authority.identity(NodeId(2)), SupportedVersions::new(1, 3));
     let connection = newer.dial(&node).await;
-    node.wait_connected(2).await;
+    node.wait_connected(NodeId(2)).await;
     assert_eq!(tls::negotiated_version(&connection), Some(ClusterVersion(1)));
-    assert_eq!(node.counts(2).version, Some(ClusterVersion(1)));
+    assert_eq!(node.counts(NodeId(2)).version, Some(ClusterVersion(1)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_without_a_common_version_is_reported() {
     let authority = Authority::of(7);
-    let node = authority.node(1);
-    let newer = Rogue::with_versions(ANY, &authority.identity(2), SupportedVersions::new(2, 3));
-    node.transport.set_members(vec![(2, newer.endpoint.local_addr().unwrap())]);
+    let node = authority.node(NodeId(1));
+    let newer = Rogue::with_versions(ANY, &authority.identity(NodeId(2)), SupportedVersions::new(2, 3));
+    node.transport.set_members(vec![(NodeId(2), newer.endpoint.local_addr().unwrap())]);
     assert!(timeout(TIMEOUT, newer.endpoint.accept()).await.unwrap().unwrap().await.is_err());
-    until("the report", || node.counts(2).has_no_common_version).await;
-    assert_eq!((node.counts(2).connections, node.counts(2).rejected_certificates), (0, 0));
+    until("the report", || node.counts(NodeId(2)).has_no_common_version).await;
+    assert_eq!((node.counts(NodeId(2)).connections, node.counts(NodeId(2)).rejected_certificates), (0, 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dialled_node_of_unknown_version_is_rejected() {
     let authority = Authority::of(7);
-    let node = authority.node(1);
-    let rogue = Rogue::new(&authority.identity(2));
-    node.transport.set_members(vec![(2, rogue.endpoint.local_addr().unwrap())]);
+    let node = authority.node(NodeId(1));
+    let rogue = Rogue::new(&authority.identity(NodeId(2)));
+    node.transport.set_members(vec![(NodeId(2), rogue.endpoint.local_addr().unwrap())]);
     let connection = timeout(TIMEOUT, rogue.endpoint.accept()).await.unwrap().unwrap().await.unwrap();
     let mut welcome = header(Channel::Control, Kind::Accepted, b"");
     welcome[4] = VERSION + 1;
     send(&connection, &welcome).await;
     let reason = timeout(TIMEOUT, connection.closed()).await.unwrap();
     assert!(reason.to_string().contains("version 2") && reason.to_string().contains("version 1"), "{reason}");
-    until("the count", || node.counts(2).damaged_frames > 0).await;
-    assert_eq!(node.counts(2).connections, 0);
+    until("the count", || node.counts(NodeId(2)).damaged_frames > 0).await;
+    assert_eq!(node.counts(NodeId(2)).connections, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -293,11 +295,11 @@ async fn bad_answer_is_reported_as_error() {
         }
     });
     for count in 1..=4 {
-        let answer = node.transport.request(2, Channel::Flows, b"?".to_vec(), TIMEOUT).await;
-        assert!(matches!(answer, Err(RequestError::Damaged { peer: 2, .. })), "{answer:?}");
-        assert_eq!(node.counts(2).damaged_frames, count);
+        let answer = node.transport.request(NodeId(2), Channel::Flows, b"?".to_vec(), TIMEOUT).await;
+        assert!(matches!(answer, Err(RequestError::Damaged { peer: NodeId(2), .. })), "{answer:?}");
+        assert_eq!(node.counts(NodeId(2)).damaged_frames, count);
     }
-    let answer = node.transport.request(2, Channel::Flows, b"?".to_vec(), TIMEOUT).await;
-    assert_eq!(answer, Err(RequestError::Lost(2)));
+    let answer = node.transport.request(NodeId(2), Channel::Flows, b"?".to_vec(), TIMEOUT).await;
+    assert_eq!(answer, Err(RequestError::Lost(NodeId(2))));
     answers.await.unwrap();
 }

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 pub use frame::MemoryFrame;
+use redirector_base::node::NodeId;
 use redirector_ebpf::abi::SOURCE_CELLS;
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::packet::{Address, Frame, Packet, Tuple};
@@ -225,7 +226,7 @@ impl Tables for MemoryTables {
     fn peer(&self, node: u8) -> Option<&Path> {
         // The map is an array: nodes that are not members have a zero path.
         static NONE: std::sync::LazyLock<Path> = std::sync::LazyLock::new(Path::default);
-        Some(self.desired.peers.get(&node).unwrap_or(&NONE))
+        Some(self.desired.peers.get(&NodeId(node)).unwrap_or(&NONE))
     }
 
     fn peer_of_mac(&self, mac: u64) -> Option<ForwardedBy> {

@@ -1,21 +1,23 @@
 use proptest::prelude::*;
+use redirector_base::node::NodeId;
 
 use super::*;
 use crate::dataplane::slots::cost::mixed;
 
 const SLOTS: usize = 16_384;
 
-fn equal(nodes: u8) -> Vec<(u8, u32)> {
-    (1..=nodes).map(|id| (id, 1)).collect()
+fn equal(nodes: u8) -> Vec<(NodeId, u32)> {
+    NodeId::up_to(nodes).map(|id| (id, 1)).collect()
 }
 
-fn ranks(members: &[(u8, u32)]) -> Vec<Ranks> {
+fn ranks(members: &[(NodeId, u32)]) -> Vec<Ranks> {
     target(members, SLOTS, 1).unwrap()
 }
 
 /// Node ids without repetition, each with a weight.
-fn memberships(weights: std::ops::RangeInclusive<u32>) -> impl Strategy<Value = Vec<(u8, u32)>> {
-    prop::collection::btree_map(1u8..=254, weights, 1..=16).prop_map(|nodes| nodes.into_iter().collect())
+fn memberships(weights: std::ops::RangeInclusive<u32>) -> impl Strategy<Value = Vec<(NodeId, u32)>> {
+    prop::collection::btree_map((1u8..=254).prop_map(NodeId), weights, 1..=16)
+        .prop_map(|nodes| nodes.into_iter().collect())
 }
 
 #[test]
@@ -25,31 +27,31 @@ fn unknown_algorithm_is_an_error() {
 
 #[test]
 fn target_does_not_change_between_versions() {
-    let weights = |nodes: u8, weight: fn(u32) -> u32| (1..=nodes).map(|id| (id, weight(id.into()))).collect();
+    let weights = |nodes: u8, weight: fn(u32) -> u32| (1..=nodes).map(|id| (NodeId(id), weight(id.into()))).collect();
     for (members, digest) in [
         (equal(5), 0xb193_d190_42fc_2325),
         (equal(64), 0xf611_7dce_3a3a_045e),
         (weights(64, |id| id * id), 0xbf59_be0d_62a0_6f3a),
         (weights(255, |id| if id == 7 { 1_000_000 } else { 1 + id % 3 }), 0x4b81_c29e_cb21_2d44),
     ] {
-        let computed = ranks(&members).iter().flatten().fold(0u64, |digest, &id| mixed(digest ^ u64::from(id)));
+        let computed = ranks(&members).iter().flatten().fold(0u64, |digest, &id| mixed(digest ^ u64::from(id.0)));
         assert_eq!(computed, digest, "{members:?}");
     }
 }
 
 #[test]
 fn missing_nodes_leave_ranks_empty() {
-    assert_eq!(ranks(&[]), vec![[0; 4]; SLOTS]);
-    assert_eq!(ranks(&[(9, 5), (8, 0), (0, 3)]), vec![[9, 0, 0, 0]; SLOTS]);
-    assert!(ranks(&equal(3)).iter().all(|slot| slot[2] != 0 && slot[3] == 0));
+    assert_eq!(ranks(&[]), vec![Ranks::default(); SLOTS]);
+    assert_eq!(ranks(&[(NodeId(9), 5), (NodeId(8), 0), (NodeId::NONE, 3)]), vec![[9, 0, 0, 0].map(NodeId); SLOTS]);
+    assert!(ranks(&equal(3)).iter().all(|slot| slot[2] != NodeId::NONE && slot[3] == NodeId::NONE));
 }
 
 #[test]
 fn promotion_keeps_the_order() {
-    assert_eq!(promote([1, 2, 3, 4], 1), [2, 3, 4, 0]);
-    assert_eq!(promote([1, 2, 3, 4], 3), [1, 2, 4, 0]);
-    assert_eq!(promote([1, 2, 3, 4], 5), [1, 2, 3, 4]);
-    assert_eq!(promote([1, 0, 0, 0], 1), [0; 4]);
+    assert_eq!(promote([1, 2, 3, 4].map(NodeId), NodeId(1)), [2, 3, 4, 0].map(NodeId));
+    assert_eq!(promote([1, 2, 3, 4].map(NodeId), NodeId(3)), [1, 2, 4, 0].map(NodeId));
+    assert_eq!(promote([1, 2, 3, 4].map(NodeId), NodeId(5)), [1, 2, 3, 4].map(NodeId));
+    assert_eq!(promote([1, 0, 0, 0].map(NodeId), NodeId(1)), Ranks::default());
 }
 
 #[test]
@@ -59,7 +61,7 @@ fn recomputation_moves_few_slots_without_need() {
         let new = ranks(&equal(nodes - 1));
         let needless = |rank: usize| {
             let moved = |(old, new): (&Ranks, &Ranks)| {
-                let old = promote(*old, nodes);
+                let old = promote(*old, NodeId(nodes));
                 old[rank] != new[rank]
             };
             old.iter().zip(&new).filter(|&slot| moved(slot)).count() as f64 / SLOTS as f64
@@ -76,7 +78,7 @@ fn recomputation_moves_few_slots_without_need() {
 #[test]
 fn third_ranks_are_even_by_chance() {
     let slots = ranks(&equal(16));
-    for id in 1..=16 {
+    for id in NodeId::up_to(16) {
         let count = slots.iter().filter(|slot| slot[2] == id).count();
         assert!((850..1200).contains(&count), "{id}: {count}");
     }
@@ -99,7 +101,7 @@ proptest! {
     #[test]
     fn ranks_are_distinct_and_full(members in memberships(1..=1000)) {
         for slot in ranks(&members) {
-            let mut ids: Vec<u8> = slot.into_iter().filter(|&id| id != 0).collect();
+            let mut ids: Vec<NodeId> = slot.into_iter().filter(|&id| id != NodeId::NONE).collect();
             prop_assert_eq!(ids.len(), members.len().min(4));
             prop_assert!(ids.iter().all(|id| members.iter().any(|node| node.0 == *id)));
             ids.sort();
@@ -117,10 +119,10 @@ proptest! {
         for (old, new) in old.iter().zip(&new) {
             prop_assert!(!new.contains(&down));
             prop_assert!(old.contains(&down) || old == new);
-            let kept: Vec<u8> = old.iter().copied().filter(|&id| id != down && id != 0).collect();
+            let kept: Vec<NodeId> = old.iter().copied().filter(|&id| id != down && id != NodeId::NONE).collect();
             prop_assert_eq!(&new[..kept.len()], &kept[..]);
         }
-        let moved: Vec<u8> = old.iter().zip(&new).filter(|(old, _)| old[0] == down).map(|(_, new)| new[0]).collect();
+        let moved: Vec<NodeId> = old.iter().zip(&new).filter(|(old, _)| old[0] == down).map(|(_, new)| new[0]).collect();
         for &(id, weight) in members.iter().filter(|node| node.0 != down) {
             let got = moved.iter().filter(|&&successor| successor == id).count() as f64;
             let even = moved.len() as f64 * f64::from(weight) / f64::from(rest);

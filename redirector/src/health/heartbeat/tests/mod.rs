@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use Event::*;
 use PeerState::*;
+use redirector_base::node::NodeId;
 use redirector_ebpf::tables::liveness::{NodeStatus, state};
 
 use super::detector::{FailureDetector, Observation, Peer, PeerAction, PeerState, SelfState};
@@ -117,12 +118,12 @@ fn seen(event: Event, admitted: bool) -> Observation {
 /// A detector with one peer, node 2.
 fn detector() -> FailureDetector {
     let mut detector = FailureDetector::default();
-    detector.set_peers(&[2], T0);
+    detector.set_peers(&[NodeId(2)], T0);
     detector
 }
 
 fn peer(detector: &mut FailureDetector) -> &mut Peer {
-    detector.peer_mut(2).expect("it was set")
+    detector.peer_mut(NodeId(2)).expect("it was set")
 }
 
 fn observe(detector: &mut FailureDetector, now: Duration, event: Event) -> Option<PeerAction> {
@@ -226,27 +227,31 @@ fn restarted_agent_keeps_the_state_of_peers() {
 fn node_is_isolated_when_all_alive_peers_are_suspect() {
     let mut detector = FailureDetector::default();
     assert_eq!((detector.own(true), detector.own(false)), (SelfState::Active, SelfState::Syncing), "alone");
-    detector.set_peers(&[2, 3, 4], T0);
+    detector.set_peers(&[2, 3, 4].map(NodeId), T0);
     assert_eq!(detector.own(true), SelfState::Active, "no peer was alive yet");
-    let mut observe = |node: u8, event| {
+    let mut observe = |node: NodeId, event| {
         let peer = detector.peer_mut(node).expect("it was set");
         peer.observe(T0, &seen(event, peer.admitted));
         (detector.own(true), detector.own(false))
     };
-    assert_eq!(observe(2, Ready), (SelfState::Active, SelfState::Syncing));
-    assert_eq!(observe(3, Ready), (SelfState::Active, SelfState::Syncing));
-    assert_eq!(observe(2, Off), (SelfState::Active, SelfState::Syncing), "one is left");
-    assert_eq!(observe(3, Off), (SelfState::Isolated, SelfState::Isolated), "the third was never there");
-    assert_eq!(observe(2, Ready), (SelfState::Active, SelfState::Syncing), "one answers, and may not serve yet");
-    assert_eq!(observe(4, Ready), (SelfState::Active, SelfState::Syncing));
+    assert_eq!(observe(NodeId(2), Ready), (SelfState::Active, SelfState::Syncing));
+    assert_eq!(observe(NodeId(3), Ready), (SelfState::Active, SelfState::Syncing));
+    assert_eq!(observe(NodeId(2), Off), (SelfState::Active, SelfState::Syncing), "one is left");
+    assert_eq!(observe(NodeId(3), Off), (SelfState::Isolated, SelfState::Isolated), "the third was never there");
+    assert_eq!(
+        observe(NodeId(2), Ready),
+        (SelfState::Active, SelfState::Syncing),
+        "one answers, and may not serve yet"
+    );
+    assert_eq!(observe(NodeId(4), Ready), (SelfState::Active, SelfState::Syncing));
 }
 
 #[test]
 fn removed_peer_is_forgotten() {
     let (mut detector, _) = detector_after(Past::LetIn);
-    detector.set_peers(&[2, 3], T0 + MS);
+    detector.set_peers(&[2, 3].map(NodeId), T0 + MS);
     assert_eq!(peer(&mut detector).since, T0, "who stays keeps what is known of it");
-    detector.set_peers(&[3], T0);
-    assert_eq!(detector.peers().keys().collect::<Vec<_>>(), [&3]);
-    assert!(detector.peer_mut(2).is_none());
+    detector.set_peers(&[NodeId(3)], T0);
+    assert_eq!(detector.peers().keys().collect::<Vec<_>>(), [&NodeId(3)]);
+    assert!(detector.peer_mut(NodeId(2)).is_none());
 }

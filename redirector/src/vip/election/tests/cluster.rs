@@ -1,6 +1,7 @@
 //! Tests with several state machines, under network partitions and changes of eligibility.
 
 use proptest::prelude::*;
+use redirector_base::node::NodeId;
 
 use super::*;
 use crate::vip::plan::plan;
@@ -20,12 +21,12 @@ const STEP: Duration = Duration::from_millis(5);
 
 impl Cluster {
     fn new(count: u8, vips: u8) -> Self {
-        let members: Vec<(u8, u32)> = (1..=count).map(|id| (id, 1)).collect();
+        let members: Vec<(NodeId, u32)> = NodeId::up_to(count).map(|id| (id, 1)).collect();
         let plan = plan((1..=vips).map(|last| IpAddr::from([192, 0, 2, last])), &members);
         let machine = |id| VipStateMachine::new(id, TIMING, &plan, &BTreeSet::new());
         let count = usize::from(count);
         Self {
-            machines: (1..=count as u8).map(machine).collect(),
+            machines: NodeId::up_to(count as u8).map(machine).collect(),
             part: vec![0; count],
             eligibility: vec![Eligibility::Ready; count],
             now: Instant::now(),
@@ -41,9 +42,9 @@ impl Cluster {
         let alive = self.sees(node);
         let near = |other: &usize| *other != node && alive.is_alive(*other as u8 + 1);
         ClusterLiveness {
-            members: (1..=self.part.len() as u8).collect(),
+            members: NodeId::up_to(self.part.len() as u8).collect(),
             alive,
-            peers: (0..self.part.len()).filter(near).map(|other| (other as u8 + 1, self.sees(other))).collect(),
+            peers: (0..self.part.len()).filter(near).map(|other| (NodeId(other as u8 + 1), self.sees(other))).collect(),
             unwilling: nodes(
                 (0..self.part.len())
                     .filter(|other| near(other) && self.eligibility[*other] != Eligibility::Ready)

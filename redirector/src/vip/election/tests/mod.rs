@@ -2,9 +2,11 @@ mod cluster;
 
 use std::net::Ipv4Addr;
 
+use redirector_base::node::NodeId;
+
 use super::*;
 
-const ME: u8 = 2;
+const ME: NodeId = NodeId(2);
 const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 const TIMING: Timing = Timing { probes: 3, answer: Duration::from_millis(10), damping: Duration::from_secs(1) };
 
@@ -17,9 +19,9 @@ fn nodes(ids: impl IntoIterator<Item = u8>) -> AliveNodes {
 /// View of node 2 in a cluster of three: its alive nodes, and those that node 3 reports.
 fn view(alive: &[u8], seen_by_3: &[u8]) -> ClusterLiveness {
     ClusterLiveness {
-        members: [1, 2, 3].into(),
+        members: [1, 2, 3].map(NodeId).into(),
         alive: nodes(alive.iter().copied()),
-        peers: [(3, nodes(seen_by_3.iter().copied()))].into(),
+        peers: [(NodeId(3), nodes(seen_by_3.iter().copied()))].into(),
         unwilling: AliveNodes::default(),
         without_agent: AliveNodes::default(),
         eligibility: Eligibility::Ready,
@@ -197,10 +199,10 @@ fn initials(actions: &[VipAction]) -> String {
 }
 
 fn machine(name: Named, now: Instant) -> VipStateMachine {
-    let plan = HolderPlan::from([(VIP, vec![1, ME, 3])]);
+    let plan = HolderPlan::from([(VIP, vec![NodeId(1), ME, NodeId(3)])]);
     let mut machine = VipStateMachine::new(ME, TIMING, &plan, &BTreeSet::new());
     machine.view = view(&[1, 2, 3], &[1, 2, 3]);
-    machine.vips.insert(VIP, (vec![1, ME, 3], state(name, now)));
+    machine.vips.insert(VIP, (vec![NodeId(1), ME, NodeId(3)], state(name, now)));
     machine
 }
 
@@ -266,7 +268,7 @@ fn without_majority_a_node_leaves_an_answered_vip() {
 #[test]
 fn better_ranked_node_takes_the_vip_back_after_hold_down() {
     let mut now = Instant::now();
-    let plan = HolderPlan::from([(VIP, vec![ME, 1, 3])]);
+    let plan = HolderPlan::from([(VIP, vec![ME, NodeId(1), NodeId(3)])]);
     let mut machine = VipStateMachine::new(ME, TIMING, &plan, &BTreeSet::new());
     assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "P");
     machine.handle_answer(VIP, now);
@@ -278,7 +280,7 @@ fn better_ranked_node_takes_the_vip_back_after_hold_down() {
 #[test]
 fn new_majority_does_not_shorten_the_hold_down() {
     let mut now = Instant::now();
-    let plan = HolderPlan::from([(VIP, vec![ME, 1, 3])]);
+    let plan = HolderPlan::from([(VIP, vec![ME, NodeId(1), NodeId(3)])]);
     let mut machine = VipStateMachine::new(ME, TIMING, &plan, &BTreeSet::new());
     assert_eq!(initials(&machine.handle_view(view(&[2], &[]), now)), "P");
     machine.handle_answer(VIP, now);
@@ -294,7 +296,7 @@ fn new_majority_does_not_shorten_the_hold_down() {
 fn holder_of_a_new_plan_waits_for_the_hold_down() {
     let mut now = Instant::now();
     let mut machine = machine(Standby, now);
-    assert_eq!(initials(&machine.handle_plan(&HolderPlan::from([(VIP, vec![ME, 1, 3])]), now)), "P");
+    assert_eq!(initials(&machine.handle_plan(&HolderPlan::from([(VIP, vec![ME, NodeId(1), NodeId(3)])]), now)), "P");
     machine.handle_answer(VIP, now);
     let begin = now;
     assert_eq!(wait(&mut machine, &mut now), "HA");
@@ -345,7 +347,10 @@ fn new_plan_moves_its_vips_and_releases_the_others() {
     let mut machine = machine(Held, now);
     machine.handle_view(view(&[2, 3], &[2, 3]), now);
     let other = IpAddr::from([192, 0, 2, 2]);
-    assert_eq!(initials(&machine.handle_plan(&HolderPlan::from([(VIP, vec![3, ME]), (other, vec![ME])]), now)), "P");
+    assert_eq!(
+        initials(&machine.handle_plan(&HolderPlan::from([(VIP, vec![NodeId(3), ME]), (other, vec![ME])]), now)),
+        "P"
+    );
     assert_eq!(machine.states().map(|(_, state)| named(state)).collect::<Vec<_>>(), [Releasing, Probing]);
     assert_eq!(initials(&machine.handle_plan(&HolderPlan::new(), now)), "R");
 }
@@ -353,7 +358,7 @@ fn new_plan_moves_its_vips_and_releases_the_others() {
 #[test]
 fn vip_held_before_the_start_stays_held() {
     let now = Instant::now();
-    let plan = HolderPlan::from([(VIP, vec![1, ME])]);
+    let plan = HolderPlan::from([(VIP, vec![NodeId(1), ME])]);
     let mut machine = VipStateMachine::new(ME, TIMING, &plan, &[VIP].into());
     assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), now)), "A");
     assert!(machine.vips[&VIP].1.holds());
@@ -365,10 +370,10 @@ fn only_nodes_that_can_act_keep_this_one_from_holding() {
     let all = &[1, 2, 3][..];
     // Node 3 always reports that all nodes are alive.
     for (label, ranks, alive, without_agent, eligibility, expected) in [
-        ("the frozen view of node 3 has no vote", &[1, ME, 3][..], &[2, 3][..], Some(3), Ready, Probing),
-        ("node 3 cannot take over", &[1, 3, ME], &[2, 3], Some(3), Ready, Probing),
-        ("node 1 may still hold it", &[1, ME, 3], all, Some(1), Ready, Probing),
-        ("the holder is well", &[1, 3, ME], all, Some(3), Ready, Standby),
+        ("the frozen view of node 3 has no vote", &[1, ME.0, 3][..], &[2, 3][..], Some(3), Ready, Probing),
+        ("node 3 cannot take over", &[1, 3, ME.0], &[2, 3], Some(3), Ready, Probing),
+        ("node 1 may still hold it", &[1, ME.0, 3], all, Some(1), Ready, Probing),
+        ("the holder is well", &[1, 3, ME.0], all, Some(3), Ready, Standby),
         ("drained, and alone", &[1, 3], &[2], None, LastResort, Probing),
         ("drained, and the last agent", &[1, 3], &[2, 3], Some(3), LastResort, Probing),
         ("drained, and node 3 is well", &[1, 3], &[2, 3], None, LastResort, Off),
@@ -376,7 +381,7 @@ fn only_nodes_that_can_act_keep_this_one_from_holding() {
     ] {
         let now = Instant::now();
         let mut machine = machine(Standby, now);
-        machine.vips.insert(VIP, (ranks.to_vec(), VipState::Standby));
+        machine.vips.insert(VIP, (ranks.iter().copied().map(NodeId).collect(), VipState::Standby));
         machine
             .handle_view(ClusterLiveness { without_agent: nodes(without_agent), eligibility, ..view(alive, all) }, now);
         assert_eq!(named(machine.vips[&VIP].1), expected, "{label}");
@@ -388,12 +393,12 @@ fn only_nodes_that_can_act_keep_this_one_from_holding() {
 fn failed_holder_is_replaced_although_a_node_without_an_agent_answers() {
     let now = Instant::now();
     let mut machine = machine(Standby, now);
-    machine.vips.insert(VIP, (vec![1, 4, ME, 3, 5], VipState::Standby));
+    machine.vips.insert(VIP, (vec![NodeId(1), NodeId(4), ME, NodeId(3), NodeId(5)], VipState::Standby));
     let alive = nodes(2..=5);
     let view = ClusterLiveness {
-        members: (1..=5).collect(),
+        members: NodeId::up_to(5).collect(),
         alive,
-        peers: [(3, alive), (4, alive), (5, alive)].into(),
+        peers: [(NodeId(3), alive), (NodeId(4), alive), (NodeId(5), alive)].into(),
         without_agent: nodes([4]),
         ..view(&[], &[])
     };
@@ -404,7 +409,7 @@ fn failed_holder_is_replaced_although_a_node_without_an_agent_answers() {
 fn holder_announces_again_whenever_another_may_have() {
     let now = Instant::now();
     let mut machine = machine(Held, now);
-    machine.vips.insert(VIP, (vec![ME, 1, 3], VipState::Held));
+    machine.vips.insert(VIP, (vec![ME, NodeId(1), NodeId(3)], VipState::Held));
     machine.handle_view(view(&[1, 2, 3], &[1, 3]), now);
     assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "A", "it was suspected");
     assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "", "nothing has changed");
@@ -429,6 +434,6 @@ fn first_successor_stands_in_until_the_holder_answers() {
     assert_eq!(initials(&machine.handle_silence(VIP, now)), "HA");
     assert_eq!([(); 5].map(|()| wait(&mut machine, &mut now)), ["AP", "P", "P", "", "AP"]);
     assert_eq!(initials(&machine.handle_answer(VIP, now)), "R");
-    machine.handle_plan(&HolderPlan::from([(VIP, vec![1, 3, ME])]), now);
+    machine.handle_plan(&HolderPlan::from([(VIP, vec![NodeId(1), NodeId(3), ME])]), now);
     assert_eq!(machine.watched(), [].into());
 }
