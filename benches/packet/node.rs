@@ -94,7 +94,7 @@ impl Node {
     /// Removes all flows from the table, or only those that are not assured.
     pub(crate) fn sweep(&mut self, assured_too: bool) {
         let key = self.desired.node.hash_key;
-        self.maps.flows.sweep((0, 1), &key, |_| false, |entry, _| assured_too || !entry.is_assured(), |_, _| ());
+        self.maps.flows.sweep((0, 1), &key, |_| false, |entry, _| assured_too || !entry.is_assured(), |_, _, _| ());
     }
 }
 

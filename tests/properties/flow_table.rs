@@ -175,7 +175,7 @@ fn table_that_is_80_per_cent_full_records_nearly_all_flows() {
         (0..count).for_each(|_| _ = connect(&tables, &flow(&mut random, false)));
         opened += count;
         missed += before + count - tables.flows.iter(&key).filter(|flow| flow.entry.is_assured()).count();
-        tables.flows.sweep((0, 1), &key, |_| false, |entry, _| entry.tag() >> 26 == round % 16, |_, _| {});
+        tables.flows.sweep((0, 1), &key, |_| false, |entry, _| entry.tag() >> 26 == round % 16, |_, _, _| {});
     }
     println!("{missed} of {opened} flows were not recorded");
     assert!(missed * 1_000 < opened);
@@ -218,7 +218,7 @@ fn flow_refreshed_during_sweep_stays() {
             &key,
             |_| false,
             |entry, record| is_over(entry, record, &idle, start),
-            |_, _| {},
+            |_, _, _| {},
         );
         assert_eq!(swept, 0, "the sweep removed a flow that was just refreshed");
         assert!(node::send(&tables, &packet.bytes()).context.has_flow_entry);

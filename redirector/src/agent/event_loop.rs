@@ -68,7 +68,8 @@ pub async fn run<S>(
     node.parts.mark(Part::Vips);
     settle(&mut node).await;
     let (snapshot, mut publish_at) = (Snapshot::default(), Instant::now());
-    let (requests, mut requested) = Handle::new(snapshot.clone());
+    let (mut requests, mut requested) = Handle::new(snapshot.clone());
+    requests.last_scan = node.data_plane.last_scan.clone();
     let cluster = node.config.in_force.cluster.id;
     let transport = node.cluster.messaging.as_ref().map(|messaging| messaging.transport().clone());
     let requests = requests.with_peers(transport.map(|transport| StatusPeers { transport, cluster }));

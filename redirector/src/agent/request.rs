@@ -16,6 +16,7 @@ use super::peer_status::{PeerAnswer, StatusPeers};
 use super::{BackendStatus, HealthStatus, LaggingNode, LivenessStatus, PathStatus};
 use crate::cluster::state::backup::Backup;
 use crate::config::{ConfigVersion, ObjectEdit};
+use crate::dataplane::flows::scan_thread::LastScan;
 use crate::health::bfd;
 
 /// Most requests that wait for the agent.
@@ -295,13 +296,15 @@ pub struct Handle {
     queries: mpsc::Sender<Query>,
     snapshot: Snapshot,
     peers: Option<StatusPeers>,
+    /// Stays empty on a witness.
+    pub(crate) last_scan: LastScan,
 }
 
 impl Handle {
     /// Returns a handle, and the queue of its requests.
     pub(crate) fn new(snapshot: Snapshot) -> (Self, mpsc::Receiver<Query>) {
         let (queries, queue) = mpsc::channel(QUEUE_MAX);
-        (Self { queries, snapshot, peers: None }, queue)
+        (Self { queries, snapshot, peers: None, last_scan: LastScan::default() }, queue)
     }
 
     /// Lets the handle ask other agents.
@@ -334,6 +337,11 @@ impl Handle {
         if let Ok(Ok(answer)) = tokio::time::timeout(STATUS_TIMEOUT, answered).await {
             return (Arc::new(answer), None);
         }
+        self.last_status(status)
+    }
+
+    /// Returns the last known part of the agent's state and its age, without asking the agent.
+    pub fn last_status(&self, status: Status) -> (Arc<Answer>, Option<Duration>) {
         match self.snapshot.last(status) {
             Some((answer, age)) => (answer, Some(age)),
             None => (Arc::new(unavailable("the agent is busy")), None),

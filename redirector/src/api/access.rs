@@ -21,6 +21,9 @@ pub(super) struct Caller {
 }
 
 impl Caller {
+    /// A client of the HTTP listener.
+    pub(super) const UNKNOWN: Self = Self { user: u32::MAX, process: None, is_admin: false };
+
     /// Asks the kernel who has connected. `owner` is the agent's user.
     pub(super) fn of(client: &UnixStream, owner: u32) -> io::Result<Self> {
         let credentials = client.peer_cred()?;

@@ -6,15 +6,18 @@
 //!               commands as root ───────► view, why ─┴─► maps
 //! ```
 //!
-//! `GET /v1/openapi.json` describes all routes.
+//! `GET /v1/openapi.json` describes all routes. The read-only listener in `web` serves most views too, the metrics and the
+//! console.
 
 mod access;
 mod client;
+mod metrics;
 mod problem;
 mod routes;
 mod server;
 mod types;
 pub mod view;
+mod web;
 pub mod why;
 
 use std::path::PathBuf;

@@ -18,7 +18,7 @@ use tower_layer::Layer as _;
 
 use super::access::{self, Caller, GROUP};
 use super::routes::{self, REQUEST_TIMEOUT, Served};
-use super::{Problem, path};
+use super::{Problem, path, web};
 use crate::agent::Handle;
 use crate::config::{Config, NodeConfig};
 
@@ -38,7 +38,7 @@ impl Drop for Socket {
     }
 }
 
-/// Starts the API of an agent or witness. `file` is its configuration file.
+/// Starts the API and the HTTP listener of an agent or witness. `file` is its configuration file.
 ///
 /// # Errors
 /// Fails if another agent of this node runs, or if the socket cannot be created.
@@ -47,6 +47,7 @@ pub(crate) fn listen(file: &Path, config: &Config, agent: Handle) -> Result<Sock
     let socket = Socket(path(&config.node));
     let owner = fs::metadata(&socket.0).context("cannot read the socket's owner")?.uid();
     let served = Served::new(file, config, agent);
+    web::start(&config.node, served.clone())?;
     let runtime = tokio::runtime::Builder::new_current_thread().thread_name("api").enable_all().build()?;
     let listener = {
         let _entered = runtime.enter();

@@ -28,7 +28,9 @@ use crate::health::backend::checker::Paths;
 use crate::health::backend::checker::status::PathStatus;
 use crate::health::backend::path_state::CheckResult;
 use crate::health::bfd::{BfdStatus, Speaker};
-use crate::health::heartbeat::{FailureDetector, HeartbeatSender, LatencySummary, PeerState, SelfState};
+use crate::health::heartbeat::{
+    FailureDetector, HeartbeatSender, LatencyBuckets, LatencySummary, PeerState, SelfState,
+};
 use crate::vip;
 
 /// Liveness of peers and paths.
@@ -72,6 +74,8 @@ pub struct LinkStatus {
     pub answered: u64,
     /// Round-trip times, in µs.
     pub round_trip_us: LatencySummary,
+    /// The same times in buckets.
+    pub round_trips: LatencyBuckets,
     /// Times between two answers, in µs.
     pub gap_us: LatencySummary,
 }
@@ -301,6 +305,7 @@ impl Liveness {
             sent: link.sent,
             answered: link.answered,
             round_trip_us: LatencySummary::of(&link.round_trip),
+            round_trips: LatencyBuckets::of(&link.round_trip),
             gap_us: LatencySummary::of(&link.gap),
         });
         LivenessStatus {

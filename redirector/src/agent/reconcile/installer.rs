@@ -30,7 +30,7 @@ use crate::config::{Config, Prefix};
 use crate::dataplane::bpf::pin_lock;
 use crate::dataplane::desired::{self, DesiredTables, HostInterface, Links, NextHop, host_addresses};
 use crate::dataplane::flows::scan::{ScanResult, ScanTask};
-use crate::dataplane::flows::scan_thread::FlowScanner;
+use crate::dataplane::flows::scan_thread::{FlowScanner, LastScan};
 use crate::dataplane::maps::install::GcStats;
 use crate::dataplane::maps::{Maps, install};
 use crate::dataplane::program::log::BpfLog;
@@ -58,6 +58,7 @@ pub(crate) struct DataPlane {
     pub(crate) log: BpfLog,
     audit: AuditLoop,
     flow_scanner: Option<FlowScanner>,
+    pub(crate) last_scan: LastScan,
     /// Keeps other agents from the directory.
     _lock: File,
 }
@@ -168,6 +169,7 @@ impl DataPlane {
             log,
             audit: AuditLoop::default(),
             flow_scanner: None,
+            last_scan: LastScan::default(),
             _lock: lock,
         };
         data_plane.keep_vlan_tags().await;
@@ -386,7 +388,7 @@ impl DataPlane {
         alive: &AliveNodes,
     ) -> Option<ScanResult> {
         if self.flow_scanner.as_ref().is_none_or(FlowScanner::has_ended) {
-            match FlowScanner::start(&self.directory) {
+            match FlowScanner::start(&self.directory, self.last_scan.clone()) {
                 Ok(scanner) => self.flow_scanner = Some(scanner),
                 Err(error) => {
                     tracing::error!("cannot scan the flow tables, will retry: {error:#}");

@@ -1,6 +1,8 @@
 //! The routes, who may use which, and their OpenAPI description. One list makes both the router and the description.
 
 mod changes;
+mod monitoring;
+mod source;
 mod views;
 
 use std::path::{Path, PathBuf};
@@ -20,6 +22,7 @@ use utoipa::openapi::{ContentBuilder, OpenApi, Ref, ResponseBuilder};
 use utoipa_axum::router::OpenApiRouter;
 
 use super::access::{Caller, GROUP};
+use super::view::KnownShares;
 use super::{AGE_HEADER, Problem};
 use crate::agent::Handle;
 use crate::config::{Config, NodeConfig};
@@ -37,6 +40,7 @@ const REJECTION_BYTES_MAX: usize = 4096;
 const WORKERS_MAX: usize = 2;
 
 /// The node that the routes serve.
+#[derive(Clone)]
 pub(super) struct Served {
     agent: Handle,
     /// Id of its cluster.
@@ -47,6 +51,9 @@ pub(super) struct Served {
     is_witness: bool,
     /// Limits the threads that make views.
     workers: Arc<Semaphore>,
+    /// Whether its clients are those of the HTTP listener. Workers then rest after each view, and walk no flow table.
+    is_public: bool,
+    shares: KnownShares,
 }
 
 impl Served {
@@ -58,7 +65,14 @@ impl Served {
             settings: config.node.clone(),
             is_witness: config.is_witness(),
             workers: Arc::new(Semaphore::new(WORKERS_MAX)),
+            is_public: false,
+            shares: KnownShares::default(),
         }
+    }
+
+    /// Returns the same node for some routes of the HTTP listener, with one worker of their own.
+    fn public(&self) -> Arc<Self> {
+        Arc::new(Self { workers: Arc::new(Semaphore::new(1)), is_public: true, ..self.clone() })
     }
 }
 
@@ -80,6 +94,7 @@ struct Description;
 pub(super) fn router(served: Served) -> Router {
     let (routes, mut description) = Routes::with_openapi(<Description as utoipa::OpenApi>::openapi())
         .merge(views::readable())
+        .merge(views::private())
         .merge(changes::readable())
         .merge(changes::restricted().route_layer(middleware::from_fn(require_admin)))
         .split_for_parts();
@@ -97,6 +112,17 @@ pub(super) fn router(served: Served) -> Router {
         .layer(middleware::map_response(rejection_as_problem))
         .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
         .with_state(Arc::new(served))
+}
+
+/// Returns the routes of the HTTP listener. Scrapes, probes and views do not wait for each other.
+pub(super) fn public_router(served: Served) -> Router {
+    Router::from(views::readable())
+        .with_state(served.public())
+        .merge(monitoring::metrics().with_state(served.public()))
+        .merge(monitoring::probes().with_state(served.public()))
+        .fallback(async |uri: Uri| {
+            Problem::not_found(format!("there is no {} here: try /, /metrics, or the control socket", uri.path()))
+        })
 }
 
 /// Adds the answer that all routes give if they fail.

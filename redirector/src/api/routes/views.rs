@@ -1,32 +1,24 @@
 //! Routes that return a view.
 
 use std::io;
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Query;
-use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse as _, Response};
+use axum::http::header;
+use axum::response::IntoResponse as _;
 use axum::{Extension, Json};
 use futures_util::stream;
-use redirector_base::node::NodeId;
 use serde::Serialize;
 use utoipa_axum::routes;
 
-use super::{Node, Routes, Served, with_age};
-use crate::agent::{Answer, PeerAnswer, Status};
+use super::source::{Outcome, on_worker, respond};
+use super::{Node, Routes, Served};
 use crate::api::Problem;
 use crate::api::access::Caller;
 use crate::api::view::{self, Event, EventOptions, EventReader, FOLLOW_INTERVAL, FlowFilter, Source};
 use crate::api::why::{Explanation, Question, explain};
-use crate::config::{self, Config};
-use crate::dataplane::maps::Maps;
-use crate::dataplane::program::load;
 
-type Outcome = Result<Response, Problem>;
-
-/// Returns the routes. All clients may use them.
+/// Returns the routes for all clients, also those of the HTTP listener.
 pub(super) fn readable() -> Routes {
     Routes::new()
         .routes(routes!(status))
@@ -44,67 +36,12 @@ pub(super) fn readable() -> Routes {
         .routes(routes!(bfd))
         .routes(routes!(failovers))
         .routes(routes!(stats))
-        .routes(routes!(flows))
         .routes(routes!(why))
-        .routes(routes!(events))
 }
 
-/// The source of one view within the agent's process.
-struct Inside {
-    node: Arc<Served>,
-    runtime: tokio::runtime::Handle,
-    /// Age of the agent's answer, if it is busy.
-    age: OnceLock<Duration>,
-}
-
-impl Source for Inside {
-    fn maps(&self) -> Result<Maps, Problem> {
-        let settings = &self.node.settings;
-        if self.node.is_witness {
-            let error = format!("{} is a witness, which only votes: run this on a node", settings.name);
-            return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, error));
-        }
-        Ok(Maps::open(&load::directory(&settings.pin_dir))?)
-    }
-
-    fn status(&self, status: Status) -> Result<Answer, Problem> {
-        let (answer, age) = self.runtime.block_on(self.node.agent.status(status));
-        if let Some(age) = age {
-            self.age.get_or_init(|| age);
-        }
-        Ok(Arc::unwrap_or_clone(answer))
-    }
-
-    fn status_soon(&self, status: Status) -> Option<Answer> {
-        self.status(status).ok()
-    }
-
-    fn ask_peers(&self, status: Status) -> Result<Vec<PeerAnswer>, Problem> {
-        Ok(self.runtime.block_on(self.node.agent.ask_peers(status)))
-    }
-
-    fn config(&self) -> Result<Option<Config>, Problem> {
-        // The error would quote the file, which has keys.
-        Ok(config::load(&self.node.file).ok())
-    }
-
-    fn node_id(&self) -> Result<Option<NodeId>, Problem> {
-        Ok(Some(self.node.settings.id))
-    }
-}
-
-/// Runs work that blocks on another thread, as soon as a worker is free.
-async fn on_worker<T: Send + 'static>(
-    node: &Served,
-    work: impl FnOnce() -> Result<T, Problem> + Send + 'static,
-) -> Result<T, Problem> {
-    let worker = node.workers.clone().acquire_owned().await.map_err(anyhow::Error::new)?;
-    let done = tokio::task::spawn_blocking(move || {
-        // The work continues if its client disconnects, so it keeps the permit.
-        let _worker = worker;
-        work()
-    });
-    done.await.map_err(anyhow::Error::new)?
+/// Returns the routes that only the control socket has. They name clients and users.
+pub(super) fn private() -> Routes {
+    Routes::new().routes(routes!(flows)).routes(routes!(events))
 }
 
 /// Makes a view, and answers with its JSON.
@@ -112,12 +49,7 @@ async fn serve<T: Serialize>(
     node: Node,
     view: impl FnOnce(&dyn Source) -> Result<T, Problem> + Send + 'static,
 ) -> Outcome {
-    let source = Inside { node: node.0.clone(), runtime: tokio::runtime::Handle::current(), age: OnceLock::new() };
-    on_worker(&node, move || {
-        let response = Json(view(&source)?).into_response();
-        Ok(with_age(response, source.age.into_inner()))
-    })
-    .await
+    respond(node, |source| Ok(Json(view(source)?).into_response())).await
 }
 
 /// Show the state of the whole cluster, and the problems that any node sees.

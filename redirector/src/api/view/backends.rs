@@ -2,15 +2,15 @@
 
 use std::collections::HashMap;
 
-use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::alive;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::shares::Share;
 use super::{LocalMaps, Source, sum, while_asking};
 use crate::agent::BackendStatus;
 use crate::api::{Answer, Problem, Status};
-use crate::dataplane::maps::{MapsError, read};
+use crate::dataplane::maps::MapsError;
 
 /// A backend of a pool.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
@@ -34,13 +34,10 @@ pub struct Backend {
     pub health: Option<BackendStatus>,
 }
 
-/// Numbers of Maglev entries: those of the backend, those that move away from it, and all of its pool.
-type Rows = (usize, usize, usize);
-
 /// Returns the backends, with their state if the agent runs.
 pub(crate) fn backends(source: &dyn Source) -> Result<Vec<Backend>, Problem> {
     let local = LocalMaps::open(source)?;
-    let (backends, mut statuses) = while_asking(|| backend_statuses(source), || list(&local));
+    let (backends, mut statuses) = while_asking(|| backend_statuses(source), || list(source, &local));
     let with_status = |(id, backend)| Backend { health: statuses.remove(&id), ..backend };
     Ok(backends?.into_iter().map(with_status).collect())
 }
@@ -52,12 +49,8 @@ pub(in crate::api) fn backend_statuses(source: &dyn Source) -> HashMap<u16, Back
 }
 
 /// Returns the backends with their ids, without the agent's part.
-fn list(local: &LocalMaps) -> Result<Vec<(u16, Backend)>, MapsError> {
-    let rows = rows(local)?;
-    let mut flows: HashMap<u16, usize> = HashMap::new();
-    for flow in local.maps.flows.iter(&local.node.hash_key) {
-        *flows.entry(flow.entry.backend()).or_default() += 1;
-    }
+fn list(source: &dyn Source, local: &LocalMaps) -> Result<Vec<(u16, Backend)>, MapsError> {
+    let (shares, flows) = (source.known_shares().read(local)?, local.flow_counts(source));
     let path_words = local.maps.alive_paths()?;
     let is_alive = |path: &&u16| path_words.get(usize::from(**path)) == Some(&alive::ON);
     let traffic = local.backend_traffic()?;
@@ -66,7 +59,7 @@ fn list(local: &LocalMaps) -> Result<Vec<(u16, Backend)>, MapsError> {
     names.sort_by(|(one, ..), (other, ..)| one.cmp(other));
     let mut backends = Vec::with_capacity(names.len());
     for ((pool, name), id, row) in names {
-        let (current, leaving, whole) = rows[usize::from(*id)];
+        let Share { current, leaving, whole } = shares.get(id).copied().unwrap_or_default();
         let paths: Vec<u16> = row.paths.into_iter().filter(|path| *path != 0).collect();
         let traffic = sum(traffic.get(usize::from(*id)).copied().unwrap_or_default());
         let backend = Backend {
@@ -77,7 +70,7 @@ fn list(local: &LocalMaps) -> Result<Vec<(u16, Backend)>, MapsError> {
             entries_migrating: leaving,
             paths_alive: paths.iter().filter(is_alive).count(),
             paths: paths.len(),
-            flows: flows.get(id).copied().unwrap_or(0),
+            flows: flows.on(*id),
             packets: traffic.packets,
             bytes: traffic.bytes,
             health: None,
@@ -85,22 +78,4 @@ fn list(local: &LocalMaps) -> Result<Vec<(u16, Backend)>, MapsError> {
         backends.push((*id, backend));
     }
     Ok(backends)
-}
-
-/// Returns the numbers of all backends, by id.
-fn rows(local: &LocalMaps) -> Result<Vec<Rows>, MapsError> {
-    let mut counts = vec![Rows::default(); usize::from(u16::MAX) + 1];
-    for (id, _) in local.names.registry.of(kind::POOL) {
-        let pool = local.maps.pools.get(&id, 0).map_err(read("POOLS"))?;
-        let rows = local.maps.maglev_entries(&pool)?;
-        for row in &rows {
-            let count = &mut counts[usize::from(row.backend())];
-            count.0 += 1;
-            count.2 = rows.len();
-            if row.is_migrating() && row.previous_backend() != row.backend() {
-                counts[usize::from(row.previous_backend())].1 += 1;
-            }
-        }
-    }
-    Ok(counts)
 }

@@ -11,11 +11,13 @@ pub(crate) mod names;
 mod nodes;
 mod paths;
 mod services;
+mod shares;
 mod slots;
 mod stats;
 mod summary;
 mod vips;
 
+use std::sync::Arc;
 use std::thread;
 
 pub use availability::{Availability, Outage, Period, ServiceAvailability};
@@ -41,6 +43,7 @@ use redirector_base::node::NodeId;
 use redirector_ebpf::tables::{LocalNode, Traffic};
 pub use services::Service;
 pub(crate) use services::{ranges, services};
+pub(crate) use shares::KnownShares;
 pub use slots::{Owner, Slot};
 pub(crate) use slots::{owners, slots};
 pub(super) use stats::denied;
@@ -58,6 +61,7 @@ pub use crate::agent::diagnosis::{ClusterProblem, ProblemKind};
 pub use crate::agent::history::{FailoverTimes, TimeHistogram};
 pub use crate::cluster::flow_sync::Counters as Replication;
 use crate::config::Config;
+use crate::dataplane::flows::FlowCounts;
 use crate::dataplane::maps::{Maps, MapsError, read};
 pub use crate::health::bfd::BfdStatus;
 
@@ -81,6 +85,21 @@ pub(crate) trait Source: Sync {
 
     /// Returns the node's id, if it is known without the maps.
     fn node_id(&self) -> Result<Option<NodeId>, Problem>;
+
+    /// Opens the maps, and reads the names in them. A source may do that once for several views.
+    fn local_maps(&self) -> Result<LocalMaps, Problem> {
+        LocalMaps::read(Arc::new(self.maps()?))
+    }
+
+    /// Returns numbers of flows that are some seconds old, if those are good enough. Otherwise views count the flows.
+    fn recent_flow_counts(&self) -> Option<Arc<FlowCounts>> {
+        None
+    }
+
+    /// Returns the Maglev tables that earlier views have counted.
+    fn known_shares(&self) -> KnownShares {
+        KnownShares::default()
+    }
 }
 
 /// Returns this node's metrics with their thresholds, and its load. It needs the agent.
@@ -124,18 +143,26 @@ pub(crate) fn replication(source: &dyn Source) -> Result<Replication, Problem> {
 }
 
 /// A node's maps, and the names of the objects in them.
-struct LocalMaps {
-    maps: Maps,
-    names: Names,
+#[derive(Clone)]
+pub(crate) struct LocalMaps {
+    maps: Arc<Maps>,
+    names: Arc<Names>,
     node: LocalNode,
 }
 
 impl LocalMaps {
     fn open(source: &dyn Source) -> Result<Self, Problem> {
-        let maps = source.maps()?;
-        let names = Names::read(&maps)?;
+        source.local_maps()
+    }
+
+    pub(super) fn read(maps: Arc<Maps>) -> Result<Self, Problem> {
+        let names = Arc::new(Names::read(&maps)?);
         let node = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
         Ok(Self { maps, names, node })
+    }
+
+    fn flow_counts(&self, source: &dyn Source) -> Arc<FlowCounts> {
+        source.recent_flow_counts().unwrap_or_else(|| Arc::new(self.maps.flows.count(&self.node.hash_key)))
     }
 
     /// Returns the MAC address of a next hop, if it is resolved.

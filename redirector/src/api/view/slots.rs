@@ -53,20 +53,18 @@ fn one(names: &Names, slot: usize, line: &Line) -> Slot {
 }
 
 fn count_by_rank(names: &Names, slots: &[Line]) -> Vec<Owner> {
-    let count = |of: &dyn Fn(&Line) -> bool| slots.iter().filter(|slot| of(slot)).count();
-    let is_named = |node: &NodeId| slots.iter().any(|slot| slot.ranks.contains(&node.0) || slot.previous == node.0);
-    let owner = |node: NodeId| {
-        let [primary, secondary, third, fourth] = std::array::from_fn(|rank| count(&|slot| slot.ranks[rank] == node.0));
-        Owner {
-            node: names.node(node),
-            primary,
-            secondary,
-            third,
-            fourth,
-            previous: count(&|slot| slot.previous == node.0),
+    // By node: the four ranks, and the slots that it owned before.
+    let mut counts = [[0; 5]; 256];
+    for slot in slots {
+        for (rank, node) in slot.ranks.into_iter().chain([slot.previous]).enumerate() {
+            counts[usize::from(node)][rank] += 1;
         }
+    }
+    let owner = |node: NodeId| {
+        let [primary, secondary, third, fourth, previous] = counts[usize::from(node)];
+        Owner { node: names.node(node), primary, secondary, third, fourth, previous }
     };
-    NodeId::all().filter(is_named).map(owner).collect()
+    NodeId::all().filter(|node| counts[usize::from(*node)] != [0; 5]).map(owner).collect()
 }
 
 #[cfg(test)]

@@ -61,12 +61,11 @@ pub(crate) fn stats(source: &dyn Source) -> Result<Stats, Problem> {
     let count = |reason: &Reason| counts.get(*reason as usize).copied().unwrap_or_default();
     let reasons = Reason::ALL.iter().map(|reason| (reason.name().to_owned(), count(reason))).collect();
     let (capacity4, capacity6) = local.maps.flows.capacity();
-    let mut flows =
-        FlowTables { ipv4: Fill { used: 0, capacity: capacity4 }, ipv6: Fill { used: 0, capacity: capacity6 } };
-    for flow in local.maps.flows.iter(&local.node.hash_key) {
-        let fill = if flow.v6 { &mut flows.ipv6 } else { &mut flows.ipv4 };
-        fill.used += 1;
-    }
+    let used = local.flow_counts(source);
+    let flows = FlowTables {
+        ipv4: Fill { used: used.v4, capacity: capacity4 },
+        ipv6: Fill { used: used.v6, capacity: capacity6 },
+    };
     let interfaces = local.names.registry.names().filter(|(key, _)| key.kind == kind::INTERFACE);
     let driver_drops = interfaces.map(|(_, name)| (name.to_owned(), driver_drops(name))).collect();
     Ok(Stats { reasons, driver_drops, denied: denied(&local.maps, &local.names)?, flows })

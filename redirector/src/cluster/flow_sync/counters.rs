@@ -8,6 +8,7 @@ use redirector_ebpf::tables::flow::{FlowRecord4, FlowRecord6};
 use serde::{Deserialize, Serialize};
 
 use super::replicated_flows;
+use crate::health::heartbeat::LatencyBuckets;
 
 /// All counters of flow replication.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -128,12 +129,13 @@ pub struct Lag {
     pub p50: u64,
     pub p99: u64,
     pub max: u64,
+    pub buckets: LatencyBuckets,
 }
 
 impl Lag {
     /// Returns the quantiles of a histogram in µs.
     pub(super) fn of(histogram: &Histogram<u64>) -> Self {
         let at = |quantile| histogram.value_at_quantile(quantile);
-        Self { p50: at(0.5), p99: at(0.99), max: histogram.max() }
+        Self { p50: at(0.5), p99: at(0.99), max: histogram.max(), buckets: LatencyBuckets::of(histogram) }
     }
 }

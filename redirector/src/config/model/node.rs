@@ -1,7 +1,7 @@
 //! The settings of a node and its cluster. Names are those of the file, and `example.toml` explains each.
 
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -80,6 +80,10 @@ pub struct NodeConfig {
     pub data_dir: PathBuf,
     /// Directory of the control socket.
     pub run_dir: PathBuf,
+    /// Address of the read-only HTTP listener. `None`: it is off.
+    pub http: Option<SocketAddr>,
+    /// Host names under which that listener answers, besides addresses, `localhost` and the node's name.
+    pub http_names: Vec<String>,
     /// Programs that `command` probes may run on this node, by path.
     pub check_commands: Vec<String>,
     /// The user as which they run.

@@ -2,6 +2,7 @@
 
 pub(crate) mod diagnostic;
 pub(crate) mod files;
+mod listener;
 pub(crate) mod reader;
 pub(crate) mod sections;
 pub(crate) mod values;

@@ -11,8 +11,8 @@ use redirector_base::node::NodeId;
 use redirector_ebpf::abi::BACKENDS_MAX;
 
 use super::reader::{Item, Reader};
-use super::values;
 use super::values::InvalidValue;
+use super::{listener, values};
 use crate::config::model::{bfd, checks, decap, host, probe};
 use crate::config::*;
 
@@ -97,6 +97,8 @@ pub(crate) fn node(root: &mut Reader<'_>) -> NodeConfig {
         pin_dir: "/sys/fs/bpf/redirector".into(),
         data_dir: "/var/lib/redirector".into(),
         run_dir: "/run/redirector".into(),
+        http: Some(listener::DEFAULT_ADDRESS),
+        http_names: Vec::new(),
         check_commands: Vec::new(),
         check_user: "nobody".into(),
     };
@@ -118,6 +120,7 @@ pub(crate) fn node(root: &mut Reader<'_>) -> NodeConfig {
             *setting = path;
         }
     }
+    listener::read(&mut r, &mut node);
     let fix = "write a list of absolute paths, as in [\"/usr/local/bin/check\"]";
     let commands = r.item("check_commands").and_then(|item| item.elements(fix)).unwrap_or_default();
     node.check_commands = commands.iter().filter_map(|item| item.parsed(command_path)).collect();

@@ -57,6 +57,33 @@ impl Flow {
     }
 }
 
+/// Numbers of tracked flows.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FlowCounts {
+    /// IPv4 flows.
+    pub v4: usize,
+    /// IPv6 flows.
+    pub v6: usize,
+    /// By backend id.
+    by_backend: Vec<usize>,
+}
+
+impl FlowCounts {
+    fn add(&mut self, v6: bool, entry: FlowEntry) {
+        *(if v6 { &mut self.v6 } else { &mut self.v4 }) += 1;
+        let backend = usize::from(entry.backend());
+        if backend >= self.by_backend.len() {
+            self.by_backend.resize(backend + 1, 0);
+        }
+        self.by_backend[backend] += 1;
+    }
+
+    /// Returns the number of flows on a backend.
+    pub fn on(&self, backend: u16) -> usize {
+        self.by_backend.get(usize::from(backend)).copied().unwrap_or(0)
+    }
+}
+
 /// The flow table of one address family.
 struct Table<R> {
     v6: bool,
@@ -154,7 +181,7 @@ impl<R: CompactRecord> Table<R> {
         key: &HashKey,
         needs_record: &impl Fn(FlowEntry) -> bool,
         is_over: &impl Fn(FlowEntry, Option<&FlowRecord>) -> bool,
-        on_kept: &mut impl FnMut(FlowEntry, Option<Flow>),
+        on_kept: &mut impl FnMut(bool, FlowEntry, Option<Flow>),
     ) -> usize {
         let mut swept = 0;
         for (bucket, way, entry) in self.entries(main).chain(self.entries(spare)) {
@@ -168,7 +195,7 @@ impl<R: CompactRecord> Table<R> {
             let clear = || self.word(bucket, way).is_some_and(|word| word.compare_exchange(entry.0, 0));
             match is_over(entry, flow.as_ref().map(|flow| &flow.record)) && clear() {
                 true => swept += 1,
-                false => on_kept(entry, flow),
+                false => on_kept(self.v6, entry, flow),
             }
         }
         swept
@@ -239,6 +266,13 @@ impl FlowTables {
         self.v4.flows(key).chain(self.v6.flows(key))
     }
 
+    /// Counts all flows.
+    pub fn count(&self, key: &HashKey) -> FlowCounts {
+        let mut counts = FlowCounts::default();
+        self.iter(key).for_each(|flow| counts.add(flow.v6, flow.entry));
+        counts
+    }
+
     /// Returns the entries in the main and in the spare bucket of this tuple.
     pub fn buckets(&self, key: &HashKey, tuple: &Tuple, v6: bool) -> [[Option<Flow>; WAYS]; 2] {
         let (buckets, _) = if v6 { self.v6.locate(key, tuple) } else { self.v4.locate(key, tuple) };
@@ -272,16 +306,16 @@ impl FlowTables {
     }
 
     /// Deletes the flows for which `is_over` holds, in part `part` of `parts` of both tables. Calls `on_kept` with the
-    /// others. Returns the number of deleted flows. A flow that gets a packet during the sweep is kept. Of assured
-    /// flows, only those that `needs_record` selects are read whole: there may be millions, and each record costs a
-    /// cache miss.
+    /// others, and whether they are IPv6. Returns the number of deleted flows. A flow that gets a packet during the
+    /// sweep is kept. Of assured flows, only those that `needs_record` selects are read whole: there may be millions,
+    /// and each record costs a cache miss.
     pub fn sweep(
         &self,
         (part, parts): (usize, usize),
         key: &HashKey,
         needs_record: impl Fn(FlowEntry) -> bool,
         is_over: impl Fn(FlowEntry, Option<&FlowRecord>) -> bool,
-        mut on_kept: impl FnMut(FlowEntry, Option<Flow>),
+        mut on_kept: impl FnMut(bool, FlowEntry, Option<Flow>),
     ) -> usize {
         let (v4, v6) = (self.v4.part(part, parts), self.v6.part(part, parts));
         self.v4.sweep(v4, key, &needs_record, &is_over, &mut on_kept)

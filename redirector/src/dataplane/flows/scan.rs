@@ -8,7 +8,7 @@ use std::time::Duration;
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
 use redirector_ebpf::tables::{Backend, MaglevEntry, Pool};
 
-use super::{Flow, FlowTables, is_over};
+use super::{Flow, FlowCounts, FlowTables, is_over};
 use crate::dataplane::bpf::pinned::MapsError;
 use crate::dataplane::desired::DesiredTables;
 use crate::dataplane::maglev::idle_entries::ScannedEntry;
@@ -92,6 +92,8 @@ impl ScanTask {
 pub struct ScanResult {
     /// Number of deleted flows.
     pub deleted: usize,
+    /// Numbers of the other flows.
+    pub kept: FlowCounts,
     /// Whether flows may be missing, since the table was full or flooded.
     pub is_incomplete: bool,
     /// Backends that neither the configuration nor a flow nor a migrating Maglev entry uses. Their ids can be released.
@@ -183,7 +185,8 @@ impl FlowScan {
             &task.hash_key,
             |entry| is_counted[usize::from(entry.backend())],
             |entry, record| is_over(entry, record, &task.idle, time) || task.drained.contains(&entry.backend()),
-            |entry, flow| {
+            |v6, entry, flow| {
+                result.kept.add(v6, entry);
                 is_used[usize::from(entry.backend())] = true;
                 if let Some(flow) = flow.filter(|_| is_counted[usize::from(entry.backend())]) {
                     task.count(&flow, time, diverted_tables, result);

@@ -10,6 +10,7 @@ use redirector_base::clock::now;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::WAYS;
 
+use super::FlowCounts;
 use super::scan::{FlowScan, ScanResult, ScanTask};
 use crate::dataplane::maps::{Maps, MapsError};
 
@@ -22,6 +23,28 @@ const SHORT_PAUSE: Duration = Duration::from_millis(8);
 pub(crate) struct FlowScanner {
     shared: Arc<Mutex<Shared>>,
     thread: JoinHandle<()>,
+}
+
+/// What the thread shares with views, so that they need not map and walk the flow tables again.
+#[derive(Clone)]
+pub(crate) struct Scanned {
+    pub(crate) maps: Arc<Maps>,
+    pub(crate) flows: Arc<FlowCounts>,
+}
+
+/// The last scan. Any thread may read it.
+#[derive(Clone, Default)]
+pub(crate) struct LastScan(Arc<Mutex<Option<Scanned>>>);
+
+impl LastScan {
+    /// Returns `None` until the first scan has ended.
+    pub(crate) fn get(&self) -> Option<Scanned> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn set(&self, scanned: Scanned) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(scanned);
+    }
 }
 
 #[derive(Default)]
@@ -44,11 +67,11 @@ impl FlowScanner {
     ///
     /// # Errors
     /// Fails if the maps cannot be opened, or the thread cannot start.
-    pub(crate) fn start(directory: &Path) -> Result<Self> {
-        let maps = Maps::open(directory)?;
+    pub(crate) fn start(directory: &Path, last: LastScan) -> Result<Self> {
+        let maps = Arc::new(Maps::open(directory)?);
         let shared = Arc::<Mutex<Shared>>::default();
         let weak = Arc::downgrade(&shared);
-        let thread = thread::Builder::new().name("flow scan".to_owned()).spawn(move || run(&maps, &weak))?;
+        let thread = thread::Builder::new().name("flow scan".to_owned()).spawn(move || run(&maps, &weak, &last))?;
         Ok(Self { shared, thread })
     }
 
@@ -69,7 +92,7 @@ impl FlowScanner {
 }
 
 /// Scans until the agent has dropped the shared state.
-fn run(maps: &Maps, shared: &Weak<Mutex<Shared>>) {
+fn run(maps: &Arc<Maps>, shared: &Weak<Mutex<Shared>>, last: &LastScan) {
     let mut losses = Losses::read(maps);
     while let Some(waiting) = shared.upgrade() {
         let mut state = lock(&waiting);
@@ -80,6 +103,9 @@ fn run(maps: &Maps, shared: &Weak<Mutex<Shared>>) {
         match task.map(|task| scan(task, maps, shared)) {
             None => thread::sleep(PAUSE),
             Some(Ok(result)) => {
+                if let Some(result) = &result {
+                    last.set(Scanned { maps: maps.clone(), flows: Arc::new(result.kept.clone()) });
+                }
                 let is_incomplete = losses.update(maps);
                 if let Some(shared) = shared.upgrade() {
                     lock(&shared).result = result.map(|result| ScanResult { is_incomplete, ..result });

@@ -18,6 +18,7 @@ use paths::PathMaps;
 use peers::LivenessMaps;
 use redirector_base::node::NodeId;
 use redirector_ebpf::packet::Address;
+use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::liveness::link;
 use redirector_ebpf::tables::names::{Name, NameKey, kind};
 use redirector_ebpf::tables::service_cache::{SETS, ServiceCacheSet};
@@ -202,6 +203,19 @@ impl Maps {
         batch::read_array(&table, pool.maglev_entries, "MAGLEV_TABLES")
     }
 
+    /// Returns the kernel's id of a pool's current Maglev table. A table in use is never written, so the id stands for
+    /// its entries. `None` if the pool has no table yet.
+    ///
+    /// # Errors
+    /// [`MapsError::Use`].
+    pub fn maglev_table_id(&self, pool: &Pool) -> Result<Option<u32>, MapsError> {
+        if pool.maglev_entries == 0 {
+            return Ok(None);
+        }
+        let table = current_table(|| self.pool_tables.get(&pool.table.into(), 0)).map_err(read("MAGLEV_TABLES"))?;
+        Ok(Some(table.info().map_err(read("MAGLEV_TABLES"))?.id()))
+    }
+
     /// Returns the entries of all services.
     ///
     /// # Errors
@@ -280,4 +294,9 @@ impl Debug for Maps {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Maps")
     }
+}
+
+/// Returns whether a reason counts lost packets. XDP also drops a valid heartbeat, after it has noted it.
+pub fn is_loss(reason: Reason) -> bool {
+    reason.action() == XdpAction::Drop && reason != Reason::HeartbeatAccepted
 }

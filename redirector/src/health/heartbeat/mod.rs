@@ -23,7 +23,7 @@ pub use detector::{AGENT_SILENT, FailureDetector, Observation, Peer, PeerAction,
 pub use path_monitors::{MonitorTarget, PathMonitorPlan, PathMonitorStats};
 pub use schedule::{Changes, HeartbeatPlan, HeartbeatScheduler, LinkPlan};
 pub use sender::{HeartbeatSender, StartError, Watcher};
-pub use stats::LatencySummary;
+pub use stats::{LatencyBuckets, LatencySummary};
 
 #[cfg(test)]
 pub(crate) use super::flap_damping::FORGIVEN;

@@ -115,3 +115,44 @@ impl LatencySummary {
         Self { min, p50: at(0.5), p99: at(0.99), p9999: at(0.9999), max: histogram.max() }
     }
 }
+
+/// A histogram of times with few buckets. Unlike quantiles, those of several nodes can be added up.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct LatencyBuckets {
+    /// Number of times up to 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250 and 1,000 ms, and of longer ones. Each
+    /// time is in one bucket only.
+    pub counts: [u64; 13],
+    /// Sum of all times, in microseconds.
+    pub sum_us: u64,
+}
+
+impl LatencyBuckets {
+    /// The upper bounds of all buckets but the last one.
+    pub const BOUNDS_US: [u64; 12] =
+        [100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 1_000_000];
+
+    /// Sorts a histogram of microseconds into the buckets.
+    pub fn of(histogram: &Histogram<u64>) -> Self {
+        let mut buckets = Self::default();
+        for step in histogram.iter_recorded() {
+            let (time_us, count) = (histogram.median_equivalent(step.value_iterated_to()), step.count_at_value());
+            buckets.counts[Self::BOUNDS_US.partition_point(|bound| *bound < time_us)] += count;
+            buckets.sum_us += time_us * count;
+        }
+        buckets
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_time_is_in_the_first_bucket_that_holds_it() {
+        let mut times = histogram();
+        [7, 100, 101, 101, 30_000_000].into_iter().for_each(|time_us| times.saturating_record(time_us));
+        let buckets = LatencyBuckets::of(&times);
+        assert_eq!(buckets.counts, [2, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]);
+        assert!(buckets.sum_us.abs_diff(30_000_309) < 300_000);
+    }
+}

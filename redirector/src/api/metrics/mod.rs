@@ -1,0 +1,119 @@
+//! The views as metrics for Prometheus. No value is measured or kept here: each scrape reads the views once.
+
+mod cluster;
+mod encoder;
+mod host;
+mod traffic;
+
+use std::fmt;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use encoder::Encoder;
+use prometheus_client::collector::Collector;
+pub(super) use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
+use prometheus_client::encoding::{DescriptorEncoder, prometheus_text};
+use prometheus_client::registry::Registry;
+use serde::Deserialize;
+
+use super::Problem;
+use super::view::{self, Source};
+
+/// Parameters of `/metrics`.
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ScrapeOptions {
+    omit: Option<Omit>,
+}
+
+/// Series that a large site may not want.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Omit {
+    /// Those of each path.
+    Paths,
+    /// Those of each backend and each path.
+    Backends,
+}
+
+/// The views of one scrape. A witness has only the first two.
+#[derive(Debug, Default)]
+pub(super) struct Views {
+    nodes: Vec<view::Node>,
+    breakers: Vec<view::BreakerStatus>,
+    services: Vec<view::Service>,
+    vips: Vec<view::Vip>,
+    backends: Vec<view::Backend>,
+    paths: Vec<view::Path>,
+    owners: Vec<view::Owner>,
+    bfd: Vec<view::BfdStatus>,
+    stats: Option<view::Stats>,
+    health: Option<view::HealthStatus>,
+    replication: Option<view::Replication>,
+    failovers: Option<view::FailoverTimes>,
+    options: ScrapeOptions,
+    /// Age of the agent's part, if it is the last known state of a busy agent.
+    pub(super) age: Option<Duration>,
+}
+
+impl Views {
+    /// Reads the views. Those that need the agent are missing if it has no answer.
+    pub(super) fn read(source: &dyn Source, is_witness: bool, options: ScrapeOptions) -> Result<Self, Problem> {
+        let (nodes, breakers) = (view::nodes(source)?, view::breakers(source).unwrap_or_default());
+        if is_witness {
+            return Ok(Self { nodes, breakers, ..Self::default() });
+        }
+        Ok(Self {
+            nodes,
+            breakers,
+            services: view::services(source)?,
+            vips: view::vips(source)?,
+            backends: view::backends(source)?,
+            paths: if options.omit.is_none() { view::paths(source)? } else { Vec::new() },
+            owners: view::owners(source)?,
+            bfd: view::bfd(source).unwrap_or_default(),
+            stats: Some(view::stats(source)?),
+            health: view::health(source).ok(),
+            replication: view::replication(source).ok(),
+            failovers: view::failovers(source).ok(),
+            options,
+            age: None,
+        })
+    }
+
+    /// Returns the metrics in Prometheus's text format.
+    pub(super) fn encode(self) -> Result<String, Problem> {
+        let (mut registry, mut text) = (Registry::with_prefix("redirector"), String::new());
+        registry.register_collector(Box::new(self));
+        prometheus_text::encode(&mut text, &registry).context("cannot encode the metrics")?;
+        Ok(text)
+    }
+
+    fn own(&self) -> Option<&view::Node> {
+        self.nodes.iter().find(|node| node.is_self)
+    }
+}
+
+impl Collector for Views {
+    fn encode(&self, encoder: DescriptorEncoder) -> fmt::Result {
+        let out = &mut Encoder::new(encoder);
+        host::agent(out, self)?;
+        host::health(out, self.health.as_ref())?;
+        host::breakers(out, &self.breakers)?;
+        host::bfd(out, &self.bfd)?;
+        cluster::nodes(out, &self.nodes)?;
+        cluster::heartbeats(out, self)?;
+        cluster::slots(out, &self.owners)?;
+        cluster::consensus(out, self.own().and_then(|own| own.consensus.as_deref()))?;
+        cluster::replication(out, self)?;
+        cluster::failovers(out, self.failovers.as_ref())?;
+        traffic::packets(out, self.stats.as_ref())?;
+        traffic::services(out, &self.services)?;
+        traffic::vips(out, &self.vips)?;
+        traffic::pools(out, &self.backends)?;
+        if self.options.omit != Some(Omit::Backends) {
+            traffic::backends(out, &self.backends)?;
+        }
+        traffic::paths(out, &self.paths)
+    }
+}

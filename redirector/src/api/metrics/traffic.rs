@@ -1,0 +1,126 @@
+//! Metrics of packets, and of what they pass: VIPs, services, pools, backends and paths.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use redirector_ebpf::reason::{Reason, XdpAction};
+
+use super::encoder::{Encoder, from_ms, from_percent, from_us, word};
+use crate::api::view::{Backend, Path, Service, Stats, Vip};
+use crate::dataplane::maps::is_loss;
+
+pub(super) fn packets(out: &mut Encoder, stats: Option<&Stats>) -> fmt::Result {
+    let Some(stats) = stats else { return Ok(()) };
+    let count = |reason: &Reason| stats.reasons.get(reason.name()).copied();
+    let verdicts = Reason::ALL.iter().filter(|reason| !reason.is_note());
+    let mut t = out.table(verdicts, ["action", "reason"], |reason| [action(*reason).into(), reason.name().into()]);
+    t.counter("packets", "Packets that XDP has seen, by what it did and why.", count)?;
+    let notes = Reason::ALL.iter().filter(|reason| reason.is_note());
+    let mut t = out.table(notes, ["event"], |reason| [reason.name().into()]);
+    t.counter("packet_events", "Events besides a packet's verdict, such as a new flow.", count)?;
+    let mut t = out.table(&stats.driver_drops, ["interface"], |(name, _)| [name.clone()]);
+    t.counter("driver_dropped_packets", "Packets that the driver dropped after XDP sent them.", |(_, count)| *count)?;
+    let mut t = out.table(&stats.denied, ["service", "priority", "reason"], |row| {
+        [row.service.clone(), row.priority.clone(), row.reason.clone()]
+    });
+    t.counter("denied_packets", "Packets denied because of load or rate limits.", |row| row.packets)?;
+    let tables = [("ipv4", &stats.flows.ipv4), ("ipv6", &stats.flows.ipv6)];
+    let mut t = out.table(tables, ["family"], |(family, _)| [family.into()]);
+    t.gauge("flows", "Tracked flows at the last scan, with copies from peers.", |(_, fill)| fill.used)?;
+    t.gauge("flows_capacity", "Size of the flow table.", |(_, fill)| fill.capacity)
+}
+
+fn action(reason: Reason) -> &'static str {
+    match reason.action() {
+        _ if is_loss(reason) => "drop",
+        XdpAction::Drop => "consume",
+        XdpAction::Pass => "pass",
+        XdpAction::Transmit | XdpAction::Redirect => "transmit",
+    }
+}
+
+pub(super) fn services(out: &mut Encoder, services: &[Service]) -> fmt::Result {
+    let mut t = out.table(services, ["service", "vip", "protocol", "ports", "priority", "pool"], |row| {
+        [&row.name, &row.vip, &row.protocol, &row.ports.join(","), &row.priority, &row.pool].map(String::clone)
+    });
+    t.gauge("service_info", "Addresses and pool of a service.", |_| true)?;
+    // The rows of a service on several VIPs or protocols have the same counters.
+    let by_name: BTreeMap<&str, &Service> = services.iter().map(|row| (row.name.as_str(), row)).collect();
+    let mut t = out.table(by_name.into_values(), ["service"], |row| [row.name.clone()]);
+    t.gauge("service_up", "Whether a backend that gets its new flows passes its checks.", |row| row.is_up)?;
+    t.gauge("service_stateful", "Whether owners track all its flows.", |row| row.stateful)?;
+    t.gauge("service_panic_mode", "Whether its pool uses all backends, healthy or not.", |row| row.is_panic_mode)?;
+    t.gauge("service_diverted", "Whether its flows are tracked for now.", |row| row.is_diverted)?;
+    t.counter("service_packets", "Packets of a service.", |row| row.packets)?;
+    t.counter("service_bytes", "Bytes of a service.", |row| row.bytes)
+}
+
+pub(super) fn vips(out: &mut Encoder, vips: &[Vip]) -> fmt::Result {
+    // A VIP without planned holders is routed to the nodes.
+    let mut t = out.table(vips.iter().filter(|vip| !vip.holders.is_empty()), ["vip"], |vip| [vip.address.clone()]);
+    t.gauge("vip_held", "Whether this node answers ARP or neighbour discovery for it.", |vip| vip.is_held)?;
+    t.gauges("vip_planned_holder", "The node that should hold it.", "node", |vip| {
+        vip.holders.first().map(|node| (node, true))
+    })
+}
+
+/// These stay if the series of each backend are left out.
+pub(super) fn pools(out: &mut Encoder, backends: &[Backend]) -> fmt::Result {
+    let pools = backends.chunk_by(|one, next| one.pool == next.pool);
+    let mut t = out.table(pools, ["pool"], |members| [members[0].pool.clone()]);
+    t.gauges("pool_backends", "Backends of a pool, by state.", "state", |members| {
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+        let states = members.iter().filter_map(|backend| backend.health.as_ref());
+        states.for_each(|health| *counts.entry(&health.state).or_default() += 1);
+        counts
+    })?;
+    t.gauge("pool_migrating_entries", "Maglev entries that move to another backend.", |members| {
+        members.iter().map(|backend| backend.entries_migrating).sum::<usize>()
+    })
+}
+
+pub(super) fn backends(out: &mut Encoder, backends: &[Backend]) -> fmt::Result {
+    let labels = |row: &Backend| [row.pool.clone(), row.name.clone()];
+    let mut t = out.table(backends, ["pool", "backend"], labels);
+    t.state("backend_state", "State of a backend.", |row| row.health.as_ref().map(|health| &health.state))?;
+    t.gauge("backend_share_ratio", "Its share of the pool's new flows.", |row| from_percent(row.share))?;
+    t.gauge("backend_paths_alive", "Its paths that are alive.", |row| row.paths_alive)?;
+    t.gauge("backend_flows", "Its tracked flows at the last scan.", |row| row.flows)?;
+    t.counter("backend_packets", "Packets sent to a backend.", |row| row.packets)?;
+    t.counter("backend_bytes", "Bytes sent to a backend.", |row| row.bytes)?;
+    let drains = backends.iter().filter_map(|row| Some((row, row.health.as_ref()?.drain.as_ref()?)));
+    let mut t = out.table(drains, ["pool", "backend"], |(row, _)| labels(row));
+    t.gauge("drain_flows", "Flows left on a draining backend, on all nodes.", |(_, drain)| drain.flows)?;
+    t.gauge("drain_empty_seconds", "Estimated time until its last flow ends.", |(_, drain)| {
+        from_ms(drain.empty_in_ms)
+    })?;
+    t.gauge("drain_timeout_seconds", "Time until its drain timeout.", |(_, drain)| from_ms(drain.timeout_in_ms))
+}
+
+pub(super) fn paths(out: &mut Encoder, paths: &[Path]) -> fmt::Result {
+    let names = ["pool", "backend", "rank"];
+    let labels = |row: &Path| [row.pool.clone(), row.backend.clone(), row.rank.to_string()];
+    let mut t = out.table(paths, names, labels);
+    t.gauge("path_alive", "Whether packets use a path.", |row| row.alive)?;
+    t.state("path_state", "State of a path.", |row| row.health.as_ref().map(|health| word(health.state)))?;
+    t.counter("path_failures", "Failures of a path.", |row| row.health.as_ref().map(|health| health.failures))?;
+    t.counter("path_packets", "Packets sent over a path.", |row| row.packets)?;
+    t.counter("path_bytes", "Bytes sent over a path.", |row| row.bytes)?;
+    let monitored = paths.iter().filter_map(|row| Some((row, row.health.as_ref()?.heartbeats.as_ref()?)));
+    let mut t = out.table(monitored, names, |(row, _)| labels(row));
+    t.counter("path_heartbeats_sent", "Heartbeats to the end of a path.", |(_, stats)| stats.sent)?;
+    t.counter("path_heartbeats_answered", "Replies to them.", |(_, stats)| stats.answered)?;
+    t.gauge("path_round_trip_seconds", "Their smoothed round trip.", |(_, stats)| from_us(stats.round_trip_us))?;
+    let checks = paths.iter().filter_map(|row| Some((row, row.health.as_ref()?))).flat_map(|(row, health)| {
+        let checks = [("service", &health.services), ("probe", &health.probe)];
+        checks.into_iter().filter_map(move |(check, status)| Some((row, check, status.as_ref()?)))
+    });
+    let mut t = out.table(checks, ["pool", "backend", "rank", "check"], |(row, check, _)| {
+        let [pool, backend, rank] = labels(row);
+        [pool, backend, rank, check.to_owned()]
+    });
+    t.counters("path_checks", "Service checks and probes, by result.", "result", |(.., status)| {
+        [("succeeded", status.succeeded), ("failed", status.failed)]
+    })?;
+    t.gauge("path_check_seconds", "Duration of the last good check.", |(.., status)| from_us(status.took_us))
+}

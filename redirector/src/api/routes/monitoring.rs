@@ -1,0 +1,71 @@
+//! Routes of the HTTP listener for monitoring systems.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::Query;
+use axum::http::header;
+use axum::response::IntoResponse as _;
+use axum::routing::get;
+
+use super::source::{Outcome, respond};
+use super::{Node, Served};
+use crate::api::metrics::{self, ScrapeOptions};
+use crate::api::view::{self, Source as _};
+use crate::api::{Answer, Problem, Status};
+
+/// An agent is stuck if its last known state is older. A large change keeps it busy for some seconds.
+const STUCK_AFTER: Duration = Duration::from_secs(30);
+
+pub(super) fn metrics() -> Router<Arc<Served>> {
+    Router::new().route("/metrics", get(scrape))
+}
+
+pub(super) fn probes() -> Router<Arc<Served>> {
+    Router::new().route("/healthz", get(healthz)).route("/readyz", get(readyz))
+}
+
+async fn scrape(node: Node, Query(options): Query<ScrapeOptions>) -> Outcome {
+    let is_witness = node.is_witness;
+    respond(node, move |source| {
+        let mut views = metrics::Views::read(source, is_witness, options)?;
+        views.age = source.age();
+        Ok(([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], views.encode()?).into_response())
+    })
+    .await
+}
+
+/// Succeeds while the agent's loop runs. A failure means that a restart may help.
+async fn healthz(node: Node) -> Outcome {
+    respond(node, |source| match (source.status(Status::Version)?, source.age()) {
+        (_, Some(age)) if age > STUCK_AFTER => {
+            Err(Problem::unavailable(format!("the agent has not answered for {} s: restart it", age.as_secs())))
+        }
+        (Answer::Done { .. }, _) => Ok("ok\n".into_response()),
+        (other, _) => Err(other.into()),
+    })
+    .await
+}
+
+/// Succeeds while this node should get traffic, or this witness votes.
+async fn readyz(node: Node) -> Outcome {
+    respond(node, |source| match view::nodes(source)?.iter().find(|node| node.is_self).and_then(why_not_ready) {
+        Some(reason) => Err(Problem::unavailable(reason)),
+        None => Ok("ready\n".into_response()),
+    })
+    .await
+}
+
+/// A node needs no majority: packets never wait for consensus.
+fn why_not_ready(own: &view::Node) -> Option<String> {
+    let Some(committed) = own.cluster_state.as_ref().map(|member| member.state.as_str()) else {
+        return Some(format!("{} has not joined a cluster", own.name));
+    };
+    let has_majority = own.consensus.as_ref().is_some_and(|consensus| consensus.quorum);
+    match (committed, own.state.as_str()) {
+        ("witness", _) => (!has_majority).then(|| format!("{} reaches no majority", own.name)),
+        ("up", "alive") => None,
+        ("up", state) | (state, _) => Some(format!("{} is {state}", own.name)),
+    }
+}

@@ -1,0 +1,129 @@
+//! Makes views within the agent's process, on threads that leave CPU time to the agent.
+
+use std::sync::{Arc, OnceLock};
+use std::thread;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use redirector_base::clock::thread_cpu_time;
+use redirector_base::node::NodeId;
+use tokio::sync::oneshot;
+
+use super::{Node, Served, with_age};
+use crate::agent::{Answer, PeerAnswer, Status};
+use crate::api::Problem;
+use crate::api::view::{KnownShares, LocalMaps, Source};
+use crate::config::{self, Config};
+use crate::dataplane::flows::FlowCounts;
+use crate::dataplane::maps::Maps;
+use crate::dataplane::program::load;
+
+pub(super) type Outcome = Result<Response, Problem>;
+
+/// A worker of the HTTP listener rests this many times as long as it has computed. So it uses a quarter of a core at most.
+const REST_FACTOR: u32 = 3;
+
+/// It rests this much longer, since the agent's loop has worked for the view too.
+const REST_MIN: Duration = Duration::from_millis(10);
+
+/// The source of the views of one request.
+pub(super) struct Inside {
+    node: Arc<Served>,
+    runtime: tokio::runtime::Handle,
+    /// Age of the agent's answer, if it is busy.
+    age: OnceLock<Duration>,
+    local: OnceLock<LocalMaps>,
+}
+
+impl Inside {
+    /// Returns the age of the agent's answers, if it was busy.
+    pub(super) fn age(&self) -> Option<Duration> {
+        self.age.get().copied()
+    }
+}
+
+impl Source for Inside {
+    fn maps(&self) -> Result<Maps, Problem> {
+        let settings = &self.node.settings;
+        if self.node.is_witness {
+            let error = format!("{} is a witness, which only votes: run this on a node", settings.name);
+            return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, error));
+        }
+        Ok(Maps::open(&load::directory(&settings.pin_dir))?)
+    }
+
+    fn status(&self, status: Status) -> Result<Answer, Problem> {
+        let (answer, age) = match self.age() {
+            // Each question to a busy agent would take a second.
+            Some(_) => self.node.agent.last_status(status),
+            None => self.runtime.block_on(self.node.agent.status(status)),
+        };
+        if let Some(age) = age {
+            self.age.get_or_init(|| age);
+        }
+        Ok(Arc::unwrap_or_clone(answer))
+    }
+
+    fn status_soon(&self, status: Status) -> Option<Answer> {
+        self.status(status).ok()
+    }
+
+    fn ask_peers(&self, status: Status) -> Result<Vec<PeerAnswer>, Problem> {
+        Ok(self.runtime.block_on(self.node.agent.ask_peers(status)))
+    }
+
+    fn config(&self) -> Result<Option<Config>, Problem> {
+        // The error would quote the file, which has keys.
+        Ok(config::load(&self.node.file).ok())
+    }
+
+    fn node_id(&self) -> Result<Option<NodeId>, Problem> {
+        Ok(Some(self.node.settings.id))
+    }
+
+    fn local_maps(&self) -> Result<LocalMaps, Problem> {
+        if let Some(local) = self.local.get() {
+            return Ok(local.clone());
+        }
+        let local = LocalMaps::read(match self.node.agent.last_scan.get() {
+            Some(scan) => scan.maps,
+            None => Arc::new(self.maps()?),
+        })?;
+        Ok(self.local.get_or_init(|| local).clone())
+    }
+
+    fn recent_flow_counts(&self) -> Option<Arc<FlowCounts>> {
+        self.node.agent.last_scan.get().filter(|_| self.node.is_public).map(|scan| scan.flows)
+    }
+
+    fn known_shares(&self) -> KnownShares {
+        self.node.shares.clone()
+    }
+}
+
+/// Runs work that blocks on another thread, as soon as a worker is free.
+pub(super) async fn on_worker<T: Send + 'static>(
+    node: &Served,
+    work: impl FnOnce() -> Result<T, Problem> + Send + 'static,
+) -> Result<T, Problem> {
+    let worker = node.workers.clone().acquire_owned().await.map_err(anyhow::Error::new)?;
+    let (must_rest, (result, done)) = (node.is_public, oneshot::channel());
+    tokio::task::spawn_blocking(move || {
+        // The work continues if its client disconnects, so it keeps the permit.
+        let _worker = worker;
+        let before = thread_cpu_time();
+        let _ = result.send(work());
+        if must_rest {
+            thread::sleep(REST_MIN + thread_cpu_time().saturating_sub(before) * REST_FACTOR);
+        }
+    });
+    done.await.map_err(anyhow::Error::new)?
+}
+
+/// Lets a worker make an answer from views.
+pub(super) async fn respond(node: Node, answer: impl FnOnce(&Inside) -> Outcome + Send + 'static) -> Outcome {
+    let runtime = tokio::runtime::Handle::current();
+    let source = Inside { node: node.0.clone(), runtime, age: OnceLock::new(), local: OnceLock::new() };
+    on_worker(&node, move || Ok(with_age(answer(&source)?, source.age()))).await
+}

@@ -1,0 +1,52 @@
+//! Gives clients that ask the same at about the same time one answer. Many consoles then cost as much as one.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use axum::body::{Body, Bytes, to_bytes};
+use axum::extract::{Request, State};
+use axum::http::response::Parts;
+use axum::http::{Method, Uri};
+use axum::middleware::Next;
+use axum::response::Response;
+use tokio::sync::OnceCell;
+
+/// How long an answer is reused.
+const FRESH: Duration = Duration::from_millis(500);
+
+struct Answer {
+    made_at: Instant,
+    head: Parts,
+    body: Bytes,
+}
+
+/// Answers that are fresh, or that a client waits for.
+#[derive(Clone, Default)]
+pub(super) struct Answers(Arc<Mutex<HashMap<Uri, Arc<OnceCell<Answer>>>>>);
+
+impl Answers {
+    fn place_of(&self, uri: &Uri) -> Arc<OnceCell<Answer>> {
+        let mut answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        answers.retain(|_, place| match place.get() {
+            Some(answer) => answer.made_at.elapsed() < FRESH,
+            None => Arc::strong_count(place) > 1,
+        });
+        answers.entry(uri.clone()).or_default().clone()
+    }
+}
+
+/// Answers a request, with the answer to an equal one if there is one.
+pub(super) async fn answer(State(answers): State<Answers>, mut request: Request, next: Next) -> Response {
+    // The answer to HEAD would lack the body. The server leaves that out by itself.
+    *request.method_mut() = Method::GET;
+    let place = answers.place_of(request.uri());
+    let make = async || {
+        let (head, body) = next.run(request).await.into_parts();
+        // All routes answer from memory, so this cannot fail.
+        let body = to_bytes(body, usize::MAX).await.unwrap_or_default();
+        Answer { made_at: Instant::now(), head, body }
+    };
+    let Answer { head, body, .. } = place.get_or_init(make).await;
+    Response::from_parts(head.clone(), Body::from(body.clone()))
+}
