@@ -71,6 +71,8 @@ const PROGRAMS: &[Program] = &[
     program("busybox", "busybox-static", Purpose::Test, "is the userspace of those kernels"),
     program("bird", "bird2", Purpose::Test, "announces the routes to VIPs by BGP"),
     program("curl", "curl", Purpose::Test, "is the client in the tests of the API"),
+    program("prometheus", "prometheus", Purpose::Test, "scrapes the metrics, and evaluates the alerts"),
+    program("promtool", "prometheus", Purpose::Test, "checks the names of the metrics, and the alerts"),
     program("mariadbd", "mariadb-server-core", Purpose::Test, "counts connections of probes that it takes for errors"),
     program("openssl", "openssl", Purpose::Test, "makes and serves old certificates"),
     program("cpio", "cpio", Purpose::Test, "packs their initramfs"),

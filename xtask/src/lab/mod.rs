@@ -24,6 +24,7 @@ mod faults;
 mod heal;
 mod host;
 mod json;
+mod listener;
 mod network;
 mod offload;
 mod partition;
@@ -49,6 +50,7 @@ pub use config::{Backend, BackendPath, Config, Health, Pool, Ports, Service, Vip
 pub use fabric::{Impairment, Place};
 pub use host::Host;
 pub use json::Json;
+pub use listener::{HttpReply, LISTENER};
 pub use network::mount_bpffs;
 pub use partition::Cut;
 pub use process::Process;

@@ -1,0 +1,34 @@
+//! The HTTP listener, with Prometheus and a browser as its clients.
+
+mod listener;
+mod prometheus;
+
+use std::fs;
+use std::io::Write as _;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, Result, ensure};
+
+use crate::harness::{Cluster, output_text};
+
+/// Adds lines to `[node]` in a host's file.
+fn add_to_node(cluster: &Cluster, host: &str, lines: &str) -> Result<()> {
+    let file = cluster.lab.config_file(host);
+    Ok(fs::write(&file, fs::read_to_string(&file)?.replacen("[node]\n", &format!("[node]\n{lines}\n"), 1))?)
+}
+
+/// Returns the value of a series, given as in the text: `redirector_node_alive{node="n1"}`.
+fn sample(metrics: &str, series: &str) -> Option<f64> {
+    metrics.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' ')?.parse().ok())
+}
+
+/// Lets promtool check the format and the names.
+fn ensure_promtool_accepts(metrics: &str) -> Result<()> {
+    let mut promtool = Command::new("promtool");
+    promtool.args(["check", "metrics"]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut promtool = promtool.spawn().context("cannot run promtool")?;
+    promtool.stdin.take().context("no pipe")?.write_all(metrics.as_bytes())?;
+    let output = promtool.wait_with_output()?;
+    ensure!(output.status.success(), "promtool: {}", output_text(&output));
+    Ok(())
+}
