@@ -1,4 +1,5 @@
-//! `cpu`: CPU time and memory of agents in a cluster of five nodes, idle and during flow replication.
+//! `cpu`: CPU time and memory of agents in a cluster of five nodes, idle and during flow replication. All agents are
+//! scraped as by Prometheus.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -19,6 +20,8 @@ const TARGET: f64 = 2.0;
 /// New flows per second during replication.
 const RATE: u64 = 10_000;
 const STEP: Duration = Duration::from_millis(50);
+/// Interval of scrapes, as in the shipped `prometheus.yml`.
+const SCRAPE_INTERVAL: Duration = Duration::from_secs(15);
 /// A cluster is stable after this time without a Raft commit.
 const QUIET_TIME: Duration = Duration::from_secs(3);
 /// Timeout for a stable cluster.
@@ -47,7 +50,8 @@ struct Measurement {
 
 /// Measures all profiles.
 pub(crate) fn run(short: bool, rows: &mut Rows) -> Result<()> {
-    let time = Duration::from_secs(if short { 4 } else { 20 });
+    // A whole number of intervals, so that scrapes have their true part of the time.
+    let time = SCRAPE_INTERVAL * if short { 1 } else { 2 };
     println!(
         "{:<9} {:<12} {:>20} {:>18} {:>8}  threads",
         "profile", "at", "cpu % p50/p99/max", "resident MiB p50", "steal %"
@@ -60,13 +64,17 @@ pub(crate) fn run(short: bool, rows: &mut Rows) -> Result<()> {
         lab.start_agents()?;
         let mut nodes = (1..=NODES).map(|number| Node::of(&lab, number)).collect::<Result<Vec<_>>>()?;
         wait_until_stable(&nodes)?;
-        let idle = measure(profile, "idle", &mut nodes, time, |_| {
+        // The first scrape starts a thread, and counts the Maglev entries.
+        scrape_all(&lab)?;
+        let idle = measure(&lab, profile, "idle", &mut nodes, time, |_| {
             thread::sleep(time);
             Ok(0)
         })?;
         rows.push(&idle)?;
         if profile == "fast" {
-            rows.push(&measure(profile, "replicating", &mut nodes, time, |nodes| open_connections(nodes, time))?)?;
+            rows.push(&measure(&lab, profile, "replicating", &mut nodes, time, |nodes| {
+                open_connections(nodes, time)
+            })?)?;
         }
     }
     Ok(())
@@ -89,7 +97,22 @@ fn wait_until_stable(nodes: &[Node]) -> Result<()> {
     bail!("the cluster is not stable after {STABLE_TIMEOUT:?}")
 }
 
+fn scrape_all(lab: &Lab) -> Result<()> {
+    lab.nodes().iter().try_for_each(|node| lab.get_ok(node, "/metrics").map(drop))
+}
+
+/// Scrapes all nodes in the middle of each interval of this time.
+fn scrape_during(lab: &Lab, time: Duration) -> Result<()> {
+    let started = Instant::now();
+    for interval in 0..(time.as_secs() / SCRAPE_INTERVAL.as_secs()) as u32 {
+        thread::sleep((SCRAPE_INTERVAL * interval + SCRAPE_INTERVAL / 2).saturating_sub(started.elapsed()));
+        scrape_all(lab)?;
+    }
+    Ok(())
+}
+
 fn measure(
+    lab: &Lab,
     profile: &'static str,
     at: &'static str,
     nodes: &mut [Node],
@@ -98,7 +121,11 @@ fn measure(
 ) -> Result<Measurement> {
     let meter = DisturbanceMeter::start();
     let before = nodes.iter().map(|node| Usage::of(node.pid)).collect::<Result<Vec<_>>>()?;
-    let flows = work(nodes)?;
+    let flows = thread::scope(|scope| {
+        let scrapes = scope.spawn(|| scrape_during(lab, time));
+        let flows = work(nodes);
+        scrapes.join().expect("a scrape does not panic").and(flows)
+    })?;
     let after = nodes.iter().map(|node| Usage::of(node.pid)).collect::<Result<Vec<_>>>()?;
     let shares: Vec<_> = after.iter().zip(&before).map(|(after, before)| after.since(before)).collect();
     let mut threads = std::collections::BTreeMap::<String, f64>::new();

@@ -29,11 +29,18 @@ const CLUSTER_SIZES: [(usize, usize); 2] = [(500, 20), LARGEST];
 const LARGEST: (usize, usize) = (2_300, 16);
 
 /// Targets of a single node with that size.
-const TARGETS: [(&str, f64); 5] =
-    [("start_s", 4.0), ("idle_cpu_pct", 15.0), ("one_weight_s", 0.3), ("many_weights_s", 1.0), ("list_s", 0.5)];
+const TARGETS: [(&str, f64); 6] = [
+    ("start_s", 4.0),
+    ("idle_cpu_pct", 15.0),
+    ("one_weight_s", 0.3),
+    ("many_weights_s", 1.0),
+    ("list_s", 0.5),
+    ("scrape_s", 1.0),
+];
 
 /// Targets of a cluster with that size.
-const CLUSTER_TARGETS: [(&str, f64); 3] = [("many_weights_s", 3.0), ("leader_changes", 0.0), ("gap_at_death_ms", 35.0)];
+const CLUSTER_TARGETS: [(&str, f64); 4] =
+    [("skipped_by_scrapes", 0.0), ("many_weights_s", 3.0), ("leader_changes", 0.0), ("gap_at_death_ms", 35.0)];
 
 /// Number of weights in the larger change.
 const MANY: usize = 500;
@@ -49,6 +56,9 @@ const DEATH_AFTER: Duration = Duration::from_millis(1_500);
 
 /// Time between the start and the measurement of the idle agent.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
+
+/// How long heartbeats are watched, with and without scrapes.
+const SCRAPE_TIME: Duration = Duration::from_secs(5);
 
 /// Measurement of a single node.
 #[derive(Debug, Serialize)]
@@ -66,6 +76,10 @@ struct Measurement {
     many_weights_s: f64,
     /// Duration of `redirector get backends`.
     list_s: f64,
+    /// Duration of a scrape with all series.
+    scrape_s: f64,
+    /// The same without the series of each backend and path.
+    short_scrape_s: f64,
     /// Number of values behind each figure.
     samples: usize,
     /// By figure.
@@ -77,26 +91,50 @@ struct Measurement {
 /// Measures all sizes.
 pub(crate) fn run(short: bool, rows: &mut Rows) -> Result<()> {
     println!(
-        "{:>8} {:>8} {:>8} {:>8} {:>12} {:>14} {:>13}",
-        "services", "backends", "start s", "idle %", "one weight s", "500 weights s", "get backends s"
+        "{:>8} {:>8} {:>8} {:>8} {:>12} {:>14} {:>14} {:>9} {:>15}",
+        "services",
+        "backends",
+        "start s",
+        "idle %",
+        "one weight s",
+        "500 weights s",
+        "get backends s",
+        "scrape s",
+        "short scrape s"
     );
     for &(services, backends) in if short { &SIZES[..2] } else { &SIZES[..] } {
         let one = Site::new(1, services, backends)?.measure(if short { 4 } else { 10 })?;
         println!(
-            "{services:>8} {backends:>8} {:>8.2} {:>8.1} {:>12.2} {:>14.2} {:>13.2}",
-            one.start_s, one.idle_cpu_pct, one.one_weight_s, one.many_weights_s, one.list_s
+            "{services:>8} {backends:>8} {:>8.2} {:>8.1} {:>12.2} {:>14.2} {:>14.2} {:>9.2} {:>15.2}",
+            one.start_s,
+            one.idle_cpu_pct,
+            one.one_weight_s,
+            one.many_weights_s,
+            one.list_s,
+            one.scrape_s,
+            one.short_scrape_s
         );
         rows.push(&one)?;
     }
     println!(
-        "{:>8} {:>8} {:>12} {:>14} {:>14} {:>20}",
-        "services", "backends", "all of them s", "500 weights s", "leader changes", "gap at a death ms"
+        "{:>8} {:>8} {:>12} {:>14} {:>14} {:>20} {:>36}",
+        "services",
+        "backends",
+        "all of them s",
+        "500 weights s",
+        "leader changes",
+        "gap at a death ms",
+        "skipped heartbeats: scrapes/without"
     );
     for &(services, backends) in if short { &SIZES[..1] } else { &CLUSTER_SIZES[..] } {
         let one = Site::new(3, services, backends)?.measure_cluster()?;
         println!(
-            "{services:>8} {backends:>8} {:>12.2} {:>14.2} {:>14} {:>20.1}",
-            one.all_services_s, one.many_weights_s, one.leader_changes, one.gap_at_death_ms
+            "{services:>8} {backends:>8} {:>12.2} {:>14.2} {:>14} {:>20.1} {:>36}",
+            one.all_services_s,
+            one.many_weights_s,
+            one.leader_changes,
+            one.gap_at_death_ms,
+            format!("{}/{}", one.skipped_by_scrapes, one.skipped_without_scrapes)
         );
         rows.push(&one)?;
     }
@@ -117,6 +155,10 @@ struct ClusterMeasurement {
     leader_changes: u64,
     /// Longest time without a reply when a node dies during such a change, with heartbeats `fast`.
     gap_at_death_ms: f64,
+    /// Rounds of heartbeats that a node skipped while it was scraped without a pause. A round has 10 ms.
+    skipped_by_scrapes: u64,
+    /// The same during an equal time without scrapes.
+    skipped_without_scrapes: u64,
     /// Number of values behind each figure.
     samples: usize,
     /// By figure.
@@ -199,6 +241,7 @@ impl Site {
         thread::sleep(Duration::from_secs(seconds));
         let idle_cpu_pct = Usage::of(pid)?.since(&before).all;
         let list_s = self.time(&["get", "backends", "-o", "json"])?;
+        let (scrape_s, short_scrape_s) = (self.scrape("/metrics")?, self.scrape("/metrics?omit=backends")?);
         let one_weight_s = self.time(&["set", "backend", "p0/b0", "weight=2"])?;
         let many_weights_s = self.apply(&self.text(MANY))?;
         Ok(Measurement {
@@ -210,10 +253,36 @@ impl Site {
             one_weight_s,
             many_weights_s,
             list_s,
+            scrape_s,
+            short_scrape_s,
             samples: 1,
             targets: self.targets(&TARGETS),
             disturbance: meter.disturbance(),
         })
+    }
+
+    /// Returns the duration of a scrape in seconds, after a first one that counts the Maglev entries.
+    fn scrape(&self, path: &str) -> Result<f64> {
+        let first = Instant::now();
+        self.lab.get_ok("n1", path)?;
+        // The listener rests three times as long as it has computed, and reuses its answer for half a second.
+        thread::sleep(first.elapsed() * 3 + Duration::from_secs(1));
+        let started = Instant::now();
+        self.lab.get_ok("n1", path)?;
+        Ok(started.elapsed().as_secs_f64())
+    }
+
+    /// Repeats a step for some time. Returns the rounds of heartbeats that n1 has skipped.
+    fn skipped_during(&self, step: impl Fn() -> Result<()>) -> Result<u64> {
+        let skipped = || {
+            let nodes: Vec<Value> = self.lab.ask("n1", &["get", "nodes"])?;
+            nodes.iter().find_map(|node| node["sender"]["skipped"].as_u64()).context("n1 does not show its sender")
+        };
+        let (before, started) = (skipped()?, Instant::now());
+        while started.elapsed() < SCRAPE_TIME {
+            step()?;
+        }
+        Ok(skipped()? - before)
     }
 
     /// Waits until every backend has answered a check.
@@ -231,13 +300,21 @@ impl Site {
         let before = self.term()?;
         let all_services_s = self.apply(&format!("{members}\n{}", self.text(0)))?;
         let many_weights_s = self.apply(&format!("{members}\n{}", self.text(MANY)))?;
+        let leader_changes = self.term()? - before;
+        let skipped_without_scrapes = self.skipped_during(|| {
+            thread::sleep(SCRAPE_TIME);
+            Ok(())
+        })?;
+        let skipped_by_scrapes = self.skipped_during(|| self.lab.get_ok("n1", "/metrics").map(drop))?;
         Ok(ClusterMeasurement {
             nodes: 3,
             services: self.services,
             backends_each: self.backends,
             all_services_s,
             many_weights_s,
-            leader_changes: self.term()? - before,
+            leader_changes,
+            skipped_by_scrapes,
+            skipped_without_scrapes,
             gap_at_death_ms: self.gap_at_death(&format!("{members}\n{}", self.text(0)))?,
             samples: 1,
             targets: self.targets(&CLUSTER_TARGETS),

@@ -214,6 +214,8 @@ pub(super) const ALL: &[Shape] = &[
             less("one_weight_s", "one weight s", 0.25, 0.1),
             less("many_weights_s", "500 weights s", 0.25, 0.3),
             less("list_s", "get backends s", 0.25, 0.1),
+            less("scrape_s", "scrape s", 0.25, 0.1),
+            less("skipped_by_scrapes", "heartbeats skipped during scrapes", 0.5, 2.0),
             less("all_services_s", "all services s", 0.25, 0.5),
             less("leader_changes", "changes of leader", 0.0, 0.0),
             less("gap_at_death_ms", "gap at a death ms", 0.5, 10.0),
