@@ -26,7 +26,7 @@ enum Command {
     Sim(sim::Args),
     /// Inject random faults into real clusters, and check what clients see. Prints how to replay a failure.
     Chaos(chaos::Args),
-    /// Run a cluster in network namespaces: up, down, exec, status, fault, heal.
+    /// Run a cluster in network namespaces: up, down, exec, status, console, fault, heal.
     Lab(lab::Args),
     /// Start a cluster, send requests, and show their routes. Installs tools and builds first.
     Demo(demo::Args),

@@ -73,6 +73,7 @@ const PROGRAMS: &[Program] = &[
     program("curl", "curl", Purpose::Test, "is the client in the tests of the API"),
     program("prometheus", "prometheus", Purpose::Test, "scrapes the metrics, and evaluates the alerts"),
     program("promtool", "prometheus", Purpose::Test, "checks the names of the metrics, and the alerts"),
+    program("chromium", "chromium", Purpose::Test, "opens the console"),
     program("mariadbd", "mariadb-server-core", Purpose::Test, "counts connections of probes that it takes for errors"),
     program("openssl", "openssl", Purpose::Test, "makes and serves old certificates"),
     program("cpio", "cpio", Purpose::Test, "packs their initramfs"),

@@ -9,6 +9,7 @@ use super::change::outcome::{Applied, ApplyError, Change, PendingChange, summary
 use super::change::warnings::Warnings;
 use super::member::connections::PeerMessaging;
 use super::member::status::ConsensusStatus;
+use super::rates::ServedRates;
 use super::request::{Answer, Query, Reply, Request, Snapshot, Status, rejected, wrong};
 use crate::cluster::raft::driver::ProposeError;
 use crate::cluster::raft::node::ProposalError;
@@ -42,6 +43,8 @@ fn status(node: &Agent, status: Status) -> Answer {
             Answer::Health { health: node.host.status(&config.in_force, liveness.controller.hands_over()) }
         }
         Status::Breakers => Answer::Breakers { breakers: node.host.breakers.statuses() },
+        // The handle adds what takes longer.
+        Status::Rates => Answer::Rates { history: node.host.rates.samples(), served: ServedRates::default() },
         Status::Bfd => Answer::Bfd { sessions: liveness.sessions() },
         Status::Paths => Answer::Paths { paths: liveness.path_status() },
         Status::Services => Answer::Services { down: node.backends.down_services().clone() },

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 
 use super::event_loop::TICK_INTERVAL;
 use super::member::connections::PeerMessaging;
+use super::rates::RateHistory;
 use super::reconcile::installer::DataPlane;
 use crate::agent::logging;
 use crate::cluster::peers::SelfReport;
@@ -53,6 +54,7 @@ pub(super) struct HostHealth {
     /// Circuit breaker for writes to the data directory.
     pub(super) disk: Arc<Breaker>,
     pub(super) load_shedder: LoadShedder,
+    pub(super) rates: RateHistory,
     /// Whether XDP is attached to all interfaces, as far as the agent knows.
     pub(super) is_attached: bool,
     probes: HostCollector,
@@ -79,6 +81,7 @@ impl HostHealth {
             breakers,
             disk,
             load_shedder: LoadShedder::new(config),
+            rates: RateHistory::default(),
             is_attached: true,
             metrics: Metrics::default(),
             slot_share: SlotShare::default(),
@@ -118,6 +121,7 @@ impl HostHealth {
         if let Err(error) = self.load_shedder.observe(config, &mut data_plane.maps, queue, time) {
             tracing::error!("cannot update the shed level: {:#}", anyhow::Error::new(error));
         }
+        self.rates.update(&data_plane.maps, self.load_shedder.load());
         if !self.ticked_at.is_zero() {
             let delay = time.saturating_sub(self.ticked_at).saturating_sub(TICK_INTERVAL);
             self.host.delay = self.host.delay.max(delay);

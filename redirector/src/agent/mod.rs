@@ -20,6 +20,7 @@ mod host;
 pub(crate) mod logging;
 pub mod member;
 mod peer_status;
+pub mod rates;
 pub mod reconcile;
 pub(crate) mod request;
 mod start;

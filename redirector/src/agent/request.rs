@@ -13,6 +13,7 @@ use super::history::FailoverTimes;
 use super::member::raft_client::Durability;
 use super::member::status::ConsensusStatus;
 use super::peer_status::{PeerAnswer, StatusPeers};
+use super::rates::{RateMeter, RateSample, ServedRates};
 use super::{BackendStatus, HealthStatus, LaggingNode, LivenessStatus, PathStatus};
 use crate::cluster::state::backup::Backup;
 use crate::config::{ConfigVersion, ObjectEdit};
@@ -121,6 +122,8 @@ pub enum Status {
     Backends,
     /// BFD sessions.
     Bfd,
+    /// Packet rates. There is no last known one.
+    Rates,
     /// The health score and the load.
     Health,
     /// Which services are down.
@@ -200,6 +203,13 @@ pub enum Answer {
     Failovers {
         /// Their times.
         times: FailoverTimes,
+    },
+    /// Answer to [`Status::Rates`].
+    Rates {
+        /// The last minutes, the oldest sample first.
+        history: Vec<RateSample>,
+        /// The present rates.
+        served: ServedRates,
     },
     /// Answer to [`Status::Bfd`].
     Bfd {
@@ -298,13 +308,14 @@ pub struct Handle {
     peers: Option<StatusPeers>,
     /// Stays empty on a witness.
     pub(crate) last_scan: LastScan,
+    meter: RateMeter,
 }
 
 impl Handle {
     /// Returns a handle, and the queue of its requests.
     pub(crate) fn new(snapshot: Snapshot) -> (Self, mpsc::Receiver<Query>) {
         let (queries, queue) = mpsc::channel(QUEUE_MAX);
-        (Self { queries, snapshot, peers: None, last_scan: LastScan::default() }, queue)
+        (Self { queries, snapshot, peers: None, last_scan: LastScan::default(), meter: RateMeter::default() }, queue)
     }
 
     /// Lets the handle ask other agents.
@@ -334,10 +345,19 @@ impl Handle {
         let (answer, answered) = oneshot::channel();
         // The queue is full only if the agent is busy. Then the channel for the answer closes at once.
         let _ = self.queries.try_send(Query { request: Request::Get { status }, user: String::new(), answer });
-        if let Ok(Ok(answer)) = tokio::time::timeout(STATUS_TIMEOUT, answered).await {
-            return (Arc::new(answer), None);
-        }
-        self.last_status(status)
+        let answer = match tokio::time::timeout(STATUS_TIMEOUT, answered).await {
+            Ok(Ok(Answer::Rates { history, .. })) => Answer::Rates { history, served: self.served_rates().await },
+            Ok(Ok(answer)) => answer,
+            _ => return self.last_status(status),
+        };
+        (Arc::new(answer), None)
+    }
+
+    /// Measures on another thread. Without a measurement, the result is marked as incomplete.
+    async fn served_rates(&self) -> ServedRates {
+        let (meter, scan) = (self.meter.clone(), self.last_scan.get());
+        let measured = tokio::task::spawn_blocking(move || meter.measure(&scan?.maps).ok());
+        measured.await.ok().flatten().unwrap_or_default()
     }
 
     /// Returns the last known part of the agent's state and its age, without asking the agent.

@@ -1,5 +1,7 @@
 //! The HTTP listener, with Prometheus and a browser as its clients.
 
+mod browser;
+mod console;
 mod listener;
 mod prometheus;
 

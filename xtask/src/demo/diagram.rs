@@ -54,12 +54,13 @@ pub(super) fn checks(checks: &[Check]) {
     }
 }
 
-/// Prints example commands for a kept lab.
+/// Starts the console of a kept lab, and prints example commands.
 pub(super) fn examples(lab: &Lab) -> Result<()> {
     let name = &lab.topology().name;
     let exec = format!("cargo xtask lab exec --name {name}");
     let (program, config) = (binary()?, lab.config_file("n1"));
-    println!("\nthe lab `{name}` stays up; try:");
+    println!("\nthe lab `{name}` stays up, and its console is at http://{}/", lab.start_console()?);
+    println!("watch it while you try:");
     println!("    {exec} c1 -- curl http://{}/", vip4(1));
     println!("    {exec} n1 -- {} get flows --limit 20 --config {}", program.display(), config.display());
     println!("    cargo xtask lab fault --name {name} kill n1; cargo xtask lab heal --name {name}");

@@ -48,7 +48,7 @@ const EVERY_RUN: (&str, &str) = ("send requests through a cluster of 3 nodes, an
 /// Options of `cargo xtask demo`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Leave the lab up
+    /// Leave the lab up, and print the address of its console
     #[arg(long)]
     keep: bool,
     /// Write the result to this file

@@ -8,7 +8,7 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 use clap::Subcommand;
 
-use super::{Config, Cut, Fabric, Impairment, Lab, Place, Role, Topology, bring_up, down, vip4};
+use super::{Config, Cut, Fabric, Impairment, LISTENER, Lab, Place, Role, Topology, bring_up, down, vip4};
 use crate::user;
 
 /// A cluster in network namespaces.
@@ -40,6 +40,14 @@ enum Action {
     Status {
         #[command(flatten)]
         lab: Name,
+    },
+    /// Serve the console to this host's browser, and send 50 requests per second, until Ctrl-C
+    Console {
+        #[command(flatten)]
+        lab: Name,
+        /// Port at 127.0.0.1
+        #[arg(long, default_value_t = LISTENER.port())]
+        port: u16,
     },
     /// Inject a fault
     Fault {
@@ -170,6 +178,7 @@ pub fn command(args: Args) -> Result<()> {
         Action::Down { lab } => down(&lab.name),
         Action::Exec { lab, host, command } => exec(&lab.name, &host, &command),
         Action::Status { lab } => status(&lab.name),
+        Action::Console { lab, port } => Lab::open(&lab.name)?.serve_console(port),
         Action::Fault { lab, fault } => inject(&Lab::open(&lab.name)?, fault),
         Action::Heal { lab } => Lab::open(&lab.name)?.heal(),
     }

@@ -1,12 +1,15 @@
-//! Clients of the agents' HTTP listeners.
+//! Clients of the agents' HTTP listeners, and a way to them from outside the lab.
 
 use std::io::{Read as _, Write as _};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::process::Command;
 use std::time::Duration;
+use std::{env, io, thread};
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{Host, Lab};
+use super::{Config, Host, Lab, agents};
+use crate::traffic::{HTTP_PORT, Load};
 
 /// The default address of an agent's listener.
 pub const LISTENER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4202);
@@ -49,4 +52,57 @@ impl Lab {
         ensure!(reply.status == 200, "{path} on {host}: {reply:?}");
         Ok(reply.body)
     }
+}
+
+impl Lab {
+    /// Passes each connection to the listener of the first node that runs, on threads of this process.
+    pub fn forward_console(&self, outside: TcpListener) -> Result<()> {
+        let nodes: Vec<Host> = self.nodes().iter().map(|node| self.host(node)).collect::<Result<_>>()?;
+        thread::spawn(move || {
+            for browser in outside.incoming().flatten() {
+                let connect = |node: &Host| node.run(|| TcpStream::connect_timeout(&LISTENER, TIMEOUT)).ok()?.ok();
+                if let Some(agent) = nodes.iter().find_map(connect) {
+                    thread::spawn(move || join(&browser, &agent));
+                }
+            }
+        });
+        Ok(())
+    }
+
+    /// Serves the console at a port of this host, and sends requests so that it has something to show. It does not end.
+    pub(super) fn serve_console(&self, port: u16) -> Result<()> {
+        let address = SocketAddr::new(LISTENER.ip(), port);
+        let outside = TcpListener::bind(address);
+        self.forward_console(outside.with_context(|| format!("cannot listen at {address}: choose another --port"))?)?;
+        println!("the console is at http://{address}/");
+        let load = Load::new(Config::standard(&self.topology).targets(HTTP_PORT), 50, Duration::from_secs(60));
+        loop {
+            self.client().run(|| load.run())?;
+        }
+    }
+
+    /// Runs `lab console` in the background until the lab is taken down, and returns its address. It runs the current
+    /// executable, so only `xtask` can call this.
+    pub(crate) fn start_console(&self) -> Result<SocketAddr> {
+        let address = TcpListener::bind(LISTENER).or_else(|_| TcpListener::bind((LISTENER.ip(), 0)))?.local_addr()?;
+        let mut command = Command::new(env::current_exe().context("cannot find the path of this program")?);
+        command.args(["lab", "console", "--name", &self.topology.name, "--port", &address.port().to_string()]);
+        let console = self.spawn(self.client().name(), "console", command)?;
+        agents::wait_for(&console, &[], TIMEOUT, || {
+            Ok(TcpStream::connect(address).err().map(|error| error.to_string()))
+        })?;
+        Ok(address)
+    }
+}
+
+/// Copies in both directions until each has ended. An error only means that one side has left.
+fn join(one: &TcpStream, other: &TcpStream) {
+    let copy = |mut from: &TcpStream, mut to: &TcpStream| {
+        let _ = io::copy(&mut from, &mut to);
+        let _ = to.shutdown(Shutdown::Write);
+    };
+    thread::scope(|scope| {
+        scope.spawn(|| copy(one, other));
+        copy(other, one);
+    });
 }

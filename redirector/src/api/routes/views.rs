@@ -36,6 +36,7 @@ pub(super) fn readable() -> Routes {
         .routes(routes!(bfd))
         .routes(routes!(failovers))
         .routes(routes!(stats))
+        .routes(routes!(rates))
         .routes(routes!(why))
 }
 
@@ -140,6 +141,12 @@ async fn failovers(node: Node) -> Outcome {
 #[utoipa::path(get, path = "/v1/stats", tag = "read", responses((status = OK, body = view::Stats)))]
 async fn stats(node: Node) -> Outcome {
     serve(node, view::stats).await
+}
+
+/// Show packet rates of the whole cluster: the last five minutes by node, and the present by service and backend.
+#[utoipa::path(get, path = "/v1/rates", tag = "read", responses((status = OK, body = view::Rates)))]
+async fn rates(node: Node) -> Outcome {
+    serve(node, view::rates).await
 }
 
 /// Show the flows that this node tracks, in pages of 1,000 or at most 10,000.

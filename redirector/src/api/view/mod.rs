@@ -10,6 +10,7 @@ mod incidents;
 pub(crate) mod names;
 mod nodes;
 mod paths;
+mod rates;
 mod services;
 mod shares;
 mod slots;
@@ -38,6 +39,8 @@ pub use nodes::{Link, Measured, MeasuredLink, Node, Sender};
 pub use paths::Path;
 pub(super) use paths::path_statuses;
 pub(crate) use paths::paths;
+pub(crate) use rates::rates;
+pub use rates::{NodeRates, Rates};
 pub use redirector_base::breaker::BreakerStatus;
 use redirector_base::node::NodeId;
 use redirector_ebpf::tables::{LocalNode, Traffic};
@@ -77,7 +80,6 @@ pub(crate) trait Source: Sync {
     fn status_soon(&self, status: Status) -> Option<Answer>;
 
     /// Asks all other nodes and witnesses for a part of their state, within two seconds. It needs this node's agent.
-    #[allow(dead_code, reason = "for views of the whole cluster")]
     fn ask_peers(&self, status: Status) -> Result<Vec<PeerAnswer>, Problem>;
 
     /// Reads the node's configuration file, if there is one.

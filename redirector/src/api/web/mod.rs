@@ -11,6 +11,7 @@
 //! | asks often | answers that are reused, and workers that rest |
 //! | is a foreign page in a browser | a check of the host name |
 
+mod console;
 mod guard;
 mod reuse;
 
@@ -57,6 +58,7 @@ const BIND_PAUSE: Duration = Duration::from_secs(2);
 pub(super) fn start(node: &NodeConfig, served: Served) -> Result<()> {
     let Some(address) = node.http else { return Ok(()) };
     let routes = routes::public_router(served)
+        .merge(console::routes())
         .layer(Extension(Caller::UNKNOWN))
         .layer(middleware::from_fn_with_state(reuse::Answers::default(), reuse::answer))
         .layer(middleware::from_fn_with_state(guard::HostNames::of(node), guard::check));

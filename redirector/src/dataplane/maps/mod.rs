@@ -75,6 +75,8 @@ pub struct Maps {
     pub all_reasons: Counters<u64>,
     pub denied: PerCpuHashMap<MapData, u32, u64>,
     pub service_traffic: PerCpuArray<MapData, Traffic>,
+    /// The same map, for reading all counters in a few calls.
+    pub all_service_traffic: Counters<Traffic>,
     pub backend_traffic: Counters<[Traffic; 4]>,
     pub names: HashMap<MapData, NameKey, Name>,
     /// The same maps, for reading them in a few calls.
@@ -129,6 +131,7 @@ impl Maps {
             all_reasons: Counters::open(directory, "REASONS")?,
             denied: open(directory, "DENIED", Map::PerCpuHashMap)?,
             service_traffic: open(directory, "SERVICE_TRAFFIC", Map::PerCpuArray)?,
+            all_service_traffic: Counters::open(directory, "SERVICE_TRAFFIC")?,
             backend_traffic: Counters::open(directory, "BACKEND_TRAFFIC")?,
             names: open(directory, "NAMES", Map::HashMap)?,
             all_names: open_data(directory, "NAMES")?,

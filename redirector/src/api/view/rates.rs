@@ -1,0 +1,66 @@
+//! Packet rates of the whole cluster.
+
+use std::collections::BTreeMap;
+
+use redirector_base::node::NodeId;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::{LocalMaps, Source, while_asking};
+use crate::agent::PeerAnswer;
+use crate::agent::rates::{Rate, RateSample, ServedRates};
+use crate::api::{Answer, Problem, Status};
+
+/// Packet rates of the whole cluster.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct Rates {
+    /// The last minutes of each node that has answered.
+    pub nodes: Vec<NodeRates>,
+    /// The present rates of those nodes together.
+    #[serde(flatten)]
+    pub served: ServedRates,
+    /// Members that have not answered. Their traffic is missing, if they have any.
+    pub unanswered: Vec<String>,
+}
+
+/// The last five minutes of a node.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct NodeRates {
+    /// Its name.
+    pub name: String,
+    /// The oldest sample comes first.
+    pub history: Vec<RateSample>,
+}
+
+/// Asks all agents for their rates.
+pub(crate) fn rates(source: &dyn Source) -> Result<Rates, Problem> {
+    let local = LocalMaps::open(source)?;
+    let ask_peers = || source.ask_peers(Status::Rates).unwrap_or_default();
+    let (own, peers) = while_asking(ask_peers, || source.status(Status::Rates));
+    let own = (local.names.node(NodeId(local.node.id)), Ok(own?));
+    let mut all = Rates::default();
+    all.served.is_complete = true;
+    for (name, answer) in
+        [own].into_iter().chain(peers.into_iter().map(|PeerAnswer { name, answer, .. }| (name, answer)))
+    {
+        match answer {
+            Ok(Answer::Rates { history, served }) => {
+                all.nodes.push(NodeRates { name, history });
+                all.served.is_complete &= served.is_complete;
+                add(&mut all.served.services, served.services);
+                add(&mut all.served.backends, served.backends);
+            }
+            // A witness has no traffic.
+            Ok(Answer::Rejected { is_temporary: false, .. }) => {}
+            _ => all.unanswered.push(name),
+        }
+    }
+    Ok(all)
+}
+
+fn add(sums: &mut BTreeMap<String, Rate>, rates: BTreeMap<String, Rate>) {
+    for (name, rate) in rates {
+        let sum = sums.entry(name).or_default();
+        *sum = Rate { packets: sum.packets + rate.packets, bytes: sum.bytes + rate.bytes };
+    }
+}

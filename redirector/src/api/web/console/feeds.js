@@ -1,0 +1,72 @@
+// Polls the views. Each has its own pace, so the long lists of a large site do not hold up the status.
+
+/** Time limit for an answer. */
+const TIMEOUT_MS = 20_000;
+/** A view is stale if its answer takes longer. */
+const OVERDUE_MS = 8_000;
+/** A view is polled so that it needs no more than this. The backends of a large site have megabytes. */
+const BYTES_PER_MS = 300;
+
+/** Fetches a view. The error has the agent's own words, and `status` if the agent has answered. */
+export async function get(path) {
+  const response = await fetch(`v1/${path}`, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+  const text = await response.text();
+  if (!response.ok) {
+    const isJson = response.headers.get("content-type") === "application/json";
+    throw Object.assign(new Error(isJson ? JSON.parse(text).error : text), { status: response.status });
+  }
+  return { data: JSON.parse(text), bytes: text.length, ageMs: Number(response.headers.get("redirector-age-ms")) };
+}
+
+class Feed {
+  /** The last answer, and when it was true. */
+  data = null;
+  trueAt = null;
+  /** Why the last request failed. */
+  error = null;
+  isBusy = false;
+  #askedAt = null;
+  #dueAt = 0;
+
+  constructor(path, intervalMs) {
+    Object.assign(this, { path, intervalMs });
+  }
+
+  get isOverdue() {
+    return this.#askedAt !== null && performance.now() - this.#askedAt > OVERDUE_MS;
+  }
+
+  /** Makes the next poll ask again. */
+  hurry() {
+    this.#dueAt = 0;
+  }
+
+  /** Asks the agent if that is due. Returns whether it did. */
+  async poll() {
+    if (this.#askedAt !== null || performance.now() < this.#dueAt) return false;
+    this.#askedAt = performance.now();
+    let pauseMs = this.intervalMs;
+    try {
+      const { data, bytes, ageMs } = await get(this.path);
+      Object.assign(this, { data, trueAt: Date.now() - ageMs, error: null, isBusy: ageMs > 0 });
+      pauseMs = Math.max(pauseMs, bytes / BYTES_PER_MS);
+    } catch (error) {
+      this.error = error;
+      if (!error.status) pauseMs = 2_000;
+    }
+    this.#dueAt = performance.now() + pauseMs;
+    this.#askedAt = null;
+    return true;
+  }
+}
+
+export const feeds = {
+  status: new Feed("status", 2_000),
+  nodes: new Feed("nodes", 2_000),
+  rates: new Feed("rates", 2_000),
+  vips: new Feed("vips", 5_000),
+  services: new Feed("services", 5_000),
+  backends: new Feed("backends", 5_000),
+  incidents: new Feed("incidents", 10_000),
+  availability: new Feed("availability", 30_000),
+};

@@ -1,0 +1,117 @@
+// Joins the views into the rows that the picture and the tables show.
+
+import { groupBy, severity, sum } from "./dom.js";
+import { feeds } from "./feeds.js";
+
+/** How much the plots show. */
+export const WINDOW_MS = 300_000;
+
+/** Samples by node, with the browser's time. Those of a node that died stay until they leave the plots. */
+export const histories = new Map();
+
+export function recordHistories() {
+  const { data, trueAt } = feeds.rates;
+  for (const { name, history } of data?.nodes ?? []) {
+    const fresh = history.map((sample) => ({ ...sample, at: trueAt - sample.age_ms }));
+    // A new agent has no samples from before its start.
+    const isOlder = ({ at }) => at > trueAt - WINDOW_MS && at < (fresh[0]?.at ?? Infinity) - 1000;
+    histories.set(name, [...(histories.get(name) ?? []).filter(isOlder), ...fresh]);
+  }
+}
+
+const presentRates = () => (feeds.rates.error ? null : feeds.rates.data);
+
+/** Returns a rate by name. Nodes report only their busiest objects, so a missing one may be unknown. */
+function rateOf(kind, name) {
+  const rates = presentRates();
+  if (rates && Object.hasOwn(rates[kind], name)) return rates[kind][name];
+  return rates?.is_complete ? { packets: 0, bytes: 0 } : { packets: null, bytes: null };
+}
+
+const total = (rows) => (rows.some((row) => row.packets != null) ? sum(rows, (row) => row.packets) : null);
+const worst = (rows) => rows.reduce((most, row) => Math.max(most, severity(row.state)), 0);
+
+function nodeState(node) {
+  const committed = node.cluster_state?.state;
+  if (committed === "witness") return node.alive ? "witness" : "away";
+  return ["down", "draining", "drained"].includes(committed) ? committed : node.state;
+}
+
+function nodes(reasonOf) {
+  const answered = new Map(presentRates()?.nodes.map((node) => [node.name, node.history.at(-1)]));
+  return (feeds.nodes.data ?? []).map((node) => ({
+    ...node,
+    state: nodeState(node),
+    isWitness: node.cluster_state?.state === "witness",
+    packets: answered.get(node.name)?.served ?? null,
+    reason: reasonOf(node.name),
+  }));
+}
+
+function backends(reasonOf) {
+  return (feeds.backends.data ?? []).map((backend) => {
+    const id = `${backend.pool}/${backend.name}`;
+    const reason = reasonOf(id) ?? backend.health?.reason;
+    return { ...backend, ...rateOf("backends", id), id, state: backend.health?.state ?? "unknown", reason };
+  });
+}
+
+function serviceState(service) {
+  if (service.is_up == null) return "unknown";
+  if (!service.is_up) return "down";
+  return service.is_panic_mode ? "degraded" : "up";
+}
+
+function services(reasonOf) {
+  const years = new Map(feeds.availability.data?.services.map((service) => [service.name, service.year]));
+  return (feeds.services.data ?? []).map((service) => ({
+    ...service,
+    ...rateOf("services", service.name),
+    state: serviceState(service),
+    year: years.get(service.name),
+    reason: reasonOf(service.name),
+  }));
+}
+
+function vips(reasonOf, serviceRows, nodeRows) {
+  const byVip = groupBy(serviceRows, (service) => service.vip);
+  const serving = nodeRows.filter((node) => node.alive && node.state !== "drained").map((node) => node.name);
+  const own = nodeRows.find((node) => node.self)?.name;
+  const isLost = (vip) => feeds.status.data?.problems.some((one) => one.kind === "vip-not-held" && one.subject === vip);
+  return (feeds.vips.data ?? []).map((vip) => {
+    const rows = byVip.get(vip.address) ?? [];
+    const holder = vip.is_held ? own : vip.holders.find((node) => serving.includes(node));
+    const state = isLost(vip.address) ? "not-held" : vip.holders.length ? "held" : "routed";
+    const packets = total([...groupBy(rows, (row) => row.name).values()].map((same) => same[0]));
+    const rank = Math.max(severity(state), worst(rows));
+    return { ...vip, services: rows, holder, state, packets, rank, reason: reasonOf(vip.address) };
+  });
+}
+
+/** Returns all rows. */
+export function build() {
+  const problems = groupBy(feeds.status.data?.problems ?? [], (problem) => problem.subject);
+  const reasonOf = (subject) => problems.get(subject)?.[0].cause;
+  const model = { nodes: nodes(reasonOf), backends: backends(reasonOf), services: services(reasonOf) };
+  model.vips = vips(reasonOf, model.services, model.nodes);
+  model.pools = new Map();
+  for (const [name, members] of groupBy(model.backends, (backend) => backend.pool)) {
+    model.pools.set(name, { name, backends: members, packets: total(members), rank: worst(members) });
+  }
+  return model;
+}
+
+/** Returns the rows that match a search. A VIP or a service also matches by what is behind it. */
+export function filter(model, search) {
+  if (!search) return model;
+  const has = (...texts) => texts.some((text) => text?.toLowerCase().includes(search));
+  const backends = model.backends.filter((row) => has(row.id, row.address, row.state));
+  const pools = new Set(backends.map((row) => row.pool));
+  const services = model.services.filter((row) => has(row.name, row.vip, row.state) || pools.has(row.pool));
+  const addresses = new Set(services.map((row) => row.vip));
+  const matches = new Set(services);
+  const vips = model.vips
+    .filter((row) => has(row.address) || addresses.has(row.address))
+    .map((row) => ({ ...row, services: row.services.filter((service) => matches.has(service)) }));
+  return { ...model, backends, services, vips };
+}

@@ -1,0 +1,77 @@
+// The states of all objects with their reasons. The worst come first.
+
+import { badge, clock, count, duration, h, severity, short, show, tone } from "./dom.js";
+import { feeds } from "./feeds.js";
+
+export const ROWS_AT_FIRST = 10;
+
+const name = (text) => h("b", text);
+const state = ["State", (row) => badge(row.state)];
+const reason = ["Reason", (row) => row.reason, "reason"];
+const packets = ["Packets/s", (row) => short(row.packets), "number"];
+const bits = ["Traffic", (row) => short(row.bytes == null ? null : row.bytes * 8, "bit/s"), "number extra"];
+const number = (title, of) => [title, (row) => of(row) ?? "–", "number extra"];
+
+function availability({ year }) {
+  if (year?.up_percent == null) return null;
+  const title = `${duration(year.down_ms)} down in ${year.name}, of a budget of ${duration(year.budget_ms)}`;
+  const percent = Math.floor(year.up_percent * 1000) / 1000;
+  return h(`span.${year.down_ms > year.budget_ms ? "state.bad" : ""}`, { title }, `${percent} %`);
+}
+
+function roundTrip({ links, alive }) {
+  const times = links.map((link) => link.round_trip_us).filter((time) => time != null);
+  return alive && times.length ? `${count(Math.min(...times))} µs` : null;
+}
+
+/** Each column has a title, a function that makes its cell, and classes. Narrow screens leave out `extra`. */
+const TABLES = {
+  services: ["Services", [
+    ["Service", (row) => name(row.name)], state,
+    ["Address", (row) => `${row.vip} ${row.protocol} ${row.ports.join(",")}`, "extra"],
+    ["Pool", (row) => row.pool, "extra"], packets, bits, number("Up this year", availability), reason,
+  ]],
+  vips: ["VIPs", [
+    ["VIP", (row) => name(row.address)], state, ["Holder", (row) => row.holder ?? "–", "extra"],
+    number("Services", (row) => row.services.length), packets, reason,
+  ]],
+  nodes: ["Nodes", [
+    ["Node", (row) => name(row.name)], state,
+    ["Role", (row) => (row.is_leader ? "leader" : row.cluster_state?.raft_role), "extra"],
+    number("Health", (row) => (row.alive ? row.health : null)),
+    number("Load %", (row) => (row.alive ? row.load : null)),
+    number("Slots", (row) => count(row.primary_slots)), number("Round trip", roundTrip), packets, reason,
+  ]],
+  backends: ["Backends", [
+    ["Backend", (row) => name(row.id)], state, ["Address", (row) => row.address, "extra"],
+    number("Share", (row) => `${row.share} %`), number("Paths", (row) => `${row.paths_alive} of ${row.paths}`),
+    packets, bits, reason,
+  ]],
+};
+
+/** Says how old a list is, if its last request failed or it is polled slowly. */
+function ageNote({ error, trueAt }) {
+  if (error) return `${trueAt ? `As of ${clock(trueAt)}: ` : ""}${error.message}`;
+  return trueAt && Date.now() - trueAt > 15_000 ? `As of ${clock(trueAt)}` : "";
+}
+
+export function showStates(model, { tab, search, rows: most }) {
+  const [, columns] = TABLES[tab];
+  const rows = model[tab].toSorted((a, b) => severity(b.state) - severity(a.state));
+  const cell = (tag, classes, content) => h(tag, { class: classes }, content);
+  const tabs = Object.entries(TABLES).map(([key, [title]]) => {
+    const failing = model[key].filter((row) => ["warn", "bad"].includes(tone(row.state))).length;
+    return h("button", { role: "tab", "data-tab": key, "aria-selected": key === tab },
+      title, h(`span.pill.${failing ? "bad" : ""}`, count(failing || model[key].length)));
+  });
+  show("states",
+    h("div.title",
+      h("h2", "States"),
+      h("span.muted", search && `matching “${search}” `, ageNote(feeds[tab])),
+      h("div.tabs", { role: "tablist" }, tabs)),
+    h("div.scroll", h("table",
+      h("thead", h("tr", columns.map(([title, , classes]) => cell("th", classes, title)))),
+      h("tbody", rows.slice(0, most).map((row) => h("tr", columns.map(([, of, classes]) => cell("td", classes, of(row)))))))),
+    !rows.length && h("div.empty", feeds[tab].data ? "None" : "Loading…"),
+    rows.length > most && h("button.link.more", { "data-more": "" }, `${count(most)} of ${count(rows.length)} · show more`));
+}

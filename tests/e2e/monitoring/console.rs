@@ -1,0 +1,87 @@
+//! The console in Chromium, while a node dies and an agent hangs.
+
+use std::net::TcpListener;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use redirector::api::view::Rates;
+use redirector::api::why::Explanation;
+use xtask::lab::{Config, LISTENER, Topology, vip4};
+use xtask::traffic::{HTTP_PORT, Load};
+
+use super::browser::Browser;
+use crate::harness::{Cluster, wait_until};
+
+#[test]
+fn console_shows_a_dead_node_and_says_when_it_is_stale() -> Result<()> {
+    let topology = Topology { backends: 2, ..Topology::for_test("console") };
+    let cluster = Cluster::up(&topology, Config::standard(&topology).with_holders())?;
+    cluster.lab.forward_console(cluster.lab.client().run(|| TcpListener::bind(LISTENER))??)?;
+    let mut page = Browser::open(&cluster.lab, &format!("http://{LISTENER}/"))?;
+    page.wait_for_text("h1", "All is well")?;
+    page.wait_for_text("#status", "3 alive")?;
+    page.wait_for_text(&format!("[data-key='vip {}']", vip4(1)), "held by n")?;
+    page.wait_for_text("#freshness", "live")?;
+    with_traffic(&cluster, || ensure_rates_are_shown(&cluster, &mut page))?;
+    ensure_why_matches_command(&cluster, &mut page)?;
+
+    page.evaluate("filter.value = 'stateful6'; filter.dispatchEvent(new Event('input'))")?;
+    let rows = page.text("#states tbody")?;
+    ensure!(rows.contains("stateful6") && !rows.contains("stateless"), "{rows}");
+
+    cluster.lab.kill("n3")?;
+    page.wait_for_text(".problems", "node-down n3")?;
+    page.wait_for("h1", "a problem", |text| text.contains("problem"))?;
+    page.wait_for("[data-key='node n3']", "a dead node", |text| text.contains("suspect") || text.contains("down"))?;
+    page.wait_for_text("[data-key='node n2']", "alive")?;
+
+    cluster.lab.pause("n1")?;
+    page.wait_for_text("#stale", "The agent of n1 does not answer")?;
+    cluster.lab.resume("n1")?;
+    page.wait_for("#stale", "nothing", str::is_empty)?;
+    ensure!(page.errors.is_empty(), "{:#?}", page.errors);
+    Ok(())
+}
+
+fn with_traffic(cluster: &Cluster, work: impl FnOnce() -> Result<()>) -> Result<()> {
+    let (load, stop) =
+        (Load::new(cluster.config.targets(HTTP_PORT), 40, Duration::from_secs(240)), AtomicBool::new(false));
+    thread::scope(|scope| {
+        scope.spawn(|| cluster.lab.client().run(|| load.run_until(&stop, |_, _| ())));
+        let result = work();
+        stop.store(true, Ordering::Relaxed);
+        result
+    })
+}
+
+fn ensure_rates_are_shown(cluster: &Cluster, page: &mut Browser) -> Result<()> {
+    wait_until("services and backends have the same total, from all nodes", || {
+        let Rates { nodes, served, .. } = serde_json::from_str(&cluster.lab.get_ok("n1", "/v1/rates")?)?;
+        let [services, backends] =
+            [&served.services, &served.backends].map(|rates| rates.values().map(|rate| rate.packets).sum::<f32>());
+        Ok(nodes.len() == 3 && served.services.len() == 4 && (services / backends - 1.0).abs() < 0.05)
+    })?;
+    let is_positive = |text: &str| text.split(' ').next().and_then(|number| number.parse().ok()) > Some(0.0);
+    for rate in [&format!("[data-key='vip {}'] .rate", vip4(2)), "[data-key='pool stateful4'] .rate", ".reading"] {
+        page.wait_for(rate, "a rate", is_positive)?;
+    }
+    ensure!(page.evaluate("document.querySelectorAll('#edges .used').length")?.as_u64() > Some(0));
+    Ok(())
+}
+
+fn ensure_why_matches_command(cluster: &Cluster, page: &mut Browser) -> Result<()> {
+    let (client, vip) = ("198.51.100.7:40000", format!("{}:{HTTP_PORT}", vip4(2)));
+    let ask = |client: &str| format!("why.client.value = '{client}'; why.vip.value = '{vip}'; why.requestSubmit()");
+    // The owner changes if a busy machine causes a suspicion.
+    wait_until("the form gives the answer of the command", || {
+        page.evaluate(&ask(client))?;
+        let why: Explanation = cluster.lab.ask("n1", &["why", "tcp", client, &vip])?;
+        let text = page.text("#explanation")?;
+        Ok(why.owner.is_some_and(|owner| text.contains(&format!("Owner {owner}")))
+            && text.contains(&format!("Verdict {}", why.verdict)))
+    })?;
+    page.evaluate(&ask("198.51.100.7"))?;
+    page.wait_for_text("#explanation", "no port")
+}
