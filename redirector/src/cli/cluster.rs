@@ -34,7 +34,7 @@ pub(super) fn bootstrap(node: &Node) -> Result<()> {
 }
 
 pub(super) fn witness(node: &Node) -> Result<()> {
-    let _log = logging::start();
+    let _log = logging::start(node.log_format());
     runtime()?.block_on(agent::witness::run(node.path(), |config, agent| api::listen(node.path(), config, agent)))
 }
 

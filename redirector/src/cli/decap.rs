@@ -14,7 +14,7 @@ use redirector_ebpf::decap::DecapParams as Own;
 use super::run::runtime;
 use super::target::{CONFIG, interface_pins, require_root};
 use crate::agent::logging;
-use crate::config::{self, DecapConfig as Settings, Prefix, XdpMode};
+use crate::config::{self, DecapConfig as Settings, LogFormat, Prefix, XdpMode};
 use crate::dataplane::bpf::pin_lock;
 use crate::dataplane::maps::address::{mac_word, mapped};
 use crate::dataplane::maps::install;
@@ -31,6 +31,9 @@ pub(super) struct Decap {
     /// How to attach XDP.
     #[arg(long, value_enum, default_value = "auto")]
     mode: XdpMode,
+    /// Format of the log.
+    #[arg(long, value_enum, value_name = "FORMAT", default_value_t)]
+    log_format: LogFormat,
 }
 
 impl Decap {
@@ -40,7 +43,7 @@ impl Decap {
         if self.check {
             return super::doctor::check_backend(&settings);
         }
-        let _log = logging::start();
+        let _log = logging::start(self.log_format);
         runtime()?.block_on(serve(&settings, self.mode))
     }
 }

@@ -28,7 +28,7 @@ pub(super) struct Run {
 impl Run {
     pub(super) fn run(self) -> Result<()> {
         require_root()?;
-        let _log = logging::start();
+        let _log = logging::start(self.node.log_format());
         runtime()?.block_on(agent::run(self.node.path(), self.mode, |config, agent| {
             api::listen(self.node.path(), config, agent)
         }))
@@ -51,7 +51,7 @@ pub(super) struct Load {
 impl Load {
     pub(super) fn run(self) -> Result<()> {
         require_root()?;
-        let _log = logging::start();
+        let _log = logging::start(self.node.log_format());
         match self.pass {
             Some(interface) => attach_pass(&interface, self.mode.unwrap_or(XdpMode::Auto)),
             None => runtime()?.block_on(agent::load_alone(self.node.path(), self.mode)),

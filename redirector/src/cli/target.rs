@@ -13,7 +13,7 @@ use super::connect::NodeAgent;
 use crate::agent::PeerAnswer;
 use crate::api::view::Source;
 use crate::api::{Answer, Client, Problem, Status};
-use crate::config::{self, Config, NodeConfig};
+use crate::config::{self, Config, LogFormat, NodeConfig};
 use crate::dataplane::maps::Maps;
 use crate::dataplane::program::load;
 
@@ -60,6 +60,11 @@ impl Node {
         }
     }
 
+    /// Returns the format of the node's log. If the file has errors, the command reports them when it reads the rest.
+    pub(super) fn log_format(&self) -> LogFormat {
+        self.settings().ok().flatten().map(|settings| settings.log_format).unwrap_or_default()
+    }
+
     pub(super) fn agent(&self) -> Result<NodeAgent> {
         self.settings()?.map(NodeAgent).with_context(missing)
     }
@@ -101,6 +106,12 @@ pub(super) struct Target {
     /// Directory of the node's pinned maps, if there is no configuration file.
     #[arg(long, value_name = "DIR", conflicts_with = "config")]
     pins: Option<PathBuf>,
+}
+
+impl From<Node> for Target {
+    fn from(node: Node) -> Self {
+        Self { node, pins: None }
+    }
 }
 
 impl Target {

@@ -17,6 +17,7 @@ use super::{
 use crate::agent::logging;
 use crate::cli::run::runtime;
 use crate::cli::target::Node;
+use crate::config::LogFormat;
 
 /// How often the supervisor checks the application.
 const TICK: Duration = Duration::from_millis(50);
@@ -30,6 +31,9 @@ pub(crate) struct Supervise {
     /// Longest time without a keepalive.
     #[arg(long, value_name = "TIME", default_value = "3s", value_parser = humantime::parse_duration)]
     timeout: Duration,
+    /// Format of the log.
+    #[arg(long, value_enum, value_name = "FORMAT", default_value_t)]
+    log_format: LogFormat,
     /// Failures in a row (silence or exit) after which the node drains or the backend is out of service.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1000))]
     failures: u32,
@@ -114,7 +118,7 @@ impl SupervisedTarget {
 
 impl Supervise {
     pub(crate) fn run(self) -> Result<()> {
-        let _log = logging::start();
+        let _log = logging::start(self.log_format);
         if self.timeout < Duration::from_millis(100) {
             bail!("--timeout {:?} is less than 100ms: a busy host is slower than that", self.timeout);
         }

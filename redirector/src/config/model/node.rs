@@ -88,6 +88,19 @@ pub struct NodeConfig {
     pub check_commands: Vec<String>,
     /// The user as which they run.
     pub check_user: String,
+    /// Format of the log on standard error. It is read at the start.
+    pub log_format: LogFormat,
+}
+
+/// Formats of the log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum LogFormat {
+    /// For people.
+    #[default]
+    Text,
+    /// One JSON object in a line.
+    Json,
 }
 
 /// Identity and keys of the cluster, as this node has them.
