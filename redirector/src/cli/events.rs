@@ -24,6 +24,7 @@ pub(super) struct Events {
 
 impl Row for Event {
     const HEADER: &'static str = "TIME KIND NODE MESSAGE";
+    const IS_LOG: bool = true;
 
     fn cells(&self) -> Vec<String> {
         match &self.entry {

@@ -42,6 +42,7 @@ struct Line {
 
 impl Row for Line {
     const HEADER: &'static str = "VERSION TIME BY CHANGES";
+    const IS_LOG: bool = true;
 
     fn cells(&self) -> Vec<String> {
         let changes = cell(Some(&self.summary).filter(|summary| !summary.is_empty()));

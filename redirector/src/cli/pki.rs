@@ -121,6 +121,7 @@ impl Line {
 
 impl Row for Line {
     const HEADER: &'static str = "FILE SUBJECT NODE CLUSTER NOT-BEFORE NOT-AFTER STATE SHA-256";
+    const WIDE: &'static str = "SUBJECT NOT-BEFORE SHA-256";
 
     fn cells(&self) -> Vec<String> {
         let node = if self.authority { "ca".to_owned() } else { cell(self.node) };

@@ -144,7 +144,7 @@ fn check_failure_and_recovery(cluster: &Cluster, silent: &AtomicBool) -> Result<
     wait_until("b1 gets no flows while its application is silent", || only_these_serve(&["b2", "b3"]))?;
     let supervisor = cluster.lab.process("b1-guard")?.log_tail();
     ensure!(supervisor.contains("no sign of life") && supervisor.contains("this backend is out"), "{supervisor}");
-    let backends = cluster.run_ok("n1", &["get", "backends"])?;
+    let backends = cluster.run_ok("n1", &["get", "backends", "-o", "wide"])?;
     ensure!(backends.contains("its probes fail") && backends.contains("Connection refused"), "{backends}");
     let without = load()?;
     ensure_all_ok(&without)?;

@@ -130,7 +130,7 @@ fn flows_of_draining_backend_are_counted_and_end_at_timeout() -> Result<()> {
         let drains = reset_drains(&cluster, "n1")?;
         Ok(flows_left(&drains) < total && drains.iter().any(|drain| drain.empty_in_ms > Some(0) && drain.flows > 0))
     })?;
-    let output = cluster.run_ok("n1", &["get", "backends"])?;
+    let output = cluster.run_ok("n1", &["get", "backends", "-o", "wide"])?;
     ensure!(output.contains("draining") && output.contains("left, the last ends in about"), "{output}");
     ensure!(
         drains(&cluster, "n1")?
@@ -187,7 +187,7 @@ fn single_node_applies_drain_timeout_and_changed_on_down() -> Result<()> {
     wait_until("each other connection has sent several lines", || Ok(long.lines() > lines + 5 * 24))?;
     ensure_reset_on_b1(&long.finish())?;
     wait_until("the reason is shown", || {
-        Ok(cluster.run_ok("n1", &["get", "backends"])?.contains("its flows are reset"))
+        Ok(cluster.run_ok("n1", &["get", "backends", "-o", "wide"])?.contains("its flows are reset"))
     })?;
 
     set_state(&mut cluster, "active");

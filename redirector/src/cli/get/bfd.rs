@@ -10,6 +10,7 @@ fn time(us: u64) -> String {
 
 impl Row for BfdStatus {
     const HEADER: &'static str = "PEER INTERFACE STATE AGE PEER-STATE INTERVAL DETECTION UPS DOWNS DIAGNOSTIC ERROR";
+    const WIDE: &'static str = "PEER-STATE INTERVAL UPS";
 
     fn cells(&self) -> Vec<String> {
         vec![

@@ -21,6 +21,7 @@ pub(in crate::cli) struct Breakers {
 
 impl Row for BreakerStatus {
     const HEADER: &'static str = "BREAKER STATE AGE FAILURES SUCCEEDED FAILED LATE SKIPPED TRIALS OPENED LAST-FAILURE";
+    const WIDE: &'static str = "SUCCEEDED LATE SKIPPED TRIALS OPENED";
 
     fn cells(&self) -> Vec<String> {
         let failures = format!("{} of {} in {}", self.failures, self.threshold, ago(self.window_ms));

@@ -6,6 +6,7 @@ use crate::cli::output::{Row, ago, cell};
 impl Row for Drain {
     const HEADER: &'static str =
         "POOL NAME STATE FLOWS FLOWS-HERE UNREPORTED EMPTY-IN TIMEOUT-IN LEFT-AT-TIMEOUT ACTION";
+    const WIDE: &'static str = "FLOWS-HERE LEFT-AT-TIMEOUT";
 
     fn cells(&self) -> Vec<String> {
         let status = &self.status;

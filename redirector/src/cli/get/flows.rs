@@ -20,6 +20,7 @@ pub(in crate::cli) struct Flows {
 impl Row for Flow {
     const HEADER: &'static str =
         "SOURCE DESTINATION PROTOCOL SERVICE POOL BACKEND PATH OWNER SLOT STATE ASSURED IDLE SINCE";
+    const WIDE: &'static str = "POOL PATH SLOT ASSURED SINCE";
 
     fn cells(&self) -> Vec<String> {
         vec![

@@ -37,7 +37,7 @@ fn text(health: &HealthStatus) -> String {
         (
             "load",
             format!(
-                "{}% (soft interrupts {}, packets {}, flows {}, queue {}), capacity {capacity}",
+                "{}% (soft interrupts {}, packets {}, flows {}, queue {})",
                 parts.greatest().0,
                 parts.softirq,
                 parts.packets,
@@ -45,6 +45,7 @@ fn text(health: &HealthStatus) -> String {
                 parts.queue
             ),
         ),
+        ("capacity", capacity),
         ("shed level", level(load)),
         ("dropped log lines", health.dropped_log_lines.to_string()),
     ];

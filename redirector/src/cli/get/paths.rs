@@ -8,6 +8,7 @@ use crate::dataplane::maps::paths::Counts;
 impl Row for Path {
     const HEADER: &'static str =
         "POOL BACKEND RANK MODE INTERFACE VLAN NEXT-HOP MAC REMOTE ALIVE STATE RTT FLOWS REASON PACKETS BYTES";
+    const WIDE: &'static str = "VLAN MAC REMOTE ALIVE RTT FLOWS PACKETS BYTES";
 
     fn cells(&self) -> Vec<String> {
         let health = self.health.as_ref();

@@ -18,6 +18,7 @@ struct Line {
 
 impl Row for Line {
     const HEADER: &'static str = "NODE STATE SENT ACKNOWLEDGED BACKLOG BATCHES FAILED BYTES RESYNCS LAG-P50 LAG-P99";
+    const WIDE: &'static str = "BATCHES BYTES";
 
     fn cells(&self) -> Vec<String> {
         let Self { node, counters } = self;

@@ -5,6 +5,7 @@ use crate::cli::output::Row;
 
 impl Row for Service {
     const HEADER: &'static str = "NAME VIP PROTOCOL PORTS PRIORITY STATEFUL POOL PACKETS BYTES";
+    const WIDE: &'static str = "PRIORITY BYTES";
 
     fn cells(&self) -> Vec<String> {
         let ports = if self.ports.is_empty() { "-".to_owned() } else { self.ports.join(",") };

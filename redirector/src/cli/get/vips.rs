@@ -5,6 +5,7 @@ use crate::cli::output::Row;
 
 impl Row for Vip {
     const HEADER: &'static str = "ADDRESS DEFAULT-ACTION ECHO HELD HOLDERS SERVICES";
+    const WIDE: &'static str = "ECHO";
 
     fn cells(&self) -> Vec<String> {
         let list = |names: &[String]| if names.is_empty() { "-".to_owned() } else { names.join(",") };

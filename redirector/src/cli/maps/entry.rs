@@ -14,6 +14,7 @@ pub(super) struct Entry {
 
 impl Row for Entry {
     const HEADER: &'static str = "KEY VALUE";
+    const IS_LOG: bool = true;
 
     fn cells(&self) -> Vec<String> {
         vec![self.key.clone(), fields(&self.value)]

@@ -3,23 +3,24 @@
 //! Lists are printed while they are read, so a million flows need no more memory than one page. It is no error if the
 //! reader closes the pipe early (`| head`).
 
+mod table;
 #[cfg(test)]
 mod tests;
 
 use std::fmt::Display;
-use std::io::{self, BufWriter, ErrorKind, StdoutLock, Write};
+use std::io::{self, BufWriter, ErrorKind, IsTerminal as _, StdoutLock, Write};
 
 use anyhow::Result;
 use clap::ValueEnum;
-use comfy_table::presets::NOTHING;
-use comfy_table::{ColumnConstraint, ContentArrangement, Table, Width};
 use serde::ser::SerializeSeq as _;
 use serde::{Serialize, Serializer};
+use table::Layout;
+pub(super) use table::{LINE_MAX, wrap};
 
 /// The format argument of all commands that print.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub(super) struct Output {
-    /// Output format.
+    /// Output format. A table fits 100 columns, and `wide` has the rest.
     #[arg(short = 'o', long = "output", value_enum, value_name = "FORMAT", default_value_t)]
     format: Format,
 }
@@ -29,6 +30,7 @@ pub(super) struct Output {
 pub(super) enum Format {
     #[default]
     Table,
+    Wide,
     Json,
     Yaml,
 }
@@ -38,6 +40,12 @@ pub(super) trait Row: Serialize {
     /// The column headings, separated by spaces.
     const HEADER: &'static str;
 
+    /// The headings of the columns that only `-o wide` shows.
+    const WIDE: &'static str = "";
+
+    /// Whether the rows are searched like a log. Then each stays on one line, unless it goes to a terminal.
+    const IS_LOG: bool = false;
+
     /// Returns the cells.
     fn cells(&self) -> Vec<String>;
 }
@@ -46,16 +54,21 @@ pub(super) trait Row: Serialize {
 const PAGE: usize = 1000;
 
 impl Output {
-    /// Returns the chosen format.
+    /// Returns the chosen format. A wide table is a table.
     pub(super) fn format(self) -> Format {
-        self.format
+        if self.is_wide() { Format::Table } else { self.format }
+    }
+
+    /// Returns whether nothing may be left out of a table.
+    pub(super) fn is_wide(self) -> bool {
+        self.format == Format::Wide
     }
 
     /// Prints the fields of a value that has no table.
     pub(super) fn print<T: Serialize + ?Sized>(self, value: &T) -> Result<()> {
         to_stdout(|out| match self.format {
             Format::Json => json(out, value),
-            Format::Yaml | Format::Table => out.write_all(yaml(value)?.as_bytes()),
+            Format::Yaml | Format::Table | Format::Wide => out.write_all(yaml(value)?.as_bytes()),
         })
     }
 
@@ -67,7 +80,7 @@ impl Output {
     /// Prints one value. `text` returns its form for people.
     pub(super) fn one<T: Serialize>(self, value: &T, text: impl FnOnce() -> String) -> Result<()> {
         match self.format {
-            Format::Table => print(text()),
+            Format::Table | Format::Wide => print(text()),
             _ => self.print(value),
         }
     }
@@ -75,7 +88,7 @@ impl Output {
     /// Prints a line below a list, in tables only.
     pub(super) fn remark(self, line: &str) -> Result<()> {
         match self.format {
-            Format::Table => print(format_args!("{line}\n")),
+            Format::Table | Format::Wide => print(format_args!("{line}\n")),
             _ => Ok(()),
         }
     }
@@ -84,7 +97,7 @@ impl Output {
     pub(super) fn line<T: Serialize>(self, value: &T, text: impl FnOnce() -> String) -> Result<Reader> {
         let mut out = io::stdout().lock();
         let written = match self.format {
-            Format::Table => writeln!(out, "{}", text()),
+            Format::Table | Format::Wide => writeln!(out, "{}", text()),
             Format::Json => {
                 serde_json::to_string(value).map_err(io::Error::from).and_then(|line| writeln!(out, "{line}"))
             }
@@ -98,7 +111,10 @@ impl Output {
 
     fn write_list<R: Row>(self, out: &mut impl Write, rows: impl IntoIterator<Item = R>) -> io::Result<()> {
         match self.format {
-            Format::Table => table(out, rows.into_iter()),
+            Format::Table if !R::IS_LOG || io::stdout().is_terminal() => {
+                write_table(out, Layout::narrow(R::HEADER, R::WIDE), rows.into_iter())
+            }
+            Format::Table | Format::Wide => write_table(out, Layout::wide(R::HEADER), rows.into_iter()),
             Format::Json => {
                 let mut json = serde_json::Serializer::pretty(&mut *out);
                 let mut list = json.serialize_seq(None)?;
@@ -161,50 +177,30 @@ fn yaml<T: Serialize + ?Sized>(value: &T) -> io::Result<String> {
     serde_saphyr::to_string(&value).map_err(io::Error::other)
 }
 
-fn table<R: Row>(out: &mut impl Write, mut rows: impl Iterator<Item = R>) -> io::Result<()> {
-    let mut widths = vec![0; R::HEADER.split(' ').count()];
-    let mut first = true;
+fn write_table<R: Row>(
+    out: &mut impl Write,
+    mut layout: Layout<'_>,
+    mut rows: impl Iterator<Item = R>,
+) -> io::Result<()> {
     loop {
         let page: Vec<_> = rows.by_ref().take(PAGE).map(|row| row.cells()).collect();
-        if page.is_empty() && !first {
+        let is_last = page.len() < PAGE;
+        write!(out, "{}", layout.page(page))?;
+        if is_last {
             return Ok(());
         }
-        let header = first.then_some(R::HEADER);
-        write!(out, "{}", columns(header, page, &mut widths))?;
-        first = false;
     }
 }
 
-/// Formats rows without borders. Columns are at least as wide as `widths`, which grows with them.
-fn columns(header: Option<&str>, rows: Vec<Vec<String>>, widths: &mut [u16]) -> String {
-    let mut table = Table::new();
-    table.load_style(NOTHING).set_content_arrangement(ContentArrangement::Disabled);
-    if let Some(header) = header {
-        table.set_header(header.split(' '));
-    }
-    table.add_rows(rows);
-    for (width, present) in widths.iter_mut().zip(table.column_max_content_widths()) {
-        *width = present.max(*width);
-    }
-    for (index, &width) in widths.iter().enumerate() {
-        if let Some(column) = table.column_mut(index) {
-            // The width includes the padding.
-            column.set_padding((0, 3));
-            column.set_constraint(ColumnConstraint::LowerBoundary(Width::Fixed(width + 3)));
-        }
-    }
-    table.lines().map(|line| format!("{}\n", line.trim_end())).collect()
-}
-
-/// Formats a table. Its column headings are separated by spaces.
+/// Formats a table with a few narrow columns. Its column headings are separated by spaces.
 pub(super) fn text_table(header: &str, rows: Vec<Vec<String>>) -> String {
-    columns(Some(header), rows, &mut vec![0; header.split(' ').count()])
+    Layout::narrow(header, "").page(rows)
 }
 
 /// Formats names and values, one pair in a line.
 pub(super) fn text_pairs(pairs: Vec<(&str, String)>) -> String {
     let rows = pairs.into_iter().map(|(name, value)| vec![name.to_owned(), value]).collect();
-    columns(None, rows, &mut [0; 2])
+    table::columns(rows, &[0; 2]).concat()
 }
 
 /// Formats a cell. `None` becomes a dash.

@@ -59,3 +59,42 @@ fn long_table_has_one_header_and_columns_never_shrink() {
 fn pairs_are_printed_one_per_line() {
     assert_eq!(text_pairs(vec![("slot", "7".into()), ("version", "1".into())]), "slot      7\nversion   1\n");
 }
+
+#[derive(Serialize)]
+struct Cells([String; 5]);
+
+impl Row for Cells {
+    const HEADER: &'static str = "NAME BYTES ADDRESS FLOWS REASON";
+    const WIDE: &'static str = "BYTES";
+
+    fn cells(&self) -> Vec<String> {
+        self.0.to_vec()
+    }
+}
+
+fn laid_out(format: Format, cells: [&str; 5]) -> String {
+    let mut out = Vec::new();
+    Output { format }.write_list(&mut out, [Cells(cells.map(str::to_owned))]).unwrap();
+    String::from_utf8(out).unwrap()
+}
+
+#[test]
+fn table_fits_100_columns_and_wide_has_the_rest() {
+    let (name, reason) = ("n".repeat(80), "no answer, ".repeat(20));
+    assert_eq!(
+        laid_out(Format::Table, ["a", "9", "::1", "7", "-"]),
+        "NAME   ADDRESS   FLOWS   REASON\na      ::1       7       -\n"
+    );
+    let cells = [&name, "9", "::1", "7", reason.trim_end()];
+    let narrow = laid_out(Format::Table, cells);
+    assert!(narrow.lines().all(|line| line.len() <= 100), "{narrow}");
+    assert!(narrow.contains("::1\n    no answer") && !narrow.contains("FLOWS"), "{narrow}");
+    assert_eq!(narrow.matches("answer").count(), 20, "{narrow}");
+    let wide = laid_out(Format::Wide, cells);
+    assert!(wide.lines().count() == 2 && wide.contains("BYTES") && wide.contains(reason.trim_end()), "{wide}");
+}
+
+#[test]
+fn table_with_whole_pages_has_no_empty_line() {
+    assert_eq!(written(Format::Table, &[("a", 1); PAGE]).lines().count(), PAGE + 1);
+}
