@@ -1,6 +1,6 @@
 //! What to check on each path. It follows from the same configuration as the tables.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use redirector_ebpf::tables::Path;
 
@@ -46,6 +46,13 @@ pub struct CheckedService {
     pub expected: Expected,
     /// Address of this node for the answers, of the VIP's family.
     pub source: IpAddr,
+}
+
+impl CheckedService {
+    /// Returns whether it is a UDP service with the port and the family of this address.
+    pub fn is_udp_at(&self, address: SocketAddr) -> bool {
+        self.expected == Expected::OpenUdpPort && self.port == address.port() && self.vip.is_ipv6() == address.is_ipv6()
+    }
 }
 
 /// What tells that a service is alive.

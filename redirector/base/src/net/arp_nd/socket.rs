@@ -74,11 +74,17 @@ impl Segment {
 
     /// Returns the addresses that other nodes have claimed since the last call.
     pub fn claimed_addresses(&self) -> Vec<IpAddr> {
+        self.claims().into_iter().map(|(address, _)| address).collect()
+    }
+
+    /// As [`Segment::claimed_addresses`], each with the MAC address that its frame came from.
+    pub fn claims(&self) -> Vec<(IpAddr, Mac)> {
         let mut claimed = Vec::new();
         for mut socket in [&self.arp, &self.ip6] {
             let mut frame = [0u8; FRAME_MAX];
             while let Ok(len) = socket.read(&mut frame) {
-                claimed.extend(packet::claimed_address(&frame[..len], self.mac));
+                let sender = std::array::from_fn(|byte| frame[6 + byte]);
+                claimed.extend(packet::claimed_address(&frame[..len], self.mac).map(|address| (address, sender)));
             }
         }
         claimed

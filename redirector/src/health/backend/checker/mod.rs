@@ -1,6 +1,7 @@
 //! Path liveness within the agent. Keeps the timer's list of paths and the path monitors in step with the
 //! configuration, and decides from their results which paths are alive.
 
+pub(crate) mod faults;
 mod input;
 mod path;
 pub(crate) mod status;

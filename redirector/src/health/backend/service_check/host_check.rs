@@ -7,7 +7,7 @@
 //! - If several services fall silent and the host answers nothing in between, all of them have failed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +32,9 @@ const RISE: u32 = 2;
 
 /// Number of services that must fall silent until the whole host counts as silent.
 const SILENT_SERVICES: usize = 4;
+
+/// Requests without any answer after which a service is silent. The last one may still be on its way.
+const SILENT_REQUESTS: u8 = 4;
 
 /// The results of a host's services.
 pub(super) type HostResults = BTreeMap<CheckedService, Arc<ProbeResults>>;
@@ -90,11 +93,22 @@ struct Service {
     answered_at: Option<Duration>,
     /// When its host last said that the UDP port is closed. `None` while the port is open.
     refused_at: Option<Duration>,
+    /// Requests since its last answer.
+    unanswered: u8,
 }
 
 impl Service {
     fn new(checked: CheckedService, results: Arc<ProbeResults>, due: Duration) -> Self {
-        Self { checked, results, due, sent: Duration::ZERO, is_open: false, answered_at: None, refused_at: None }
+        Self {
+            checked,
+            results,
+            due,
+            sent: Duration::ZERO,
+            is_open: false,
+            answered_at: None,
+            refused_at: None,
+            unanswered: 0,
+        }
     }
 
     /// Returns whether silence says nothing about it: a firewall may drop SYNs to closed ports.
@@ -165,6 +179,7 @@ impl HostCheck {
                 continue;
             }
             (service.is_open, service.sent) = (true, now);
+            service.unanswered = service.unanswered.saturating_add(1);
             let asks_neighbour = self.is_neighbour && service.may_be_silent();
             let question = Question { service: service.checked, asks_neighbour };
             self.set_due(index, now + self.timing.retry());
@@ -175,9 +190,32 @@ impl HostCheck {
     /// Takes back a request that was not sent. It is due again at this time.
     pub(super) fn postpone(&mut self, question: &Question, due: Duration) {
         if let Ok(index) = self.services.binary_search_by_key(&question.service, |service| service.checked) {
-            self.services[index].is_open = false;
+            let service = &mut self.services[index];
+            (service.is_open, service.unanswered) = (false, service.unanswered.saturating_sub(1));
             self.set_due(index, due);
         }
+    }
+
+    /// Returns the time between two checks of a service while its result is sure.
+    pub(super) fn interval(&self) -> Duration {
+        self.interval
+    }
+
+    /// Returns whether several requests in a row to a service had no answer of any kind.
+    pub(super) fn is_silent(&self, service: &CheckedService) -> bool {
+        let index = self.services.binary_search_by_key(service, |service| service.checked);
+        index.is_ok_and(|index| self.services[index].unanswered >= SILENT_REQUESTS)
+    }
+
+    /// Returns the services in order.
+    pub(super) fn services(&self) -> impl Iterator<Item = &CheckedService> {
+        self.services.iter().map(|service| &service.checked)
+    }
+
+    /// Returns the first VIP of each family.
+    pub(super) fn first_vips(&self) -> impl Iterator<Item = IpAddr> {
+        let first = |v6: bool| self.services().map(|service| service.vip).find(|vip| vip.is_ipv6() == v6);
+        [false, true].into_iter().filter_map(first)
     }
 
     /// Processes an answer to ARP or ND.
@@ -193,6 +231,7 @@ impl HostCheck {
         let end = self.services.partition_point(|service| address(service) <= (answer.vip, answer.port));
         for index in first..end {
             let service = &mut self.services[index];
+            service.unanswered = 0;
             if answer.kind == AnswerKind::DatagramRefused {
                 service.refused_at = (service.checked.expected == Expected::OpenUdpPort).then_some(now);
                 continue;

@@ -21,12 +21,15 @@
 //! The answers come to this node's own address. XDP passes them to the kernel, where a packet socket sees them before
 //! firewalls and reverse path filters do. So the data plane has no part in this, and needs no maps for it.
 
+mod host;
 mod host_check;
 mod packet;
 mod results;
+mod symptoms;
 #[cfg(test)]
 mod tests;
 mod thread;
 
 pub(crate) use results::ServiceResults;
+pub(crate) use symptoms::Symptom;
 pub(crate) use thread::ServiceChecker;

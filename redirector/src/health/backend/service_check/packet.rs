@@ -1,6 +1,6 @@
 //! The packets of service checks: requests as frames, and answers as the kernel passes them on.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use etherparse::{TcpHeader, TcpHeaderSlice, TcpOptionElement, UdpHeader};
 use redirector_base::net::packet::{IpPacket, port, word};
@@ -54,6 +54,9 @@ pub(super) enum Request {
 /// backend that forwards packets to a VIP that it does not have would else get another backend's answer.
 const TTL: u8 = 2;
 
+/// The time to live of requests to a host's own address.
+const ROUTED_TTL: u8 = 64;
+
 /// Writes the frame of a request to a host into `frame`, and replaces its contents.
 pub(super) fn write(
     frame: &mut Vec<u8>,
@@ -63,13 +66,36 @@ pub(super) fn write(
     service: &CheckedService,
     addresses: &FrameAddresses,
 ) {
-    let bytes = header(request, secret.port(host), service.port, secret.sequence(host));
+    write_with_ttl(frame, request, secret, host, (service.port, TTL), addresses);
+}
+
+/// As [`write`], for a request to a port at the host's own address. It may pass routers.
+pub(super) fn write_routed(
+    frame: &mut Vec<u8>,
+    request: Request,
+    secret: Secret,
+    host: u16,
+    port: u16,
+    addresses: &FrameAddresses,
+) {
+    write_with_ttl(frame, request, secret, host, (port, ROUTED_TTL), addresses);
+}
+
+fn write_with_ttl(
+    frame: &mut Vec<u8>,
+    request: Request,
+    secret: Secret,
+    host: u16,
+    (port, ttl): (u16, u8),
+    addresses: &FrameAddresses,
+) {
+    let bytes = header(request, secret.port(host), port, secret.sequence(host));
     let (protocol, checksum_at) = if request == Request::Datagram { (protocol::UDP, 6) } else { (protocol::TCP, 16) };
     let identification = secret.identification(host);
     write_payload(
         frame,
         addresses,
-        &Payload { protocol, traffic_class: 0, ttl: TTL, identification, bytes: &bytes, checksum_at },
+        &Payload { protocol, traffic_class: 0, ttl, identification, bytes: &bytes, checksum_at },
     );
 }
 
@@ -131,6 +157,12 @@ pub(super) fn read(packet: &[u8], secret: Secret) -> Option<Answer> {
         protocol::ICMP | ICMPV6 => unreachable(&packet, secret),
         _ => None,
     }
+}
+
+/// Reads a UDP server's reply from its IP header on. Returns its sender, and the port that it goes to.
+pub(super) fn read_reply(packet: &[u8]) -> Option<(SocketAddr, u16)> {
+    let packet = IpPacket::read(packet).filter(|packet| packet.protocol == protocol::UDP)?;
+    Some((SocketAddr::new(packet.source, port(packet.bytes, 0)?), port(packet.bytes, 2)?))
 }
 
 /// Reads an ICMP error of the VIP's host, or of a firewall there. Errors of routers are ignored: then the host is silent.

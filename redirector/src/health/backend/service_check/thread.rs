@@ -1,9 +1,8 @@
 //! The thread that sends the checks of all hosts and reads the answers.
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::io::{self, Read as _};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path as FilePath, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,24 +11,23 @@ use std::time::Duration;
 
 use aya::maps::{Array, MapData};
 use redirector_base::clock::{now, sleep_until};
-use redirector_base::net::arp_nd;
-use redirector_base::net::arp_nd::socket::Segment;
 use redirector_base::net::packet_socket::PacketSocket;
 use redirector_base::net::reserved_port::{BLOCK, ReservedPorts};
-use redirector_ebpf::tables::path::{RESOLVED, kind};
+use redirector_ebpf::tables::path::RESOLVED;
 use socket2::Socket;
 
 use super::ServiceResults;
-use super::host_check::{HostCheck, HostResults, Question, new_results};
-use super::packet::{self, AnswerKind, Request, Secret};
+use super::host::{Frames, Host, Sockets, is_neighbour, own_address};
+use super::host_check::{HostCheck, HostResults, new_results};
+use super::packet::{self, Answer, AnswerKind, Request, Secret};
+use super::symptoms::{Symptom, Symptoms};
 use crate::config::ServiceCheckTiming;
-use crate::dataplane::desired::checks::{CheckedHost, CheckedService, Expected, ServiceChecks};
-use crate::dataplane::maps::address::ip;
+use crate::dataplane::desired::checks::{CheckedHost, CheckedService, ServiceChecks};
 use crate::dataplane::maps::{self, MapsError};
 use crate::health::backend::answers;
 use crate::health::backend::answers::Ports;
 use crate::health::backend::results::clock;
-use crate::health::path_frame::{FrameAddresses, octets};
+use crate::health::path_frame::octets;
 
 /// How often the thread sends and reads. A fixed pace costs less than waking up for each answer.
 const ROUND: Duration = Duration::from_millis(50);
@@ -69,6 +67,7 @@ struct Shared {
     /// The new plan, until the thread takes it.
     plan: Mutex<Option<Plan>>,
     stop: AtomicBool,
+    symptoms: Symptoms,
 }
 
 type Plan = HashMap<CheckedHost, HostResults>;
@@ -106,6 +105,11 @@ impl ServiceChecker {
         }
         Ok(paths)
     }
+
+    /// Returns the hosts that have symptoms now.
+    pub(crate) fn symptoms(&self) -> HashMap<CheckedHost, Vec<Symptom>> {
+        self.thread.as_ref().map(|running| running.shared.symptoms.present(clock())).unwrap_or_default()
+    }
 }
 
 impl Running {
@@ -121,8 +125,8 @@ impl Running {
             _ports: ports,
             neighbours: maps::open_array(directory, "NEIGHBOURS")?,
             answers: answers::sockets(Ports { value: secret.first_port, mask: !(BLOCK - 1) }, ANSWER_MAX as u32)?,
-            interfaces: BTreeMap::new(),
-            segments: BTreeMap::new(),
+            sockets: Sockets::default(),
+            vips: HashSet::new(),
             hosts: BTreeMap::new(),
             first_host: 0,
             dropped_at: None,
@@ -142,43 +146,15 @@ impl Drop for Running {
     }
 }
 
-/// Sockets by interface, each with the frames to send next.
-type Interfaces = BTreeMap<u32, (PacketSocket, Frames)>;
-
-/// The frames to send next. Their memory is used again, since there are thousands per second.
-#[derive(Default)]
-struct Frames {
-    buffers: Vec<Vec<u8>>,
-    count: usize,
-}
-
-impl Frames {
-    /// Adds a frame, whose contents are to be replaced.
-    fn add(&mut self) -> &mut Vec<u8> {
-        if self.count == self.buffers.len() {
-            self.buffers.push(Vec::new());
-        }
-        self.count += 1;
-        &mut self.buffers[self.count - 1]
-    }
-}
-
-/// A host and the state of its checks.
-struct Host {
-    checks: CheckedHost,
-    state: HostCheck,
-    mac: [u8; 6],
-}
-
 struct Work {
     shared: Arc<Shared>,
     secret: Secret,
     _ports: ReservedPorts,
     neighbours: Array<MapData, u64>,
     answers: [Socket; 2],
-    interfaces: Interfaces,
-    /// The interfaces on which next hops are asked by ARP or neighbour discovery.
-    segments: BTreeMap<u32, Segment>,
+    sockets: Sockets,
+    /// The VIPs of this plan, and of the one before: their answers may still arrive.
+    vips: HashSet<IpAddr>,
     /// By the id in their packets.
     hosts: BTreeMap<u16, Host>,
     /// The host with which the next round begins.
@@ -206,6 +182,8 @@ impl Work {
         let Some(mut plan) = self.shared.plan.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
         let (now, count) = (clock(), plan.len() as f64);
         let least = ServiceCheckTiming::least_interval(plan.values().map(HostResults::len).sum());
+        let services = self.hosts.values().flat_map(|host| host.state.services());
+        self.vips = services.chain(plan.values().flat_map(HostResults::keys)).map(|service| service.vip).collect();
         self.hosts.retain(|_, host| plan.contains_key(&host.checks));
         for host in self.hosts.values_mut() {
             host.state.configure(plan.remove(&host.checks).unwrap_or_default(), least, 0.0, now);
@@ -215,44 +193,93 @@ impl Work {
             let mut state = HostCheck::new(checks.timing, is_neighbour(&checks));
             state.configure(services, least, position as f64 / count, now);
             self.open_socket(checks.ifindex);
-            self.hosts.insert(id, Host { checks, state, mac: [0; 6] });
+            self.hosts.insert(id, Host::new(id, self.secret, checks, state));
         }
     }
 
     /// Opens a missing socket. They are never closed, since the interfaces are fixed at start and few.
     fn open_socket(&mut self, interface: u32) {
-        if self.interfaces.contains_key(&interface) {
+        if self.sockets.interfaces.contains_key(&interface) {
             return;
         }
         match PacketSocket::open(interface) {
-            Ok(socket) => drop(self.interfaces.insert(interface, (socket, Frames::default()))),
+            Ok(socket) => drop(self.sockets.interfaces.insert(interface, (socket, Frames::default()))),
             Err(error) => tracing::error!(interface, %error, "cannot open a socket for service checks"),
         }
     }
 
     fn read_answers(&mut self, now: Duration) {
         let mut packet = [0; ANSWER_MAX];
-        for mut socket in &self.answers {
-            while let Ok(length) = socket.read(&mut packet) {
-                let Some(answer) = packet::read(&packet[..length], self.secret) else { continue };
-                let Some(host) = self.hosts.get_mut(&answer.host) else { continue };
-                if let Some(service) = host.state.answered(now, &answer)
-                    && answer.kind == AnswerKind::Accepted
-                {
-                    host.queue(answer.host, Request::Rst, &service, self.secret, &mut self.interfaces);
+        for family in 0..self.answers.len() {
+            while let Ok(length) = (&self.answers[family]).read(&mut packet) {
+                if let Some(answer) = packet::read(&packet[..length], self.secret) {
+                    self.handle_answer(&answer, now);
+                } else if let Some((sender, port)) = packet::read_reply(&packet[..length]) {
+                    self.handle_reply(sender, port, now);
                 }
             }
-            if answers::has_dropped(socket) {
+            if answers::has_dropped(&self.answers[family]) {
                 self.dropped_at = Some(now);
             }
         }
-        for (ifindex, segment) in &self.segments {
-            let claimed: BTreeSet<IpAddr> = segment.claimed_addresses().into_iter().collect();
-            let is_there =
-                |host: &&mut Host| host.checks.ifindex == *ifindex && claimed.contains(&host.checks.next_hop);
-            self.hosts.values_mut().filter(is_there).for_each(|host| host.state.neighbour_answered(now));
-        }
+        self.read_claims(now);
         self.send_frames(now);
+    }
+
+    fn handle_answer(&mut self, answer: &Answer, now: Duration) {
+        let Some(host) = self.hosts.get_mut(&answer.host) else { return };
+        let is_accepted = answer.kind == AnswerKind::Accepted;
+        if answer.vip == own_address(&host.checks) && !self.vips.contains(&answer.vip) {
+            if let Some(vip) = host.silent_vip() {
+                self.shared.symptoms.note(&host.checks, Symptom::SilentAt(vip), host.symptom_end(now));
+            }
+            if is_accepted {
+                host.queue_directly(Request::Rst, &mut self.sockets);
+            }
+        } else if let Some(service) = host.state.answered(now, answer).filter(|_| is_accepted) {
+            host.queue(Request::Rst, &service, &mut self.sockets);
+        }
+    }
+
+    /// Notes a UDP server's reply that comes from no VIP. It has no id, so its addresses and ports must name the host.
+    fn handle_reply(&self, sender: SocketAddr, port: u16, now: Duration) {
+        if self.vips.contains(&sender.ip()) {
+            return;
+        }
+        let hosts = self.hosts.iter().filter(|(id, _)| self.secret.port(**id) == port).map(|(_, host)| host);
+        let mut asked: Vec<&Host> =
+            hosts.filter(|host| host.state.services().any(|one| one.is_udp_at(sender))).collect();
+        // A host with several addresses may reply from any of them.
+        if asked.len() > 1 {
+            asked.retain(|host| own_address(&host.checks) == sender.ip());
+        }
+        for host in asked {
+            self.shared.symptoms.note(&host.checks, Symptom::WrongSource(sender), host.symptom_end(now));
+        }
+    }
+
+    /// Reads ARP and ND. A host must claim its own address, and none of its VIPs.
+    fn read_claims(&mut self, now: Duration) {
+        for (ifindex, segment) in &self.sockets.segments {
+            let claims = segment.claims();
+            if claims.is_empty() {
+                continue;
+            }
+            let claimed: BTreeSet<IpAddr> = claims.iter().map(|(address, _)| *address).collect();
+            let vips: BTreeMap<[u8; 6], IpAddr> = claims
+                .iter()
+                .filter(|(address, _)| self.vips.contains(address))
+                .map(|(vip, mac)| (*mac, *vip))
+                .collect();
+            for host in self.hosts.values_mut().filter(|host| host.checks.ifindex == *ifindex) {
+                if claimed.contains(&host.checks.next_hop) {
+                    host.state.neighbour_answered(now);
+                }
+                let Some(&vip) = vips.get(&host.mac).filter(|_| is_neighbour(&host.checks)) else { continue };
+                host.note_claim(now);
+                self.shared.symptoms.note(&host.checks, Symptom::Claims(vip), host.symptom_end(now));
+            }
+        }
     }
 
     /// Sends the requests that are due. If they are too many, the next round goes on with the other hosts.
@@ -277,7 +304,7 @@ impl Work {
                 let CheckedService { vip, port, .. } = question.service;
                 let behind_router = (!is_neighbour(&host.checks)).then_some(host.checks.path.remote);
                 if sent.insert((host.mac, behind_router, self.secret.port(id), vip, port)) {
-                    host.send_request(id, &question, self.secret, &mut self.segments, &mut self.interfaces);
+                    host.ask(&question, now, &mut self.sockets);
                 } else {
                     host.state.postpone(&question, now + ROUND);
                 }
@@ -287,60 +314,12 @@ impl Work {
     }
 
     fn send_frames(&mut self, now: Duration) {
-        for (socket, frames) in self.interfaces.values_mut().filter(|(_, frames)| frames.count > 0) {
+        for (socket, frames) in self.sockets.interfaces.values_mut().filter(|(_, frames)| frames.count > 0) {
             // If the interface accepts no frame at all, clients' packets would be lost, too.
             if (1..frames.count).contains(&socket.send(&mut frames.buffers[..frames.count])) {
                 self.dropped_at = Some(now);
             }
             frames.count = 0;
         }
-    }
-}
-
-/// Returns whether the backend itself is the next hop, and answers ARP or ND. The kernel cannot receive these answers
-/// from a VLAN that it is not in.
-fn is_neighbour(CheckedHost { path, next_hop, .. }: &CheckedHost) -> bool {
-    path.vlan == 0 && (path.kind == kind::L2 || ip(&path.remote, path.outer_v6 != 0) == *next_hop)
-}
-
-impl Host {
-    fn send_request(
-        &self,
-        id: u16,
-        Question { service, asks_neighbour }: &Question,
-        secret: Secret,
-        segments: &mut BTreeMap<u32, Segment>,
-        interfaces: &mut Interfaces,
-    ) {
-        self.queue(id, Request::Syn, service, secret, interfaces);
-        if service.expected == Expected::OpenUdpPort {
-            self.queue(id, Request::Datagram, service, secret, interfaces);
-        }
-        if *asks_neighbour {
-            self.queue_neighbour_request(segments, interfaces);
-        }
-    }
-
-    /// Asks the next hop whether it is there. Only this host gets the request.
-    fn queue_neighbour_request(&self, segments: &mut BTreeMap<u32, Segment>, interfaces: &mut Interfaces) {
-        let CheckedHost { ifindex, interface, mac, next_hop, .. } = &self.checks;
-        if let Entry::Vacant(missing) = segments.entry(*ifindex) {
-            match Segment::open(interface, octets(*mac)) {
-                Ok(segment) => drop(missing.insert(segment)),
-                Err(error) => return tracing::error!(interface, %error, "cannot ask next hops by ARP and ND"),
-            }
-        }
-        let mut frame = arp_nd::packet::probe(*next_hop, octets(*mac), 0);
-        frame[..6].copy_from_slice(&self.mac);
-        if let Some((_, frames)) = interfaces.get_mut(ifindex) {
-            *frames.add() = frame;
-        }
-    }
-
-    fn queue(&self, id: u16, request: Request, service: &CheckedService, secret: Secret, interfaces: &mut Interfaces) {
-        let Some((_, frames)) = interfaces.get_mut(&self.checks.ifindex) else { return };
-        let addresses = FrameAddresses::over(&self.checks.path, self.checks.mac, service.source, service.vip);
-        let addresses = FrameAddresses { target_mac: self.mac, ..addresses };
-        packet::write(frames.add(), request, secret, id, service, &addresses);
     }
 }
