@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use redirector_base::node::NodeId;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::frame::HEADER;
 use crate::cluster::version::ClusterVersion;
@@ -22,6 +22,22 @@ pub struct Counters {
     pub over_limit: u64,
 }
 
+/// Why an attempt to connect has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DialFailure {
+    /// Nothing came back.
+    NoAnswer,
+    /// The peer's certificate is not valid at this time.
+    PeerExpired,
+    /// The peer says that of this node's certificate.
+    OwnExpired,
+    /// One of the two does not trust the other's certificate.
+    Untrusted,
+    /// Any other reason.
+    Other,
+}
+
 /// Counters of one peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[expect(missing_docs, reason = "the names say it")]
@@ -33,6 +49,8 @@ pub struct PeerCounters {
     pub version: Option<ClusterVersion>,
     /// Whether the last attempt to connect failed because there is no such version.
     pub has_no_common_version: bool,
+    /// Why the last attempt to connect has failed. `None` if there was a connection since.
+    pub dial_failure: Option<DialFailure>,
     /// Connections established by either node.
     pub connections: u64,
     /// Valid frames received, including answers.

@@ -8,11 +8,11 @@ use redirector_base::node::name;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::frame::{FrameError, Kind};
-use super::log_limiter::{is_rejection, is_version_mismatch};
+use super::log_limiter::{is_expiry, is_rejection, is_version_mismatch};
 use super::peer::Peer;
 use super::shared::Shared;
 use super::stream::{FrameReadError, read_last_frame};
-use super::{code, receive};
+use super::{DialFailure, code, receive};
 use crate::cluster::pki::NodeName;
 use crate::cluster::version::SupportedVersions;
 
@@ -123,7 +123,19 @@ fn report_failure(peer: &Peer, error: &DialError) {
         DialError::Connection(error) => (false, is_rejection(error)),
         DialError::Connect(_) | DialError::Welcome(_) | DialError::NoCommonVersion | DialError::Late => (false, false),
     };
+    let failure = match error {
+        DialError::Late | DialError::Connection(ConnectionError::TimedOut) => DialFailure::NoAnswer,
+        DialError::Connection(error @ ConnectionError::TransportError(_)) if is_expiry(error) => {
+            DialFailure::PeerExpired
+        }
+        DialError::Connection(error) if is_expiry(error) => DialFailure::OwnExpired,
+        DialError::Connection(error) if is_rejection(error) => DialFailure::Untrusted,
+        _ => DialFailure::Other,
+    };
+    let is_connected = peer.is_connected();
     peer.count(|counters| {
+        // The peer may have connected while this attempt waited.
+        counters.dial_failure = (!is_connected).then_some(failure);
         counters.refuses_this_node = is_refused;
         counters.has_no_common_version = matches!(error, DialError::NoCommonVersion);
         counters.rejected_certificates += u64::from(is_certificate_rejected);

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use std::{fmt, io, thread};
 
 use quinn::{Endpoint, EndpointConfig, TokioRuntime};
@@ -91,6 +91,7 @@ pub fn start(
         runtime: handle.clone(),
         port,
         client: RwLock::new(configs.client),
+        validity: Mutex::new(identity.validity()),
         peers: RwLock::default(),
         connection_changes: Arc::default(),
         inboxes: [consensus.0, flows.0, control.0],
@@ -236,7 +237,18 @@ impl Transport {
         let configs = tls::configs(&identity, REQUEST_STREAMS, SupportedVersions::OWN)?;
         self.shared.endpoint.set_server_config(Some(configs.server));
         *self.shared.client.write().unwrap_or_else(PoisonError::into_inner) = configs.client;
+        *self.shared.validity.lock().unwrap_or_else(PoisonError::into_inner) = identity.validity();
         Ok(())
+    }
+
+    /// Returns start and end of the validity of the certificate that new connections use.
+    pub fn validity(&self) -> (SystemTime, SystemTime) {
+        *self.shared.validity.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns this node's id.
+    pub fn own_id(&self) -> NodeId {
+        self.shared.own.node
     }
 
     /// Reads the certificate files again and applies them like [`Self::set_identity`]. Logs the result. If the files

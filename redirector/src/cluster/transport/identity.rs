@@ -20,6 +20,31 @@ use crate::config::{ClusterConfig, IdentityFiles};
 /// Warn if the certificate expires within this time.
 const RENEW: Duration = Duration::from_secs(30 * 24 * 3600);
 
+/// Whether a certificate is valid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CertificateState {
+    /// Its validity has not begun.
+    NotYetValid,
+    /// It is valid for 30 more days at least.
+    Valid,
+    /// It is valid, but must be renewed.
+    Expiring,
+    /// Its validity has ended.
+    Expired,
+}
+
+impl CertificateState {
+    /// Compares start and end of a validity with this host's wall clock.
+    pub fn now((from, until): (SystemTime, SystemTime)) -> Self {
+        match SystemTime::now() {
+            now if now < from => Self::NotYetValid,
+            now if now > until => Self::Expired,
+            now if now + RENEW > until => Self::Expiring,
+            _ => Self::Valid,
+        }
+    }
+}
+
 /// The cluster's authorities, this node's certificate and its private key.
 #[derive(Clone)]
 pub struct Identity {
@@ -98,13 +123,15 @@ impl Identity {
 
     /// Logs a warning if peers reject the certificate because of its validity, or soon will.
     pub(super) fn log_validity(&self) {
-        let now = SystemTime::now();
-        let until = humantime::format_rfc3339_seconds(self.not_after);
-        if !(self.not_before..=self.not_after).contains(&now) {
-            let from = humantime::format_rfc3339_seconds(self.not_before);
-            tracing::error!(%from, %until, "peers reject this node's certificate now: check the clock, or renew it");
-        } else if self.not_after < now + RENEW {
-            tracing::warn!(%until, "this node's certificate expires soon: renew it with `redirector pki issue`");
+        let [from, until] = [self.not_before, self.not_after].map(humantime::format_rfc3339_seconds);
+        match CertificateState::now(self.validity()) {
+            CertificateState::NotYetValid | CertificateState::Expired => {
+                tracing::error!(%from, %until, "peers reject this node's certificate now: check the clock, or renew it");
+            }
+            CertificateState::Expiring => {
+                tracing::warn!(%until, "this node's certificate expires soon: renew it with `redirector pki issue`");
+            }
+            CertificateState::Valid => {}
         }
     }
 }

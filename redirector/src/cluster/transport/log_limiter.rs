@@ -40,6 +40,9 @@ impl State {
 /// authority, access denied, wrong signature, missing.
 const CERTIFICATE_ALERTS: [u64; 9] = [42, 43, 44, 45, 46, 48, 49, 51, 116];
 
+/// TLS alert for a certificate that is not valid now.
+const EXPIRED_ALERT: u64 = 45;
+
 /// TLS alert if ALPN finds no common protocol (RFC 7301, section 3.2).
 const NO_PROTOCOL_ALERT: u64 = 120;
 
@@ -49,6 +52,11 @@ const ALERT_BASE: u64 = 0x100;
 /// Returns whether either node rejected the other's certificate.
 pub(super) fn is_rejection(error: &ConnectionError) -> bool {
     alert(error).is_some_and(|alert| CERTIFICATE_ALERTS.contains(&alert))
+}
+
+/// Returns whether either node found the other's certificate expired, or not yet valid.
+pub(super) fn is_expiry(error: &ConnectionError) -> bool {
+    alert(error) == Some(EXPIRED_ALERT)
 }
 
 /// Returns whether the two nodes have no version in common.

@@ -41,11 +41,11 @@ mod stream;
 mod tests;
 mod tls;
 
-pub use counters::{Counters, PeerCounters};
+pub use counters::{Counters, DialFailure, PeerCounters};
 pub use endpoint::{Transport, start};
 pub use error::{RequestError, StartError};
 pub use frame::{FrameError, PAYLOAD_MAX};
-pub use identity::{Identity, IdentityError};
+pub use identity::{CertificateState, Identity, IdentityError};
 use redirector_base::node::NodeId;
 use tokio::sync::{mpsc, oneshot};
 

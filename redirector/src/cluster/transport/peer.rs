@@ -139,7 +139,7 @@ impl Peer {
         let superseded = if self.dials_first() { connections.open.clone() } else { Vec::new() };
         connections.open.push(connection.clone());
         self.connections_made.fetch_add(1, Relaxed);
-        self.count(|counters| counters.refuses_this_node = false);
+        self.count(|counters| (counters.refuses_this_node, counters.dial_failure) = (false, None));
         self.set_current(Some(connection.clone()));
         Some(superseded)
     }

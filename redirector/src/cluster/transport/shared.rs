@@ -10,6 +10,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use super::clock::Validity;
 use super::log_limiter::LogLimiter;
 use super::peer::Peer;
 use super::{Channel, Incoming, code};
@@ -22,6 +23,8 @@ pub(super) struct Shared {
     /// Local port of the socket.
     pub(super) port: u16,
     pub(super) client: RwLock<ClientConfig>,
+    /// Validity of the certificate that new connections use.
+    pub(super) validity: Mutex<Validity>,
     pub(super) peers: RwLock<BTreeMap<NodeId, Arc<Peer>>>,
     /// How often a connection for sending has changed.
     pub(super) connection_changes: Arc<AtomicU64>,
