@@ -70,6 +70,8 @@ const PROGRAMS: &[Program] = &[
     program("qemu-system-x86_64", "qemu-system-x86", Purpose::Test, "boots other kernels"),
     program("busybox", "busybox-static", Purpose::Test, "is the userspace of those kernels"),
     program("bird", "bird2", Purpose::Test, "announces the routes to VIPs by BGP"),
+    program("script", "bsdutils", Purpose::Test, "gives a command a terminal"),
+    program("sysctl", "procps", Purpose::Test, "is a fix that `status` proposes"),
     program("curl", "curl", Purpose::Test, "is the client in the tests of the API"),
     program("prometheus", "prometheus", Purpose::Test, "scrapes the metrics, and evaluates the alerts"),
     program("promtool", "prometheus", Purpose::Test, "checks the names of the metrics, and the alerts"),

@@ -1,5 +1,6 @@
 //! Answers requests from the control socket.
 
+use std::net::IpAddr;
 use std::time::Instant;
 
 use redirector_base::event_log::Kind;
@@ -8,7 +9,6 @@ use super::Agent;
 use super::change::outcome::{Applied, ApplyError, Change, PendingChange, summary};
 use super::change::warnings::Warnings;
 use super::member::connections::PeerMessaging;
-use super::member::status::ConsensusStatus;
 use super::rates::ServedRates;
 use super::request::{Answer, Query, Reply, Request, Snapshot, Status, rejected, wrong};
 use crate::cluster::raft::driver::ProposeError;
@@ -28,12 +28,7 @@ fn status(node: &Agent, status: Status) -> Answer {
         }
         Status::Nodes => Answer::Nodes {
             liveness: Some(liveness.status()),
-            consensus: node.cluster.consensus_status(config.in_force.node.id, &node.config_answer(), &node.view()).map(
-                |status| {
-                    let time_left = config.time_to_confirm();
-                    Box::new(ConsensusStatus { unconfirmed_s: time_left.map(|left| left.as_secs()), ..status })
-                },
-            ),
+            consensus: node.consensus_status(&node.config_answer()).map(Box::new),
         },
         Status::Replication => match node.cluster.messaging.as_ref().and_then(PeerMessaging::counters) {
             Some(counters) => Answer::Replication { counters: serde_json::to_value(counters).unwrap_or_default() },
@@ -45,15 +40,23 @@ fn status(node: &Agent, status: Status) -> Answer {
         Status::Breakers => Answer::Breakers { breakers: node.host.breakers.statuses() },
         // The handle adds what takes longer.
         Status::Rates => Answer::Rates { history: node.host.rates.samples(), served: ServedRates::default() },
+        Status::Findings => Answer::Findings { findings: Box::new(node.findings()) },
         Status::Bfd => Answer::Bfd { sessions: liveness.sessions() },
         Status::Paths => Answer::Paths { paths: liveness.path_status() },
         Status::Services => Answer::Services { down: node.backends.down_services().clone() },
         Status::Failovers => Answer::Failovers { times: node.events.failover_times.clone() },
         Status::Backends => {
             let backends = node.backends.status(&node.data_plane.desired, &liveness.paths, &node.drains);
-            Answer::Backends { backends }
+            Answer::Backends { backends, configured: configured_backends(node) }
         }
     }
+}
+
+/// Returns address and weight of the configured backends, by id.
+fn configured_backends(node: &Agent) -> Vec<(u16, (IpAddr, u32))> {
+    let backends = node.config.in_force.pools.iter().flat_map(|pool| pool.backends.iter().map(move |one| (pool, one)));
+    let id = |pool: &str, backend: &str| node.data_plane.desired.backend_id(pool, backend);
+    backends.filter_map(|(pool, one)| Some((id(&pool.name, &one.name)?, (one.address, one.weight)))).collect()
 }
 
 /// Stores the agent's state, for clients that ask while the agent is busy. Returns when to do that again.

@@ -57,6 +57,8 @@ pub(super) struct HostHealth {
     pub(super) rates: RateHistory,
     /// Whether XDP is attached to all interfaces, as far as the agent knows.
     pub(super) is_attached: bool,
+    /// State of the interfaces. `None` if the kernel does not list them.
+    pub(super) links: Option<vip::Links>,
     probes: HostCollector,
     metrics: Metrics,
     slot_share: SlotShare,
@@ -83,6 +85,7 @@ impl HostHealth {
             load_shedder: LoadShedder::new(config),
             rates: RateHistory::default(),
             is_attached: true,
+            links: None,
             metrics: Metrics::default(),
             slot_share: SlotShare::default(),
             host: Host::default(),
@@ -95,8 +98,9 @@ impl HostHealth {
 
     /// Sets the number of configured interfaces, the ifindexes of those that exist, and their state.
     pub(super) fn set_interfaces(&mut self, configured: usize, indices: Vec<u32>, links: Option<vip::Links>) {
-        self.is_attached = links.is_none_or(|links| links.is_attached);
-        self.host.links = links.map(|links| (links.carried, links.attached));
+        self.is_attached = links.as_ref().is_none_or(|links| links.is_attached);
+        self.host.links = links.as_ref().map(|links| (links.carried, links.attached));
+        self.links = links;
         self.host.interfaces = configured;
         self.counts.want(indices);
     }

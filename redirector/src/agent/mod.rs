@@ -34,7 +34,9 @@ use backends::drain::BackendDrains;
 pub use backends::drain::DrainStatus;
 use change::active::ActiveConfig;
 pub use change::outcome::{Applied, ApplyError, summary};
+use change::preflight::ConfigAnswer;
 pub use change::preflight::LaggingNode;
+use diagnosis::DropWatch;
 pub use event_loop::run;
 use events::EventRecorder;
 pub use host::HealthStatus;
@@ -77,6 +79,7 @@ struct Agent {
     cluster: Cluster,
     backends: BackendTracker,
     drains: BackendDrains,
+    drops: DropWatch,
     events: EventRecorder,
     /// When the peers were last checked, and how many changes of paths the leader knew then. `None`: the next tick
     /// checks the peers.
@@ -146,6 +149,12 @@ impl Agent {
     /// Returns what this node knows about the cluster, for VIP failover.
     fn view(&self) -> ClusterLiveness {
         self.cluster.liveness.view(&self.config.in_force, self.host.is_attached)
+    }
+
+    /// Returns the status of consensus. `own` is what this node answers about its configuration.
+    fn consensus_status(&self, own: &ConfigAnswer) -> Option<ConsensusStatus> {
+        let status = self.cluster.consensus_status(self.config.in_force.node.id, own, &self.view())?;
+        Some(ConsensusStatus { unconfirmed_s: self.config.time_to_confirm().map(|left| left.as_secs()), ..status })
     }
 
     /// Describes what works only by a detour or a stand-in. The cluster is not redundant then.

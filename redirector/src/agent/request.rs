@@ -1,6 +1,7 @@
 //! What clients ask an agent or a witness, what it answers, and the [`Handle`] by which they reach it.
 
 use std::collections::{BTreeSet, HashMap};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -9,6 +10,7 @@ use redirector_base::node::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
+use super::diagnosis::Findings;
 use super::history::FailoverTimes;
 use super::member::raft_client::Durability;
 use super::member::status::ConsensusStatus;
@@ -130,10 +132,12 @@ pub enum Status {
     Services,
     /// How long failovers took.
     Failovers,
+    /// What it finds wrong.
+    Findings,
 }
 
 impl Status {
-    pub(crate) const ALL: [Self; 11] = [
+    pub(crate) const ALL: [Self; 12] = [
         Self::Version,
         Self::Configuration,
         Self::Nodes,
@@ -145,6 +149,7 @@ impl Status {
         Self::Health,
         Self::Services,
         Self::Failovers,
+        Self::Findings,
     ];
 }
 
@@ -193,6 +198,8 @@ pub enum Answer {
     Backends {
         /// All backends.
         backends: Vec<BackendStatus>,
+        /// Address and weight of the configured ones, by id.
+        configured: Vec<(u16, (IpAddr, u32))>,
     },
     /// Answer to [`Status::Services`].
     Services {
@@ -210,6 +217,11 @@ pub enum Answer {
         history: Vec<RateSample>,
         /// The present rates.
         served: ServedRates,
+    },
+    /// Answer to [`Status::Findings`].
+    Findings {
+        /// Its problems, and its faults with peers.
+        findings: Box<Findings>,
     },
     /// Answer to [`Status::Bfd`].
     Bfd {

@@ -15,6 +15,7 @@ use super::backends::drain::BackendDrains;
 use super::change::active::ActiveConfig;
 use super::change::store;
 use super::data_dir::{self, DISK};
+use super::diagnosis::DropWatch;
 use super::events::EventRecorder;
 use super::host::HostHealth;
 use super::member::{Cluster, connections};
@@ -43,6 +44,7 @@ impl Agent {
             cluster,
             backends: BackendTracker::default(),
             drains: BackendDrains::default(),
+            drops: DropWatch::default(),
             events: EventRecorder::new(event_log),
             quiet_since: None,
             vips: None,

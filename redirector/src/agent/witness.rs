@@ -4,7 +4,7 @@
 //!
 //! A witness runs on any host, without root. It takes the list of members from the committed configuration.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +18,7 @@ use tokio::sync::mpsc;
 use tokio::time::interval;
 
 use super::data_dir::{self, DISK};
+use super::diagnosis::Findings;
 use super::events::EventRecorder;
 use super::member::commands;
 use super::member::connections::members;
@@ -171,6 +172,9 @@ impl Witness {
             Request::Get { status: Status::Nodes } => {
                 Answer::Nodes { liveness: None, consensus: Some(Box::new(self.status())) }
             }
+            Request::Get { status: Status::Findings } => Answer::Findings {
+                findings: Box::new(Findings::of_transport(&name, &self.transport, &BTreeMap::new())),
+            },
             Request::Get { status: Status::Breakers } => Answer::Breakers { breakers: self.breakers.statuses() },
             Request::Backup if self.version == ConfigVersion::NONE => {
                 rejected(format!("{name} has not joined a cluster yet: there is nothing to back up"))

@@ -11,6 +11,7 @@ mod decap;
 mod doctor;
 mod events;
 mod get;
+mod help;
 mod history;
 mod maps;
 mod measure_capacity;
@@ -18,6 +19,7 @@ mod output;
 mod pki;
 mod run;
 mod set;
+mod status;
 mod supervise;
 mod target;
 mod trace;
@@ -34,7 +36,7 @@ const NOT_IN_FORCE: u8 = 3;
 
 /// Balance TCP, UDP and ICMP flows in XDP, on a cluster of nodes that are all active.
 #[derive(Debug, Parser)]
-#[command(name = "redirector", version, max_term_width = 100)]
+#[command(name = "redirector", version, max_term_width = 100, help_template = help::template())]
 pub struct Arguments {
     #[command(subcommand)]
     command: Command,
@@ -89,6 +91,8 @@ enum Command {
     Undrain(cluster::Member),
     /// Replace the key of heartbeats between nodes, without an interruption.
     RotateHeartbeatKey(cluster::RotateHeartbeatKey),
+    /// Show the whole cluster and its problems. The exit status is 0 only if all is well.
+    Status(status::Status),
     /// Show the state of nodes, services, backends, flows and more.
     #[command(subcommand, infer_subcommands = true)]
     Get(get::Get),
@@ -140,6 +144,7 @@ pub fn main(arguments: Arguments) -> ExitCode {
         Command::Drain(command) => command.run(),
         Command::Undrain(member) => member.undrain(),
         Command::RotateHeartbeatKey(command) => command.run(),
+        Command::Status(command) => command.run(),
         Command::Get(command) => command.run(),
         Command::Events(command) => command.run(),
         Command::Maps(command) => command.run(),

@@ -132,7 +132,7 @@ impl Vips {
 }
 
 /// State of the configured interfaces.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Links {
     /// Interfaces with a carrier.
     pub carried: usize,
@@ -140,6 +140,10 @@ pub struct Links {
     pub attached: usize,
     /// Whether all interfaces have XDP, in any mode.
     pub is_attached: bool,
+    /// Names of the interfaces without a carrier.
+    pub without_carrier: Vec<String>,
+    /// The subnets of the interfaces, each with its interface's name.
+    pub subnets: Vec<(String, Prefix)>,
 }
 
 /// Returns the state of the configured interfaces, or `None` if the kernel does not list them.
@@ -151,7 +155,7 @@ pub async fn links(config: &Config) -> Option<Links> {
             return None;
         }
     };
-    let mut links = Links { carried: 0, attached: 0, is_attached: true };
+    let mut links = Links { is_attached: true, ..Links::default() };
     for interface in &config.interfaces {
         let found = all.iter().find(|found| found.name == interface.name);
         let fits = |mode| match interface.mode {
@@ -159,7 +163,12 @@ pub async fn links(config: &Config) -> Option<Links> {
             XdpMode::Native => mode != AttachedMode::Generic,
             XdpMode::Generic => mode == AttachedMode::Generic,
         };
-        links.carried += usize::from(found.is_some_and(|found| found.carrier));
+        match found.is_some_and(|found| found.carrier) {
+            true => links.carried += 1,
+            false => links.without_carrier.push(interface.name.clone()),
+        }
+        let subnet = |(address, length): &(_, u8)| (interface.name.clone(), Prefix::around(*address, *length));
+        links.subnets.extend(found.iter().flat_map(|found| &found.addresses).map(subnet));
         links.attached += usize::from(found.is_some_and(|found| found.xdp.iter().any(|xdp| fits(xdp.mode))));
         links.is_attached &= found.is_some_and(|found| !found.xdp.is_empty());
     }

@@ -259,7 +259,8 @@ fn commands_work_for_a_member(cluster: &Cluster, member: &Curl) -> Result<()> {
     };
     let views = "nodes backends drains paths slots vips health breakers bfd stats flows".split(' ');
     let why = format!("why tcp 10.0.0.1:1234 {}:{HTTP_PORT}", vip4(2));
-    for line in views.map(|view| format!("get {view}")).chain([why, "events --last 3".to_owned()]) {
+    for line in views.map(|view| format!("get {view}")).chain([why, "events --last 3".to_owned(), "status".to_owned()])
+    {
         let output = command(&line, GROUP).output()?;
         ensure!(output.status.success() && !output.stdout.is_empty(), "{line}: {}", output_text(&output));
     }

@@ -3,4 +3,6 @@
 mod api;
 mod closed_pipe;
 mod matches_traffic;
+mod output;
+mod status;
 mod tracing;

@@ -1,5 +1,131 @@
-//! Finds what is wrong, as far as this node can see it.
+//! Finds what is wrong, as far as this node can see it. The view `status` asks each node for its [`Findings`], and joins
+//! them. Only the counters of drops are read without a question.
 
+mod backends;
+mod cluster;
+mod drops;
 mod problem;
 
-pub use problem::{ClusterProblem, PROBLEMS_PER_KIND, ProblemKind};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+pub use cluster::{Heard, PeerFault};
+pub(super) use drops::DropWatch;
+pub use problem::{ClusterProblem, PROBLEMS_PER_KIND, ProblemKind, keep_first};
+use serde::{Deserialize, Serialize};
+
+use super::Agent;
+use crate::health::bfd::BfdState;
+use crate::health::host::{FULL_SHARE, Severity};
+use crate::vip;
+
+/// What one node or witness has found.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Findings {
+    /// The problems that it can name alone.
+    pub problems: Vec<ClusterProblem>,
+    /// The peers that it does not hear, or cannot talk to. What the others see decides which node is at fault.
+    pub peers: Vec<PeerFault>,
+    /// Whether heartbeats with a wrong key arrive.
+    pub has_wrong_heartbeats: bool,
+    /// The VIPs for which it answers ARP or ND.
+    pub held_vips: BTreeSet<IpAddr>,
+    /// End of the validity of its certificate, in seconds since 1970.
+    pub certificate_expires_at_s: Option<u64>,
+}
+
+impl Agent {
+    /// Returns what this node finds wrong now.
+    pub(super) fn findings(&self) -> Findings {
+        let (me, liveness) = (&self.config.in_force.node.name, &self.cluster.liveness);
+        let mut findings = match &self.cluster.messaging {
+            Some(messaging) => {
+                Findings::of_transport(me, messaging.transport(), liveness.controller.detector().peers())
+            }
+            None => Findings::default(),
+        };
+        findings.has_wrong_heartbeats = self.drops.has_wrong_heartbeats();
+        findings.held_vips = vip::held(&self.data_plane.maps).unwrap_or_default();
+        let problems = &mut findings.problems;
+        problems.extend(self.consensus_problems());
+        problems.extend(self.interface_problems());
+        problems.extend(self.drops.problems(me));
+        problems.extend(self.health_problems());
+        problems.extend(self.backend_problems());
+        for service in self.backends.down_services().iter().take(PROBLEMS_PER_KIND) {
+            let cause = "no backend of its pool passes the checks";
+            problems.push(ClusterProblem::new(ProblemKind::ServiceDown, service, cause, "redirector get backends"));
+        }
+        keep_first(problems);
+        findings
+    }
+
+    /// Returns a problem of this node. `command` must run on it.
+    fn own_problem(&self, kind: ProblemKind, cause: impl Into<String>, command: &str) -> ClusterProblem {
+        ClusterProblem::on_node(kind, &self.config.in_force.node.name, cause, command)
+    }
+
+    fn interface_problems(&self) -> Vec<ClusterProblem> {
+        let mut problems = Vec::new();
+        if let Some(names) = self.host.links.as_ref().map(|links| &links.without_carrier)
+            && let Some(first) = names.first()
+        {
+            let cause = format!("there is no carrier on {}", names.join(", "));
+            problems.push(self.own_problem(ProblemKind::InterfaceDown, cause, &format!("ip link show {first}")));
+        }
+        if !self.host.is_attached {
+            let cause = "XDP is not attached to all of its interfaces";
+            problems.push(self.own_problem(ProblemKind::DataPlaneMissing, cause, "redirector doctor"));
+        }
+        let sessions = self.cluster.liveness.sessions();
+        let down: Vec<String> =
+            sessions.iter().filter(|one| one.state != BfdState::Up).map(|one| one.peer.to_string()).collect();
+        if !down.is_empty() {
+            let cause = format!("its BFD session with {} is not up", down.join(", "));
+            problems.push(self.own_problem(ProblemKind::BfdDown, cause, "redirector get bfd"));
+        }
+        problems
+    }
+
+    fn health_problems(&self) -> Vec<ClusterProblem> {
+        let health = self.host.status(&self.config.in_force, false);
+        let mut problems = Vec::new();
+        if health.slot_share < FULL_SHARE {
+            let worse = health.metrics.iter().filter(|metric| metric.severity != Severity::Good);
+            let worse: String = worse.map(|metric| format!("; {} is not good", metric.name)).collect();
+            let (score, share) = (health.score, health.slot_share);
+            let cause = format!("its health score is {score}, and it keeps {share}/{FULL_SHARE} of its slots{worse}");
+            problems.push(self.own_problem(ProblemKind::NodeUnhealthy, cause, "redirector get health"));
+        }
+        if health.load.level > 0 {
+            let cause = format!("it denies new flows by their priority: its shed level is {}", health.load.level);
+            problems.push(self.own_problem(ProblemKind::NodeOverloaded, cause, "redirector get health"));
+        }
+        problems
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::agent::Answer;
+    use crate::cluster::codec::Kind;
+    use crate::cluster::golden::Golden;
+    use crate::cluster::transport::DialFailure;
+
+    #[test]
+    fn findings_match_their_golden_file() {
+        let dial_failure = Some(DialFailure::NoAnswer);
+        let findings = Findings {
+            problems: vec![ClusterProblem::on_node(ProblemKind::DriverDrops, "n1", "why", "redirector doctor")],
+            peers: vec![PeerFault { name: "n2".to_owned(), heard: Heard::DataPlane, dial_failure, port: 4201 }],
+            has_wrong_heartbeats: true,
+            held_vips: [IpAddr::from([192, 0, 2, 1])].into(),
+            certificate_expires_at_s: Some(1_800_000_000),
+        };
+        let mut golden = Golden::default();
+        golden.message(Kind::StatusAnswer, &Answer::Findings { findings: Box::new(findings) });
+        golden.check("findings.txt");
+    }
+}

@@ -56,6 +56,18 @@ kinds! {
     NotRedundant "not-redundant" "The failure of one more node may break connections.";
 }
 
+impl ProblemKind {
+    /// Returns whether it says why a backend fails its checks.
+    pub fn explains_down_backend(self) -> bool {
+        matches!(self, Self::BackendAddressUnused | Self::BackendBehindRouter | Self::BackendLacksVip)
+    }
+
+    /// Returns whether it is a fault of a node, after which the cluster is seldom redundant.
+    pub fn explains_lost_redundancy(self) -> bool {
+        self <= Self::DriverDrops || (Self::NotAMember..=Self::ConfigNotApplied).contains(&self)
+    }
+}
+
 /// Most problems of one kind in a list. A large site may lose tens of thousands of backends at once.
 pub const PROBLEMS_PER_KIND: usize = 100;
 
@@ -85,6 +97,20 @@ impl ClusterProblem {
     ) -> Self {
         Self { kind, subject: subject.into(), cause: cause.into(), next: next.into(), seen_by: Vec::new() }
     }
+
+    /// Creates a problem of a node, with a command that must run there.
+    pub fn on_node(kind: ProblemKind, node: &str, cause: impl Into<String>, command: &str) -> Self {
+        Self::new(kind, node, cause, format!("{command}   # on {node}"))
+    }
+}
+
+/// Keeps the first [`PROBLEMS_PER_KIND`] problems of each kind.
+pub fn keep_first(problems: &mut Vec<ClusterProblem>) {
+    let mut counts = [0; ProblemKind::ALL.len()];
+    problems.retain(|problem| {
+        counts[problem.kind as usize] += 1;
+        counts[problem.kind as usize] <= PROBLEMS_PER_KIND
+    });
 }
 
 #[cfg(test)]

@@ -141,6 +141,60 @@ pub struct LogStatus {
 }
 
 impl ConsensusStatus {
+    /// Returns whether the cluster would survive a further fault.
+    pub fn verdict(&self) -> &'static str {
+        match self {
+            Self { quorum: false, refused_by, .. } if !refused_by.is_empty() => {
+                "not a member: to return this node to the cluster, run `redirector add member` on another node"
+            }
+            Self { problem: Some(_), .. } => "not a member: correct this, and restart the agent",
+            Self { disk_problem: Some(_), .. } => {
+                "not a member yet: this node joins by itself, as soon as it can write to its disk"
+            }
+            Self { version: ConfigVersion::NONE, unlisted, .. } if !unlisted.is_empty() => {
+                "not a member yet: add the [[member]] of these nodes to this node's file, and restart the agent"
+            }
+            Self { version: ConfigVersion::NONE, rivals, .. } if !rivals.is_empty() => {
+                "this node joins the cluster by itself, as soon as a majority of the cluster's voters is reachable"
+            }
+            Self { rivals, .. } if !rivals.is_empty() => {
+                "two clusters: on the nodes of the wrong one, stop the agent, run `redirector unload`, remove the data \
+             directory, and start the agent"
+            }
+            Self { version: ConfigVersion::NONE, .. } => {
+                "there is no cluster yet: run `redirector bootstrap` on one node"
+            }
+            Self { quorum: false, .. } => "no majority: forwarding continues, but no change is possible",
+            Self { members, .. } if members.len() == 1 => "not redundant: this is the only node",
+            Self { redundant: true, has_spare_voter: true, .. } => "redundant: any one node may fail",
+            Self { redundant: true, .. } => {
+                "not redundant for changes: any one node may fail without an outage, but no change is possible until it is back"
+            }
+            Self { flows_in_sync: false, .. } => {
+                "not redundant: not all peers have this node's flows, so its failure would break connections"
+            }
+            Self { broken_pairs, .. } if !broken_pairs.is_empty() => {
+                "not redundant: some nodes do not reach each other, so a failure may break connections"
+            }
+            _ => "not redundant: another fault may break connections or prevent changes",
+        }
+    }
+
+    /// Returns what keeps this node and others from being one cluster, one sentence for each reason.
+    pub fn exclusions(&self) -> Vec<String> {
+        let mut reasons: Vec<String> = self.problem.iter().chain(&self.disk_problem).cloned().collect();
+        reasons.extend(self.stopped.iter().map(|why| format!("consensus has stopped on this node: {why}")));
+        for (nodes, what) in [
+            (&self.incompatible, "and this node have no cluster version in common: upgrade the older one"),
+            (&self.refused_by, "does not accept this node as a member"),
+            (&self.unlisted, "tries to connect, but has no [[member]] here"),
+            (&self.rivals, "is in a cluster without this node"),
+        ] {
+            reasons.extend(nodes.iter().map(|node| format!("{node} {what}")));
+        }
+        reasons
+    }
+
     /// Builds the status from its parts.
     pub(crate) fn of(
         overview: ConsensusOverview,

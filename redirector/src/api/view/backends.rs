@@ -1,6 +1,7 @@
 //! Backends, their share of new flows, their paths and their flows.
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 
 use redirector_ebpf::tables::path::alive;
 use serde::{Deserialize, Serialize};
@@ -18,6 +19,11 @@ use crate::dataplane::maps::MapsError;
 pub struct Backend {
     pub pool: String,
     pub name: String,
+    /// Its configured address. `None`: the agent does not answer, or the backend was removed.
+    #[schema(value_type = Option<String>)]
+    pub address: Option<IpAddr>,
+    /// Its configured weight. `None` as for the address.
+    pub weight: Option<u32>,
     /// Share of the pool's new flows, in per cent.
     pub share: f64,
     /// Maglev entries of the pool that send new flows to it.
@@ -37,15 +43,25 @@ pub struct Backend {
 /// Returns the backends, with their state if the agent runs.
 pub(crate) fn backends(source: &dyn Source) -> Result<Vec<Backend>, Problem> {
     let local = LocalMaps::open(source)?;
-    let (backends, mut statuses) = while_asking(|| backend_statuses(source), || list(source, &local));
-    let with_status = |(id, backend)| Backend { health: statuses.remove(&id), ..backend };
+    let (backends, (mut statuses, configured)) = while_asking(|| ask_agent(source), || list(source, &local));
+    let with_status = |(id, backend)| {
+        let (address, weight) = configured.get(&id).copied().unzip();
+        Backend { address, weight, health: statuses.remove(&id), ..backend }
+    };
     Ok(backends?.into_iter().map(with_status).collect())
 }
 
 /// Asks the agent for the state of backends, by backend id. Returns an empty map if it does not answer.
 pub(in crate::api) fn backend_statuses(source: &dyn Source) -> HashMap<u16, BackendStatus> {
-    let Some(Answer::Backends { backends }) = source.status_soon(Status::Backends) else { return HashMap::new() };
-    backends.into_iter().map(|status| (status.backend, status)).collect()
+    ask_agent(source).0
+}
+
+/// As [`backend_statuses`], and returns their addresses and weights too.
+fn ask_agent(source: &dyn Source) -> (HashMap<u16, BackendStatus>, HashMap<u16, (IpAddr, u32)>) {
+    let Some(Answer::Backends { backends, configured }) = source.status_soon(Status::Backends) else {
+        return Default::default();
+    };
+    (backends.into_iter().map(|status| (status.backend, status)).collect(), configured.into_iter().collect())
 }
 
 /// Returns the backends with their ids, without the agent's part.
@@ -65,6 +81,8 @@ fn list(source: &dyn Source, local: &LocalMaps) -> Result<Vec<(u16, Backend)>, M
         let backend = Backend {
             pool,
             name,
+            address: None,
+            weight: None,
             share: (current as f64 * 1000.0 / whole.max(1) as f64).round() / 10.0,
             entries: current,
             entries_migrating: leaving,

@@ -23,7 +23,7 @@ pub struct Drain {
 pub(crate) fn drains(source: &dyn Source) -> Result<Vec<Drain>, Problem> {
     let local = LocalMaps::open(source)?;
     let backends = match source.status(Status::Backends)? {
-        Answer::Backends { backends } => backends,
+        Answer::Backends { backends, .. } => backends,
         other => return Err(other.into()),
     };
     let drain = |backend: BackendStatus| {

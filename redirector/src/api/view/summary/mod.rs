@@ -1,17 +1,30 @@
 //! The whole cluster at a glance: its objects counted by state, and its problems.
+//!
+//! Each node finds what it can see (`agent/diagnosis/`). This view asks all of them, so it is the same on every node.
 
-use std::collections::BTreeMap;
+mod peers;
 
-use redirector_base::node::NodeId;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::net::IpAddr;
+use std::thread;
+use std::time::Duration;
+
+use peers::Reports;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{ClusterProblem, LocalMaps, ProblemKind, Source, backend_statuses, nodes, services, vips};
-use crate::api::Problem;
+use super::{Backend, Node, Service, Source, Vip, backends, nodes, services, vips, while_asking};
+use crate::agent::PeerAnswer;
+use crate::agent::diagnosis::{ClusterProblem, Findings, Heard, PeerFault, ProblemKind, keep_first};
+use crate::api::{Answer, Problem, Status};
+use crate::cluster::transport::DialFailure;
 use crate::config::ConfigVersion;
 
 /// Most names in a [`StateCount`].
 const NAMES_MAX: usize = 10;
+
+/// Time after which a problem that may pass by itself is checked again. Default heartbeats come three times in it.
+const SECOND_LOOK: Duration = Duration::from_millis(300);
 
 /// The state of the whole cluster. All is well if it has no problems.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
@@ -22,11 +35,11 @@ pub struct Summary {
     pub version: Option<ConfigVersion>,
     /// Name of the Raft leader.
     pub leader: Option<String>,
-    /// Whether any one node may fail.
+    /// Whether any one node may fail, without an outage and without the loss of the majority.
     pub is_redundant: bool,
     /// End of the validity of this node's certificate, in seconds since 1970. `None` if the agent uses none.
     pub certificate_expires_at_s: Option<u64>,
-    /// Services: `up`, `degraded` or `down`.
+    /// Services: `up`, `degraded` or `down`; `unknown` without the agent.
     pub services: Vec<StateCount>,
     /// VIPs: `held`, `routed` or `not-held`.
     pub vips: Vec<StateCount>,
@@ -63,31 +76,175 @@ fn count<'a>(objects: impl IntoIterator<Item = (&'a str, String)>) -> Vec<StateC
     counts
 }
 
-/// Returns the state of the whole cluster.
+/// Returns the state of the whole cluster. Without the agent, it has only what this node's maps show.
 pub(crate) fn summary(source: &dyn Source) -> Result<Summary, Problem> {
-    let (local, nodes, services) = (LocalMaps::open(source)?, nodes(source)?, services(source)?);
+    let first = look(source)?;
+    // A healthy cluster has these for a moment: while a VIP is handed over, or while one agent is late.
+    let may_pass =
+        |problem: &ClusterProblem| matches!(problem.kind, ProblemKind::NotRedundant | ProblemKind::VipNotHeld);
+    if first.problems.is_empty() || !first.problems.iter().all(may_pass) {
+        return Ok(first);
+    }
+    thread::sleep(SECOND_LOOK);
+    look(source)
+}
+
+fn look(source: &dyn Source) -> Result<Summary, Problem> {
+    let objects = || Ok::<_, Problem>((nodes(source)?, services(source)?, vips(source)?, backends(source)?));
+    let own = source.status_soon(Status::Findings);
+    let has_agent = matches!(own, Some(Answer::Findings { .. }));
+    let ask_peers = || if has_agent { source.ask_peers(Status::Findings).unwrap_or_default() } else { Vec::new() };
+    let (objects, answers) = while_asking(ask_peers, objects);
+    let (nodes, services, vips, backends) = objects?;
+    let me = nodes.iter().find(|node| node.is_self).map(|node| node.name.clone()).unwrap_or_default();
+    let own = match own {
+        Some(Answer::Findings { findings }) => *findings,
+        _ => findings_without_agent(&me, &nodes, &vips),
+    };
+    let certificate_expires_at_s = own.certificate_expires_at_s;
+    let (mut reports, unanswered) = sort_answers(answers);
+    reports.insert(me.clone(), own);
+    let holders = holders(&vips, &nodes, &reports);
+    let effects = degraded_services(&services).chain(unheld_vips(&vips, &holders)).collect();
     let consensus = nodes.iter().find_map(|node| node.consensus.as_deref());
-    let statuses: BTreeMap<_, _> = backend_statuses(source).into_iter().collect();
-    let name = |id: &u16| local.names.backend_if(*id).unwrap_or_default();
-    let mut problems = Vec::new();
-    for node in nodes.iter().filter(|node| !node.alive) {
-        problems.push(ClusterProblem::new(ProblemKind::NodeDown, &node.name, "it does not reply", "redirector events"));
-    }
-    for (id, status) in statuses.iter().filter(|(_, status)| status.state_age_ms.is_some()) {
-        let cause = status.reason.clone().unwrap_or_default();
-        problems.push(ClusterProblem::new(ProblemKind::BackendDown, name(id), cause, "redirector get paths"));
-    }
-    let vip_state = |holders: &[String]| if holders.is_empty() { "routed" } else { "held" };
     Ok(Summary {
-        node: local.names.node(NodeId(local.node.id)),
+        node: me,
         version: consensus.map(|consensus| consensus.version).filter(|version| *version != ConfigVersion::NONE),
         leader: nodes.iter().find(|node| node.is_leader).map(|node| node.name.clone()),
-        is_redundant: consensus.is_some_and(|consensus| consensus.redundant),
-        certificate_expires_at_s: None,
-        services: count(services.into_iter().map(|one| (if one.is_panic_mode { "degraded" } else { "up" }, one.name))),
-        vips: count(vips(source)?.into_iter().map(|vip| (vip_state(&vip.holders), vip.address))),
+        is_redundant: consensus.is_some_and(|consensus| consensus.redundant && consensus.has_spare_voter),
+        certificate_expires_at_s,
+        // A service has a row for each VIP and protocol.
+        services: count(
+            services.chunk_by(|a, b| a.name == b.name).map(|rows| (service_state(&rows[0]), rows[0].name.clone())),
+        ),
+        vips: count(vips.iter().map(|vip| vip_state(vip, &holders))),
         nodes: count(nodes.iter().map(|node| (node.state.as_str(), node.name.clone()))),
-        backends: count(statuses.iter().map(|(id, status)| (status.state.as_str(), name(id)))),
-        problems,
+        backends: count(backends.iter().map(|one| (backend_state(one), format!("{}/{}", one.pool, one.name)))),
+        problems: join(&reports, unanswered, effects),
     })
+}
+
+/// Returns the findings of the peers that have answered, and a problem for each other one.
+fn sort_answers(answers: Vec<PeerAnswer>) -> (Reports, Vec<ClusterProblem>) {
+    let (mut reports, mut unanswered) = (Reports::new(), Vec::new());
+    for PeerAnswer { name, answer, .. } in answers {
+        match answer {
+            Ok(Answer::Findings { findings }) => drop(reports.insert(name, *findings)),
+            other => {
+                let cause = format!(
+                    "it does not say what it sees: {}",
+                    other.map_or_else(|why| why, |other| Problem::from(other).error)
+                );
+                unanswered.push(ClusterProblem::on_node(ProblemKind::AgentDown, &name, cause, "redirector status"));
+            }
+        }
+    }
+    (reports, unanswered)
+}
+
+/// Returns what the maps show while the agent does not answer.
+fn findings_without_agent(me: &str, nodes: &[Node], vips: &[Vip]) -> Findings {
+    let cause = "its agent does not answer: it forwards, but checks no backend and cannot ask the other nodes";
+    let fault = |node: &Node| {
+        let heard = match node.state.as_str() {
+            "suspect" => Heard::Nothing,
+            "no-agent" if !node.is_self => Heard::DataPlane,
+            _ => return None,
+        };
+        Some(PeerFault { name: node.name.clone(), heard, dial_failure: None, port: 0 })
+    };
+    Findings {
+        problems: vec![ClusterProblem::on_node(ProblemKind::AgentDown, me, cause, "redirector run")],
+        peers: nodes.iter().filter_map(fault).collect(),
+        held_vips: vips.iter().filter(|vip| vip.is_held).filter_map(|vip| vip.address.parse().ok()).collect(),
+        ..Findings::default()
+    }
+}
+
+/// Returns the holder of each VIP that has one. A node that is alive, but has not answered, holds what the plan says.
+fn holders<'a>(vips: &'a [Vip], nodes: &[Node], reports: &'a Reports) -> HashMap<&'a str, &'a str> {
+    let reported = reports.iter().flat_map(|(node, findings)| findings.held_vips.iter().map(move |vip| (*vip, node)));
+    let reported: HashMap<IpAddr, &String> = reported.collect();
+    let may_hold =
+        |name: &&String| !reports.contains_key(*name) && nodes.iter().any(|node| node.name == **name && node.alive);
+    let holder = |vip: &'a Vip| {
+        let holder = reported.get(&vip.address.parse().ok()?).copied().or_else(|| vip.holders.iter().find(may_hold))?;
+        Some((vip.address.as_str(), holder.as_str()))
+    };
+    vips.iter().filter_map(holder).collect()
+}
+
+fn vip_state(vip: &Vip, holders: &HashMap<&str, &str>) -> (&'static str, String) {
+    match holders.get(vip.address.as_str()) {
+        Some(holder) => ("held", format!("{} by {holder}", vip.address)),
+        None if vip.holders.is_empty() => ("routed", vip.address.clone()),
+        None => ("not-held", vip.address.clone()),
+    }
+}
+
+fn service_state(service: &Service) -> &'static str {
+    match service.is_up {
+        None => "unknown",
+        Some(false) => "down",
+        Some(true) if service.is_panic_mode => "degraded",
+        Some(true) => "up",
+    }
+}
+
+fn backend_state(backend: &Backend) -> &str {
+    match &backend.health {
+        Some(health) => &health.state,
+        None if backend.paths_alive == 0 => "suspect",
+        None => "unwatched",
+    }
+}
+
+fn degraded_services(services: &[Service]) -> impl Iterator<Item = ClusterProblem> {
+    services.iter().filter(|service| service_state(service) == "degraded").map(|service| {
+        let cause =
+            format!("panic mode: too few backends of pool {} are healthy, so unhealthy ones serve too", service.pool);
+        ClusterProblem::new(ProblemKind::ServiceDegraded, &service.name, cause, "redirector get backends")
+    })
+}
+
+fn unheld_vips(vips: &[Vip], holders: &HashMap<&str, &str>) -> impl Iterator<Item = ClusterProblem> {
+    vips.iter().filter(|vip| vip_state(vip, holders).0 == "not-held").map(|vip| {
+        let cause = "no node answers ARP or neighbour discovery for it";
+        ClusterProblem::new(ProblemKind::VipNotHeld, &vip.address, cause, "redirector get vips")
+    })
+}
+
+/// Returns each problem once, with the nodes that see it. Leaves out those that another one explains.
+fn join(reports: &Reports, unanswered: Vec<ClusterProblem>, effects: Vec<ClusterProblem>) -> Vec<ClusterProblem> {
+    let between_nodes = peers::problems(reports);
+    // If this node cannot connect to its peers, that fault has a name already.
+    let is_explained = |node: &str| {
+        let faults = || reports.values().flat_map(|findings| &findings.peers);
+        between_nodes.iter().any(|problem| problem.subject == node)
+            || faults().any(|peer| peer.name == node && peer.dial_failure.is_some_and(|why| why != DialFailure::Other))
+    };
+    let unanswered: Vec<_> = unanswered.into_iter().filter(|problem| !is_explained(&problem.subject)).collect();
+    let reported = reports.iter().flat_map(|(node, findings)| {
+        findings.problems.iter().map(|problem| ClusterProblem { seen_by: vec![node.clone()], ..problem.clone() })
+    });
+    let mut joined: BTreeMap<(ProblemKind, String), ClusterProblem> = BTreeMap::new();
+    for problem in reported.chain(between_nodes).chain(unanswered).chain(effects) {
+        let seen_by = problem.seen_by.clone();
+        let known = joined.entry((problem.kind, problem.subject.clone())).or_insert(problem);
+        known.seen_by.extend(seen_by);
+        known.seen_by.sort_unstable();
+        known.seen_by.dedup();
+    }
+    // Nodes notice a symptom at different times. Until then, they only see that the backend fails.
+    let diagnosed = joined.values().filter(|problem| problem.kind.explains_down_backend());
+    let diagnosed: HashSet<String> = diagnosed.map(|problem| problem.subject.clone()).collect();
+    let lacks_node = joined.keys().any(|(kind, _)| kind.explains_lost_redundancy());
+    let is_needed = |problem: &ClusterProblem| match problem.kind {
+        ProblemKind::BackendDown => !diagnosed.contains(&problem.subject),
+        ProblemKind::NotRedundant => !lacks_node,
+        _ => true,
+    };
+    let mut problems = joined.into_values().filter(is_needed).collect();
+    keep_first(&mut problems);
+    problems
 }

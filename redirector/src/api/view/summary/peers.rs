@@ -1,0 +1,169 @@
+//! Names the faults between nodes. Each end of a broken pair blames the other one, so it takes the findings of all nodes
+//! to tell which is at fault.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::agent::diagnosis::{ClusterProblem, Findings, Heard, PeerFault, ProblemKind};
+use crate::cluster::transport::DialFailure;
+
+/// The findings of the nodes that have answered, by name.
+pub(super) type Reports = BTreeMap<String, Findings>;
+
+/// A node that reports a fault, and the peer.
+type Pair<'a> = (&'a str, &'a PeerFault);
+
+/// Returns the problems that follow from the faults between nodes.
+pub(super) fn problems(reports: &Reports) -> Vec<ClusterProblem> {
+    let mut by_kind: BTreeMap<ProblemKind, Vec<Pair<'_>>> = BTreeMap::new();
+    for (node, findings) in reports {
+        for peer in &findings.peers {
+            for kind in kinds(findings, peer, reports) {
+                by_kind.entry(kind).or_default().push((node, peer));
+            }
+        }
+    }
+    let mut problems = Vec::new();
+    for (kind, mut pairs) in by_kind {
+        while let Some(subject) = most_blamed(kind, &pairs) {
+            let has_subject = |(node, peer): &Pair<'_>| peer.name == subject || is_mutual(kind) && *node == subject;
+            let (its, others) = pairs.into_iter().partition(has_subject);
+            pairs = others;
+            problems.push(describe(kind, subject, &its));
+        }
+    }
+    problems
+}
+
+/// Returns what is wrong between a node and a peer: with their heartbeats, and with their connection.
+fn kinds(node: &Findings, peer: &PeerFault, reports: &Reports) -> impl Iterator<Item = ProblemKind> {
+    let runs = |peer: &PeerFault| {
+        reports.contains_key(&peer.name) || peer.dial_failure.is_some_and(|failure| failure != DialFailure::NoAnswer)
+    };
+    // XDP does not count wrong heartbeats by sender. They come from a silent peer that runs, if there is one.
+    let has_other_suspect = || node.peers.iter().any(|other| other.heard == Heard::Nothing && runs(other));
+    let of_heartbeats = match peer.heard {
+        Heard::Nothing if node.has_wrong_heartbeats && (runs(peer) || !has_other_suspect()) => {
+            Some(ProblemKind::KeyMismatch)
+        }
+        Heard::Nothing if runs(peer) => Some(ProblemKind::HeartbeatsLost),
+        Heard::Nothing | Heard::NotAsked if !runs(peer) && !is_heard(&peer.name, reports) => {
+            Some(ProblemKind::NodeDown)
+        }
+        Heard::Nothing => Some(ProblemKind::HeartbeatsLost),
+        Heard::DataPlane if !runs(peer) => Some(ProblemKind::AgentDown),
+        Heard::DataPlane | Heard::Agent | Heard::NotAsked => None,
+    };
+    let of_connection = match peer.dial_failure {
+        Some(DialFailure::Untrusted) => Some(ProblemKind::CaMismatch),
+        Some(DialFailure::PeerExpired) => Some(ProblemKind::CertificateExpired),
+        Some(DialFailure::NoAnswer) if peer.heard == Heard::Agent || runs(peer) => Some(ProblemKind::AgentPortBlocked),
+        // The node with that certificate says so itself, and so does a node that is refused.
+        Some(DialFailure::NoAnswer | DialFailure::OwnExpired | DialFailure::Other) | None => None,
+    };
+    of_heartbeats.into_iter().chain(of_connection)
+}
+
+/// Returns whether any node gets heartbeats from a peer that it cannot talk to.
+fn is_heard(name: &str, reports: &Reports) -> bool {
+    let mut faults = reports.values().flat_map(|findings| &findings.peers);
+    faults.any(|peer| peer.name == name && matches!(peer.heard, Heard::Agent | Heard::DataPlane))
+}
+
+/// Returns whether a fault looks the same from both ends.
+fn is_mutual(kind: ProblemKind) -> bool {
+    use ProblemKind::{AgentPortBlocked, CaMismatch, HeartbeatsLost, KeyMismatch};
+    matches!(kind, KeyMismatch | CaMismatch | AgentPortBlocked | HeartbeatsLost)
+}
+
+/// Returns the node that is part of the most pairs. Among equals, that is one that is reported as the peer.
+fn most_blamed<'a>(kind: ProblemKind, pairs: &[Pair<'a>]) -> Option<&'a str> {
+    let mut counts: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
+    for (node, peer) in pairs {
+        let (all, as_peer) = counts.entry(&peer.name).or_default();
+        (*all, *as_peer) = (*all + 1, *as_peer + 1);
+        if is_mutual(kind) {
+            counts.entry(node).or_default().0 += 1;
+        }
+    }
+    counts.into_iter().max_by_key(|(_, count)| *count).map(|(name, _)| name)
+}
+
+/// Describes the pairs of one node.
+fn describe(kind: ProblemKind, subject: &str, pairs: &[Pair<'_>]) -> ClusterProblem {
+    let ends = pairs.iter().flat_map(|(node, peer)| [*node, peer.name.as_str()]);
+    let others: Vec<&str> = ends.filter(|name| *name != subject).collect::<BTreeSet<_>>().into_iter().collect();
+    let others = match &others[..] {
+        [first, _, _, _, ..] => format!("{first} and {} more", others.len() - 1),
+        few => few.join(", "),
+    };
+    let port = pairs.first().map_or(0, |(_, peer)| peer.port);
+    let (cause, command) = match kind {
+        ProblemKind::KeyMismatch => (
+            format!("its heartbeats have another key than those of {others}: compare the key in [cluster]"),
+            "grep '^key' /etc/redirector/node.toml",
+        ),
+        ProblemKind::CaMismatch => (
+            format!("its certificate is of another CA than that of {others}: compare the fingerprints"),
+            "redirector pki show -o wide /etc/redirector/ca.crt",
+        ),
+        ProblemKind::CertificateExpired => (
+            format!("its certificate is not valid now by the clock of {others}, so they cannot connect"),
+            "redirector pki show /etc/redirector/node-*.crt",
+        ),
+        ProblemKind::AgentPortBlocked => (
+            format!("it runs, but UDP port {port} is silent between it and {others}: a firewall probably drops it"),
+            "nft list ruleset",
+        ),
+        ProblemKind::HeartbeatsLost => (
+            format!("it runs, but heartbeats (UDP port 4200) are lost between it and {others}"),
+            "redirector get nodes -o wide",
+        ),
+        ProblemKind::AgentDown => ("it forwards, but its agent is silent".to_owned(), "redirector run"),
+        _ => ("it answers neither heartbeats nor at the port of the agents".to_owned(), "redirector status"),
+    };
+    let seen_by: BTreeSet<String> = pairs.iter().map(|(node, _)| (*node).to_owned()).collect();
+    ClusterProblem { seen_by: seen_by.into_iter().collect(), ..ClusterProblem::on_node(kind, subject, cause, command) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the problems if each of these nodes has the same fault with its peers.
+    fn named(
+        reports: &[(&str, &[&str])],
+        heard: Heard,
+        dial_failure: Option<DialFailure>,
+        is_key_wrong: bool,
+    ) -> String {
+        let findings = |peers: &[&str]| Findings {
+            peers: peers
+                .iter()
+                .map(|name| PeerFault { name: (*name).to_owned(), heard, dial_failure, port: 4201 })
+                .collect(),
+            has_wrong_heartbeats: is_key_wrong,
+            ..Findings::default()
+        };
+        let reports = reports.iter().map(|(node, peers)| ((*node).to_owned(), findings(peers))).collect();
+        let names =
+            problems(&reports).into_iter().map(|problem| format!("{} {}", problem.kind.name(), problem.subject));
+        names.collect::<Vec<_>>().join(", ")
+    }
+
+    #[test]
+    fn the_odd_node_is_blamed_from_both_sides() {
+        let majority: &[(&str, &[&str])] = &[("n2", &["n1"]), ("n3", &["n1"])];
+        let odd: &[(&str, &[&str])] = &[("n1", &["n2", "n3"])];
+        let all = [majority, odd].concat();
+        let (silent, untrusted) = (Some(DialFailure::NoAnswer), Some(DialFailure::Untrusted));
+        for side in [majority, odd] {
+            assert_eq!(named(side, Heard::Agent, silent, false), "agent-port-blocked n1");
+            assert_eq!(named(side, Heard::Agent, untrusted, false), "ca-mismatch n1");
+        }
+        assert_eq!(named(&all, Heard::Nothing, None, true), "key-mismatch n1");
+        assert_eq!(named(&all, Heard::Nothing, None, false), "heartbeats-lost n1");
+        assert_eq!(named(majority, Heard::DataPlane, silent, false), "agent-down n1");
+        assert_eq!(named(majority, Heard::Nothing, silent, false), "node-down n1");
+        assert_eq!(named(odd, Heard::Nothing, silent, false), "node-down n3, node-down n2");
+    }
+}

@@ -1,0 +1,58 @@
+//! The top-level help, with the commands grouped by task. clap has headings only for arguments.
+
+use clap::Subcommand as _;
+
+use super::Command;
+use super::output::wrap;
+
+/// Each task with its commands.
+const GROUPS: [(&str, &str); 7] = [
+    ("Watch the cluster", "status get events incidents availability"),
+    ("Find a fault", "doctor why trace maps"),
+    ("Change the configuration", "check diff apply confirm set add remove edit history rollback"),
+    ("Run a node", "run load unload measure-capacity"),
+    ("Create and change a cluster", "pki bootstrap join leave drain undrain witness rotate-heartbeat-key"),
+    ("Recover a cluster", "backup restore unsafe-recover"),
+    ("Run on a backend", "decap supervise"),
+];
+
+/// Returns the template of the help. A command without a group comes last.
+pub(super) fn template() -> String {
+    let all = Command::augment_subcommands(clap::Command::new("redirector"));
+    let width = all.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
+    let line = |command: &clap::Command| {
+        // The command's own help has the further sentences.
+        let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+        let first = about.split(". ").next().unwrap_or_default();
+        wrap(&format!("  {:width$}  ", command.get_name()), &" ".repeat(width + 4), first)
+    };
+    let mut groups = String::new();
+    for (task, names) in GROUPS {
+        groups += &format!("\n{task}:\n");
+        groups.extend(names.split(' ').filter_map(|name| all.find_subcommand(name)).map(line));
+    }
+    let has_group = |name: &str| GROUPS.iter().any(|(_, names)| names.split(' ').any(|one| one == name));
+    let others: String = all.get_subcommands().filter(|command| !has_group(command.get_name())).map(line).collect();
+    if !others.is_empty() {
+        groups += &format!("\nOther commands:\n{others}");
+    }
+    format!("{{about-with-newline}}\n{{usage-heading}} {{usage}}\n{groups}\nOptions:\n{{options}}")
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory as _;
+
+    use crate::cli::Arguments;
+
+    #[test]
+    fn help_has_each_command_once_below_its_task() {
+        let help = Arguments::command().render_help().to_string();
+        for command in Arguments::command().get_subcommands() {
+            let start = format!("  {} ", command.get_name());
+            assert_eq!(help.lines().filter(|line| line.starts_with(&start)).count(), 1, "{start}: {help}");
+        }
+        assert!(help.contains("Recover a cluster:\n  backup "), "{help}");
+        assert!(help.lines().all(|line| line.chars().count() <= 100), "{help}");
+    }
+}

@@ -1,0 +1,243 @@
+//! `status`: the whole cluster on one screen, then each problem with its cause and the next command.
+
+use std::io;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use clap::builder::styling::{AnsiColor, Style};
+
+use super::output::{LINE_MAX, Output, wrap};
+use super::target::{Node, Target, require_root};
+use crate::agent::diagnosis::PROBLEMS_PER_KIND;
+use crate::agent::logging::wants_colour;
+use crate::api::ClientError;
+use crate::api::view::{self, ClusterProblem, ProblemKind, StateCount, Summary};
+use crate::dataplane::program::load;
+
+/// Lines of a small terminal, without those for the verdict and the prompt.
+const SCREEN_LINES: usize = 22;
+
+/// After this time, an agent counts as stuck. It waits two seconds for its peers, and one for each of its own parts.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Width of the labels of the first lines.
+const LABEL: usize = 10;
+
+/// States that need no second look.
+const USUAL_STATES: [&str; 5] = ["up", "alive", "held", "routed", "reached"];
+
+const GOOD: Style = AnsiColor::Green.on_default();
+const ODD: Style = AnsiColor::Yellow.on_default();
+const BAD: Style = AnsiColor::Red.on_default().bold();
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Status {
+    #[command(flatten)]
+    node: Node,
+    #[command(flatten)]
+    output: Output,
+}
+
+impl Status {
+    pub(super) fn run(self) -> Result<()> {
+        let summary = read(self.node)?;
+        let screen = Screen { has_colour: wants_colour(&io::stdout()), is_wide: self.output.is_wide() };
+        self.output.one(&summary, || screen.text(&summary))?;
+        if !summary.problems.is_empty() {
+            bail!("not all is well: troubleshooting.md has a runbook for each kind of problem");
+        }
+        Ok(())
+    }
+}
+
+/// Asks the agent. If it does not answer, root reads the maps.
+fn read(node: Node) -> Result<Summary> {
+    match node.client()?.within(ANSWER_TIMEOUT).get("/v1/status") {
+        Err(ClientError::NoAgent(..) | ClientError::Silent(_)) if require_root().is_ok() => {}
+        answer => return Ok(answer?),
+    }
+    let settings = node.agent()?.0;
+    if load::directory(&settings.pin_dir).exists() {
+        return Ok(view::summary(&Target::from(node))?);
+    }
+    if node.config().is_ok_and(|config| config.is_witness()) {
+        bail!("the witness does not answer: start it with `redirector witness`");
+    }
+    let cause = "no agent runs and no data plane is loaded, so this node forwards nothing";
+    let problem = ClusterProblem::on_node(ProblemKind::DataPlaneMissing, &settings.name, cause, "redirector run");
+    Ok(Summary { node: settings.name, problems: vec![problem], ..Summary::default() })
+}
+
+/// How a summary is printed.
+#[derive(Clone, Copy)]
+struct Screen {
+    has_colour: bool,
+    /// Whether all problems are printed, also if they need more than a screen.
+    is_wide: bool,
+}
+
+impl Screen {
+    fn paint(self, style: Style, text: &str) -> String {
+        if self.has_colour { format!("{style}{text}{style:#}") } else { text.to_owned() }
+    }
+
+    fn text(self, summary: &Summary) -> String {
+        let mut text = format!("{:LABEL$}{}\n", "cluster", cluster(summary));
+        let Summary { services, vips, nodes, backends, problems, .. } = summary;
+        for (label, counts) in [("services", services), ("VIPs", vips), ("nodes", nodes), ("backends", backends)] {
+            text += &format!("{label:LABEL$}{}\n", self.counts(counts));
+        }
+        if problems.is_empty() {
+            return format!("{text}\n{}\n", self.paint(GOOD, "all is well"));
+        }
+        let room = SCREEN_LINES - text.lines().count();
+        let each: String = problems.chunks(1).map(|one| self.block(one)).collect();
+        text + &if self.is_wide || each.lines().count() <= room { each } else { self.by_kind(problems, room) }
+    }
+
+    /// Formats the counts of one line, with as many names as fit. Objects in a usual state lose their names first.
+    fn counts(self, counts: &[StateCount]) -> String {
+        let line = |screen: Self, (usual, odd): (usize, usize)| {
+            let parts = counts.iter().map(|StateCount { state, count, names }| {
+                let (style, shown) = if USUAL_STATES.contains(&state.as_str()) { (GOOD, usual) } else { (ODD, odd) };
+                let names = if shown == 0 { String::new() } else { format!(" ({})", list(names, shown, *count)) };
+                screen.paint(style, &format!("{count} {state}")) + &names
+            });
+            parts.collect::<Vec<_>>().join(", ")
+        };
+        let most = counts.iter().map(|count| count.names.len()).max().unwrap_or(0);
+        let choices = (0..=most).rev().map(|usual| (usual, most)).chain((0..most).rev().map(|odd| (0, odd)));
+        let plain = Self { has_colour: false, ..self };
+        let fits = |shown: &(usize, usize)| self.is_wide || LABEL + line(plain, *shown).chars().count() <= LINE_MAX;
+        if counts.is_empty() { "-".to_owned() } else { line(self, { choices }.find(fits).unwrap_or((0, 0))) }
+    }
+
+    /// Formats one block for each kind, as far as they fit into `room` lines, and names the other kinds.
+    fn by_kind(self, problems: &[ClusterProblem], room: usize) -> String {
+        let kinds: Vec<&[ClusterProblem]> = problems.chunk_by(|one, next| one.kind == next.kind).collect();
+        let with_blocks = |count: usize| {
+            let blocks: String = kinds[..count].iter().map(|kind| self.block(kind)).collect();
+            let others: String =
+                kinds[count..].iter().map(|kind| format!("{} ({}), ", kind[0].kind.name(), number(kind))).collect();
+            let more = if others.is_empty() { others } else { format!("also: {}. ", others.trim_end_matches(", ")) };
+            format!("{blocks}\n{}", wrap("", "  ", &format!("{more}`redirector status -o wide` explains each.")))
+        };
+        let mut choices = (1..=kinds.len()).rev().map(with_blocks);
+        choices.find(|text| text.lines().count() <= room).unwrap_or_else(|| with_blocks(0))
+    }
+
+    /// Formats problems of one kind. Cause and command are those of the first.
+    fn block(self, problems: &[ClusterProblem]) -> String {
+        let ClusterProblem { kind, subject, cause, next, seen_by } = &problems[0];
+        let mut about = match problems.len() {
+            1 => subject.clone(),
+            _ => format!("{subject}, the first of {}", number(problems)),
+        };
+        match &seen_by[..] {
+            [] => {}
+            [only] if only == subject => {}
+            [_, _, _, _, ..] if !self.is_wide => about += &format!(" (seen by {} nodes)", seen_by.len()),
+            nodes => about += &format!(" (seen by {})", nodes.join(", ")),
+        }
+        // A command stays on one line, so that it can be copied.
+        format!(
+            "\n{}: {about}\n{}  next:  {next}\n",
+            self.paint(BAD, kind.name()),
+            wrap("  cause: ", "         ", cause)
+        )
+    }
+}
+
+fn cluster(Summary { node, version, leader, is_redundant, .. }: &Summary) -> String {
+    let Some(version) = version else { return format!("unknown to {node}") };
+    let leader = leader.as_ref().map_or_else(|| "no leader".to_owned(), |leader| format!("leader {leader}"));
+    format!("version {version}, {leader}, {}", if *is_redundant { "redundant" } else { "not redundant" })
+}
+
+/// Returns the number of problems of one kind. The list has only the first ones.
+fn number(problems: &[ClusterProblem]) -> String {
+    format!("{}{}", problems.len(), if problems.len() >= PROBLEMS_PER_KIND { "+" } else { "" })
+}
+
+/// Joins the first `shown` of `count` names.
+fn list(names: &[String], shown: usize, count: usize) -> String {
+    let shown = &names[..shown.min(names.len())];
+    format!("{}{}", shown.join(", "), if shown.len() < count { ", …" } else { "" })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::cli::Arguments;
+    use crate::config::ConfigVersion;
+
+    const PLAIN: Screen = Screen { has_colour: false, is_wide: false };
+
+    /// Returns a site of 2,000 services and 64 nodes, with this many problems of each kind.
+    fn large_site(kinds: &[ProblemKind], each: usize) -> Summary {
+        let counts = |prefix: &str, states: &[(&str, usize)]| {
+            let names = |count: usize| (0..count.min(10)).map(|number| format!("{prefix}-{number}")).collect();
+            let count =
+                |&(state, count): &(&str, usize)| StateCount { state: state.to_owned(), count, names: names(count) };
+            states.iter().map(count).collect()
+        };
+        let problem = |kind: ProblemKind, number| ClusterProblem {
+            seen_by: (1..=64).map(|node| format!("balancer-{node}")).collect(),
+            ..ClusterProblem::new(
+                kind,
+                format!("pool-{number}/backend"),
+                "a long cause ".repeat(12),
+                "redirector get paths",
+            )
+        };
+        Summary {
+            version: Some(ConfigVersion(7)),
+            services: counts("service-with-a-long-name", &[("up", 1_700), ("down", 300)]),
+            vips: counts("2001:db8::1 by balancer", &[("held", 2_000)]),
+            nodes: counts("balancer", &[("alive", 60), ("suspect", 3), ("no-agent", 1)]),
+            backends: counts(
+                "pool/backend",
+                &[("alive", 30_000), ("down", 2_000), ("slow-start", 40), ("draining", 2)],
+            ),
+            problems: kinds.iter().flat_map(|kind| (0..each).map(|number| problem(*kind, number))).collect(),
+            ..Summary::default()
+        }
+    }
+
+    #[test]
+    fn status_of_a_large_site_fits_one_screen_and_names_each_kind() {
+        for kinds in 0..=ProblemKind::ALL.len() {
+            for each in [1, 3, PROBLEMS_PER_KIND] {
+                let kinds = &ProblemKind::ALL[..kinds];
+                let text = PLAIN.text(&large_site(kinds, each));
+                assert!(text.lines().count() <= SCREEN_LINES, "{text}");
+                assert!(text.lines().all(|line| line.chars().count() <= LINE_MAX), "{text}");
+                assert!(kinds.iter().all(|kind| text.contains(kind.name())), "{text}");
+                assert!(
+                    text.contains("1 no-agent (balancer-0)") && text.contains("  next:  ") != kinds.is_empty(),
+                    "{text}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn wide_status_explains_each_problem() {
+        let text = Screen { is_wide: true, ..PLAIN }.text(&large_site(ProblemKind::ALL, 2));
+        assert_eq!(text.matches("  next:  ").count(), 2 * ProblemKind::ALL.len());
+    }
+
+    #[test]
+    fn each_problem_kind_has_a_runbook_with_valid_commands() {
+        let runbooks = include_str!("../../docs/troubleshooting.md");
+        for kind in ProblemKind::ALL {
+            assert!(runbooks.contains(&format!("\n### {}\n", kind.name())), "{kind:?}");
+        }
+        for line in runbooks.lines().filter(|line| line.starts_with("redirector ")) {
+            let parsed = Arguments::try_parse_from(line.split_whitespace().take_while(|word| *word != "#"));
+            assert!(parsed.is_ok(), "{line}: {parsed:?}");
+        }
+    }
+}
