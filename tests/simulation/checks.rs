@@ -298,7 +298,7 @@ impl World {
         let time = host.time(self.now);
         let long = |since: u64| time.saturating_sub(since) >= SYNC_TIMEOUT;
         let state = agent.controller.detector().peers().get(&peer);
-        if state.is_some_and(|state| long(state.since.as_nanos() as u64)) {
+        if state.is_some_and(|state| long(state.since.as_nanos())) {
             return;
         }
         let incarnation = theirs.board.watch().map_or(0, |watch| u64::from(watch.incarnation));

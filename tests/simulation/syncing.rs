@@ -8,6 +8,7 @@ use redirector::cluster::state::{ClusterState, LogIndex, Member, ServingState};
 use redirector::dataplane::desired::compile;
 use redirector::dataplane::maps::peers::LivenessTables as _;
 use redirector::health::heartbeat::SelfState;
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_ebpf::tables::AliveNodes;
 use redirector_ebpf::tables::liveness::{NodeStatus, slot, state};
@@ -43,7 +44,7 @@ fn reported(view: &[u8], from: &[u8]) -> (u8, SelfState) {
     let desired =
         compile(&config, key, &node::links(&config), plane.registry()).expect("the test configuration is valid");
     let mut controller = LivenessController::new(NodeId(ME));
-    let host = Host { boot_id: 1, next_incarnation: || Ok(INCARNATION), time: 0 };
+    let host = Host { boot_id: 1, next_incarnation: || Ok(INCARNATION), time: Time::ZERO };
     let keys = [heartbeat_key(key, 0)];
     controller.configure(&mut plane.board, &config, &keys, &desired, host).expect("writes to memory do not fail");
     let mut alive = AliveNodes::default();
@@ -59,7 +60,7 @@ fn reported(view: &[u8], from: &[u8]) -> (u8, SelfState) {
     }
     let sync_status =
         FlowSyncStatus { to: [1, 2].map(NodeId).into(), from: from.iter().copied().map(NodeId).collect() };
-    controller.step(&plane.board, Some(&sync_status), CommittedView::On(&committed_state()), NOW);
+    controller.step(&plane.board, Some(&sync_status), CommittedView::On(&committed_state()), Time::from_nanos(NOW));
     (NodeStatus::of(plane.board.condition().node_status.load()).state, controller.own())
 }
 

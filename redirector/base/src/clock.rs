@@ -1,11 +1,84 @@
 //! The monotonic clock, which XDP uses too.
 
+use std::ops::{Add, AddAssign, Sub};
 use std::time::Duration;
 
 use rustix::thread::clock_nanosleep_absolute;
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
-/// Returns the monotonic time in nanoseconds, from the clock that XDP uses.
+/// A point in time by the monotonic clock. A span of time is a [`Duration`].
+///
+/// Unlike [`std::time::Instant`], it can be compared with times in the maps, and a simulation can make one up. All
+/// arithmetic saturates: an earlier time minus a later one is zero.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Time(Duration);
+
+impl Time {
+    /// When the host booted.
+    pub const ZERO: Self = Self(Duration::ZERO);
+
+    /// Returns the present time.
+    pub fn now() -> Self {
+        Self::from_nanos(now())
+    }
+
+    /// Converts a time from a map.
+    pub const fn from_nanos(nanos: u64) -> Self {
+        Self(Duration::from_nanos(nanos))
+    }
+
+    /// Returns the time this many milliseconds after the boot.
+    pub const fn from_millis(millis: u64) -> Self {
+        Self(Duration::from_millis(millis))
+    }
+
+    /// Returns the time this many seconds after the boot.
+    pub const fn from_secs(seconds: u64) -> Self {
+        Self(Duration::from_secs(seconds))
+    }
+
+    /// Converts the time for a map.
+    pub const fn as_nanos(self) -> u64 {
+        self.0.as_nanos() as u64
+    }
+
+    /// Returns how long ago it was.
+    pub fn elapsed(self) -> Duration {
+        Self::now() - self
+    }
+}
+
+impl Add<Duration> for Time {
+    type Output = Self;
+
+    fn add(self, span: Duration) -> Self {
+        Self(self.0.saturating_add(span))
+    }
+}
+
+impl AddAssign<Duration> for Time {
+    fn add_assign(&mut self, span: Duration) {
+        *self = *self + span;
+    }
+}
+
+impl Sub<Duration> for Time {
+    type Output = Self;
+
+    fn sub(self, span: Duration) -> Self {
+        Self(self.0.saturating_sub(span))
+    }
+}
+
+impl Sub for Time {
+    type Output = Duration;
+
+    fn sub(self, earlier: Self) -> Duration {
+        self.0.saturating_sub(earlier.0)
+    }
+}
+
+/// Returns the time in nanoseconds, for code that computes with the words of maps. Other code uses [`Time`].
 pub fn now() -> u64 {
     let time = clock_gettime(ClockId::Monotonic);
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
@@ -25,4 +98,17 @@ pub fn timespec(time: Duration) -> Timespec {
 pub fn thread_cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arithmetic_saturates() {
+        let (early, late) = (Time::from_secs(1), Time::from_millis(3500));
+        assert_eq!((late - early, early - late), (Duration::from_millis(2500), Duration::ZERO));
+        assert_eq!(early - Duration::from_secs(2), Time::ZERO);
+        assert_eq!((early + Duration::from_nanos(7)).as_nanos(), 1_000_000_007);
+    }
 }

@@ -5,9 +5,10 @@
 
 use std::sync::{Arc, OnceLock};
 use std::thread::{self, Thread};
-use std::time::Instant;
 
 use crossbeam::channel::{Sender, TrySendError};
+
+use crate::clock::Time;
 
 /// Wakes one thread. Clones wake the same thread.
 #[derive(Clone, Debug, Default)]
@@ -26,8 +27,8 @@ impl ThreadWaker {
 
     /// Sleeps until [`ThreadWaker::ring`] or `until`. Returns at once if `ring` was called since the last sleep. May
     /// also return early without a reason.
-    pub fn wait(&self, until: Instant) {
-        thread::park_timeout(until.saturating_duration_since(Instant::now()));
+    pub fn wait(&self, until: Time) {
+        thread::park_timeout(until - Time::now());
     }
 }
 
@@ -76,7 +77,7 @@ mod tests {
         let (sender, receiver_waker) = (WakingSender::new(queue_sender, waker.clone()), waker);
         let receiver = thread::spawn(move || {
             receiver_waker.answer();
-            let far = Instant::now() + Duration::from_secs(600);
+            let far = Time::now() + Duration::from_secs(600);
             let mut got = 0;
             while got < SENT {
                 match queue.try_recv() {

@@ -3,9 +3,10 @@
 //! The loop awaits only the kernel's answers by netlink. Jobs and other tasks wait for the disk and for the network.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Result;
+use redirector_base::clock::Time;
 use redirector_base::event_log::Kind;
 use redirector_base::netlink;
 use redirector_base::netlink::Event;
@@ -67,7 +68,7 @@ pub async fn run<S>(
     node.vips = Some(Vips::start(&node.config.in_force, &node.host.breakers, node.events.event_log.clone())?);
     node.parts.mark(Part::Vips);
     settle(&mut node).await;
-    let (snapshot, mut publish_at) = (Snapshot::default(), Instant::now());
+    let (snapshot, mut publish_at) = (Snapshot::default(), Time::now());
     let (mut requests, mut requested) = Handle::new(snapshot.clone());
     requests.last_scan = node.data_plane.last_scan.clone();
     let cluster = node.config.in_force.cluster.id;
@@ -114,7 +115,7 @@ pub async fn run<S>(
                 if node.is_unsaved {
                     node.save();
                 }
-                if Instant::now() >= publish_at {
+                if Time::now() >= publish_at {
                     publish_at = handle::publish(&node, &snapshot);
                 }
             }

@@ -1,7 +1,7 @@
 //! Answers requests from the control socket.
 
+use redirector_base::clock::Time;
 use std::net::IpAddr;
-use std::time::Instant;
 
 use redirector_base::event_log::Kind;
 
@@ -60,8 +60,8 @@ fn configured_backends(node: &Agent) -> Vec<(u16, (IpAddr, u32))> {
 }
 
 /// Stores the agent's state, for clients that ask while the agent is busy. Returns when to do that again.
-pub(super) fn publish(node: &Agent, snapshot: &Snapshot) -> Instant {
-    let started = Instant::now();
+pub(super) fn publish(node: &Agent, snapshot: &Snapshot) -> Time {
+    let started = Time::now();
     Status::ALL.into_iter().for_each(|kind| snapshot.store(kind, status(node, kind)));
     started + started.elapsed() * PUBLISH_PAUSE
 }

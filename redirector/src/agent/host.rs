@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use redirector_base::breaker::{Breaker, BreakerState, Breakers};
-use redirector_base::clock::now;
+use redirector_base::clock::Time;
 use redirector_base::netlink::Received;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -66,8 +66,8 @@ pub(super) struct HostHealth {
     host: Host,
     counts: InterfaceStats,
     received: watch::Receiver<BTreeMap<u32, Received>>,
-    measured_at: Duration,
-    ticked_at: Duration,
+    measured_at: Time,
+    ticked_at: Time,
 }
 
 impl HostHealth {
@@ -91,8 +91,8 @@ impl HostHealth {
             host: Host::default(),
             received: counts.subscribe(),
             counts,
-            measured_at: Duration::ZERO,
-            ticked_at: Duration::ZERO,
+            measured_at: Time::ZERO,
+            ticked_at: Time::ZERO,
         })
     }
 
@@ -120,18 +120,18 @@ impl HostHealth {
         messaging: Option<&PeerMessaging>,
         heard_first: impl Fn() -> (usize, usize),
     ) -> SelfReport {
-        let time = Duration::from_nanos(now());
+        let time = Time::now();
         let queue = messaging.and_then(PeerMessaging::queue).unwrap_or_default();
         if let Err(error) = self.load_shedder.observe(config, &mut data_plane.maps, queue, time) {
             tracing::error!("cannot update the shed level: {:#}", anyhow::Error::new(error));
         }
         self.rates.update(&data_plane.maps, self.load_shedder.load());
-        if !self.ticked_at.is_zero() {
-            let delay = time.saturating_sub(self.ticked_at).saturating_sub(TICK_INTERVAL);
+        if self.ticked_at != Time::ZERO {
+            let delay = (time - self.ticked_at).saturating_sub(TICK_INTERVAL);
             self.host.delay = self.host.delay.max(delay);
         }
         self.ticked_at = time;
-        if time.saturating_sub(self.measured_at) >= INTERVAL {
+        if time - self.measured_at >= INTERVAL {
             self.measured_at = time;
             self.host.heard_first = heard_first();
             self.host.next_hops = data_plane.unresolved_next_hops(config, time);
@@ -147,7 +147,7 @@ impl HostHealth {
         }
     }
 
-    fn measure_health(&mut self, settings: &HealthConfig, now: Duration) {
+    fn measure_health(&mut self, settings: &HealthConfig, now: Time) {
         let readings = self.probes.read(&self.host, &settings.thresholds, now);
         (self.host.delay, self.host.received) = (Duration::ZERO, None);
         for (metric, value, verdict) in self.metrics.observe(readings, now) {
@@ -179,7 +179,7 @@ impl HostHealth {
 
     /// Returns health and load for `get health`. `hands_over` says whether this node moves its slots and VIPs away.
     pub(crate) fn status(&self, config: &Config, hands_over: bool) -> HealthStatus {
-        let time = Duration::from_nanos(now());
+        let time = Time::now();
         HealthStatus {
             score: self.metrics.score(),
             areas: self.metrics.areas(),

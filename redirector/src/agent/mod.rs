@@ -26,7 +26,7 @@ pub(crate) mod request;
 mod start;
 pub(crate) mod witness;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 pub use backends::BackendStatus;
 use backends::BackendTracker;
@@ -51,7 +51,7 @@ pub use peer_status::PeerAnswer;
 use reconcile::configuration::{Finished, Prepared};
 use reconcile::installer::DataPlane;
 use reconcile::{Part, Parts};
-use redirector_base::clock::now;
+use redirector_base::clock::Time;
 use redirector_base::netlink;
 use redirector_ebpf::tables::AliveNodes;
 pub use request::{Answer, Handle, Request, Status};
@@ -83,7 +83,7 @@ struct Agent {
     events: EventRecorder,
     /// When the peers were last checked, and how many changes of paths the leader knew then. `None`: the next tick
     /// checks the peers.
-    quiet_since: Option<(Instant, Option<u64>)>,
+    quiet_since: Option<(Time, Option<u64>)>,
     /// `None` until the maps have the committed state that this node knows at its start.
     vips: Option<vip::Vips>,
     parts: Parts,
@@ -114,7 +114,7 @@ impl Agent {
             is_quiet &= report.resynced == report.installed;
             is_quiet &= !consensus.report(backends.report(&data_plane.desired, NodeReport { has_withdrawn, ..report }));
         }
-        self.quiet_since = is_quiet.then(|| (Instant::now(), reported));
+        self.quiet_since = is_quiet.then(|| (Time::now(), reported));
         self.update_backends();
     }
 
@@ -244,7 +244,7 @@ impl Agent {
         {
             tracing::error!("cannot check migrating Maglev entries for old flows: {:#}", anyhow::Error::new(error));
         }
-        self.backends.diversions.note_scan(&scan, &self.data_plane.desired, Duration::from_nanos(now()));
+        self.backends.diversions.note_scan(&scan, &self.data_plane.desired, Time::now());
         if self.data_plane.collect_garbage(&scan) {
             // Removed backends need no checks after their last flow.
             self.backends.forget();

@@ -3,9 +3,10 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use redirector_base::breaker;
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
@@ -292,7 +293,7 @@ pub(crate) struct Query {
 }
 
 /// An answer, and when it was true.
-type Stored = (Instant, Arc<Answer>);
+type Stored = (Time, Arc<Answer>);
 
 /// The last known answers to status requests.
 #[derive(Clone, Default)]
@@ -302,7 +303,7 @@ impl Snapshot {
     /// Stores the answer to a status request.
     pub(super) fn store(&self, status: Status, answer: Answer) {
         let mut answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        answers.insert(status, (Instant::now(), Arc::new(answer)));
+        answers.insert(status, (Time::now(), Arc::new(answer)));
     }
 
     /// Returns the last answer, and its age.

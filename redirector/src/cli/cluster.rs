@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, bail};
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 
 use super::connect::NodeAgent;
@@ -97,7 +98,7 @@ pub(super) struct Join {
 impl Join {
     pub(super) fn run(self) -> Result<()> {
         let agent = self.node.agent()?;
-        let (own, until) = (&agent.0, Instant::now() + Duration::from_secs(self.wait));
+        let (own, until) = (&agent.0, Time::now() + Duration::from_secs(self.wait));
         loop {
             let consensus = agent.consensus()?;
             let is_in_touch = consensus.quorum && consensus.refused_by.is_empty();
@@ -107,7 +108,7 @@ impl Join {
                 println!("{} is a {role} of the cluster, and {state}", own.name);
                 return Ok(());
             }
-            if Instant::now() > until {
+            if Time::now() > until {
                 bail!(
                     "{} is not a member yet: `redirector get nodes` says why. A new cluster needs `redirector bootstrap` on \
                      one node, and its configuration a [[member]] for this node",
@@ -165,9 +166,9 @@ impl Member {
             bail!("{name} cannot remove itself: run the command on another node");
         }
         set::remove_member(&self.node, id)?;
-        let until = Instant::now() + LEAVE_TIMEOUT;
+        let until = Time::now() + LEAVE_TIMEOUT;
         while member(&agent.consensus()?.members, id).is_some() {
-            if Instant::now() > until {
+            if Time::now() > until {
                 bail!("{name} is still a voter after {LEAVE_TIMEOUT:?}: `redirector get nodes` shows the leader");
             }
             thread::sleep(POLL_INTERVAL);
@@ -196,12 +197,12 @@ impl Drain {
     pub(super) fn run(self) -> Result<()> {
         let (agent, id, name, durable) = self.member.change(|node| Request::Drain { node, unless_last: false })?;
         println!("moving all slots and VIPs off {name}{durable}");
-        let until = Instant::now() + Duration::from_secs(self.wait);
-        let (mut last_answer, mut has_begun) = (Instant::now(), false);
-        while Instant::now() < until {
+        let until = Time::now() + Duration::from_secs(self.wait);
+        let (mut last_answer, mut has_begun) = (Time::now(), false);
+        while Time::now() < until {
             match agent.consensus() {
                 Ok(consensus) => {
-                    last_answer = Instant::now();
+                    last_answer = Time::now();
                     match member(&consensus.members, id).map(|member| member.state.as_str()) {
                         Some("drained") => {
                             println!("{name} is drained: {}", if_stopped(&consensus.members, id));
@@ -256,9 +257,9 @@ impl RotateHeartbeatKey {
     pub(super) fn run(self) -> Result<()> {
         let agent = self.node.agent()?;
         agent.change(&Request::RotateHeartbeatKey)?;
-        let until = Instant::now() + Duration::from_secs(self.wait);
+        let until = Time::now() + Duration::from_secs(self.wait);
         while agent.consensus()?.rotates_heartbeat_key {
-            if Instant::now() > until {
+            if Time::now() > until {
                 bail!(
                     "not all nodes use the new key after {} s, and the cluster continues: `redirector get nodes` shows \
                      which node or agent does not answer",

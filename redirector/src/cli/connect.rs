@@ -1,9 +1,10 @@
 //! The agent of a node, as commands use it.
 
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use redirector_base::clock::Time;
 
 use super::output;
 use crate::agent::change::store;
@@ -111,10 +112,10 @@ impl NodeAgent {
     /// # Errors
     /// As [`NodeAgent::apply`].
     pub(super) fn edit(&self, edits: Vec<ObjectEdit>, force: bool) -> Result<()> {
-        let (request, deadline) = (Request::Edit { edits, expect: None, force }, Instant::now() + APPLY_TIMEOUT);
+        let (request, deadline) = (Request::Edit { edits, expect: None, force }, Time::now() + APPLY_TIMEOUT);
         loop {
             match self.try_change(&request)? {
-                Err(Problem { present: Some(_), .. }) if Instant::now() < deadline => thread::sleep(POLL_INTERVAL),
+                Err(Problem { present: Some(_), .. }) if Time::now() < deadline => thread::sleep(POLL_INTERVAL),
                 done => return done?.print(),
             }
         }
@@ -183,10 +184,10 @@ impl NodeAgent {
 
     /// Handles a change that was committed first. Nobody has reviewed what the text would undo.
     fn handle_conflict(&self, name: &str, text: &str, present: ConfigVersion) -> Result<Changed> {
-        let deadline = Instant::now() + APPLY_TIMEOUT;
+        let deadline = Time::now() + APPLY_TIMEOUT;
         let done = loop {
             let done = self.compare(name, text)?;
-            if done.version >= present || Instant::now() > deadline {
+            if done.version >= present || Time::now() > deadline {
                 break done;
             }
             thread::sleep(POLL_INTERVAL);

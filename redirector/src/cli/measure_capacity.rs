@@ -1,9 +1,10 @@
 //! `measure-capacity`: measures how many packets per second this host can handle, from its current traffic. Load
 //! shedding uses the result.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use redirector_base::clock::Time;
 use redirector_base::proc::CpuTime;
 use redirector_ebpf::reason::Reason;
 
@@ -41,11 +42,10 @@ impl Learn {
         }
         let config = self.node.config()?;
         let maps = Maps::open(&load::directory(&config.node.pin_dir))?;
-        let started = Instant::now();
-        let before = read(&maps, started)?;
+        let before = read(&maps)?;
         std::thread::sleep(self.time);
         let interfaces = config.interfaces.iter().map(|interface| interface.name.clone()).collect();
-        let capacity = learn(&before, &read(&maps, started)?, interfaces)?;
+        let capacity = learn(&before, &read(&maps)?, interfaces)?;
         self.output.one(&capacity, || text(&capacity))?;
         if self.dry_run {
             return Ok(());
@@ -69,12 +69,12 @@ fn notify_agent(config: &Config) -> String {
 }
 
 /// Reads the packet counters and CPU times.
-fn read(maps: &Maps, started: Instant) -> Result<Reading> {
+fn read(maps: &Maps) -> Result<Reading> {
     let counts = maps.all_reasons.sums(|cpus| cpus.iter().sum())?;
     let ends = Reason::ALL.iter().filter(|reason| !reason.is_note());
     let packets = ends.filter_map(|reason| counts.get(*reason as usize)).sum();
     let cpus = CpuTime::per_cpu().context("cannot read /proc/stat")?;
-    Ok(Reading { at: started.elapsed(), packets, cpus })
+    Ok(Reading { at: Time::now(), packets, cpus })
 }
 
 fn text(capacity: &Capacity) -> String {

@@ -11,9 +11,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use redirector_base::clock::timespec;
+use redirector_base::clock::{Time, timespec};
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::net;
 use redirector_base::net::arp_nd::socket::Segment;
@@ -142,7 +142,7 @@ struct VipThread {
     announcements: AnnouncementSchedule,
     watch: HolderWatch,
     /// Interfaces on which the last frame could not be sent, and when their sockets may be opened again.
-    failing: BTreeMap<String, Instant>,
+    failing: BTreeMap<String, Time>,
     event_log: EventLog,
 }
 
@@ -150,14 +150,14 @@ impl VipThread {
     fn new(settings: VipSettings, maps: Maps, event_log: EventLog) -> Result<Self, MapsError> {
         let held = held(&maps)?;
         let machine = VipStateMachine::new(settings.me, settings.timing, &settings.plan, &held);
-        let announcements = AnnouncementSchedule::new(Instant::now());
+        let announcements = AnnouncementSchedule::new(Time::now());
         let mut worker = Self {
             settings,
             maps,
             machine,
             segments: BTreeMap::new(),
             announcements,
-            watch: HolderWatch::new(Instant::now()),
+            watch: HolderWatch::new(Time::now()),
             failing: BTreeMap::new(),
             event_log,
         };
@@ -176,7 +176,7 @@ impl VipThread {
         }
         loop {
             loop {
-                let now = Instant::now();
+                let now = Time::now();
                 let actions = match inputs.try_recv() {
                     Ok(Input::View(view)) => self.machine.handle_view(view, now),
                     Ok(Input::Settings(settings)) => self.change(settings, now),
@@ -186,7 +186,7 @@ impl VipThread {
                 self.act(actions);
             }
             self.listen();
-            let actions = self.machine.handle_time(Instant::now());
+            let actions = self.machine.handle_time(Time::now());
             self.act(actions);
             self.watch_holders();
             self.announce();
@@ -194,7 +194,7 @@ impl VipThread {
         }
     }
 
-    fn change(&mut self, settings: VipSettings, now: Instant) -> Vec<VipAction> {
+    fn change(&mut self, settings: VipSettings, now: Time) -> Vec<VipAction> {
         if self.settings == settings {
             return Vec::new();
         }
@@ -224,7 +224,7 @@ impl VipThread {
                     self.apply("release", vip, Self::release);
                 }
                 VipAction::Probe(vip) => self.on_segment("probe for", vip, |segment| segment.probe(vip)),
-                VipAction::Announce(vip) => self.announcements.start(vip, Instant::now()),
+                VipAction::Announce(vip) => self.announcements.start(vip, Time::now()),
             }
         }
     }
@@ -259,13 +259,13 @@ impl VipThread {
         let claimed: BTreeSet<IpAddr> = self.segments.values().flat_map(Segment::claimed_addresses).collect();
         for vip in claimed {
             self.watch.forget(vip);
-            let actions = self.machine.handle_answer(vip, Instant::now());
+            let actions = self.machine.handle_answer(vip, Time::now());
             self.act(actions);
         }
     }
 
     fn watch_holders(&mut self) {
-        let now = Instant::now();
+        let now = Time::now();
         if now < self.watch.due() {
             return;
         }
@@ -279,7 +279,7 @@ impl VipThread {
     }
 
     fn announce(&mut self) {
-        for (vip, frame) in self.announcements.take_due(Instant::now()) {
+        for (vip, frame) in self.announcements.take_due(Time::now()) {
             self.on_segment("announce", vip, |segment| segment.announce(vip, frame));
         }
     }
@@ -296,7 +296,7 @@ impl VipThread {
             return;
         };
         self.watch.forget(vip);
-        let now = Instant::now();
+        let now = Time::now();
         match self.failing.get(&name) {
             None => tracing::warn!(%vip, interface = name, %error, "cannot {what} the VIP"),
             Some(reopen_at) if now < *reopen_at => return,
@@ -337,7 +337,7 @@ impl VipThread {
     fn sleep(&self, wake: &OwnedFd) {
         let watch = (!self.settings.plan.is_empty()).then(|| self.watch.due());
         let due = [self.announcements.due(), self.machine.due(), watch].into_iter().flatten().min();
-        let left = due.map(|at| at.saturating_duration_since(Instant::now()));
+        let left = due.map(|at| at - Time::now());
         let sockets = self.segments.values().flat_map(Segment::descriptors);
         let all = std::iter::once(wake.as_fd()).chain(sockets);
         let mut all: Vec<_> = all.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).collect();

@@ -5,7 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use redirector_base::clock::Time;
 
 /// Time between two rounds of probes.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -30,17 +32,17 @@ pub struct HolderWatch {
     unanswered: BTreeMap<IpAddr, u8>,
     /// Position of the next VIP to ask for.
     turn: usize,
-    due: Instant,
+    due: Time,
 }
 
 impl HolderWatch {
     /// Creates a watch without open probes.
-    pub fn new(now: Instant) -> Self {
+    pub fn new(now: Time) -> Self {
         Self { unanswered: BTreeMap::new(), turn: 0, due: now }
     }
 
     /// Returns when the next round is due.
-    pub fn due(&self) -> Instant {
+    pub fn due(&self) -> Time {
         self.due
     }
 
@@ -50,7 +52,7 @@ impl HolderWatch {
     }
 
     /// Runs a round for the VIPs that this node watches now.
-    pub fn run_round(&mut self, watched: &BTreeSet<IpAddr>, now: Instant) -> Round {
+    pub fn run_round(&mut self, watched: &BTreeSet<IpAddr>, now: Time) -> Round {
         self.due = now + INTERVAL;
         self.unanswered.retain(|vip, _| watched.contains(vip));
         let further = if self.unanswered.values().any(|probes| *probes > 1) { BATCH } else { 1 };
@@ -75,7 +77,7 @@ mod tests {
     /// Runs 20 rounds over 100 VIPs. Returns the number of probes, and the last bytes of the silent VIPs.
     fn watch(answers: impl Fn(u32, u8) -> bool) -> (usize, BTreeSet<u8>) {
         let mut vips: BTreeMap<IpAddr, u8> = (0..100).map(|last| (IpAddr::from([192, 0, 2, last]), last)).collect();
-        let (mut watch, mut probes, mut silent) = (HolderWatch::new(Instant::now()), 0, BTreeSet::new());
+        let (mut watch, mut probes, mut silent) = (HolderWatch::new(Time::now()), 0, BTreeSet::new());
         for number in 0..20 {
             let round = watch.run_round(&vips.keys().copied().collect(), watch.due());
             probes += round.probes.len();

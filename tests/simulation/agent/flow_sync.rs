@@ -10,6 +10,7 @@ use redirector::cluster::flow_sync::targets::{FlowSync, FlowSyncStatus, SyncInpu
 use redirector::cluster::flow_sync::wire::Answer;
 use redirector::cluster::flow_sync::{PeerCounters, sender as copying};
 use redirector::dataplane::flows::{Flow, InsertResult};
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord};
 
@@ -70,7 +71,7 @@ impl Flows for DiscardingFlows {
         &self,
         _: &FlowRecord,
         _: bool,
-        _: u64,
+        _: Time,
         _: &dyn Fn(u32) -> FlowEntry,
         _: &dyn Fn(&Flow) -> bool,
     ) -> InsertResult {
@@ -94,26 +95,31 @@ impl Agent {
             sender.handle_view(view);
         }
         for event in plane.tables.memory.flow_events.borrow_mut().drain(..) {
-            sender.handle_event(FlowKey::new(&event.tuple(), event.v6 != 0), event.backend, event.time, now);
+            sender.handle_event(
+                FlowKey::new(&event.tuple(), event.v6 != 0),
+                event.backend,
+                Time::from_nanos(event.time),
+                Time::from_nanos(now),
+            );
         }
         if now >= self.due.look {
             self.due.look = now + LOOK;
             sender.handle_connected(connected);
-            self.replication.peers = sender.counters(now);
+            self.replication.peers = sender.counters(Time::from_nanos(now));
         }
         let late: Vec<(NodeId, u64)> =
             self.replication.in_flight.iter().filter(|(_, until)| **until <= now).map(|(flight, _)| *flight).collect();
         for (from, sequence) in late {
             self.replication.in_flight.remove(&(from, sequence));
-            sender.handle_answer(from, sequence, None, now);
+            sender.handle_answer(from, sequence, None, Time::from_nanos(now));
         }
-        sender.handle_tick(&Self::flows(plane), now);
+        sender.handle_tick(&Self::flows(plane), Time::from_nanos(now));
         self.send_copies(plane, now);
     }
 
     fn send_copies(&mut self, plane: &Plane, now: u64) {
         let names = &plane.tables.memory.desired.registry;
-        for batch in self.replication.sender.poll_batches(&Self::flows(plane), names, now) {
+        for batch in self.replication.sender.poll_batches(&Self::flows(plane), names, Time::from_nanos(now)) {
             self.replication.in_flight.insert((batch.to, batch.sequence), now + TIMEOUT);
             self.outputs.push(AgentOutput::SendFlows { to: batch.to, sequence: batch.sequence, bytes: batch.bytes });
         }
@@ -124,11 +130,13 @@ impl Agent {
         let (names, flows) = (&plane.tables.memory.desired.registry, Self::flows(plane));
         let receiver = &mut self.replication.receiver;
         let taken = match self.replication.bug {
-            InjectedBug::LostCopies => receiver.handle_batch(from, bytes, &DiscardingFlows(flows), names, now),
-            _ => receiver.handle_batch(from, bytes, &flows, names, now),
+            InjectedBug::LostCopies => {
+                receiver.handle_batch(from, bytes, &DiscardingFlows(flows), names, Time::from_nanos(now))
+            }
+            _ => receiver.handle_batch(from, bytes, &flows, names, Time::from_nanos(now)),
         };
         for decided in taken.decided {
-            self.replication.sender.handle_decided(decided, now);
+            self.replication.sender.handle_decided(decided, Time::from_nanos(now));
         }
         taken.answer
     }
@@ -137,7 +145,7 @@ impl Agent {
     pub fn handle_batch_answer(&mut self, plane: &Plane, from: NodeId, sequence: u64, bytes: &[u8], now: u64) {
         if self.replication.in_flight.remove(&(from, sequence)).is_some() {
             let answer = Answer::read(bytes, self.config.cluster.id).ok();
-            self.replication.sender.handle_answer(from, sequence, answer, now);
+            self.replication.sender.handle_answer(from, sequence, answer, Time::from_nanos(now));
             self.send_copies(plane, now);
         }
     }

@@ -7,7 +7,6 @@ mod steps;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use flow_sync::FlowReplication;
 use redirector::agent::member::commands;
@@ -36,6 +35,7 @@ use redirector::health::path_frame;
 use redirector::health::path_frame::FrameAddresses;
 use redirector::vip::watch::HolderWatch;
 use redirector::vip::{election as vip, plan};
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_ebpf::packet::headers::Mac;
 use steps::DiskWrite;
@@ -89,8 +89,6 @@ pub struct Agent {
     vips: vip::VipStateMachine,
     watch: HolderWatch,
     vip_view: ClusterLiveness,
-    /// Base for state machines that use [`Instant`].
-    origin: Instant,
     due: Due,
     known: Arc<ClusterState>,
     parts: Parts,
@@ -156,7 +154,7 @@ impl Agent {
             InjectedBug::SameIncarnation => Ok(7),
             _ => Ok(disk.next_incarnation(now / SECOND)),
         };
-        let host_info = HostInfo { boot_id: boot, next_incarnation, time: now };
+        let host_info = HostInfo { boot_id: boot, next_incarnation, time: Time::from_nanos(now) };
         let key = config.cluster.key.expect("the simulation's configuration has a key").0;
         let plan = controller
             .configure(&mut plane.board, &config, &[heartbeat_key(key, 0)], &desired, host_info)
@@ -174,7 +172,7 @@ impl Agent {
         let active_version = committed.map_or(ConfigVersion::NONE, |known| known.version);
         let applied = plane.board.condition().applied.load();
         let reconciler = Reconciler::new(me, incarnation, Some(coordinator.state()), LogIndex(applied), active_version);
-        let (origin, live) = (Instant::now(), Arc::new(ReplicatedFlows::new(me)));
+        let live = Arc::new(ReplicatedFlows::new(me));
         let own = Identity {
             node: me,
             cluster: config.cluster.id,
@@ -226,9 +224,8 @@ impl Agent {
             scheduler,
             replication,
             vips,
-            watch: HolderWatch::new(origin),
+            watch: HolderWatch::new(Time::from_nanos(now)),
             vip_view,
-            origin,
             due,
             known,
             parts: Parts::default(),
@@ -269,10 +266,6 @@ impl Agent {
         std::mem::take(&mut self.outputs)
     }
 
-    fn instant(&self, now: u64) -> Instant {
-        self.origin + Duration::from_nanos(now)
-    }
-
     fn flows(plane: &Plane) -> Mapped {
         let memory = &plane.tables.memory;
         Mapped { tables: memory.flows.clone(), hash_key: memory.desired.node.hash_key, idle: memory.desired.node.idle }
@@ -295,7 +288,7 @@ impl Agent {
         }
         if now >= self.due.round {
             self.due.round = now + ROUND.as_nanos() as u64;
-            self.coordinator.round(now / MS);
+            self.coordinator.round(Time::from_nanos(now));
         }
         self.run_effects(plane, now);
         if self.write.as_ref().is_some_and(|write| write.is_due(now)) {
@@ -309,16 +302,16 @@ impl Agent {
             self.due.pulse = now + AGENT_TICK;
             self.update(Part::Peers, plane, now);
         }
-        if self.watch.due() <= self.instant(now) && self.replication.bug != InjectedBug::UnwatchedHolder {
-            let round = self.watch.run_round(&self.vips.watched(), self.instant(now));
+        if self.watch.due() <= Time::from_nanos(now) && self.replication.bug != InjectedBug::UnwatchedHolder {
+            let round = self.watch.run_round(&self.vips.watched(), Time::from_nanos(now));
             self.outputs.extend(round.probes.into_iter().map(AgentOutput::Probe));
             for vip in round.silent {
-                let actions = self.vips.handle_silence(vip, self.instant(now));
+                let actions = self.vips.handle_silence(vip, Time::from_nanos(now));
                 self.hold(plane, actions);
             }
         }
-        if self.vips.due().is_some_and(|due| due <= self.instant(now)) {
-            let actions = self.vips.handle_time(self.instant(now));
+        if self.vips.due().is_some_and(|due| due <= Time::from_nanos(now)) {
+            let actions = self.vips.handle_time(Time::from_nanos(now));
             self.hold(plane, actions);
         }
     }
@@ -370,13 +363,13 @@ impl Agent {
     /// Handles an ARP reply or announcement of another VIP holder.
     pub fn handle_arp_reply(&mut self, plane: &mut Plane, vip: IpAddr, now: u64) {
         self.watch.forget(vip);
-        let actions = self.vips.handle_answer(vip, self.instant(now));
+        let actions = self.vips.handle_answer(vip, Time::from_nanos(now));
         self.hold(plane, actions);
     }
 
     /// Handles a message of another coordinator.
     pub fn handle_message(&mut self, plane: &mut Plane, from: NodeId, bytes: &[u8], now: u64) {
-        self.coordinator.handle_message(from, bytes, now / MS);
+        self.coordinator.handle_message(from, bytes, Time::from_nanos(now));
         self.run_effects(plane, now);
     }
 

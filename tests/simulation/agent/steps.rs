@@ -13,6 +13,7 @@ use redirector::cluster::peers::{Host, heartbeat_key};
 use redirector::cluster::state::{ClusterState, LogIndex};
 use redirector::config::{self, Config, ConfigVersion};
 use redirector::vip::plan;
+use redirector_base::clock::Time;
 
 use super::{Agent, compile};
 use crate::MS;
@@ -94,7 +95,7 @@ impl Node for Steps<'_> {
 
     fn should_defer(&mut self, state: &Arc<ClusterState>) -> bool {
         let maps = &self.plane.tables.memory.desired;
-        self.agent.reconciler.should_defer(state, &maps.slots, &maps.alive, self.now)
+        self.agent.reconciler.should_defer(state, &maps.slots, &maps.alive, Time::from_nanos(self.now))
     }
 
     /// Only a node without peers does.
@@ -126,7 +127,7 @@ impl Node for Steps<'_> {
         let Agent { config, desired, controller, scheduler, replication, boot, .. } = self.agent;
         replication.sync_targets.forget();
         let next_incarnation = || unreachable!("the maps have an incarnation since the agent started");
-        let host = Host { boot_id: *boot, next_incarnation, time: self.now };
+        let host = Host { boot_id: *boot, next_incarnation, time: Time::from_nanos(self.now) };
         let key = config.cluster.key.expect("the simulation's configuration has a key").0;
         let plan = controller.configure(&mut self.plane.board, config, &[heartbeat_key(key, 0)], desired, host)?;
         scheduler.set_plan(&self.plane.board, plan, self.now);
@@ -156,24 +157,31 @@ impl Node for Steps<'_> {
     async fn configure_vips(&mut self) {
         let Self { agent, plane, now } = self;
         let Some(state) = agent.reconciler.followed() else { return };
-        let actions = agent.vips.handle_plan(&plan::committed(&agent.config, &state.vips), agent.instant(*now));
+        let actions = agent.vips.handle_plan(&plan::committed(&agent.config, &state.vips), Time::from_nanos(*now));
         agent.hold(plane, actions);
     }
 
     fn update_peers(&mut self) {
         let Agent { controller, desired, replication, reconciler, coordinator, .. } = self.agent;
-        let report = run_tick(controller, &self.plane.board, desired, Some(replication), Some(reconciler), self.now);
+        let report = run_tick(
+            controller,
+            &self.plane.board,
+            desired,
+            Some(replication),
+            Some(reconciler),
+            Time::from_nanos(self.now),
+        );
         if let Some(report) = report {
-            coordinator.handle_report(report, self.now / MS);
+            coordinator.handle_report(report, Time::from_nanos(self.now));
         }
     }
 
     async fn update_vip_view(&mut self) {
         let Self { agent, plane, now } = self;
-        let view = agent.controller.view(&plane.board, &agent.config, true, *now);
+        let view = agent.controller.view(&plane.board, &agent.config, true, Time::from_nanos(*now));
         if view != agent.vip_view {
             agent.vip_view.clone_from(&view);
-            let actions = agent.vips.handle_view(view, agent.instant(*now));
+            let actions = agent.vips.handle_view(view, Time::from_nanos(*now));
             agent.hold(plane, actions);
         }
     }

@@ -4,18 +4,18 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::state_machine::{BreakerCounters, BreakerState, BreakerStateMachine, CallToken, Policy, Transition};
+use crate::clock::Time;
 
 /// A circuit breaker for one dependency, shared by all its callers.
 #[derive(Debug)]
 pub struct Breaker {
     name: String,
     policy: Policy,
-    began: Instant,
     machine: Mutex<BreakerStateMachine>,
 }
 
@@ -72,8 +72,8 @@ impl Drop for Permit<'_> {
 impl Breaker {
     /// Creates a closed breaker that is in no list.
     pub fn new(name: impl Into<String>, policy: Policy) -> Self {
-        let machine = Mutex::new(BreakerStateMachine::new(policy, Duration::ZERO));
-        Self { name: name.into(), policy, began: Instant::now(), machine }
+        let machine = Mutex::new(BreakerStateMachine::new(policy, Time::now()));
+        Self { name: name.into(), policy, machine }
     }
 
     /// Asks for permission to make a call.
@@ -84,7 +84,7 @@ impl Breaker {
         let (answer, now) = self.change(|machine, now| (machine.ask(now), now));
         match answer {
             Ok(leave) => Ok(Permit { breaker: self, leave: Some(leave) }),
-            Err(skipped) => Err(Open { name: self.name.clone(), again: skipped.again.saturating_sub(now) }),
+            Err(skipped) => Err(Open { name: self.name.clone(), again: skipped.again - now }),
         }
     }
 
@@ -118,8 +118,8 @@ impl Breaker {
     /// The state, the counters and the history.
     pub fn status(&self) -> BreakerStatus {
         self.look();
-        let (machine, now) = (self.lock(), self.began.elapsed());
-        let ago = |at: Duration| now.saturating_sub(at).as_millis() as u64;
+        let (machine, now) = (self.lock(), Time::now());
+        let ago = |at: Time| (now - at).as_millis() as u64;
         let past = machine.history().map(|transition| PastTransition {
             ago_ms: ago(transition.at),
             from: transition.from,
@@ -130,7 +130,7 @@ impl Breaker {
             name: self.name.clone(),
             state: machine.state(),
             state_age_ms: ago(machine.since()),
-            retry_in_ms: machine.again().map(|at| at.saturating_sub(now).as_millis() as u64),
+            retry_in_ms: machine.again().map(|at| (at - now).as_millis() as u64),
             failures: machine.failures(),
             threshold: self.policy.failures,
             window_ms: self.policy.window.as_millis() as u64,
@@ -144,10 +144,10 @@ impl Breaker {
     }
 
     /// Changes the state machine and logs the new transitions.
-    fn change<T>(&self, change: impl FnOnce(&mut BreakerStateMachine, Duration) -> T) -> T {
+    fn change<T>(&self, change: impl FnOnce(&mut BreakerStateMachine, Time) -> T) -> T {
         let mut machine = self.lock();
         // Read under the lock, so that time never goes back between callers.
-        let now = self.began.elapsed();
+        let now = Time::now();
         let before = machine.transitions;
         let done = change(&mut machine, now);
         let new = (machine.transitions - before) as usize;

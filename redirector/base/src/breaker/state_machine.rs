@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::clock::Time;
+
 /// Number of transitions in the history.
 const HISTORY: usize = 16;
 
@@ -46,21 +48,21 @@ pub struct CallToken {
     generation: u64,
     number: u64,
     /// A result at or after this time is late.
-    due: Duration,
+    due: Time,
 }
 
 /// The call is not allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CircuitOpen {
     /// When to ask again.
-    pub again: Duration,
+    pub again: Time,
 }
 
 /// A change of state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names say it")]
 pub struct Transition {
-    pub at: Duration,
+    pub at: Time,
     pub from: BreakerState,
     pub to: BreakerState,
     pub why: String,
@@ -70,11 +72,11 @@ pub struct Transition {
 enum Position {
     /// `failures`: those within the window, oldest first, fewer than the threshold. `calls`: the checked calls by
     /// number, with the time at which each fails, or fails again.
-    Closed { failures: VecDeque<Duration>, calls: BTreeMap<u64, Duration> },
+    Closed { failures: VecDeque<Time>, calls: BTreeMap<u64, Time> },
     /// When a trial is allowed.
-    Open { until: Duration },
+    Open { until: Time },
     /// When the current trial fails, if there is one.
-    HalfOpen { trial: Option<Duration> },
+    HalfOpen { trial: Option<Time> },
 }
 
 impl Position {
@@ -116,7 +118,7 @@ pub struct BreakerStateMachine {
     /// Incremented by each transition and each trial. Results of older generations do not count.
     generation: u64,
     next_call: u64,
-    since: Duration,
+    since: Time,
     history: VecDeque<Transition>,
     /// Number of transitions, also of those no longer in the history.
     pub transitions: u64,
@@ -126,7 +128,7 @@ pub struct BreakerStateMachine {
 
 impl BreakerStateMachine {
     /// Creates a closed breaker.
-    pub fn new(policy: Policy, now: Duration) -> Self {
+    pub fn new(policy: Policy, now: Time) -> Self {
         Self {
             policy,
             position: Position::closed(),
@@ -149,7 +151,7 @@ impl BreakerStateMachine {
     }
 
     /// When the current state began.
-    pub fn since(&self) -> Duration {
+    pub fn since(&self) -> Time {
         self.since
     }
 
@@ -162,7 +164,7 @@ impl BreakerStateMachine {
     }
 
     /// When to ask again; `None` if calls are allowed now.
-    pub fn again(&self) -> Option<Duration> {
+    pub fn again(&self) -> Option<Time> {
         match self.position {
             Position::Open { until } => Some(until),
             Position::HalfOpen { trial } => trial,
@@ -176,7 +178,7 @@ impl BreakerStateMachine {
     }
 
     /// Records a failure for each call that takes too long.
-    pub fn look(&mut self, now: Duration) {
+    pub fn look(&mut self, now: Time) {
         let patience = self.policy.call_timeout;
         let overdue = match &mut self.position {
             Position::Closed { calls, .. } => {
@@ -195,7 +197,7 @@ impl BreakerStateMachine {
     ///
     /// # Errors
     /// [`CircuitOpen`]: the call is not allowed.
-    pub fn ask(&mut self, now: Duration) -> Result<CallToken, CircuitOpen> {
+    pub fn ask(&mut self, now: Time) -> Result<CallToken, CircuitOpen> {
         self.look(now);
         if matches!(self.position, Position::Open { until } if now >= until) {
             self.enter(Position::HalfOpen { trial: None }, now, "the timeout is over: one trial is allowed");
@@ -222,7 +224,7 @@ impl BreakerStateMachine {
     }
 
     /// Reports that a call succeeded.
-    pub fn succeeded(&mut self, leave: CallToken, now: Duration) {
+    pub fn succeeded(&mut self, leave: CallToken, now: Time) {
         if self.end_call(leave, now) {
             self.counters.succeeded += 1;
             if self.state() == BreakerState::HalfOpen {
@@ -232,14 +234,14 @@ impl BreakerStateMachine {
     }
 
     /// Reports that a call failed.
-    pub fn failed(&mut self, leave: CallToken, now: Duration, why: &str) {
+    pub fn failed(&mut self, leave: CallToken, now: Time, why: &str) {
         if self.end_call(leave, now) {
             self.record_failure(now, why);
         }
     }
 
     /// Reports that a call's result will never be known. If it was the trial, the next caller makes another one.
-    pub fn abandoned(&mut self, leave: CallToken, now: Duration) {
+    pub fn abandoned(&mut self, leave: CallToken, now: Time) {
         self.look(now);
         if leave.generation != self.generation {
             return;
@@ -255,7 +257,7 @@ impl BreakerStateMachine {
     }
 
     /// Closes the breaker: the dependency was seen to work without a call.
-    pub fn recovered(&mut self, now: Duration) {
+    pub fn recovered(&mut self, now: Time) {
         self.look(now);
         match &mut self.position {
             Position::Closed { failures, .. } => failures.clear(),
@@ -264,7 +266,7 @@ impl BreakerStateMachine {
     }
 
     /// Ends a call and returns whether its result counts.
-    fn end_call(&mut self, leave: CallToken, now: Duration) -> bool {
+    fn end_call(&mut self, leave: CallToken, now: Time) -> bool {
         self.look(now);
         if leave.generation == self.generation
             && let Position::Closed { calls, .. } = &mut self.position
@@ -276,14 +278,14 @@ impl BreakerStateMachine {
         counts
     }
 
-    fn record_failure(&mut self, now: Duration, why: &str) {
+    fn record_failure(&mut self, now: Time, why: &str) {
         self.counters.failed += 1;
         self.counters.last_failure = Some(why.to_owned());
         let Policy { failures: most, window, .. } = self.policy;
         match &mut self.position {
             Position::Closed { failures, .. } => {
                 failures.push_back(now);
-                while failures.front().is_some_and(|&at| now.saturating_sub(at) > window) {
+                while failures.front().is_some_and(|&at| now - at > window) {
                     failures.pop_front();
                 }
                 if failures.len() >= most.max(1) as usize {
@@ -296,16 +298,16 @@ impl BreakerStateMachine {
         }
     }
 
-    fn open(&mut self, now: Duration, why: &str) {
+    fn open(&mut self, now: Time, why: &str) {
         self.counters.opened += 1;
         self.enter(Position::Open { until: now + self.policy.timeout }, now, why);
     }
 
-    fn close(&mut self, now: Duration, why: &str) {
+    fn close(&mut self, now: Time, why: &str) {
         self.enter(Position::closed(), now, why);
     }
 
-    fn enter(&mut self, position: Position, now: Duration, why: &str) {
+    fn enter(&mut self, position: Position, now: Time, why: &str) {
         let from = self.state();
         self.position = position;
         self.generation += 1;

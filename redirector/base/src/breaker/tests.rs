@@ -7,10 +7,11 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::{Breaker, BreakerState, BreakerStateMachine, Breakers, CallToken, Policy};
+use crate::clock::Time;
 
 const POLICY: Policy = Policy { failures: 3, window: s(10), timeout: s(5), call_timeout: s(2) };
 /// When each event of the table happens.
-const NOW: Duration = s(100);
+const NOW: Time = Time::from_secs(100);
 
 const fn s(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
@@ -54,51 +55,51 @@ use Event::*;
 
 /// Returns a state machine in this situation, the permission of a current call if there is one, and an outdated one.
 fn machine(situation: Situation) -> (BreakerStateMachine, Option<CallToken>, CallToken) {
-    let mut machine = BreakerStateMachine::new(POLICY, s(0));
-    let stale = machine.ask(s(0)).unwrap();
-    let fail = |machine: &mut BreakerStateMachine, times: usize, at: Duration| {
+    let mut machine = BreakerStateMachine::new(POLICY, Time::from_secs(0));
+    let stale = machine.ask(Time::from_secs(0)).unwrap();
+    let fail = |machine: &mut BreakerStateMachine, times: usize, at: Time| {
         for _ in 0..times {
             let leave = machine.ask(at).unwrap();
             machine.failed(leave, at, "no");
         }
     };
-    fail(&mut machine, 3, s(0));
-    machine.recovered(s(1));
-    let half_open = |machine: &mut BreakerStateMachine, at: Duration| {
+    fail(&mut machine, 3, Time::from_secs(0));
+    machine.recovered(Time::from_secs(1));
+    let half_open = |machine: &mut BreakerStateMachine, at: Time| {
         fail(machine, 3, at - s(5));
         machine.ask(at).unwrap()
     };
     let present = match situation {
         Closed => {
-            half_open(&mut machine, s(50));
-            machine.recovered(s(60));
+            half_open(&mut machine, Time::from_secs(50));
+            machine.recovered(Time::from_secs(60));
             machine.ask(NOW).ok()
         }
         ClosedOnTheEdge | ClosedAfterOldFailures => {
-            half_open(&mut machine, s(50));
-            machine.recovered(s(60));
-            fail(&mut machine, 2, if situation == ClosedOnTheEdge { s(91) } else { s(89) });
+            half_open(&mut machine, Time::from_secs(50));
+            machine.recovered(Time::from_secs(60));
+            fail(&mut machine, 2, if situation == ClosedOnTheEdge { Time::from_secs(91) } else { Time::from_secs(89) });
             machine.ask(NOW).ok()
         }
         ClosedStalled | ClosedStalledOnTheEdge => {
-            half_open(&mut machine, s(50));
-            machine.recovered(s(60));
-            fail(&mut machine, if situation == ClosedStalled { 1 } else { 2 }, s(95));
-            machine.ask(s(98)).ok()
+            half_open(&mut machine, Time::from_secs(50));
+            machine.recovered(Time::from_secs(60));
+            fail(&mut machine, if situation == ClosedStalled { 1 } else { 2 }, Time::from_secs(95));
+            machine.ask(Time::from_secs(98)).ok()
         }
         Open => {
-            fail(&mut machine, 3, s(96));
+            fail(&mut machine, 3, Time::from_secs(96));
             None
         }
         OpenAndOver => {
-            fail(&mut machine, 3, s(95));
+            fail(&mut machine, 3, Time::from_secs(95));
             None
         }
-        HalfOpenTrying => Some(half_open(&mut machine, s(99))),
-        HalfOpenTryingTooLong => Some(half_open(&mut machine, s(98))),
+        HalfOpenTrying => Some(half_open(&mut machine, Time::from_secs(99))),
+        HalfOpenTryingTooLong => Some(half_open(&mut machine, Time::from_secs(98))),
         HalfOpenFree => {
-            let leave = half_open(&mut machine, s(99));
-            machine.abandoned(leave, s(99));
+            let leave = half_open(&mut machine, Time::from_secs(99));
+            machine.abandoned(leave, Time::from_secs(99));
             None
         }
     };
@@ -289,47 +290,47 @@ fn thousand_concurrent_callers_make_one_trial() {
 
 #[test]
 fn single_stalled_call_opens_the_breaker() {
-    let mut machine = BreakerStateMachine::new(POLICY, s(0));
-    let stalled = machine.ask(s(0)).unwrap();
-    machine.look(s(2) - Duration::from_nanos(1));
+    let mut machine = BreakerStateMachine::new(POLICY, Time::from_secs(0));
+    let stalled = machine.ask(Time::from_secs(0)).unwrap();
+    machine.look(Time::from_secs(2) - Duration::from_nanos(1));
     assert_eq!(machine.failures(), 0);
     for (at, failures) in [(2, 1), (3, 1), (4, 2), (5, 2)] {
-        machine.look(s(at));
+        machine.look(Time::from_secs(at));
         assert_eq!((machine.failures(), machine.state()), (failures, BreakerState::Closed), "after {at} s");
     }
-    machine.look(s(6));
+    machine.look(Time::from_secs(6));
     assert_eq!((machine.counters.failed, machine.state()), (3, BreakerState::Open));
     assert!(machine.history().last().unwrap().why.contains("a call has not come back within 2s"));
     // The call returns late. The next call closes the breaker.
-    machine.succeeded(stalled, s(20));
+    machine.succeeded(stalled, Time::from_secs(20));
     assert_eq!((machine.counters.succeeded, machine.counters.late, machine.state()), (0, 1, BreakerState::Open));
-    let trial = machine.ask(s(20)).unwrap();
-    machine.succeeded(trial, s(21));
+    let trial = machine.ask(Time::from_secs(20)).unwrap();
+    machine.succeeded(trial, Time::from_secs(21));
     assert_eq!((machine.counters.succeeded, machine.state()), (1, BreakerState::Closed));
 }
 
 #[test]
 fn stalled_calls_fail_repeatedly_and_finished_calls_do_not() {
     let policy = Policy { failures: 1_000_000, ..POLICY };
-    let mut machine = BreakerStateMachine::new(policy, s(0));
+    let mut machine = BreakerStateMachine::new(policy, Time::from_secs(0));
     for at in 0..100 {
-        let (one, other) = (machine.ask(s(at)).unwrap(), machine.ask(s(at)).unwrap());
-        machine.succeeded(one, s(at + 1));
-        machine.abandoned(other, s(at + 1));
+        let (one, other) = (machine.ask(Time::from_secs(at)).unwrap(), machine.ask(Time::from_secs(at)).unwrap());
+        machine.succeeded(one, Time::from_secs(at + 1));
+        machine.abandoned(other, Time::from_secs(at + 1));
     }
-    machine.look(s(200));
+    machine.look(Time::from_secs(200));
     assert_eq!((machine.counters.failed, machine.counters.succeeded, machine.counters.late), (0, 100, 0));
     // More calls than are checked.
-    let leaves: Vec<_> = (0..10_000).map(|_| machine.ask(s(200)).unwrap()).collect();
-    machine.look(s(202));
+    let leaves: Vec<_> = (0..10_000).map(|_| machine.ask(Time::from_secs(200)).unwrap()).collect();
+    machine.look(Time::from_secs(202));
     let watched = machine.counters.failed;
     assert!((1..1000).contains(&watched), "{watched}");
-    machine.look(s(203));
+    machine.look(Time::from_secs(203));
     assert_eq!(machine.counters.failed, watched);
-    machine.look(s(204));
+    machine.look(Time::from_secs(204));
     assert_eq!(machine.counters.failed, 2 * watched);
-    leaves.into_iter().for_each(|leave| machine.failed(leave, s(205), "no"));
-    machine.look(s(300));
+    leaves.into_iter().for_each(|leave| machine.failed(leave, Time::from_secs(205), "no"));
+    machine.look(Time::from_secs(300));
     assert_eq!(
         (machine.counters.failed, machine.counters.late, machine.state()),
         (2 * watched, 10_000, BreakerState::Closed)
@@ -392,9 +393,9 @@ proptest! {
     /// allows a call in the end.
     #[test]
     fn one_trial_at_a_time_and_never_stuck(steps in proptest::collection::vec(step(), 1..200)) {
-        let mut machine = BreakerStateMachine::new(POLICY, s(0));
-        let mut now = s(0);
-        let mut calls: Vec<(CallToken, Option<Duration>)> = Vec::new();
+        let mut machine = BreakerStateMachine::new(POLICY, Time::from_secs(0));
+        let mut now = Time::ZERO;
+        let mut calls: Vec<(CallToken, Option<Time>)> = Vec::new();
         for step in steps {
             match step {
                 Step::Look => machine.look(now),

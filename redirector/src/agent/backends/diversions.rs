@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::service::SUBSTITUTES;
@@ -45,7 +46,7 @@ struct Progress {
     /// Whether the cluster has committed the diversion. Then it also ends it.
     is_committed: bool,
     /// Since when there has been neither a cause nor a diverted flow.
-    quiet_since: Option<Duration>,
+    quiet_since: Option<Time>,
     could_stop: bool,
 }
 
@@ -105,7 +106,7 @@ impl Diversions {
     }
 
     /// Takes the result of a scan of the flow tables.
-    pub(crate) fn note_scan(&mut self, scan: &ScanResult, desired: &DesiredTables, now: Duration) {
+    pub(crate) fn note_scan(&mut self, scan: &ScanResult, desired: &DesiredTables, now: Time) {
         for (service, progress) in &mut self.progress {
             let (home, own) = progress.pools;
             let Some(pool) = desired.pools.get(&home) else { continue };

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use redirector_base::clock::now;
+use redirector_base::clock::Time;
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::node::{NodeId, name};
 use redirector_ebpf::tables::AliveNodes;
@@ -63,9 +63,9 @@ struct Drain {
     pool: String,
     name: String,
     /// When this node learned of the drain.
-    since: Duration,
+    since: Time,
     /// Parts of the timeout that have passed by the committed state, and when this node learned that.
-    parts: (u8, Duration),
+    parts: (u8, Time),
     deadline: Option<Duration>,
     end_action: DownAction,
     is_over: bool,
@@ -73,11 +73,11 @@ struct Drain {
     /// Whether the configuration no longer has the backend.
     is_removed: bool,
     /// When this node learned that all nodes follow the change of the pool.
-    followed: Option<Duration>,
+    followed: Option<Time>,
     /// Flows on this node. `None` before they are counted.
     here: Option<u64>,
     /// Since when no flow was found.
-    empty_since: Option<Duration>,
+    empty_since: Option<Time>,
     estimator: DrainEstimator,
     unreported: Vec<NodeId>,
     /// State that was last written to the event log.
@@ -98,13 +98,13 @@ pub(crate) struct BackendDrains {
     all: BTreeMap<u16, Drain>,
     /// Flows of draining backends that this node serves, by the last scan of the flow tables.
     served: BTreeMap<u16, u64>,
-    counted: Option<Duration>,
+    counted: Option<Time>,
     /// The pools and the state of the registry when no backend drained. It is not necessary to look at them again.
     without_drains: Option<(Vec<Arc<PoolConfig>>, u64)>,
 }
 
 impl Drain {
-    fn new(pool: &str, name: &str, time: Duration) -> Self {
+    fn new(pool: &str, name: &str, time: Time) -> Self {
         Self {
             pool: pool.to_owned(),
             name: name.to_owned(),
@@ -124,7 +124,7 @@ impl Drain {
         }
     }
 
-    fn status(&self, time: Duration) -> DrainStatus {
+    fn status(&self, time: Time) -> DrainStatus {
         let left = self.deadline.filter(|_| !self.is_over).map(|deadline| self.left(deadline, time));
         let estimate = |of: Option<Duration>| of.map(|time| time.as_millis() as u64);
         DrainStatus {
@@ -146,21 +146,21 @@ impl Drain {
     }
 
     /// Returns the time until the timeout.
-    fn left(&self, deadline: Duration, time: Duration) -> Duration {
+    fn left(&self, deadline: Duration, time: Time) -> Duration {
         let (parts, since) = self.parts;
         let gone = deadline / u32::from(DRAIN_PARTS) * u32::from(parts);
         // The next part may be late, and counts only once it is committed.
-        let more = time.saturating_sub(since).min(deadline / u32::from(DRAIN_PARTS));
-        let gone = if parts == 0 { time.saturating_sub(self.since) } else { gone + more };
+        let more = (time - since).min(deadline / u32::from(DRAIN_PARTS));
+        let gone = if parts == 0 { time - self.since } else { gone + more };
         deadline.saturating_sub(gone)
     }
 
     /// Returns whether all flows have ended.
-    fn is_empty(&self, time: Duration) -> bool {
-        self.empty_since.is_some_and(|since| time.saturating_sub(since) >= EMPTY_FOR)
+    fn is_empty(&self, time: Time) -> bool {
+        self.empty_since.is_some_and(|since| time - since >= EMPTY_FOR)
     }
 
-    fn state(&self, time: Duration) -> DrainState {
+    fn state(&self, time: Time) -> DrainState {
         match self.is_over {
             true => DrainState::Over,
             false if self.is_empty(time) => DrainState::Empty,
@@ -216,7 +216,7 @@ impl DrainStatus {
 impl BackendDrains {
     /// Returns the progress of a backend, or `None` if it does not drain.
     pub(crate) fn status(&self, backend: u16) -> Option<DrainStatus> {
-        self.all.get(&backend).map(|drain| drain.status(Duration::from_nanos(now())))
+        self.all.get(&backend).map(|drain| drain.status(Time::now()))
     }
 
     /// Updates the progress of draining backends, and sends the number of flows left on this node to its peers.
@@ -229,8 +229,8 @@ impl BackendDrains {
         messaging: Option<&PeerMessaging>,
         event_log: &EventLog,
     ) {
-        let time = Duration::from_nanos(now());
-        if self.counted.is_some_and(|at| time.saturating_sub(at) < COUNT_INTERVAL) {
+        let time = Time::now();
+        if self.counted.is_some_and(|at| time - at < COUNT_INTERVAL) {
             return;
         }
         self.counted = Some(time);
@@ -248,7 +248,7 @@ impl BackendDrains {
     }
 
     /// Updates the list of draining backends and their timeouts.
-    fn configure(&mut self, config: &Config, desired: &DesiredTables, state: &ClusterState, time: Duration) {
+    fn configure(&mut self, config: &Config, desired: &DesiredTables, state: &ClusterState, time: Time) {
         let registry = desired.registry.changes();
         let is_known = |(pools, at): &(Vec<Arc<PoolConfig>>, u64)| *at == registry && *pools == config.pools;
         if self.without_drains.as_ref().is_some_and(is_known) {
@@ -292,9 +292,9 @@ impl BackendDrains {
 
     /// Returns the backends whose flows can be counted.
     pub(crate) fn countable(&self) -> impl Iterator<Item = u16> {
-        let time = Duration::from_nanos(now());
+        let time = Time::now();
         let is_countable = move |(_, drain): &(&u16, &Drain)| {
-            !drain.is_over && drain.followed.is_some_and(|at| time.saturating_sub(at) >= COUNTED_AFTER)
+            !drain.is_over && drain.followed.is_some_and(|at| time - at >= COUNTED_AFTER)
         };
         self.all.iter().filter(is_countable).map(|(id, _)| *id)
     }
@@ -305,8 +305,8 @@ impl BackendDrains {
     }
 
     /// Updates the flows left, with those on the peers from `drain_counts`.
-    fn count(&mut self, me: NodeId, peers: &[NodeId], drain_counts: Option<&PeerDrainCounts>, time: Duration) {
-        let instant = Instant::now();
+    fn count(&mut self, me: NodeId, peers: &[NodeId], drain_counts: Option<&PeerDrainCounts>, time: Time) {
+        let instant = Time::now();
         for (id, drain) in &mut self.all {
             drain.here = if drain.is_over { Some(0) } else { self.served.get(id).copied() };
             let of =
@@ -336,7 +336,7 @@ impl BackendDrains {
     }
 
     /// Writes changes to the event log.
-    fn log_changes(&mut self, event_log: &EventLog, time: Duration) {
+    fn log_changes(&mut self, event_log: &EventLog, time: Time) {
         for drain in self.all.values_mut().filter(|drain| !drain.is_removed) {
             let state = drain.state(time);
             if std::mem::replace(&mut drain.noted, state) == state {

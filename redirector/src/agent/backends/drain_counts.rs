@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_base::node::{NodeId, name};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -40,7 +41,7 @@ impl DrainFlowCounts {
 }
 
 /// The last counts of each peer, and when they arrived.
-type ReceivedCounts = Arc<Mutex<BTreeMap<NodeId, (Instant, DrainFlowCounts)>>>;
+type ReceivedCounts = Arc<Mutex<BTreeMap<NodeId, (Time, DrainFlowCounts)>>>;
 
 /// Flow counts of all peers.
 #[derive(Clone, Debug, Default)]
@@ -55,7 +56,7 @@ impl PeerDrainCounts {
         tokio::spawn(async move {
             while let Some(incoming) = inbox.recv().await {
                 match incoming.reply {
-                    None => receiver.receive(cluster, incoming.from, &incoming.payload, Instant::now()),
+                    None => receiver.receive(cluster, incoming.from, &incoming.payload, Time::now()),
                     // If the queue is full, the peer learns that there is no answer.
                     Some(_) => drop(requests.try_send(incoming)),
                 }
@@ -64,7 +65,7 @@ impl PeerDrainCounts {
         (drain_counts, waiting)
     }
 
-    fn receive(&self, cluster: u32, from: NodeId, payload: &[u8], now: Instant) {
+    fn receive(&self, cluster: u32, from: NodeId, payload: &[u8], now: Time) {
         match DrainFlowCounts::open(cluster, payload) {
             Ok(counts) => drop(self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(from, (now, counts))),
             // A newer version may send more fields.
@@ -73,10 +74,10 @@ impl PeerDrainCounts {
     }
 
     /// Returns a peer's count of a backend, if it is recent.
-    pub(crate) fn of(&self, node: NodeId, pool: &str, backend: &str, now: Instant) -> Option<u64> {
+    pub(crate) fn of(&self, node: NodeId, pool: &str, backend: &str, now: Time) -> Option<u64> {
         let received = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (at, counts) = received.get(&node)?;
-        (now.saturating_duration_since(*at) <= VALID_FOR).then(|| counts.of(pool, backend)).flatten()
+        (now - *at <= VALID_FOR).then(|| counts.of(pool, backend)).flatten()
     }
 }
 
@@ -96,7 +97,7 @@ mod tests {
     #[test]
     fn only_recent_counts_of_this_cluster_are_used() {
         let counts = DrainFlowCounts([("web".to_owned(), [("b1".to_owned(), 7)].into())].into());
-        let (drain_counts, now) = (PeerDrainCounts::default(), Instant::now());
+        let (drain_counts, now) = (PeerDrainCounts::default(), Time::now());
         drain_counts.receive(3, NodeId(2), &counts.seal(3), now);
         let of = |node, backend, now| drain_counts.of(node, "web", backend, now);
         assert_eq!(

@@ -9,6 +9,8 @@ use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use redirector_base::clock::Time;
+
 /// Older counts are dropped.
 const WINDOW: Duration = Duration::from_secs(300);
 
@@ -21,19 +23,19 @@ const MIN_OBSERVED: Duration = Duration::from_secs(10);
 /// Flow counts of one backend with their times, the newest last.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DrainEstimator {
-    counts: VecDeque<(Duration, u64)>,
+    counts: VecDeque<(Time, u64)>,
 }
 
 impl DrainEstimator {
     /// Adds a flow count. `now` may come from any monotonic clock. Leave out counts that miss a node's flows.
-    pub(super) fn note(&mut self, flows: u64, now: Duration) {
+    pub(super) fn note(&mut self, flows: u64, now: Time) {
         // The newest count is replaced until it is MIN_INTERVAL after the one before it.
         let count = self.counts.len();
-        if count >= 2 && now.saturating_sub(self.counts[count - 2].0) < MIN_INTERVAL {
+        if count >= 2 && now - (self.counts[count - 2].0) < MIN_INTERVAL {
             self.counts.pop_back();
         }
         self.counts.push_back((now, flows));
-        while self.counts.get(1).is_some_and(|(at, _)| now.saturating_sub(*at) >= WINDOW) {
+        while self.counts.get(1).is_some_and(|(at, _)| now - *at >= WINDOW) {
             self.counts.pop_front();
         }
     }
@@ -48,13 +50,13 @@ impl DrainEstimator {
         // Counts rise at first, since a flow counts only after its next packet. So start at the first highest count.
         let highest = (0..self.counts.len()).max_by_key(|&at| (self.counts[at].1, Reverse(at)))?;
         let ((began, first), (now, last)) = (self.counts[highest], *self.counts.back()?);
-        if first == last || now.saturating_sub(began) < MIN_OBSERVED {
+        if first == last || now - began < MIN_OBSERVED {
             return None;
         }
         let mut flow_seconds = 0.0;
         for at in highest + 1..self.counts.len() {
             let ((from, before), (to, after)) = (self.counts[at - 1], self.counts[at]);
-            flow_seconds += to.saturating_sub(from).as_secs_f64() * (before as f64 + after as f64) / 2.0;
+            flow_seconds += (to - from).as_secs_f64() * (before as f64 + after as f64) / 2.0;
         }
         Some((first - last) as f64 / flow_seconds)
     }
@@ -93,7 +95,7 @@ mod tests {
     fn counts_before_the_highest_are_ignored() {
         let (counts, mut estimator) = ([2, 7, 12, 12, 9, 8, 6, 6, 6], DrainEstimator::default());
         let times = |count: usize| SECOND * count as u32 * 5;
-        counts.iter().enumerate().for_each(|(at, flows)| estimator.note(*flows, times(at)));
+        counts.iter().enumerate().for_each(|(at, flows)| estimator.note(*flows, Time::ZERO + times(at)));
         assert!(
             estimator.time_to_empty().is_some_and(|lasts| lasts > Duration::ZERO)
                 && estimator.left_after(SECOND) <= Some(6)
@@ -105,7 +107,7 @@ mod tests {
         let mut estimator = DrainEstimator::default();
         for second in 0..=seconds {
             let left = ends.iter().filter(|end| **end > f64::from(second)).count();
-            estimator.note(left as u64, SECOND * second);
+            estimator.note(left as u64, Time::ZERO + SECOND * second);
         }
         (estimator, ends.iter().copied().fold(0.0, f64::max) - f64::from(seconds))
     }
@@ -148,34 +150,34 @@ mod tests {
     fn too_few_counts_give_no_estimate() {
         let mut estimator = DrainEstimator::default();
         assert_eq!((estimator.flows(), estimator.time_to_empty(), estimator.left_after(SECOND)), (None, None, None));
-        (0..10).for_each(|second| estimator.note(100 - u64::from(second), SECOND * second));
+        (0..10).for_each(|second| estimator.note(100 - u64::from(second), Time::ZERO + SECOND * second));
         assert_eq!(
             (estimator.flows(), estimator.time_to_empty()),
             (Some(91), None),
             "observed for less than ten seconds"
         );
-        estimator.note(90, SECOND * 10);
+        estimator.note(90, Time::ZERO + SECOND * 10);
         assert!(estimator.time_to_empty().is_some());
         let mut still = DrainEstimator::default();
-        (0..400).for_each(|second| still.note(7, SECOND * second));
+        (0..400).for_each(|second| still.note(7, Time::ZERO + SECOND * second));
         assert_eq!(
             (still.flows(), still.time_to_empty(), still.left_after(SECOND)),
             (Some(7), None, None),
             "no flow ended"
         );
         let mut more = DrainEstimator::default();
-        (0..400).for_each(|second| more.note(u64::from(second), SECOND * second));
+        (0..400).for_each(|second| more.note(u64::from(second), Time::ZERO + SECOND * second));
         assert_eq!(more.time_to_empty(), None, "counts that only rise give no estimate");
     }
 
     #[test]
     fn extreme_counts_do_not_panic() {
         let mut estimator = DrainEstimator::default();
-        estimator.note(0, Duration::ZERO);
+        estimator.note(0, Time::ZERO);
         assert_eq!((estimator.time_to_empty(), estimator.left_after(SECOND)), (Some(Duration::ZERO), Some(0)));
         let mut estimator = DrainEstimator::default();
-        estimator.note(u64::MAX, Duration::ZERO);
-        estimator.note(u64::MAX - 1, SECOND * 20);
+        estimator.note(u64::MAX, Time::ZERO);
+        estimator.note(u64::MAX - 1, Time::ZERO + SECOND * 20);
         assert_eq!(estimator.left_after(SECOND), Some(u64::MAX));
         assert!(estimator.time_to_empty().is_none_or(|lasts| lasts > SECOND * 1_000_000));
     }
@@ -183,8 +185,8 @@ mod tests {
     #[test]
     fn old_counts_are_dropped() {
         let mut estimator = DrainEstimator::default();
-        (0..200).for_each(|second| estimator.note(10_000 - 40 * u64::from(second), SECOND * second));
-        (200..1000).for_each(|second| estimator.note(2_000, SECOND * second));
+        (0..200).for_each(|second| estimator.note(10_000 - 40 * u64::from(second), Time::ZERO + SECOND * second));
+        (200..1000).for_each(|second| estimator.note(2_000, Time::ZERO + SECOND * second));
         assert_eq!(estimator.time_to_empty(), None, "no flow ended in the last five minutes");
         assert!(estimator.counts.len() <= 80, "{} counts", estimator.counts.len());
     }

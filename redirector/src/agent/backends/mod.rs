@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use diversions::{Closed, Diversions};
 use drain::{BackendDrains, DrainStatus};
-use redirector_base::clock::now;
+use redirector_base::clock::Time;
 use redirector_base::event_log::Kind;
 use redirector_ebpf::tables::Pool;
 use redirector_ebpf::tables::names::kind;
@@ -48,19 +48,19 @@ pub(super) struct BackendTracker {
     /// Backends without a working path from this node, also removed ones.
     found: Out,
     /// The same backends by id, and since when.
-    down: BTreeMap<u16, Duration>,
+    down: BTreeMap<u16, Time>,
     /// Removed backends that may still have flows on this node.
     removed: Out,
     /// What the last decision was made from.
     findings: Findings,
     /// Since when backends have been silent, by id.
-    silent_since: BTreeMap<u16, Duration>,
+    silent_since: BTreeMap<u16, Time>,
     /// Since when this node has had no majority, although it reaches some backend.
-    alone_since: Option<Duration>,
+    alone_since: Option<Time>,
     /// When it last reached no backend at all.
-    cut_off_at: Option<Duration>,
+    cut_off_at: Option<Time>,
     /// The services that an earlier agent had found closed, and until when they count.
-    adopted: Option<(Closed, Duration)>,
+    adopted: Option<(Closed, Time)>,
     /// Backends that are out in the committed state, and those that are joining.
     awaited: [Vec<u16>; 2],
     pub(crate) diversions: Diversions,
@@ -230,7 +230,7 @@ impl BackendTracker {
 
     /// Returns what the checks say now.
     fn find(&mut self, desired: &DesiredTables, paths: &Paths, has_majority: bool) -> Findings {
-        let time = Duration::from_nanos(now());
+        let time = Time::now();
         let backend = |id: &u16| desired.registry.backends.get(id).copied().unwrap_or_default();
         let cause = |id: &u16| Some((*id, paths.down_cause(&backend(id).paths)?));
         let causes: DownCauses = self.down.keys().filter_map(cause).collect();
@@ -268,7 +268,7 @@ impl BackendTracker {
         if self.checked.replace(paths.changes()) == Some(paths.changes()) {
             return false;
         }
-        let time = Duration::from_nanos(now());
+        let time = Time::now();
         let down = paths.down_backends(&desired.registry.backends);
         self.down = down.into_iter().map(|id| (id, self.down.get(&id).copied().unwrap_or(time))).collect();
         let found = by_pool(desired, self.down.keys().copied());
@@ -388,7 +388,7 @@ impl BackendTracker {
 
     /// Returns the state of all backends for `get backends`.
     pub(crate) fn status(&self, desired: &DesiredTables, paths: &Paths, drains: &BackendDrains) -> Vec<BackendStatus> {
-        let time = Duration::from_nanos(now());
+        let time = Time::now();
         let statuses = desired.registry.backends.iter().map(|(&id, maglev_entry)| {
             let name = desired.registry.name(kind::BACKEND, u32::from(id)).unwrap_or_default();
             let (pool, backend) = name.split_once('/').unwrap_or_default();
@@ -420,7 +420,7 @@ impl BackendTracker {
                     None => since.and_then(|_| paths.why_down(&maglev_entry.paths)).or(closed),
                 },
                 drain,
-                state_age_ms: since.map(|since| time.saturating_sub(*since).as_millis() as u64),
+                state_age_ms: since.map(|since| (time - *since).as_millis() as u64),
             }
         });
         statuses.collect()

@@ -5,10 +5,11 @@
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result};
 use redirector_base::breaker::Breaker;
+use redirector_base::clock::Time;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
@@ -233,7 +234,7 @@ impl ActiveConfig {
 
     /// Returns the time that is left to confirm the version in force. `None` if it needs no confirmation.
     pub(crate) fn time_to_confirm(&self) -> Option<Duration> {
-        self.confirmation.time_left(self.saved.version, self.in_force.confirm_within, Instant::now())
+        self.confirmation.time_left(self.saved.version, self.in_force.confirm_within, Time::now())
     }
 
     /// Returns the record of the committed configuration, as this node saves it.

@@ -4,7 +4,9 @@
 //! returns by itself. It takes what the cluster has committed since when it is back. If that is still the unconfirmed
 //! version, all nodes have returned, and the leader proposes the version that they use.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use redirector_base::clock::Time;
 
 use crate::config::ConfigVersion;
 
@@ -33,22 +35,24 @@ pub(crate) enum Step {
 pub(crate) struct Confirmation {
     /// The version to which the time belongs. Two unconfirmed versions may follow each other between two steps.
     version: ConfigVersion,
-    since: Option<Instant>,
+    since: Option<Time>,
+    /// How long the version had been in force when the agent started. That may be longer than the host's uptime.
+    age_at_start: Duration,
     has_proposed: bool,
     /// When this node has last proposed a version to which nodes had returned by themselves.
-    returned_proposed_at: Option<Instant>,
+    returned_proposed_at: Option<Time>,
 }
 
 impl Confirmation {
     /// Goes on for a version that has been in force for this long. So a restart of the agent does not extend the time.
     pub(super) fn resume(version: ConfigVersion, age: Option<Duration>) -> Self {
-        Self { version, since: age.and_then(|age| Instant::now().checked_sub(age)), ..Self::default() }
+        Self { version, since: Some(Time::now()), age_at_start: age.unwrap_or_default(), ..Self::default() }
     }
 
     /// Returns the time that is left for the confirmation. `None`: the configuration is confirmed.
-    pub(crate) fn time_left(&self, version: ConfigVersion, within: Duration, now: Instant) -> Option<Duration> {
+    pub(crate) fn time_left(&self, version: ConfigVersion, within: Duration, now: Time) -> Option<Duration> {
         let since = self.since.filter(|_| version == self.version);
-        let elapsed = since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since));
+        let elapsed = since.map_or(Duration::ZERO, |since| self.age_at_start + (now - since));
         (!within.is_zero()).then(|| within.saturating_sub(elapsed))
     }
 
@@ -57,7 +61,7 @@ impl Confirmation {
         &mut self,
         version: ConfigVersion,
         within: Duration,
-        now: Instant,
+        now: Time,
         has_quorum: bool,
         leads: bool,
     ) -> Step {
@@ -67,7 +71,7 @@ impl Confirmation {
         if within.is_zero() {
             return Step::Wait;
         }
-        let elapsed = now.saturating_duration_since(*self.since.get_or_insert(now));
+        let elapsed = self.age_at_start + (now - *self.since.get_or_insert(now));
         if elapsed < within {
             Step::Wait
         } else if !has_quorum || elapsed >= within + PROPOSAL_TIMEOUT {
@@ -82,8 +86,8 @@ impl Confirmation {
 
     /// Returns whether to propose the version to which nodes have returned by themselves: not while an earlier proposal
     /// may still be decided.
-    pub(super) fn may_propose_returned(&mut self, now: Instant) -> bool {
-        let waits = self.returned_proposed_at.is_some_and(|at| now.saturating_duration_since(at) < PROPOSAL_TIMEOUT);
+    pub(super) fn may_propose_returned(&mut self, now: Time) -> bool {
+        let waits = self.returned_proposed_at.is_some_and(|at| now - at < PROPOSAL_TIMEOUT);
         if !waits {
             self.returned_proposed_at = Some(now);
         }
@@ -99,7 +103,7 @@ mod tests {
 
     #[test]
     fn leader_proposes_the_old_version_once() {
-        let (mut leader, mut follower, start) = (Confirmation::default(), Confirmation::default(), Instant::now());
+        let (mut leader, mut follower, start) = (Confirmation::default(), Confirmation::default(), Time::now());
         assert_eq!(leader.step(ConfigVersion(7), WITHIN, start, true, true), Step::Wait);
         assert_eq!(follower.step(ConfigVersion(7), WITHIN, start, true, false), Step::Wait);
         assert_eq!(leader.step(ConfigVersion(7), WITHIN, start + WITHIN, true, true), Step::Propose);
@@ -113,21 +117,21 @@ mod tests {
 
     #[test]
     fn node_without_majority_returns_by_itself() {
-        let (mut node, start) = (Confirmation::default(), Instant::now());
+        let (mut node, start) = (Confirmation::default(), Time::now());
         assert_eq!(node.step(ConfigVersion(7), WITHIN, start, false, false), Step::Wait);
         assert_eq!(node.step(ConfigVersion(7), WITHIN, start + WITHIN, false, false), Step::Return);
         let left = |within, after| node.time_left(ConfigVersion(7), within, start + after);
         assert_eq!((left(WITHIN, WITHIN / 4), left(WITHIN, 2 * WITHIN)), (Some(WITHIN * 3 / 4), Some(Duration::ZERO)));
         assert_eq!(left(Duration::ZERO, Duration::ZERO), None);
         let mut restarted = Confirmation::resume(ConfigVersion(7), Some(WITHIN));
-        assert_eq!(restarted.step(ConfigVersion(7), WITHIN, Instant::now(), false, false), Step::Return);
+        assert_eq!(restarted.step(ConfigVersion(7), WITHIN, Time::now(), false, false), Step::Return);
         // The confirmation comes first.
         assert_eq!(node.step(ConfigVersion(8), Duration::ZERO, start + WITHIN, false, false), Step::Wait);
     }
 
     #[test]
     fn each_version_has_its_full_time() {
-        let (mut node, start) = (Confirmation::default(), Instant::now());
+        let (mut node, start) = (Confirmation::default(), Time::now());
         assert_eq!(node.step(ConfigVersion(7), WITHIN, start, false, false), Step::Wait);
         // No step has seen version 8, which confirmed version 7.
         let next = start + WITHIN * 3 / 4;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_base::event_log;
 use redirector_base::event_log::EventLog;
 use redirector_base::node::NodeId;
@@ -11,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use crate::cluster::codec;
 use crate::cluster::codec::{FrameError, Kind};
@@ -156,7 +157,7 @@ impl ConfigPeers {
     /// Waits until a version is in force on all nodes that are not down, and whose agents run. Returns the nodes on
     /// which it is not.
     pub(crate) async fn wait_for(&mut self, version: ConfigVersion) -> Vec<LaggingNode> {
-        let deadline = Instant::now() + self.install_timeout;
+        let deadline = Time::now() + self.install_timeout;
         let mut waiting: BTreeSet<NodeId> = self.nodes.keys().copied().collect();
         loop {
             let mut lagging = Vec::new();
@@ -166,7 +167,7 @@ impl ConfigPeers {
                     None => drop(waiting.remove(&id)),
                 }
             }
-            if waiting.iter().all(|id| self.down.contains(id) || self.dead.contains(id)) || Instant::now() > deadline {
+            if waiting.iter().all(|id| self.down.contains(id) || self.dead.contains(id)) || Time::now() > deadline {
                 return lagging;
             }
             sleep(POLL_INTERVAL).await;
@@ -253,7 +254,7 @@ impl ConfigPeers {
 #[derive(Debug, Default)]
 pub(crate) struct PeerVersions {
     answers: BTreeMap<NodeId, ConfigAnswer>,
-    asked_at: Option<Instant>,
+    asked_at: Option<Time>,
     waiting: Option<oneshot::Receiver<BTreeMap<NodeId, ConfigAnswer>>>,
 }
 
@@ -272,7 +273,7 @@ impl PeerVersions {
     /// Asks all nodes for their versions.
     pub(crate) fn ask(&mut self, mut peers: ConfigPeers) {
         let (answer, waiting) = oneshot::channel();
-        (self.asked_at, self.waiting) = (Some(Instant::now()), Some(waiting));
+        (self.asked_at, self.waiting) = (Some(Time::now()), Some(waiting));
         tokio::spawn(async move {
             let answers = peers.ask(peers.nodes.keys().copied().collect(), &ConfigRequest::Version).await.into_iter();
             // The agent may have stopped.

@@ -1,6 +1,6 @@
 //! Returns from versions that nobody has confirmed in time. `confirm.rs` decides when.
 
-use std::time::Instant;
+use redirector_base::clock::Time;
 
 use super::confirm::Step;
 use super::outcome::{ApplyError, Change, PendingChange};
@@ -21,7 +21,7 @@ impl Agent {
             self.propose_returned();
         }
         let (version, within) = (self.config.saved.version, self.config.in_force.confirm_within);
-        let step = self.config.confirmation.step(version, within, Instant::now(), status.has_quorum, leads);
+        let step = self.config.confirmation.step(version, within, Time::now(), status.has_quorum, leads);
         if step == Step::Wait {
             return;
         }
@@ -52,7 +52,7 @@ impl Agent {
         let (saved, Some(state)) = (&self.config.saved, self.cluster.state()) else { return };
         let has_returned =
             saved.returned_to.is_some() && state.config.version == saved.version && state.history.is_unconfirmed();
-        if !has_returned || !saved.is_committed || !self.config.confirmation.may_propose_returned(Instant::now()) {
+        if !has_returned || !saved.is_committed || !self.config.confirmation.may_propose_returned(Time::now()) {
             return;
         }
         let (saved, Ok(consensus)) = (&self.config.saved, self.cluster.consensus()) else { return };

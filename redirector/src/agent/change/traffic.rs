@@ -1,8 +1,9 @@
 //! Finds out which services have traffic on this node, so that no change removes one by accident.
 
 use std::collections::HashMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_ebpf::tables::names::kind;
 
 use crate::agent::reconcile::installer::DataPlane;
@@ -15,7 +16,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(30);
 pub(crate) struct TrafficSamples {
     older: HashMap<u32, u64>,
     newer: HashMap<u32, u64>,
-    taken_at: Option<Instant>,
+    taken_at: Option<Time>,
 }
 
 impl TrafficSamples {
@@ -27,7 +28,7 @@ impl TrafficSamples {
         let services = data_plane.desired.registry.of(kind::SERVICE).into_iter();
         let sample = services.filter_map(|(id, _)| Some((id, packets(data_plane, id)?))).collect();
         self.older = std::mem::replace(&mut self.newer, sample);
-        self.taken_at = Some(Instant::now());
+        self.taken_at = Some(Time::now());
     }
 
     /// Returns whether a service has got packets since the older sample. Without that sample, all its packets count.

@@ -79,13 +79,13 @@ pub fn planner(config: &Config, version: ConfigVersion) -> PlannerConfig {
 /// Returns the planner's times and limits for pools: slow start, drain timeout, panic threshold, and the timeout of
 /// flows with a single packet.
 fn times(config: &Config) -> PoolTimers {
-    let of = |time: fn(&PoolHealthConfig) -> Option<Duration>| -> BTreeMap<String, u64> {
-        let timed = |pool: &Arc<PoolConfig>| Some((pool.name.clone(), time(&pool.health)?.as_millis() as u64));
+    let of = |time: fn(&PoolHealthConfig) -> Option<Duration>| -> BTreeMap<String, Duration> {
+        let timed = |pool: &Arc<PoolConfig>| Some((pool.name.clone(), time(&pool.health)?));
         config.pools.iter().filter_map(timed).collect()
     };
     let FlowTimeoutsConfig { tcp_syn, udp, generic, .. } = config.flow_timeouts;
     PoolTimers {
-        new_flows: tcp_syn.max(udp).max(generic).as_millis() as u64,
+        new_flows: tcp_syn.max(udp).max(generic),
         panics: config.pools.iter().map(|pool| (pool.name.clone(), pool.health.panic_threshold)).collect(),
         slow_starts: of(|health| Some(health.slow_start).filter(|time| !time.is_zero())),
         drains: of(|health| health.drain.map(|deadline| deadline.after)),
@@ -124,8 +124,8 @@ pub fn machine(config: &Config, incarnation: u64, seed: u128) -> node::RaftConfi
 /// Returns the planner's timeouts.
 pub fn timeouts(config: &Config) -> PlannerTimeouts {
     PlannerTimeouts {
-        down: config.liveness.down_after.as_millis() as u64,
-        silent: config.liveness.agent_down_after.as_millis() as u64,
+        down: config.liveness.down_after,
+        silent: config.liveness.agent_down_after,
         ..PlannerTimeouts::default()
     }
 }

@@ -2,12 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use redirector_base::boot::boot_id;
 use redirector_base::breaker::Breakers;
-use redirector_base::clock::now;
+use redirector_base::clock::{Time, now};
 use redirector_base::event_log::EventLog;
 use redirector_base::node::NodeId;
 use serde::{Deserialize, Serialize};
@@ -44,7 +43,7 @@ pub(crate) struct Liveness {
     /// The thread that runs BFD sessions, if any is configured.
     speaker: Option<Speaker>,
     event_log: EventLog,
-    started: Duration,
+    started: Time,
 }
 
 /// How a peer fell silent, by the monotonic clock.
@@ -135,7 +134,7 @@ impl Liveness {
             silent_agents: watch::Sender::default(),
             speaker: None,
             event_log: event_log.clone(),
-            started: Duration::from_nanos(now()),
+            started: Time::from_nanos(now()),
         };
         liveness.configure(config, keys, desired)?;
         liveness.controller.adopt(&liveness.maps);
@@ -150,7 +149,7 @@ impl Liveness {
             store::next_incarnation(data, &self.event_log)
                 .with_context(|| format!("cannot store the incarnation in {}", data.display()))
         };
-        let host = Host { boot_id: boot_id(), next_incarnation, time: now() };
+        let host = Host { boot_id: boot_id(), next_incarnation, time: Time::now() };
         let plan = self.controller.configure(&mut self.maps, config, keys, desired, host)?;
         self.sender.set_plan(plan);
         if let Some(plan) = self.paths.configure(config, desired)? {
@@ -176,7 +175,7 @@ impl Liveness {
 
     /// Returns whether a heartbeat from this time is still valid.
     pub(crate) fn hears(&self, at: u64) -> bool {
-        now().saturating_sub(at) <= self.controller.timeout()
+        Time::from_nanos(at).elapsed() <= self.controller.timeout()
     }
 
     /// Returns the failure detector and the state of this node.
@@ -196,18 +195,18 @@ impl Liveness {
 
     /// Returns the alive peers and their incarnations.
     pub(crate) fn alive(&self) -> Vec<(NodeId, u64)> {
-        self.controller.alive(&self.maps, now())
+        self.controller.alive(&self.maps, Time::now())
     }
 
     /// Returns the peers that have applied committed state.
     pub(crate) fn begun_peers(&self) -> Vec<NodeId> {
-        self.controller.begun_peers(&self.maps, now())
+        self.controller.begun_peers(&self.maps, Time::now())
     }
 
     /// Among the peers that reply and have several links, returns how many reply on the preferred link, and how many
     /// there are.
     pub(crate) fn heard_first(&self) -> (usize, usize) {
-        self.controller.heard_first(&self.maps, now())
+        self.controller.heard_first(&self.maps, Time::now())
     }
 
     /// Returns whether a peer is alive and serves.
@@ -256,7 +255,7 @@ impl Liveness {
         reconciler: Option<&mut Reconciler>,
     ) -> Option<NodeReport> {
         self.paths.step();
-        let report = tick::run_tick(&mut self.controller, &self.maps, desired, flow_sync, reconciler, now());
+        let report = tick::run_tick(&mut self.controller, &self.maps, desired, flow_sync, reconciler, Time::now());
         self.silent_agents.send_replace(self.controller.peers_in(&[PeerState::AgentSilent]).collect());
         report
     }
@@ -269,7 +268,7 @@ impl Liveness {
 
     /// Returns what this node knows about the cluster, for VIP failover.
     pub(crate) fn view(&self, config: &Config, attached: bool) -> ClusterLiveness {
-        self.controller.view(&self.maps, config, attached, now())
+        self.controller.view(&self.maps, config, attached, Time::now())
     }
 
     /// Lets the heartbeat thread send changes of the alive bits to the VIP thread directly. `base` has the other fields
@@ -277,7 +276,7 @@ impl Liveness {
     pub(crate) fn notify_vip_thread(&self, vips: vip::Handle, base: ClusterLiveness) {
         let (links, timeout) = (self.controller.links().to_vec(), self.controller.timeout());
         self.sender.set_watcher(Box::new(move |maps| {
-            let seen = peers::voices(maps, &links, timeout, now());
+            let seen = peers::voices(maps, &links, timeout, Time::now());
             let mut view = ClusterLiveness { members: base.members.clone(), eligibility: base.eligibility, ..seen };
             view.alive.words.iter_mut().zip(base.alive.words).for_each(|(word, own)| *word |= own);
             vips.view(view);
@@ -291,11 +290,11 @@ impl Liveness {
 
     /// Returns the state of peers and links for `get nodes`.
     pub(crate) fn status(&self) -> LivenessStatus {
-        let (stats, time) = (self.sender.stats(), Duration::from_nanos(now()));
+        let (stats, time) = (self.sender.stats(), Time::now());
         let peers = self.controller.detector().peers().iter().map(|(&node, peer)| PeerStatus {
             node,
             state: serialized_name(&peer.state),
-            state_age_ms: time.saturating_sub(peer.since).as_millis() as u64,
+            state_age_ms: (time - peer.since).as_millis() as u64,
             suspicions: peer.suspicions,
             false_suspicions: peer.false_suspicions,
         });
@@ -315,7 +314,7 @@ impl Liveness {
             lateness_us: LatencySummary::of(&stats.sender.lateness),
             skipped: stats.sender.skipped,
             real_time: stats.sender.real_time,
-            hours: time.saturating_sub(self.started).as_secs_f64() / 3600.0,
+            hours: (time - self.started).as_secs_f64() / 3600.0,
         }
     }
 }

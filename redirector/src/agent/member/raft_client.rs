@@ -3,10 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Result;
 use redirector_base::breaker::Breaker;
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_ebpf::tables::Slot;
 use serde::{Deserialize, Serialize};
@@ -62,7 +63,7 @@ pub(crate) struct ConsensusClient {
     progress: watch::Sender<Progress>,
     events: broadcast::Receiver<node::Event>,
     /// The last report to the leader, and when it was sent.
-    reported: Option<(NodeReport, Instant)>,
+    reported: Option<(NodeReport, Time)>,
 }
 
 /// How far this node has applied what the cluster has committed.
@@ -200,12 +201,12 @@ impl ConsensusClient {
     /// Sends a report to the leader if it has changed, if the last attempt failed, or after [`REPORT_INTERVAL`].
     /// Returns whether it had to be sent.
     pub(crate) fn report(&mut self, report: NodeReport) -> bool {
-        let is_known = |(known, at): &(NodeReport, Instant)| *known == report && at.elapsed() < REPORT_INTERVAL;
+        let is_known = |(known, at): &(NodeReport, Time)| *known == report && at.elapsed() < REPORT_INTERVAL;
         if self.reported.as_ref().is_some_and(is_known) {
             return false;
         }
         if self.handle.report(report.clone()) {
-            self.reported = Some((report, Instant::now()));
+            self.reported = Some((report, Time::now()));
         }
         true
     }

@@ -1,6 +1,8 @@
 //! One agent tick. The order matters: flow sync must get the slot table in force before the controller asks whether
 //! peers are in sync.
 
+use redirector_base::clock::Time;
+
 use crate::agent::reconcile::tables::Reconciler;
 use crate::cluster::flow_sync::targets::{CommittedView, FlowSync, SyncInput, spare_services};
 use crate::cluster::peers::LivenessController;
@@ -16,7 +18,7 @@ pub fn run_tick(
     desired: &DesiredTables,
     mut flow_sync: Option<&mut impl FlowSync>,
     reconciler: Option<&mut Reconciler>,
-    time: u64,
+    time: Time,
 ) -> Option<NodeReport> {
     let committed = reconciler.as_ref().map_or(CommittedView::Nothing, |reconciler| reconciler.committed());
     if let Some(flow_sync) = &mut flow_sync {
@@ -27,7 +29,7 @@ pub fn run_tick(
             awaited.unwrap_or_else(|| (&desired.slots, maps.condition().slots.load(), committed));
         flow_sync.set_targets(SyncInput { slots, digest, alive: maps.alive(), committed, spare_services });
     }
-    maps.condition().agent.store(time);
+    maps.condition().agent.store(time.as_nanos());
     let mut delivered = flow_sync.and_then(|flow_sync| flow_sync.delivered());
     if let (Some(delivered), Some(reconciler)) = (&mut delivered, &reconciler) {
         let ahead = controller.ahead(maps, reconciler.known());

@@ -8,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use redirector_base::clock::now;
+use redirector_base::clock::{Time, now};
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::netlink;
 use redirector_base::netlink::Neighbour;
@@ -300,24 +300,24 @@ impl DataPlane {
         if std::mem::take(&mut self.may_lack_next_hops) {
             self.refreshed_by_agent = next_hops::keep(self.desired.neighbours.values()).await;
         }
-        let time = Duration::from_nanos(now());
+        let time = Time::now();
         next_hops::read(&mut self.maps, &self.desired, &mut self.neighbours, time).await;
     }
 
     /// Handles a changed entry of the neighbour table.
     pub(crate) fn neighbour(&mut self, neighbour: &Neighbour) {
         next_hops::take_over(&mut self.maps, &self.desired, neighbour);
-        let (index, address, time) = (neighbour.index, neighbour.address, Duration::from_nanos(now()));
+        let (index, address, time) = (neighbour.index, neighbour.address, Time::now());
         self.neighbours.observe(index, address, Some(neighbour.state), time);
     }
 
     /// Handles a deleted entry of the neighbour table.
     pub(crate) fn neighbour_gone(&mut self, index: u32, address: IpAddr) {
-        self.neighbours.observe(index, address, None, Duration::from_nanos(now()));
+        self.neighbours.observe(index, address, None, Time::now());
     }
 
     /// Returns the unresolved next hops, for the health score.
-    pub(crate) fn unresolved_next_hops(&self, config: &Config, time: Duration) -> Unresolved {
+    pub(crate) fn unresolved_next_hops(&self, config: &Config, time: Time) -> Unresolved {
         self.neighbours.judge(&next_hops::judged(config, &self.desired), time)
     }
 

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_base::netlink;
 use redirector_base::netlink::{Kept, Neighbour};
 use redirector_ebpf::tables::names::kind;
@@ -41,12 +42,12 @@ pub(super) async fn resolve(hops: &[NextHop]) -> Vec<NextHop> {
 
 /// Waits until the kernel has resolved these hosts. Returns those that it has not resolved in time.
 async fn wait_for_answers(mut hosts: BTreeSet<(u32, IpAddr)>) -> BTreeSet<(u32, IpAddr)> {
-    let deadline = Instant::now() + RESOLVE_TIMEOUT;
+    let deadline = Time::now() + RESOLVE_TIMEOUT;
     loop {
         for neighbour in kernel_table().await.iter().filter(|neighbour| neighbour.state.is_usable()) {
             hosts.remove(&(neighbour.index, neighbour.address));
         }
-        if hosts.is_empty() || Instant::now() > deadline {
+        if hosts.is_empty() || Time::now() > deadline {
             return hosts;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -125,7 +126,7 @@ pub(super) async fn release(before: &BTreeMap<u32, NextHop>, now: &BTreeMap<u32,
 }
 
 /// Copies the MAC addresses of all next hops from the kernel's neighbour table.
-pub(crate) async fn read(maps: &mut Maps, desired: &DesiredTables, neighbours: &mut Neighbours, now: Duration) {
+pub(crate) async fn read(maps: &mut Maps, desired: &DesiredTables, neighbours: &mut Neighbours, now: Time) {
     let all = kernel_table().await;
     take_over_all(maps, &desired.neighbours.iter().map(|(id, hop)| (*id, hop)).collect(), &all);
     let hops = desired.neighbours.values().map(|hop| (hop.interface, hop.address));

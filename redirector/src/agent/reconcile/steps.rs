@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use redirector_base::clock::now;
+use redirector_base::clock::Time;
 use redirector_base::node;
 
 use super::installer::DataPlane;
@@ -70,7 +70,7 @@ impl Node for Agent {
     fn should_defer(&mut self, state: &Arc<ClusterState>) -> bool {
         let (kept_before, alive) = (self.cluster.keeps_old_slots(), self.cluster.liveness.maps.alive());
         let Some(consensus) = &mut self.cluster.consensus else { return false };
-        let keeps = consensus.reconciler.should_defer(state, &self.data_plane.desired.slots, &alive, now());
+        let keeps = consensus.reconciler.should_defer(state, &self.data_plane.desired.slots, &alive, Time::now());
         if keeps && !kept_before {
             tracing::warn!("node was isolated: keeping the current slot table until peers have its flows");
         }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_ebpf::tables::liveness::HeartbeatConfig;
 use redirector_ebpf::tables::names::kind;
@@ -72,11 +73,11 @@ struct DeferredState {
     /// Slot table for flow sync, with its digest. It lists the nodes that need this node's flows.
     slots: (Vec<Slot>, u64),
     /// When the cluster set this node to `syncing`.
-    since: Option<u64>,
+    since: Option<Time>,
 }
 
-/// Time limit for keeping the old slots while the node is `syncing`, in ns. The new owners may have failed.
-const SYNCING_TIMEOUT: u64 = 4_000_000_000;
+/// Time limit for keeping the old slots while the node is `syncing`. The new owners may have failed.
+const SYNCING_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl Reconciler {
     /// Creates the reconciler of a node that starts. `known` is the state in its log, or `None` if the log cannot be
@@ -152,7 +153,7 @@ impl Reconciler {
     /// After isolation, the new owners need this node's flows first, and the flows of nodes that were isolated with it.
     /// So this node waits until the cluster lists it as `syncing` and it sees a live owner of each slot. Otherwise it
     /// would serve flows that it does not know. A node that has lost its maps has no flows and does not wait.
-    pub fn should_defer(&mut self, state: &Arc<ClusterState>, slots: &[Slot], alive: &AliveNodes, time: u64) -> bool {
+    pub fn should_defer(&mut self, state: &Arc<ClusterState>, slots: &[Slot], alive: &AliveNodes, time: Time) -> bool {
         let before = self.awaited.take();
         if !self.needs_current_slots(state, slots, alive) {
             return false;
@@ -161,7 +162,7 @@ impl Reconciler {
         if state.members.get(&self.me).is_some_and(|member| member.serving_state == ServingState::Syncing) {
             since = before.as_ref().and_then(|awaited| awaited.since).or(Some(time));
         }
-        if since.is_some_and(|since| time.saturating_sub(since) >= SYNCING_TIMEOUT) {
+        if since.is_some_and(|since| time - since >= SYNCING_TIMEOUT) {
             return false;
         }
         let slots = match before {
@@ -345,8 +346,7 @@ impl Reconciler {
             let Some((name, target)) = name.zip(desired.pools.get(&id)) else { continue };
             let Some(scanned) = pool.entries(&tables.pool(id)?) else { continue };
             let idle = self.idle_entries.entry(name.to_owned()).or_default();
-            let mut busy =
-                idle.update(scanned, keeps_connections, target.idle_time, Duration::from_nanos(tables.now()));
+            let mut busy = idle.update(scanned, keeps_connections, target.idle_time, Time::from_nanos(tables.now()));
             busy.retain(|index| scanned[*index].entry.is_migrating());
             // Thousands of pools may migrate for hours. Reports leave them out while no entry can settle.
             if busy.len() < scanned.iter().filter(|scanned| scanned.entry.is_migrating()).count() {
@@ -361,7 +361,7 @@ impl Reconciler {
         &mut self,
         controller: &LivenessController,
         delivered: Option<&FlowSyncStatus>,
-        time: u64,
+        time: Time,
     ) -> NodeReport {
         let complete_from: Option<&BTreeSet<NodeId>> = delivered.map(|delivered| &delivered.from);
         let unresponsive = controller.peers_in(&[Peer::Suspect, Peer::AgentSilent]);
@@ -443,7 +443,7 @@ mod tests {
             alive
         };
         assert!(
-            !reconciler.should_defer(&after(ServingState::Down), &slots, &sees(&[5]), 1),
+            !reconciler.should_defer(&after(ServingState::Down), &slots, &sees(&[5]), Time::ZERO),
             "a node without state does not wait"
         );
         reconciler.set_followed(Arc::new(before.clone()), true);
@@ -455,14 +455,14 @@ mod tests {
             (ServingState::Syncing, &[3, 5], false),
             (ServingState::Up, &[5], false),
         ] {
-            let waited = reconciler.should_defer(&after(serving_state), &slots, &sees(alive), 1);
+            let waited = reconciler.should_defer(&after(serving_state), &slots, &sees(alive), Time::ZERO);
             assert_eq!(waited, should_wait, "{serving_state:?}, {alive:?} alive");
         }
         let no_nodes = sees(&[]);
         let (down, returning) = (after(ServingState::Down), after(ServingState::Syncing));
         assert!(
-            reconciler.should_defer(&down, &slots, &no_nodes, 1)
-                && reconciler.should_defer(&down, &slots, &no_nodes, 2 * SYNCING_TIMEOUT)
+            reconciler.should_defer(&down, &slots, &no_nodes, Time::ZERO)
+                && reconciler.should_defer(&down, &slots, &no_nodes, Time::ZERO + 2 * SYNCING_TIMEOUT)
         );
         assert_eq!(
             reconciler.awaited().map(|(slots, ..)| slots[0].ranks),
@@ -476,14 +476,15 @@ mod tests {
         assert!(reconciler.blocks_new_peers(), "node 5 may not have sent its flows yet");
         let at = |reconciler: &mut Reconciler, time| reconciler.should_defer(&returning, &slots, &no_nodes, time);
         assert!(
-            at(&mut reconciler, SYNCING_TIMEOUT) && at(&mut reconciler, 2 * SYNCING_TIMEOUT - 1),
+            at(&mut reconciler, Time::ZERO + SYNCING_TIMEOUT)
+                && at(&mut reconciler, Time::ZERO + 2 * SYNCING_TIMEOUT - Duration::from_nanos(1)),
             "node 5 still has its flows"
         );
         assert!(!reconciler.blocks_new_peers());
-        assert!(!at(&mut reconciler, 2 * SYNCING_TIMEOUT), "the new owners have failed");
+        assert!(!at(&mut reconciler, Time::ZERO + 2 * SYNCING_TIMEOUT), "the new owners have failed");
         assert!(reconciler.awaited().is_none());
         let mut rejoined = Reconciler::new(NodeId(4), 2, Some(&before), LogIndex(3), ConfigVersion(1));
         rejoined.set_followed(Arc::new(before), true);
-        assert!(!at(&mut rejoined, 1), "its flows are lost");
+        assert!(!at(&mut rejoined, Time::ZERO), "its flows are lost");
     }
 }

@@ -1,8 +1,9 @@
 //! `get stats`: packet counters by reason, and how full the flow tables are.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Result;
+use redirector_base::clock::Time;
 use redirector_ebpf::reason::Reason;
 
 use crate::api::view::{self, DeniedPackets, Fill, FlowTables, Stats};
@@ -30,12 +31,12 @@ impl GetStats {
         let Some(every) = self.watch else {
             return self.output.one(&before, || self.text(&before, None));
         };
-        let mut read_at = Instant::now();
+        let mut read_at = Time::now();
         loop {
             std::thread::sleep(Duration::from_secs(u64::from(every)));
             let now = read()?;
             let seconds = read_at.elapsed().as_secs_f64();
-            read_at = Instant::now();
+            read_at = Time::now();
             if self.output.line(&now, || self.text(&now, Some((&before, seconds))))? == Reader::Gone {
                 return Ok(());
             }

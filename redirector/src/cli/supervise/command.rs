@@ -5,9 +5,10 @@ use std::ffi::OsString;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use redirector_base::clock::Time;
 use redirector_base::signals::ProcessSignals;
 use rustix::process::{Signal, getpid, set_child_subreaper};
 
@@ -153,9 +154,8 @@ impl Supervise {
             failures: self.failures,
             steady: self.timeout * 3,
         };
-        let started = Instant::now();
         let begin = if target.is_out() { SupervisorStateMachine::with_all_out } else { SupervisorStateMachine::new };
-        let mut machine = begin(policy, started.elapsed());
+        let mut machine = begin(policy, Time::now());
         let mut application = SupervisedProcess::default();
         let mut tick = tokio::time::interval(TICK);
         loop {
@@ -170,13 +170,13 @@ impl Supervise {
                 _ = tick.tick() => {
                     // Keepalives first: some may have arrived during the last actions.
                     if keepalives.heard() {
-                        actions.extend(machine.handle_heartbeat(started.elapsed()));
+                        actions.extend(machine.handle_heartbeat(Time::now()));
                     }
                     if let Some(why) = application.exited() {
                         tracing::warn!(name = self.name, "{why}");
-                        actions.extend(machine.handle_exit(&why, started.elapsed()));
+                        actions.extend(machine.handle_exit(&why, Time::now()));
                     }
-                    actions.extend(machine.handle_time(started.elapsed()));
+                    actions.extend(machine.handle_time(Time::now()));
                     target.look(&self.name, machine.is_out()).await;
                 }
                 () = signals.stop() => break,
@@ -187,7 +187,7 @@ impl Supervise {
                         if let Err(error) = application.start(&self.command, &socket, &lines, self.timeout) {
                             let why = format!("cannot start {}: {error}", self.command[0].to_string_lossy());
                             tracing::error!(name = self.name, "{why}");
-                            for action in machine.handle_exit(&why, started.elapsed()) {
+                            for action in machine.handle_exit(&why, Time::now()) {
                                 target.handle(&self.name, &action).await;
                             }
                         }

@@ -95,7 +95,7 @@ async fn respond(mut stream: TcpStream) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
+    use redirector_base::clock::Time;
 
     use super::*;
 
@@ -151,9 +151,9 @@ mod tests {
             for _ in 0..MAX_CONNECTIONS {
                 idle.push(TcpStream::connect(free).await.unwrap());
             }
-            let until = Instant::now() + 30 * CONNECTION_TIMEOUT;
+            let until = Time::now() + 30 * CONNECTION_TIMEOUT;
             while ask(free, b"GET / HTTP/1.1\r\n\r\n").await.is_none_or(|answer| answer.is_empty()) {
-                assert!(Instant::now() < until, "idle connections block all others");
+                assert!(Time::now() < until, "idle connections block all others");
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         })

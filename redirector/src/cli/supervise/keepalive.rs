@@ -168,7 +168,9 @@ impl KeepaliveConnection {
 #[cfg(test)]
 mod tests {
     use std::io::Write as _;
-    use std::time::{Duration, Instant};
+    use std::time::Duration;
+
+    use redirector_base::clock::Time;
 
     use super::*;
 
@@ -273,10 +275,10 @@ mod tests {
                 // Fails at the end, when the connection is closed.
                 while !stop.load(std::sync::atomic::Ordering::Relaxed) && flood.write_all(&[b'\n'; 1 << 16]).is_ok() {}
             });
-            let until = Instant::now() + Duration::from_secs(30);
+            let until = Time::now() + Duration::from_secs(30);
             let mut heard = 0;
             while heard < 100 {
-                assert!(Instant::now() < until, "heard {heard} times");
+                assert!(Time::now() < until, "heard {heard} times");
                 heard += usize::from(keepalives.heard());
             }
             stop.store(true, std::sync::atomic::Ordering::Relaxed);

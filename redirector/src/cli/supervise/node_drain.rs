@@ -8,9 +8,10 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Result;
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use tokio::task::JoinHandle;
 
@@ -32,7 +33,7 @@ pub(crate) struct NodeDrain {
     agent: AgentClient,
     /// The request in progress, and whether the node had to drain when it was sent.
     request: Option<(bool, JoinHandle<StepResult>)>,
-    not_before: Instant,
+    not_before: Time,
     failed_requests: u32,
     /// The last success since the goal changed. Each is logged once.
     last_done: Option<Done>,
@@ -147,7 +148,7 @@ impl NodeDrain {
             may_be_ours,
             agent: AgentClient { node, api: Client::new(socket).within(REQUEST_TIMEOUT), marker },
             request: None,
-            not_before: Instant::now(),
+            not_before: Time::now(),
             failed_requests: 0,
             last_done: may_be_ours.then_some(Done::Drained),
         }
@@ -161,7 +162,7 @@ impl NodeDrain {
     /// Sets why the node must drain; `None` means that it must serve.
     pub(crate) fn want(&mut self, why: Option<String>) {
         (self.drain_reason, self.last_done) = (why, None);
-        self.not_before = Instant::now();
+        self.not_before = Time::now();
     }
 
     /// Processes the agent's last answer, and sends the next request if one is due.
@@ -169,7 +170,7 @@ impl NodeDrain {
         if let Some((must_drain, request)) = self.request.take_if(|(_, request)| request.is_finished()) {
             // If the goal has changed since, send the next request at once.
             if must_drain == self.is_out() {
-                self.not_before = Instant::now() + REQUEST_PAUSE;
+                self.not_before = Time::now() + REQUEST_PAUSE;
             }
             match request.await {
                 Ok((may_be_ours, done)) => {
@@ -180,7 +181,7 @@ impl NodeDrain {
             }
         }
         let goal = Goal { must_drain: self.is_out(), may_be_ours: self.may_be_ours };
-        if self.request.is_some() || !goal.is_open() || Instant::now() < self.not_before {
+        if self.request.is_some() || !goal.is_open() || Time::now() < self.not_before {
             return;
         }
         let agent = self.agent.clone();
@@ -346,7 +347,7 @@ mod tests {
 
     /// Sends one request and waits for its answer.
     async fn look(drain: &mut NodeDrain) {
-        drain.not_before = Instant::now();
+        drain.not_before = Time::now();
         drain.look("test").await;
         while drain.request.is_some() {
             // `not_before` prevents a second request.

@@ -5,8 +5,9 @@ use std::io;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_base::process::kill_with_parent;
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, waitpid};
 
@@ -19,7 +20,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The supervised application. The supervisor must be a child subreaper (`PR_SET_CHILD_SUBREAPER`) to find orphans.
 #[derive(Debug, Default)]
 pub(crate) struct SupervisedProcess {
-    child: Option<(Child, Instant)>,
+    child: Option<(Child, Time)>,
     /// Orphans that were killed and not yet reaped.
     left: Vec<Pid>,
 }
@@ -42,7 +43,7 @@ impl SupervisedProcess {
         started.env("NOTIFY_SOCKET", socket).env("WATCHDOG_USEC", timeout.as_micros().to_string());
         started.env("KEEPALIVE_SOCKET", lines);
         kill_with_parent(&mut started);
-        self.child = Some((started.spawn()?, Instant::now()));
+        self.child = Some((started.spawn()?, Time::now()));
         Ok(())
     }
 
@@ -97,8 +98,8 @@ impl SupervisedProcess {
     /// Stops the application: SIGTERM first, then SIGKILL after 10 s.
     pub(crate) async fn end(&mut self) {
         self.kill(Signal::TERM);
-        let until = Instant::now() + STOP_TIMEOUT;
-        while self.child.is_some() && self.exited().is_none() && Instant::now() < until {
+        let until = Time::now() + STOP_TIMEOUT;
+        while self.child.is_some() && self.exited().is_none() && Time::now() < until {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         self.kill(Signal::KILL);

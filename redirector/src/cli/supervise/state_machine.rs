@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use redirector_base::clock::Time;
+
 /// Timeouts and limits of a supervisor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Policy {
@@ -33,11 +35,11 @@ pub(crate) enum SupervisorAction {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SupervisorState {
     /// Not running. It starts at this time.
-    Waiting(Duration),
+    Waiting(Time),
     /// Running, with the times of its start and of its last keepalive.
-    Running { since: Duration, heard: Duration },
+    Running { since: Time, heard: Time },
     /// Killed at this time, and not yet gone.
-    Dying(Duration),
+    Dying(Time),
 }
 
 /// If a killed application still exists after this time, it is killed again.
@@ -54,12 +56,12 @@ pub(crate) struct SupervisorStateMachine {
 
 impl SupervisorStateMachine {
     /// Creates a state machine that starts the application at once.
-    pub(crate) fn new(policy: Policy, now: Duration) -> Self {
+    pub(crate) fn new(policy: Policy, now: Time) -> Self {
         Self { policy, state: SupervisorState::Waiting(now), failures: 0, is_out: false }
     }
 
     /// The same, with the node or backend out of service until the application is healthy.
-    pub(crate) fn with_all_out(policy: Policy, now: Duration) -> Self {
+    pub(crate) fn with_all_out(policy: Policy, now: Time) -> Self {
         Self { is_out: true, ..Self::new(policy, now) }
     }
 
@@ -69,10 +71,10 @@ impl SupervisorStateMachine {
     }
 
     /// Processes a keepalive. It is ignored if the application does not run.
-    pub(crate) fn handle_heartbeat(&mut self, now: Duration) -> Vec<SupervisorAction> {
+    pub(crate) fn handle_heartbeat(&mut self, now: Time) -> Vec<SupervisorAction> {
         let SupervisorState::Running { since, heard } = &mut self.state else { return Vec::new() };
         *heard = now;
-        if now.saturating_sub(*since) < self.policy.steady {
+        if now - *since < self.policy.steady {
             return Vec::new();
         }
         self.failures = 0;
@@ -80,7 +82,7 @@ impl SupervisorStateMachine {
     }
 
     /// The application has exited, or did not start.
-    pub(crate) fn handle_exit(&mut self, why: &str, now: Duration) -> Vec<SupervisorAction> {
+    pub(crate) fn handle_exit(&mut self, why: &str, now: Time) -> Vec<SupervisorAction> {
         if matches!(self.state, SupervisorState::Waiting(_)) {
             return Vec::new();
         }
@@ -95,17 +97,17 @@ impl SupervisorStateMachine {
     }
 
     /// Processes the passing of time.
-    pub(crate) fn handle_time(&mut self, now: Duration) -> Vec<SupervisorAction> {
+    pub(crate) fn handle_time(&mut self, now: Time) -> Vec<SupervisorAction> {
         match self.state {
             SupervisorState::Waiting(until) if now >= until => {
                 self.state = SupervisorState::Running { since: now, heard: now };
                 vec![SupervisorAction::Start]
             }
-            SupervisorState::Running { heard, .. } if now.saturating_sub(heard) > self.policy.timeout => {
+            SupervisorState::Running { heard, .. } if now - heard > self.policy.timeout => {
                 self.state = SupervisorState::Dying(now);
-                vec![SupervisorAction::Kill(format!("no sign of life for {:?}", now.saturating_sub(heard)))]
+                vec![SupervisorAction::Kill(format!("no sign of life for {:?}", now - heard))]
             }
-            SupervisorState::Dying(since) if now.saturating_sub(since) > KILL_AGAIN_AFTER => {
+            SupervisorState::Dying(since) if now - since > KILL_AGAIN_AFTER => {
                 self.state = SupervisorState::Dying(now);
                 vec![SupervisorAction::Kill("the application still exists after SIGKILL".to_owned())]
             }
@@ -123,21 +125,25 @@ mod tests {
     }
 
     const POLICY: Policy = Policy { timeout: s(2), first_pause: s(1), longest_pause: s(8), failures: 3, steady: s(10) };
-    const NOW: Duration = s(100);
+    const fn t(seconds: u64) -> Time {
+        Time::from_secs(seconds)
+    }
 
-    const WAITING: SupervisorState = SupervisorState::Waiting(s(101));
-    const DUE: SupervisorState = SupervisorState::Waiting(s(100));
-    const RUNNING: SupervisorState = SupervisorState::Running { since: s(95), heard: s(99) };
-    const STEADY: SupervisorState = SupervisorState::Running { since: s(90), heard: s(99) };
-    const SILENT: SupervisorState = SupervisorState::Running { since: s(90), heard: s(97) };
-    const DYING: SupervisorState = SupervisorState::Dying(s(97));
-    const STUCK: SupervisorState = SupervisorState::Dying(s(94));
+    const NOW: Time = t(100);
+
+    const WAITING: SupervisorState = SupervisorState::Waiting(t(101));
+    const DUE: SupervisorState = SupervisorState::Waiting(t(100));
+    const RUNNING: SupervisorState = SupervisorState::Running { since: t(95), heard: t(99) };
+    const STEADY: SupervisorState = SupervisorState::Running { since: t(90), heard: t(99) };
+    const SILENT: SupervisorState = SupervisorState::Running { since: t(90), heard: t(97) };
+    const DYING: SupervisorState = SupervisorState::Dying(t(97));
+    const STUCK: SupervisorState = SupervisorState::Dying(t(94));
 
     #[test]
     fn every_event_in_every_state() {
-        let again = SupervisorState::Running { since: s(95), heard: NOW };
-        let steady = SupervisorState::Running { since: s(90), heard: NOW };
-        let paused = SupervisorState::Waiting(s(101));
+        let again = SupervisorState::Running { since: t(95), heard: NOW };
+        let steady = SupervisorState::Running { since: t(90), heard: NOW };
+        let paused = SupervisorState::Waiting(t(101));
         // A state; then the next state and the action after a keepalive, an exit, and a tick.
         for (state, heartbeat, exit, time) in [
             (WAITING, (WAITING, ""), (WAITING, ""), (WAITING, "")),
@@ -165,18 +171,18 @@ mod tests {
 
     #[test]
     fn out_of_service_at_start_is_put_back_once_healthy() {
-        let mut machine = SupervisorStateMachine::with_all_out(POLICY, s(0));
+        let mut machine = SupervisorStateMachine::with_all_out(POLICY, t(0));
         for second in 0..4 {
-            machine.handle_time(s(second * 10));
-            assert_eq!(machine.handle_exit("at once", s(second * 10)), [], "it is already out of service");
+            machine.handle_time(t(second * 10));
+            assert_eq!(machine.handle_exit("at once", t(second * 10)), [], "it is already out of service");
         }
-        machine.handle_time(s(50));
+        machine.handle_time(t(50));
         let actions: Vec<(u64, SupervisorAction)> =
-            (50..80).flat_map(|now| machine.handle_heartbeat(s(now)).into_iter().map(move |one| (now, one))).collect();
+            (50..80).flat_map(|now| machine.handle_heartbeat(t(now)).into_iter().map(move |one| (now, one))).collect();
         assert_eq!(actions, [(60, SupervisorAction::PutBack)]);
         let out = (0..3).flat_map(|round| {
-            machine.handle_time(s(80 + round * 10));
-            machine.handle_exit("at once", s(80 + round * 10))
+            machine.handle_time(t(80 + round * 10));
+            machine.handle_exit("at once", t(80 + round * 10))
         });
         assert!(matches!(out.collect::<Vec<_>>()[..], [SupervisorAction::TakeOut(_)]));
     }
@@ -184,12 +190,12 @@ mod tests {
     #[test]
     fn restarts_are_delayed_and_failures_take_out_once() {
         let (mut machine, mut now, mut starts, mut out) =
-            (SupervisorStateMachine::new(POLICY, s(0)), s(0), Vec::new(), 0);
-        while now < s(60) {
+            (SupervisorStateMachine::new(POLICY, t(0)), t(0), Vec::new(), 0);
+        while now < t(60) {
             for action in machine.handle_time(now) {
                 match action {
                     SupervisorAction::Start => {
-                        starts.push(now.as_secs());
+                        starts.push((now - Time::ZERO).as_secs());
                         out += machine.handle_exit("at once", now).len();
                     }
                     other => panic!("{other:?}"),

@@ -12,6 +12,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
+use redirector_base::clock::Time;
 
 use super::counters::{Lag, PeerCounters, SyncState};
 use super::key::FlowKey;
@@ -42,15 +43,15 @@ pub(super) fn keepalive_interval(peers: usize) -> Duration {
 pub(super) struct Pending {
     pub(super) key: FlowKey,
     /// Time of the change, if an event reported it.
-    pub(super) changed: Option<u64>,
-    pub(super) queued: u64,
+    pub(super) changed: Option<Time>,
+    pub(super) queued: Time,
     /// Send the flow although the peer needs no copy: the peer had chosen another backend.
     pub(super) is_correction: bool,
 }
 
 impl Pending {
     /// Returns when the peer should have learned about the flow.
-    fn since(&self) -> u64 {
+    fn since(&self) -> Time {
         self.changed.map_or(self.queued, |changed| changed.min(self.queued))
     }
 }
@@ -68,21 +69,21 @@ pub(super) struct InFlightBatch {
 pub(super) struct FullSync {
     pub(super) place: u64,
     /// Credit in ns. Each flow costs a part of a second.
-    credit: u64,
-    credited: Option<u64>,
+    credit: Duration,
+    credited: Option<Time>,
     /// Set at the end of the scan: the peer is in sync after this many of its flows are delivered.
     until: Option<u64>,
 }
 
 impl FullSync {
-    pub(super) fn add_credit(&mut self, now: u64) {
-        let passed = now.saturating_sub(self.credited.replace(now).unwrap_or(now));
-        self.credit = (self.credit + passed).min(CREDIT_MAX.as_nanos() as u64);
+    pub(super) fn add_credit(&mut self, now: Time) {
+        let passed = now - self.credited.replace(now).unwrap_or(now);
+        self.credit = (self.credit + passed).min(CREDIT_MAX);
     }
 
     /// Takes the credit for one flow, at `pace` flows per second. Returns whether there was enough.
     pub(super) fn take_credit(&mut self, pace: u32) -> bool {
-        let cost = 1_000_000_000 / u64::from(pace.max(1));
+        let cost = Duration::from_secs(1) / pace.max(1);
         if self.credit < cost {
             return false;
         }
@@ -109,8 +110,8 @@ pub(super) struct Peer {
     pub(super) flight: Option<InFlightBatch>,
     pub(super) sequence: u64,
     /// Last sync status that the peer received, and when.
-    last_status: Option<(u64, (bool, u64))>,
-    paused_until: u64,
+    last_status: Option<(Time, (bool, u64))>,
+    paused_until: Time,
     failures: u32,
     pub(super) full_sync: Option<FullSync>,
     sync_again: bool,
@@ -133,7 +134,7 @@ impl Peer {
             flight: None,
             sequence: 0,
             last_status: None,
-            paused_until: 0,
+            paused_until: Time::ZERO,
             failures: 0,
             full_sync: None,
             sync_again: false,
@@ -150,7 +151,7 @@ impl Peer {
     /// Marks the peer connected and starts a full sync.
     pub(super) fn connect(&mut self) {
         (self.connected, self.incarnation, self.last_status) = (true, 0, None);
-        (self.paused_until, self.failures) = (0, 0);
+        (self.paused_until, self.failures) = (Time::ZERO, 0);
         self.restart();
     }
 
@@ -222,20 +223,19 @@ impl Peer {
         }
     }
 
-    pub(super) fn is_free(&self, now: u64) -> bool {
+    pub(super) fn is_free(&self, now: Time) -> bool {
         self.connected && self.flight.is_none() && now >= self.paused_until
     }
 
     /// Returns whether the peer needs a batch even without flows: the sync status has changed, or the keepalive is due.
-    pub(super) fn needs_status(&self, sync_status: (bool, u64), keepalive: Duration, now: u64) -> bool {
-        self.last_status
-            .is_none_or(|(at, last_status)| last_status != sync_status || now >= at + keepalive.as_nanos() as u64)
+    pub(super) fn needs_status(&self, sync_status: (bool, u64), keepalive: Duration, now: Time) -> bool {
+        self.last_status.is_none_or(|(at, last_status)| last_status != sync_status || now >= at + keepalive)
     }
 
     /// Returns whether a batch is due: the first flow has waited long enough, or there are enough flows to fill a
     /// batch.
-    pub(super) fn is_batch_due(&self, now: u64, flush: Duration, full: usize) -> bool {
-        let is_due = |first: &Pending| self.full_sync.is_some() || now >= first.since() + flush.as_nanos() as u64;
+    pub(super) fn is_batch_due(&self, now: Time, flush: Duration, full: usize) -> bool {
+        let is_due = |first: &Pending| self.full_sync.is_some() || now >= first.since() + flush;
         self.pending.len() >= full || self.pending.front().is_some_and(is_due)
     }
 
@@ -244,16 +244,16 @@ impl Peer {
     }
 
     /// Records that the batch reached the peer.
-    pub(super) fn batch_delivered(&mut self, sync_status: (bool, u64), now: u64) {
+    pub(super) fn batch_delivered(&mut self, sync_status: (bool, u64), now: Time) {
         self.last_status = Some((now, sync_status));
-        (self.failures, self.paused_until) = (0, 0);
+        (self.failures, self.paused_until) = (0, Time::ZERO);
     }
 
     /// Records that the peer has stored a flow.
-    pub(super) fn acknowledge(&mut self, flow: &Pending, now: u64) {
+    pub(super) fn acknowledge(&mut self, flow: &Pending, now: Time) {
         self.counters.acknowledged += 1;
         if let Some(changed) = flow.changed {
-            self.lag.saturating_record(now.saturating_sub(changed) / 1_000);
+            self.lag.saturating_record((now - changed).as_micros() as u64);
         }
     }
 
@@ -264,27 +264,27 @@ impl Peer {
     }
 
     /// Waits longer after each failure in a row.
-    pub(super) fn back_off(&mut self, now: u64) {
+    pub(super) fn back_off(&mut self, now: Time) {
         if self.failures > 0 {
             let wait = BACKOFF.saturating_mul(1 << (self.failures - 1).min(10)).min(BACKOFF_MAX);
-            self.paused_until = now + wait.as_nanos() as u64;
+            self.paused_until = now + wait;
         }
         self.failures += 1;
     }
 
     /// Pauses for a long time, because the peer rejects the batches.
-    pub(super) fn pause(&mut self, now: u64) {
-        self.paused_until = now + REFUSED.as_nanos() as u64;
+    pub(super) fn pause(&mut self, now: Time) {
+        self.paused_until = now + REFUSED;
     }
 
-    pub(super) fn snapshot(&mut self, now: u64) -> PeerCounters {
+    pub(super) fn snapshot(&mut self, now: Time) -> PeerCounters {
         if self.lag_cache.0 != self.lag.len() {
             self.lag_cache = (self.lag.len(), Lag::of(&self.lag));
         }
         let backlog = (self.pending.len() + self.in_flight()) as u64;
         let first_in_flight = self.flight.as_ref().and_then(|flight| flight.flows.first()).map(|(flow, _)| flow.queued);
         let oldest = first_in_flight.into_iter().chain(self.pending.front().map(|flow| flow.queued)).min();
-        let waiting_ms = oldest.map_or(0, |oldest| now.saturating_sub(oldest) / 1_000_000);
+        let waiting_ms = oldest.map_or(0, |oldest| (now - oldest).as_millis() as u64);
         PeerCounters { state: self.state(), backlog, waiting_ms, lag: self.lag_cache.1, ..self.counters.clone() }
     }
 }

@@ -5,6 +5,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
 use redirector_ebpf::tables::names::kind;
@@ -104,7 +105,7 @@ impl FlowReceiver {
         bytes: &[u8],
         flows: &impl Flows,
         names: &Registry,
-        now: u64,
+        now: Time,
     ) -> BatchOutcome {
         let batch = match Batch::read(bytes, self.own.cluster) {
             Ok(batch) if batch.header.sender == from => batch,
@@ -188,7 +189,7 @@ impl FlowReceiver {
         service: u16,
         backend: u16,
         flows: &impl Flows,
-        now: u64,
+        now: Time,
     ) -> FlowOutcome {
         // Both clocks are truncated to seconds. Adding one second keeps a flow from looking younger each time it is
         // sent on.
@@ -197,11 +198,12 @@ impl FlowReceiver {
             self.counters.kept += 1;
             return FlowOutcome::Accepted;
         }
-        let since = now.saturating_sub(u64::from(copy.age) * SECOND);
+        let since = now.as_nanos().saturating_sub(u64::from(copy.age) * SECOND);
         let record = FlowRecord { tuple: copy.key.tuple(), service, since, version: copy.version };
         // Adding the wrap-around period keeps the time positive shortly after boot.
-        let last = now + STAMPS * SECOND - idle * SECOND;
-        let entry = |tag| FlowEntry::first(tag, backend, copy.state, false, now).refreshed(copy.state, true, last);
+        let last = now.as_nanos() + STAMPS * SECOND - idle * SECOND;
+        let entry =
+            |tag| FlowEntry::first(tag, backend, copy.state, false, now.as_nanos()).refreshed(copy.state, true, last);
         let theirs = FlowClaim {
             backend,
             idle: u64::from(copy.idle),
@@ -269,10 +271,10 @@ impl FlowReceiver {
 }
 
 /// Returns this node's claim from its flow table.
-fn claim_of(flow: &Flow, now: u64) -> FlowClaim {
+fn claim_of(flow: &Flow, now: Time) -> FlowClaim {
     let entry = flow.entry;
     // The unit is seconds for assured flows, else milliseconds.
-    let idle = if entry.is_assured() { entry.idle(now) } else { entry.idle(now) / 1000 };
+    let idle = if entry.is_assured() { entry.idle(now.as_nanos()) } else { entry.idle(now.as_nanos()) / 1000 };
     let is_over = entry.state() == FlowState::Closing;
     FlowClaim {
         backend: entry.backend(),

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU8, AtomicU16, AtomicU64, Ordering};
 
 use dashmap::DashMap;
 use foldhash::fast::RandomState;
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_ebpf::tables::flow::{FlowEntry, stamps_between};
 
@@ -34,14 +35,14 @@ pub struct PeerCopy {
 
 impl PeerCopy {
     /// Creates the copy that a node with this assured entry has.
-    pub fn of(entry: FlowEntry, now: u64) -> Self {
-        let stamp = (now / 1_000_000_000).wrapping_sub(entry.idle(now)) & 0x1fff;
+    pub fn of(entry: FlowEntry, now: Time) -> Self {
+        let stamp = (now.as_nanos() / 1_000_000_000).wrapping_sub(entry.idle(now.as_nanos())) & 0x1fff;
         Self { backend: entry.backend(), state: entry.state_bits(), stamp: stamp as u16 }
     }
 
     /// Returns the seconds since the flow's last packet.
-    pub fn idle(&self, now: u64) -> u64 {
-        stamps_between(u64::from(self.stamp), now / 1_000_000_000)
+    pub fn idle(&self, now: Time) -> u64 {
+        stamps_between(u64::from(self.stamp), now.as_nanos() / 1_000_000_000)
     }
 }
 
@@ -276,7 +277,7 @@ mod tests {
             true,
             now - 7_000_000_000,
         );
-        let held = PeerCopy::of(entry, now);
-        assert_eq!((held.idle(now), held.idle(now + 3_000_000_000)), (7, 10));
+        let held = PeerCopy::of(entry, Time::from_nanos(now));
+        assert_eq!((held.idle(Time::from_nanos(now)), held.idle(Time::from_nanos(now + 3_000_000_000))), (7, 10));
     }
 }

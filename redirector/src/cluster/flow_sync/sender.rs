@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_ebpf::tables::names::kind;
 
@@ -67,7 +68,7 @@ pub struct FlowSender {
     place_remainder: u64,
     /// Parts of [`ReplicatedFlows`] that were cleaned in this round.
     cleaned_parts: usize,
-    last_tick: Option<u64>,
+    last_tick: Option<Time>,
 }
 
 impl FlowSender {
@@ -136,7 +137,7 @@ impl FlowSender {
     }
 
     /// Queues a flow that changed at time `changed`.
-    pub fn handle_event(&mut self, key: FlowKey, backend: u16, changed: u64, now: u64) {
+    pub fn handle_event(&mut self, key: FlowKey, backend: u16, changed: Time, now: Time) {
         let slot = self.slot(&key);
         self.live.seen(key, backend);
         // The flow's service is not known before its batch is written.
@@ -148,7 +149,7 @@ impl FlowSender {
 
     /// Sends the result of a conflict: two nodes had chosen different backends for a flow. All peers with a copy get
     /// it. So does the peer that sent the other choice, because it would keep using it.
-    pub fn handle_decided(&mut self, decided: ResolvedConflict, now: u64) {
+    pub fn handle_decided(&mut self, decided: ResolvedConflict, now: Time) {
         let ResolvedConflict { key, teller } = decided;
         let slot = self.slot(&key);
         let needs_result = |id: NodeId, peer: &Peer| peer.is_connected() && (id == teller || peer.wanted.holds(slot));
@@ -168,7 +169,7 @@ impl FlowSender {
     }
 
     /// Handles the answer to a batch. `None` means that no answer came.
-    pub fn handle_answer(&mut self, from: NodeId, sequence: u64, answer: Option<Answer>, now: u64) {
+    pub fn handle_answer(&mut self, from: NodeId, sequence: u64, answer: Option<Answer>, now: Time) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         let Some(flight) = peer.finish_batch(sequence) else { return };
         let Some(answer) = answer.filter(|answer| answer.node == from) else {
@@ -225,7 +226,7 @@ impl FlowSender {
     }
 
     /// Continues the full syncs and the refresh round, as far as time and limits allow.
-    pub fn handle_tick(&mut self, flows: &impl Flows, now: u64) {
+    pub fn handle_tick(&mut self, flows: &impl Flows, now: Time) {
         self.restart_outdated_syncs();
         self.refresh_copies(flows, now);
         let (own, pace, live, mask) = (self.own, self.resync_rate, &self.live, self.mask());
@@ -257,12 +258,12 @@ impl FlowSender {
 
     /// Checks part of the flow table, so that each flow is checked a few times within the shortest idle timeout. Sends
     /// active flows again before peers drop them, and removes ended flows from [`ReplicatedFlows`].
-    fn refresh_copies(&mut self, flows: &impl Flows, now: u64) {
-        let elapsed = now.saturating_sub(self.last_tick.replace(now).unwrap_or(now));
+    fn refresh_copies(&mut self, flows: &impl Flows, now: Time) {
+        let elapsed = now - self.last_tick.replace(now).unwrap_or(now);
         let shortest_idle = flows.idle().iter().copied().filter(|idle| *idle > 0).min().unwrap_or(30);
         let round_ns = (u64::from(shortest_idle) * 1_000_000_000 / REFRESH_PART).max(1_000_000_000);
         // Positions to check now: places * elapsed / round_ns. The remainder counts next time.
-        let dividend = u128::from(elapsed) * u128::from(flows.places()) + u128::from(self.place_remainder);
+        let dividend = elapsed.as_nanos() * u128::from(flows.places()) + u128::from(self.place_remainder);
         self.place_remainder = (dividend % u128::from(round_ns)) as u64;
         let positions = (dividend / u128::from(round_ns)).min(u128::from(flows.places())) as u64;
         for _ in 0..positions {
@@ -283,7 +284,7 @@ impl FlowSender {
     }
 
     /// Queues a flow for the owners whose copies are outdated. Its spare copies are as old as theirs.
-    fn refresh_flow(&mut self, flows: &impl Flows, key: FlowKey, flow: &Flow, now: u64) {
+    fn refresh_flow(&mut self, flows: &impl Flows, key: FlowKey, flow: &Flow, now: Time) {
         let slot = self.slot(&key);
         if !self.peers.values().any(|peer| peer.wanted.holds(slot)) {
             return;
@@ -317,7 +318,7 @@ impl FlowSender {
     }
 
     /// Returns the batches to send now.
-    pub fn poll_batches(&mut self, flows: &impl Flows, names: &Registry, now: u64) -> Vec<Outgoing> {
+    pub fn poll_batches(&mut self, flows: &impl Flows, names: &Registry, now: Time) -> Vec<Outgoing> {
         let mut peers = std::mem::take(&mut self.peers);
         let free = peers.iter_mut().filter(|(_, peer)| peer.is_free(now));
         let batches = free.filter_map(|(&to, peer)| self.batch(to, peer, flows, names, now)).collect();
@@ -325,7 +326,7 @@ impl FlowSender {
         batches
     }
 
-    fn batch(&self, to: NodeId, peer: &mut Peer, flows: &impl Flows, names: &Registry, now: u64) -> Option<Outgoing> {
+    fn batch(&self, to: NodeId, peer: &mut Peer, flows: &impl Flows, names: &Registry, now: Time) -> Option<Outgoing> {
         // An IPv4 flow needs a little less than 24 bytes.
         let full = self.resync_rate.batch_bytes / 24;
         if !peer.needs_status(self.sync_status(peer), self.keepalive, now)
@@ -367,7 +368,7 @@ impl FlowSender {
         writer: &mut BatchWriter,
         flows: &impl Flows,
         names: &Registry,
-        now: u64,
+        now: Time,
     ) -> Vec<(Pending, PeerCopy)> {
         let mut sent = Vec::new();
         while let Some(waiting) = peer.pending.pop_front() {
@@ -399,39 +400,39 @@ impl FlowSender {
     }
 
     /// Returns the counters of each peer.
-    pub fn counters(&mut self, now: u64) -> BTreeMap<NodeId, PeerCounters> {
+    pub fn counters(&mut self, now: Time) -> BTreeMap<NodeId, PeerCounters> {
         self.peers.iter_mut().map(|(&id, peer)| (id, peer.snapshot(now))).collect()
     }
 }
 
 /// Returns the flow at a flow table position, if it is replicated.
-fn find_assured(flows: &impl Flows, place: u64, now: u64) -> Option<(FlowKey, Flow)> {
+fn find_assured(flows: &impl Flows, place: u64, now: Time) -> Option<(FlowKey, Flow)> {
     let flow = flows.at(place).filter(|flow| is_replicated(flows, flow, now))?;
     Some((FlowKey::new(&flow.record.tuple, flow.v6), flow))
 }
 
 /// Returns whether a flow needs copies: it is assured and has not expired.
-fn is_replicated(flows: &impl Flows, flow: &Flow, now: u64) -> bool {
-    flow.entry.is_assured() && !flow.entry.expired(flows.idle(), now)
+fn is_replicated(flows: &impl Flows, flow: &Flow, now: Time) -> bool {
+    flow.entry.is_assured() && !flow.entry.expired(flows.idle(), now.as_nanos())
 }
 
 /// Returns whether a peer with this copy needs the flow again.
-fn needs_update(flows: &impl Flows, flow: &Flow, held: Option<PeerCopy>, now: u64) -> bool {
+fn needs_update(flows: &impl Flows, flow: &Flow, held: Option<PeerCopy>, now: Time) -> bool {
     let Some(held) = held else { return true };
     let limit = u64::from(flows.idle()[usize::from(flow.entry.state_bits() & 7)]);
-    let behind = held.idle(now).saturating_sub(flow.entry.idle(now));
+    let behind = held.idle(now).saturating_sub(flow.entry.idle(now.as_nanos()));
     (held.backend, held.state) != (flow.entry.backend(), flow.entry.state_bits())
         || behind >= (limit / REFRESH_PART).max(1)
 }
 
-fn copy_of(key: FlowKey, flow: &Flow, origin: NodeId, now: u64) -> FlowCopy {
+fn copy_of(key: FlowKey, flow: &Flow, origin: NodeId, now: Time) -> FlowCopy {
     FlowCopy {
         key,
         state: flow.state(),
         service: flow.record.service,
         backend: flow.entry.backend(),
-        idle: flow.entry.idle(now) as u16,
-        age: (now.saturating_sub(flow.record.since) / 1_000_000_000).min(u64::from(u32::MAX)) as u32,
+        idle: flow.entry.idle(now.as_nanos()) as u16,
+        age: (now - Time::from_nanos(flow.record.since)).as_secs().min(u64::from(u32::MAX)) as u32,
         version: flow.record.version,
         origin,
     }

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crossbeam::channel::{Receiver, bounded};
-use redirector_base::clock::now;
+use redirector_base::clock::Time;
 use redirector_base::node::{NodeId, name};
 use redirector_base::waker::{ThreadWaker, WakingSender};
 use tokio::runtime::Handle;
@@ -60,10 +60,10 @@ pub(super) struct Worker {
     /// The connected peers, and how many connections each had made.
     connections: Vec<(NodeId, u64)>,
     /// The transport's number of changes when they were read, and the time.
-    connections_read: Option<(u64, Instant)>,
-    last_slow_tick: Instant,
-    names_read: Instant,
-    last_warning: Option<Instant>,
+    connections_read: Option<(u64, Time)>,
+    last_slow_tick: Time,
+    names_read: Time,
+    last_warning: Option<Time>,
 }
 
 impl Worker {
@@ -77,7 +77,7 @@ impl Worker {
     ) -> Self {
         let (answers, answered) = bounded(ANSWERS);
         let machine = FlowSender::new(shared.own, pace, shared.live.clone());
-        let now = Instant::now();
+        let now = Time::now();
         Self {
             shared,
             machine,
@@ -97,25 +97,25 @@ impl Worker {
 
     pub(super) fn run(mut self) {
         let tick = self.shared.settings.tick();
-        let mut next = Instant::now();
+        let mut next = Time::now();
         self.waker.answer();
         while !self.shared.is_stopping() {
             let (event, answered) = (self.changed.try_recv(), self.answered.try_recv());
             let is_idle = event.is_err() && answered.is_err();
             if let Ok(event) = event {
                 self.handle(event);
-                next = next.min(Instant::now() + tick);
+                next = next.min(Time::now() + tick);
             }
             if let Ok(Answered { from, sequence, answer }) = answered {
-                self.machine.handle_answer(from, sequence, answer, now());
+                self.machine.handle_answer(from, sequence, answer, Time::now());
                 self.send();
             }
             if is_idle {
                 self.waker.wait(next);
             }
-            if Instant::now() >= next {
+            if Time::now() >= next {
                 self.tick();
-                next = Instant::now() + if self.machine.is_idle() { IDLE_TICK } else { tick };
+                next = Time::now() + if self.machine.is_idle() { IDLE_TICK } else { tick };
             }
         }
     }
@@ -123,10 +123,10 @@ impl Worker {
     /// Handles an event and those that wait behind it. With many events, selecting between queues costs more than
     /// handling them.
     fn handle(&mut self, event: Changed) {
-        let now = now();
+        let now = Time::now();
         let behind = self.changed.try_iter().take(EVENTS_AT_ONCE);
         for Changed { key, backend, time } in std::iter::once(event).chain(behind) {
-            self.machine.handle_event(key, backend, time, now);
+            self.machine.handle_event(key, backend, Time::from_nanos(time), now);
         }
     }
 
@@ -138,10 +138,10 @@ impl Worker {
         if self.last_slow_tick.elapsed() >= SLOW_TICK {
             self.slow_tick();
         }
-        self.decided.try_iter().for_each(|decided| self.machine.handle_decided(decided, now()));
+        self.decided.try_iter().for_each(|decided| self.machine.handle_decided(decided, Time::now()));
         if self.shared.heard.loss.swap(false, Relaxed) {
             if self.last_warning.is_none_or(|at| at.elapsed() > WARNING) {
-                self.last_warning = Some(Instant::now());
+                self.last_warning = Some(Time::now());
                 tracing::warn!("flow events lost: starting a full sync");
             }
             self.machine.handle_loss();
@@ -151,27 +151,27 @@ impl Worker {
             true => self.shared.settings.resync_rate,
             false => self.shared.settings.resync_rate / SHED_PACE,
         });
-        self.machine.handle_tick(&self.shared.flows(&known), now());
+        self.machine.handle_tick(&self.shared.flows(&known), Time::now());
         self.send();
     }
 
     /// Updates what changes slowly: connections, counters, names.
     fn slow_tick(&mut self) {
-        self.last_slow_tick = Instant::now();
+        self.last_slow_tick = Time::now();
         let changes = self.shared.transport.connection_changes();
-        let is_same = |(known, at): (u64, Instant)| known == changes && at.elapsed() < CONNECTIONS;
+        let is_same = |(known, at): (u64, Time)| known == changes && at.elapsed() < CONNECTIONS;
         if !self.connections_read.is_some_and(is_same) {
-            self.connections_read = Some((changes, Instant::now()));
+            self.connections_read = Some((changes, Time::now()));
             self.update_connections();
         }
         // The counters do not match a slot table that is not applied yet.
         let next = lock(&self.shared.next_view);
         if next.is_none() {
-            lock(&self.shared.counters).peers = self.machine.counters(now());
+            lock(&self.shared.counters).peers = self.machine.counters(Time::now());
         }
         drop(next);
         if self.names_read.elapsed() >= NAMES || self.shared.renamed.swap(false, Relaxed) {
-            self.names_read = Instant::now();
+            self.names_read = Time::now();
             self.shared.look_up();
         }
     }
@@ -195,7 +195,7 @@ impl Worker {
     fn send(&mut self) {
         let known = self.shared.known();
         let flows = self.shared.flows(&known);
-        for Outgoing { to, sequence, bytes } in self.machine.poll_batches(&flows, &known.names, now()) {
+        for Outgoing { to, sequence, bytes } in self.machine.poll_batches(&flows, &known.names, Time::now()) {
             let (transport, cluster) = (self.shared.transport.clone(), self.shared.own.cluster);
             let answers = self.answers.clone();
             drop(self.runtime.spawn(async move {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use redirector_base::clock::Time;
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord};
 
@@ -25,7 +26,7 @@ pub trait Flows {
         &self,
         record: &FlowRecord,
         v6: bool,
-        now: u64,
+        now: Time,
         entry: &dyn Fn(u32) -> FlowEntry,
         takes: &dyn Fn(&Flow) -> bool,
     ) -> InsertResult;
@@ -61,11 +62,16 @@ impl Flows for Mapped {
         &self,
         record: &FlowRecord,
         v6: bool,
-        now: u64,
+        now: Time,
         entry: &dyn Fn(u32) -> FlowEntry,
         takes: &dyn Fn(&Flow) -> bool,
     ) -> InsertResult {
-        self.tables.insert(&self.hash_key, &FlowInsert { record, v6, idle: &self.idle, now }, entry, takes)
+        self.tables.insert(
+            &self.hash_key,
+            &FlowInsert { record, v6, idle: &self.idle, now: now.as_nanos() },
+            entry,
+            takes,
+        )
     }
 
     fn idle(&self) -> &[u16; 8] {

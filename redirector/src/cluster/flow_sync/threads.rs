@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, RwLock};
 use std::thread::{self, JoinHandle};
 
 use crossbeam::channel::{self, Sender, bounded};
-use redirector_base::clock::now;
+use redirector_base::clock::Time;
 use redirector_base::node::{NodeId, name};
 use redirector_base::waker::{ThreadWaker, WakingSender};
 use tokio::runtime::Handle;
@@ -135,7 +135,7 @@ fn receive_batches(
     while let Some(Incoming { from, payload, reply }) = next() {
         let known = shared.known();
         let flows = shared.flows(&known);
-        let outcome = lock(&shared.receiver).handle_batch(from, &payload, &flows, &known.names, now());
+        let outcome = lock(&shared.receiver).handle_batch(from, &payload, &flows, &known.names, Time::now());
         if let Some(error) = outcome.rejected {
             tracing::warn!(from = name(from), %error, "flow batch rejected");
         }

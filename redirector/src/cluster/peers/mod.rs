@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use redirector_base::clock::Time;
 use redirector_base::node::{NodeId, name};
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, LinkRx, NodeStatus, answered_at, state};
 use redirector_ebpf::tables::{AliveNodes, Slot};
@@ -34,7 +35,7 @@ use crate::health::host::FULL_SHARE;
 /// timeout of heartbeats. An agent that is only busy costs some probes.
 const AGENT_LATE_MS: u32 = 250;
 
-/// The state of the peers and of this node. All times are monotonic, in ns.
+/// The state of the peers and of this node.
 pub struct LivenessController {
     detector: FailureDetector,
     allowed: BTreeMap<NodeId, bool>,
@@ -42,7 +43,7 @@ pub struct LivenessController {
     /// For each peer, the interface that packets to it use while it replies there.
     first: BTreeMap<NodeId, u8>,
     interval: u64,
-    timeout: u64,
+    timeout: Duration,
     me: NodeId,
     incarnation: u32,
     readiness: Readiness,
@@ -56,7 +57,7 @@ pub struct LivenessController {
     /// Status in the last heartbeat of each peer that replies.
     node_status: BTreeMap<NodeId, NodeStatus>,
     /// Peers that must relay, and when each was last seen without an agent.
-    relays: BTreeMap<NodeId, u64>,
+    relays: BTreeMap<NodeId, Time>,
 }
 
 /// The status that this node sends in heartbeats.
@@ -87,7 +88,7 @@ pub struct Host<F> {
     /// lost its flows.
     pub next_incarnation: F,
     /// The current time.
-    pub time: u64,
+    pub time: Time,
 }
 
 /// Derives a heartbeat key from the cluster's key and a salt.
@@ -104,7 +105,7 @@ impl LivenessController {
             links: Vec::new(),
             first: BTreeMap::new(),
             interval: 0,
-            timeout: 0,
+            timeout: Duration::ZERO,
             me,
             incarnation: 0,
             readiness: Readiness::default(),
@@ -167,8 +168,8 @@ impl LivenessController {
         }
         self.incarnation = watch.incarnation;
         self.interval = watch.interval;
-        self.timeout = config.liveness.heartbeat.timeout().as_nanos() as u64 + watch.reply_timeout_ns;
-        self.detector.set_peers(&nodes, Duration::from_nanos(host.time));
+        self.timeout = config.liveness.heartbeat.timeout() + Duration::from_nanos(watch.reply_timeout_ns);
+        self.detector.set_peers(&nodes, host.time);
         self.links = desired.links.keys().copied().collect();
         self.first = desired.peers.iter().map(|(node, path)| (*node, path.interface)).collect();
         maps.condition().slots.store(digest(&desired.slots));
@@ -245,8 +246,8 @@ impl LivenessController {
         &self.links
     }
 
-    /// Returns the timeout after which a silent peer has no vote, in ns.
-    pub fn timeout(&self) -> u64 {
+    /// Returns the timeout after which a silent peer has no vote.
+    pub fn timeout(&self) -> Duration {
         self.timeout
     }
 
@@ -295,7 +296,7 @@ impl LivenessController {
 
     /// Among the peers that reply and have several links, returns how many reply on the preferred link, and how many
     /// there are.
-    pub fn heard_first(&self, maps: &impl LivenessTables, time: u64) -> (usize, usize) {
+    pub fn heard_first(&self, maps: &impl LivenessTables, time: Time) -> (usize, usize) {
         let (mut on_first, mut all) = (0, 0);
         for (&node, first) in &self.first {
             let interfaces: Vec<u8> =
@@ -315,7 +316,7 @@ impl LivenessController {
         maps: &impl LivenessTables,
         delivered: Option<&FlowSyncStatus>,
         committed: CommittedView<'_>,
-        time: u64,
+        time: Time,
     ) {
         let has_begun = self.has_begun(maps, time);
         self.node_status.retain(|node, _| self.allowed.contains_key(node));
@@ -334,7 +335,7 @@ impl LivenessController {
                 CommittedView::Nothing => true,
             };
             let before = peer.state;
-            match peer.observe(Duration::from_nanos(time), &seen) {
+            match peer.observe(time, &seen) {
                 Some(PeerAction::MarkAlive(incarnation)) => {
                     if !delivered.is_none_or(|delivered| delivered.to.contains(&node)) {
                         tracing::warn!(
@@ -374,7 +375,7 @@ impl LivenessController {
     }
 
     /// Returns the alive peers and the incarnations from their heartbeats.
-    pub fn alive(&self, maps: &impl LivenessTables, time: u64) -> Vec<(NodeId, u64)> {
+    pub fn alive(&self, maps: &impl LivenessTables, time: Time) -> Vec<(NodeId, u64)> {
         let alive = maps.alive();
         let mut peers: BTreeMap<NodeId, u64> = BTreeMap::new();
         for (node, heard) in self.heard(maps, time).filter(|(node, _)| alive.is_alive(node.0)) {
@@ -385,9 +386,9 @@ impl LivenessController {
     }
 
     /// Returns the last heartbeat of each link on which one arrived within the timeout.
-    fn heard<'a>(&'a self, maps: &'a impl LivenessTables, time: u64) -> impl Iterator<Item = (NodeId, &'a LinkRx)> {
+    fn heard<'a>(&'a self, maps: &'a impl LivenessTables, time: Time) -> impl Iterator<Item = (NodeId, &'a LinkRx)> {
         let heard = self.links.iter().map(|(node, interface)| (*node, maps.heard(*node, *interface)));
-        heard.filter(move |(_, heard)| time.saturating_sub(heard.at.load()) <= self.timeout)
+        heard.filter(move |(_, heard)| time - Time::from_nanos(heard.at.load()) <= self.timeout)
     }
 
     /// Returns the peers that have applied a newer state than this node knows. That state may say that this node is
@@ -405,7 +406,7 @@ impl LivenessController {
         maps: &impl LivenessTables,
         node: NodeId,
         allowed: bool,
-        time: u64,
+        time: Time,
         delivered: Option<&FlowSyncStatus>,
     ) -> Observation {
         let mut seen = Observation {
@@ -434,19 +435,19 @@ impl LivenessController {
     }
 
     /// Returns whether a peer answered on a link within the timeout.
-    fn answers(&self, maps: &impl LivenessTables, node: NodeId, interface: u8, time: u64) -> bool {
+    fn answers(&self, maps: &impl LivenessTables, node: NodeId, interface: u8, time: Time) -> bool {
         let answered_at = answered_at(self.interval, maps.sent(node, interface), maps.heard(node, interface));
-        answered_at != 0 && time.saturating_sub(answered_at) <= self.timeout
+        answered_at != 0 && time - Time::from_nanos(answered_at) <= self.timeout
     }
 
     /// Returns whether a syncing peer has waited long enough for flows.
-    fn waited(&self, node: NodeId, time: u64) -> bool {
+    fn waited(&self, node: NodeId, time: Time) -> bool {
         let peer = self.detector.peers().get(&node).filter(|peer| peer.state == Peer::Syncing);
-        peer.is_some_and(|peer| Duration::from_nanos(time).saturating_sub(peer.since) > FLOWS)
+        peer.is_some_and(|peer| time - peer.since > FLOWS)
     }
 
     /// Returns what this node knows about the cluster, for VIP failover. `attached` says whether packets reach XDP.
-    pub fn view(&self, maps: &impl LivenessTables, config: &Config, attached: bool, time: u64) -> ClusterLiveness {
+    pub fn view(&self, maps: &impl LivenessTables, config: &Config, attached: bool, time: Time) -> ClusterLiveness {
         let mut view = voices(maps, &self.links, self.timeout, time);
         view.members.extend(config.members.iter().map(|member| member.id).chain([self.me]));
         view.alive.set(self.me.0, true);
@@ -465,11 +466,16 @@ impl LivenessController {
 }
 
 /// Returns which nodes each peer considers alive. Peers that were silent for the timeout are left out.
-pub(crate) fn voices(maps: &impl LivenessTables, links: &[(NodeId, u8)], timeout: u64, time: u64) -> ClusterLiveness {
+pub(crate) fn voices(
+    maps: &impl LivenessTables,
+    links: &[(NodeId, u8)],
+    timeout: Duration,
+    time: Time,
+) -> ClusterLiveness {
     let mut view = ClusterLiveness { alive: maps.alive(), ..ClusterLiveness::default() };
     for (node, interface) in links {
         let heard = maps.heard(*node, *interface);
-        if time.saturating_sub(heard.at.load()) > timeout {
+        if time - Time::from_nanos(heard.at.load()) > timeout {
             continue;
         }
         let peer_view = AliveNodes { words: std::array::from_fn(|word| heard.view[word].load()) };

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_ebpf::tables::AliveNodes;
 use redirector_ebpf::tables::liveness::{LinkRx, NodeStatus};
@@ -23,17 +24,17 @@ const OUTDATED_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(super) struct Readiness {
     /// When the agent sent its first heartbeat with new maps.
-    pub(super) starting_since: Option<u64>,
+    pub(super) starting_since: Option<Time>,
     /// Whether the node could serve at the last call, also of an earlier agent.
     pub(super) served: bool,
     /// Since when the node has waited to learn the committed state.
-    unaware_since: Option<u64>,
+    unaware_since: Option<Time>,
     /// Since when the node has waited for flows of its peers.
-    owed_since: Option<u64>,
+    owed_since: Option<Time>,
     /// Index of the applied state while a peer has a newer one, and since when.
-    outdated: Option<(LogIndex, u64)>,
+    outdated: Option<(LogIndex, Time)>,
     /// The same of peers with an older state than this node.
-    outdated_peers: BTreeMap<NodeId, (LogIndex, u64)>,
+    outdated_peers: BTreeMap<NodeId, (LogIndex, Time)>,
 }
 
 impl LivenessController {
@@ -46,7 +47,7 @@ impl LivenessController {
         maps: &impl LivenessTables,
         delivered: Option<&FlowSyncStatus>,
         committed: CommittedView<'_>,
-        time: u64,
+        time: Time,
     ) -> (bool, bool) {
         let needs_flows = self.waits_for_flows(maps, delivered, time);
         let has_begun = self.has_begun(maps, time);
@@ -67,7 +68,7 @@ impl LivenessController {
 
     /// Returns whether a peer that serves has applied newer committed state for long, while this node's tables stay the
     /// same. Then its agent cannot reach the others.
-    pub(super) fn is_outdated(&mut self, maps: &impl LivenessTables, time: u64) -> bool {
+    pub(super) fn is_outdated(&mut self, maps: &impl LivenessTables, time: Time) -> bool {
         let applied = LogIndex(maps.condition().applied.load());
         let ahead = self.ahead(maps, Some(applied));
         if applied == LogIndex::NONE || !self.serving(maps).any(|(node, _)| ahead.contains(&node)) {
@@ -79,11 +80,11 @@ impl LivenessController {
             _ => time,
         };
         self.readiness.outdated = Some((applied, since));
-        time.saturating_sub(since) >= OUTDATED_TIMEOUT.as_nanos() as u64
+        time - since >= OUTDATED_TIMEOUT
     }
 
     /// Updates which peers have applied older state than this node.
-    pub(super) fn watch_peer_versions(&mut self, maps: &impl LivenessTables, time: u64) {
+    pub(super) fn watch_peer_versions(&mut self, maps: &impl LivenessTables, time: Time) {
         let own = LogIndex(maps.condition().applied.load());
         if self.heard(maps, time).all(|(_, heard)| heard.applied.load() >= own.0) {
             return self.readiness.outdated_peers.clear();
@@ -101,26 +102,26 @@ impl LivenessController {
     }
 
     /// Returns the peers whose agents have got no new state for long, and so cannot send their flows either.
-    pub fn outdated_peers(&self, time: u64) -> impl Iterator<Item = NodeId> + '_ {
-        let is_old = move |since: u64| time.saturating_sub(since) >= OUTDATED_TIMEOUT.as_nanos() as u64;
+    pub fn outdated_peers(&self, time: Time) -> impl Iterator<Item = NodeId> + '_ {
+        let is_old = move |since: Time| time - since >= OUTDATED_TIMEOUT;
         self.readiness.outdated_peers.iter().filter(move |(_, (_, since))| is_old(*since)).map(|(&node, _)| node)
     }
 
     /// Returns whether the maps are new and peers had no time to reply yet.
-    fn is_starting(&mut self, time: u64) -> bool {
+    fn is_starting(&mut self, time: Time) -> bool {
         let timeout = self.timeout;
         let since = &mut self.readiness.starting_since;
-        *since = since.filter(|since| time.saturating_sub(*since) <= timeout);
+        *since = since.filter(|since| time - *since <= timeout);
         since.is_some() && !self.links.is_empty()
     }
 
     /// Returns whether this node or a peer has applied committed state.
-    pub(super) fn has_begun(&self, maps: &impl LivenessTables, time: u64) -> bool {
+    pub(super) fn has_begun(&self, maps: &impl LivenessTables, time: Time) -> bool {
         maps.condition().applied.load() != 0 || !self.begun_peers(maps, time).is_empty()
     }
 
     /// Returns the reachable peers that have applied committed state.
-    pub fn begun_peers(&self, maps: &impl LivenessTables, time: u64) -> Vec<NodeId> {
+    pub fn begun_peers(&self, maps: &impl LivenessTables, time: Time) -> Vec<NodeId> {
         let mut begun: Vec<NodeId> =
             self.heard(maps, time).filter(|(_, heard)| heard.applied.load() != 0).map(|(node, _)| node).collect();
         begun.dedup();
@@ -129,15 +130,15 @@ impl LivenessController {
 
     /// Returns whether a peer that serves is reachable, or a peer that has applied a newer state. This node's state may
     /// be old. If there is no such peer, this node serves.
-    fn hears_serving_peer(&self, maps: &impl LivenessTables, state: &ClusterState, time: u64) -> bool {
+    fn hears_serving_peer(&self, maps: &impl LivenessTables, state: &ClusterState, time: Time) -> bool {
         let serves = |node, heard: &LinkRx| is_up_as(state, node, heard.incarnation.load() as u32);
         self.heard(maps, time).any(|(node, heard)| serves(node, heard) || heard.applied.load() > state.index.0)
     }
 
     /// Returns whether this node must wait until it knows the committed state.
-    fn waits_to_know(&mut self, maps: &impl LivenessTables, time: u64) -> bool {
+    fn waits_to_know(&mut self, maps: &impl LivenessTables, time: Time) -> bool {
         let since = *self.readiness.unaware_since.get_or_insert(time);
-        let is_soon = time.saturating_sub(since) < FLOWS.as_nanos() as u64;
+        let is_soon = time - since < FLOWS;
         let is_from_file = maps.condition().applied.load() == 0;
         match (is_from_file, self.readiness.served) {
             // When a cluster begins, its nodes go on until they have joined. But the file may be old.
@@ -150,7 +151,7 @@ impl LivenessController {
 
     /// Returns whether a reachable peer does not consider this node alive, and this node does not have all flows yet.
     /// If all peers consider it alive, it has missed no flows, even with a new agent.
-    fn waits_for_flows(&mut self, maps: &impl LivenessTables, delivered: Option<&FlowSyncStatus>, time: u64) -> bool {
+    fn waits_for_flows(&mut self, maps: &impl LivenessTables, delivered: Option<&FlowSyncStatus>, time: Time) -> bool {
         let has_agent =
             |heard: &LinkRx| u128::from(NodeStatus::of(heard.node_status.load()).agent_age) < AGENT_SILENT.as_millis();
         let voters = || self.heard(maps, time).filter(|(_, heard)| has_agent(heard));
@@ -165,7 +166,7 @@ impl LivenessController {
             return false;
         }
         let since = *self.readiness.owed_since.get_or_insert(time);
-        if time.saturating_sub(since) < FLOWS.as_nanos() as u64 {
+        if time - since < FLOWS {
             return true;
         }
         if self.own == SelfState::Syncing {

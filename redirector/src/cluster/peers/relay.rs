@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_base::node::name;
 
 use super::readiness::FLOWS;
@@ -21,7 +22,7 @@ impl LivenessController {
         desired: &DesiredTables,
         delivered: Option<&FlowSyncStatus>,
         committed: CommittedView<'_>,
-        time: u64,
+        time: Time,
     ) {
         let before = std::mem::take(&mut self.relays);
         let alive = maps.alive();
@@ -36,7 +37,7 @@ impl LivenessController {
                 && delivered.is_none_or(|delivered| delivered.to.contains(&node));
             let last_away = match before.get(&node) {
                 Some(_) if is_away => time,
-                Some(&at) if !has_caught_up && Duration::from_nanos(time.saturating_sub(at)) < FLOWS => at,
+                Some(&at) if !has_caught_up && time - at < FLOWS => at,
                 Some(_) => continue,
                 None if !may_use_failed_backend(LogIndex(applied), desired, committed) => continue,
                 None => {

@@ -5,7 +5,9 @@
 //! while together they find many.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 
 use super::{NodeReport, Planner, PlannerInput, note};
@@ -15,14 +17,14 @@ use crate::health::backend::pool_verdict::{Backend, PoolDecision, judge};
 
 impl Planner {
     /// Returns the nodes that have a say about backends: the present ones, unless they are known to be unable to report.
-    fn judges(&self, state: &ClusterState, now: u64) -> Vec<NodeId> {
+    fn judges(&self, state: &ClusterState, now: Time) -> Vec<NodeId> {
         let is_away = |id: &NodeId| self.suspected_since.contains_key(id) || self.silent_since.contains_key(id);
         let present = state.members.keys().copied().filter(|id| state.is_present(*id));
         present.filter(|id| self.report(*id, now).is_some() || !is_away(id)).collect()
     }
 
     /// Admits the added backends that at least half of the nodes have found healthy.
-    pub(super) fn joining(&self, state: &ClusterState, now: u64) -> Option<Command> {
+    pub(super) fn joining(&self, state: &ClusterState, now: Time) -> Option<Command> {
         let judges = self.judges(state, now);
         let mut votes: BTreeMap<(&String, &String), usize> = BTreeMap::new();
         for (pool, backends) in judges.iter().filter_map(|id| self.report(*id, now)).flat_map(|one| &one.verified) {
@@ -38,7 +40,7 @@ impl Planner {
     }
 
     /// Updates the pools in panic mode. If these are unchanged, updates the backends that are out.
-    pub(super) fn backends(&mut self, view: &PlannerInput<'_>, now: u64) -> Option<Command> {
+    pub(super) fn backends(&mut self, view: &PlannerInput<'_>, now: Time) -> Option<Command> {
         let state = view.state;
         let present = self.judges(state, now);
         let fresh: Vec<NodeId> = present.iter().copied().filter(|&id| self.report(id, now).is_some()).collect();
@@ -145,11 +147,11 @@ impl Planner {
 
     /// Returns whether a backend should be out: as soon as a majority of the nodes has found it down, and until it has been
     /// alive for a while.
-    fn should_be_out(&mut self, view: &PlannerInput<'_>, name: &str, backend: &str, is_down: bool, now: u64) -> bool {
+    fn should_be_out(&mut self, view: &PlannerInput<'_>, name: &str, backend: &str, is_down: bool, now: Time) -> bool {
         let (state, pool) = (view.state, &view.state.pools[name]);
         let key = (name.to_owned(), backend.to_owned());
         note(&mut self.alive_since, key.clone(), !is_down, now);
-        let for_long = |since: Option<&u64>, long| since.is_some_and(|&at| now - at >= long);
+        let for_long = |since: Option<&Time>, long| since.is_some_and(|&at| now - at >= long);
         if is_down {
             self.dead.insert(key);
             return true;
@@ -169,7 +171,7 @@ impl Planner {
 
     /// Plans slow start: the first step for backends that are out, and the next one for those that are back. A step
     /// follows only after the one before is in force.
-    pub(super) fn plan_slow_start(&mut self, view: &PlannerInput<'_>, now: u64) -> Option<Command> {
+    pub(super) fn plan_slow_start(&mut self, view: &PlannerInput<'_>, now: Time) -> Option<Command> {
         let state = view.state;
         if state.warming.is_empty() && view.times.slow_starts.is_empty() {
             self.warm_since.clear();
@@ -194,7 +196,7 @@ impl Planner {
                 let is_down = self.dead.contains(&(name.clone(), backend.clone()));
                 if is_down || pool.out.contains(backend) || since.0 != step {
                     *since = (step, now);
-                } else if pool.phase() != MigrationPhase::Announced && now - since.1 >= duration / u64::from(WARMTH) {
+                } else if pool.phase() != MigrationPhase::Announced && now - since.1 >= *duration / u32::from(WARMTH) {
                     steps.insert(backend.clone(), step + 1);
                 }
             }
@@ -209,7 +211,7 @@ impl Planner {
     }
 
     /// Counts the drain time of backends in parts.
-    pub(super) fn deadlines(&mut self, view: &PlannerInput<'_>, now: u64) -> Option<Command> {
+    pub(super) fn deadlines(&mut self, view: &PlannerInput<'_>, now: Time) -> Option<Command> {
         let state = view.state;
         if state.drains.is_empty() && view.times.drains.is_empty() && view.times.out.is_empty() {
             self.drained_since.clear();
@@ -227,16 +229,16 @@ impl Planner {
             let mut parts: BTreeMap<String, u8> =
                 pool.configured.0.keys().filter(|name| is_out(name)).map(|name| (name.clone(), DRAIN_PARTS)).collect();
             if let Some(duration) = view.times.drains.get(name) {
-                let part = (duration / u64::from(DRAIN_PARTS)).max(1);
+                let part = (*duration / u32::from(DRAIN_PARTS)).max(Duration::from_millis(1));
                 for backend in pool.configured.0.keys().filter(|backend| pool.drains(backend) && !is_out(backend)) {
                     let passed = before.get(backend).copied().unwrap_or(0);
                     let since = self.drained_since.entry((name.clone(), backend.clone())).or_insert((passed, now));
                     // `since` is the committed count and when it was reached. A smaller count means a new drain.
                     *since = match passed.checked_sub(since.0) {
-                        Some(parts) => (passed, since.1 + u64::from(parts) * part),
+                        Some(parts) => (passed, since.1 + u32::from(parts) * part),
                         None => (passed, now),
                     };
-                    let more = now.saturating_sub(since.1) / part;
+                    let more = (now - since.1).as_nanos() / part.as_nanos();
                     let passed = passed.saturating_add(u8::try_from(more).unwrap_or(DRAIN_PARTS)).min(DRAIN_PARTS);
                     parts.insert(backend.clone(), passed);
                 }

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 
 use super::{Planner, PlannerInput};
@@ -15,7 +16,7 @@ use crate::cluster::state::{ClusterState, Command, ServiceHome};
 
 impl Planner {
     /// Plans the next step of each service.
-    pub(super) fn homes(&mut self, view: &PlannerInput<'_>, now: u64) -> Option<Command> {
+    pub(super) fn homes(&mut self, view: &PlannerInput<'_>, now: Time) -> Option<Command> {
         let (state, pools) = (view.state, view.service_pools?);
         let version = state.config.version;
         if self.homes_version == version && self.reports.values().all(|(_, report)| report.diverted.is_empty()) {
@@ -47,7 +48,7 @@ impl Planner {
         service: &str,
         home: &'a ServiceHome,
         pool: &'a String,
-        now: u64,
+        now: Time,
     ) -> Option<(&'a String, bool)> {
         let could_stop = |id: NodeId| {
             let report = self.report(id, now).filter(|report| report.installed >= home.since)?;

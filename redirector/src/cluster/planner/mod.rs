@@ -30,7 +30,7 @@
 //! They only add a vote: if one of two nodes fails, the other node and the witness are a majority and can commit that
 //! it is down. If two nodes cannot reach each other, only one of them is marked down.
 //!
-//! At most one proposal of each kind is in progress. The caller passes the time, in ms of any monotonic clock. A new
+//! At most one proposal of each kind is in progress. The caller passes the time. A new
 //! leader needs nothing from the planner of the old one: it gets the same reports and reaches the same decisions.
 
 mod backends;
@@ -45,7 +45,9 @@ mod voters;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 pub(crate) use report::NodeReport;
 
@@ -54,51 +56,51 @@ use super::state::{ClusterState, Command, Member, PoolWeights, ServingState};
 use crate::cluster::state::LogIndex;
 use crate::config::ConfigVersion;
 
-/// Timeouts of the planner, in ms.
+/// Timeouts of the planner.
 #[derive(Clone, Copy, Debug)]
 pub struct PlannerTimeouts {
     /// A node must be suspect for this long before it is marked down.
-    pub down: u64,
+    pub down: Duration,
     /// A node's agent must be silent for this long before its slots move away.
-    pub silent: u64,
+    pub silent: Duration,
     /// The same while the node may still send new flows to a failed backend.
-    pub silent_at_failure: u64,
+    pub silent_at_failure: Duration,
     /// A node that is down must report for this long, suspected by no node, before it is marked syncing.
-    pub back: u64,
+    pub back: Duration,
     /// Older reports are ignored.
-    pub report: u64,
+    pub report: Duration,
     /// Packets are forwarded to previous owners for at least this long, since flow updates may still be in flight.
-    pub forwarding: u64,
+    pub forwarding: Duration,
     /// After a draining node has lost its last slot, packets are forwarded to it for this long. The new owners have its
     /// flows, except those that were not assured by then.
-    pub draining: u64,
+    pub draining: Duration,
     /// A change of a pool waits this long for nodes whose agents are late or away.
-    pub late: u64,
+    pub late: Duration,
     /// The same if the change takes new flows from a failed backend, or if most others suspect these nodes.
-    pub late_at_failure: u64,
+    pub late_at_failure: Duration,
     /// Time between two partial ends of a pool's migration, while some entries still have old flows.
-    pub settling: u64,
+    pub settling: Duration,
     /// Time for a removed node to learn of its removal, and to release its VIPs.
-    pub removal: u64,
+    pub removal: Duration,
     /// A voter must be silent, or write nothing to its log, for this long before a learner replaces it.
-    pub voter: u64,
+    pub voter: Duration,
 }
 
 impl Default for PlannerTimeouts {
     fn default() -> Self {
         Self {
-            down: 10_000,
-            silent: 30_000,
-            silent_at_failure: 1_000,
-            back: 2_000,
-            report: 1_000,
-            forwarding: 10_000,
-            draining: 3_000,
-            late: 10_000,
-            late_at_failure: 1_000,
-            settling: 30_000,
-            removal: 2_000,
-            voter: 30_000,
+            down: Duration::from_secs(10),
+            silent: Duration::from_secs(30),
+            silent_at_failure: Duration::from_secs(1),
+            back: Duration::from_secs(2),
+            report: Duration::from_secs(1),
+            forwarding: Duration::from_secs(10),
+            draining: Duration::from_secs(3),
+            late: Duration::from_secs(10),
+            late_at_failure: Duration::from_secs(1),
+            settling: Duration::from_secs(30),
+            removal: Duration::from_secs(2),
+            voter: Duration::from_secs(30),
         }
     }
 }
@@ -179,19 +181,19 @@ pub(crate) struct PlannerInput<'a> {
     pub times: &'a PoolTimers,
 }
 
-/// Times from the configuration in ms, and the panic thresholds of pools.
+/// Times from the configuration, and the panic thresholds of pools.
 #[derive(Clone, Debug, Default)]
 pub struct PoolTimers {
     /// Idle timeout of flows with a single packet. These are not replicated, so packets are forwarded to a previous
     /// owner until its last one has expired. All other flows are copied before a slot moves.
-    pub new_flows: u64,
+    pub new_flows: Duration,
     /// Panic thresholds by pool, in per cent of healthy backends. A missing pool has no panic mode unless all backends
     /// are down.
     pub panics: BTreeMap<String, u8>,
     /// Duration of slow start by pool. Backends of other pools get their full weight at once.
-    pub slow_starts: BTreeMap<String, u64>,
+    pub slow_starts: BTreeMap<String, Duration>,
     /// Drain timeout by pool. Backends of other pools keep their flows until these end.
-    pub drains: BTreeMap<String, u64>,
+    pub drains: BTreeMap<String, Duration>,
     /// Backends by pool that drain without any time.
     pub out: BTreeMap<String, BTreeSet<String>>,
 }
@@ -199,24 +201,24 @@ pub struct PoolTimers {
 /// Plans the leader's own proposals.
 pub(crate) struct Planner {
     timeouts: PlannerTimeouts,
-    reports: BTreeMap<NodeId, (u64, NodeReport)>,
-    suspected_since: BTreeMap<NodeId, u64>,
-    well_since: BTreeMap<NodeId, u64>,
-    silent_since: BTreeMap<NodeId, u64>,
-    idle_since: BTreeMap<NodeId, u64>,
-    incomplete_since: Option<u64>,
-    removed_since: BTreeMap<NodeId, u64>,
+    reports: BTreeMap<NodeId, (Time, NodeReport)>,
+    suspected_since: BTreeMap<NodeId, Time>,
+    well_since: BTreeMap<NodeId, Time>,
+    silent_since: BTreeMap<NodeId, Time>,
+    idle_since: BTreeMap<NodeId, Time>,
+    incomplete_since: Option<Time>,
+    removed_since: BTreeMap<NodeId, Time>,
     under_way: BTreeSet<ProposalKind>,
     target: slots::Target,
     forwarding: slots::Forwarding,
     voters: voters::Voters,
-    settled_at: BTreeMap<String, u64>,
+    settled_at: BTreeMap<String, Time>,
     /// Log index of the last state in which no pool migrated.
     settled_index: LogIndex,
     /// Version of the last configuration whose services all had their homes.
     homes_version: ConfigVersion,
     /// By pool: the log index of its last step, and when this planner learned of it.
-    stepped_at: BTreeMap<String, (LogIndex, u64)>,
+    stepped_at: BTreeMap<String, (LogIndex, Time)>,
     /// Whether a report has other backends that are down than the one before.
     has_news: bool,
     /// Log index of the last state that all present nodes had installed.
@@ -224,7 +226,7 @@ pub(crate) struct Planner {
     /// Backends that a majority of the nodes has found down, by pool and name.
     dead: BTreeSet<(String, String)>,
     /// Since when a majority has found the other backends alive, by pool and name.
-    alive_since: BTreeMap<(String, String), u64>,
+    alive_since: BTreeMap<(String, String), Time>,
     /// Pools whose backends were all alive at the last check, with their definition. They need no other check until a
     /// node reports a dead backend.
     healthy: BTreeMap<String, PoolWeights>,
@@ -235,9 +237,9 @@ pub(crate) struct Planner {
     /// Version of the configuration when removed backends were last forgotten.
     cleaned_at: ConfigVersion,
     /// By pool and backend: the slow-start step, and since when.
-    warm_since: BTreeMap<(String, String), (u8, u64)>,
+    warm_since: BTreeMap<(String, String), (u8, Time)>,
     /// By pool and backend: the parts of the drain time passed, and since when.
-    drained_since: BTreeMap<(String, String), (u8, u64)>,
+    drained_since: BTreeMap<(String, String), (u8, Time)>,
 }
 
 impl Planner {
@@ -274,7 +276,7 @@ impl Planner {
     }
 
     /// Stores a node's report.
-    pub(crate) fn handle_report(&mut self, from: NodeId, report: NodeReport, now: u64) {
+    pub(crate) fn handle_report(&mut self, from: NodeId, report: NodeReport, now: Time) {
         let dead = self.reports.get(&from).map(|(_, before)| &before.dead);
         self.has_news |= dead != Some(&report.dead);
         self.reports.insert(from, (now, report));
@@ -298,7 +300,7 @@ impl Planner {
     }
 
     /// Returns the commands to propose now. Call [`Planner::finished`] after each.
-    pub(crate) fn plan(&mut self, view: &PlannerInput<'_>, now: u64) -> Vec<(ProposalKind, Command)> {
+    pub(crate) fn plan(&mut self, view: &PlannerInput<'_>, now: Time) -> Vec<(ProposalKind, Command)> {
         self.watch(view.state, now);
         if view.status.role != Role::Leader {
             self.under_way.clear();
@@ -343,8 +345,8 @@ impl Planner {
     }
 
     /// Returns a node's report, unless it is too old.
-    fn report(&self, id: NodeId, now: u64) -> Option<&NodeReport> {
-        self.reports.get(&id).filter(|(at, _)| now - at <= self.timeouts.report).map(|(_, report)| report)
+    fn report(&self, id: NodeId, now: Time) -> Option<&NodeReport> {
+        self.reports.get(&id).filter(|(at, _)| now - *at <= self.timeouts.report).map(|(_, report)| report)
     }
 
     /// Returns whether a majority of the other present nodes lists a node in this set of their reports.
@@ -352,7 +354,7 @@ impl Planner {
         &self,
         state: &ClusterState,
         id: NodeId,
-        now: u64,
+        now: Time,
         says: impl Fn(&NodeReport) -> &BTreeSet<NodeId>,
     ) -> bool {
         let others = state.members.iter().filter(|&(&other, member)| other != id && member.is_present());
@@ -365,7 +367,7 @@ impl Planner {
     }
 
     /// Updates since when nodes are suspect, well or without agent.
-    fn watch(&mut self, state: &ClusterState, now: u64) {
+    fn watch(&mut self, state: &ClusterState, now: Time) {
         for &id in state.members.keys() {
             let is_suspect = self.majority_reports(state, id, now, |report| &report.suspects);
             let is_suspect_to_anyone = state
@@ -380,8 +382,8 @@ impl Planner {
         }
     }
 
-    fn serving_state(&mut self, state: &ClusterState, now: u64) -> Option<Command> {
-        let for_long = |since: &BTreeMap<NodeId, u64>, id, long| since.get(&id).is_some_and(|&at| now - at >= long);
+    fn serving_state(&mut self, state: &ClusterState, now: Time) -> Option<Command> {
+        let for_long = |since: &BTreeMap<NodeId, Time>, id, long| since.get(&id).is_some_and(|&at| now - at >= long);
         self.set_target(state, now);
         let nodes = || state.members.iter().filter(|(_, member)| !member.is_witness());
         let is_dead = |&(&id, member): &(&NodeId, &Member)| {
@@ -407,7 +409,7 @@ impl Planner {
 
     /// Plans the VIPs. It waits while configured nodes are still joining: otherwise the first nodes would get all VIPs
     /// and lose them again soon.
-    fn vips(&mut self, view: &PlannerInput<'_>, now: u64) -> Option<Command> {
+    fn vips(&mut self, view: &PlannerInput<'_>, now: Time) -> Option<Command> {
         let is_member = |id: &NodeId| view.state.is_node(*id);
         if view.vips.values().flatten().all(is_member) {
             self.incomplete_since = None;
@@ -426,13 +428,13 @@ impl Planner {
     }
 
     /// Finds a node that has completed its drain.
-    fn draining(&mut self, state: &ClusterState, now: u64) -> Option<Command> {
+    fn draining(&mut self, state: &ClusterState, now: Time) -> Option<Command> {
         for (&id, member) in &state.members {
             let is_idle = member.draining && !member.drained && state.owns_nothing(id);
             note(&mut self.idle_since, id, is_idle, now);
         }
         self.idle_since.retain(|id, _| state.members.contains_key(id));
-        let is_done = |(&id, &since): (&NodeId, &u64)| {
+        let is_done = |(&id, &since): (&NodeId, &Time)| {
             let has_withdrawn = self.report(id, now).is_some_and(|report| report.has_withdrawn);
             (has_withdrawn && now - since >= self.timeouts.draining).then_some(Command::Relieve(id))
         };
@@ -441,7 +443,7 @@ impl Planner {
 }
 
 /// Remembers since when a condition holds for `id`, or removes it if the condition is false.
-fn note<K: Ord>(since: &mut BTreeMap<K, u64>, id: K, holds: bool, now: u64) {
+fn note<K: Ord>(since: &mut BTreeMap<K, Time>, id: K, holds: bool, now: Time) {
     if holds {
         since.entry(id).or_insert(now);
     } else {

@@ -1,7 +1,9 @@
 //! Plans the migrations of pools.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 
 use super::{NodeReport, Planner};
@@ -19,7 +21,7 @@ impl Planner {
     /// through a failed backend than through nodes that disagree. A late node still sends some flows of a stateless
     /// service to other backends than the rest of the cluster, until it has caught up. The migration ends only after
     /// that, so flows that its slots' owners do not know keep these backends.
-    pub(super) fn pools(&mut self, state: &ClusterState, now: u64) -> Option<Command> {
+    pub(super) fn pools(&mut self, state: &ClusterState, now: Time) -> Option<Command> {
         if self.settled_index == state.index {
             return None;
         }
@@ -73,13 +75,13 @@ impl Planner {
         (!steps.is_empty()).then_some(Command::PoolSteps(steps))
     }
 
-    /// Returns whether new flows follow a change although some nodes have not installed it for `waited` ms.
-    fn goes_on_without(&self, late: &[NodeId], pool: &Pool, waited: u64) -> bool {
+    /// Returns whether new flows follow a change although some nodes have not installed it for `waited`.
+    fn goes_on_without(&self, late: &[NodeId], pool: &Pool, waited: Duration) -> bool {
         let are_suspect = late.iter().all(|id| self.suspected_since.contains_key(id));
         // A node without an agent relays its packets when a backend has failed.
         let is_away = |id| self.suspected_since.contains_key(id) || self.silent_since.contains_key(id);
         let timeout = match (are_suspect, pool.removes_failed_backend()) {
-            (_, true) if late.iter().all(is_away) => 0,
+            (_, true) if late.iter().all(is_away) => Duration::ZERO,
             (true, _) | (_, true) => self.timeouts.late_at_failure,
             (false, false) => self.timeouts.late,
         };

@@ -4,7 +4,9 @@
 //! present ones, so that it receives copies of the flows. It takes its rank when it reports that it has them.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 
 use super::{NodeReport, Planner};
@@ -29,12 +31,12 @@ pub(super) struct Target {
 /// Log indexes of recent slot changes with their times, while packets are forwarded to previous owners.
 #[derive(Default)]
 pub(super) struct Forwarding {
-    changed: VecDeque<(LogIndex, u64)>,
+    changed: VecDeque<(LogIndex, Time)>,
 }
 
 impl Planner {
     /// Plans the next move of slots towards their target.
-    pub(super) fn slots(&mut self, state: &ClusterState, now: u64) -> Option<Command> {
+    pub(super) fn slots(&mut self, state: &ClusterState, now: Time) -> Option<Command> {
         self.set_target(state, now);
         let wanted = |at: usize| self.next_ranks(state, &state.slots[at], self.target.ranks[at], now);
         let count = state.slots.len();
@@ -56,7 +58,7 @@ impl Planner {
 
     /// Updates the target ranks. Nodes with a silent agent get no slots, unless all agents are silent. Each node's
     /// weight is reduced by its health, unless all nodes are unhealthy.
-    pub(super) fn set_target(&mut self, state: &ClusterState, now: u64) {
+    pub(super) fn set_target(&mut self, state: &ClusterState, now: Time) {
         let mut weights = state.weights();
         let is_silent =
             |id: &NodeId| self.silent_since.get(id).is_some_and(|&at| now - at >= self.silent_timeout(state, *id));
@@ -76,7 +78,7 @@ impl Planner {
     }
 
     /// Returns how long a node without an agent keeps its slots.
-    fn silent_timeout(&self, state: &ClusterState, id: NodeId) -> u64 {
+    fn silent_timeout(&self, state: &ClusterState, id: NodeId) -> Duration {
         match self.uses_failed_backend(state, id) {
             true => self.timeouts.silent.min(self.timeouts.silent_at_failure),
             false => self.timeouts.silent,
@@ -91,7 +93,7 @@ impl Planner {
 
     /// Returns how long packets of unknown flows are forwarded to the previous owner of a slot. Not for long if its agent
     /// is away and its tables name a failed backend: then it knows little, and sends new UDP flows there.
-    pub(super) fn forwarding_time(&self, state: &ClusterState, new_flows: u64) -> u64 {
+    pub(super) fn forwarding_time(&self, state: &ClusterState, new_flows: Duration) -> Duration {
         match self.silent_since.keys().any(|id| self.uses_failed_backend(state, *id)) {
             true => self.timeouts.silent_at_failure,
             false => self.timeouts.forwarding.max(new_flows),
@@ -100,7 +102,7 @@ impl Planner {
 
     /// Returns the share of slots that a node's health allows, in quarters. A failing disk may delay a node's report,
     /// so its heartbeats to other nodes count too.
-    fn share(&self, state: &ClusterState, id: NodeId, now: u64) -> u8 {
+    fn share(&self, state: &ClusterState, id: NodeId, now: Time) -> u8 {
         if self.majority_reports(state, id, now, |report| &report.unhealthy_peers) {
             return 0;
         }
@@ -108,7 +110,7 @@ impl Planner {
     }
 
     /// Returns the next ranks of a slot on the way to `target`.
-    fn next_ranks(&self, state: &ClusterState, slot: &Slot, target: Ranks, now: u64) -> Ranks {
+    fn next_ranks(&self, state: &ClusterState, slot: &Slot, target: Ranks, now: Time) -> Ranks {
         let [primary, secondary, ..] = slot.ranks;
         let has_flows = |id: NodeId| {
             let confirmed = || self.report(id, now).is_some_and(|report| report.resynced >= slot.since);
@@ -136,8 +138,8 @@ impl Planner {
 }
 
 impl Forwarding {
-    /// Clears the previous owners of slots that changed at least `long` ms ago.
-    pub(super) fn step(&mut self, state: &ClusterState, now: u64, long: u64) -> Option<Command> {
+    /// Clears the previous owners of slots that changed at least `long` ago.
+    pub(super) fn step(&mut self, state: &ClusterState, now: Time, long: Duration) -> Option<Command> {
         let newest = state.slots.iter().filter(|slot| slot.previous != NodeId::NONE).map(|slot| slot.since).max();
         let Some(newest) = newest else {
             self.changed.clear();
@@ -146,7 +148,7 @@ impl Forwarding {
         if self.changed.back().is_none_or(|&(version, _)| version < newest) {
             self.changed.push_back((newest, now));
         }
-        let (unchanged_since, _) = *self.changed.front().filter(|(_, at)| now - at >= long)?;
+        let (unchanged_since, _) = *self.changed.front().filter(|(_, at)| now - *at >= long)?;
         self.changed.pop_front();
         let is_asked = |slot: &Slot| slot.previous != NodeId::NONE && slot.since <= unchanged_since;
         state.slots.iter().any(is_asked).then_some(Command::Forget { unchanged_since })

@@ -6,7 +6,9 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 
 use super::PlannerInput;
@@ -21,7 +23,7 @@ const MAX_LAG: u64 = 16;
 
 /// Plans voters and learners. It remembers how far each of them had the log, and when it last worked.
 #[derive(Default)]
-pub(super) struct Voters(BTreeMap<NodeId, (LogIndex, u64)>);
+pub(super) struct Voters(BTreeMap<NodeId, (LogIndex, Time)>);
 
 /// Whether a voter or learner is reachable and writes its log. The worst comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,8 +47,8 @@ struct RaftMember {
 }
 
 impl Voters {
-    /// Returns the next change of voters or learners. A member has failed if it has not worked for `timeout` ms.
-    pub(super) fn step(&mut self, view: &PlannerInput<'_>, now: u64, timeout: u64) -> Option<Command> {
+    /// Returns the next change of voters or learners. A member has failed if it has not worked for `timeout`.
+    pub(super) fn step(&mut self, view: &PlannerInput<'_>, now: Time, timeout: Duration) -> Option<Command> {
         let status = view.status;
         self.0.retain(|id, _| status.peers.iter().any(|peer| peer.id == *id));
         let mut members = Vec::new();
@@ -75,7 +77,7 @@ impl Voters {
     }
 
     /// Judges a voter or learner. One whose disk fails still answers, but does not get any further in the log.
-    fn health(&mut self, peer: &Peer, commit: LogIndex, now: u64, timeout: u64) -> Health {
+    fn health(&mut self, peer: &Peer, commit: LogIndex, now: Time, timeout: Duration) -> Health {
         let matched = peer.matched.unwrap_or(LogIndex::NONE);
         let (before, worked_at) = self.0.entry(peer.id).or_insert((matched, now));
         if peer.is_heard && (matched >= commit || matched > *before) {
@@ -195,7 +197,11 @@ mod tests {
             (15_200, peer(LogIndex(9), false), 9, Health::Silent, "it is not heard"),
             (25_100, peer(LogIndex(9), false), 9, Health::Failed, "it is down"),
         ] {
-            assert_eq!(voters.health(&peer, LogIndex(commit), now, 10_000), expected, "at {now} ms: {why}");
+            assert_eq!(
+                voters.health(&peer, LogIndex(commit), Time::from_millis(now), Duration::from_secs(10)),
+                expected,
+                "at {now} ms: {why}"
+            );
         }
     }
 }

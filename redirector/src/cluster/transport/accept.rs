@@ -4,9 +4,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, PoisonError};
 
 use quinn::{Connection, ConnectionError};
+use redirector_base::clock::Time;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::Instant;
 
 use super::dial::HANDSHAKE;
 use super::frame::Kind;
@@ -87,7 +87,7 @@ async fn accept_peer(shared: &Shared, incoming: quinn::Incoming) -> Result<(Arc<
         if name.node == shared.own.node {
             return Err(reject(format!("{name} is the name of the node that was dialled")));
         }
-        shared.unlisted.lock().unwrap_or_else(PoisonError::into_inner).insert(name.node, Instant::now());
+        shared.unlisted.lock().unwrap_or_else(PoisonError::into_inner).insert(name.node, Time::now());
         return Err(reject(format!("{name} is not a member")));
     };
     if peer.is_at_its_address() && !peer.is_from_its_address(&connection) {

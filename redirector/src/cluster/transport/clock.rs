@@ -6,8 +6,9 @@
 //! time. It never returns a time before the issue of this node's own certificate.
 
 use std::sync::OnceLock;
-use std::time::{Instant, SystemTime};
+use std::time::SystemTime;
 
+use redirector_base::clock::Time;
 use rustls::pki_types::UnixTime;
 use rustls::time_provider::TimeProvider;
 
@@ -38,8 +39,8 @@ impl TimeProvider for Clock {
 }
 
 fn steady() -> SystemTime {
-    static BEGINNING: OnceLock<(SystemTime, Instant)> = OnceLock::new();
-    let (wall, began) = *BEGINNING.get_or_init(|| (SystemTime::now(), Instant::now()));
+    static BEGINNING: OnceLock<(SystemTime, Time)> = OnceLock::new();
+    let (wall, began) = *BEGINNING.get_or_init(|| (SystemTime::now(), Time::now()));
     wall + began.elapsed()
 }
 

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::{ConnectError, Connection, ConnectionError};
+use redirector_base::clock::Time;
 use redirector_base::node::name;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::frame::{FrameError, Kind};
 use super::log_limiter::{is_expiry, is_rejection, is_version_mismatch};
@@ -45,7 +46,7 @@ pub(super) async fn keep_connected(shared: Arc<Shared>, peer: Arc<Peer>) {
     let mut backoff = Backoff::default();
     loop {
         if peer.connection().is_some() {
-            let since = Instant::now();
+            let since = Time::now();
             let has_moved = tokio::select! {
                 ended = current.wait_for(Option::is_none) => match ended {
                     Ok(_) => false,

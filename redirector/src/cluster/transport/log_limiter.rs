@@ -1,9 +1,10 @@
 //! Logging of failed connections: limits repeated lines, and detects certificate errors.
 
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quinn::ConnectionError;
+use redirector_base::clock::Time;
 
 /// Shortest interval between two log lines about the same thing.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -14,20 +15,20 @@ pub(super) struct LogLimiter(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    last: Option<Instant>,
+    last: Option<Time>,
     suppressed: u64,
 }
 
 impl LogLimiter {
     /// Returns `Some` if a line may be logged now, with the number of lines suppressed since the last one.
     pub(super) fn due(&self) -> Option<u64> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).due_at(Instant::now())
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).due_at(Time::now())
     }
 }
 
 impl State {
-    fn due_at(&mut self, now: Instant) -> Option<u64> {
-        if self.last.is_some_and(|last| now.saturating_duration_since(last) < INTERVAL) {
+    fn due_at(&mut self, now: Time) -> Option<u64> {
+        if self.last.is_some_and(|last| now - last < INTERVAL) {
             self.suppressed += 1;
             return None;
         }
@@ -80,7 +81,7 @@ mod tests {
     #[test]
     fn suppressed_lines_are_reported_with_the_next_line() {
         let mut state = State::default();
-        let start = Instant::now();
+        let start = Time::now();
         assert_eq!(state.due_at(start), Some(0));
         assert_eq!(state.due_at(start + INTERVAL / 2), None);
         assert_eq!(state.due_at(start), None);

@@ -5,10 +5,10 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use quinn::{ClientConfig, Endpoint};
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
-use tokio::time::Instant;
 
 use super::clock::Validity;
 use super::log_limiter::LogLimiter;
@@ -32,7 +32,7 @@ pub(super) struct Shared {
     pub(super) strangers: AtomicU64,
     pub(super) crowded: AtomicU64,
     /// Nodes of this cluster that are not members here, and when they last tried to connect.
-    pub(super) unlisted: Mutex<BTreeMap<NodeId, Instant>>,
+    pub(super) unlisted: Mutex<BTreeMap<NodeId, Time>>,
     /// Limits log lines about connections from unknown nodes.
     pub(super) pace: LogLimiter,
 }

@@ -2,9 +2,10 @@
 
 use std::fs::{File, TryLockError};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use redirector_base::clock::Time;
 
 /// How long the agent waits until all threads of a killed agent have ended.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -16,11 +17,11 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Fails if another process has the lock.
 pub(crate) fn hold(pins: &Path) -> Result<File> {
     let directory = File::open(pins).with_context(|| format!("cannot open {}", pins.display()))?;
-    let deadline = Instant::now() + LOCK_TIMEOUT;
+    let deadline = Time::now() + LOCK_TIMEOUT;
     loop {
         match directory.try_lock() {
             Ok(()) => return Ok(directory),
-            Err(TryLockError::WouldBlock) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(20)),
+            Err(TryLockError::WouldBlock) if Time::now() < deadline => std::thread::sleep(Duration::from_millis(20)),
             Err(TryLockError::WouldBlock) => {
                 bail!("another agent manages the data plane at {}: stop it first", pins.display())
             }

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_ebpf::tables::MaglevEntry;
 
 /// A Maglev entry, as a scan of the flow table has found it.
@@ -28,9 +29,9 @@ impl IdleEntries {
         scanned: &[ScannedEntry],
         keeps_connections: impl Fn(u16) -> bool,
         idle_time: Duration,
-        now: Duration,
+        now: Time,
     ) -> Vec<usize> {
-        let now_s = now.as_secs() as u32;
+        let now_s = (now - Time::ZERO).as_secs() as u32;
         if self.0.len() != scanned.len() {
             self.0 = scanned.iter().map(|scanned| (scanned.entry, now_s)).collect();
         }
@@ -70,7 +71,8 @@ mod tests {
             let mut entries = IdleEntries::default();
             for &(minute, current, previous, has_old_flows, is_busy) in scans {
                 let scanned = ScannedEntry { entry: MaglevEntry::new(current, previous, true), has_old_flows };
-                let busy = entries.update(&[scanned], |backend| backend != GONE, minutes(124), minutes(minute));
+                let busy =
+                    entries.update(&[scanned], |backend| backend != GONE, minutes(124), Time::ZERO + minutes(minute));
                 assert_eq!(busy == [0], is_busy, "{name}, minute {minute}");
             }
         }

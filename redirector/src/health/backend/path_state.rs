@@ -13,6 +13,7 @@
 
 use std::time::Duration;
 
+use redirector_base::clock::Time;
 use serde::{Deserialize, Serialize};
 
 use crate::health::heartbeat::FlapDamping;
@@ -96,7 +97,7 @@ pub(crate) struct PathStateMachine {
     /// The current state.
     pub state: PathState,
     /// When it entered this state, on the agent's clock.
-    pub since: Duration,
+    pub since: Time,
     /// Why it is not used, or was not used last.
     pub why: Option<PathFault>,
     /// Whether the agent marked it alive and the timer has not suspected it since.
@@ -108,7 +109,7 @@ pub(crate) struct PathStateMachine {
 
 impl PathStateMachine {
     /// Creates a path without any result. It must be marked alive.
-    pub(crate) fn new(now: Duration) -> Self {
+    pub(crate) fn new(now: Time) -> Self {
         Self {
             state: PathState::Unchecked,
             since: now,
@@ -120,7 +121,7 @@ impl PathStateMachine {
     }
 
     /// Restores a path that was not alive when the agent started. `why` is the reason, if known.
-    pub(crate) fn adopt_fallen(&mut self, now: Duration, rules: &RecoveryPolicy, why: Option<PathFault>) {
+    pub(crate) fn adopt_fallen(&mut self, now: Time, rules: &RecoveryPolicy, why: Option<PathFault>) {
         (self.admitted, self.state) = (false, PathState::Suspect);
         self.why = why.or(Some(PathFault::DownBefore));
         self.damping.record_failure(now, rules.hold_down, rules.hold_down.saturating_mul(HELD_DOWN_MAX));
@@ -133,7 +134,7 @@ impl PathStateMachine {
     }
 
     /// Processes one observation and returns what to do.
-    pub(crate) fn observe(&mut self, now: Duration, rules: &RecoveryPolicy, seen: &Observation) -> Option<PathAction> {
+    pub(crate) fn observe(&mut self, now: Time, rules: &RecoveryPolicy, seen: &Observation) -> Option<PathAction> {
         self.damping.pass(now);
         let failure = first_failure(seen);
         if self.admitted {
@@ -172,18 +173,18 @@ impl PathStateMachine {
     }
 
     /// Whether the hold-down still applies. If none of the backend's paths is used, it is as long as after one failure.
-    fn is_held(&self, now: Duration, rules: &RecoveryPolicy, seen: &Observation) -> bool {
+    fn is_held(&self, now: Time, rules: &RecoveryPolicy, seen: &Observation) -> bool {
         self.damping.holds(now) && !(seen.is_needed && self.damping.is_hold_down_over(now, rules.hold_down))
     }
 
-    fn fall(&mut self, now: Duration, rules: &RecoveryPolicy, why: PathFault) {
+    fn fall(&mut self, now: Time, rules: &RecoveryPolicy, why: PathFault) {
         (self.admitted, self.why) = (false, Some(why));
         self.falls += 1;
         self.damping.record_failure(now, rules.hold_down, rules.hold_down.saturating_mul(HELD_DOWN_MAX));
         self.enter(PathState::Suspect, now);
     }
 
-    fn enter(&mut self, state: PathState, now: Duration) {
+    fn enter(&mut self, state: PathState, now: Time) {
         if self.state != state {
             self.state = state;
             self.since = now;
@@ -293,7 +294,7 @@ mod tests {
     ];
 
     const RULES: RecoveryPolicy = RecoveryPolicy { rise: 3, hold_down: Duration::from_millis(250) };
-    const T: Duration = Duration::from_secs(100);
+    const T: Time = Time::from_secs(100);
 
     /// Returns a path in this state.
     fn in_state(state: PathState) -> PathStateMachine {

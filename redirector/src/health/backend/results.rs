@@ -3,20 +3,13 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use crossbeam::atomic::AtomicCell;
-use redirector_base::clock::now;
 use serde::{Deserialize, Serialize};
 
 use super::down_cause::CheckFailure;
 use super::path_state::CheckResult;
 use super::probe::ProbeStateMachine;
-
-/// The time for the state machine: monotonic.
-pub(super) fn clock() -> Duration {
-    Duration::from_nanos(now())
-}
 
 /// How often a result has changed, of any check in this process.
 static CHANGES: AtomicU64 = AtomicU64::new(0);
@@ -111,7 +104,7 @@ impl ProbeResults {
         ProbeStatus {
             kind: self.kind.to_owned(),
             result: machine.check_result,
-            state_age_ms: clock().saturating_sub(machine.since).as_millis() as u64,
+            state_age_ms: machine.since.elapsed().as_millis() as u64,
             last_failure: machine.failure.as_ref().map(CheckFailure::to_string),
             took_us: machine.took.map(|took| took.as_micros() as u64),
             succeeded: machine.succeeded,

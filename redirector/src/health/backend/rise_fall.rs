@@ -8,6 +8,8 @@
 
 use std::time::Duration;
 
+use redirector_base::clock::Time;
+
 use super::down_cause::CheckFailure;
 use super::path_state::CheckResult;
 
@@ -33,13 +35,13 @@ pub(crate) struct ProbeStateMachine {
     /// Whether a check has ended that says nothing. Then a result may never come.
     pub is_inconclusive: bool,
     /// When the result last changed.
-    pub since: Duration,
+    pub since: Time,
     /// When the next probe starts.
-    pub due: Duration,
+    pub due: Time,
     /// Why the last failed probe failed.
     pub failure: Option<CheckFailure>,
     /// When it ended.
-    pub failed_at: Duration,
+    pub failed_at: Time,
     /// Duration of the last successful probe.
     pub took: Option<Duration>,
     /// Number of successful probes.
@@ -53,7 +55,7 @@ pub(crate) struct ProbeStateMachine {
 impl ProbeStateMachine {
     /// Creates the state. `random` selects the start within the first interval, at most one second, so that probes do
     /// not start together.
-    pub(crate) fn new(rules: Rules, now: Duration, random: u64) -> Self {
+    pub(crate) fn new(rules: Rules, now: Time, random: u64) -> Self {
         let spread = rules.interval.min(Duration::from_secs(1)).as_nanos() as u64;
         Self {
             rules,
@@ -62,7 +64,7 @@ impl ProbeStateMachine {
             since: now,
             due: now + Duration::from_nanos(random % spread.max(1)),
             failure: None,
-            failed_at: Duration::ZERO,
+            failed_at: Time::ZERO,
             took: None,
             succeeded: 0,
             failed: 0,
@@ -72,7 +74,7 @@ impl ProbeStateMachine {
     }
 
     /// Records the start of a probe, and schedules the next one with random jitter.
-    pub(crate) fn begins(&mut self, now: Duration, random: u64) {
+    pub(crate) fn begins(&mut self, now: Time, random: u64) {
         let interval = self.rules.interval.as_nanos() as u64;
         let most = interval / 100 * u64::from(self.rules.jitter);
         let moved = interval - most + random % (2 * most + 1);
@@ -80,7 +82,7 @@ impl ProbeStateMachine {
     }
 
     /// Records the end of a probe: its duration, if it was measured, or why it failed.
-    pub(crate) fn ended(&mut self, now: Duration, result: Result<Option<Duration>, CheckFailure>) {
+    pub(crate) fn ended(&mut self, now: Time, result: Result<Option<Duration>, CheckFailure>) {
         let is_good = result.is_ok();
         match result {
             Ok(took) => {
@@ -102,7 +104,7 @@ impl ProbeStateMachine {
     }
 
     /// Makes the result unhealthy without a probe.
-    pub(crate) fn fail(&mut self, now: Duration, failure: CheckFailure) {
+    pub(crate) fn fail(&mut self, now: Time, failure: CheckFailure) {
         (self.failure, self.last) = (Some(failure), None);
         if self.check_result != CheckResult::Unhealthy {
             (self.check_result, self.since) = (CheckResult::Unhealthy, now);
@@ -123,7 +125,7 @@ mod tests {
         tries
             .chars()
             .map(|c| {
-                machine.ended(Duration::from_secs(1), ends(c));
+                machine.ended(Time::from_secs(1), ends(c));
                 machine.check_result
             })
             .collect()
@@ -151,7 +153,7 @@ mod tests {
             (Unhealthy, "++", Healthy),
             (Unhealthy, "+-+", Unhealthy),
         ] {
-            let mut machine = ProbeStateMachine::new(RULES, Duration::ZERO, 0);
+            let mut machine = ProbeStateMachine::new(RULES, Time::ZERO, 0);
             feed(&mut machine, to(from));
             assert_eq!(machine.check_result, from);
             assert_eq!(feed(&mut machine, tries).last(), Some(&expected), "{from:?} on {tries}");
@@ -160,7 +162,7 @@ mod tests {
 
     #[test]
     fn starts_stay_within_the_jitter() {
-        let now = Duration::from_secs(100);
+        let now = Time::from_secs(100);
         for random in [0, 1, u64::MAX / 2, u64::MAX, 199_999_999, 400_000_000] {
             let mut machine = ProbeStateMachine::new(RULES, now, random);
             assert!((now..now + Duration::from_secs(1)).contains(&machine.due));

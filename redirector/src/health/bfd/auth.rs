@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use redirector_base::clock::Time;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA1_OUTPUT_LEN, digest};
 use serde::Serialize;
 
@@ -27,18 +28,18 @@ impl BfdAuthKind {
 pub struct Numbers {
     last: Option<u32>,
     /// When the number is forgotten.
-    until: Duration,
+    until: Time,
 }
 
 impl Numbers {
     /// Call this after the session has accepted a packet. `detection` is the session's detection time.
-    pub fn heard(&mut self, now: Duration, detection: Duration) {
-        self.until = now.saturating_add(detection.saturating_mul(2));
+    pub fn heard(&mut self, now: Time, detection: Duration) {
+        self.until = now + detection.saturating_mul(2);
     }
 
     /// Forgets the last number after twice the detection time without a packet, and not earlier (section 6.8.1,
     /// `bfd.AuthSeqKnown`). Otherwise an attacker could replay an old packet to a session that has just expired.
-    pub fn pass(&mut self, now: Duration) {
+    pub fn pass(&mut self, now: Time) {
         if now >= self.until {
             self.last = None;
         }

@@ -13,6 +13,8 @@
 
 use std::time::Duration;
 
+use redirector_base::clock::Time;
+
 use super::packet::{BfdState, Discard, Packet, diagnostic};
 use crate::health::backend::path_state::CheckResult;
 
@@ -84,12 +86,12 @@ pub(super) struct Session {
     discriminator: u32,
     state: BfdState,
     diagnostic: u8,
-    since: Duration,
+    since: Time,
     remote: Remote,
     /// When the last valid packet arrived; `None` after the detection time.
-    heard: Option<Duration>,
+    heard: Option<Time>,
     /// When the last packet was sent that was not an answer.
-    sent: Option<Duration>,
+    sent: Option<Time>,
     /// By how many thousandths the next interval is shortened (section 6.8.7).
     jitter: u32,
     /// State of the random number generator.
@@ -108,7 +110,7 @@ pub(super) struct Session {
 impl Session {
     /// Creates a session that is down. `discriminator` is unique on this host and not 0. `seed` randomizes the send
     /// intervals.
-    pub(super) fn new(timers: Timers, discriminator: u32, seed: u64, now: Duration) -> Self {
+    pub(super) fn new(timers: Timers, discriminator: u32, seed: u64, now: Time) -> Self {
         Self {
             timers,
             discriminator,
@@ -139,7 +141,7 @@ impl Session {
     }
 
     /// Returns when the state changed last.
-    pub(super) fn since(&self) -> Duration {
+    pub(super) fn since(&self) -> Time {
         self.since
     }
 
@@ -186,7 +188,7 @@ impl Session {
     ///
     /// # Errors
     /// [`Discard::Held`] if the session is administratively down.
-    pub(super) fn handle_packet(&mut self, packet: &Packet, now: Duration) -> Result<(), Discard> {
+    pub(super) fn handle_packet(&mut self, packet: &Packet, now: Time) -> Result<(), Discard> {
         self.remote = Remote {
             discriminator: packet.mine,
             state: packet.state,
@@ -221,7 +223,7 @@ impl Session {
     }
 
     /// Checks the detection time. Handle all waiting packets first.
-    pub(super) fn handle_timeout(&mut self, now: Duration) {
+    pub(super) fn handle_timeout(&mut self, now: Time) {
         let Some(time) = self.detection().zip(self.heard).map(|(time, heard)| heard + time) else { return };
         if now < time {
             return;
@@ -234,13 +236,13 @@ impl Session {
     }
 
     /// Disables the session for good. The next packet informs the peer.
-    pub(super) fn end(&mut self, now: Duration) {
+    pub(super) fn end(&mut self, now: Time) {
         self.was_up = false;
         self.enter(BfdState::AdminDown, diagnostic::ADMIN_DOWN, now);
     }
 
     /// Returns a packet to send now. Call it until it returns `None`.
-    pub(super) fn poll_packet(&mut self, now: Duration) -> Option<Packet> {
+    pub(super) fn poll_packet(&mut self, now: Time) -> Option<Packet> {
         let last = std::mem::take(&mut self.owes_answer);
         if !last {
             let is_due = self.due().is_some_and(|due| due <= now);
@@ -266,9 +268,9 @@ impl Session {
     }
 
     /// Returns when the session needs the next call at the latest.
-    pub(super) fn poll_timeout(&self) -> Option<Duration> {
+    pub(super) fn poll_timeout(&self) -> Option<Time> {
         if self.has_changed || self.owes_answer {
-            return Some(Duration::ZERO);
+            return Some(Time::ZERO);
         }
         let expires = self.detection().zip(self.heard).map(|(time, heard)| heard + time);
         [self.due(), expires].into_iter().flatten().min()
@@ -281,9 +283,9 @@ impl Session {
 
     /// Returns when the next periodic packet is due. A change of the peer's interval takes effect at once (section
     /// 6.8.3).
-    fn due(&self) -> Option<Duration> {
+    fn due(&self) -> Option<Time> {
         let interval = self.interval()?;
-        Some(self.sent.map_or(Duration::ZERO, |sent| sent + interval * (1000 - self.jitter) / 1000))
+        Some(self.sent.map_or(Time::ZERO, |sent| sent + interval * (1000 - self.jitter) / 1000))
     }
 
     /// Returns the shortest send interval in the current state, in µs.
@@ -292,7 +294,7 @@ impl Session {
         if self.state == BfdState::Up { configured } else { configured.max(SLOW) }
     }
 
-    fn enter(&mut self, state: BfdState, diagnostic: u8, now: Duration) {
+    fn enter(&mut self, state: BfdState, diagnostic: u8, now: Time) {
         self.diagnostic = diagnostic;
         if self.state == state {
             return;

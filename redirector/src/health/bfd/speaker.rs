@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use redirector_base::clock::now;
+use redirector_base::clock::{Time, now};
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::net;
 use redirector_base::real_time::be_real_time;
@@ -177,7 +177,7 @@ impl Peer {
         let seed = u64::from(word(4)) << 32 | u64::from(word(8));
         Ok(Self {
             settings: settings.clone(),
-            session: Session::new(timers, discriminator, seed, Duration::from_nanos(now())),
+            session: Session::new(timers, discriminator, seed, Time::now()),
             sender: None,
             choice: word(8),
             number: word(12),
@@ -211,7 +211,7 @@ impl Peer {
     }
 
     /// Checks a packet of this session and passes it to the state machine.
-    fn handle_packet(&mut self, packet: &Packet, bytes: &[u8], at: Duration) -> Result<(), Discard> {
+    fn handle_packet(&mut self, packet: &Packet, bytes: &[u8], at: Time) -> Result<(), Discard> {
         let admitted = match &self.settings.key {
             None => !packet.authenticated,
             Some(key) => packet.authenticated && key.admits(bytes, self.session.remote().multiplier, &mut self.numbers),
@@ -226,7 +226,7 @@ impl Peer {
         Ok(())
     }
 
-    fn send(&mut self, at: Duration) {
+    fn send(&mut self, at: Time) {
         while let Some(mut packet) = self.session.poll_packet(at) {
             packet.authenticated = self.settings.key.is_some();
             let mut bytes = packet.write().to_vec();
@@ -245,14 +245,14 @@ impl Peer {
         }
     }
 
-    fn status(&self, at: Duration, receive_error: Option<&String>) -> BfdStatus {
+    fn status(&self, at: Time, receive_error: Option<&String>) -> BfdStatus {
         let (session, counts) = (&self.session, &self.counts);
         let remote = session.remote();
         BfdStatus {
             peer: self.settings.peer,
             interface: self.settings.interface.clone(),
             state: session.state(),
-            state_age_ms: at.saturating_sub(session.since()).as_millis() as u64,
+            state_age_ms: (at - session.since()).as_millis() as u64,
             diagnostic: diagnostic::name(session.diagnostic()).to_owned(),
             remote_state: remote.state,
             remote_diagnostic: diagnostic::name(remote.diagnostic).to_owned(),
@@ -295,7 +295,7 @@ impl Work {
                 self.open();
             }
             let needs_pause = self.receive();
-            let at = Duration::from_nanos(now());
+            let at = Time::now();
             for peer in &mut self.peers {
                 peer.session.handle_timeout(at);
                 peer.numbers.pass(at);
@@ -310,10 +310,10 @@ impl Work {
                 continue;
             }
             let due = self.peers.iter().filter_map(|peer| peer.session.poll_timeout()).min();
-            let due = due.map_or(u64::MAX, |due| due.as_nanos() as u64);
+            let due = due.map_or(u64::MAX, |due| due.as_nanos());
             wait(&self.receivers, due.saturating_sub(now()).min(PUBLISH_NS));
         }
-        let at = Duration::from_nanos(now());
+        let at = Time::now();
         for peer in &mut self.peers {
             peer.session.end(at);
             peer.send(at);
@@ -365,7 +365,7 @@ impl Work {
                 };
                 let Some(peer) = self.peers.iter_mut().find(is_from) else { continue };
                 let bytes = &datagram.bytes[..datagram.length];
-                let at = Duration::from_nanos(now());
+                let at = Time::now();
                 let taken = match Packet::read(bytes) {
                     Err(why) => Err(why),
                     Ok(_) if !multihop && datagram.ttl != TTL => Err(Discard::Ttl),
@@ -410,7 +410,7 @@ impl Work {
         any
     }
 
-    fn publish(&self, at: Duration) {
+    fn publish(&self, at: Time) {
         let status =
             |peer: &Peer| peer.status(at, self.receive_errors.get(&(peer.settings.peer.is_ipv6(), peer.is_multihop())));
         let statuses = self.peers.iter().map(status).collect();

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use proptest::prelude::*;
+use redirector_base::clock::Time;
 
 use super::auth::Numbers;
 use super::packet::{BfdState, Discard, LENGTH, Packet, diagnostic};
@@ -10,7 +11,7 @@ use super::session::{Session, Timers, USEFUL};
 use crate::config::{BfdAuthKind, BfdKey};
 use crate::health::backend::path_state::CheckResult;
 
-const T: Duration = Duration::from_secs(1000);
+const T: Time = Time::from_secs(1000);
 const TIMERS: Timers = Timers { min_tx: Duration::from_millis(50), min_rx: Duration::from_millis(100), multiplier: 3 };
 const PEER: Packet = Packet {
     diagnostic: 0,
@@ -37,7 +38,7 @@ fn session() -> Session {
 }
 
 /// Returns all packets to send now.
-fn sent(session: &mut Session, now: Duration) -> Vec<Packet> {
+fn sent(session: &mut Session, now: Time) -> Vec<Packet> {
     std::iter::from_fn(|| session.poll_packet(now)).collect()
 }
 
@@ -327,7 +328,7 @@ fn sequence_number_is_kept_for_twice_the_detection_time() {
     };
     let admitted =
         |number, mut numbers: Numbers| key(BfdAuthKind::MeticulousSha1).admits(&packet(number), 3, &mut numbers);
-    let (heard, detection) = (Duration::from_secs(100), Duration::from_millis(300));
+    let (heard, detection) = (Time::from_secs(100), Duration::from_millis(300));
     let mut numbers = Numbers::default();
     assert!(key(BfdAuthKind::MeticulousSha1).admits(&packet(1000), 3, &mut numbers));
     numbers.heard(heard, detection);

@@ -16,6 +16,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_ebpf::tables::liveness::{NodeStatus, state};
 use serde::Serialize;
@@ -80,12 +81,12 @@ pub enum PeerAction {
 }
 
 /// What the detector knows of one peer.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
     /// Its current state.
     pub state: PeerState,
     /// When it entered this state, on the agent's clock.
-    pub since: Duration,
+    pub since: Time,
     /// Whether the agent marked it alive and the timer has not suspected it since.
     pub admitted: bool,
     /// Number of suspicions.
@@ -95,13 +96,12 @@ pub struct Peer {
     /// Whether it was suspected and has not become alive again.
     fallen: bool,
     incarnation: u32,
-    answers_since: Option<Duration>,
-    #[serde(flatten)]
+    answers_since: Option<Time>,
     damping: FlapDamping,
 }
 
 impl Peer {
-    fn new(now: Duration) -> Self {
+    fn new(now: Time) -> Self {
         Self {
             state: PeerState::Unknown,
             since: now,
@@ -116,7 +116,7 @@ impl Peer {
     }
 
     /// Processes one observation and returns what to do.
-    pub fn observe(&mut self, now: Duration, seen: &Observation) -> Option<PeerAction> {
+    pub fn observe(&mut self, now: Time, seen: &Observation) -> Option<PeerAction> {
         self.damping.pass(now);
         if !seen.allowed {
             self.enter(PeerState::Disabled, now);
@@ -143,7 +143,7 @@ impl Peer {
         let ready =
             matches!(seen.node_status.state, state::ACTIVE | state::DRAINING) && seen.delivered && seen.is_committed;
         let answers_since = *self.answers_since.get_or_insert(now);
-        let settles = self.fallen && now.saturating_sub(answers_since) < SETTLING;
+        let settles = self.fallen && now - answers_since < SETTLING;
         if !ready || settles || self.damping.holds(now) {
             self.enter(PeerState::Syncing, now);
             return None;
@@ -165,14 +165,14 @@ impl Peer {
         self.state = if fallen { PeerState::Suspect } else { PeerState::Alive };
     }
 
-    fn suspected(&mut self, now: Duration) {
+    fn suspected(&mut self, now: Time) {
         (self.admitted, self.fallen, self.answers_since) = (false, true, None);
         self.suspicions += 1;
         self.damping.record_failure(now, DAMPING, DAMPING_MAX);
         self.enter(PeerState::Suspect, now);
     }
 
-    fn enter(&mut self, state: PeerState, now: Duration) {
+    fn enter(&mut self, state: PeerState, now: Time) {
         if self.state != state {
             self.state = state;
             self.since = now;
@@ -201,7 +201,7 @@ pub struct FailureDetector {
 
 impl FailureDetector {
     /// Sets the list of peers. Peers that stay keep their state.
-    pub fn set_peers(&mut self, nodes: &[NodeId], now: Duration) {
+    pub fn set_peers(&mut self, nodes: &[NodeId], now: Time) {
         self.peers.retain(|id, _| nodes.contains(id));
         for id in nodes {
             self.peers.entry(*id).or_insert_with(|| Peer::new(now));

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use redirector_base::breaker::Breakers;
+use redirector_base::clock::Time;
 use redirector_base::netlink::Received;
 use redirector_base::proc::{CpuTime, available_memory, memory_pressure};
 
@@ -40,7 +41,7 @@ pub struct HostCollector {
     storage: Storage,
     cpus: Vec<CpuTime>,
     arrivals: ReceiveDrops,
-    clocks: Option<(Duration, Duration)>,
+    clocks: Option<(Time, Duration)>,
 }
 
 struct Collected<'a> {
@@ -69,7 +70,7 @@ impl HostCollector {
     }
 
     /// Collects all metrics. `now` is monotonic.
-    pub fn read(&mut self, host: &Host, thresholds: &Thresholds, now: Duration) -> Vec<MetricValue> {
+    pub fn read(&mut self, host: &Host, thresholds: &Thresholds, now: Time) -> Vec<MetricValue> {
         let mut collected = Collected { thresholds, readings: Vec::new() };
         self.cpu(host, now, &mut collected);
         memory(&mut collected);
@@ -83,7 +84,7 @@ impl HostCollector {
         self.storage.found().failure
     }
 
-    fn cpu(&mut self, host: &Host, now: Duration, collected: &mut Collected<'_>) {
+    fn cpu(&mut self, host: &Host, now: Time, collected: &mut Collected<'_>) {
         let cpus = CpuTime::per_cpu().unwrap_or_default();
         if cpus.len() == self.cpus.len() {
             let spent = cpus.iter().zip(&self.cpus).map(|(after, before)| after.since(*before));
@@ -97,7 +98,7 @@ impl HostCollector {
         collected.add(Metric::LOOP_DELAY, host.delay.as_secs_f64() * 1000.0);
         let real = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         if let Some((was_now, was_real)) = self.clocks.replace((now, real)) {
-            let step = (real.as_secs_f64() - was_real.as_secs_f64()) - (now.as_secs_f64() - was_now.as_secs_f64());
+            let step = (real.as_secs_f64() - was_real.as_secs_f64()) - (now - was_now).as_secs_f64();
             collected.add(Metric::CLOCK_STEP, step.abs() * 1000.0);
         }
     }

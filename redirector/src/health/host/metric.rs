@@ -1,8 +1,8 @@
 //! Metrics of this host, their severity, and the health score.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
+use redirector_base::clock::Time;
 use serde::{Deserialize, Serialize};
 
 pub use crate::config::model::thresholds::Area;
@@ -81,13 +81,13 @@ pub struct AreaStatus {
 /// The latest value of each metric.
 #[derive(Clone, Debug, Default)]
 pub struct Metrics {
-    readings: BTreeMap<(Area, &'static str), (MetricValue, Severity, Duration)>,
+    readings: BTreeMap<(Area, &'static str), (MetricValue, Severity, Time)>,
 }
 
 impl Metrics {
     /// Replaces all values. Returns the metrics whose severity changed, with value and severity. Metrics without a new
     /// value are removed.
-    pub fn observe(&mut self, readings: Vec<MetricValue>, now: Duration) -> Vec<(&'static str, f64, Severity)> {
+    pub fn observe(&mut self, readings: Vec<MetricValue>, now: Time) -> Vec<(&'static str, f64, Severity)> {
         let mut changed = Vec::new();
         let mut before = std::mem::take(&mut self.readings);
         for reading in readings {
@@ -129,8 +129,8 @@ impl Metrics {
     }
 
     /// All metrics, ordered by area.
-    pub fn statuses(&self, now: Duration) -> Vec<MetricStatus> {
-        let status = |(reading, verdict, since): &(MetricValue, Severity, Duration)| MetricStatus {
+    pub fn statuses(&self, now: Time) -> Vec<MetricStatus> {
+        let status = |(reading, verdict, since): &(MetricValue, Severity, Time)| MetricStatus {
             area: reading.metric.area,
             name: reading.metric.name.to_owned(),
             // JSON has no infinity.
@@ -138,7 +138,7 @@ impl Metrics {
             good: reading.metric.good,
             bad: reading.metric.bad,
             severity: *verdict,
-            state_age_ms: now.saturating_sub(*since).as_millis() as u64,
+            state_age_ms: (now - *since).as_millis() as u64,
             details: Some(&reading.details).filter(|details| !details.is_empty()).cloned(),
         };
         self.readings.values().map(status).collect()
@@ -181,7 +181,7 @@ mod tests {
     fn worst_metric_of_an_area_counts() {
         let mut metrics = Metrics::default();
         assert_eq!((metrics.score(), metrics.has_failed()), (100, false), "no values yet");
-        let second = Duration::from_secs(1);
+        let second = Time::from_secs(1);
         let fine = vec![
             reading(Area::Cpu, "steal", 0.0, 10.0, 60.0),
             reading(Area::Cpu, "loop", 500.0, 200.0, 2000.0),
@@ -191,17 +191,17 @@ mod tests {
         assert_eq!((metrics.points(Area::Cpu), metrics.score()), (21, 96));
         let mut failed = fine.clone();
         failed[2].value = 3000.0;
-        assert_eq!(metrics.observe(failed.clone(), 2 * second), [("fsync", 3000.0, Severity::Bad)]);
-        assert_eq!(metrics.observe(failed, 5 * second), [], "a change is reported once");
+        assert_eq!(metrics.observe(failed.clone(), Time::from_secs(2)), [("fsync", 3000.0, Severity::Bad)]);
+        assert_eq!(metrics.observe(failed, Time::from_secs(5)), [], "a change is reported once");
         assert_eq!((metrics.score(), metrics.has_failed()), (71, true));
-        let statuses = metrics.statuses(6 * second);
+        let statuses = metrics.statuses(Time::from_secs(6));
         assert_eq!(statuses.iter().map(|one| one.state_age_ms).collect::<Vec<_>>(), [5000, 5000, 4000]);
         let endless = vec![reading(Area::Storage, "fsync", f64::INFINITY, 100.0, 2000.0)];
         let mut other = metrics.clone();
-        other.observe(endless, 6 * second);
-        let json = serde_json::to_string(&other.statuses(6 * second)).unwrap();
+        other.observe(endless, Time::from_secs(6));
+        let json = serde_json::to_string(&other.statuses(Time::from_secs(6))).unwrap();
         assert_eq!(serde_json::from_str::<Vec<MetricStatus>>(&json).unwrap()[0].value, None, "{json}");
-        assert_eq!(metrics.observe(fine, 7 * second), [("fsync", 10.0, Severity::Good)]);
+        assert_eq!(metrics.observe(fine, Time::from_secs(7)), [("fsync", 10.0, Severity::Good)]);
         assert!(!metrics.has_failed());
     }
 }

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_base::netlink::{Neighbour, NeighbourState};
 
 /// The kernel sends three requests, a second apart, before it gives up.
@@ -43,15 +44,15 @@ pub struct Hop {
 enum Entry {
     Resolved,
     /// The kernel has been sending requests since this time.
-    Requested(Duration),
+    Requested(Time),
     /// The kernel has had no entry since this time.
-    Absent(Duration),
+    Absent(Time),
     /// The kernel gave up, and no answer has arrived since.
     Failed,
 }
 
 impl Entry {
-    fn next(self, state: Option<NeighbourState>, now: Duration) -> Self {
+    fn next(self, state: Option<NeighbourState>, now: Time) -> Self {
         match (self, state) {
             (_, Some(state)) if state.is_usable() => Self::Resolved,
             (_, Some(NeighbourState::Failed)) | (Self::Failed, _) => Self::Failed,
@@ -62,12 +63,12 @@ impl Entry {
         }
     }
 
-    fn is_unresolved(self, now: Duration) -> bool {
+    fn is_unresolved(self, now: Time) -> bool {
         match self {
             Self::Resolved => false,
             Self::Failed => true,
-            Self::Requested(since) => now.saturating_sub(since) >= REQUEST_TIMEOUT,
-            Self::Absent(since) => now.saturating_sub(since) >= ABSENT_TIMEOUT,
+            Self::Requested(since) => now - since >= REQUEST_TIMEOUT,
+            Self::Absent(since) => now - since >= ABSENT_TIMEOUT,
         }
     }
 }
@@ -91,19 +92,14 @@ pub struct Unresolved {
 
 impl Neighbours {
     /// Processes a change of an entry; `None` means that it was removed. Ignores neighbours that are no next hops.
-    pub fn observe(&mut self, index: u32, address: IpAddr, state: Option<NeighbourState>, now: Duration) {
+    pub fn observe(&mut self, index: u32, address: IpAddr, state: Option<NeighbourState>, now: Time) {
         if let Some(entry) = self.entries.get_mut(&(index, address)) {
             *entry = entry.next(state, now);
         }
     }
 
     /// Sets the next hops to track. `all` are the neighbour entries of the kernel.
-    pub fn read<'a>(
-        &mut self,
-        hops: impl Iterator<Item = Key>,
-        all: impl Iterator<Item = &'a Neighbour>,
-        now: Duration,
-    ) {
+    pub fn read<'a>(&mut self, hops: impl Iterator<Item = Key>, all: impl Iterator<Item = &'a Neighbour>, now: Time) {
         let states: BTreeMap<Key, NeighbourState> = all.map(|one| ((one.index, one.address), one.state)).collect();
         let entry = |key: Key| {
             let before = self.entries.get(&key).copied().unwrap_or(Entry::Absent(now));
@@ -113,7 +109,7 @@ impl Neighbours {
     }
 
     /// Finds the unresolved next hops.
-    pub fn judge(&self, hops: &[Hop], now: Duration) -> Unresolved {
+    pub fn judge(&self, hops: &[Hop], now: Time) -> Unresolved {
         let entry = |hop: &Hop| self.entries.get(&(hop.interface, hop.address)).copied();
         let is_resolved = |hop: &&Hop| entry(hop) == Some(Entry::Resolved);
         let works: BTreeSet<u32> = hops.iter().filter(is_resolved).map(|hop| hop.interface).collect();
@@ -147,7 +143,7 @@ fn describe(failed: &[&Hop], of: usize, works: &BTreeSet<u32>) -> String {
 mod tests {
     use super::*;
 
-    const T0: Duration = Duration::from_secs(100);
+    const T0: Time = Time::from_secs(100);
     const MS: Duration = Duration::from_millis(1);
 
     fn hop(interface: u32, last: u8, is_peer: bool) -> Hop {
@@ -225,7 +221,7 @@ mod tests {
                 neighbours.observe(one.interface, one.address, *state, now);
             }
             let hops = [one];
-            let is_unresolved = |at: Duration| neighbours.judge(&hops, at).own == 1;
+            let is_unresolved = |at: Time| neighbours.judge(&hops, at).own == 1;
             match after {
                 Some(after) => {
                     assert!(after.is_zero() || !is_unresolved(now + after - MS), "{states:?}: too soon");

@@ -1,7 +1,7 @@
 //! Converts the health score into the share of slots that this node takes. The share falls step by step, drops to zero
 //! if the health is critical, and rises more slowly than it fell.
 
-use std::time::Duration;
+use redirector_base::clock::Time;
 
 use crate::config::HealthConfig;
 
@@ -27,12 +27,12 @@ pub struct SlotShare {
     share: u8,
     range: Range,
     /// When the score entered its range, or the share last changed.
-    since: Duration,
+    since: Time,
 }
 
 impl Default for SlotShare {
     fn default() -> Self {
-        Self { share: FULL_SHARE, range: Range::Healthy, since: Duration::ZERO }
+        Self { share: FULL_SHARE, range: Range::Healthy, since: Time::ZERO }
     }
 }
 
@@ -43,7 +43,7 @@ impl SlotShare {
     }
 
     /// Processes a new score, and whether a vital metric is bad. Returns whether the share changed.
-    pub fn observe(&mut self, score: u8, has_failed: bool, settings: &HealthConfig, now: Duration) -> bool {
+    pub fn observe(&mut self, score: u8, has_failed: bool, settings: &HealthConfig, now: Time) -> bool {
         let range = match score {
             _ if has_failed => Range::Critical,
             score if score < settings.critical_below => Range::Critical,
@@ -54,7 +54,7 @@ impl SlotShare {
         if range != self.range {
             (self.range, self.since) = (range, now);
         }
-        let held = now.saturating_sub(self.since);
+        let held = now - self.since;
         let next = match (range, self.share) {
             (Range::Critical, _) if held >= settings.dwell => 0,
             // From a share of 0, the node must become healthy before it takes slots again.
@@ -72,11 +72,13 @@ impl SlotShare {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::config::Metric;
     use crate::health::host::{MetricValue, Metrics};
 
-    const T0: Duration = Duration::from_secs(100);
+    const T0: Time = Time::from_secs(100);
     const MS: Duration = Duration::from_millis(1);
 
     /// Score and failure; then, for each share, the new share after less than a dwell time, after one, and after two.
@@ -102,7 +104,7 @@ mod tests {
                 for (held, expected) in
                     [settings.dwell - MS, settings.dwell, 2 * settings.dwell].into_iter().zip(expected)
                 {
-                    let mut slot_share = SlotShare { share, range: Range::Between, since: Duration::ZERO };
+                    let mut slot_share = SlotShare { share, range: Range::Between, since: Time::ZERO };
                     slot_share.observe(score, has_failed, &settings, T0);
                     let before = slot_share.share();
                     assert!(before == share || score == 84 || score == 80, "the share does not change at once");

@@ -4,9 +4,10 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use redirector_base::breaker::{Breakers, Policy};
+use redirector_base::clock::Time;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 
@@ -18,7 +19,7 @@ const POLICY: Policy =
 #[derive(Clone, Debug, Default)]
 struct LastCheck {
     /// Start of the current check, if one is running.
-    trying: Option<Instant>,
+    trying: Option<Time>,
     /// Duration of the last check; `None` if it failed.
     duration: Option<Duration>,
     failure: Option<String>,
@@ -51,7 +52,7 @@ impl Storage {
         std::thread::Builder::new().name("storage".into()).spawn(move || {
             while let Some(seen) = weak.upgrade() {
                 if let Ok(permit) = breaker.acquire() {
-                    let begun = Instant::now();
+                    let begun = Time::now();
                     lock(&seen).trying = Some(begun);
                     let tried = check(&data);
                     permit.report_result(&tried);
@@ -118,24 +119,24 @@ mod tests {
         assert!((0.0..=100.0).contains(&free), "{free}");
         let breakers = Breakers::default();
         let storage = Storage::start(&data, &breakers).unwrap();
-        let deadline = Instant::now() + Duration::from_secs(30);
+        let deadline = Time::now() + Duration::from_secs(30);
         while storage.found().fsync == Some(Duration::ZERO) {
-            assert!(Instant::now() < deadline, "no check has finished");
+            assert!(Time::now() < deadline, "no check has finished");
             std::thread::sleep(Duration::from_millis(10));
         }
         fs::remove_dir_all(&data).unwrap();
         while storage.found().failure.is_none() {
-            assert!(Instant::now() < deadline, "the missing directory is not noticed");
+            assert!(Time::now() < deadline, "the missing directory is not noticed");
             std::thread::sleep(Duration::from_millis(10));
         }
         let state = || breakers.statuses().first().map(|one| one.state);
         while state() != Some(BreakerState::Open) {
-            assert!(Instant::now() < deadline, "the breaker never opens");
+            assert!(Time::now() < deadline, "the breaker never opens");
             std::thread::sleep(Duration::from_millis(10));
         }
         fs::create_dir_all(&data).unwrap();
         while storage.found().failure.is_some() || state() != Some(BreakerState::Closed) {
-            assert!(Instant::now() < deadline, "the restored directory is not noticed");
+            assert!(Time::now() < deadline, "the restored directory is not noticed");
             std::thread::sleep(Duration::from_millis(10));
         }
         drop(storage);

@@ -9,6 +9,7 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use redirector_base::clock::Time;
 use redirector_base::file;
 use redirector_base::file::PUBLIC;
 use redirector_base::proc::CpuTime;
@@ -30,7 +31,7 @@ const FORMAT: &str = "1";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Reading {
     /// When they were read.
-    pub at: Duration,
+    pub at: Time,
     /// Packets received.
     pub packets: u64,
     /// The time of each CPU.
@@ -82,7 +83,7 @@ pub(crate) enum CapacityError {
 /// # Errors
 /// [`CapacityError`].
 pub(crate) fn learn(before: &Reading, after: &Reading, interfaces: Vec<String>) -> Result<Capacity, CapacityError> {
-    let seconds = after.at.saturating_sub(before.at).as_secs_f64();
+    let seconds = (after.at - before.at).as_secs_f64();
     let spent = after.cpus.iter().zip(&before.cpus).map(|(after, before)| after.since(*before));
     let busiest = spent.clone().map(|cpu| cpu.percent(cpu.softirq)).fold(0.0, f64::max);
     let (stolen, all) = spent.fold((0, 0), |(stolen, all), cpu| (stolen + cpu.stolen, all + cpu.all));
@@ -150,7 +151,7 @@ mod tests {
     /// Each CPU has its ticks in idle, soft interrupts and steal.
     fn reading(seconds: u64, packets: u64, cpus: &[[u64; 3]]) -> Reading {
         let cpu = |&[idle, softirq, stolen]: &[u64; 3]| CpuTime { all: idle + softirq + stolen, idle, softirq, stolen };
-        Reading { at: Duration::from_secs(seconds), packets, cpus: cpus.iter().map(cpu).collect() }
+        Reading { at: Time::from_secs(seconds), packets, cpus: cpus.iter().map(cpu).collect() }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Converts the load into the shed level. The level rises at once. It falls one step at a time, after a dwell time and
 //! with a hysteresis.
 
-use std::time::Duration;
+use redirector_base::clock::Time;
 
 use crate::config::SheddingConfig;
 
@@ -9,7 +9,7 @@ use crate::config::SheddingConfig;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Levels {
     level: u8,
-    since: Duration,
+    since: Time,
 }
 
 impl Levels {
@@ -19,19 +19,19 @@ impl Levels {
     }
 
     /// When this level began.
-    pub(crate) fn since(&self) -> Duration {
+    pub(crate) fn since(&self) -> Time {
         self.since
     }
 
     /// Processes a new load in per cent. Returns whether the level changed.
-    pub(crate) fn observe(&mut self, load: u8, settings: &SheddingConfig, now: Duration) -> bool {
+    pub(crate) fn observe(&mut self, load: u8, settings: &SheddingConfig, now: Time) -> bool {
         let reached = settings.levels.iter().filter(|&&level| load >= level).count() as u8;
         let next = if reached > self.level {
             reached
         } else {
             let own = usize::from(self.level).checked_sub(1).and_then(|index| settings.levels.get(index));
             let is_below = own.is_some_and(|own| load < own.saturating_sub(settings.hysteresis));
-            let has_held = now.saturating_sub(self.since) >= settings.dwell;
+            let has_held = now - self.since >= settings.dwell;
             self.level - u8::from(is_below && has_held)
         };
         let has_changed = next != self.level;
@@ -44,11 +44,13 @@ impl Levels {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use proptest::prelude::*;
 
     use super::*;
 
-    const T0: Duration = Duration::from_secs(100);
+    const T0: Time = Time::from_secs(100);
 
     /// The new level before and after the dwell time, for thresholds of 70, 85 and 95 and a hysteresis of 5.
     const TABLE: &[(u8, u8, u8, u8)] = &[

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use redirector_base::clock::Time;
 use serde::{Deserialize, Serialize};
 
 /// The period for rates and CPU shares. In a shorter one, the kernel's ticks would distort the CPU time.
@@ -15,7 +16,7 @@ const SAMPLES: usize = 64;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Sample {
     /// When they were read.
-    pub at: Duration,
+    pub at: Time,
     /// Packets received.
     pub packets: u64,
     /// Ticks of each CPU: in soft interrupts, and in total.
@@ -62,8 +63,7 @@ impl Meter {
     /// Adds a sample and returns the load. `capacity` is in packets per second, 0 if unknown. `softirq` says whether
     /// soft interrupts count.
     pub(crate) fn observe(&mut self, sample: Sample, capacity: u64, softirq: bool) -> Load {
-        while self.samples.len() >= SAMPLES
-            || self.samples.get(1).is_some_and(|second| sample.at.saturating_sub(second.at) >= WINDOW)
+        while self.samples.len() >= SAMPLES || self.samples.get(1).is_some_and(|second| sample.at - second.at >= WINDOW)
         {
             self.samples.pop_front();
         }
@@ -75,7 +75,7 @@ impl Meter {
         let (used, places) = sum(|sample| sample.flows);
         load.flows = share(used, places);
         if let Some(first) = self.samples.front() {
-            let nanos = sample.at.saturating_sub(first.at).as_nanos() as u64;
+            let nanos = (sample.at - first.at).as_nanos() as u64;
             let packets = sample.packets.saturating_sub(first.packets);
             let possible = (u128::from(capacity) * u128::from(nanos) / 1_000_000_000) as u64;
             load.packets = share(packets, possible);
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     fn sample(ms: u64, packets: u64, softirq: &[(u64, u64)]) -> Sample {
-        let at = Duration::from_millis(ms);
+        let at = Time::from_millis(ms);
         Sample { at, packets, softirq: softirq.to_vec(), flows: (0, 800), queue: (0, 100) }
     }
 

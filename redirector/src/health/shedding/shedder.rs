@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_base::proc::CpuTime;
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::LocalNode;
@@ -42,7 +43,7 @@ pub(crate) struct LoadShedder {
     levels: Levels,
     load: Load,
     learnt: Option<Capacity>,
-    measured: Duration,
+    measured: Time,
     part: usize,
     /// Packets that XDP has dropped until the last measurement.
     denied: u64,
@@ -85,11 +86,11 @@ impl LoadShedder {
     }
 
     /// Returns the load for `get health`.
-    pub(crate) fn status(&self, config: &Config, now: Duration) -> LoadStatus {
+    pub(crate) fn status(&self, config: &Config, now: Time) -> LoadStatus {
         LoadStatus {
             load: self.load,
             level: self.level(config),
-            state_age_ms: now.saturating_sub(self.levels.since()).as_millis() as u64,
+            state_age_ms: (now - self.levels.since()).as_millis() as u64,
             capacity: self.capacity(&config.shedding),
             measured: self.learnt.clone().filter(|_| config.shedding.capacity == 0),
         }
@@ -112,9 +113,9 @@ impl LoadShedder {
         config: &Config,
         maps: &mut Maps,
         queue: (u64, u64),
-        now: Duration,
+        now: Time,
     ) -> Result<(), MapsError> {
-        if now.saturating_sub(self.measured) >= INTERVAL {
+        if now - self.measured >= INTERVAL {
             self.measured = now;
             let node = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
             // While the agent is inactive, the kernel timer lowers the level.
@@ -152,7 +153,7 @@ impl LoadShedder {
         Ok(())
     }
 
-    fn sample(&mut self, maps: &Maps, node: &LocalNode, queue: (u64, u64), now: Duration) -> Result<Sample, MapsError> {
+    fn sample(&mut self, maps: &Maps, node: &LocalNode, queue: (u64, u64), now: Time) -> Result<Sample, MapsError> {
         let counts = maps.all_reasons.sums(|cpus| cpus.iter().sum())?;
         let ends = || Reason::ALL.iter().filter(|reason| !reason.is_note());
         let packets = ends().filter_map(|reason| counts.get(*reason as usize)).sum();
@@ -165,7 +166,7 @@ impl LoadShedder {
             at: now,
             packets,
             softirq,
-            flows: maps.flows.assured(self.part, PARTS, &node.idle, now.as_nanos() as u64),
+            flows: maps.flows.assured(self.part, PARTS, &node.idle, now.as_nanos()),
             queue,
         })
     }

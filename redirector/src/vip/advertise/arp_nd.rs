@@ -6,8 +6,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_base::net::arp_nd::packet::announcement_len;
 
 /// Average interval between two frames. The CPUs of common switches accept 400 to 1,000 ARP packets per second. The
@@ -23,7 +24,7 @@ const BATCH: usize = 25;
 pub(crate) struct AnnouncementSchedule {
     vips: BTreeMap<IpAddr, VipSchedule>,
     /// When the rate limit allows the next frames.
-    next_batch: Instant,
+    next_batch: Time,
 }
 
 /// Schedule of one VIP: five announcements within 100 ms, because frames may be lost; then one a second for ten seconds,
@@ -33,17 +34,17 @@ struct VipSchedule {
     /// Number of frames sent.
     sent: usize,
     /// When the next frame is due.
-    next: Instant,
+    next: Time,
 }
 
 impl AnnouncementSchedule {
     /// Creates a schedule without VIPs.
-    pub(crate) fn new(now: Instant) -> Self {
+    pub(crate) fn new(now: Time) -> Self {
         Self { vips: BTreeMap::new(), next_batch: now }
     }
 
     /// Starts to announce a VIP, or starts again.
-    pub(crate) fn start(&mut self, vip: IpAddr, now: Instant) {
+    pub(crate) fn start(&mut self, vip: IpAddr, now: Time) {
         let schedule = self.vips.entry(vip).or_insert(VipSchedule { sent: 0, next: now });
         // A VIP that still waits for its first announcement keeps its place.
         if schedule.sent > 0 {
@@ -57,13 +58,13 @@ impl AnnouncementSchedule {
     }
 
     /// Returns when [`AnnouncementSchedule::take_due`] must be called next.
-    pub(crate) fn due(&self) -> Option<Instant> {
+    pub(crate) fn due(&self) -> Option<Time> {
         self.vips.values().map(|schedule| schedule.next).min().map(|next| next.max(self.next_batch))
     }
 
     /// Returns the frames to send now, and counts them as sent. Each is a VIP and an index into its
     /// [`announcement`](redirector_base::net::arp_nd::packet::announcement).
-    pub(crate) fn take_due(&mut self, now: Instant) -> Vec<(IpAddr, usize)> {
+    pub(crate) fn take_due(&mut self, now: Time) -> Vec<(IpAddr, usize)> {
         let mut frames = Vec::new();
         if now < self.next_batch {
             return frames;
@@ -88,7 +89,7 @@ impl AnnouncementSchedule {
 
 impl VipSchedule {
     /// Returns the schedule after another frame is sent. `len` is the number of frames in an announcement.
-    fn after_frame(self, len: usize, now: Instant) -> Self {
+    fn after_frame(self, len: usize, now: Time) -> Self {
         let sent = self.sent + 1;
         let is_complete = sent.is_multiple_of(len);
         let pause = match sent / len {
@@ -117,12 +118,12 @@ mod tests {
         (1..=count).map(|number| Ipv4Addr::from(0x0a00_0000 + number).into()).collect()
     }
 
-    fn start(schedule: &mut AnnouncementSchedule, vips: &[IpAddr], now: Instant) {
+    fn start(schedule: &mut AnnouncementSchedule, vips: &[IpAddr], now: Time) {
         vips.iter().for_each(|vip| schedule.start(*vip, now));
     }
 
     /// Takes all frames that are due within `time`. Their times count from `begin`.
-    fn run(schedule: &mut AnnouncementSchedule, begin: Instant, time: Duration) -> Frames {
+    fn run(schedule: &mut AnnouncementSchedule, begin: Time, time: Duration) -> Frames {
         let mut frames = Frames::new();
         while let Some(now) = schedule.due().filter(|due| *due <= begin + time) {
             let taken = schedule.take_due(now);
@@ -141,7 +142,7 @@ mod tests {
 
     #[test]
     fn announcements_start_with_a_burst_and_slow_down() {
-        let begin = Instant::now();
+        let begin = Time::now();
         let mut vips = vips4(10);
         vips.extend((1..=5).map(|number| IpAddr::V6(Ipv6Addr::from(number))));
         let mut schedule = AnnouncementSchedule::new(begin);
@@ -157,7 +158,7 @@ mod tests {
 
     #[test]
     fn many_vips_share_the_rate_limit() {
-        let begin = Instant::now();
+        let begin = Time::now();
         let vips = vips4(1_500);
         let mut schedule = AnnouncementSchedule::new(begin);
         start(&mut schedule, &vips, begin);
@@ -177,7 +178,7 @@ mod tests {
 
     #[test]
     fn new_vip_does_not_wait_for_repetitions() {
-        let begin = Instant::now();
+        let begin = Time::now();
         let (old, new) = (vips4(1_000), "192.0.2.1".parse().unwrap());
         let mut schedule = AnnouncementSchedule::new(begin);
         start(&mut schedule, &old, begin);
@@ -190,7 +191,7 @@ mod tests {
 
     #[test]
     fn restarted_vip_keeps_its_place_before_its_first_announcement() {
-        let begin = Instant::now();
+        let begin = Time::now();
         let vips = vips4(1_000);
         let mut schedule = AnnouncementSchedule::new(begin);
         let mut announced = BTreeSet::new();
@@ -204,7 +205,7 @@ mod tests {
 
     #[test]
     fn released_vip_is_not_announced() {
-        let begin = Instant::now();
+        let begin = Time::now();
         let vips = vips4(100);
         let mut schedule = AnnouncementSchedule::new(begin);
         start(&mut schedule, &vips, begin);

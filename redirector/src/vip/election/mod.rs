@@ -30,8 +30,9 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_ebpf::tables::AliveNodes;
 
@@ -82,14 +83,14 @@ pub enum VipState {
     /// A better node is not out.
     Standby,
     /// This node may have to hold the VIP: number of probes left to send, and when the last one times out.
-    Probing(u8, Instant),
+    Probing(u8, Time),
     /// This node should hold the VIP (how sure that is, [`ShouldHold`] says), but another node still answers. The
     /// instant says when to check again.
-    Contested(ShouldHold, Instant),
+    Contested(ShouldHold, Time),
     /// This node holds the VIP.
     Held,
     /// This node holds the VIP, but another one should: number of probes left to send, and when the next step is due.
-    Releasing(u8, Instant),
+    Releasing(u8, Time),
 }
 
 impl VipState {
@@ -98,7 +99,7 @@ impl VipState {
         matches!(self, Self::Held | Self::Releasing(..))
     }
 
-    fn due(self) -> Option<Instant> {
+    fn due(self) -> Option<Time> {
         match self {
             Self::Probing(_, at) | Self::Contested(_, at) | Self::Releasing(_, at) => Some(at),
             _ => None,
@@ -114,11 +115,11 @@ pub struct VipStateMachine {
     view: ClusterLiveness,
     vips: BTreeMap<IpAddr, (Vec<NodeId>, VipState)>,
     /// When a draining node releases its remaining VIPs.
-    give_up: Option<Instant>,
+    give_up: Option<Time>,
     /// VIPs that this node holds since their holder is alive but does not answer.
     standing_in: BTreeSet<IpAddr>,
     /// When each VIP was announced in reply to another node, within the hold-down.
-    defended: BTreeMap<IpAddr, Instant>,
+    defended: BTreeMap<IpAddr, Time>,
 }
 
 impl VipStateMachine {
@@ -144,7 +145,7 @@ impl VipStateMachine {
     }
 
     /// Applies a new view of the cluster.
-    pub fn handle_view(&mut self, mut view: ClusterLiveness, now: Instant) -> Vec<VipAction> {
+    pub fn handle_view(&mut self, mut view: ClusterLiveness, now: Time) -> Vec<VipAction> {
         if view.eligibility == Eligibility::LastResort && !view.should_serve() {
             view.eligibility = Eligibility::Draining;
         }
@@ -175,7 +176,7 @@ impl VipStateMachine {
     }
 
     /// Applies a new committed plan.
-    pub fn handle_plan(&mut self, plan: &HolderPlan, now: Instant) -> Vec<VipAction> {
+    pub fn handle_plan(&mut self, plan: &HolderPlan, now: Time) -> Vec<VipAction> {
         let removed = self.vips.iter().filter(|(vip, (_, state))| !plan.contains_key(vip) && state.holds());
         let mut actions: Vec<VipAction> = removed.map(|(vip, _)| VipAction::Release(*vip)).collect();
         let state = |vip: &IpAddr, ranks: &Vec<NodeId>| match self.vips.get(vip) {
@@ -189,7 +190,7 @@ impl VipStateMachine {
     }
 
     /// Handles an answer for a VIP from another node.
-    pub fn handle_answer(&mut self, vip: IpAddr, now: Instant) -> Vec<VipAction> {
+    pub fn handle_answer(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
         let mut actions = Vec::new();
         let Some((ranks, state)) = self.vips.get(&vip) else { return actions };
         let next = match *state {
@@ -231,7 +232,7 @@ impl VipStateMachine {
     }
 
     /// Handles a watched VIP for which no node answers. This node holds it until another one answers.
-    pub fn handle_silence(&mut self, vip: IpAddr, now: Instant) -> Vec<VipAction> {
+    pub fn handle_silence(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
         let Some((_, state @ VipState::Standby)) = self.vips.get_mut(&vip) else { return Vec::new() };
         *state = VipState::Releasing(self.timing.probes, now + self.timing.damping);
         self.standing_in.insert(vip);
@@ -239,7 +240,7 @@ impl VipStateMachine {
     }
 
     /// Handles the timers that are due. Call it at the time that [`VipStateMachine::due`] returns.
-    pub fn handle_time(&mut self, now: Instant) -> Vec<VipAction> {
+    pub fn handle_time(&mut self, now: Time) -> Vec<VipAction> {
         let mut actions = Vec::new();
         for (vip, (_, state)) in self.vips.iter().filter(|_| self.give_up.is_none()) {
             // The node that should take over does not answer, and clients may have its address.
@@ -255,7 +256,7 @@ impl VipStateMachine {
     }
 
     /// Returns when [`VipStateMachine::handle_time`] must be called next.
-    pub fn due(&self) -> Option<Instant> {
+    pub fn due(&self) -> Option<Time> {
         self.vips.values().filter_map(|(_, state)| state.due()).min()
     }
 
@@ -280,7 +281,7 @@ impl VipStateMachine {
         ranks: &[NodeId],
         state: VipState,
         lost: bool,
-        now: Instant,
+        now: Time,
         actions: &mut Vec<VipAction>,
     ) -> VipState {
         let all = self.timing.probes;
@@ -331,7 +332,7 @@ impl VipStateMachine {
         vip: IpAddr,
         ranks: &[NodeId],
         state: VipState,
-        now: Instant,
+        now: Time,
         actions: &mut Vec<VipAction>,
     ) -> VipState {
         let all = self.timing.probes;
@@ -361,12 +362,12 @@ impl VipStateMachine {
         }
     }
 
-    fn probe_before_holding(&self, vip: IpAddr, left: u8, now: Instant, actions: &mut Vec<VipAction>) -> VipState {
+    fn probe_before_holding(&self, vip: IpAddr, left: u8, now: Time, actions: &mut Vec<VipAction>) -> VipState {
         actions.push(VipAction::Probe(vip));
         VipState::Probing(left.saturating_sub(1), now + self.timing.answer)
     }
 
-    fn probe_before_releasing(&self, vip: IpAddr, left: u8, now: Instant, actions: &mut Vec<VipAction>) -> VipState {
+    fn probe_before_releasing(&self, vip: IpAddr, left: u8, now: Time, actions: &mut Vec<VipAction>) -> VipState {
         actions.push(VipAction::Probe(vip));
         VipState::Releasing(left.saturating_sub(1), now + self.timing.answer)
     }

@@ -5,7 +5,7 @@ mod rules;
 
 use std::collections::BTreeMap;
 
-use redirector_base::clock::now;
+use redirector_base::clock::Time;
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::node::{NodeId, name};
 use rules::{Audit, Finding, TableDigests};
@@ -116,7 +116,7 @@ impl AuditLoop {
                 peers.insert(node, TableDigests::of(heard));
             }
         }
-        for finding in self.audit.compare(own, status.leader, me, &peers, now()) {
+        for finding in self.audit.compare(own, status.leader, me, &peers, Time::now()) {
             match finding {
                 Finding::Agrees { node } => {
                     event_log.note(Kind::Repair, Some(node), "its tables have the same digests as this node's again");

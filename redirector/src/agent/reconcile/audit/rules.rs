@@ -15,7 +15,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_ebpf::tables::liveness::LinkRx;
 use redirector_ebpf::tables::names::kind;
@@ -30,9 +32,9 @@ use crate::dataplane::desired::{DesiredPool, DesiredPools, DesiredTables};
 use crate::dataplane::maps::committed::ClusterTables;
 use crate::dataplane::maps::{MapsError, committed};
 
-/// How long digests must differ at the same log index, in ns. This is well above the time between two audits of the
+/// How long digests must differ at the same log index. This is well above the time between two audits of the
 /// maps.
-const MIN_DIFFERING: u64 = 3_000_000_000;
+const MIN_DIFFERING: Duration = Duration::from_secs(3);
 
 /// Most Maglev entries of unchanged pools that one audit reads. This takes some milliseconds.
 const ENTRIES_AT_ONCE: usize = 1 << 16;
@@ -95,7 +97,7 @@ pub(super) struct Audit {
     digest: Option<u64>,
     /// The first unchanged pool that the next audit reads.
     next: u16,
-    differing: BTreeMap<NodeId, (TableDigests, TableDigests, u64)>,
+    differing: BTreeMap<NodeId, (TableDigests, TableDigests, Time)>,
     reported: BTreeMap<NodeId, ()>,
 }
 
@@ -228,7 +230,7 @@ impl Audit {
         leader: Option<NodeId>,
         me: NodeId,
         peers: &BTreeMap<NodeId, TableDigests>,
-        time: u64,
+        time: Time,
     ) -> Vec<Finding> {
         let mut findings = Vec::new();
         self.differing.retain(|node, _| peers.contains_key(node));
@@ -247,7 +249,7 @@ impl Audit {
                     .filter(|(own_before, theirs_before, _)| (*own_before, *theirs_before) == (own, theirs));
                 let since = known.map_or(time, |(_, _, since)| *since);
                 self.differing.insert(node, (own, theirs, since));
-                if time.saturating_sub(since) >= MIN_DIFFERING && self.reported.insert(node, ()).is_none() {
+                if time - since >= MIN_DIFFERING && self.reported.insert(node, ()).is_none() {
                     let is_mine = is_wrong(own, leader, me, peers);
                     findings.push(Finding::Differs { node, applied: own.applied, is_mine });
                 }
@@ -313,16 +315,19 @@ mod tests {
     fn lasting_difference_is_reported_once() {
         let mut audit = Audit::default();
         let others = peers(&[(NodeId(2), RIGHT), (NodeId(3), WRONG)]);
-        assert_eq!(audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &others, 0), []);
+        assert_eq!(audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &others, Time::ZERO), []);
         let behind = peers(&[(NodeId(2), RIGHT), (NodeId(3), TableDigests { applied: LogIndex(6), ..WRONG })]);
-        assert_eq!(audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &behind, MIN_DIFFERING / 2), []);
-        assert_eq!(audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &others, MIN_DIFFERING), []);
+        assert_eq!(audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &behind, Time::ZERO + MIN_DIFFERING / 2), []);
+        assert_eq!(audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &others, Time::ZERO + MIN_DIFFERING), []);
         let differs = Finding::Differs { node: NodeId(3), applied: LogIndex(7), is_mine: false };
-        assert_eq!(audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &others, 2 * MIN_DIFFERING), [differs]);
-        assert_eq!(audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &others, 3 * MIN_DIFFERING), []);
+        assert_eq!(
+            audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &others, Time::ZERO + 2 * MIN_DIFFERING),
+            [differs]
+        );
+        assert_eq!(audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &others, Time::ZERO + 3 * MIN_DIFFERING), []);
         let same = peers(&[(NodeId(2), RIGHT), (NodeId(3), RIGHT)]);
         assert_eq!(
-            audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &same, 3 * MIN_DIFFERING),
+            audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &same, Time::ZERO + 3 * MIN_DIFFERING),
             [Finding::Agrees { node: NodeId(3) }]
         );
     }
@@ -351,6 +356,8 @@ mod tests {
             TableDigests { applied: LogIndex::NONE, ..RIGHT },
             peers(&[(NodeId(2), TableDigests { applied: LogIndex::NONE, ..WRONG })]),
         );
-        assert!((0..9).all(|at| audit.compare(own, None, NodeId(1), &others, at * MIN_DIFFERING).is_empty()));
+        assert!(
+            (0..9).all(|at| audit.compare(own, None, NodeId(1), &others, Time::ZERO + at * MIN_DIFFERING).is_empty())
+        );
     }
 }

@@ -1,5 +1,6 @@
 //! Tests for rejected batches and rejected flows.
 
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_ebpf::tables::flow::FlowState;
 
@@ -35,7 +36,7 @@ fn batch(header: Header, flows: &[FlowCopy], backend: &str) -> Vec<u8> {
 fn receive(world: &mut World, from: NodeId, bytes: &[u8]) -> BatchOutcome {
     let now = world.now;
     let Node { receiver, flows, names, .. } = world.node_mut(NodeId(2));
-    receiver.handle_batch(from, bytes, flows, names, now)
+    receiver.handle_batch(from, bytes, flows, names, Time::from_nanos(now))
 }
 
 fn verdict(outcome: &BatchOutcome) -> (BatchStatus, u64) {
@@ -118,8 +119,8 @@ fn false_answers_acknowledge_nothing() {
     let now = world.now + SECOND;
     let Node { machine, flows, names, .. } = world.node_mut(NodeId(1));
     machine.handle_connected(&[NodeId(2)]);
-    machine.handle_tick(flows, now);
-    machine.handle_tick(flows, now + SECOND);
+    machine.handle_tick(flows, Time::from_nanos(now));
+    machine.handle_tick(flows, Time::from_nanos(now + SECOND));
     let mut at = now + SECOND;
     let valid = Answer {
         verdict: BatchStatus::Taken,
@@ -138,11 +139,11 @@ fn false_answers_acknowledge_nothing() {
         Answer { incarnation: 8, missed: (0..=u16::MAX).collect(), ..valid },
     ] {
         at += 10 * SECOND;
-        machine.handle_tick(flows, at);
-        let batches = machine.poll_batches(flows, names, at);
+        machine.handle_tick(flows, Time::from_nanos(at));
+        let batches = machine.poll_batches(flows, names, Time::from_nanos(at));
         assert_eq!(batches.len(), 1);
-        machine.handle_answer(NodeId(2), batches[0].sequence, Some(false_answer), at);
-        assert_eq!(machine.counters(at)[&NodeId(2)].acknowledged, 0);
+        machine.handle_answer(NodeId(2), batches[0].sequence, Some(false_answer), Time::from_nanos(at));
+        assert_eq!(machine.counters(Time::from_nanos(at))[&NodeId(2)].acknowledged, 0);
     }
 }
 

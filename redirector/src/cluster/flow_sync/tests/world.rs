@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::packet::{Address, Tuple, protocol};
@@ -79,7 +80,7 @@ impl Flows for Table {
         &self,
         record: &FlowRecord,
         _: bool,
-        _: u64,
+        _: Time,
         entry: &dyn Fn(u32) -> FlowEntry,
         takes: &dyn Fn(&Flow) -> bool,
     ) -> InsertResult {
@@ -218,9 +219,9 @@ impl World {
             }
             node.machine.handle_connected(&connected);
             node.receiver.handle_connected(&connected);
-            node.machine.handle_tick(&node.flows, now);
+            node.machine.handle_tick(&node.flows, Time::from_nanos(now));
             let damage = node.damage;
-            for mut batch in node.machine.poll_batches(&node.flows, &node.names, now) {
+            for mut batch in node.machine.poll_batches(&node.flows, &node.names, Time::from_nanos(now)) {
                 if damage && batch.bytes.len() > 100 {
                     batch.bytes[60] ^= 4;
                     self.node_mut(id).damage = false;
@@ -239,7 +240,7 @@ impl World {
             match message {
                 Message::Batch { from, batch } => self.deliver_batch(from, batch),
                 Message::Answer { from, to, sequence, answer } => {
-                    self.node_mut(to).machine.handle_answer(from, sequence, answer, now);
+                    self.node_mut(to).machine.handle_answer(from, sequence, answer, Time::from_nanos(now));
                 }
             }
         }
@@ -249,8 +250,9 @@ impl World {
         let (now, sequence, connected) = (self.now, batch.sequence, self.connected(from, batch.to));
         let node = self.node_mut(batch.to);
         let answer = if connected && !node.deaf {
-            let outcome = node.receiver.handle_batch(from, &batch.bytes, &node.flows, &node.names, now);
-            outcome.decided.iter().for_each(|decided| node.machine.handle_decided(*decided, now));
+            let outcome =
+                node.receiver.handle_batch(from, &batch.bytes, &node.flows, &node.names, Time::from_nanos(now));
+            outcome.decided.iter().for_each(|decided| node.machine.handle_decided(*decided, Time::from_nanos(now)));
             let answer = Answer::read(&outcome.answer, CLUSTER).expect("a valid answer");
             Some(answer).filter(|_| !std::mem::take(&mut node.lose_answer))
         } else {
@@ -281,7 +283,7 @@ impl World {
         let now = self.now;
         let node = self.node_mut(id);
         let backend = node.flow(port).expect("a flow").entry.backend();
-        node.machine.handle_event(key(port), backend, now, now);
+        node.machine.handle_event(key(port), backend, Time::from_nanos(now), Time::from_nanos(now));
     }
 
     /// A node sees a packet of a flow.
@@ -381,7 +383,7 @@ impl World {
 
     pub(super) fn counters(&mut self, id: NodeId, peer: NodeId) -> PeerCounters {
         let now = self.now;
-        self.node_mut(id).machine.counters(now)[&peer].clone()
+        self.node_mut(id).machine.counters(Time::from_nanos(now))[&peer].clone()
     }
 
     pub(super) fn complete(&self, id: NodeId) -> BTreeSet<NodeId> {

@@ -1,5 +1,6 @@
 //! Backends that fail, come back, start slowly and drain.
 
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 
 use super::*;
@@ -13,7 +14,7 @@ fn with_slow_start(nodes: u8, backends: &[&str], weight: u32, ms: u64) -> World 
     let pools = BTreeMap::from([("web".to_owned(), PoolWeights(backends))]);
     let apply = Command::apply_text("a", None, pools);
     world.state.apply(world.state.index.next(), &apply).unwrap();
-    world.times.slow_starts = BTreeMap::from([("web".to_owned(), ms)]);
+    world.times.slow_starts = BTreeMap::from([("web".to_owned(), Duration::from_millis(ms))]);
     world
 }
 
@@ -86,13 +87,13 @@ fn slow_start_moves_entries_only_to_the_returning_backend() {
     (0..50).for_each(|_| live(&mut world));
     assert_eq!(share(&current(&world)), 0);
     find(&mut world, &[]);
-    let (mut last, mut levels, mut began) = (current(&world), Vec::new(), 0);
+    let (mut last, mut levels, mut began) = (current(&world), Vec::new(), Time::ZERO);
     for _ in 0..200 {
         live(&mut world);
         let now = current(&world);
         if now != last {
             began = if levels.is_empty() { world.now } else { began };
-            levels.push((share(&now), world.now - began));
+            levels.push((share(&now), (world.now - began).as_millis()));
             let moved_between_others = last.iter().zip(&now).filter(|(old, new)| old != new && **new != 1).count();
             assert!(
                 moved_between_others * 25 < now.len(),
@@ -241,9 +242,9 @@ fn failed_backend_moves_slots_of_node_without_agent_early() {
         while world.state.slots.iter().any(uses_node) {
             world.catch_up();
             world.pass();
-            assert!(world.now - began < 60_000, "node 3 keeps its slots");
+            assert!(world.now - began < MINUTE, "node 3 keeps its slots");
         }
-        let took = world.now - began;
+        let took = (world.now - began).as_millis();
         assert!((expected..expected + 5_000).contains(&took), "{took} ms, a backend is down: {is_down}");
     }
 }
@@ -273,7 +274,7 @@ fn drain_for(world: &mut World, ms: u64) -> Option<u8> {
 #[test]
 fn drain_time_survives_a_change_of_leader() {
     let mut world = with_slow_start(3, &["one", "two"], 1, 0);
-    world.times.drains = BTreeMap::from([("web".to_owned(), 32_000)]);
+    world.times.drains = BTreeMap::from([("web".to_owned(), Duration::from_secs(32))]);
     assert_eq!(drain_for(&mut world, 5_000), None, "no backend drains");
     set_weight_of_one(&mut world, "b", 0);
     assert_eq!(drain_for(&mut world, 16_200), Some(8));
@@ -297,12 +298,12 @@ fn drain_time_survives_a_change_of_leader() {
 #[test]
 fn follower_does_not_count_drain_time() {
     let mut world = with_slow_start(1, &["one", "two"], 1, 0);
-    world.times.drains = BTreeMap::from([("web".to_owned(), 1_000)]);
+    world.times.drains = BTreeMap::from([("web".to_owned(), Duration::from_secs(1))]);
     set_weight_of_one(&mut world, "b", 0);
     let rounds = (0..100).find(|_| drain_for(&mut world, 100) == Some(DRAIN_PARTS));
     assert!((9..=12).contains(&rounds.unwrap()), "{rounds:?} x 100 ms");
     let mut world = with_slow_start(1, &["one", "two"], 1, 0);
-    world.times.drains = BTreeMap::from([("web".to_owned(), 64_000)]);
+    world.times.drains = BTreeMap::from([("web".to_owned(), Duration::from_secs(64))]);
     set_weight_of_one(&mut world, "b", 0);
     assert_eq!(drain_for(&mut world, 4_200), Some(1));
     let (vips, times, status) = (BTreeMap::new(), world.times.clone(), world.status());
@@ -318,8 +319,8 @@ fn follower_does_not_count_drain_time() {
         service_pools: None,
         times: &times,
     };
-    assert!(world.planner.plan(&view, world.now + 60_000).is_empty());
-    world.now += 60_000;
+    assert!(world.planner.plan(&view, world.now + MINUTE).is_empty());
+    world.now += MINUTE;
     assert_eq!(drain_for(&mut world, 3_000), Some(1), "a follower does not count the time");
 }
 

@@ -1,6 +1,7 @@
 mod backends;
 mod witness;
 
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 
 use super::*;
@@ -9,6 +10,8 @@ use crate::dataplane::slots::target;
 use crate::health::host::FULL_SHARE;
 
 const SLOTS: u32 = 256;
+const PASS: Duration = Duration::from_millis(100);
+const MINUTE: Duration = Duration::from_secs(60);
 
 /// A committed state with its planner, and the reports that its nodes send.
 struct World {
@@ -19,7 +22,7 @@ struct World {
     times: PoolTimers,
     /// Members that the configuration does not list any more.
     removed: BTreeSet<NodeId>,
-    now: u64,
+    now: Time,
 }
 
 impl World {
@@ -46,7 +49,7 @@ impl World {
             vips: BTreeMap::new(),
             times: PoolTimers::default(),
             removed: BTreeSet::new(),
-            now: 0,
+            now: Time::ZERO,
         }
     }
 
@@ -68,7 +71,7 @@ impl World {
 
     /// Advances time by 100 ms: nodes report, and all proposals are committed.
     fn pass(&mut self) -> Vec<Command> {
-        self.now += 100;
+        self.now += PASS;
         for (&id, report) in &self.reports {
             self.planner.handle_report(id, report.clone(), self.now);
         }
@@ -202,7 +205,7 @@ fn owner_keeps_slot_until_next_owner_has_the_flows() {
                 assert!(old.ranks.contains(&id) && resynced[&id] >= old.since);
             }
         }
-        if world.now.is_multiple_of(700) {
+        if (world.now - Time::ZERO).as_millis().is_multiple_of(700) {
             world.catch_up();
         }
     }
@@ -218,7 +221,7 @@ fn node_without_agent_loses_its_slots_until_agent_is_back() {
     for id in [1, 2].map(NodeId) {
         world.reports.get_mut(&id).unwrap().silent.insert(NodeId(3));
     }
-    let ticks = PlannerTimeouts::default().silent / 100;
+    let ticks = PlannerTimeouts::default().silent.as_millis() / 100;
     for _ in 0..ticks {
         assert_eq!(world.pass(), [], "the agent may only be restarting");
     }
@@ -234,14 +237,14 @@ fn node_without_agent_loses_its_slots_until_agent_is_back() {
 
 #[test]
 fn previous_owner_is_cleared_after_new_flows_expired() {
-    for (new_flows, asked_for) in [(0, PlannerTimeouts::default().forwarding), (60_000, 60_000)] {
+    for (new_flows, asked_for) in [(Duration::ZERO, PlannerTimeouts::default().forwarding), (MINUTE, MINUTE)] {
         let mut world = World::of(3);
         world.times.new_flows = new_flows;
         world.settle();
         for slot in &mut world.state.slots {
             slot.previous = slot.ranks[1];
         }
-        for _ in 0..asked_for / 100 {
+        for _ in 0..asked_for.as_millis() / 100 {
             assert_eq!(world.pass(), [], "only the previous owners may know some flows");
         }
         assert!(matches!(world.pass()[..], [Command::Forget { .. }]));
@@ -324,7 +327,7 @@ fn lost_disk_is_replaced_and_unknown_node_is_not_added() {
             service_pools: None,
             times,
         };
-        voters::Voters::default().step(&view, 0, 0)
+        voters::Voters::default().step(&view, Time::ZERO, Duration::ZERO)
     };
     let mut state = world.state.clone();
     assert_eq!(next_command(&state, NodeId(9), &[]), None);

@@ -3,7 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 
 use super::{CommitResult, ConsensusOverview, ProposeError};
@@ -29,11 +31,11 @@ pub enum Effect<A> {
     Publish,
 }
 
-/// Time between a witness's attempts to pass leadership to a node, in ms.
-const YIELD: u64 = 10_000;
+/// Time between a witness's attempts to pass leadership to a node.
+const YIELD: Duration = Duration::from_millis(10_000);
 
-/// Time between equal reports to the same leader, in ms. It is well below the time for which reports are valid.
-const REPORT: u64 = 200;
+/// Time between equal reports to the same leader. It is well below the time for which reports are valid.
+const REPORT: Duration = Duration::from_millis(200);
 
 /// What the planner takes from the configuration.
 #[derive(Clone, Debug, Default)]
@@ -66,11 +68,11 @@ pub struct Coordinator<D: Disk, A> {
     pub config: PlannerConfig,
     report: NodeReport,
     /// The leader that got the current report last, and when.
-    reported: Option<(NodeId, u64)>,
+    reported: Option<(NodeId, Time)>,
     node: NodeId,
     cluster: u32,
     /// When this node, as a leading witness, last tried to pass leadership on.
-    yielded_at: Option<u64>,
+    yielded_at: Option<Time>,
     outputs: VecDeque<Effect<A>>,
 }
 
@@ -97,7 +99,7 @@ impl<D: Disk, A> Coordinator<D, A> {
     }
 
     /// Handles a message from another node's coordinator.
-    pub fn handle_message(&mut self, from: NodeId, payload: &[u8], now: u64) {
+    pub fn handle_message(&mut self, from: NodeId, payload: &[u8], now: Time) {
         if codec::says(payload, Kind::Report) {
             match NodeReport::open(self.cluster, payload) {
                 Ok(report) => {
@@ -122,7 +124,7 @@ impl<D: Disk, A> Coordinator<D, A> {
     }
 
     /// Sets this node's report. It stays valid until the next call.
-    pub fn handle_report(&mut self, report: NodeReport, now: u64) {
+    pub fn handle_report(&mut self, report: NodeReport, now: Time) {
         let config = self.machine.config();
         let report = NodeReport { name: config.name.clone(), versions: config.versions, ..report };
         if report != self.report {
@@ -134,7 +136,7 @@ impl<D: Disk, A> Coordinator<D, A> {
     }
 
     /// Plans at once if clients wait for the decision.
-    fn plan_early(&mut self, now: u64) {
+    fn plan_early(&mut self, now: Time) {
         if self.planner.take_news(self.machine.state()) {
             self.round(now);
         }
@@ -153,7 +155,7 @@ impl<D: Disk, A> Coordinator<D, A> {
     }
 
     /// Sends the report to the leader. If this node leads, also proposes the planner's steps. Call it periodically.
-    pub fn round(&mut self, now: u64) {
+    pub fn round(&mut self, now: Time) {
         let status = self.machine.status();
         self.send_report(&status, now);
         self.yield_leadership(&status, now);
@@ -226,7 +228,7 @@ impl<D: Disk, A> Coordinator<D, A> {
     }
 
     /// A witness passes leadership to a node as soon as it can, since it has no data plane to report for the planner.
-    fn yield_leadership(&mut self, status: &RaftStatus, now: u64) {
+    fn yield_leadership(&mut self, status: &RaftStatus, now: Time) {
         if !self.machine.config().witness || status.role != Role::Leader {
             self.yielded_at = None;
         } else if self.yielded_at.is_none_or(|at| now - at >= YIELD) {
@@ -237,7 +239,7 @@ impl<D: Disk, A> Coordinator<D, A> {
 
     /// Sends the report to the leader, unless the leader got the same one less than [`REPORT`] ago. The leader may be
     /// this node.
-    fn send_report(&mut self, status: &RaftStatus, now: u64) {
+    fn send_report(&mut self, status: &RaftStatus, now: Time) {
         if self.reported.is_some_and(|(to, at)| Some(to) == status.leader && now - at < REPORT) {
             return;
         }

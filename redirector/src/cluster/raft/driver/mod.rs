@@ -19,11 +19,12 @@ use coordinator::{Coordinator, PlannerConfig};
 use crossbeam::atomic::AtomicCell;
 use crossbeam::channel::{TrySendError, bounded};
 use redirector_base::breaker::Breaker;
+use redirector_base::clock::Time;
 use redirector_base::node::{NodeId, name};
 use redirector_base::waker::{ThreadWaker, WakingSender};
 use thread::{Call, Thread};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::log::OpenError;
 use super::log::disk::BreakerDisk;
@@ -100,7 +101,7 @@ pub struct Handle {
     state: watch::Receiver<Arc<ClusterState>>,
     overview: watch::Receiver<ConsensusOverview>,
     events: broadcast::Sender<Event>,
-    progress: Arc<AtomicCell<std::time::Instant>>,
+    progress: Arc<AtomicCell<Time>>,
     /// Events since the start, for the first caller of [`Handle::events`].
     first: Arc<Mutex<Option<broadcast::Receiver<Event>>>>,
 }
@@ -122,14 +123,13 @@ pub fn start(
     let overview = ConsensusOverview { me, status: machine.status(), counters: machine.counters().clone() };
     let (publish_overview, overview) = watch::channel(overview);
     let (events, first) = broadcast::channel(64);
-    let progress = Arc::new(AtomicCell::new(std::time::Instant::now()));
+    let progress = Arc::new(AtomicCell::new(Time::now()));
     let thread = Thread {
         coordinator: Coordinator::new(machine, timeouts, planner),
         transport: transport.clone(),
         state: publish_state,
         overview: publish_overview,
         events: events.clone(),
-        started: std::time::Instant::now(),
         progress: Arc::clone(&progress),
         ended: None,
     };
@@ -151,8 +151,7 @@ async fn receive(mut inbox: mpsc::Receiver<Incoming>, handle: Handle) {
             continue;
         }
         let call = move |thread: &mut Thread| {
-            let now = thread.now();
-            thread.coordinator.handle_message(from, &payload, now);
+            thread.coordinator.handle_message(from, &payload, Time::now());
         };
         match handle.calls.try_send(Box::new(call)) {
             Ok(()) => {}
@@ -209,14 +208,14 @@ impl Handle {
 
     /// Proposes a change, on any node: the proposal is forwarded to the leader.
     pub async fn propose(&self, command: Command) -> Result<CommitResult, ProposeError> {
-        let until = Instant::now() + LEADER_TIMEOUT;
+        let until = Time::now() + LEADER_TIMEOUT;
         loop {
             let mut answer = self.propose_here(command.clone()).await;
             if let Err(ProposeError::NotTaken(ProposalError::NotLeader(leader))) = answer {
                 answer = self.propose_at(leader, &command).await;
             }
             let why = match answer {
-                Err(ProposeError::NotTaken(why)) if why.may_pass() && Instant::now() < until => why,
+                Err(ProposeError::NotTaken(why)) if why.may_pass() && Time::now() < until => why,
                 Err(ProposeError::NotTaken(ProposalError::NotLeader(_))) => {
                     return Err(ProposeError::NotTaken(ProposalError::NoQuorum));
                 }
@@ -277,8 +276,7 @@ impl Handle {
     /// then the leader still has an older report, and the caller should try again soon.
     pub fn report(&self, report: NodeReport) -> bool {
         self.call(|thread| {
-            let now = thread.now();
-            thread.coordinator.handle_report(report, now);
+            thread.coordinator.handle_report(report, Time::now());
         })
     }
 
@@ -345,7 +343,7 @@ impl Handle {
 /// # Errors
 /// A peer does not know this node, or this node does not know one of its cluster. Then there may be a cluster already.
 pub(crate) async fn wait_for_peers(transport: &Transport) -> Result<(), BootstrapError> {
-    let deadline = Instant::now() + CONNECT_TIMEOUT;
+    let deadline = Time::now() + CONNECT_TIMEOUT;
     loop {
         let transport::Counters { peers, unlisted, .. } = transport.counters();
         if let Some(&node) = unlisted.first() {
@@ -354,7 +352,7 @@ pub(crate) async fn wait_for_peers(transport: &Transport) -> Result<(), Bootstra
         if let Some((&peer, _)) = peers.iter().find(|(_, counters)| counters.refuses_this_node) {
             return Err(BootstrapError::Refused(peer));
         }
-        if peers.values().all(|counters| counters.connected) || Instant::now() > deadline {
+        if peers.values().all(|counters| counters.connected) || Time::now() > deadline {
             return Ok(());
         }
         sleep(RETRY).await;

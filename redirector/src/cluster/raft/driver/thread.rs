@@ -1,10 +1,10 @@
 //! The consensus thread. It owns the coordinator and its disk, and provides the clock.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use crossbeam::atomic::AtomicCell;
 use crossbeam::channel::{Receiver, TryRecvError};
+use redirector_base::clock::Time;
 use redirector_base::waker::ThreadWaker;
 use tokio::sync::{broadcast, oneshot, watch};
 
@@ -29,9 +29,8 @@ pub(super) struct Thread {
     pub(super) state: watch::Sender<Arc<ClusterState>>,
     pub(super) overview: watch::Sender<ConsensusOverview>,
     pub(super) events: broadcast::Sender<Event>,
-    pub(super) started: Instant,
     /// When this node last had a majority, and applied an entry or had none waiting.
-    pub(super) progress: Arc<AtomicCell<Instant>>,
+    pub(super) progress: Arc<AtomicCell<Time>>,
     /// Set to stop the thread. It is notified after the log is closed.
     pub(super) ended: Option<oneshot::Sender<()>>,
 }
@@ -40,7 +39,7 @@ impl Thread {
     /// Runs until [`Self::ended`] is set, or until all handles are dropped.
     pub(super) fn run(mut self, calls: &Receiver<Call>, waker: &ThreadWaker) {
         waker.answer();
-        let (mut next_tick, mut next_round) = (Instant::now() + TICK, Instant::now());
+        let (mut next_tick, mut next_round) = (Time::now() + TICK, Time::now());
         self.act();
         loop {
             match calls.try_recv() {
@@ -57,8 +56,8 @@ impl Thread {
                 let _ = ended.send(());
                 return;
             }
-            let now = Instant::now();
-            next_tick = next_tick.max(now.checked_sub(MAX_CATCH_UP * TICK).unwrap_or(now));
+            let now = Time::now();
+            next_tick = next_tick.max(now - MAX_CATCH_UP * TICK);
             while next_tick <= now {
                 next_tick += TICK;
                 self.coordinator.tick();
@@ -66,7 +65,7 @@ impl Thread {
             }
             if now >= next_round {
                 next_round = now + ROUND;
-                self.coordinator.round(self.now());
+                self.coordinator.round(now);
                 self.act();
             }
         }
@@ -112,17 +111,12 @@ impl Thread {
         let overview = self.coordinator.overview();
         let status = &overview.status;
         if status.has_quorum && (has_new_state || status.applied >= status.last) {
-            self.progress.store(Instant::now());
+            self.progress.store(Time::now());
         }
         self.overview.send_if_modified(|published| {
             let has_changed = *published != overview;
             *published = overview;
             has_changed
         });
-    }
-
-    /// Milliseconds since the thread started.
-    pub(super) fn now(&self) -> u64 {
-        self.started.elapsed().as_millis() as u64
     }
 }

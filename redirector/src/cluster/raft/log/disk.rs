@@ -137,9 +137,10 @@ impl Disk for Memory {
 mod tests {
     use std::sync::mpsc::{Receiver, channel};
     use std::thread;
-    use std::time::{Duration, Instant};
+    use std::time::Duration;
 
     use redirector_base::breaker::{BreakerState, Policy};
+    use redirector_base::clock::Time;
 
     use super::*;
 
@@ -161,9 +162,9 @@ mod tests {
     }
 
     fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-        let deadline = Instant::now() + Duration::from_secs(30);
+        let deadline = Time::now() + Duration::from_secs(30);
         while !holds() {
-            assert!(Instant::now() < deadline, "{what}");
+            assert!(Time::now() < deadline, "{what}");
             thread::sleep(Duration::from_millis(1));
         }
     }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 
 use crate::cluster::planner::{Planner, PlannerInput, PlannerTimeouts, PoolTimers};
@@ -76,7 +77,7 @@ impl Net {
     /// for two seconds.
     pub(super) fn with_planners(nodes: u8, seed: u64) -> Self {
         let mut net = Self::empty(nodes, seed);
-        let timeouts = PlannerTimeouts { voter: 2_000, ..PlannerTimeouts::default() };
+        let timeouts = PlannerTimeouts { voter: std::time::Duration::from_secs(2), ..PlannerTimeouts::default() };
         net.planners = NodeId::up_to(nodes).map(|id| (id, Planner::new(timeouts))).collect();
         net.machines.get_mut(&NodeId(1)).unwrap().bootstrap(|disk| genesis(NodeId(1), disk)).unwrap();
         net.until("all nodes to join", |net| {
@@ -201,7 +202,7 @@ impl Net {
                 service_pools: None,
                 times,
             };
-            for (concern, command) in planner.plan(&input, self.now * TICK) {
+            for (concern, command) in planner.plan(&input, Time::from_millis(self.now * TICK)) {
                 planner.finished(concern);
                 if command.changes_membership() {
                     machine.propose(&command);

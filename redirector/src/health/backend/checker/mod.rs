@@ -15,7 +15,7 @@ use input::PathsInput;
 use path::{Watch, name, tracked_path};
 use redirector_base::boot::boot_id;
 use redirector_base::breaker::Breakers;
-use redirector_base::clock::now;
+use redirector_base::clock::Time;
 use redirector_ebpf::tables::Backend;
 use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::path_monitor::{MONITORS, PathMonitorConfig, TrackedPath};
@@ -59,7 +59,7 @@ pub(crate) struct Paths {
     sessions: Vec<CheckResult>,
     rules: PathMonitorConfig,
     /// Time of the last passive check.
-    checked_at: Duration,
+    checked_at: Time,
     checked: CheckedPaths,
     /// Paths whose state can change at any time. All others need a new result, a passive check or a change of a carrier.
     unsteady: Vec<u16>,
@@ -90,7 +90,7 @@ impl Paths {
             breakers: breakers.clone(),
             sessions: Vec::new(),
             rules: PathMonitorConfig::default(),
-            checked_at: Duration::ZERO,
+            checked_at: Time::ZERO,
             checked: CheckedPaths::default(),
             unsteady: Vec::new(),
             seen_changes: 0,
@@ -106,7 +106,7 @@ impl Paths {
         }
         // If this fails, the next call tries again.
         self.input = None;
-        let clock = Duration::from_nanos(now());
+        let clock = Time::now();
         let previous = std::mem::take(&mut self.previous);
         for (_, (row, _)) in previous.iter().filter(|(id, _)| !desired.watched.contains_key(id)) {
             self.maps.set_tracked_path(*row, TrackedPath::default());
@@ -232,7 +232,7 @@ impl Paths {
     }
 
     /// Sets the state of a path that is new to this agent. If an earlier agent left it in the maps, its state is kept.
-    fn adopt(&self, id: u16, watch: &mut Watch, was_there: bool, clock: Duration) {
+    fn adopt(&self, id: u16, watch: &mut Watch, was_there: bool, clock: Time) {
         let latch = self.maps.latch(id);
         if !was_there {
             latch.why.store(0);
@@ -273,8 +273,8 @@ impl Paths {
 
     /// Updates the state of the paths and their alive bits.
     pub(crate) fn step(&mut self) {
-        let time = now();
-        let clock = Duration::from_nanos(time);
+        let clock = Time::now();
+        let time = clock.as_nanos();
         self.run_passive_checks(clock);
         let changes = probe::changes();
         let has_results = std::mem::replace(&mut self.seen_changes, changes) != changes;
@@ -292,7 +292,7 @@ impl Paths {
 
     /// Updates the state of these paths.
     fn observe(&mut self, paths: Vec<u16>, time: u64) {
-        let clock = Duration::from_nanos(time);
+        let clock = Time::from_nanos(time);
         for id in paths {
             let Some(watch) = self.paths.get(&id) else { continue };
             let is_used = |path: u16| self.paths.get(&path).is_some_and(|watch| watch.health.admitted);
@@ -347,8 +347,8 @@ impl Paths {
     }
 
     /// Runs the passive checks once per [`TICK`].
-    fn run_passive_checks(&mut self, clock: Duration) {
-        if clock.saturating_sub(self.checked_at) < TICK {
+    fn run_passive_checks(&mut self, clock: Time) {
+        if clock - self.checked_at < TICK {
             return;
         }
         self.checked_at = clock;
@@ -464,11 +464,11 @@ impl Paths {
 
     /// Returns the state of all paths, for `get paths`.
     pub(crate) fn status(&self, stats: &BTreeMap<u16, PathMonitorStats>) -> Vec<PathStatus> {
-        let clock = Duration::from_nanos(now());
+        let clock = Time::now();
         let statuses = self.paths.iter().map(|(&path, watch @ Watch { monitor, health, probed, .. })| PathStatus {
             path,
             state: health.state,
-            state_age_ms: clock.saturating_sub(health.since).as_millis() as u64,
+            state_age_ms: (clock - health.since).as_millis() as u64,
             reason: watch.why(),
             failures: health.falls,
             heartbeats: monitor.and_then(|monitor| stats.get(&monitor).copied()),

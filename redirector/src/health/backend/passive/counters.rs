@@ -1,8 +1,8 @@
 //! Passive checks: XDP counts TCP events of each path, and the agent judges the path by them.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_ebpf::tables::Backend;
 use serde::{Deserialize, Serialize};
 
@@ -53,7 +53,7 @@ impl Flows {
         path: u16,
         path_rank: (u16, u8, Backend),
         passive: PassiveCheckMode,
-        now: Duration,
+        now: Time,
     ) -> Self {
         let (backend, rank, entry) = path_rank;
         let others = entry.paths.into_iter().filter(|other| ![0, path].contains(other)).collect();
@@ -74,7 +74,7 @@ impl Flows {
     }
 
     /// Returns whether the path must stay out. It needs another path of its backend that is `admitted`.
-    pub(crate) fn is_ejected(&self, now: Duration, admitted: impl Fn(u16) -> bool) -> bool {
+    pub(crate) fn is_ejected(&self, now: Time, admitted: impl Fn(u16) -> bool) -> bool {
         self.passive == PassiveCheckMode::Eject
             && self.signals.is_out(now)
             && self.others.iter().any(|other| admitted(*other))
@@ -97,7 +97,7 @@ impl Flows {
     }
 
     /// Takes the path out until its next trial.
-    pub(crate) fn eject(&mut self, now: Duration) {
+    pub(crate) fn eject(&mut self, now: Time) {
         self.signals.eject(now);
     }
 

@@ -18,6 +18,8 @@ use std::fmt;
 use std::ops::Add;
 use std::time::Duration;
 
+use redirector_base::clock::Time;
+
 use crate::dataplane::maps::paths::Counts;
 use crate::health::heartbeat::FlapDamping;
 
@@ -85,7 +87,7 @@ pub struct Signals {
 
 impl Signals {
     /// Creates the check. `counted` is the current state of the path's counters.
-    pub fn new(now: Duration, counted: Counts) -> Self {
+    pub fn new(now: Time, counted: Counts) -> Self {
         Self {
             counted,
             ticks: VecDeque::new(),
@@ -149,7 +151,7 @@ impl Signals {
     }
 
     /// Takes the path out until its next trial, and forgets its counts.
-    pub fn eject(&mut self, now: Duration) {
+    pub fn eject(&mut self, now: Time) {
         self.trial.pass(now);
         self.trial.record_failure(now, TRIAL_PAUSE.0, TRIAL_PAUSE.1);
         self.fault = self.complaint.take();
@@ -158,7 +160,7 @@ impl Signals {
     }
 
     /// Whether the path must stay out.
-    pub fn is_out(&self, now: Duration) -> bool {
+    pub fn is_out(&self, now: Time) -> bool {
         self.trial.holds(now)
     }
 }
@@ -182,7 +184,7 @@ fn complaint(own: Counts, others: Counts) -> Option<PassiveFault> {
 mod tests {
     use super::*;
 
-    const T: Duration = Duration::from_secs(1000);
+    const T: Time = Time::from_secs(1000);
 
     fn counts(opened: u64, again: u64, resets: u64) -> Counts {
         Counts { syns: opened, retransmits: again, resets }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_base::breaker::{Breaker, Breakers, Policy};
+use redirector_base::clock::Time;
 use rustix::process::{Resource, getrlimit};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Semaphore;
@@ -16,7 +17,6 @@ use super::neighbour::NeighbourProber;
 use super::via_vip::{VipConnector, VipProber};
 use super::{ProbeResults, ProbeStateMachine, Rules, StartError, Target, ask};
 use crate::health::backend::down_cause::CheckFailure;
-use crate::health::backend::results::clock;
 
 /// Minimum limit for concurrent probes. With more targets the limit grows, so that all can run at once, up to half of
 /// the process's limit for open files.
@@ -44,7 +44,7 @@ async fn run(
     let mut turn = 0;
     loop {
         let due = results.machine().due;
-        tokio::time::sleep(due.saturating_sub(clock())).await;
+        tokio::time::sleep(due - Time::now()).await;
         // Before the circuit breaker: its trial call must not time out in this queue.
         let Ok(one) = tries.acquire().await else { return };
         let permit = match breaker.acquire() {
@@ -55,7 +55,7 @@ async fn run(
                 continue;
             }
         };
-        let begins = clock();
+        let begins = Time::now();
         results.machine().begins(begins, random());
         let (deadline, mut open) = (Deadline::after(target.probe.timeout), None);
         let vip = vips.map(|vips| vips.reserve(turn, &target.probe.question)).transpose();
@@ -65,7 +65,7 @@ async fn run(
         };
         permit.report_result(&result);
         turn += usize::from(result.is_ok());
-        let ends = clock();
+        let ends = Time::now();
         results.machine().ended(ends, result.map(|()| Some(ends - begins)));
         if let Some(stream) = open {
             connect::close(stream, deadline).await;
@@ -171,7 +171,7 @@ impl Prober {
         // All VIPs must answer before the path is healthy.
         let rise = probe.rise.max(target.vips.as_ref().map_or(0, |path| path.vips.len() as u32));
         let rules = Rules { interval: probe.interval, jitter: probe.jitter, rise, fall: probe.fall };
-        let results = Arc::new(ProbeResults::new(kind, ProbeStateMachine::new(rules, clock(), random())));
+        let results = Arc::new(ProbeResults::new(kind, ProbeStateMachine::new(rules, Time::now(), random())));
         let (own, target, tries) = (results.clone(), target.clone(), self.tries.clone());
         let neighbours = self.neighbours.clone();
         let task = runtime.spawn(async move { run(&own, &breaker, &target, vips.as_ref(), &neighbours, &tries).await });

@@ -1,5 +1,6 @@
 //! One checked host: turns its questions into frames.
 
+use redirector_base::clock::Time;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::net::IpAddr;
@@ -88,12 +89,12 @@ impl Host {
     }
 
     /// Returns until when a symptom counts that is seen now.
-    pub(super) fn symptom_end(&self, now: Duration) -> Duration {
+    pub(super) fn symptom_end(&self, now: Time) -> Time {
         now + self.symptom_interval() * SYMPTOM_LIFETIME
     }
 
     /// Queues the frames of a question, and those that look for symptoms if they are due.
-    pub(super) fn ask(&mut self, question: &Question, now: Duration, sockets: &mut Sockets) {
+    pub(super) fn ask(&mut self, question: &Question, now: Time, sockets: &mut Sockets) {
         let Question { service, asks_neighbour } = question;
         self.queue(Request::Syn, service, sockets);
         if service.expected == Expected::OpenUdpPort {
@@ -114,7 +115,7 @@ impl Host {
     }
 
     /// Probes more often, so that the symptom lasts as long as its cause.
-    pub(super) fn note_claim(&mut self, now: Duration) {
+    pub(super) fn note_claim(&mut self, now: Time) {
         self.claim_probe_due = self.claim_probe_due.min(now + SYMPTOM_INTERVAL);
     }
 

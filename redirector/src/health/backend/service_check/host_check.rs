@@ -11,6 +11,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use redirector_base::clock::Time;
+
 use super::packet::{Answer, AnswerKind};
 use crate::config::ServiceCheckTiming;
 use crate::dataplane::desired::checks::{CheckedService, Expected, SERVICES_MAX};
@@ -45,16 +47,16 @@ pub(super) struct HostCheck {
     /// In the order of [`CheckedService`].
     services: Vec<Service>,
     /// When to act next for each service.
-    schedule: BTreeSet<(Duration, usize)>,
+    schedule: BTreeSet<(Time, usize)>,
     timing: ServiceCheckTiming,
     /// Time between two checks of a service while its result is sure.
     interval: Duration,
     /// Whether the host is asked by ARP or ND where a service may be silent.
     is_neighbour: bool,
-    neighbour_answered_at: Duration,
-    answered_at: Duration,
+    neighbour_answered_at: Time,
+    answered_at: Time,
     /// When other services were last made due.
-    hurried_at: Duration,
+    hurried_at: Time,
     /// Services that have fallen silent since the host's last answer.
     silent_services: usize,
 }
@@ -84,26 +86,26 @@ enum Failure {
 struct Service {
     checked: CheckedService,
     results: Arc<ProbeResults>,
-    due: Duration,
+    due: Time,
     /// When the last request was sent.
-    sent: Duration,
+    sent: Time,
     /// Whether that request has no result yet.
     is_open: bool,
     /// When its host last answered a SYN.
-    answered_at: Option<Duration>,
+    answered_at: Option<Time>,
     /// When its host last said that the UDP port is closed. `None` while the port is open.
-    refused_at: Option<Duration>,
+    refused_at: Option<Time>,
     /// Requests since its last answer.
     unanswered: u8,
 }
 
 impl Service {
-    fn new(checked: CheckedService, results: Arc<ProbeResults>, due: Duration) -> Self {
+    fn new(checked: CheckedService, results: Arc<ProbeResults>, due: Time) -> Self {
         Self {
             checked,
             results,
             due,
-            sent: Duration::ZERO,
+            sent: Time::ZERO,
             is_open: false,
             answered_at: None,
             refused_at: None,
@@ -128,7 +130,7 @@ impl Service {
 }
 
 /// Creates the results of a service that has not been checked yet.
-pub(super) fn new_results(timing: ServiceCheckTiming, now: Duration) -> Arc<ProbeResults> {
+pub(super) fn new_results(timing: ServiceCheckTiming, now: Time) -> Arc<ProbeResults> {
     let rules = Rules { interval: timing.interval, jitter: 0, rise: RISE, fall: timing.fall };
     Arc::new(ProbeResults::new("service", ProbeStateMachine::new(rules, now, 0)))
 }
@@ -141,16 +143,16 @@ impl HostCheck {
             timing,
             interval: timing.interval,
             is_neighbour,
-            neighbour_answered_at: Duration::ZERO,
-            answered_at: Duration::ZERO,
-            hurried_at: Duration::ZERO,
+            neighbour_answered_at: Time::ZERO,
+            answered_at: Time::ZERO,
+            hurried_at: Time::ZERO,
             silent_services: 0,
         }
     }
 
     /// Sets the services, and the least time between two checks of each. New ones are spread over the interval. `phase`,
     /// from 0 to 1, shifts them against those of other hosts.
-    pub(super) fn configure(&mut self, services: HostResults, least: Duration, phase: f64, now: Duration) {
+    pub(super) fn configure(&mut self, services: HostResults, least: Duration, phase: f64, now: Time) {
         let count = services.len().max(1) as u32;
         self.interval = self.timing.interval.max(least).max(HOST_PACE * count);
         let step = self.interval / count;
@@ -170,7 +172,7 @@ impl HostCheck {
 
     /// Returns the next request that is due. Checks without an answer end first. They do not count if this node has
     /// dropped packets since their start; it last did at `dropped_at`.
-    pub(super) fn next(&mut self, now: Duration, dropped_at: Option<Duration>) -> Option<Question> {
+    pub(super) fn next(&mut self, now: Time, dropped_at: Option<Time>) -> Option<Question> {
         loop {
             let (_, index) = self.schedule.first().copied().filter(|(due, _)| *due <= now)?;
             let service = &mut self.services[index];
@@ -188,7 +190,7 @@ impl HostCheck {
     }
 
     /// Takes back a request that was not sent. It is due again at this time.
-    pub(super) fn postpone(&mut self, question: &Question, due: Duration) {
+    pub(super) fn postpone(&mut self, question: &Question, due: Time) {
         if let Ok(index) = self.services.binary_search_by_key(&question.service, |service| service.checked) {
             let service = &mut self.services[index];
             (service.is_open, service.unanswered) = (false, service.unanswered.saturating_sub(1));
@@ -219,12 +221,12 @@ impl HostCheck {
     }
 
     /// Processes an answer to ARP or ND.
-    pub(super) fn neighbour_answered(&mut self, now: Duration) {
+    pub(super) fn neighbour_answered(&mut self, now: Time) {
         self.neighbour_answered_at = now;
     }
 
     /// Processes an answer. Returns a service that it is about.
-    pub(super) fn answered(&mut self, now: Duration, answer: &Answer) -> Option<CheckedService> {
+    pub(super) fn answered(&mut self, now: Time, answer: &Answer) -> Option<CheckedService> {
         (self.answered_at, self.silent_services) = (now, 0);
         let address = |service: &Service| (service.checked.vip, service.checked.port);
         let first = self.services.partition_point(|service| address(service) < (answer.vip, answer.port));
@@ -251,11 +253,11 @@ impl HostCheck {
     }
 
     /// Returns the result of a check whose time is over. `None`: it says nothing.
-    fn result_at_timeout(&self, index: usize, now: Duration) -> Option<Result<(), Failure>> {
+    fn result_at_timeout(&self, index: usize, now: Time) -> Option<Result<(), Failure>> {
         let service = &self.services[index];
         // Answers are read just before the next request leaves. Those belong to the request before.
-        let is_answer = |at: Duration| at > service.sent;
-        if service.refused_at.is_some_and(|at| now.saturating_sub(at) < DATAGRAM_REFUSED) {
+        let is_answer = |at: Time| at > service.sent;
+        if service.refused_at.is_some_and(|at| now - at < DATAGRAM_REFUSED) {
             Some(Err(Failure::PortUnreachable))
         } else if service.answered_at.is_some_and(is_answer) {
             Some(Ok(()))
@@ -270,7 +272,7 @@ impl HostCheck {
     }
 
     /// Ends the open check of a service, and schedules its next one.
-    fn end(&mut self, index: usize, result: Option<Result<(), Failure>>, now: Duration) {
+    fn end(&mut self, index: usize, result: Option<Result<(), Failure>>, now: Time) {
         let service = &mut self.services[index];
         service.is_open = false;
         let (before, sent) = (service.results.check_result(), service.sent);
@@ -300,8 +302,8 @@ impl HostCheck {
     }
 
     /// Makes some services due that have the result `contradicted`, since another one has just contradicted it.
-    fn hurry(&mut self, except: usize, contradicted: CheckResult, now: Duration) {
-        if now.saturating_sub(self.hurried_at) < self.timing.interval {
+    fn hurry(&mut self, except: usize, contradicted: CheckResult, now: Time) {
+        if now - self.hurried_at < self.timing.interval {
             return;
         }
         self.hurried_at = now;
@@ -314,9 +316,9 @@ impl HostCheck {
     }
 
     /// Counts a service that has fallen silent. Takes all others out if the whole host is silent.
-    fn count_silent_service(&mut self, now: Duration) {
+    fn count_silent_service(&mut self, now: Time) {
         let (all_retries, _) = self.timing.detection_time();
-        if now.saturating_sub(self.answered_at) < all_retries {
+        if now - self.answered_at < all_retries {
             return;
         }
         self.silent_services += 1;
@@ -327,7 +329,7 @@ impl HostCheck {
         }
     }
 
-    fn set_due(&mut self, index: usize, due: Duration) {
+    fn set_due(&mut self, index: usize, due: Time) {
         self.schedule.remove(&(std::mem::replace(&mut self.services[index].due, due), index));
         self.schedule.insert((due, index));
     }

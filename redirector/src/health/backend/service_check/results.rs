@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use redirector_base::clock::Time;
+
 use crate::health::backend::down_cause::{CheckFailure, DownCause};
 use crate::health::backend::path_state::CheckResult;
 use crate::health::backend::probe::{ProbeResults, ProbeStatus};
@@ -41,7 +43,7 @@ impl ServiceResults {
     }
 
     /// Returns the services that fail by themselves: not as the first of all, nor as the last to recover.
-    pub(crate) fn closed(&self, now: Duration) -> BTreeSet<u16> {
+    pub(crate) fn closed(&self, now: Time) -> BTreeSet<u16> {
         let mut closed = BTreeSet::new();
         for (service, port) in self.with_result(CheckResult::Unhealthy) {
             let others = self.with_result(CheckResult::Healthy).map(|(_, other)| other.machine().since).min();

@@ -7,6 +7,7 @@
 //! | an ARP or ND probe for a VIP, to the host alone | any | it attracts the VIP's clients |
 //! | the empty datagram of a UDP check | from another address | clients drop its replies |
 
+use redirector_base::clock::Time;
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Mutex, PoisonError};
@@ -30,13 +31,13 @@ pub(crate) enum Symptom {
 pub(super) struct Symptoms(Mutex<HashMap<CheckedHost, BTreeMap<Symptom, Duration>>>);
 
 impl Symptoms {
-    pub(super) fn note(&self, host: &CheckedHost, symptom: Symptom, until: Duration) {
+    pub(super) fn note(&self, host: &CheckedHost, symptom: Symptom, until: Time) {
         let mut hosts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         hosts.entry(host.clone()).or_default().insert(symptom, until);
     }
 
     /// Returns the symptoms that still count, and forgets the others.
-    pub(super) fn present(&self, now: Duration) -> HashMap<CheckedHost, Vec<Symptom>> {
+    pub(super) fn present(&self, now: Time) -> HashMap<CheckedHost, Vec<Symptom>> {
         let mut hosts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         hosts.retain(|_, symptoms| {
             symptoms.retain(|_, until| now < *until);

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::ops::Range;
 use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::Path;
 
@@ -27,7 +28,7 @@ fn service(port: u16, expected: Expected) -> CheckedService {
 
 /// A host and the time. Each port is a service, whose id is the port.
 struct Simulation {
-    now: Duration,
+    now: Time,
     results: ServiceResults,
     host: HostCheck,
     answers_arp: bool,
@@ -41,7 +42,7 @@ impl Simulation {
     }
 
     fn of(mut host: HostCheck, services: &[CheckedService]) -> Self {
-        let now = 1000 * SECOND;
+        let now = Time::from_secs(1000);
         let all: HostResults = services.iter().map(|service| (*service, new_results(TIMING, now))).collect();
         let results = ServiceResults(all.iter().map(|(service, results)| (service.port, results.clone())).collect());
         host.configure(all, Duration::ZERO, 0.0, now);

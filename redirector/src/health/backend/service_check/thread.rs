@@ -10,7 +10,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use aya::maps::{Array, MapData};
-use redirector_base::clock::{now, sleep_until};
+use redirector_base::clock::{Time, sleep_until};
 use redirector_base::net::packet_socket::PacketSocket;
 use redirector_base::net::reserved_port::{BLOCK, ReservedPorts};
 use redirector_ebpf::tables::path::RESOLVED;
@@ -26,7 +26,6 @@ use crate::dataplane::desired::checks::{CheckedHost, CheckedService, ServiceChec
 use crate::dataplane::maps::{self, MapsError};
 use crate::health::backend::answers;
 use crate::health::backend::answers::Ports;
-use crate::health::backend::results::clock;
 use crate::health::path_frame::octets;
 
 /// How often the thread sends and reads. A fixed pace costs less than waking up for each answer.
@@ -86,7 +85,7 @@ impl ServiceChecker {
         &mut self,
         checks: impl Iterator<Item = (u16, &'a ServiceChecks)>,
     ) -> Result<BTreeMap<u16, ServiceResults>, StartError> {
-        let (before, now, mut paths) = (std::mem::take(&mut self.checks), clock(), BTreeMap::new());
+        let (before, now, mut paths) = (std::mem::take(&mut self.checks), Time::now(), BTreeMap::new());
         for (path, ServiceChecks { host, services }) in checks {
             let (known, shared) = (before.get(host), self.checks.entry(host.clone()).or_default());
             let mut results = Vec::new();
@@ -108,7 +107,7 @@ impl ServiceChecker {
 
     /// Returns the hosts that have symptoms now.
     pub(crate) fn symptoms(&self) -> HashMap<CheckedHost, Vec<Symptom>> {
-        self.thread.as_ref().map(|running| running.shared.symptoms.present(clock())).unwrap_or_default()
+        self.thread.as_ref().map(|running| running.shared.symptoms.present(Time::now())).unwrap_or_default()
     }
 }
 
@@ -160,27 +159,27 @@ struct Work {
     /// The host with which the next round begins.
     first_host: u16,
     /// When this node last dropped requests or answers.
-    dropped_at: Option<Duration>,
+    dropped_at: Option<Time>,
 }
 
 impl Work {
     fn run(&mut self) {
-        let mut due = now();
+        let mut due = Time::now();
         while !self.shared.stop.load(Ordering::Relaxed) {
-            sleep_until(due);
+            sleep_until(due.as_nanos());
             self.take_plan();
             // With the real time, a request would often miss its round by some microseconds.
-            let time = Duration::from_nanos(due).max(clock().saturating_sub(ROUND / 2));
+            let time = due.max(Time::now() - ROUND / 2);
             // First the answers: if this thread was late, they have waited, and must not count as missing.
             self.read_answers(time);
             self.send_requests(time);
-            due = (time + ROUND).max(clock() + ROUND / 2).as_nanos() as u64;
+            due = (time + ROUND).max(Time::now() + ROUND / 2);
         }
     }
 
     fn take_plan(&mut self) {
         let Some(mut plan) = self.shared.plan.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
-        let (now, count) = (clock(), plan.len() as f64);
+        let (now, count) = (Time::now(), plan.len() as f64);
         let least = ServiceCheckTiming::least_interval(plan.values().map(HostResults::len).sum());
         let services = self.hosts.values().flat_map(|host| host.state.services());
         self.vips = services.chain(plan.values().flat_map(HostResults::keys)).map(|service| service.vip).collect();
@@ -208,7 +207,7 @@ impl Work {
         }
     }
 
-    fn read_answers(&mut self, now: Duration) {
+    fn read_answers(&mut self, now: Time) {
         let mut packet = [0; ANSWER_MAX];
         for family in 0..self.answers.len() {
             while let Ok(length) = (&self.answers[family]).read(&mut packet) {
@@ -226,7 +225,7 @@ impl Work {
         self.send_frames(now);
     }
 
-    fn handle_answer(&mut self, answer: &Answer, now: Duration) {
+    fn handle_answer(&mut self, answer: &Answer, now: Time) {
         let Some(host) = self.hosts.get_mut(&answer.host) else { return };
         let is_accepted = answer.kind == AnswerKind::Accepted;
         if answer.vip == own_address(&host.checks) && !self.vips.contains(&answer.vip) {
@@ -242,7 +241,7 @@ impl Work {
     }
 
     /// Notes a UDP server's reply that comes from no VIP. It has no id, so its addresses and ports must name the host.
-    fn handle_reply(&self, sender: SocketAddr, port: u16, now: Duration) {
+    fn handle_reply(&self, sender: SocketAddr, port: u16, now: Time) {
         if self.vips.contains(&sender.ip()) {
             return;
         }
@@ -259,7 +258,7 @@ impl Work {
     }
 
     /// Reads ARP and ND. A host must claim its own address, and none of its VIPs.
-    fn read_claims(&mut self, now: Duration) {
+    fn read_claims(&mut self, now: Time) {
         for (ifindex, segment) in &self.sockets.segments {
             let claims = segment.claims();
             if claims.is_empty() {
@@ -283,7 +282,7 @@ impl Work {
     }
 
     /// Sends the requests that are due. If they are too many, the next round goes on with the other hosts.
-    fn send_requests(&mut self, now: Duration) {
+    fn send_requests(&mut self, now: Time) {
         let mut sent = HashSet::new();
         for (&id, host) in self.hosts.range_mut(std::mem::take(&mut self.first_host)..) {
             if sent.len() >= ROUND_CHECKS_MAX {
@@ -313,7 +312,7 @@ impl Work {
         self.send_frames(now);
     }
 
-    fn send_frames(&mut self, now: Duration) {
+    fn send_frames(&mut self, now: Time) {
         for (socket, frames) in self.sockets.interfaces.values_mut().filter(|(_, frames)| frames.count > 0) {
             // If the interface accepts no frame at all, clients' packets would be lost, too.
             if (1..frames.count).contains(&socket.send(&mut frames.buffers[..frames.count])) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use Event::*;
 use PeerState::*;
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_ebpf::tables::liveness::{NodeStatus, state};
 
@@ -85,7 +86,7 @@ const TABLE: [(Past, [Outcome; 11]); 9] = [
         (Syncing, None), (Syncing, None), (Syncing, None), (Syncing, None), (Syncing, None), (Syncing, None)]),
 ];
 
-const T0: Duration = Duration::from_secs(1_000);
+const T0: Time = Time::from_secs(1_000);
 const MS: Duration = Duration::from_millis(1);
 
 /// The observation for an event. `admitted`: the peer is marked alive.
@@ -126,12 +127,12 @@ fn peer(detector: &mut FailureDetector) -> &mut Peer {
     detector.peer_mut(NodeId(2)).expect("it was set")
 }
 
-fn observe(detector: &mut FailureDetector, now: Duration, event: Event) -> Option<PeerAction> {
+fn observe(detector: &mut FailureDetector, now: Time, event: Event) -> Option<PeerAction> {
     let peer = peer(detector);
     peer.observe(now, &seen(event, peer.admitted))
 }
 
-fn detector_after(past: Past) -> (FailureDetector, Duration) {
+fn detector_after(past: Past) -> (FailureDetector, Time) {
     let mut detector = detector();
     let events: &[Event] = match past {
         Past::New => &[],
@@ -165,7 +166,7 @@ fn every_event_in_every_situation() {
 }
 
 /// Suspects the peer at `now` and lets it reply from then on. Returns how long it stays out.
-fn kept_out(detector: &mut FailureDetector, now: Duration) -> Duration {
+fn kept_out(detector: &mut FailureDetector, now: Time) -> Duration {
     assert_eq!(observe(detector, now, Off), None);
     let mut waited = Duration::ZERO;
     while observe(detector, now + waited, Ready).is_none() {

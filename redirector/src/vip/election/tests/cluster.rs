@@ -1,6 +1,7 @@
 //! Tests with several state machines, under network partitions and changes of eligibility.
 
 use proptest::prelude::*;
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 
 use super::*;
@@ -12,7 +13,7 @@ struct Cluster {
     machines: Vec<VipStateMachine>,
     part: Vec<u8>,
     eligibility: Vec<Eligibility>,
-    now: Instant,
+    now: Time,
     /// Nodes that have not seen the latest change yet.
     stale: BTreeSet<usize>,
 }
@@ -29,7 +30,7 @@ impl Cluster {
             machines: NodeId::up_to(count as u8).map(machine).collect(),
             part: vec![0; count],
             eligibility: vec![Eligibility::Ready; count],
-            now: Instant::now(),
+            now: Time::now(),
             stale: (0..count).collect(),
         }
     }
@@ -88,7 +89,7 @@ impl Cluster {
     /// VIP.
     fn run(&mut self, time: Duration) -> Duration {
         let (end, mut longest) = (self.now + time, Duration::ZERO);
-        let mut since: BTreeMap<(u8, IpAddr), Instant> = BTreeMap::new();
+        let mut since: BTreeMap<(u8, IpAddr), Time> = BTreeMap::new();
         while self.now < end {
             self.step();
             for (part, vip) in self.vips_by_holders(|holders| holders == 0) {

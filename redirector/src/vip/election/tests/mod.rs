@@ -2,6 +2,7 @@ mod cluster;
 
 use std::net::Ipv4Addr;
 
+use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 
 use super::*;
@@ -92,7 +93,7 @@ fn named(state: VipState) -> Named {
     }
 }
 
-fn state(name: Named, at: Instant) -> VipState {
+fn state(name: Named, at: Time) -> VipState {
     match name {
         Off => VipState::Off,
         Standby => VipState::Standby,
@@ -198,7 +199,7 @@ fn initials(actions: &[VipAction]) -> String {
     actions.iter().map(initial).collect()
 }
 
-fn machine(name: Named, now: Instant) -> VipStateMachine {
+fn machine(name: Named, now: Time) -> VipStateMachine {
     let plan = HolderPlan::from([(VIP, vec![NodeId(1), ME, NodeId(3)])]);
     let mut machine = VipStateMachine::new(ME, TIMING, &plan, &BTreeSet::new());
     machine.view = view(&[1, 2, 3], &[1, 2, 3]);
@@ -208,7 +209,7 @@ fn machine(name: Named, now: Instant) -> VipStateMachine {
 
 #[test]
 fn state_machine_matches_the_table() {
-    let now = Instant::now();
+    let now = Time::now();
     for (event, expected) in TABLE {
         for (before, (after, actions)) in STATES.into_iter().zip(expected) {
             let mut machine = machine(before, now);
@@ -239,14 +240,14 @@ fn state_machine_matches_the_table() {
 }
 
 /// Advances the time to the next timer.
-fn wait(machine: &mut VipStateMachine, now: &mut Instant) -> String {
+fn wait(machine: &mut VipStateMachine, now: &mut Time) -> String {
     *now = machine.due().expect("a timer is running");
     initials(&machine.handle_time(*now))
 }
 
 #[test]
 fn without_majority_a_node_holds_the_vip_after_three_unanswered_probes() {
-    let mut now = Instant::now();
+    let mut now = Time::now();
     let mut machine = machine(Standby, now);
     let begin = now;
     assert_eq!(initials(&machine.handle_view(view(&[2], &[]), now)), "P");
@@ -256,7 +257,7 @@ fn without_majority_a_node_holds_the_vip_after_three_unanswered_probes() {
 
 #[test]
 fn without_majority_a_node_leaves_an_answered_vip() {
-    let mut now = Instant::now();
+    let mut now = Time::now();
     let mut machine = machine(Standby, now);
     machine.handle_view(view(&[2], &[]), now);
     for _ in 0..3 {
@@ -267,7 +268,7 @@ fn without_majority_a_node_leaves_an_answered_vip() {
 
 #[test]
 fn better_ranked_node_takes_the_vip_back_after_hold_down() {
-    let mut now = Instant::now();
+    let mut now = Time::now();
     let plan = HolderPlan::from([(VIP, vec![ME, NodeId(1), NodeId(3)])]);
     let mut machine = VipStateMachine::new(ME, TIMING, &plan, &BTreeSet::new());
     assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "P");
@@ -279,7 +280,7 @@ fn better_ranked_node_takes_the_vip_back_after_hold_down() {
 
 #[test]
 fn new_majority_does_not_shorten_the_hold_down() {
-    let mut now = Instant::now();
+    let mut now = Time::now();
     let plan = HolderPlan::from([(VIP, vec![ME, NodeId(1), NodeId(3)])]);
     let mut machine = VipStateMachine::new(ME, TIMING, &plan, &BTreeSet::new());
     assert_eq!(initials(&machine.handle_view(view(&[2], &[]), now)), "P");
@@ -294,7 +295,7 @@ fn new_majority_does_not_shorten_the_hold_down() {
 
 #[test]
 fn holder_of_a_new_plan_waits_for_the_hold_down() {
-    let mut now = Instant::now();
+    let mut now = Time::now();
     let mut machine = machine(Standby, now);
     assert_eq!(initials(&machine.handle_plan(&HolderPlan::from([(VIP, vec![ME, NodeId(1), NodeId(3)])]), now)), "P");
     machine.handle_answer(VIP, now);
@@ -305,7 +306,7 @@ fn holder_of_a_new_plan_waits_for_the_hold_down() {
 
 #[test]
 fn holder_keeps_the_vip_until_the_better_ranked_node_answers() {
-    let mut now = Instant::now();
+    let mut now = Time::now();
     let mut machine = machine(Held, now);
     machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now);
     let begin = now;
@@ -319,7 +320,7 @@ fn holder_keeps_the_vip_until_the_better_ranked_node_answers() {
 
 #[test]
 fn draining_node_releases_the_vip_on_answer_or_timeout() {
-    let begin = Instant::now();
+    let begin = Time::now();
     let drained = ClusterLiveness { eligibility: Eligibility::Draining, ..view(&[1, 2, 3], &[1, 2, 3]) };
     let mut machine = machine(Held, begin);
     assert_eq!(initials(&machine.handle_view(drained.clone(), begin)), "P");
@@ -335,7 +336,7 @@ fn draining_node_releases_the_vip_on_answer_or_timeout() {
 
 #[test]
 fn holder_announces_again_when_a_node_returns() {
-    let now = Instant::now();
+    let now = Time::now();
     let mut machine = machine(Held, now);
     machine.handle_view(view(&[2], &[]), now);
     assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), now)), "A");
@@ -343,7 +344,7 @@ fn holder_announces_again_when_a_node_returns() {
 
 #[test]
 fn new_plan_moves_its_vips_and_releases_the_others() {
-    let now = Instant::now();
+    let now = Time::now();
     let mut machine = machine(Held, now);
     machine.handle_view(view(&[2, 3], &[2, 3]), now);
     let other = IpAddr::from([192, 0, 2, 2]);
@@ -357,7 +358,7 @@ fn new_plan_moves_its_vips_and_releases_the_others() {
 
 #[test]
 fn vip_held_before_the_start_stays_held() {
-    let now = Instant::now();
+    let now = Time::now();
     let plan = HolderPlan::from([(VIP, vec![NodeId(1), ME])]);
     let mut machine = VipStateMachine::new(ME, TIMING, &plan, &[VIP].into());
     assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), now)), "A");
@@ -379,7 +380,7 @@ fn only_nodes_that_can_act_keep_this_one_from_holding() {
         ("drained, and node 3 is well", &[1, 3], &[2, 3], None, LastResort, Off),
         ("removed, and alone", &[1, 3], &[2], None, Draining, Off),
     ] {
-        let now = Instant::now();
+        let now = Time::now();
         let mut machine = machine(Standby, now);
         machine.vips.insert(VIP, (ranks.iter().copied().map(NodeId).collect(), VipState::Standby));
         machine
@@ -391,7 +392,7 @@ fn only_nodes_that_can_act_keep_this_one_from_holding() {
 /// Node 4 may still answer for the VIP, but clients have the address of node 1.
 #[test]
 fn failed_holder_is_replaced_although_a_node_without_an_agent_answers() {
-    let now = Instant::now();
+    let now = Time::now();
     let mut machine = machine(Standby, now);
     machine.vips.insert(VIP, (vec![NodeId(1), NodeId(4), ME, NodeId(3), NodeId(5)], VipState::Standby));
     let alive = nodes(2..=5);
@@ -407,7 +408,7 @@ fn failed_holder_is_replaced_although_a_node_without_an_agent_answers() {
 
 #[test]
 fn holder_announces_again_whenever_another_may_have() {
-    let now = Instant::now();
+    let now = Time::now();
     let mut machine = machine(Held, now);
     machine.vips.insert(VIP, (vec![ME, NodeId(1), NodeId(3)], VipState::Held));
     machine.handle_view(view(&[1, 2, 3], &[1, 3]), now);
@@ -420,7 +421,7 @@ fn holder_announces_again_whenever_another_may_have() {
 /// After a partition, node 2 still answers for the VIP. Clients have the address of node 1.
 #[test]
 fn node_that_has_not_yet_released_a_vip_announces_it_when_the_holder_fails() {
-    let now = Instant::now();
+    let now = Time::now();
     let mut machine = machine(Releasing, now);
     assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[1, 2, 3]), now)), "A", "only this node suspects it");
     assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), now)), "A", "the majority suspects it");
@@ -428,7 +429,7 @@ fn node_that_has_not_yet_released_a_vip_announces_it_when_the_holder_fails() {
 
 #[test]
 fn first_successor_stands_in_until_the_holder_answers() {
-    let mut now = Instant::now();
+    let mut now = Time::now();
     let mut machine = machine(Standby, now);
     assert_eq!(machine.watched(), [VIP].into());
     assert_eq!(initials(&machine.handle_silence(VIP, now)), "HA");
