@@ -223,16 +223,13 @@ mod tests {
     use crate::agent::data_dir::DISK;
 
     /// Returns the event log after `record`.
-    fn logged(name: &str, record: impl FnOnce(&mut EventRecorder)) -> String {
-        let directory = std::env::temp_dir().join(format!("redirector-events-{name}-{}", std::process::id()));
-        std::fs::create_dir_all(&directory).unwrap();
+    fn logged(record: impl FnOnce(&mut EventRecorder)) -> String {
+        let directory = tempfile::tempdir().unwrap();
         let breaker = Breakers::default().breaker("event log", DISK);
-        let mut events = EventRecorder::new(EventLog::start(&directory, breaker));
+        let mut events = EventRecorder::new(EventLog::start(directory.path(), breaker));
         record(&mut events);
         events.event_log.flush();
-        let text = std::fs::read_to_string(directory.join("events.log")).unwrap();
-        std::fs::remove_dir_all(directory).unwrap();
-        text
+        std::fs::read_to_string(directory.path().join("events.log")).unwrap()
     }
 
     fn lines(text: &str, what: &str) -> usize {
@@ -241,7 +238,7 @@ mod tests {
 
     #[test]
     fn damaged_batches_are_logged_once_and_again_after_a_pause() {
-        let text = logged("damage", |events| {
+        let text = logged(|events| {
             let mut received = Received::default();
             for (damaged, conflicts) in [(0, 0), (2, 0), (2, 0), (3, 1)] {
                 (received.damaged, received.conflicts) = (damaged, conflicts);
@@ -256,7 +253,7 @@ mod tests {
 
     #[test]
     fn endless_events_are_logged_at_intervals() {
-        let text = logged("endless", |events| {
+        let text = logged(|events| {
             for strangers in 1..=10 * u64::from(REPEAT_AFTER) {
                 events.transport(&transport::Counters { unknown_senders: strangers, ..transport::Counters::default() });
             }
@@ -268,7 +265,7 @@ mod tests {
 
     #[test]
     fn newer_versions_are_logged_with_peer_and_remedy() {
-        let text = logged("newer", |events| {
+        let text = logged(|events| {
             [7, 7, 9].into_iter().for_each(|unknown| events.heartbeats(unknown));
             events.consensus_event(&Event::Newer { from: NodeId(2), found: 9, known: 2 });
         });
@@ -279,7 +276,7 @@ mod tests {
 
     #[test]
     fn invalid_input_is_logged_with_its_peer() {
-        let text = logged("invalid-input", |events| {
+        let text = logged(|events| {
             let peer = |damaged_frames, rejected_certificates| transport::PeerCounters {
                 damaged_frames,
                 rejected_certificates,

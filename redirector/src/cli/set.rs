@@ -1,10 +1,8 @@
 //! `set`, `add`, `remove`, `edit`: change the configuration in force without a file. Each is one version.
 
-use std::env;
-use std::fs::{self, OpenOptions};
 use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::process::Command;
+use std::{env, fs};
 
 use anyhow::{Context as _, Result, ensure};
 use redirector_base::node::NodeId;
@@ -98,8 +96,8 @@ pub(super) fn edit(Edit { force, node }: Edit) -> Result<()> {
     let (version, text) = agent.configuration()?;
     // The version protects the kept text: `apply` would refuse to undo what somebody else has changed.
     let text = text::with_version(&text, version);
-    let path = env::temp_dir().join(format!("redirector-{version}-{}.toml", std::process::id()));
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
+    let prefix = format!("redirector-{version}-");
+    let (mut file, path) = tempfile::Builder::new().prefix(&prefix).suffix(".toml").tempfile()?.keep()?;
     file.write_all(text.as_bytes())?;
     drop(file);
     let editor = env::var("VISUAL").or_else(|_| env::var("EDITOR")).unwrap_or_else(|_| "vi".to_owned());

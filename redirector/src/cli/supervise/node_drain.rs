@@ -249,6 +249,7 @@ mod tests {
 
     /// A fake agent of node 7 at a real socket.
     struct Node {
+        _directory: tempfile::TempDir,
         data: PathBuf,
         drains: Arc<AtomicBool>,
         is_last: Arc<AtomicBool>,
@@ -258,14 +259,15 @@ mod tests {
     }
 
     impl Node {
-        fn start(name: &str) -> Self {
-            let data = std::env::temp_dir().join(format!("redirector-seat-{name}-{}", std::process::id()));
-            fs::create_dir_all(&data).unwrap();
+        fn start() -> Self {
+            let directory = tempfile::tempdir().unwrap();
+            let data = directory.path().to_owned();
             let mut config = crate::config::parse("example", include_str!("../../../example-small.toml")).unwrap();
             (config.node.run_dir, config.node.name) = (data.clone(), "n7".into());
             let (handle, mut queries) = Handle::new(Snapshot::default());
             let server = api::listen(Path::new("example"), &config, handle).unwrap();
             let node = Self {
+                _directory: directory,
                 data,
                 drains: Arc::default(),
                 is_last: Arc::default(),
@@ -339,12 +341,6 @@ mod tests {
         }
     }
 
-    impl Drop for Node {
-        fn drop(&mut self) {
-            let _ = fs::remove_dir_all(&self.data);
-        }
-    }
-
     /// Sends one request and waits for its answer.
     async fn look(drain: &mut NodeDrain) {
         drain.not_before = Time::now();
@@ -366,7 +362,7 @@ mod tests {
     async fn node_drains_while_any_of_two_supervisors_wants_it() {
         for first_out in [0, 1] {
             for first_well in [0, 1] {
-                let node = Node::start(&format!("two-{first_out}-{first_well}"));
+                let node = Node::start();
                 let mut supervisors = [node.supervisor("a"), node.supervisor("b")];
                 for at in [first_out, 1 - first_out] {
                     supervisors[at].want(unhealthy());
@@ -393,7 +389,7 @@ mod tests {
 
     #[tokio::test]
     async fn drain_of_the_operator_is_kept_and_an_ended_drain_is_repeated() {
-        let node = Node::start("operator");
+        let node = Node::start();
         node.drains.store(true, Ordering::SeqCst);
         let mut supervisor = node.supervisor("a");
         supervisor.want(unhealthy());
@@ -417,7 +413,7 @@ mod tests {
     #[tokio::test]
     async fn drain_with_unknown_result_is_ended() {
         for is_done_before in [true, false] {
-            let node = Node::start(&format!("unsure-{is_done_before}"));
+            let node = Node::start();
             node.is_slow.store(true, Ordering::SeqCst);
             let mut supervisor = node.supervisor("a");
             supervisor.want(unhealthy());
@@ -436,7 +432,7 @@ mod tests {
 
     #[tokio::test]
     async fn next_supervisor_ends_the_drain_of_the_previous_one() {
-        let node = Node::start("next");
+        let node = Node::start();
         let mut supervisor = node.supervisor("a");
         supervisor.want(unhealthy());
         look(&mut supervisor).await;
@@ -453,7 +449,7 @@ mod tests {
 
     #[tokio::test]
     async fn failing_disk_does_not_prevent_the_drain() {
-        let node = Node::start("disk");
+        let node = Node::start();
         let absent = node.data.join("absent");
         let mut supervisor = NodeDrain::at("a", NodeId(7), &absent, node.data.join("n7.sock"));
         supervisor.want(unhealthy());
@@ -467,7 +463,7 @@ mod tests {
 
     #[tokio::test]
     async fn last_serving_node_does_not_drain() {
-        let node = Node::start("last");
+        let node = Node::start();
         node.is_last.store(true, Ordering::SeqCst);
         let mut supervisor = node.supervisor("a");
         supervisor.want(unhealthy());

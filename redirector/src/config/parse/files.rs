@@ -84,7 +84,8 @@ mod tests {
 
     #[test]
     fn node_is_found_although_another_table_has_an_error() {
-        let file = std::env::temp_dir().join(format!("redirector-typo-{}.toml", std::process::id()));
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("node.toml");
         for (text, id) in [
             ("[node]\nid = 7\n[liveness]\ntypo = \n", Some(7)),
             ("[[pool]]\nname = \"web\"\n[node]\nid = 7\n[[pool", Some(7)),
@@ -97,14 +98,12 @@ mod tests {
             fs::write(&file, text).unwrap();
             assert_eq!(crate::config::load_node(&file).ok().map(|node| node.id.0), id, "{text}");
         }
-        fs::remove_file(file).unwrap();
     }
 
     #[test]
     fn cluster_file_counts_unless_the_node_file_has_its_tables() {
-        let directory = std::env::temp_dir().join(format!("redirector-files-{}", std::process::id()));
-        fs::create_dir_all(&directory).unwrap();
-        let (node, cluster) = (directory.join("node.toml"), directory.join(CLUSTER_FILE));
+        let directory = tempfile::tempdir().unwrap();
+        let (node, cluster) = (directory.path().join("node.toml"), directory.path().join(CLUSTER_FILE));
         let (own, vip) =
             ("[[interface]]\nname = \"eth0\"\n", |last| format!("[[vip]]\naddress = \"192.0.2.{last}\"\n"));
         let vips = || ConfigFiles::read(&node).unwrap().parse().unwrap().vips.len();
@@ -121,6 +120,5 @@ mod tests {
         fs::write(&cluster, "[[vip]]\naddress = 7\n").unwrap();
         let errors = ConfigFiles::read(&node).unwrap().parse().unwrap_err();
         assert!(errors.to_string().contains(CLUSTER_FILE), "{errors}");
-        fs::remove_dir_all(directory).unwrap();
     }
 }

@@ -1,5 +1,3 @@
-use std::path::PathBuf;
-
 use raft::Storage as _;
 use redirector_base::node::NodeId;
 
@@ -176,27 +174,10 @@ fn peer_snapshot_keeps_later_entries() {
     assert_eq!(again.position.vote, 8, "the vote is unchanged");
 }
 
-/// A temporary directory, removed when dropped.
-struct Scratch(PathBuf);
-
-impl Scratch {
-    fn new(name: &str) -> Self {
-        let path = std::env::temp_dir().join(format!("redirector-{name}-{}", std::process::id()));
-        std::fs::create_dir_all(&path).unwrap();
-        Self(path)
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
-
 #[test]
 fn file_holds_the_same_records_as_memory() {
-    let scratch = Scratch::new("log-file");
-    let path = scratch.0.join("consensus.redb");
+    let scratch = tempfile::tempdir().unwrap();
+    let path = scratch.path().join("consensus.redb");
     let good = written(Memory::default());
     let mut log = written(File::new(path.clone()));
     assert_eq!(log.disk.read().unwrap(), good.disk.records);
@@ -213,8 +194,8 @@ fn file_holds_the_same_records_as_memory() {
 /// Flips bytes all over a file, once after a clean close and once as a crash leaves it.
 #[test]
 fn damaged_file_never_gives_wrong_records() {
-    let scratch = Scratch::new("log-flips");
-    let (path, copy) = (scratch.0.join("consensus.redb"), scratch.0.join("copy.redb"));
+    let scratch = tempfile::tempdir().unwrap();
+    let (path, copy) = (scratch.path().join("consensus.redb"), scratch.path().join("copy.redb"));
     let good = written(Memory::default());
     let log = written(File::new(path.clone()));
     let crashed = std::fs::read(&path).unwrap();
@@ -265,8 +246,8 @@ fn damaged_file_never_gives_wrong_records() {
 
 #[test]
 fn write_fails_while_file_system_is_full() -> anyhow::Result<()> {
-    let scratch = Scratch::new("log-full");
-    let directory = scratch.0.clone();
+    let scratch = tempfile::tempdir().unwrap();
+    let directory = scratch.path().to_owned();
     let thread = std::thread::spawn(move || {
         anyhow::ensure!(mount_small(&directory), "inconclusive: cannot mount a tmpfs: {}", io::Error::last_os_error());
         let filler = directory.join("filler");

@@ -1,7 +1,7 @@
 //! Tests of connected nodes.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use redirector_base::node::NodeId;
 use tokio::net::UdpSocket;

@@ -19,7 +19,7 @@ async fn certificate_of_foreign_authority_is_rejected_in_both_directions() {
     until("their notice", || foreign.strangers() > 0).await;
     own.transport.set_members(Vec::new());
     // The foreign node dials, and trusts our authority.
-    let both = ours.scratch.0.join("both.crt");
+    let both = ours.scratch.0.path().join("both.crt");
     let pem = |authority: &Authority| fs::read_to_string(authority.ca.join("ca.crt")).unwrap();
     fs::write(&both, pem(&ours) + &pem(&theirs)).unwrap();
     let trusting = TestNode::of(Identity::read(&theirs.files(NodeId(2), &both)).unwrap());
@@ -51,7 +51,7 @@ async fn valid_certificate_of_another_node_is_rejected() {
 async fn certificate_of_another_cluster_is_rejected() {
     // An authority can only issue certificates for one cluster, so this test trusts two authorities.
     let (ours, theirs) = (Authority::of(7), Authority::of(8));
-    let both = ours.scratch.0.join("both.crt");
+    let both = ours.scratch.0.path().join("both.crt");
     let pem = |authority: &Authority| fs::read_to_string(authority.ca.join("ca.crt")).unwrap();
     fs::write(&both, pem(&ours) + &pem(&theirs)).unwrap();
     let one = TestNode::of(Identity::read(&ours.files(NodeId(1), &both)).unwrap());
@@ -68,7 +68,7 @@ async fn certificate_of_another_cluster_is_rejected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn identity_is_replaced_without_closing_connections() {
     let (old, new) = (Authority::of(7), Authority::of(7));
-    let both = old.scratch.0.join("both.crt");
+    let both = old.scratch.0.path().join("both.crt");
     let pem = |authority: &Authority| fs::read_to_string(authority.ca.join("ca.crt")).unwrap();
     fs::write(&both, pem(&old) + &pem(&new)).unwrap();
     let (one, mut two) = (old.node(NodeId(1)), old.node(NodeId(2)));
@@ -114,8 +114,8 @@ fn each_invalid_identity_file_has_its_own_error() {
         change(&mut files);
         Identity::read(&files).unwrap_err().to_string()
     };
-    let missing = ours.scratch.0.join("nothing");
-    let empty = ours.scratch.0.join("empty");
+    let missing = ours.scratch.0.path().join("nothing");
+    let empty = ours.scratch.0.path().join("empty");
     fs::write(&empty, "").unwrap();
     let cases: [(Change<'_>, &str); 9] = [
         (&|files| files.ca = missing.clone(), "nothing: No such file"),
