@@ -19,8 +19,8 @@ use super::diagnosis::DropWatch;
 use super::events::EventRecorder;
 use super::host::HostHealth;
 use super::member::{Cluster, connections};
-use super::reconcile::Parts;
 use super::reconcile::installer::DataPlane;
+use super::reconcile::{Part, Parts};
 use crate::config::{ConfigFiles, XdpMode};
 use crate::dataplane::desired::host_addresses;
 use crate::health::doctor::latency_check;
@@ -36,7 +36,9 @@ impl Agent {
         let disk = breakers.breaker("data directory", DISK);
         let (config, data_plane, event_log) = load(files, mode, &breakers, &disk).await?;
         let host = HostHealth::start(&config.in_force, breakers, disk)?;
-        let cluster = Cluster::start(&config, &data_plane, &host, &event_log)?;
+        let mut cluster = Cluster::start(&config, &data_plane, &host, &event_log)?;
+        let mut parts = Parts::default();
+        parts.record(Part::Checks, cluster.liveness.start_error.take().map_or(Ok(()), Err));
         Ok(Self {
             config,
             data_plane,
@@ -48,7 +50,7 @@ impl Agent {
             events: EventRecorder::new(event_log),
             quiet_since: None,
             vips: None,
-            parts: Parts::default(),
+            parts,
             jobs: JoinSet::new(),
             prepared: None,
             unchecked_since: None,

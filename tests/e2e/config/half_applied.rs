@@ -10,12 +10,16 @@ use crate::harness::{Cluster, output_text, wait_until};
 /// Exit status of `apply` if a committed version is not in force on all live nodes.
 const NOT_IN_FORCE: Option<i32> = Some(3);
 
-/// Starts the agent of a node in a mount namespace of its own. Returns its process id.
-fn start_with_own_mounts(cluster: &Cluster, node: &str) -> Result<i32> {
+/// Starts the agent of a node again, in a mount namespace that hides `/dev/net/tun`. Returns its process id.
+fn restart_without_tun(cluster: &Cluster, node: &str) -> Result<i32> {
+    cluster.lab.kill_agent(node)?;
     let agent = cluster.lab.redirector(node, &["run"])?;
     let mut command = Command::new("unshare");
-    command.arg("--mount").arg(agent.get_program()).args(agent.get_args());
-    Ok(cluster.lab.spawn(node, "agent", command)?.pid)
+    command.args(["--mount", "sh", "-c", r#"mount -t tmpfs none /dev/net && exec "$@""#, "sh"]);
+    command.arg(agent.get_program()).args(agent.get_args());
+    let pid = cluster.lab.spawn(node, "agent", command)?.pid;
+    wait_until("the agent answers", || Ok(cluster.run(node, &["get", "breakers"])?.status.success()))?;
+    Ok(pid)
 }
 
 /// Runs a command in the mount namespace of a process.
@@ -31,12 +35,9 @@ fn run_in_mounts_of(pid: i32, args: &[&str]) -> Result<()> {
 fn probe_of_a_vip_without_tun_is_reported_until_it_starts() -> Result<()> {
     let topology = Topology { backends: 2, ..Topology::for_test("notun") };
     let mut cluster = Cluster::up(&topology, Config::standard(&topology))?;
-    cluster.lab.kill_agent("n2")?;
-    let agent = start_with_own_mounts(&cluster, "n2")?;
+    restart_without_tun(&cluster, "n2")?;
     let file = cluster.lab.config_file("n1").display().to_string();
-    wait_until("n2 answers", || Ok(cluster.run("n2", &["diff", &file])?.status.success()))?;
     cluster.lab.wait_until_healthy()?;
-    run_in_mounts_of(agent, &["mount", "-t", "tmpfs", "none", "/dev/net"])?;
 
     cluster.config.pool[0].probe = "kind = \"tcp\"\nport = 80\ntarget = \"vip\"".parse()?;
     cluster.lab.configure(&cluster.config)?;
@@ -50,6 +51,11 @@ fn probe_of_a_vip_without_tun_is_reported_until_it_starts() -> Result<()> {
     ensure!(nodes.contains("n2 stays at version ") && nodes.contains("/dev/net/tun"), "{nodes}");
     let has_probes = || Ok(cluster.run_ok("n2", &["get", "breakers"])?.contains("probe of VIPs"));
     ensure!(!has_probes()?, "n2 probes without a device");
+
+    let agent = restart_without_tun(&cluster, "n2")?;
+    wait_until("the restarted agent names the device", || {
+        Ok(cluster.run_ok("n2", &["get", "nodes"])?.contains("/dev/net/tun"))
+    })?;
 
     run_in_mounts_of(agent, &["umount", "/dev/net"])?;
     wait_until("n2 probes the VIPs", has_probes)?;

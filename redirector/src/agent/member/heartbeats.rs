@@ -44,6 +44,8 @@ pub(crate) struct Liveness {
     speaker: Option<Speaker>,
     event_log: EventLog,
     started: Time,
+    /// Why the checks of backends did not start. The node serves nevertheless, and tries again.
+    pub(crate) start_error: Option<anyhow::Error>,
 }
 
 /// How a peer fell silent, by the monotonic clock.
@@ -134,9 +136,11 @@ impl Liveness {
             silent_agents: watch::Sender::default(),
             speaker: None,
             event_log: event_log.clone(),
-            started: Time::from_nanos(now()),
+            started: Time::now(),
+            start_error: None,
         };
-        liveness.configure(config, keys, desired)?;
+        liveness.configure_heartbeats(config, keys, desired)?;
+        liveness.start_error = liveness.configure_paths(config, desired).err();
         liveness.controller.adopt(&liveness.maps);
         liveness.maps.condition().agent.store(now());
         Ok(liveness)
@@ -144,6 +148,11 @@ impl Liveness {
 
     /// Applies a configuration.
     pub(crate) fn configure(&mut self, config: &Config, keys: &[Key], desired: &DesiredTables) -> Result<()> {
+        self.configure_heartbeats(config, keys, desired)?;
+        self.configure_paths(config, desired)
+    }
+
+    fn configure_heartbeats(&mut self, config: &Config, keys: &[Key], desired: &DesiredTables) -> Result<()> {
         let next_incarnation = || {
             let data = &config.node.data_dir;
             store::next_incarnation(data, &self.event_log)
@@ -152,6 +161,10 @@ impl Liveness {
         let host = Host { boot_id: boot_id(), next_incarnation, time: Time::now() };
         let plan = self.controller.configure(&mut self.maps, config, keys, desired, host)?;
         self.sender.set_plan(plan);
+        Ok(())
+    }
+
+    fn configure_paths(&mut self, config: &Config, desired: &DesiredTables) -> Result<()> {
         if let Some(plan) = self.paths.configure(config, desired)? {
             self.sender.set_far(plan);
         }

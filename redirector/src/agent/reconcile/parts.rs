@@ -77,7 +77,7 @@ impl Parts {
     }
 
     /// Records the result of an update.
-    pub(super) fn record(&mut self, part: Part, result: Result<()>) {
+    pub(in crate::agent) fn record(&mut self, part: Part, result: Result<()>) {
         let Err(error) = result else { return drop(self.failures.remove(&part)) };
         let problem = format!("{error:#}");
         // Logged once, since a node may try again many times per second.
