@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use aya::maps::{Array, Map, MapData};
-use redirector::cluster::state::{ClusterState, Command, LogIndex, Member, ServingState};
+use redirector::cluster::state::{ClusterState, Command, Content, LogIndex, Member, ServingState};
 use redirector::dataplane::maps::committed;
 use redirector::dataplane::slots;
 use redirector::dataplane::slots::Ranks;
@@ -115,7 +115,7 @@ impl Rewrite {
             drained: false,
             incarnation: 1,
         };
-        let mut state = ClusterState::genesis(NodeId(1), member(), SLOTS as u32, String::new(), BTreeMap::new());
+        let mut state = ClusterState::genesis(NodeId(1), member(), SLOTS as u32, Content::default());
         state.members = NodeId::up_to(nodes).map(|id| (id, member())).collect();
         let mut rewrite = Self { node, outer, state, index: 1 };
         rewrite.change(None)?;

@@ -172,7 +172,7 @@ impl World {
         if state.index >= index && state.config.version < version {
             checks.fail(format_args!("n{id} lost the acknowledged version {version} at {}", state.index));
         }
-        if checks.acknowledged.get(&state.config.version).is_some_and(|text| *text != state.config.text) {
+        if checks.acknowledged.get(&state.config.version).is_some_and(|text| **text != *state.config.content.text) {
             let version = state.config.version;
             checks.fail(format_args!("n{id}: version {version} is not what was acknowledged"));
         }

@@ -6,6 +6,7 @@ use std::io;
 use std::rc::Rc;
 
 use redirector::cluster::raft::log::disk::{Batch, Disk, Key, Memory};
+use redirector::cluster::state::Content;
 use redirector::config::ConfigVersion;
 use suite::random::Random;
 
@@ -14,8 +15,8 @@ use suite::random::Random;
 pub struct Committed {
     /// Its version in the cluster.
     pub version: ConfigVersion,
-    /// Its text.
-    pub text: String,
+    /// What it says.
+    pub content: Content,
 }
 
 /// The disk of a host. Clones share their content.

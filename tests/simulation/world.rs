@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use redirector::agent::member::commands;
 use redirector::cluster::raft::driver::ProposeError;
 use redirector::cluster::raft::node::ProposalError;
+use redirector::cluster::state;
 use redirector::cluster::state::{ClusterState, Origin};
 use redirector::config;
 use redirector::config::ConfigVersion;
@@ -392,7 +393,12 @@ impl World {
         let time = host.time(self.now);
         let (Some(plane), Some(agent)) = (&mut host.plane, &mut host.agent) else { return };
         let merged = config::merge("change", &change.text, agent.config()).unwrap_or_else(|wrong| panic!("{wrong}"));
-        let command = commands::apply(&merged, Origin::default(), &change.text, None, &ClusterState::default());
+        let command = commands::apply(
+            &state::Content::of(&merged, &change.text),
+            Origin::default(),
+            None,
+            &ClusterState::default(),
+        );
         self.changes.insert(number, change);
         agent.propose(plane, &command, number, time);
         self.execute_outputs(at);

@@ -23,9 +23,10 @@ fn status(node: &Agent, status: Status) -> Answer {
     let (config, liveness) = (&node.config, &node.cluster.liveness);
     match status {
         Status::Version => done(node, config.saved.version, Vec::new()),
-        Status::Configuration => {
-            Answer::Configuration { version: config.saved.version_in_force(), text: config.saved.text.clone() }
-        }
+        Status::Configuration => Answer::Configuration {
+            version: config.saved.version_in_force(),
+            text: config.saved.content.text.to_string(),
+        },
         Status::Nodes => Answer::Nodes {
             liveness: Some(liveness.status()),
             consensus: node.consensus_status(&node.config_answer()).map(Box::new),
@@ -102,21 +103,21 @@ pub(crate) async fn answer(node: &mut Agent, query: Query) {
             Err(error) => wrong(error),
         },
         Request::Apply { name, text, expect, confirm, force } => {
-            match node.apply(&name, &text, expect, confirm, force, &by).await {
-                Ok(Change::Done(applied)) => done(node, applied.version, applied.changes),
-                Ok(Change::Asked(asked)) => {
-                    return answer_when_committed(node, Ok(*asked), Warnings::default(), by, answer);
-                }
-                Err(error) => not_applied(error),
-            }
+            let change = node.apply(&name, &text, expect, confirm, force, &by).await;
+            return answer_change(node, change.map(|change| (change, Warnings::default())), by, answer);
         }
-        Request::Edit { edits, expect, force } => match node.edit(&edits, expect, force, &by).await {
-            Ok((Change::Done(applied), _)) => done(node, applied.version, applied.changes),
-            Ok((Change::Asked(asked), warnings)) => {
-                return answer_when_committed(node, Ok(*asked), warnings, by, answer);
-            }
-            Err(error) => not_applied(error),
-        },
+        Request::Edit { edits, expect, force } => {
+            let change = node.edit(&edits, expect, force, &by).await;
+            return answer_change(node, change, by, answer);
+        }
+        Request::Rollback { version, expect, force } => {
+            let change = node.roll_back(version, expect, force, &by).await;
+            return answer_change(node, change, by, answer);
+        }
+        Request::Confirm { expect } => {
+            let change = node.confirm(expect, &by).await;
+            return answer_change(node, change.map(|change| (change, Warnings::default())), by, answer);
+        }
         Request::Draining { node: id } => match cluster.state() {
             Some(state) => Answer::Draining { drains: state.members.get(&id).is_some_and(|member| member.draining) },
             None => wrong(ApplyError::NoCluster),
@@ -161,6 +162,17 @@ pub(crate) async fn answer(node: &mut Agent, query: Query) {
             }
             Err(error) => wrong(error),
         },
+    };
+    // The client may have disconnected.
+    let _ = answer.send(now);
+}
+
+/// Answers a change of the configuration: at once, or when the cluster has decided.
+fn answer_change(node: &Agent, change: Result<(Change, Warnings), ApplyError>, by: String, answer: Reply) {
+    let now = match change {
+        Ok((Change::Done(applied), _)) => done(node, applied.version, applied.changes),
+        Ok((Change::Asked(asked), warnings)) => return answer_when_committed(node, Ok(*asked), warnings, by, answer),
+        Err(error) => not_applied(error),
     };
     // The client may have disconnected.
     let _ = answer.send(now);

@@ -68,6 +68,20 @@ pub enum Request {
         /// Allow them to remove all services, or some that have traffic.
         force: bool,
     },
+    /// Applies an earlier version again.
+    Rollback {
+        /// Which one. `None`: the last one that differs from the version in force.
+        version: Option<ConfigVersion>,
+        /// Version in force that the client expects.
+        expect: Option<ConfigVersion>,
+        /// Allow it to remove all services, or some that have traffic.
+        force: bool,
+    },
+    /// Keeps the version in force, which awaits its confirmation.
+    Confirm {
+        /// Version in force that the client expects.
+        expect: Option<ConfigVersion>,
+    },
     /// Creates a cluster.
     Bootstrap,
     /// Creates a cluster from a backup.

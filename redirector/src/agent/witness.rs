@@ -128,14 +128,14 @@ impl Witness {
     /// Applies the members of the committed configuration.
     fn apply_members(&mut self) {
         let state = self.state();
-        let SharedConfig { version, text } = &state.config;
+        let SharedConfig { version, content } = &state.config;
         if *version == ConfigVersion::NONE {
             return;
         }
         node::set_names(&state.names);
         if *version != self.version {
             self.version = *version;
-            match config::merge(&format!("version {version}"), text, &self.config) {
+            match content.for_node(&self.config, &format!("version {version}")) {
                 Ok(mut next) => {
                     next.confirm_within = state.history.present.confirm_within;
                     self.handle.configure(commands::planner(&next, *version));

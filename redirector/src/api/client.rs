@@ -16,7 +16,7 @@ use tokio::net::UnixStream;
 use tokio::runtime::Runtime;
 
 use super::access::GROUP;
-use super::types::{Draft, Edits, Recovery, Replacement};
+use super::types::{Confirmation, Draft, Edits, Recovery, Replacement, Rollback};
 use super::{AGE_HEADER, Answer, Problem, Request, Status};
 use crate::agent::PeerAnswer;
 
@@ -83,6 +83,12 @@ impl Call {
             }
             Request::Edit { edits, expect, force } => {
                 Self::new(Method::PATCH, "/v1/config").json(&Edits { edits, expect, force })?
+            }
+            Request::Rollback { version, expect, force } => {
+                Self::new(Method::POST, "/v1/config/rollback").json(&Rollback { version, expect, force })?
+            }
+            Request::Confirm { expect } => {
+                Self::new(Method::POST, "/v1/config/confirm").json(&Confirmation { expect })?
             }
             Request::Bootstrap => Self::new(Method::POST, "/v1/cluster"),
             Request::Restore { backup } => {

@@ -100,6 +100,27 @@ pub(super) struct Edits {
     pub(super) force: bool,
 }
 
+/// The return to an earlier version.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Rollback {
+    /// The version to return to. Default: the last one that differs from the version in force.
+    pub(super) version: Option<ConfigVersion>,
+    /// Apply only if this version is in force.
+    pub(super) expect: Option<ConfigVersion>,
+    /// Allow the change to remove all services, or a service that has had traffic in the last minute.
+    #[serde(default)]
+    pub(super) force: bool,
+}
+
+/// The confirmation of the version in force.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Confirmation {
+    /// Confirm only if this version is in force.
+    pub(super) expect: Option<ConfigVersion>,
+}
+
 /// Voters that are lost for good.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 use redirector_base::netlink;
 
 use super::connect::{ApplyOptions, Force, NodeAgent};
 use super::target::Node;
 use super::{history, output};
-use crate::api::Changed;
+use crate::api::{Changed, Request};
 use crate::cluster::transport::Identity;
 use crate::config::{self, Config, ConfigFiles, ConfigVersion, Diagnostics, NamedText};
 use crate::health::backend::probe::authorities;
@@ -194,16 +194,5 @@ fn confirmation(text: &str) -> Result<Duration, String> {
 }
 
 pub(super) fn confirm(node: &Node) -> Result<()> {
-    let agent = node.agent()?;
-    let (version, text) = agent.configuration()?;
-    let status = agent.consensus()?;
-    if status.unconfirmed_s.is_none() {
-        let (name, newest) = (&agent.0.name, status.version);
-        ensure!(
-            newest <= version,
-            "{name} does not use version {newest} yet: run `redirector confirm` on another node"
-        );
-        bail!("version {version} needs no confirmation");
-    }
-    agent.apply("the confirmed version", &text, version, ApplyOptions::default())
+    node.agent()?.change(&Request::Confirm { expect: None })?.print()
 }

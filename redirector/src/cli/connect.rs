@@ -166,12 +166,12 @@ impl NodeAgent {
             "to apply it nevertheless, use `--expect-version {}`, or remove its first line for good",
             now.version
         );
-        let old = store::peek(&self.0.data_dir).ok().and_then(|saved| saved.text_of(base)).with_context(|| {
+        let old = store::peek(&self.0.data_dir).ok().and_then(|saved| saved.content_of(base)).with_context(|| {
             format!(
                 "{name} is a copy of version {base}, which the history does not have: check `redirector diff`; {advice}"
             )
         })?;
-        let back = self.compare(&format!("version {base}"), &old)?.changes;
+        let back = self.compare(&format!("version {base}"), &old.text)?.changes;
         let undone: String =
             now.changes.iter().filter(|change| back.contains(change)).map(|change| format!("{change}\n")).collect();
         ensure!(
@@ -212,7 +212,7 @@ impl Changed {
     }
 
     /// Prints the changes, and where they are not in force.
-    fn print(self) -> Result<()> {
+    pub(super) fn print(self) -> Result<()> {
         self.print_warnings();
         let Self { version, changes, durable, lagging, .. } = self;
         let durable = durable.map_or_else(String::new, |durable| format!(", {durable}"));

@@ -52,6 +52,8 @@ pub enum Kind {
     StatusRequest = 16,
     /// The answer to it.
     StatusAnswer = 17,
+    /// Objects and text of the configuration in force.
+    Content = 18,
 }
 
 impl Kind {
@@ -59,6 +61,7 @@ impl Kind {
     pub const fn has_named_fields(self) -> bool {
         match self {
             Self::Snapshot
+            | Self::Content
             | Self::Command
             | Self::Report
             | Self::Ask

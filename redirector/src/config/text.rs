@@ -3,9 +3,8 @@
 //! Only shared tables are committed. So neither keys nor passwords are in the Raft log.
 
 use memchr::{memchr, memchr_iter, memmem};
-use redirector_base::node::NodeId;
 use toml::de::DeTable;
-use toml_edit::{DocumentMut, Item, TableLike, TomlError, Value};
+use toml_edit::{DocumentMut, TomlError};
 
 use crate::config::ConfigVersion;
 
@@ -128,21 +127,6 @@ pub fn is_of_node(text: &str) -> bool {
     errors.is_empty() && tables.get_ref().iter().all(|(name, _)| OWN.contains(&name.get_ref().as_ref()))
 }
 
-/// Returns whether a text lists a node or witness. A text that lists none is that of a single node.
-pub fn lists_member(text: &str, id: NodeId) -> bool {
-    let is_needed = |part: &Part<'_>| ["", "member", "witness"].contains(&part.table);
-    let lists = parts(text).map(|parts| parts.into_iter().filter(is_needed).map(|part| part.text).collect::<String>());
-    let Ok(document) = lists.as_deref().unwrap_or(text).parse::<DocumentMut>() else { return false };
-    let mut members = ["member", "witness"].into_iter().filter_map(|kind| document.get(kind)).peekable();
-    let is_it = |member: &dyn TableLike| member.get("id").and_then(Item::as_integer) == Some(id.0.into());
-    let lists = |list: &Item| match list {
-        Item::ArrayOfTables(tables) => tables.iter().any(|table| is_it(table)),
-        Item::Value(Value::Array(values)) => values.iter().filter_map(Value::as_inline_table).any(|table| is_it(table)),
-        _ => false,
-    };
-    members.peek().is_none() || members.any(lists)
-}
-
 /// Replaces the shared tables in the text of a node's file.
 ///
 /// # Errors
@@ -175,16 +159,6 @@ mod tests {
         let printed = with_version(&text, ConfigVersion(17));
         assert_eq!((version_of(&printed), version_of(&text)), (Some(ConfigVersion(17)), None));
         assert_eq!((shared(&printed).unwrap(), without_version(&printed)), (text.clone(), &*text));
-    }
-
-    #[test]
-    fn members_are_found_in_both_notations() {
-        let listed = "[[member]]\nid = 1\n[[member]]\nid = 2\n[[witness]]\nid = 9\n";
-        let inline = "member = [{ id = 1 }, { id = 2 }]\nwitness = [{ id = 9 }]\n";
-        for text in [listed, inline] {
-            assert_eq!([1, 2, 3, 9].map(|id| lists_member(text, NodeId(id))), [true, true, false, true], "{text}");
-        }
-        assert!(lists_member("", NodeId(1)) && !lists_member("[broken", NodeId(1)));
     }
 
     #[test]

@@ -53,7 +53,7 @@ pub struct VipSettings {
 impl VipSettings {
     /// Creates the settings from a configuration and the committed plan.
     pub fn of(config: &Config, committed: &BTreeMap<String, Vec<NodeId>>) -> Self {
-        let first = config.interfaces.first().map_or("", |interface| &interface.name);
+        let first = config.first_interface();
         let held = config.vips.iter().filter(|vip| vip.advertise == Advertise::Arp);
         let interface = |vip: &crate::config::VipConfig| vip.interface.as_deref().unwrap_or(first).to_owned();
         Self {

@@ -9,8 +9,8 @@ use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use anyhow::{Context as _, Result, ensure};
-use redirector::api::view::{Backend, Event, FlowPage, Node, Service};
+use anyhow::{Context as _, Result, bail, ensure};
+use redirector::api::view::{Backend, Event, FlowPage, Node, Revision, Service};
 use redirector::api::{Changed, Configuration, Problem, Version};
 use redirector::config::ConfigVersion;
 use serde::de::DeserializeOwned;
@@ -92,6 +92,7 @@ fn curl_reads_and_changes_a_node() -> Result<()> {
     description_is_complete(&curl)?;
     bad_requests_change_nothing(&curl)?;
     change_needs_its_version_and_is_followed(&cluster, &curl)?;
+    versions_are_listed_undone_and_confirmed(&cluster, &curl)?;
     guide_works_as_written(&cluster, &curl)
 }
 
@@ -175,6 +176,29 @@ fn change_needs_its_version_and_is_followed(cluster: &Cluster, curl: &Curl) -> R
     let late: Problem = curl.send("PATCH", "/v1/config", &set_weight(8, version), 409)?;
     ensure!(late.present == Some(ConfigVersion(version + 1)) && curl.version()? == version + 1, "{late:?}");
     wait_until("the change is shown", || Ok(followers.iter().all(|one| one.log_tail().contains("stateful4/b1"))))
+}
+
+fn versions_are_listed_undone_and_confirmed(cluster: &Cluster, curl: &Curl) -> Result<()> {
+    let present: Configuration = curl.get("/v1/config")?;
+    let history: Vec<Revision> = curl.get("/v1/config/history")?;
+    let printed: Vec<Revision> = serde_json::from_str(&cluster.run_ok("n1", &["history", "-o", "json"])?)?;
+    let [.., before, last] = &history[..] else { bail!("{history:?}") };
+    ensure!(history == printed && last.version == present.version && last.summary.contains("b1"), "{history:?}");
+    let earlier: Configuration = curl.get(&format!("/v1/config/history/{}", before.version))?;
+    curl.send::<Problem>("GET", "/v1/config/history/999", "", 404)?;
+
+    let expect = |version| json!({"expect": version}).to_string();
+    curl.send::<Problem>("POST", "/v1/config/rollback", &expect(before.version), 409)?;
+    curl.send::<Changed>("POST", "/v1/config/rollback", &expect(present.version), 200)?;
+    ensure!(earlier.text != present.text && curl.get::<Configuration>("/v1/config")?.text == earlier.text);
+
+    curl.send::<Problem>("POST", "/v1/config/confirm", "{}", 422)?;
+    let unconfirmed = json!({"text": present.text, "confirm": "10m"}).to_string();
+    let applied: Changed = curl.send("PUT", "/v1/config", &unconfirmed, 200)?;
+    curl.send::<Problem>("POST", "/v1/config/confirm", &expect(present.version), 409)?;
+    let confirmed: Changed = curl.send("POST", "/v1/config/confirm", &expect(applied.version), 200)?;
+    ensure!(confirmed.version == applied.version.next(), "{confirmed:?}");
+    curl.send::<Problem>("POST", "/v1/config/confirm", "{}", 422).map(drop)
 }
 
 fn guide_works_as_written(cluster: &Cluster, curl: &Curl) -> Result<()> {

@@ -140,7 +140,7 @@ impl Agent {
         let me = file.node.id;
         let committed = disk.committed();
         let config = match &committed {
-            Some(known) => config::merge("as committed", &known.text, &file).unwrap_or_else(|wrong| panic!("{wrong}")),
+            Some(known) => known.content.for_node(&file, "as committed").unwrap_or_else(|wrong| panic!("{wrong}")),
             None => file,
         };
         let mut desired = compile(&config, plane);

@@ -11,7 +11,7 @@ use redirector::agent::reconcile::tables::Reconciler;
 use redirector::agent::reconcile::{Installed, Node, Part, Parts, reconcile};
 use redirector::cluster::peers::{Host, heartbeat_key};
 use redirector::cluster::state::{ClusterState, LogIndex};
-use redirector::config::{self, Config, ConfigVersion};
+use redirector::config::{Config, ConfigVersion};
 use redirector::vip::plan;
 use redirector_base::clock::Time;
 
@@ -67,8 +67,8 @@ struct Steps<'a> {
 /// Turns the committed configuration into that of a node, and into its record on disk.
 fn read_committed(state: &ClusterState, own: &Config) -> (Config, Committed) {
     let shared = &state.config;
-    let next = config::merge("committed", &shared.text, own).unwrap_or_else(|wrong| panic!("{wrong}"));
-    (next, Committed { version: shared.version, text: shared.text.clone() })
+    let next = shared.content.for_node(own, "committed").unwrap_or_else(|wrong| panic!("{wrong}"));
+    (next, Committed { version: shared.version, content: shared.content.clone() })
 }
 
 impl Node for Steps<'_> {

@@ -261,10 +261,9 @@ impl BackendDrains {
                 let new = || Drain::new(&pool.name, &backend.name, time);
                 let mut drain = self.all.remove(&id).filter(|drain| !drain.is_removed).unwrap_or_else(new);
                 drain.is_out = backend.state == BackendState::Out;
-                (drain.deadline, drain.end_action) = match pool.health.drain {
-                    _ if drain.is_out => (Some(Duration::ZERO), DownAction::Reset),
-                    Some(timeout) => (Some(timeout.after), timeout.action),
-                    None => (None, DownAction::Keep),
+                (drain.deadline, drain.end_action) = match drain.is_out {
+                    true => (Some(Duration::ZERO), DownAction::Reset),
+                    false => (pool.health.drain_timeout, pool.health.on_drain_timeout),
                 };
                 let parts = state.drains.get(&pool.name).and_then(|parts| parts.get(&backend.name));
                 let parts = parts.copied().unwrap_or(0);

@@ -17,11 +17,11 @@ use super::confirm::Confirmation;
 use super::outcome::ApplyError;
 use super::store::{SavedConfig, digest};
 use super::traffic::TrafficSamples;
-use super::writer::ConfigWriter;
+use super::writer::{ConfigWriter, FileUpdate};
 use super::{rules, store};
 use crate::agent::member::commands::is_alone;
 use crate::cluster::peers;
-use crate::cluster::state::ClusterState;
+use crate::cluster::state::{ClusterState, Content};
 use crate::config::{self, CLUSTER_FILE, Config, ConfigFiles, ConfigVersion, Diagnostics, Key, NamedText, XdpMode};
 
 /// The configuration of this node.
@@ -33,7 +33,7 @@ pub(crate) struct ActiveConfig {
     pub(crate) key: [u8; 16],
     /// Replaces the XDP mode of all configurations.
     mode: Option<XdpMode>,
-    /// A change is read again when it is committed, and a large one takes long.
+    /// `apply` sends a text twice, to compare and to apply it. A large one takes long to read.
     last_read: Mutex<Option<LastRead>>,
     /// The last comparison, for the same reason.
     last_diff: Mutex<Option<LastDiff>>,
@@ -127,7 +127,7 @@ impl ActiveConfig {
         if let Some(last) = last_read.as_ref().filter(|last| last.text == text) {
             return Ok(last.config.clone());
         }
-        let (mut config, is_shared) = match config::read_changes(text, &self.in_force, &self.saved.text) {
+        let (mut config, is_shared) = match config::read_changes(text, &self.in_force, &self.saved.content.text) {
             Some(config) => (config, true),
             None => read()?,
         };
@@ -155,6 +155,15 @@ impl ActiveConfig {
         let changes: Vec<String> = config::diff(&self.in_force, next).iter().map(ToString::to_string).collect();
         *last_diff = Some(LastDiff { now: self.in_force.clone(), next: next.clone(), changes: changes.clone() });
         changes
+    }
+
+    /// Returns the version in force, unless a client expects another one.
+    pub(super) fn check_version(&self, expect: Option<ConfigVersion>) -> Result<ConfigVersion, ApplyError> {
+        let present = self.saved.version_in_force();
+        match expect {
+            Some(expected) if expected != present => Err(ApplyError::Version { present, expected }),
+            _ => Ok(present),
+        }
     }
 
     /// Checks that a configuration has the same tables of this node as the one in force.
@@ -185,7 +194,7 @@ impl ActiveConfig {
     /// Returns whether this node has started with an edited file that the cluster of one has not committed. `committed` is
     /// the text that it has committed.
     pub(crate) fn has_uncommitted_file(&self, committed: &str) -> bool {
-        self.edited.is_some() && !self.saved.is_committed && self.saved.text != committed
+        self.edited.is_some() && !self.saved.is_committed && *self.saved.content.text != *committed
     }
 
     /// Forgets the edited file if other nodes vote when this node first learns the committed state: the file may be older
@@ -193,7 +202,7 @@ impl ActiveConfig {
     pub(crate) fn check_edited_file(&mut self, state: &ClusterState) {
         let is_first = !std::mem::replace(&mut self.knows_cluster, true);
         let is_shared = state.voters().any(|id| id != self.in_force.node.id);
-        if is_first && is_shared && self.has_uncommitted_file(&state.config.text) {
+        if is_first && is_shared && self.has_uncommitted_file(&state.config.content.text) {
             tracing::warn!(
                 file = %self.file.display(),
                 "the file differs from the cluster's configuration, which comes in force: to change that, run \
@@ -208,7 +217,7 @@ impl ActiveConfig {
         let version = self.saved.version;
         tracing::warn!(%version, "the Raft log has lost the configuration in force, which is committed again");
         self.saved.is_committed = false;
-        self.edited = Some(self.saved.text.clone());
+        self.edited = Some(self.saved.content.text.to_string());
     }
 
     /// Returns the edited file, unless the cluster has committed it or still decides.
@@ -229,7 +238,7 @@ impl ActiveConfig {
         if self.in_force.confirm_within.is_zero() {
             return None;
         }
-        self.merge("the version before", &self.saved.before()?.text).ok()
+        Some(self.saved.before()?.content.objects.with_own(&self.in_force))
     }
 
     /// Returns the time that is left to confirm the version in force. `None` if it needs no confirmation.
@@ -242,7 +251,7 @@ impl ActiveConfig {
         SavedConfig {
             version: state.config.version,
             file: self.saved.file,
-            text: state.config.text.clone(),
+            content: state.config.content.clone(),
             is_committed: true,
             history: state.history.clone(),
             heartbeat_keys: state.heartbeat_keys,
@@ -252,7 +261,7 @@ impl ActiveConfig {
 
     /// Returns the configuration of a record, with this node's own tables.
     pub(crate) fn config_of(&self, saved: &SavedConfig) -> Result<Config, Diagnostics> {
-        let config = self.merge(&format!("version {}", saved.version_in_force()), &saved.text)?;
+        let config = saved.content.for_node(&self.in_force, &format!("version {}", saved.version_in_force()))?;
         Ok(Config { confirm_within: saved.history.present.confirm_within, ..config })
     }
 
@@ -269,7 +278,8 @@ impl ActiveConfig {
     /// Returns the text and content of the configuration file, if it was edited since it was last read.
     fn edited_file(&self) -> Option<(String, Option<Config>)> {
         // The digest of a large text takes longer.
-        let text = self.file_text().filter(|text| *text != self.saved.text && digest(text) != self.saved.file)?;
+        let text =
+            self.file_text().filter(|text| **text != *self.saved.content.text && digest(text) != self.saved.file)?;
         let content = self.content(&text);
         Some((text, content))
     }
@@ -283,7 +293,7 @@ impl ActiveConfig {
             let content = self.content(&text)?;
             Some(config::diff(next, &content).is_empty() || config::diff(&self.in_force, &content).is_empty())
         };
-        let is_known = digest == self.saved.file || text == self.saved.text || text == shared;
+        let is_known = digest == self.saved.file || *text == *self.saved.content.text || text == shared;
         (is_known || has_known_content() == Some(true)).then_some(digest)
     }
 
@@ -291,9 +301,9 @@ impl ActiveConfig {
     pub(super) fn text_to_edit(&self) -> String {
         match self.edited_file() {
             Some((text, Some(content))) if config::diff(&self.in_force, &content).is_empty() => {
-                config::text::shared(&text).unwrap_or_else(|_| self.saved.text.clone())
+                config::text::shared(&text).unwrap_or_else(|_| self.saved.content.text.to_string())
             }
-            _ => self.saved.text.clone(),
+            _ => self.saved.content.text.to_string(),
         }
     }
 
@@ -314,29 +324,23 @@ impl ActiveConfig {
         })
     }
 
-    /// Writes the configuration in force to the file of a node without peers. Otherwise the next edit of that file would
-    /// undo it. A file that was edited since it was last read stays as it is. Returns the digest of the new file.
-    pub(crate) fn update_file(&self) -> Option<u64> {
-        let (file, version) = (self.file.display(), self.saved.version);
-        let old = std::fs::read_to_string(&self.file).ok()?;
-        if !is_alone(&self.in_force) || digest(&old) != self.saved.file {
+    /// Returns how a new version changes the file of a node without peers. Otherwise the next edit of that file would undo
+    /// the version. A file that was edited since it was last read stays as it is.
+    pub(crate) fn file_update(&self, next: &Config, saved: &SavedConfig) -> Option<FileUpdate> {
+        let old = is_alone(next).then(|| std::fs::read_to_string(&self.file))?.ok()?;
+        if digest(&old) != saved.file {
             return None;
         }
         let is_cluster_file = self.file.ends_with(CLUSTER_FILE);
         let text = match is_cluster_file {
-            true => self.saved.text.clone(),
-            false => config::text::with_shared(&old, &self.saved.text).ok()?,
+            true => saved.content.text.to_string(),
+            false => config::text::with_shared(&old, &saved.content.text).ok()?,
         };
-        let is_same = |parsed: Config| self.changes_to(&parsed).is_empty();
-        if text == old || !is_cluster_file && !self.parse(&file.to_string(), &text).is_ok_and(is_same) {
+        let is_same = |parsed: Config| config::diff(next, &parsed).is_empty();
+        if text == old || !is_cluster_file && !self.parse("the new file", &text).is_ok_and(is_same) {
             return None;
         }
-        if let Err(error) = store::replace_text(&self.file, &text) {
-            tracing::warn!(%file, %version, %error, "cannot write the configuration file: its next edit undoes the version");
-            return None;
-        }
-        tracing::info!(%file, %version, "wrote the new version to the configuration file");
-        Some(digest(&text))
+        Some(FileUpdate { file: self.file.clone(), version: saved.version, old, text })
     }
 }
 
@@ -349,19 +353,22 @@ pub(super) fn replaces(text: &str, in_force: &Config, saved: &SavedConfig) -> bo
 /// Decides with which configuration a node starts. `parsed` is the one in its files.
 fn at_start(parsed: Config, shared: &NamedText, on_disk: Option<SavedConfig>) -> (Config, SavedConfig) {
     let NamedText { name, text } = shared;
-    let from_file = |version| SavedConfig {
-        version,
-        file: digest(text),
-        // The text is valid TOML, since it was parsed.
-        text: config::text::shared(text).unwrap_or_default(),
-        ..SavedConfig::default()
+    let from_file = |parsed: Config, version| {
+        let saved = SavedConfig {
+            version,
+            file: digest(text),
+            // The text is valid TOML, since it was parsed.
+            content: Content::of(&parsed, &config::text::shared(text).unwrap_or_default()),
+            ..SavedConfig::default()
+        };
+        (parsed, saved)
     };
-    let Some(saved) = on_disk else { return (parsed, from_file(ConfigVersion(1))) };
+    let Some(saved) = on_disk else { return from_file(parsed, ConfigVersion::FIRST) };
     if !saved.is_committed {
         let version = if saved.file == digest(text) { saved.version } else { saved.version.next() };
-        return (parsed, from_file(version));
+        return from_file(parsed, version);
     }
-    match config::merge(&format!("{name}, as committed"), &saved.text, &parsed) {
+    match saved.content.for_node(&parsed, &format!("{name}, as committed")) {
         Ok(committed) if replaces(text, &committed, &saved) && rules::removes_all_services(&committed, &parsed) => {
             tracing::error!(
                 file = name,
@@ -371,12 +378,11 @@ fn at_start(parsed: Config, shared: &NamedText, on_disk: Option<SavedConfig>) ->
             (committed, saved)
         }
         // Nobody else uses the committed configuration. The file is committed as soon as possible.
-        Ok(committed) if replaces(text, &committed, &saved) => (parsed, from_file(saved.version.next())),
+        Ok(committed) if replaces(text, &committed, &saved) => from_file(parsed, saved.version.next()),
         Ok(committed) => (committed, saved),
         Err(mistakes) => {
             tracing::error!(%mistakes, "the committed configuration does not fit this node, using the file for now");
-            let saved = if is_alone(&parsed) { from_file(saved.version.next()) } else { saved };
-            (parsed, saved)
+            if is_alone(&parsed) { from_file(parsed, saved.version.next()) } else { (parsed, saved) }
         }
     }
 }
@@ -408,7 +414,8 @@ mod tests {
                          [[member]]\nid = 2\naddress = \"10.0.0.2\"\ninterface = \"eth0\"\n";
     const IN_FILE: &str = "[[vip]]\naddress = \"192.0.2.1\"\n";
     const SAVED: &str = "[[vip]]\naddress = \"192.0.2.2\"\n";
-    const INVALID: &str = "[[vip]]\naddress = 7\n";
+    /// It needs an interface that this node does not have.
+    const INVALID: &str = "[[vip]]\naddress = \"192.0.2.3\"\nadvertise = \"arp\"\ninterface = \"eth1\"\n";
 
     #[test]
     fn node_starts_with_the_committed_configuration_unless_it_is_alone_and_its_file_was_edited() {
@@ -429,10 +436,13 @@ mod tests {
         for (members, on_disk, expected) in cases {
             let shared = NamedText { name: "redirector.toml".to_owned(), text: [NODE, members, IN_FILE].concat() };
             let parse = |vip| config::parse("test", &[NODE, members, vip].concat()).unwrap();
+            let with_vip = |vip| {
+                config::parse("test", &[NODE, "[[interface]]\nname = \"eth1\"\n", members, vip].concat()).unwrap()
+            };
             let saved = on_disk.map(|(vip, is_committed, is_edited)| SavedConfig {
                 version: ConfigVersion(7),
                 file: if is_edited { 0 } else { digest(&shared.text) },
-                text: [members, vip].concat(),
+                content: Content::of(&with_vip(vip), &[members, vip].concat()),
                 is_committed,
                 ..SavedConfig::default()
             });

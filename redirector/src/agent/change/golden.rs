@@ -9,6 +9,7 @@ use super::preflight::{ConfigAnswer, ConfigRequest};
 use super::store::{self, SavedConfig};
 use crate::cluster::codec::Kind;
 use crate::cluster::golden::{self, Golden};
+use crate::cluster::state::{Content, ContentChange};
 use crate::config::ConfigVersion;
 
 #[test]
@@ -17,7 +18,7 @@ fn saved_configuration_keeps_its_format() {
     let saved = SavedConfig {
         version: state.config.version,
         file: 4,
-        text: state.config.text,
+        content: state.config.content,
         is_committed: true,
         history: state.history,
         heartbeat_keys: state.heartbeat_keys,
@@ -30,8 +31,11 @@ fn saved_configuration_keeps_its_format() {
     files.sort();
     let mut golden = Golden::default();
     for file in files {
-        let text = fs::read_to_string(data.path().join(&file)).unwrap();
-        golden.line(format_args!("{} {}", file.display(), text.trim_end()));
+        let bytes = fs::read(data.path().join(&file)).unwrap();
+        match file.as_encoded_bytes().ends_with(b".json") {
+            true => golden.line(format_args!("{} {}", file.display(), String::from_utf8(bytes).unwrap())),
+            false => golden.frame(file.display(), &bytes),
+        }
     }
     golden.check("saved-configuration.txt");
 }
@@ -39,7 +43,8 @@ fn saved_configuration_keeps_its_format() {
 #[test]
 fn questions_keep_their_format() {
     let mut golden = Golden::default();
-    golden.message(Kind::ConfigRequest, &ConfigRequest::Check { text: "# one\n".to_owned(), force: true });
+    let change = ContentChange::between(&golden::state().config.content, &Content::default());
+    golden.message(Kind::ConfigRequest, &ConfigRequest::Check { base: ConfigVersion(3), change, force: true });
     golden.message(Kind::ConfigRequest, &ConfigRequest::Version);
     let answer = ConfigAnswer {
         version: ConfigVersion(3),

@@ -8,6 +8,7 @@ pub(crate) mod outcome;
 pub(crate) mod preflight;
 mod propose;
 mod revert;
+pub(crate) mod rollback;
 mod rules;
 pub(crate) mod store;
 mod traffic;

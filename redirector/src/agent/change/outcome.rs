@@ -4,6 +4,7 @@ use redirector_base::netlink;
 use serde::{Deserialize, Serialize};
 
 use super::preflight::{ConfigPeers, ConfigRequest, LaggingNode};
+use super::rollback::HistoryError;
 use super::writer::ConfigWriter;
 use crate::agent::member::raft_client::{Durability, Proposal};
 use crate::cluster::raft::driver::ProposeError;
@@ -124,6 +125,9 @@ pub fn summary(changes: &[String]) -> String {
 /// Why a change was not applied. The maps are unchanged, except after a failed write to a map.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
+    /// The history has no version for the request.
+    #[error(transparent)]
+    History(#[from] HistoryError),
     /// The configuration is invalid.
     #[error(transparent)]
     Mistakes(#[from] Diagnostics),

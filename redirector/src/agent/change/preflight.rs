@@ -18,7 +18,7 @@ use crate::cluster::codec;
 use crate::cluster::codec::{FrameError, Kind};
 use crate::cluster::raft::driver;
 use crate::cluster::raft::node::BootstrapError;
-use crate::cluster::state::ClusterState;
+use crate::cluster::state::{ClusterState, ContentChange};
 use crate::cluster::transport::{Channel, RequestError, Transport};
 use crate::config::ConfigVersion;
 
@@ -48,8 +48,9 @@ const ASK_INTERVAL_PER_NODE: Duration = Duration::from_millis(250);
 /// A question to another node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum ConfigRequest {
-    /// Whether the node could put this configuration in force. `force` allows it to remove services that have traffic.
-    Check { text: String, force: bool },
+    /// Whether the node could put a change of the committed version `base` in force. `force` allows it to remove services
+    /// that have traffic.
+    Check { base: ConfigVersion, change: ContentChange, force: bool },
     /// Which version is in force.
     Version,
 }

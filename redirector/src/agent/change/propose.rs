@@ -21,8 +21,8 @@ use crate::agent::member::commands;
 use crate::cluster::peers;
 use crate::cluster::raft::driver::ProposeError;
 use crate::cluster::raft::node::{BootstrapError, ProposalError};
-use crate::cluster::state::History;
 use crate::cluster::state::backup::Backup;
+use crate::cluster::state::{Content, ContentChange, History};
 use crate::cluster::transport::Incoming;
 use crate::config::{self, Config, ConfigFiles, ConfigVersion, NamedText, ObjectEdit};
 use crate::dataplane::desired::host_addresses;
@@ -69,13 +69,9 @@ impl Agent {
         by: &str,
     ) -> Result<(Change, Warnings), ApplyError> {
         const NAME: &str = "the changed configuration";
-        let present = self.config.saved.version_in_force();
-        if let Some(expected) = expect.filter(|expected| *expected != present) {
-            return Err(ApplyError::Version { present, expected });
-        }
+        let version = self.config.check_version(expect)?;
         let text = edits.iter().try_fold(self.config.text_to_edit(), |text, edit| edit.apply(&text))?;
         let (_, warnings) = self.review(NAME, &text).await?;
-        let version = self.config.saved.version_in_force();
         Ok((self.apply(NAME, &text, Some(version), None, force, by).await?, warnings))
     }
 
@@ -125,11 +121,10 @@ impl Agent {
         if !force {
             self.check_services(next)?;
         }
-        let shared = self.config.shared_text(text);
+        let content = Content::of(next, &self.config.shared_text(text));
         let changes = self.config.changes_to(next);
         let consensus = self.cluster.consensus.as_ref().filter(|consensus| consensus.state().is_some());
-        let configuration =
-            self.cluster.config_peers(next).map(|peers| (ConfigRequest::Check { text: shared.clone(), force }, peers));
+        let configuration = self.cluster.config_peers(next).map(|peers| (self.check_request(&content, force), peers));
         let is_known = self.config.saved.is_committed || consensus.is_none();
         let proposal = if is_known && changes.is_empty() && expected.is_none_or(|expected| expected == version) {
             let Some(consensus) = consensus else { return Ok(Change::Done(Applied::unchanged(version))) };
@@ -139,9 +134,16 @@ impl Agent {
             consensus.in_force()
         } else {
             let origin = commands::origin(next, by, summary(&changes));
-            consensus.ok_or(ApplyError::NoCluster)?.propose(next, origin, &shared, expected)
+            consensus.ok_or(ApplyError::NoCluster)?.propose(&content, origin, expected)
         };
         Ok(Change::Asked(Box::new(PendingChange { proposal, changes, configuration, disk: None })))
+    }
+
+    /// Returns the question whether a new content fits another node.
+    fn check_request(&self, content: &Content, force: bool) -> ConfigRequest {
+        let state = self.cluster.state().unwrap_or_default();
+        let change = ContentChange::between(&state.config.content, content);
+        ConfigRequest::Check { base: state.config.version, change, force }
     }
 
     /// Returns what a configuration would change, and what an operator should know before applying it.
@@ -167,9 +169,12 @@ impl Agent {
         rules::check_services(&self.config.in_force, next, has_traffic)
     }
 
-    /// Checks a configuration that another node is about to propose.
-    async fn check_for_peer(&self, text: &str, force: bool) -> Result<(), ApplyError> {
-        let next = self.config.merge("the new configuration", text)?;
+    /// Checks a change that another node is about to propose. A node whose log is at another version cannot judge it, and
+    /// does not object.
+    async fn check_for_peer(&self, base: ConfigVersion, change: &ContentChange, force: bool) -> Result<(), ApplyError> {
+        let state = self.cluster.state().filter(|state| state.config.version == base);
+        let Some((content, _)) = state.and_then(|state| change.apply(&state.config.content)) else { return Ok(()) };
+        let next = content.for_node(&self.config.in_force, "the new configuration")?;
         if !force {
             self.check_services(&next)?;
         }
@@ -191,8 +196,8 @@ impl Agent {
         let mut answer = self.config_answer();
         match ConfigRequest::open(cluster, &payload) {
             Ok(ConfigRequest::Version) => {}
-            Ok(ConfigRequest::Check { text, force }) => {
-                let checked = self.check_for_peer(&text, force).await;
+            Ok(ConfigRequest::Check { base, change, force }) => {
+                let checked = self.check_for_peer(base, &change, force).await;
                 answer.problem = checked.err().map(|error| format!("{:#}", anyhow::Error::new(error)));
             }
             // A newer version may ask other questions. Without an answer, the peer goes on.
@@ -307,7 +312,7 @@ impl Agent {
         let version = backup.version.max(self.config.saved.version).next();
         let restored = SavedConfig {
             version,
-            text: backup.text.clone(),
+            content: Content::of(&next, &backup.text),
             history: History::default(),
             ..self.config.saved.clone()
         };

@@ -31,7 +31,7 @@ impl Agent {
         tracing::warn!(%version, "nobody has confirmed the version in time: returning to the one before");
         if step == Step::Propose {
             let next = self.config.config_of(&before).map_err(ApplyError::from);
-            match next.and_then(|next| self.change(&next, &before.text, Some(version), true, NOT_CONFIRMED)) {
+            match next.and_then(|next| self.change(&next, &before.content.text, Some(version), true, NOT_CONFIRMED)) {
                 Ok(change) => drop(tokio::spawn(change.log("the unconfirmed version is undone"))),
                 Err(error) => tracing::error!("cannot propose it: {:#}", anyhow::Error::new(error)),
             }
@@ -58,7 +58,7 @@ impl Agent {
         let (saved, Ok(consensus)) = (&self.config.saved, self.cluster.consensus()) else { return };
         let (config, change) = (&self.config.in_force, "- the unconfirmed version".to_owned());
         let origin = commands::origin(config, NOT_CONFIRMED, change.clone());
-        let change = PendingChange::of(consensus.propose(config, origin, &saved.text, Some(saved.version)), change);
+        let change = PendingChange::of(consensus.propose(&saved.content, origin, Some(saved.version)), change);
         tokio::spawn(Change::Asked(Box::new(change)).log("the unconfirmed version is undone"));
     }
 }

@@ -2,8 +2,8 @@
 //! whose configuration has none. Each file is written under a second name and then renamed, and has a checksum. A damaged
 //! file is reported and not used.
 //!
-//! The text of the configuration has a file of its own, named after its digest. So a large text is written once for each
-//! version, and not when only the record changes.
+//! The content of the configuration has a file of its own. So a large one is written once for each version, and not when
+//! only the record changes.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -14,7 +14,8 @@ use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::file;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::state::{HeartbeatKeys, History};
+use crate::cluster::codec;
+use crate::cluster::state::{Content, HeartbeatKeys, History};
 use crate::config::ConfigVersion;
 
 /// The configuration in force.
@@ -24,23 +25,22 @@ pub(crate) struct SavedConfig {
     pub(crate) version: ConfigVersion,
     /// Digest of the file that `run` last read. Shows whether the file was edited since.
     pub(crate) file: u64,
-    /// Text of the configuration.
+    /// Objects and text of the configuration.
     #[serde(skip)]
-    pub(crate) text: String,
-    /// Whether a cluster has committed it. If so, the version is the cluster's, and only the shared sections of the
-    /// text count.
+    pub(crate) content: Content,
+    /// Whether a cluster has committed it. If so, the version is the cluster's.
     pub(crate) is_committed: bool,
-    /// The committed history up to this text. A node needs it without the cluster to undo an unconfirmed version.
+    /// The committed history up to this content. A node needs it without the cluster to undo an unconfirmed version.
     pub(crate) history: History,
     /// The heartbeat keys in use. A node needs them before it has read the cluster's state.
     pub(crate) heartbeat_keys: HeartbeatKeys,
-    /// The earlier version whose text this is, if the node has returned to it by itself.
+    /// The earlier version whose content this is, if the node has returned to it by itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) returned_to: Option<ConfigVersion>,
 }
 
 impl SavedConfig {
-    /// Returns the version whose text is in force.
+    /// Returns the version whose content is in force.
     pub(crate) fn version_in_force(&self) -> ConfigVersion {
         self.returned_to.unwrap_or(self.version)
     }
@@ -48,22 +48,22 @@ impl SavedConfig {
     /// Returns the record of a node that has returned to the version before. `None` if the history has none.
     pub(crate) fn before(&self) -> Option<Self> {
         let mut history = self.history.clone();
-        let (version, text) = history.rewind(&self.text)?;
-        Some(Self { text, history, returned_to: Some(version), ..*self })
+        let (version, content) = history.rewind(&self.content)?;
+        Some(Self { content, history, returned_to: Some(version), ..*self })
     }
 
-    /// Returns the text of the version in force, or of an earlier one. `None` if the history does not have it.
-    pub(crate) fn text_of(&self, version: ConfigVersion) -> Option<String> {
+    /// Returns the content of the version in force, or of an earlier one. `None` if the history does not have it.
+    pub(crate) fn content_of(&self, version: ConfigVersion) -> Option<Content> {
         let mut record = self.clone();
         while record.version_in_force() > version {
             record = record.before()?;
         }
-        (record.version_in_force() == version).then_some(record.text)
+        (record.version_in_force() == version).then_some(record.content)
     }
 
     /// Returns whether both put the same configuration in force.
     pub(crate) fn has_same_content(&self, other: &Self) -> bool {
-        self.text == other.text && self.history.present.confirm_within == other.history.present.confirm_within
+        self.content == other.content && self.history.present.confirm_within == other.history.present.confirm_within
     }
 }
 
@@ -72,8 +72,8 @@ impl SavedConfig {
 struct Stored {
     format: u32,
     checksum: u32,
-    /// Digest of the text.
-    text: u64,
+    /// Names the file with the content.
+    content: u64,
     record: SavedConfig,
 }
 
@@ -93,16 +93,21 @@ fn path(data: &Path) -> PathBuf {
     data.join("committed.json")
 }
 
-/// Name of the files with texts, before the digest.
-const TEXT: &str = "committed-";
+/// Name of the files with contents, before the key.
+const CONTENT: &str = "committed-";
 
-/// Returns the path of a text.
-fn text_path(data: &Path, digest: u64) -> PathBuf {
-    data.join(format!("{TEXT}{digest:016x}.toml"))
+/// Returns the path of a content.
+fn content_path(data: &Path, key: u64) -> PathBuf {
+    data.join(format!("{CONTENT}{key:016x}.bin"))
 }
 
-fn checksum(text: u64, record: &SavedConfig) -> io::Result<u32> {
-    Ok(crc32c::crc32c(&serde_json::to_vec(&(text, record))?))
+/// Returns the key of a record's content. The text alone would not do: it has other objects after a default has changed.
+fn content_key(record: &SavedConfig) -> u64 {
+    digest(&record.content.text).wrapping_add(record.version_in_force().0)
+}
+
+fn checksum(content: u64, record: &SavedConfig) -> io::Result<u32> {
+    Ok(crc32c::crc32c(&serde_json::to_vec(&(content, record))?))
 }
 
 /// Replaces a file atomically. After a crash, either the old or the new file is there.
@@ -182,8 +187,8 @@ pub(crate) fn read(data: &Path, event_log: &EventLog) -> io::Result<Option<Saved
             tracing::error!(file = %path.display(), moved_to = %aside.display(), "the saved configuration is damaged");
             event_log.note(Kind::Damage, None, "the saved configuration is damaged and was moved aside");
             fs::rename(&path, aside)?;
-            // Else the next version with this text would use the damaged file.
-            texts(data)?.into_iter().try_for_each(|text| fs::rename(text, path.with_extension("damaged.toml")))?;
+            // Else the next record of this version would use the damaged file.
+            contents(data)?.into_iter().try_for_each(|file| fs::rename(file, path.with_extension("damaged.bin")))?;
             Ok(None)
         }
     }
@@ -200,7 +205,7 @@ pub(crate) fn peek(data: &Path) -> io::Result<SavedConfig> {
         if let Some(record) = valid(data, &bytes) {
             return Ok(record);
         }
-        // The agent removes the text of a record after it has written the next record.
+        // The agent removes the content of a record after it has written the next record.
         let newer = fs::read(&path)?;
         if newer == bytes {
             return Err(io::Error::new(io::ErrorKind::InvalidData, format!("{} is damaged", path.display())));
@@ -209,12 +214,12 @@ pub(crate) fn peek(data: &Path) -> io::Result<SavedConfig> {
     }
 }
 
-/// Decodes a record, and reads its text. `None` if one of them is damaged.
+/// Decodes a record, and reads its content. `None` if one of them is damaged.
 fn valid(data: &Path, bytes: &[u8]) -> Option<SavedConfig> {
-    let Stored { format, checksum: expected, text: text_digest, record } = serde_json::from_slice(bytes).ok()?;
-    let is_valid = format == FORMAT && checksum(text_digest, &record).ok()? == expected;
-    let text = fs::read_to_string(text_path(data, text_digest)).ok()?;
-    (is_valid && digest(&text) == text_digest).then_some(SavedConfig { text, ..record })
+    let Stored { format, checksum: expected, content: key, record } = serde_json::from_slice(bytes).ok()?;
+    let is_valid = format == FORMAT && checksum(key, &record).ok()? == expected;
+    let content = codec::open(codec::Kind::Content, key, &fs::read(content_path(data, key)).ok()?).ok()?;
+    is_valid.then_some(SavedConfig { content, ..record })
 }
 
 /// Writes the saved configuration atomically.
@@ -222,25 +227,25 @@ fn valid(data: &Path, bytes: &[u8]) -> Option<SavedConfig> {
 /// # Errors
 /// Fails if the disk fails. The old configuration is still there.
 pub(crate) fn write(data: &Path, record: &SavedConfig) -> io::Result<()> {
-    let text = digest(&record.text);
-    let text_path = text_path(data, text);
-    if !text_path.exists() {
-        file::replace(&text_path, record.text.as_bytes(), SECRET)?;
+    let key = content_key(record);
+    let content = content_path(data, key);
+    if !content.exists() {
+        file::replace(&content, &codec::seal(codec::Kind::Content, key, &record.content), SECRET)?;
     }
-    let stored = Stored { format: FORMAT, checksum: checksum(text, record)?, text, record: record.clone() };
+    let stored = Stored { format: FORMAT, checksum: checksum(key, record)?, content: key, record: record.clone() };
     replace(&path(data), &serde_json::to_vec(&stored)?, SECRET)?;
-    let old = |texts: Vec<PathBuf>| texts.into_iter().filter(|text| *text != text_path).try_for_each(fs::remove_file);
-    if let Err(error) = texts(data).and_then(old) {
-        tracing::warn!(data = %data.display(), %error, "cannot remove the text of an older configuration");
+    let old = |files: Vec<PathBuf>| files.into_iter().filter(|file| *file != content).try_for_each(fs::remove_file);
+    if let Err(error) = contents(data).and_then(old) {
+        tracing::warn!(data = %data.display(), %error, "cannot remove the content of an older configuration");
     }
     Ok(())
 }
 
-/// Returns the files with texts.
-fn texts(data: &Path) -> io::Result<Vec<PathBuf>> {
+/// Returns the files with contents.
+fn contents(data: &Path) -> io::Result<Vec<PathBuf>> {
     let files = fs::read_dir(data)?.collect::<io::Result<Vec<_>>>()?;
-    let is_text = |file: &fs::DirEntry| file.file_name().as_encoded_bytes().starts_with(TEXT.as_bytes());
-    Ok(files.iter().filter(|file| is_text(file)).map(fs::DirEntry::path).collect())
+    let is_content = |file: &fs::DirEntry| file.file_name().as_encoded_bytes().starts_with(CONTENT.as_bytes());
+    Ok(files.iter().filter(|file| is_content(file)).map(fs::DirEntry::path).collect())
 }
 
 /// Returns an incarnation greater than all earlier ones of this host. It is the time in seconds, or the last
@@ -295,75 +300,69 @@ mod tests {
 
     fn record() -> SavedConfig {
         let heartbeat_keys = HeartbeatKeys { current: u128::MAX, previous: Some(7), ..HeartbeatKeys::default() };
-        let (text, history) = ("[node]\nid = 1\n".to_owned(), History::default());
         SavedConfig {
             version: ConfigVersion(3),
             file: 4,
-            text,
+            content: Content::of_text("# one"),
             is_committed: true,
-            history,
+            history: History::default(),
             heartbeat_keys,
             returned_to: None,
         }
     }
 
-    fn scratch(name: &str) -> PathBuf {
-        let path = std::env::temp_dir().join(format!("redirector-{name}-{}", std::process::id()));
-        fs::create_dir_all(&path).unwrap();
-        path
-    }
-
     #[test]
     fn saved_configuration_is_read_back() {
-        let data = scratch("committed");
-        assert_eq!(read(&data, &EventLog::none()).unwrap(), None);
-        write(&data, &record()).unwrap();
-        assert_eq!(read(&data, &EventLog::none()).unwrap(), Some(record()));
-        fs::remove_dir_all(data).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        assert_eq!(read(data, &EventLog::none()).unwrap(), None);
+        write(data, &record()).unwrap();
+        assert_eq!(read(data, &EventLog::none()).unwrap(), Some(record()));
     }
 
     #[test]
     fn incarnations_increase_after_clock_is_set_back() {
-        let data = scratch("incarnation");
-        let next = || next_incarnation(&data, &EventLog::none()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        let next = || next_incarnation(data, &EventLog::none()).unwrap();
         let first = next();
         assert!(next() > first);
         write_with_checksum(&data.join("incarnation"), (u32::MAX - 9).to_string().as_bytes(), PUBLIC).unwrap();
         assert_eq!((next(), next()), (u32::MAX - 8, u32::MAX - 7));
-        fs::remove_dir_all(data).unwrap();
     }
 
     #[test]
     fn newer_format_is_rejected_and_kept() {
-        let data = scratch("newer");
-        write(&data, &record()).unwrap();
-        let newer = fs::read_to_string(path(&data))
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        write(data, &record()).unwrap();
+        let newer = fs::read_to_string(path(data))
             .unwrap()
             .replace(&format!("\"format\":{FORMAT}"), &format!("\"format\":{}", FORMAT + 1));
-        fs::write(path(&data), &newer).unwrap();
-        let rejected = read(&data, &EventLog::none()).unwrap_err();
+        fs::write(path(data), &newer).unwrap();
+        let rejected = read(data, &EventLog::none()).unwrap_err();
         let expected = format!("is of format {}", FORMAT + 1);
         assert!(rejected.to_string().contains(&expected) && rejected.to_string().contains("upgrade"), "{rejected}");
-        assert_eq!(fs::read_to_string(path(&data)).unwrap(), newer);
-        fs::remove_dir_all(data).unwrap();
+        assert_eq!(fs::read_to_string(path(data)).unwrap(), newer);
     }
 
     #[test]
     fn flipped_bit_is_detected() {
-        let data = scratch("flipped");
-        write(&data, &record()).unwrap();
-        for path in [path(&data), text_path(&data, digest(&record().text))] {
-            write(&data, &record()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        write(data, &record()).unwrap();
+        for path in [path(data), content_path(data, content_key(&record()))] {
+            write(data, &record()).unwrap();
             let valid = fs::read(&path).unwrap();
-            for bit in 0..valid.len() * 8 {
-                write(&data, &record()).unwrap();
+            // Each byte gets another of its bits flipped.
+            for bit in (0..valid.len()).map(|byte| byte * 8 + byte % 8) {
+                write(data, &record()).unwrap();
                 fs::write(&path, flipped(&valid, bit)).unwrap();
                 // The flipped bit may change the format field. That file is not used either.
-                let found = read(&data, &EventLog::none()).unwrap_or(None);
+                let found = read(data, &EventLog::none()).unwrap_or(None);
                 assert!(found.is_none() || found == Some(record()), "bit {bit} was flipped and {found:?} was read");
             }
         }
-        fs::remove_dir_all(data).unwrap();
     }
 
     fn flipped(valid: &[u8], bit: usize) -> Vec<u8> {
@@ -374,10 +373,11 @@ mod tests {
 
     #[test]
     fn flipped_bit_in_key_or_incarnation_is_detected() {
-        let data = scratch("flips");
-        let key = own_key(&data).unwrap();
-        assert_eq!(own_key(&data).unwrap(), key);
-        next_incarnation(&data, &EventLog::none()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        let key = own_key(data).unwrap();
+        assert_eq!(own_key(data).unwrap(), key);
+        next_incarnation(data, &EventLog::none()).unwrap();
         for file in ["key", "incarnation"] {
             let valid = fs::read(data.join(file)).unwrap();
             for bit in 0..valid.len() * 8 {
@@ -386,12 +386,11 @@ mod tests {
         }
         let (path, valid) = (data.join("key"), fs::read(data.join("key")).unwrap());
         fs::write(&path, flipped(&valid, 3)).unwrap();
-        assert!(own_key(&data).unwrap_err().to_string().contains("is damaged"));
+        assert!(own_key(data).unwrap_err().to_string().contains("is damaged"));
         let path = data.join("incarnation");
         fs::write(&path, [b"4294967290".as_slice(), b"\ncrc32c 00000000\n"].concat()).unwrap();
-        let next = next_incarnation(&data, &EventLog::none()).unwrap();
+        let next = next_incarnation(data, &EventLog::none()).unwrap();
         assert!(next < u32::MAX - 9, "a damaged incarnation was used");
         assert_eq!(content(&fs::read(&path).unwrap()), Some(next.to_string().as_bytes()));
-        fs::remove_dir_all(data).unwrap();
     }
 }

@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::store;
 use super::store::SavedConfig;
+use crate::config::ConfigVersion;
 
 /// Time limit for a write.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -110,6 +111,38 @@ impl Writing {
     }
 }
 
+/// A new text for the operator's file.
+pub(crate) struct FileUpdate {
+    pub(super) file: PathBuf,
+    pub(super) version: ConfigVersion,
+    /// The text that it replaces.
+    pub(super) old: String,
+    pub(super) text: String,
+}
+
+impl FileUpdate {
+    /// Writes the file, unless somebody has edited it meanwhile. Returns the digest of its new text. Logs a failure.
+    pub(crate) async fn write(self) -> Option<u64> {
+        let Self { file, version, old, text } = self;
+        let name = file.display().to_string();
+        let writing = tokio::task::spawn_blocking(move || match std::fs::read_to_string(&file)? == old {
+            true => store::replace_text(&file, &text).map(|()| store::digest(&text)),
+            false => Err(io::Error::other("it was edited")),
+        });
+        let written = match timeout_at(Instant::now() + WRITE_TIMEOUT, writing).await {
+            Ok(written) => written.unwrap_or_else(|panic| Err(panic.into())),
+            Err(late) => Err(late.into()),
+        };
+        match &written {
+            Ok(_) => tracing::info!(file = %name, %version, "wrote the new version to the configuration file"),
+            Err(error) => tracing::warn!(
+                file = %name, %version, %error, "cannot write the configuration file: its next edit undoes the version"
+            ),
+        }
+        written.ok()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs::{self, File};
@@ -119,23 +152,23 @@ mod tests {
 
     use super::*;
     use crate::agent::data_dir::DISK;
-    use crate::config::ConfigVersion;
+    use crate::cluster::state::Content;
 
     fn version(version: u64) -> SavedConfig {
         SavedConfig {
             version: ConfigVersion(version),
             file: 4,
-            text: "[node]\nid = 1\n".to_owned(),
+            content: Content::of_text("# one"),
             ..SavedConfig::default()
         }
     }
 
     #[tokio::test]
     async fn stalled_disk_times_out_and_writes_stay_in_order() {
-        let data = std::env::temp_dir().join(format!("redirector-record-{}", std::process::id()));
-        fs::create_dir_all(&data).unwrap();
-        let record = ConfigWriter::new(&data, Arc::new(Breaker::new("disk", DISK)));
-        let on_disk = || store::read(&data, &EventLog::none()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        let record = ConfigWriter::new(data, Arc::new(Breaker::new("disk", DISK)));
+        let on_disk = || store::read(data, &EventLog::none()).unwrap();
         record.commit(&version(1)).await.unwrap();
         assert_eq!(on_disk(), Some(version(1)));
 
@@ -166,6 +199,5 @@ mod tests {
         fs::remove_file(&stalls).unwrap();
         record.commit(&version(3)).await.unwrap();
         assert_eq!(on_disk(), Some(version(3)));
-        fs::remove_dir_all(data).unwrap();
     }
 }

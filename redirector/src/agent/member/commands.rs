@@ -13,7 +13,7 @@ use crate::cluster::raft::driver::Genesis;
 use crate::cluster::raft::driver::coordinator::PlannerConfig;
 use crate::cluster::raft::node;
 use crate::cluster::state::{
-    ClusterState, Command, ConfigChange, Member, Origin, PoolWeights, RaftMembership, ServingState, TextChange,
+    ClusterState, Command, ConfigChange, Content, ContentChange, Member, Origin, RaftMembership, ServingState,
 };
 use crate::cluster::version::SupportedVersions;
 use crate::config::{BackendState, Config, ConfigVersion, FlowTimeoutsConfig, PoolConfig, PoolHealthConfig};
@@ -22,18 +22,6 @@ use crate::vip;
 
 /// Number of log entries after which a snapshot replaces them.
 const SNAPSHOT_EVERY: u64 = 1000;
-
-/// Returns the backend weights of all pools.
-fn definitions(config: &Config) -> BTreeMap<String, PoolWeights> {
-    let definition = |pool: &PoolConfig| {
-        let weights = pool.backends.iter().map(|backend| {
-            let is_active = backend.state == BackendState::Active;
-            (backend.name.clone(), if is_active { backend.weight } else { 0 })
-        });
-        PoolWeights(weights.collect())
-    };
-    config.pools.iter().map(|pool| (pool.name.clone(), definition(pool))).collect()
-}
 
 /// Returns the nodes' weights for the distribution of slots.
 fn weights(config: &Config) -> BTreeMap<NodeId, u32> {
@@ -88,7 +76,7 @@ fn times(config: &Config) -> PoolTimers {
         new_flows: tcp_syn.max(udp).max(generic),
         panics: config.pools.iter().map(|pool| (pool.name.clone(), pool.health.panic_threshold)).collect(),
         slow_starts: of(|health| Some(health.slow_start).filter(|time| !time.is_zero())),
-        drains: of(|health| health.drain.map(|deadline| deadline.after)),
+        drains: of(|health| health.drain_timeout),
         out: config
             .pools
             .iter()
@@ -142,18 +130,12 @@ pub(super) fn unix_ms() -> u64 {
 
 /// Returns the command that applies a configuration. If `state` has the expected version, the command has only what
 /// differs from it.
-pub fn apply(
-    config: &Config,
-    origin: Origin,
-    text: &str,
-    expect: Option<ConfigVersion>,
-    state: &ClusterState,
-) -> Command {
-    let text = match expect == Some(state.config.version) {
-        true => TextChange::between(&state.config.text, text),
-        false => TextChange::Whole(text.to_owned()),
+pub fn apply(content: &Content, origin: Origin, expect: Option<ConfigVersion>, state: &ClusterState) -> Command {
+    let content = match expect == Some(state.config.version) {
+        true => ContentChange::between(&state.config.content, content),
+        false => ContentChange::whole(content),
     };
-    Command::Apply(ConfigChange { expect, origin, text, pools: definitions(config) })
+    Command::Apply(ConfigChange { expect, origin, content })
 }
 
 /// Returns the first state of a cluster with this node only: its configuration, the version, and the sizes of its
@@ -165,8 +147,8 @@ pub fn genesis(
     sizes: BTreeMap<String, u32>,
     incarnation: u64,
 ) -> Genesis {
-    let (address, weight, text) = (address(config), weight(config), text.to_owned());
-    let (me, slots, pools) = (config.node.id, config.cluster.slots, definitions(config));
+    let (address, weight, content) = (address(config), weight(config), Content::of(config, text));
+    let (me, slots) = (config.node.id, config.cluster.slots);
     Box::new(move |disk| {
         let membership = Some(RaftMembership { disk, votes: true });
         let member = Member {
@@ -178,7 +160,7 @@ pub fn genesis(
             drained: false,
             incarnation,
         };
-        let mut state = ClusterState::genesis(me, member, slots, text, pools);
+        let mut state = ClusterState::genesis(me, member, slots, content);
         state.config.version = version;
         // Another table size would move existing flows to other backends.
         for (name, pool) in &mut state.pools {

@@ -27,9 +27,9 @@ use crate::cluster::planner::NodeReport;
 use crate::cluster::raft::driver::{ConsensusOverview, ConsensusSettings, Handle, ProposeError};
 use crate::cluster::raft::node::Role;
 use crate::cluster::raft::{driver, node};
-use crate::cluster::state::{ClusterState, Command, LogIndex, MigrationPhase, Origin};
+use crate::cluster::state::{ClusterState, Command, Content, LogIndex, MigrationPhase, Origin};
 use crate::cluster::transport::{Counters, Transport};
-use crate::config::{self, Config, ConfigVersion};
+use crate::config::{Config, ConfigVersion};
 
 /// Time limit for this node to apply a committed change before the client gets its answer.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -132,7 +132,7 @@ impl ConsensusClient {
     /// it on again.
     pub(crate) fn resign(&self) {
         let state = self.state.borrow().clone();
-        let is_leaving = |id: &NodeId| !config::text::lists_member(&state.config.text, *id);
+        let is_leaving = |id: &NodeId| !state.config.content.objects.lists_member(*id);
         self.handle.resign(state.voters().filter(is_leaving).collect());
     }
 
@@ -212,16 +212,10 @@ impl ConsensusClient {
     }
 
     /// Proposes a configuration.
-    pub(crate) fn propose(
-        &self,
-        config: &Config,
-        origin: Origin,
-        text: &str,
-        expect: Option<ConfigVersion>,
-    ) -> Proposal {
-        let apply_timeout = limit_wait(APPLY_TIMEOUT, config.confirm_within);
+    pub(crate) fn propose(&self, content: &Content, origin: Origin, expect: Option<ConfigVersion>) -> Proposal {
+        let apply_timeout = limit_wait(APPLY_TIMEOUT, origin.confirm_within);
         let state = self.state.borrow().clone();
-        let proposal = self.proposal(Some(commands::apply(config, origin, text, expect, &state)));
+        let proposal = self.proposal(Some(commands::apply(content, origin, expect, &state)));
         Proposal { apply_timeout, ..proposal }
     }
 
@@ -257,7 +251,7 @@ impl ConsensusClient {
         begun: Vec<NodeId>,
     ) -> impl Future<Output = Result<(), node::BootstrapError>> + Send + use<> {
         let incarnation = self.reconciler.incarnation();
-        let genesis = commands::genesis(config, &saved.text, saved.version, sizes, incarnation);
+        let genesis = commands::genesis(config, &saved.content.text, saved.version, sizes, incarnation);
         let genesis = commands::genesis_of(genesis, config, peers, slots);
         let heartbeat_keys = saved.heartbeat_keys.in_new_cluster();
         // A cluster that has lost all its Raft logs keeps its history.

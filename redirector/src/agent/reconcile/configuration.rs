@@ -23,7 +23,7 @@ use crate::agent::change::store::SavedConfig;
 use crate::agent::member::commands;
 use crate::cluster::raft::node::BootstrapError;
 use crate::cluster::state::ClusterState;
-use crate::config::{self, Config};
+use crate::config::Config;
 use crate::dataplane::desired::{DesiredTables, NextHop, host_addresses};
 
 /// How long the agent waits for the first write to the Raft log.
@@ -48,6 +48,8 @@ pub(in crate::agent) struct Prepared {
     compiled: Option<Compiled>,
     /// The new next hops that the agent must refresh itself, or why the configuration is not on disk.
     result: io::Result<Vec<NextHop>>,
+    /// Digest of the operator's file, if it has got the configuration.
+    written_file: Option<u64>,
 }
 
 /// A configuration with its tables.
@@ -67,7 +69,7 @@ impl Agent {
             return Ok((None, saved));
         }
         let next = self.config.config_of(&saved)?;
-        saved.file = self.config.digest_of_known_file(&next, &saved.text).unwrap_or(saved.file);
+        saved.file = self.config.digest_of_known_file(&next, &saved.content.text).unwrap_or(saved.file);
         Ok((Some(next), saved))
     }
 
@@ -83,7 +85,7 @@ impl Agent {
             return Ok(Installed::Later);
         }
         let me = self.config.in_force.node.id;
-        let is_removed = installed.is_err() && !config::text::lists_member(&state.config.text, me);
+        let is_removed = installed.is_err() && !state.config.content.objects.lists_member(me);
         self.cluster.set_unlisted(is_removed);
         if is_removed {
             bail!("the cluster's configuration has no [[member]] for it");
@@ -101,7 +103,7 @@ impl Agent {
     }
 
     async fn finish_committed(&mut self, prepared: Prepared, state: &ClusterState) -> Result<Installed, ApplyError> {
-        let Prepared { saved, compiled, result } = prepared;
+        let Prepared { saved, compiled, result, written_file } = prepared;
         let (refreshed, version) = (result?, saved.version);
         let Some(compiled) = compiled else {
             self.config.saved = saved;
@@ -116,7 +118,7 @@ impl Agent {
         tracing::info!(%version, changes = changes.len(), "committed configuration applied");
         let message = format!("version {version} is in force: {}", summary(&changes));
         self.events.event_log.note(Kind::Change, None, message);
-        if let Some(file) = self.config.update_file() {
+        if let Some(file) = written_file {
             self.config.saved.file = file;
             self.save();
         }
@@ -129,7 +131,7 @@ impl Agent {
     }
 
     async fn finish_return(&mut self, prepared: Prepared) -> Result<(), ApplyError> {
-        let Prepared { saved, compiled, result } = prepared;
+        let Prepared { saved, compiled, result, .. } = prepared;
         let (refreshed, Some(compiled)) = (result?, compiled) else { return Ok(()) };
         let (next, mut desired) = self.current_tables(compiled).await?;
         desired.slots.clone_from(&self.data_plane.desired.slots);
@@ -149,8 +151,11 @@ impl Agent {
         saved: SavedConfig,
         finished: fn(Box<Prepared>) -> Finished,
     ) -> Result<(), ApplyError> {
-        let (mut compiled, mut hops) = (None, Vec::new());
+        let (mut compiled, mut hops, mut file_update) = (None, Vec::new(), None);
         if let Some(config) = next {
+            if saved.returned_to.is_none() {
+                file_update = self.config.file_update(&config, &saved);
+            }
             let desired = self.data_plane.compile(&config, self.config.key).await?;
             hops = next_hops::added(&self.data_plane.desired.neighbours, &desired.neighbours);
             compiled = Some(Compiled { config, desired, registry: self.data_plane.desired.registry.changes() });
@@ -161,7 +166,11 @@ impl Agent {
                 Ok(()) => Ok(next_hops::resolve(&hops).await),
                 Err(error) => Err(error),
             };
-            finished(Box::new(Prepared { saved, compiled, result }))
+            let written_file = match file_update {
+                Some(update) if result.is_ok() => update.write().await,
+                _ => None,
+            };
+            finished(Box::new(Prepared { saved, compiled, result, written_file }))
         });
         Ok(())
     }

@@ -79,7 +79,7 @@ impl Node for Agent {
 
     fn keeps_own_file(&mut self, state: &ClusterState) -> bool {
         self.config.check_edited_file(state);
-        self.config.has_uncommitted_file(&state.config.text)
+        self.config.has_uncommitted_file(&state.config.content.text)
     }
 
     async fn install(&mut self, state: &ClusterState) -> Result<Installed> {

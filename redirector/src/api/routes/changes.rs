@@ -11,15 +11,18 @@ use axum::{Extension, Json};
 use redirector_base::node::NodeId;
 use utoipa_axum::routes;
 
+use super::source::on_worker;
 use super::{JsonBody, Node, Routes, read_body, with_age};
 use crate::agent::{Answer, Request, Status};
 use crate::api::Problem;
 use crate::api::access::Caller;
 use crate::api::types::{
-    Changed, Configuration, Draft, DrainOptions, DrainState, Edits, Recovery, Replacement, Version,
+    Changed, Configuration, Confirmation, Draft, DrainOptions, DrainState, Edits, Recovery, Replacement, Rollback,
+    Version,
 };
+use crate::api::view::{History, Revision};
 use crate::cluster::state::backup::Backup;
-use crate::config::CONFIRMATION;
+use crate::config::{CONFIRMATION, ConfigVersion};
 
 type User = Extension<Caller>;
 type Outcome = Result<Json<Changed>, Problem>;
@@ -34,6 +37,10 @@ pub(super) fn restricted() -> Routes {
     Routes::new()
         .routes(routes!(configuration, replace, edit))
         .routes(routes!(diff))
+        .routes(routes!(history))
+        .routes(routes!(earlier_configuration))
+        .routes(routes!(roll_back))
+        .routes(routes!(confirm_version))
         .routes(routes!(bootstrap))
         .routes(routes!(backup))
         .routes(routes!(restore))
@@ -116,6 +123,45 @@ async fn edit(node: Node, user: User, JsonBody(Edits { edits, expect, force }): 
 #[utoipa::path(post, path = "/v1/config/diff", tag = "admin", request_body = Draft, responses((status = OK, body = Changed)))]
 async fn diff(node: Node, user: User, JsonBody(Draft { text, name }): JsonBody<Draft>) -> Outcome {
     change(node, user, Request::Diff { name, text }).await
+}
+
+/// Show the versions of the configuration. The oldest is first.
+#[utoipa::path(get, path = "/v1/config/history", tag = "admin", responses((status = OK, body = Vec<Revision>)))]
+async fn history(node: Node) -> Result<Json<Vec<Revision>>, Problem> {
+    let data = node.settings.data_dir.clone();
+    on_worker(&node, move || Ok(Json(History::read(&data)?.revisions()))).await
+}
+
+/// Show a version of the configuration.
+#[utoipa::path(
+    get, path = "/v1/config/history/{version}", tag = "admin",
+    params(("version" = ConfigVersion, Path)), responses((status = OK, body = Configuration))
+)]
+async fn earlier_configuration(node: Node, Path(version): Path<ConfigVersion>) -> Result<Json<Configuration>, Problem> {
+    let data = node.settings.data_dir.clone();
+    let content = on_worker(&node, move || History::read(&data)?.content(version)).await?;
+    Ok(Json(Configuration { version, text: content.text.to_string() }))
+}
+
+/// Apply an earlier version again.
+#[utoipa::path(
+    post, path = "/v1/config/rollback", tag = "admin", request_body = Rollback, responses((status = OK, body = Changed))
+)]
+async fn roll_back(
+    node: Node,
+    user: User,
+    JsonBody(Rollback { version, expect, force }): JsonBody<Rollback>,
+) -> Outcome {
+    change(node, user, Request::Rollback { version, expect, force }).await
+}
+
+/// Keep the version in force, which was applied with `confirm`.
+#[utoipa::path(
+    post, path = "/v1/config/confirm", tag = "admin",
+    request_body = Confirmation, responses((status = OK, body = Changed))
+)]
+async fn confirm_version(node: Node, user: User, JsonBody(Confirmation { expect }): JsonBody<Confirmation>) -> Outcome {
+    change(node, user, Request::Confirm { expect }).await
 }
 
 /// Create a cluster with this node.

@@ -15,11 +15,11 @@ use crate::cluster::raft::message::{Body, Entry, Envelope, RaftMessage, Snapshot
 use crate::cluster::raft::node::{CommitResult, ProposalError, ProposeError};
 use crate::cluster::state::backup::Backup;
 use crate::cluster::state::{
-    ClusterState, Command, CommandError, ConfigChange, EntrySelection, LogIndex, Member, MigrationStep, Origin,
-    PoolStep, PoolWeights, RaftMembership, ServingState, TextChange,
+    ClusterState, Command, CommandError, ConfigChange, Content, ContentChange, EntrySelection, LogIndex, Member,
+    MigrationStep, NextHome, Origin, PoolStep, RaftMembership, ServingState,
 };
 use crate::cluster::version::{ClusterVersion, SupportedVersions};
-use crate::config::ConfigVersion;
+use crate::config::{self, ConfigVersion, Objects};
 
 /// UUID of a disk. It needs more than 64 bits.
 const DISK: u128 = 0x0123_4567_89ab_cdef_0011_2233_4455_6677;
@@ -32,8 +32,15 @@ fn backend(name: &str) -> BTreeMap<String, BTreeSet<String>> {
     named("web", BTreeSet::from([name.to_owned()]))
 }
 
-fn pools(backends: &[(&str, u32)]) -> BTreeMap<String, PoolWeights> {
-    named("web", PoolWeights(backends.iter().map(|&(name, weight)| (name.to_owned(), weight)).collect()))
+/// Returns a configuration with a pool `web` of these backends and weights. One of weight 0 drains.
+fn content(comment: &str, backends: &[(&str, u32)]) -> Content {
+    let mut text = format!("# {comment}\n[[pool]]\nname = \"web\"\n");
+    for ((name, weight), host) in backends.iter().zip(1..) {
+        let share = if *weight == 0 { "state = \"draining\"".to_owned() } else { format!("weight = {weight}") };
+        text += &format!("[[pool.backend]]\nname = \"{name}\"\naddress = \"10.0.1.{host}\"\n{share}\n");
+    }
+    let config = config::parse("sample", &format!("[[interface]]\nname = \"eth0\"\n{text}")).unwrap();
+    Content::of(&config, &text)
 }
 
 fn genesis() -> ClusterState {
@@ -46,33 +53,38 @@ fn genesis() -> ClusterState {
         drained: false,
         incarnation: 1,
     };
-    ClusterState::genesis(NodeId(1), member, 4, "# one\n".to_owned(), pools(&[("a", 1), ("b", 2)]))
+    ClusterState::genesis(NodeId(1), member, 4, content("one", &[("a", 1), ("b", 2)]))
 }
 
 /// Returns a log with each kind of command. Its first index is 2.
 fn commands() -> Vec<Command> {
-    let apply = |expect, text| {
+    let apply = |expect, content| {
         let (by, summary) = ("root on n1".to_owned(), "a backend".to_owned());
         let origin = Origin { by, at_ms: 1_700_000_000_000, summary, confirm_within: Duration::from_secs(20) };
-        Command::Apply(ConfigChange { expect, origin, text, pools: pools(&[("a", 1), ("b", 0), ("c", 3)]) })
+        Command::Apply(ConfigChange { expect, origin, content })
     };
+    let two = content("two", &[("a", 1), ("b", 0), ("c", 3)]);
+    let three = content("three", &[("a", 1), ("b", 0), ("c", 3)]);
     let step = |since, advance| Command::PoolSteps(vec![PoolStep { pool: "web".to_owned(), since, advance }]);
     let join =
         |id| Command::Join { id, disk: id.0.into(), address: format!("10.0.0.{id}:4201"), weight: 2, incarnation: 5 };
     vec![
-        apply(Some(ConfigVersion(1)), TextChange::Whole("# two\n".to_owned())),
+        apply(Some(ConfigVersion(1)), ContentChange::whole(&two)),
         step(LogIndex(2), MigrationStep::Switch),
         step(LogIndex(3), MigrationStep::Agree(EntrySelection::Some([0, 9].into_iter().collect()))),
         step(LogIndex(4), MigrationStep::Settle),
         step(LogIndex(5), MigrationStep::Fold),
         step(LogIndex(5), MigrationStep::Agree(EntrySelection::All)),
-        apply(None, TextChange::between("# two\n", "# three\n")),
+        apply(None, ContentChange::between(&two, &three)),
         Command::Admit(backend("c")),
         Command::Warm { pool: "web".to_owned(), steps: named("c", 2) },
         Command::Elapse { pool: "web".to_owned(), version: ConfigVersion(3), parts: named("b", 4) },
         Command::SetOut(backend("a")),
         Command::Panic(named("web", 33)),
-        Command::SetHomes { version: ConfigVersion(3), homes: named("www", Some(("web".to_owned(), true))) },
+        Command::SetHomes {
+            version: ConfigVersion(3),
+            homes: named("www", Some(NextHome { pool: "web".to_owned(), is_diverted: true })),
+        },
         join(NodeId(2)),
         join(NodeId(4)),
         Command::Witness { id: NodeId(3), disk: 3, address: "10.0.0.3:4201".to_owned() },
@@ -126,6 +138,15 @@ fn commands_keep_their_format() {
     golden.check("commands.txt");
 }
 
+/// The example has every field.
+#[test]
+fn objects_keep_their_format() {
+    let example = config::parse("example", include_str!("../../../example.toml")).unwrap();
+    let mut golden = Golden::default();
+    golden.line(serde_json::to_string_pretty(&Objects::of(&example)).unwrap());
+    golden.check("objects.txt");
+}
+
 #[test]
 fn each_command_has_a_sample() {
     let samples = serde_json::to_string(&commands()).unwrap();
@@ -143,7 +164,7 @@ fn state_keeps_its_format() {
     let mut golden = Golden::default();
     // The second one is long enough to be compressed.
     let mut long = genesis();
-    long.config.text = long.config.text.repeat(4000);
+    long.config.content.text = "# one\n".repeat(4000).into();
     for snapshot in [state(), long].map(snapshot) {
         let frame = snapshot.seal();
         golden.frame("Snapshot", &frame);

@@ -12,7 +12,7 @@ use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 
 use super::{Planner, PlannerInput};
-use crate::cluster::state::{ClusterState, Command, ServiceHome};
+use crate::cluster::state::{ClusterState, Command, NextHome, ServiceHome};
 
 impl Planner {
     /// Plans the next step of each service.
@@ -31,7 +31,7 @@ impl Planner {
                 Some(home) => self.next_home(state, service, home, pool, now),
             };
             if let Some((pool, is_diverted)) = next {
-                homes.insert(service.clone(), Some((pool.clone(), is_diverted)));
+                homes.insert(service.clone(), Some(NextHome { pool: pool.clone(), is_diverted }));
             }
         }
         if homes.is_empty() {

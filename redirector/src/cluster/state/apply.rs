@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use redirector_base::node::NodeId;
 
-use super::command::{Command, CommandError, ConfigChange, MigrationStep, PoolStep};
+use super::command::{Command, CommandError, ConfigChange, MigrationStep, NextHome, PoolStep};
 use super::pool::{Pool, PoolWeights};
 use super::{ClusterState, Member, RaftMembership, ServiceHome, ServingState, slots};
 use crate::cluster::state::LogIndex;
@@ -57,7 +57,9 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, command: &Command
             let all = Arc::make_mut(&mut state.homes);
             for (service, home) in homes.clone() {
                 match home {
-                    Some((pool, is_diverted)) => all.insert(service, ServiceHome { pool, is_diverted, since: index }),
+                    Some(NextHome { pool, is_diverted }) => {
+                        all.insert(service, ServiceHome { pool, is_diverted, since: index })
+                    }
                     None => all.remove(&service),
                 };
             }
@@ -122,17 +124,17 @@ fn member(state: &mut ClusterState, id: NodeId) -> Result<&mut Member, CommandEr
 }
 
 fn configure(state: &mut ClusterState, index: LogIndex, change: &ConfigChange) -> Result<(), CommandError> {
-    let ConfigChange { expect, origin, text, pools } = change;
+    let ConfigChange { expect, origin, content } = change;
     let present = state.config.version;
     if let Some(expected) = expect.filter(|expected| *expected != present) {
         return Err(CommandError::Version { present, expected });
     }
-    let (text, undo) = text.apply(&state.config.text).ok_or(CommandError::OtherConfig)?;
-    set_pools(state, index, pools)?;
-    if state.config.text != text || state.history.present.confirm_within != origin.confirm_within {
+    let (content, undo) = content.apply(&state.config.content).ok_or(CommandError::OtherConfig)?;
+    set_pools(state, index, &PoolWeights::of_all(&content.objects))?;
+    if state.config.content != content || state.history.present.confirm_within != origin.confirm_within {
         state.history.push(present, undo, origin.clone());
         state.config.version = present.next();
-        state.config.text = text;
+        state.config.content = content;
     }
     Ok(())
 }

@@ -83,7 +83,7 @@ impl Backup {
             version: state.config.version,
             index: state.index,
             members: state.members.iter().map(member).collect(),
-            text: state.config.text.clone(),
+            text: state.config.content.text.to_string(),
         }
     }
 

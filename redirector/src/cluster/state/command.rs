@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use redirector_base::node::{NodeId, name};
 use serde::{Deserialize, Serialize};
 
-use super::pool::{EntrySelection, PoolWeights};
-use super::{Origin, TextChange};
+use super::pool::EntrySelection;
+use super::{ContentChange, Origin};
 use crate::cluster::codec;
 use crate::cluster::codec::{FrameError, Kind};
 use crate::cluster::state::LogIndex;
@@ -87,7 +87,7 @@ pub enum Command {
     },
     /// Sets the home pools of these services, and whether they are diverted. `None` removes a service. `version` is that
     /// of the configuration.
-    SetHomes { version: ConfigVersion, homes: BTreeMap<String, Option<(String, bool)>> },
+    SetHomes { version: ConfigVersion, homes: BTreeMap<String, Option<NextHome>> },
     /// Gives added backends their share, by pool, since they have passed their first checks.
     Admit(BTreeMap<String, BTreeSet<String>>),
 }
@@ -100,10 +100,17 @@ pub struct ConfigChange {
     pub expect: Option<ConfigVersion>,
     /// What the history says about the new version.
     pub origin: Origin,
-    /// The change of the text.
-    pub text: TextChange,
-    /// The weights of all pools.
-    pub pools: BTreeMap<String, PoolWeights>,
+    /// The objects that are put or deleted, and the change of their text.
+    pub content: ContentChange,
+}
+
+/// The next [`ServiceHome`](super::ServiceHome) of a service in [`Command::SetHomes`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names say it")]
+#[serde(deny_unknown_fields)]
+pub struct NextHome {
+    pub pool: String,
+    pub is_diverted: bool,
 }
 
 /// A step of one pool in [`Command::PoolSteps`].
@@ -168,9 +175,13 @@ pub enum CommandError {
 impl Command {
     /// Returns the command that replaces the text and the pools.
     #[cfg(test)]
-    pub(crate) fn apply_text(text: &str, expect: Option<ConfigVersion>, pools: BTreeMap<String, PoolWeights>) -> Self {
-        let text = TextChange::Whole(text.to_owned());
-        Self::Apply(ConfigChange { expect, origin: Origin::default(), text, pools })
+    pub(crate) fn apply_text(
+        text: &str,
+        expect: Option<ConfigVersion>,
+        pools: BTreeMap<String, super::PoolWeights>,
+    ) -> Self {
+        let content = ContentChange::whole(&super::Content::sample(text, pools));
+        Self::Apply(ConfigChange { expect, origin: Origin::default(), content })
     }
 
     /// Encodes the command for the log.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::TextChange;
+use super::{Content, ContentChange};
 use crate::config::ConfigVersion;
 
 /// Number of versions before the present one that are kept.
@@ -46,8 +46,8 @@ pub struct History {
 struct EarlierVersion {
     version: ConfigVersion,
     origin: Origin,
-    /// Makes its text from that of the version after it.
-    undo: TextChange,
+    /// Makes its content from that of the version after it.
+    undo: ContentChange,
 }
 
 impl History {
@@ -56,8 +56,8 @@ impl History {
         !self.present.confirm_within.is_zero()
     }
 
-    /// Records that another version replaces the present one, whose number is `version`. `undo` leads back to its text.
-    pub(super) fn push(&mut self, version: ConfigVersion, undo: TextChange, next: Origin) {
+    /// Records that another version replaces the present one, whose number is `version`. `undo` leads back to it.
+    pub(super) fn push(&mut self, version: ConfigVersion, undo: ContentChange, next: Origin) {
         let origin = std::mem::replace(&mut self.present, next);
         self.earlier.push_front(Arc::new(EarlierVersion { version, origin, undo }));
         let mut bytes = 0;
@@ -74,13 +74,13 @@ impl History {
         self.earlier.iter().map(|earlier| (earlier.version, &earlier.origin))
     }
 
-    /// Makes the version before the present one the present one. `text` is that of the present version. Returns the
-    /// number and the text of the version before, or `None` if there is none.
-    pub fn rewind(&mut self, text: &str) -> Option<(ConfigVersion, String)> {
-        let (text, _) = self.earlier.front()?.undo.apply(text)?;
+    /// Makes the version before the present one the present one. `content` is that of the present version. Returns the
+    /// number and the content of the version before, or `None` if there is none.
+    pub fn rewind(&mut self, content: &Content) -> Option<(ConfigVersion, Content)> {
+        let (content, _) = self.earlier.front()?.undo.apply(content)?;
         let before = self.earlier.pop_front()?;
         self.present = before.origin.clone();
-        Some((before.version, text))
+        Some((before.version, content))
     }
 }
 
@@ -93,7 +93,11 @@ mod tests {
         let mut history = History::default();
         for (pair, version) in texts.windows(2).zip(1..) {
             let origin = Origin { at_ms: version + 1, ..Origin::default() };
-            history.push(ConfigVersion(version), TextChange::between(&pair[1], &pair[0]), origin);
+            history.push(
+                ConfigVersion(version),
+                ContentChange::between(&Content::of_text(&pair[1]), &Content::of_text(&pair[0])),
+                origin,
+            );
         }
         history
     }
@@ -102,10 +106,13 @@ mod tests {
     fn last_versions_are_kept() {
         let texts: Vec<String> = (1..=53).map(|version| format!("# {version}")).collect();
         let mut history = history_of(&texts);
-        let mut text = texts[52].clone();
+        let mut text = Content::of_text(&texts[52]);
         for expected in (4..=52).rev() {
             let (version, before) = history.rewind(&text).unwrap();
-            assert_eq!((version.0, history.present.at_ms, &before), (expected, expected, &format!("# {expected}")));
+            assert_eq!(
+                (version.0, history.present.at_ms, &*before.text),
+                (expected, expected, &*format!("# {expected}"))
+            );
             text = before;
         }
         assert_eq!(history.rewind(&text), None);

@@ -9,6 +9,7 @@
 mod apply;
 pub(crate) mod backup;
 mod command;
+mod content;
 mod heartbeat_keys;
 mod history;
 mod log_index;
@@ -23,7 +24,8 @@ mod versions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-pub use command::{Command, CommandError, ConfigChange, MigrationStep, PoolStep};
+pub use command::{Command, CommandError, ConfigChange, MigrationStep, NextHome, PoolStep};
+pub use content::{Content, ContentChange};
 pub use heartbeat_keys::HeartbeatKeys;
 pub use history::{History, Origin};
 pub use log_index::LogIndex;
@@ -32,7 +34,7 @@ use redirector_base::node::NodeId;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher24;
 pub use slots::Slot;
-pub use text_change::{Splice, TextChange};
+use text_change::TextChange;
 
 use crate::cluster::codec;
 use crate::cluster::version::{ClusterVersion, SupportedVersions};
@@ -85,8 +87,8 @@ pub struct ClusterState {
 pub struct SharedConfig {
     /// Grows by one with each change.
     pub version: ConfigVersion,
-    /// The configuration in TOML.
-    pub text: String,
+    /// What it says.
+    pub content: Content,
 }
 
 /// The committed part of a service's [`Diversion`](redirector_ebpf::tables::Diversion).
@@ -189,13 +191,14 @@ impl Member {
 
 impl ClusterState {
     /// Creates the first state of a cluster: one node, which owns every slot.
-    pub fn genesis(id: NodeId, member: Member, slots: u32, text: String, pools: BTreeMap<String, PoolWeights>) -> Self {
+    pub fn genesis(id: NodeId, member: Member, slots: u32, content: Content) -> Self {
+        let pools = PoolWeights::of_all(&content.objects);
         let ranks: Ranks = [id, NodeId::NONE, NodeId::NONE, NodeId::NONE];
         Self {
             index: LogIndex::FIRST,
             cluster_version: SupportedVersions::OWN.newest,
             members: BTreeMap::from([(id, member)]),
-            config: SharedConfig { version: ConfigVersion::FIRST, text },
+            config: SharedConfig { version: ConfigVersion::FIRST, content },
             slots: vec![Slot { ranks, previous: NodeId::NONE, since: LogIndex::FIRST }; slots as usize],
             pools: pools
                 .into_iter()
@@ -274,16 +277,15 @@ impl ClusterState {
 
     /// Returns a digest of the whole state.
     pub fn digest(&self) -> u64 {
-        digest(self)
+        digest(&serde_json::to_vec(self).expect("all keys of maps are strings or numbers"))
     }
 
     /// Returns a digest of the slot table.
     pub fn slots_digest(&self) -> u64 {
-        digest(&self.slots)
+        digest(&postcard::to_stdvec(&self.slots).expect("slots have a known length"))
     }
 }
 
-fn digest(of: &impl Serialize) -> u64 {
-    let bytes = postcard::to_stdvec(of).expect("all parts of the state have known lengths");
-    SipHasher24::new_with_keys(0x7265_6469, 0x7374_6174).hash(&bytes)
+fn digest(bytes: &[u8]) -> u64 {
+    SipHasher24::new_with_keys(0x7265_6469, 0x7374_6174).hash(bytes)
 }

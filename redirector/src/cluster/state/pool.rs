@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::{CommandError, MigrationStep};
 use crate::cluster::codec;
 use crate::cluster::state::LogIndex;
+use crate::config::{BackendConfig, BackendState, Objects, PoolConfig};
 use crate::dataplane::maglev;
 use crate::dataplane::maglev::{Member, TableCache, migration, stable_hash};
 
@@ -100,6 +101,14 @@ pub enum MigrationPhase {
 }
 
 impl PoolWeights {
+    /// Returns the weights of all pools, by name. Only active backends have one.
+    pub(super) fn of_all(objects: &Objects) -> BTreeMap<String, Self> {
+        let weight = |backend: &BackendConfig| if backend.state == BackendState::Active { backend.weight } else { 0 };
+        let weights =
+            |pool: &PoolConfig| Self(pool.backends.iter().map(|one| (one.name.clone(), weight(one))).collect());
+        objects.pools().iter().map(|pool| (pool.name.clone(), weights(pool))).collect()
+    }
+
     /// Returns its table of this size, with this node's backend ids.
     fn table(&self, size: usize, id: &impl Fn(&str) -> u16, tables: &TableCache) -> Arc<[u16]> {
         let member = |(name, &weight): (&String, _)| Member { hash: stable_hash(name), weight, id: id(name) };

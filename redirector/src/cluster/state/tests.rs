@@ -2,7 +2,7 @@ use proptest::prelude::*;
 use redirector_base::node::NodeId;
 
 use super::*;
-use crate::cluster::state::LogIndex;
+use crate::cluster::state::{Content, LogIndex};
 use crate::config::ConfigVersion;
 use crate::dataplane::slots::target;
 
@@ -22,7 +22,7 @@ fn member(disk: u128) -> Member {
 
 /// A state in which all nodes serve, and all slots have their target ranks.
 fn cluster(nodes: u8) -> ClusterState {
-    let mut state = ClusterState::genesis(NodeId(1), member(1), SLOTS, "text".to_owned(), BTreeMap::new());
+    let mut state = ClusterState::genesis(NodeId(1), member(1), SLOTS, Content::of_text("text"));
     for id in (2..=nodes).map(NodeId) {
         state.members.insert(id, member(id.0.into()));
     }
@@ -98,7 +98,7 @@ fn apply_fails_if_version_differs() {
         state.apply(LogIndex(4), &apply("b", Some(ConfigVersion(1)))),
         Err(CommandError::Version { present: ConfigVersion(2), expected: ConfigVersion(1) })
     );
-    assert_eq!(state.config, SharedConfig { version: ConfigVersion(2), text: "a".to_owned() });
+    assert_eq!(state.config, SharedConfig { version: ConfigVersion(2), content: Content::of_text("a") });
     state.apply(LogIndex(5), &apply("a", None)).unwrap();
     assert_eq!(state.config.version, ConfigVersion(2), "the same text keeps the version");
     assert_eq!(state.index, LogIndex(5));

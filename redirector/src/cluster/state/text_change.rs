@@ -1,4 +1,4 @@
-//! A change of the configuration's text. The log and the history store these, since a large text has many megabytes.
+//! A change of the configuration's text.
 
 use std::collections::HashMap;
 
@@ -9,7 +9,7 @@ use crate::config::text;
 
 /// How one text becomes another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum TextChange {
+pub(super) enum TextChange {
     /// This text replaces any other.
     Whole(String),
     /// Pieces of a known text change. They are in the order of the text.
@@ -19,7 +19,7 @@ pub enum TextChange {
 /// A piece of a text, and what replaces it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Splice {
+pub(super) struct Splice {
     /// Where the piece starts in the old text, in bytes.
     at: usize,
     /// Its length in bytes.
@@ -29,7 +29,7 @@ pub struct Splice {
 
 impl TextChange {
     /// Returns the change from `old` to `new`. It has one splice for each run of top-level tables that differ.
-    pub fn between(old: &str, new: &str) -> Self {
+    pub(super) fn between(old: &str, new: &str) -> Self {
         let starts: HashMap<&str, usize, RandomState> = tables(old).into_iter().collect();
         let mut splices = Vec::new();
         // Both texts are handled up to here.
@@ -44,7 +44,7 @@ impl TextChange {
     }
 
     /// Returns the new text, and the change that leads back to `old`. `None` if the splices do not fit `old`.
-    pub fn apply(&self, old: &str) -> Option<(String, Self)> {
+    pub(super) fn apply(&self, old: &str) -> Option<(String, Self)> {
         let splices = match self {
             Self::Whole(new) => {
                 return Some((new.clone(), Self::Splices(Vec::from_iter(Splice::between(0, new, old)))));

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use redirector_base::node::NodeId;
 
-use super::{ClusterState, Member, Origin, RaftMembership, TextChange, slots};
+use super::{ClusterState, ContentChange, Member, Origin, RaftMembership, slots};
 use crate::cluster::state::LogIndex;
 
 /// The lost nodes may have committed configurations that this node does not know. This gap keeps versions unique.
@@ -19,7 +19,11 @@ impl ClusterState {
         if !self.history.is_unconfirmed() {
             let by = "unsafe-recover".to_owned();
             let origin = Origin { by, at_ms: self.history.present.at_ms, ..Origin::default() };
-            self.history.push(self.config.version, TextChange::Splices(Vec::new()), origin);
+            self.history.push(
+                self.config.version,
+                ContentChange::between(&self.config.content, &self.config.content),
+                origin,
+            );
         }
         self.config.version.0 += GAP;
         let memberships = self.members.values().filter_map(|member| member.membership);

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use super::text_form;
 use crate::config::parse::reader::Reader;
 use crate::config::parse::values;
-use crate::config::parse::values::{InvalidValue, serialize_duration as duration};
+use crate::config::parse::values::InvalidValue;
 
 /// Range of intervals. Below 10 ms no agent on a busy host keeps time. Above a minute, detection is too slow to help.
 const INTERVAL: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_secs(60);
@@ -23,10 +24,10 @@ pub struct BfdConfig {
     /// This node's address in the session. `None`: the one that the kernel's routes select.
     pub local: Option<IpAddr>,
     /// Shortest interval between packets that this node sends.
-    #[serde(serialize_with = "duration")]
+    #[serde(with = "text_form::duration")]
     pub min_tx: Duration,
     /// Shortest interval between packets that this node accepts.
-    #[serde(serialize_with = "duration")]
+    #[serde(with = "text_form::duration")]
     pub min_rx: Duration,
     /// Lost packets after which the session is down.
     pub multiplier: u8,

@@ -5,25 +5,27 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
+use super::text_form;
 use crate::config::HeartbeatTiming;
 use crate::config::parse::reader::Reader;
 use crate::config::parse::values;
-use crate::config::parse::values::{InvalidValue, serialize_duration as duration};
+use crate::config::parse::values::InvalidValue;
 
 /// Range of the drain timeout. Within a second no flow ends by itself, and after a week nobody remembers the drain.
 const DRAIN: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(7 * 24 * 3600);
 
 /// The settings of `[pool.health]`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PoolHealthConfig {
     /// Timing of the heartbeats to the ends of its paths. `None`: the same as between nodes.
     pub heartbeat: Option<HeartbeatTiming>,
     /// Consecutive replies after which a silent path is used again.
     pub rise: u32,
     /// Shortest time before a path that is back is used again. It damps flapping paths.
-    #[serde(serialize_with = "duration")]
+    #[serde(with = "text_form::duration")]
     pub hold_down: Duration,
     /// If less than this share of the weight is healthy, in per cent, all backends are used.
     pub panic_threshold: u8,
@@ -32,19 +34,21 @@ pub struct PoolHealthConfig {
     /// What happens to the established flows of a backend that is down.
     pub on_down: DownAction,
     /// How long a backend must be silent until [`DownAction::Auto`] resets its connections.
-    #[serde(serialize_with = "duration")]
+    #[serde(with = "text_form::duration")]
     pub reset_after: Duration,
     /// When the services are checked through the paths. `None`: never.
-    #[serde(serialize_with = "serialize_service_check")]
     pub service_check: Option<ServiceCheckTiming>,
     /// What a failed passive check does.
     pub passive_check: PassiveCheckMode,
     /// How long a backend that is back takes to get its full weight. Zero: it gets it at once.
-    #[serde(serialize_with = "duration")]
+    #[serde(with = "text_form::duration")]
     pub slow_start: Duration,
-    /// How long a draining backend keeps its established flows, and what happens to them then. `None`: until they end.
-    #[serde(flatten)]
-    pub drain: Option<DrainTimeout>,
+    /// How long a draining backend keeps its established flows. `None`: until they end.
+    #[serde(with = "text_form::optional_duration")]
+    pub drain_timeout: Option<Duration>,
+    /// What happens to them then: [`DownAction::Rehash`] or [`DownAction::Reset`]. Without a timeout,
+    /// [`DownAction::Keep`].
+    pub on_drain_timeout: DownAction,
 }
 
 /// When a path's services are checked.
@@ -88,29 +92,26 @@ impl fmt::Display for ServiceCheckTiming {
     }
 }
 
-fn serialize_service_check<S: Serializer>(timing: &Option<ServiceCheckTiming>, to: S) -> Result<S::Ok, S::Error> {
-    match timing {
-        Some(timing) => to.collect_str(timing),
-        None => to.serialize_str("off"),
-    }
+text_form::implement!(ServiceCheckTiming, timing);
+
+/// Parses `off`, or a timing.
+fn service_check(text: &str) -> Result<Option<ServiceCheckTiming>, InvalidValue> {
+    if text == "off" { Ok(None) } else { timing(text).map(Some) }
 }
 
-/// Parses `off`, or the interval of service checks and the number of failures.
-fn service_check(text: &str) -> Result<Option<ServiceCheckTiming>, InvalidValue> {
+/// Parses the interval of service checks and the number of failures.
+fn timing(text: &str) -> Result<ServiceCheckTiming, InvalidValue> {
     let fix = "write \"off\", or 100ms to 1m and 1 to 10 failures, as in \"500ms x 3\"";
     let wrong = || InvalidValue::new(format!("{text:?} is not the timing of service checks"), fix);
-    if text == "off" {
-        return Ok(None);
-    }
     let (interval, fall) = text.split_once('x').ok_or_else(wrong)?;
     let interval = humantime::parse_duration(interval.trim()).map_err(|_| wrong())?;
     let fall = fall.trim().parse().map_err(|_| wrong())?;
     let fits = (Duration::from_millis(100)..=Duration::from_secs(60)).contains(&interval) && (1..=10).contains(&fall);
-    if fits { Ok(Some(ServiceCheckTiming { interval, fall })) } else { Err(wrong()) }
+    if fits { Ok(ServiceCheckTiming { interval, fall }) } else { Err(wrong()) }
 }
 
 /// What happens if flows fail on a path that answers heartbeats and probes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum PassiveCheckMode {
     /// Flows are not checked.
@@ -121,19 +122,8 @@ pub enum PassiveCheckMode {
     Eject,
 }
 
-/// How long a draining backend keeps its established flows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct DrainTimeout {
-    /// Time since the drain began.
-    #[serde(rename = "drain_timeout", serialize_with = "duration")]
-    pub after: Duration,
-    /// What happens to the flows then. [`DownAction::Rehash`] or [`DownAction::Reset`].
-    #[serde(rename = "on_drain_timeout")]
-    pub action: DownAction,
-}
-
 /// What happens to established flows if their backend is down, or if its drain times out.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum DownAction {
     /// It depends on why the backend is down. If nothing answers, as with `reset`. If its host is alive, TCP flows stay,
@@ -160,7 +150,8 @@ impl Default for PoolHealthConfig {
             service_check: Some(ServiceCheckTiming::DEFAULT),
             passive_check: PassiveCheckMode::Warn,
             slow_start: Duration::ZERO,
-            drain: None,
+            drain_timeout: None,
+            on_drain_timeout: DownAction::Keep,
         }
     }
 }
@@ -169,6 +160,7 @@ impl Default for PoolHealthConfig {
 pub(crate) fn health(mut r: Reader<'_>) -> PoolHealthConfig {
     let default = PoolHealthConfig::default();
     let on_down = r.choice("on_down").unwrap_or(default.on_down);
+    let (drain_timeout, on_drain_timeout) = deadline(&mut r, on_down);
     let health = PoolHealthConfig {
         heartbeat: r.parsed("heartbeat", values::heartbeats),
         rise: r.number("rise", 1..=15).unwrap_or(default.rise),
@@ -182,7 +174,8 @@ pub(crate) fn health(mut r: Reader<'_>) -> PoolHealthConfig {
         service_check: r.parsed("service_check", service_check).unwrap_or(default.service_check),
         passive_check: r.choice("passive_check").unwrap_or(default.passive_check),
         slow_start: r.duration("slow_start", Duration::ZERO..=Duration::from_secs(3600)).unwrap_or(default.slow_start),
-        drain: deadline(&mut r, on_down),
+        drain_timeout,
+        on_drain_timeout,
     };
     r.done();
     health
@@ -190,7 +183,7 @@ pub(crate) fn health(mut r: Reader<'_>) -> PoolHealthConfig {
 
 /// Reads the drain timeout and its action. The default is a reset, unless the flows of a backend that is down always
 /// move.
-fn deadline(r: &mut Reader<'_>, on_down: DownAction) -> Option<DrainTimeout> {
+fn deadline(r: &mut Reader<'_>, on_down: DownAction) -> (Option<Duration>, DownAction) {
     let after = r.duration("drain_timeout", DRAIN);
     let action = r.choice("on_drain_timeout");
     if action.is_some() && !r.has("drain_timeout") {
@@ -204,7 +197,7 @@ fn deadline(r: &mut Reader<'_>, on_down: DownAction) -> Option<DrainTimeout> {
         r.wrong("on_drain_timeout", InvalidValue::new("flows cannot stay on the backend after the drain timeout", fix));
     }
     let default = if on_down == DownAction::Rehash { DownAction::Rehash } else { DownAction::Reset };
-    after.map(|after| DrainTimeout { after, action: action.unwrap_or(default) })
+    (after, if after.is_some() { action.unwrap_or(default) } else { DownAction::Keep })
 }
 
 #[cfg(test)]

@@ -4,10 +4,11 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
+use super::text_form;
 use crate::config::parse::reader::Reader;
-use crate::config::parse::values::{InvalidValue, serialize_duration as duration};
+use crate::config::parse::values::InvalidValue;
 use crate::config::{Metric, Thresholds};
 
 /// Shortest stay in a shed level or health state. Less than an agent's tick has no effect. More than ten minutes is no
@@ -15,14 +16,15 @@ use crate::config::{Metric, Thresholds};
 const DWELL: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(600);
 
 /// The settings of `[shedding]`: when new flows are denied because of load, and how.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct SheddingConfig {
     /// Load in per cent at which shed levels 1, 2 and 3 begin.
     pub levels: [u8; 3],
     /// A level ends when load is this many per cent below its beginning.
     pub hysteresis: u8,
     /// Shortest time in a level before a lower one follows.
-    #[serde(serialize_with = "duration")]
+    #[serde(with = "text_form::duration")]
     pub dwell: Duration,
     /// Packets per second that this host can handle. 0: what `redirector measure-capacity` measured. Without a
     /// measurement, packets do not count as load.
@@ -34,7 +36,7 @@ pub struct SheddingConfig {
 }
 
 /// What the sender of a denied packet gets.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum DenyAction {
     /// Nothing.
@@ -57,7 +59,8 @@ impl Default for SheddingConfig {
 }
 
 /// The settings of `[health]`: what a node does if its own health is bad.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct HealthConfig {
     /// Whether it moves slots and VIPs away. If not, its health is only reported.
     pub drain_when_unhealthy: bool,
@@ -67,7 +70,7 @@ pub struct HealthConfig {
     /// Below this score, it moves all slots and VIPs away.
     pub critical_below: u8,
     /// How long a score must last before the node reacts.
-    #[serde(serialize_with = "duration")]
+    #[serde(with = "text_form::duration")]
     pub dwell: Duration,
     /// Thresholds of metrics that differ from the defaults.
     pub thresholds: Thresholds,

@@ -8,4 +8,5 @@ pub(crate) mod node;
 pub(crate) mod prefix;
 pub(crate) mod probe;
 pub(crate) mod service;
+mod text_form;
 pub(crate) mod thresholds;

@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use redirector_base::node::NodeId;
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
-use crate::config::parse::values::serialize_duration as duration;
+use super::text_form;
+use crate::config::parse::values;
 use crate::config::{BfdConfig, DecapConfig, HealthConfig, PoolConfig, ServiceConfig, SheddingConfig, VipConfig};
 
 /// Time limit for the confirmation of a version. An operator needs some seconds to look at the result.
@@ -124,16 +125,17 @@ pub struct ClusterConfig {
 }
 
 /// When a silent node is suspect and down.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct LivenessConfig {
     /// Heartbeat timing between nodes. It decides how fast a failure is detected.
     pub heartbeat: HeartbeatTiming,
     /// A node is marked down when a majority has suspected it for this long.
-    #[serde(serialize_with = "duration")]
+    #[serde(with = "text_form::duration")]
     pub down_after: Duration,
     /// A node's slots move to other nodes when a majority has received nothing from its agent for this long, although
     /// its data plane replies.
-    #[serde(serialize_with = "duration")]
+    #[serde(with = "text_form::duration")]
     pub agent_down_after: Duration,
 }
 
@@ -147,7 +149,7 @@ impl Default for LivenessConfig {
     }
 }
 
-/// Timing of heartbeats between two nodes.
+/// Timing of heartbeats between two nodes. Clusters commit the names of the presets, so their values must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeartbeatTiming {
     /// Time between two requests to a peer on a link.
@@ -183,11 +185,7 @@ impl fmt::Display for HeartbeatTiming {
     }
 }
 
-impl Serialize for HeartbeatTiming {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
-    }
-}
+text_form::implement!(HeartbeatTiming, values::heartbeats);
 
 /// Paths of the PEM files that identify a node. They differ on each node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -235,7 +233,7 @@ impl fmt::Debug for Key {
 }
 
 impl Serialize for Key {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)
     }
 }
@@ -268,7 +266,8 @@ impl Default for MapSizesConfig {
 }
 
 /// Rate limits of this node.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct LimitsConfig {
     /// New flows per second and CPU. 0: no limit.
     pub new_flows_per_second: u32,
@@ -295,20 +294,21 @@ impl Default for LimitsConfig {
 }
 
 /// Idle times after which a flow entry expires, by protocol and state.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "each is the idle time of the state that it names")]
+#[serde(deny_unknown_fields)]
 pub struct FlowTimeoutsConfig {
-    #[serde(serialize_with = "duration")]
+    #[serde(with = "text_form::duration")]
     pub tcp_syn: Duration,
-    #[serde(serialize_with = "duration")]
+    #[serde(with = "text_form::duration")]
     pub tcp_established: Duration,
-    #[serde(serialize_with = "duration")]
+    #[serde(with = "text_form::duration")]
     pub tcp_close: Duration,
-    #[serde(serialize_with = "duration")]
+    #[serde(with = "text_form::duration")]
     pub udp: Duration,
-    #[serde(serialize_with = "duration")]
+    #[serde(with = "text_form::duration")]
     pub udp_stream: Duration,
-    #[serde(serialize_with = "duration")]
+    #[serde(with = "text_form::duration")]
     pub generic: Duration,
 }
 
@@ -327,12 +327,13 @@ impl Default for FlowTimeoutsConfig {
 }
 
 /// Replication of flows to the other owners of their slots.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ReplicationConfig {
     /// Whether flows are replicated. If not, the failure of a node breaks the connections that it served.
     pub enabled: bool,
     /// Longest time that a flow change waits to be sent.
-    #[serde(serialize_with = "duration")]
+    #[serde(with = "text_form::duration")]
     pub flush_interval: Duration,
     /// Flows per second that are sent to a node that misses many.
     pub resync_rate: u32,
@@ -366,7 +367,8 @@ pub enum XdpMode {
 }
 
 /// A node of the cluster, as its peers reach it.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct MemberConfig {
     /// Node id.
     pub id: NodeId,
@@ -390,7 +392,8 @@ pub struct MemberConfig {
 }
 
 /// A voter without a data plane.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct WitnessConfig {
     /// Id. No node has the same one.
     pub id: NodeId,
@@ -404,6 +407,11 @@ impl Config {
         self.witnesses.iter().any(|witness| witness.id == self.node.id)
     }
 
+    /// Returns the name of the interface that VIPs and paths use unless they name another.
+    pub fn first_interface(&self) -> &str {
+        self.interfaces.first().map_or("", |interface| &interface.name)
+    }
+
     /// Returns the ids of all voters and the addresses of their agents.
     pub fn voters(&self) -> impl Iterator<Item = (NodeId, IpAddr)> {
         let nodes = self.members.iter().map(|member| (member.id, member.address));
@@ -412,7 +420,8 @@ impl Config {
 }
 
 /// A further link to a node, over another interface.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct MemberLinkConfig {
     /// Address of the node on this link.
     pub address: IpAddr,
@@ -425,7 +434,7 @@ pub struct MemberLinkConfig {
 }
 
 /// How packets are forwarded between nodes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Forward {
     /// By MAC address, within one network segment.

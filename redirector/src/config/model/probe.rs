@@ -6,14 +6,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
+use super::text_form;
 use crate::config::parse::reader::{Item, Reader};
 use crate::config::parse::values;
-use crate::config::parse::values::{InvalidValue, serialize_duration as duration};
+use crate::config::parse::values::InvalidValue;
 
 /// The settings of `[pool.probe]`.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ProbeConfig {
     /// The kind of probe.
     #[serde(flatten)]
@@ -21,10 +22,10 @@ pub struct ProbeConfig {
     /// Where it goes.
     pub target: ProbeTarget,
     /// Time from the start of one probe to the next.
-    #[serde(serialize_with = "duration")]
+    #[serde(with = "text_form::duration")]
     pub interval: Duration,
     /// Longest time that a probe may take.
-    #[serde(serialize_with = "duration")]
+    #[serde(with = "text_form::duration")]
     pub timeout: Duration,
     /// Random shift of each probe, in per cent of the interval.
     pub jitter: u8,
@@ -35,7 +36,7 @@ pub struct ProbeConfig {
 }
 
 /// The address that a probe goes to.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, ValueEnum)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum ProbeTarget {
     /// The end of the path: the backend's own address.
@@ -46,9 +47,10 @@ pub enum ProbeTarget {
 }
 
 /// The kind of probe, and the condition for success.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "lowercase")]
 #[expect(missing_docs, reason = "the fields are those of the file, which `example.toml` explains")]
+#[serde(deny_unknown_fields)]
 pub enum ProbeKind {
     /// The backend accepts a connection. If `banner` is set, it sends this text before the client speaks.
     Tcp { port: u16, banner: Option<String> },
@@ -110,14 +112,10 @@ impl fmt::Display for StatusRange {
     }
 }
 
-impl Serialize for Statuses {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
-    }
-}
+text_form::implement!(Statuses, status_list);
 
 /// Type of the records that a DNS query asks for, with its number on the wire.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "UPPERCASE")]
 #[value(rename_all = "UPPER")]
 #[expect(missing_docs, reason = "the names are those of the DNS")]
@@ -135,7 +133,7 @@ pub enum QueryType {
 }
 
 /// Response code of a DNS server, with its number on the wire.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "UPPERCASE")]
 #[value(rename_all = "UPPER")]
 #[expect(missing_docs, reason = "the names are those of the DNS")]
@@ -158,11 +156,13 @@ impl fmt::Display for ResponseCode {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Bytes(pub Vec<u8>);
 
-impl Serialize for Bytes {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&self.0.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+impl fmt::Display for Bytes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
 }
+
+text_form::implement!(Bytes, |text| if text.is_empty() { Ok(Self(Vec::new())) } else { bytes(text) });
 
 /// The values of `kind` in the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -356,6 +356,11 @@ fn statuses(r: &mut Reader<'_>, default: &[StatusRange]) -> Statuses {
         false => range(&item).map(|range| vec![range]),
     });
     Statuses(ranges.unwrap_or_else(|| default.to_vec()))
+}
+
+/// Parses what [`Statuses`] prints.
+fn status_list(text: &str) -> Result<Statuses, InvalidValue> {
+    text.split(',').map(status_range).collect::<Result<_, _>>().map(Statuses)
 }
 
 fn status_range(text: &str) -> Result<StatusRange, InvalidValue> {

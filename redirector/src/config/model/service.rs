@@ -5,13 +5,15 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
-use crate::config::parse::values::serialize_duration as duration;
-use crate::config::{PoolHealthConfig, Prefix, ProbeConfig};
+use super::text_form;
+use crate::config::parse::values;
+use crate::config::{Config, PoolHealthConfig, Prefix, ProbeConfig};
 
 /// A virtual address, or a prefix of virtual addresses.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct VipConfig {
     /// The address or prefix.
     pub address: Prefix,
@@ -26,7 +28,7 @@ pub struct VipConfig {
 }
 
 /// How the network sends the packets of a VIP to the nodes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Advertise {
     /// By routes that are configured elsewhere.
@@ -38,7 +40,7 @@ pub enum Advertise {
 }
 
 /// What happens to packets to a VIP that match no service.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum DefaultAction {
     /// Dropped.
@@ -50,7 +52,7 @@ pub enum DefaultAction {
 }
 
 /// What happens to echo requests to a VIP without an ICMP service. An ICMP service serves them in any case.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Echo {
     /// Answered by the node.
@@ -62,7 +64,8 @@ pub enum Echo {
 }
 
 /// A protocol and ports of a VIP, served by a pool.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ServiceConfig {
     /// Unique name.
     pub name: String,
@@ -88,7 +91,7 @@ pub struct ServiceConfig {
 
 /// The parts of a flow by which a service chooses a backend. Flows that are equal in these parts reach the same one, also
 /// those of other services with the same pool.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum HashBy {
     /// Both addresses and ports, and the protocol.
@@ -102,7 +105,7 @@ pub enum HashBy {
 }
 
 /// The protocol of a service.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 #[expect(missing_docs, reason = "the names say it")]
 pub enum Protocol {
@@ -141,14 +144,10 @@ impl fmt::Display for PortRange {
     }
 }
 
-impl Serialize for PortRange {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
-    }
-}
+text_form::implement!(PortRange, values::ports);
 
 /// Priorities, the most important first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 #[expect(missing_docs, reason = "the names say it")]
 pub enum Priority {
@@ -159,17 +158,18 @@ pub enum Priority {
 }
 
 /// A set of weighted backends.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PoolConfig {
     /// Unique name.
     pub name: String,
     /// How packets reach its backends.
     pub mode: Mode,
     /// Shortest time for which a Maglev entry migrates. `None`: as long as a connection of its services may be idle.
-    #[serde(serialize_with = "serialize_migration_time")]
+    #[serde(with = "text_form::optional_duration")]
     pub min_migration_time: Option<Duration>,
     /// How long after a change unknown flows of protocols other than TCP count as old flows.
-    #[serde(serialize_with = "duration")]
+    #[serde(with = "text_form::duration")]
     pub udp_migration_time: Duration,
     /// How its paths and backends are checked.
     pub health: PoolHealthConfig,
@@ -182,15 +182,8 @@ pub struct PoolConfig {
     pub backends: Vec<BackendConfig>,
 }
 
-fn serialize_migration_time<S: Serializer>(time: &Option<Duration>, to: S) -> Result<S::Ok, S::Error> {
-    match time {
-        Some(time) => duration(time, to),
-        None => to.serialize_none(),
-    }
-}
-
 /// How packets reach backends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
     /// XDP rewrites the MAC addresses. The backend has the VIP as a local address.
@@ -202,7 +195,8 @@ pub enum Mode {
 }
 
 /// A host that serves flows.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct BackendConfig {
     /// Unique in the pool. The Maglev table is computed from the names.
     pub name: String,
@@ -218,7 +212,7 @@ pub struct BackendConfig {
 }
 
 /// Whether a backend gets new flows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum BackendState {
     /// It gets new flows.
@@ -230,10 +224,11 @@ pub enum BackendState {
 }
 
 /// A path to a backend.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PathConfig {
-    /// Interface that packets leave by.
-    pub interface: String,
+    /// Interface that packets leave by. `None`: the first one of each node, whatever its name is there.
+    pub interface: Option<String>,
     /// Next hop: frames carry its MAC address. Default: the end of the tunnel, or the backend in mode `l2`.
     pub next_hop: IpAddr,
     /// VLAN on that interface; 0 is untagged.
@@ -248,8 +243,13 @@ pub struct PathConfig {
 }
 
 impl PathConfig {
-    /// The path of a backend that names none: over this interface, straight to the backend's address.
-    pub(crate) fn direct(interface: &str, backend: IpAddr) -> Self {
-        Self { interface: interface.to_owned(), next_hop: backend, vlan: 0, remote: backend, source: None, mtu: None }
+    /// The path of a backend that names none: straight to the backend's address.
+    pub(crate) fn direct(backend: IpAddr) -> Self {
+        Self { interface: None, next_hop: backend, vlan: 0, remote: backend, source: None, mtu: None }
+    }
+
+    /// Returns the name of its interface on the node with this configuration.
+    pub fn interface_on<'a>(&'a self, config: &'a Config) -> &'a str {
+        self.interface.as_deref().unwrap_or_else(|| config.first_interface())
     }
 }

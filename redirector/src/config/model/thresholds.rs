@@ -99,14 +99,14 @@ impl Metric {
 }
 
 /// Thresholds from the configuration by metric name: where a value stops being good, and where it is bad.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Thresholds(BTreeMap<&'static str, [u32; 2]>);
+pub struct Thresholds(BTreeMap<String, [u32; 2]>);
 
 impl Thresholds {
     /// Sets the thresholds of a metric.
     pub fn set(&mut self, metric: &Metric, good_and_bad: [u32; 2]) {
-        self.0.insert(metric.name, good_and_bad);
+        self.0.insert(metric.name.to_owned(), good_and_bad);
     }
 
     /// Returns the metric with the thresholds in force.

@@ -57,7 +57,7 @@ pub(crate) fn config(root: &mut Reader<'_>, beside: Option<&Path>) -> Config {
         witnesses: root.tables("witness").into_iter().map(witness).collect(),
         vips: root.tables("vip").into_iter().map(vip).collect(),
         services: root.tables("service").into_iter().map(service).collect(),
-        pools: root.tables("pool").into_iter().map(|r| Arc::new(pool(r, &interfaces))).collect(),
+        pools: root.tables("pool").into_iter().map(|r| Arc::new(pool(r))).collect(),
         interfaces,
         confirm_within: Duration::ZERO,
         decap: root.table("decap").map(decap::decap),
@@ -80,7 +80,7 @@ pub(crate) fn shared(root: &mut Reader<'_>, own: &Config) -> Config {
         witnesses: root.tables("witness").into_iter().map(witness).collect(),
         vips: root.tables("vip").into_iter().map(vip).collect(),
         services: root.tables("service").into_iter().map(service).collect(),
-        pools: root.tables("pool").into_iter().map(|r| Arc::new(pool(r, &own.interfaces))).collect(),
+        pools: root.tables("pool").into_iter().map(|r| Arc::new(pool(r))).collect(),
         confirm_within: Duration::ZERO,
         ..own.clone()
     }
@@ -397,7 +397,7 @@ fn ports_of(r: &mut Reader<'_>, protocol: Option<Protocol>) -> Vec<PortRange> {
     ports
 }
 
-fn pool(mut r: Reader<'_>, interfaces: &[InterfaceConfig]) -> PoolConfig {
+fn pool(mut r: Reader<'_>) -> PoolConfig {
     let name = r.parsed("name", values::name);
     let name = r.must("name", name, String::new(), "add a name, unique among the pools");
     let mode = r.choice("mode").unwrap_or(Mode::L2);
@@ -406,19 +406,18 @@ fn pool(mut r: Reader<'_>, interfaces: &[InterfaceConfig]) -> PoolConfig {
     let health = r.table("health").map_or_else(PoolHealthConfig::default, checks::health);
     let probe = r.table("probe").and_then(probe::probe);
     let backup = r.parsed("backup", values::name);
-    let backends = r.tables("backend").into_iter().map(|r| backend(r, mode, interfaces)).collect();
+    let backends = r.tables("backend").into_iter().map(|r| backend(r, mode)).collect();
     r.done();
     PoolConfig { name, mode, min_migration_time, udp_migration_time, health, probe, backup, backends }
 }
 
-fn backend(mut r: Reader<'_>, mode: Mode, interfaces: &[InterfaceConfig]) -> BackendConfig {
+fn backend(mut r: Reader<'_>, mode: Mode) -> BackendConfig {
     let name = r.parsed("name", values::name);
     let address = r.parsed("address", values::address);
     let address = r.must("address", address, NOWHERE, "add the backend's own address");
-    let first = interfaces.first().map(|interface| interface.name.as_str());
-    let mut paths: Vec<PathConfig> = r.tables("path").into_iter().map(|r| path(r, mode, address, first)).collect();
-    if let (true, Some(first)) = (paths.is_empty(), first) {
-        paths.push(PathConfig::direct(first, address));
+    let mut paths: Vec<PathConfig> = r.tables("path").into_iter().map(|r| path(r, mode, address)).collect();
+    if paths.is_empty() {
+        paths.push(PathConfig::direct(address));
     }
     let backend = BackendConfig {
         name: r.must("name", name, String::new(), "add a name, unique in the pool"),
@@ -440,12 +439,10 @@ fn weight(r: &mut Reader<'_>, fix: &str) -> u32 {
     r.number("weight", 1..=1000).unwrap_or(1)
 }
 
-/// A path of a backend. It leaves by the `first` interface unless it names another.
-fn path(mut r: Reader<'_>, mode: Mode, backend: IpAddr, first: Option<&str>) -> PathConfig {
-    let interface = r.parsed("interface", values::interface).or(first.map(str::to_owned));
+fn path(mut r: Reader<'_>, mode: Mode, backend: IpAddr) -> PathConfig {
     let remote = r.parsed("remote", values::address).unwrap_or(backend);
     let path = PathConfig {
-        interface: r.must("interface", interface, String::new(), "add the interface that packets leave by"),
+        interface: r.parsed("interface", values::interface),
         next_hop: r.parsed("next_hop", values::address).unwrap_or(remote),
         vlan: r.number("vlan", VLANS).unwrap_or(0),
         remote,

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use redirector_ebpf::tables::liveness::MULTIPLIER_MAX;
-use serde::Serializer;
 
 use crate::config::model::prefix::PrefixError;
 use crate::config::{HeartbeatTiming, Key, PortRange, Prefix};
@@ -132,10 +131,6 @@ pub(crate) fn duration(text: &str) -> Result<Duration, InvalidValue> {
     humantime::parse_duration(text).map_err(|error| {
         InvalidValue::new(format!("{text:?} is not a duration: {error}"), "write \"30s\", \"5m\" or \"2h\"")
     })
-}
-
-pub(crate) fn serialize_duration<S: Serializer>(value: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_str(&humantime::format_duration(*value))
 }
 
 /// Parses ports: `80`, `5060-5080` or `any`.

@@ -127,14 +127,20 @@ fn small_example_uses_defaults() {
     let backend = &config.pools[0].backends[1];
     assert_eq!((config.pools[0].mode, backend.weight), (Mode::L2, 1));
     let [path] = &backend.paths[..] else { panic!("one path, found {:?}", backend.paths) };
-    assert_eq!((path.interface.as_str(), path.next_hop, path.remote), ("eth0", backend.address, backend.address));
+    assert_eq!((path.interface_on(&config), path.next_hop, path.remote), ("eth0", backend.address, backend.address));
 }
 
 #[test]
 fn path_without_interface_uses_first_interface() {
     let config =
         parse("path.toml", &changed("[[pool.backend.path]]\ninterface = \"eth0\"", "[[pool.backend.path]]")).unwrap();
-    assert!(config.pools.iter().flat_map(|pool| &pool.backends).all(|backend| backend.paths[0].interface == "eth0"));
+    assert!(
+        config
+            .pools
+            .iter()
+            .flat_map(|pool| &pool.backends)
+            .all(|backend| backend.paths[0].interface_on(&config) == "eth0")
+    );
 }
 
 #[test]
@@ -239,15 +245,14 @@ fn error_is_printed_with_file_line_column_field_and_fix() {
 
 #[test]
 fn key_file_is_read_and_key_is_never_printed() {
-    let folder = std::env::temp_dir().join(format!("redirector-config-{}", std::process::id()));
-    fs::create_dir_all(&folder).unwrap();
-    fs::write(folder.join("secret"), "000102030405060708090a0b0c0d0e0f\n").unwrap();
-    let file = folder.join("node.toml");
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("secret"), "000102030405060708090a0b0c0d0e0f\n").unwrap();
+    let file = folder.path().join("node.toml");
     fs::write(&file, changed("key = \"000102030405060708090a0b0c0d0e0f\"", "key_file = \"secret\"")).unwrap();
     let config = load(&file).unwrap();
     fs::write(&file, b"[node]\nid = \xff").unwrap();
     let binary = load(&file).unwrap_err();
-    fs::remove_dir_all(&folder).unwrap();
+    folder.close().unwrap();
     assert_eq!(config.cluster.key, sound().cluster.key);
     let shown = format!("{config:?} {}", serde_json::to_string(&config).unwrap());
     assert!(shown.contains("fingerprint ") && !shown.contains("0001020304") && !shown.contains("[0, 1, 2"));

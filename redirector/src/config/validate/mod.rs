@@ -100,7 +100,9 @@ fn interfaces(config: &Config, notes: &DiagnosticCollector) {
     for (p, pool) in config.pools.iter().enumerate() {
         for (b, backend) in pool.backends.iter().enumerate() {
             for (i, path) in backend.paths.iter().enumerate() {
-                check(format_args!("pool[{p}].backend[{b}].path[{i}].interface"), &path.interface);
+                if let Some(interface) = &path.interface {
+                    check(format_args!("pool[{p}].backend[{b}].path[{i}].interface"), interface);
+                }
             }
         }
     }

@@ -13,8 +13,8 @@ use redirector_ebpf::tables::{Backend, Path, XdpInterface};
 use super::probe_target::{check_vip_sources, far_end, services_by_pool, vips};
 use super::{CompileError, DesiredPool, DesiredTables, Links, PathChecks, PathMonitor, paths_size, source};
 use crate::config::{
-    BackendState, BfdConfig, ClusterConfig, Config, DownAction, HeartbeatTiming, MapSizesConfig, Mode, NodeConfig,
-    PathConfig, PoolConfig, ProbeKind, Protocol, ServiceConfig,
+    BackendState, BfdConfig, ClusterConfig, Config, HeartbeatTiming, MapSizesConfig, Mode, NodeConfig, PathConfig,
+    PoolConfig, ProbeKind, Protocol, ServiceConfig,
 };
 use crate::dataplane::desired::checks::{CheckedHost, CheckedService, Expected, SERVICES_MAX, ServiceChecks};
 use crate::dataplane::desired::ids::Registry;
@@ -177,18 +177,19 @@ impl DesiredTables {
     ) -> Result<(DesiredPool, HashSet<u16>), CompileError> {
         let pool = &*input.config;
         check_command(config, pool)?;
-        check_vip_sources(pool, input.checks.vips.as_deref().unwrap_or_default(), links)?;
+        check_vip_sources(config, pool, input.checks.vips.as_deref().unwrap_or_default(), links)?;
         let (mut members, mut out, mut backends) = (Vec::new(), BTreeSet::new(), HashSet::new());
         for backend in &pool.backends {
             let name = format!("{}/{}", pool.name, backend.name);
             let number = self.registry.assign(named::BACKEND, &name, config.map_sizes.backends)? as u16;
             let mut paths = [0; PATHS];
             for (rank, path) in backend.paths.iter().take(PATHS).enumerate() {
-                let path_entry = self.path(pool, path, links)?;
+                let interface = path.interface_on(config);
+                let path_entry = self.path(pool, path, interface, links)?;
                 let size = paths_size(config);
                 paths[rank] = self.registry.assign_path(&format!("{name}/{}", rank + 1), &path_entry, size)?;
                 put(&mut self.paths, paths[rank], path_entry);
-                let checks = self.path_checks(config, input, &path_entry, (&path.interface, path.next_hop), links);
+                let checks = self.path_checks(config, input, &path_entry, (interface, path.next_hop), links);
                 put(&mut self.watched, paths[rank], checks);
             }
             let entry = Backend { pool: id, paths, ..Backend::default() };
@@ -212,7 +213,7 @@ impl DesiredTables {
             reset_after: pool.health.reset_after,
             panic_threshold: pool.health.panic_threshold,
             on_down: pool.health.on_down,
-            on_drain_timeout: pool.health.drain.map_or(DownAction::Keep, |deadline| deadline.action),
+            on_drain_timeout: pool.health.on_drain_timeout,
             out,
             settle: input.migration_time.min(SETTLE_TIME),
             idle_time: input.migration_time.saturating_sub(SETTLE_TIME),
@@ -323,9 +324,9 @@ impl DesiredTables {
         (!services.is_empty()).then_some(ServiceChecks { host, services })
     }
 
-    fn path(&mut self, pool: &PoolConfig, path: &PathConfig, links: &Links) -> Result<Path, CompileError> {
-        let neighbour = self.neighbour(&path.interface, path.next_hop)?;
-        let (interface, xdp_interface) = self.interface(&path.interface)?;
+    fn path(&mut self, pool: &PoolConfig, path: &PathConfig, name: &str, links: &Links) -> Result<Path, CompileError> {
+        let neighbour = self.neighbour(name, path.next_hop)?;
+        let (interface, xdp_interface) = self.interface(name)?;
         let mtu = path.mtu.map_or(xdp_interface.mtu, u32::from).min(u32::from(u16::MAX)) as u16;
         let plain = Path { interface, vlan: path.vlan, neighbour, mtu, ..Path::default() };
         let kind = match pool.mode {
@@ -339,7 +340,7 @@ impl DesiredTables {
                 let width = if v6 { 128 } else { 32 };
                 (prefix.address(), (width - u32::from(prefix.length())).min(16))
             }
-            None => (source(links, &path.interface, path.remote)?, 0),
+            None => (source(links, name, path.remote)?, 0),
         };
         Ok(Path {
             kind,

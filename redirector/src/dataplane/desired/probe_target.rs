@@ -53,13 +53,18 @@ fn probed_vips(vips: &[IpAddr], interface: &str, links: &Links) -> Vec<ProbedVip
 }
 
 /// Rejects a probe whose VIPs cannot answer. A pool without services has none to probe.
-pub(super) fn check_vip_sources(pool: &PoolConfig, vips: &[IpAddr], links: &Links) -> Result<(), CompileError> {
+pub(super) fn check_vip_sources(
+    config: &Config,
+    pool: &PoolConfig,
+    vips: &[IpAddr],
+    links: &Links,
+) -> Result<(), CompileError> {
     let Some(&vip) = vips.first() else { return Ok(()) };
-    let mut paths = pool.backends.iter().flat_map(|backend| &backend.paths);
-    match paths.find(|path| probed_vips(vips, &path.interface, links).is_empty()) {
+    let mut interfaces = pool.backends.iter().flat_map(|backend| &backend.paths).map(|path| path.interface_on(config));
+    match interfaces.find(|interface| probed_vips(vips, interface, links).is_empty()) {
         None => Ok(()),
-        Some(path) => {
-            Err(CompileError::NoProbeSource { pool: pool.name.clone(), interface: path.interface.clone(), vip })
+        Some(interface) => {
+            Err(CompileError::NoProbeSource { pool: pool.name.clone(), interface: interface.to_owned(), vip })
         }
     }
 }

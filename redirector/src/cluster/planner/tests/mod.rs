@@ -5,7 +5,9 @@ use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 
 use super::*;
-use crate::cluster::state::{EntrySet, LogIndex, Member, MemberState, MigrationPhase, PoolWeights, RaftMembership};
+use crate::cluster::state::{
+    Content, EntrySet, LogIndex, Member, MemberState, MigrationPhase, PoolWeights, RaftMembership,
+};
 use crate::dataplane::slots::target;
 use crate::health::host::FULL_SHARE;
 
@@ -36,7 +38,7 @@ impl World {
             drained: false,
             incarnation: 1,
         };
-        let mut state = ClusterState::genesis(NodeId(1), member(NodeId(1)), SLOTS, String::new(), BTreeMap::new());
+        let mut state = ClusterState::genesis(NodeId(1), member(NodeId(1)), SLOTS, Content::default());
         state.members.extend((2..=nodes).map(NodeId).map(|id| (id, member(id))));
         let ranks = target(&state.weights(), SLOTS as usize, 1).unwrap();
         state.apply(LogIndex(2), &Command::Move { first: 0, ranks }).unwrap();

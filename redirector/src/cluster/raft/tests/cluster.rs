@@ -27,7 +27,7 @@ fn single_node_cluster_commits_at_once() {
     net.kill(NodeId(1));
     net.start(NodeId(1));
     assert_eq!(net.machines[&NodeId(1)].status().role, Role::Leader);
-    assert_eq!(net.state(NodeId(1)).config.text, "a");
+    assert_eq!(&*net.state(NodeId(1)).config.content.text, "a");
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn three_nodes_commit_the_same_state() {
         panic!("{result:?}")
     };
     net.until_agreed();
-    assert!(net.machines.values().all(|machine| machine.state().config.text == "a"));
+    assert!(net.machines.values().all(|machine| &*machine.state().config.content.text == "a"));
     let follower = NodeId::up_to(3).find(|&id| id != leader).unwrap();
     assert_eq!(net.propose(follower, &text("b")), Some(ProposalResult::Rejected(ProposalError::NotLeader(leader))));
     let stale = Command::apply_text("b", Some(ConfigVersion(1)), Default::default());
@@ -71,7 +71,7 @@ fn proposal_without_majority_fails() {
     net.heal();
     net.until_agreed();
     assert!(net.state(leader).index >= index);
-    assert_eq!(net.state(leader).config.text, "majority");
+    assert_eq!(&*net.state(leader).config.content.text, "majority");
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn proposal_during_partition_is_never_reported_committed() {
     net.commit(&text("kept"));
     net.heal();
     net.until_agreed();
-    assert_eq!(net.state(leader).config.text, "kept");
+    assert_eq!(&*net.state(leader).config.content.text, "kept");
 }
 
 #[test]
@@ -162,7 +162,7 @@ fn damaged_nodes_repair_each_other() {
     NodeId::up_to(3).for_each(|id| net.start(id));
     net.until_agreed();
     assert!(net.machines.values().all(|machine| machine.counters().repaired == 1 && machine.counters().rejoins == 0));
-    assert_eq!(net.state(NodeId(1)).config.text, "19");
+    assert_eq!(&*net.state(NodeId(1)).config.content.text, "19");
     assert_eq!(net.state(NodeId(1)).slots_digest(), net.state(NodeId(3)).slots_digest());
     assert_ne!(net.state(NodeId(1)).digest(), digest, "a new leader has committed an empty entry");
 }
@@ -191,7 +191,7 @@ fn command_of_newer_format_stops_the_node() {
     net.run(1);
     let (_, Event::Stopped(why)) = net.events.last().unwrap() else { panic!("{:?}", net.events) };
     assert!(why.contains("format 9") && why.contains("upgrade this node"), "{why}");
-    assert_eq!(net.state(NodeId(1)).config.text, "genesis", "no later entry is applied");
+    assert_eq!(&*net.state(NodeId(1)).config.content.text, "genesis", "no later entry is applied");
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn node_with_full_disk_does_not_vote_until_disk_has_space() {
     net.commit(&text("without it"));
     net.machines.get_mut(&leader).unwrap().disk_mut().unwrap().is_full = false;
     net.until_agreed();
-    assert_eq!(net.state(leader).config.text, "without it");
+    assert_eq!(&*net.state(leader).config.content.text, "without it");
     let events: Vec<&Event> = net.events.iter().filter(|(id, _)| *id == leader).map(|(_, event)| event).collect();
     assert!(events.iter().any(|event| matches!(event, Event::DiskFails(_))));
     assert!(events.contains(&&Event::DiskWorks));
@@ -221,7 +221,7 @@ fn node_far_behind_catches_up_by_snapshot() {
     net.heal();
     net.loss = 20;
     net.until_agreed();
-    assert_eq!(net.state(NodeId(3)).config.text, "399");
+    assert_eq!(&*net.state(NodeId(3)).config.content.text, "399");
 }
 
 #[test]

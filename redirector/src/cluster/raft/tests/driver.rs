@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,7 +24,7 @@ use crate::config::{ConfigVersion, IdentityFiles};
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 struct Cluster {
-    scratch: PathBuf,
+    scratch: tempfile::TempDir,
     nodes: BTreeMap<NodeId, (Handle, Transport)>,
     starts: u128,
     /// The node that is a witness.
@@ -41,10 +40,9 @@ fn local_address(transport: &Transport) -> SocketAddr {
 
 impl Cluster {
     async fn of(nodes: u8, witness: Option<NodeId>) -> Self {
-        let name = format!("redirector-consensus-{}-{nodes}-{}", std::process::id(), witness.unwrap_or(NodeId::NONE));
-        let scratch = std::env::temp_dir().join(name);
-        std::fs::create_dir_all(scratch.join("ca")).unwrap();
-        pki::init(&scratch.join("ca"), 7, false).unwrap();
+        let scratch = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(scratch.path().join("ca")).unwrap();
+        pki::init(&scratch.path().join("ca"), 7, false).unwrap();
         let mut cluster = Self { scratch, nodes: BTreeMap::new(), starts: 0, witness, versions: BTreeMap::new() };
         for id in NodeId::up_to(nodes) {
             cluster.start(id, nodes).await;
@@ -55,10 +53,10 @@ impl Cluster {
 
     async fn start(&mut self, id: NodeId, nodes: u8) {
         self.starts += 1;
-        let out = self.scratch.join(format!("start{}", self.starts));
+        let out = self.scratch.path().join(format!("start{}", self.starts));
         std::fs::create_dir_all(&out).unwrap();
-        let issued = pki::issue(&self.scratch.join("ca"), id.0.into(), &out, 30).unwrap();
-        let ca = self.scratch.join("ca/ca.crt");
+        let issued = pki::issue(&self.scratch.path().join("ca"), id.0.into(), &out, 30).unwrap();
+        let ca = self.scratch.path().join("ca/ca.crt");
         let files = IdentityFiles { ca, certificate: issued.certificate, private_key: issued.key };
         let identity = Identity::read(&files).unwrap();
         let time = Duration::from_secs(1);
@@ -78,7 +76,7 @@ impl Cluster {
             snapshot_every: 100,
             versions: self.versions.get(&id).copied().unwrap_or_default(),
         };
-        let file = self.scratch.join(format!("node{id}.redb"));
+        let file = self.scratch.path().join(format!("node{id}.redb"));
         let planner = PlannerConfig { allowed_members: peers.into_iter().collect(), ..PlannerConfig::default() };
         let breaker = Arc::new(Breaker::new("disk", policy));
         let settings = ConsensusSettings { machine, file, breaker, timeouts: PlannerTimeouts::default(), planner };
@@ -111,12 +109,6 @@ impl Cluster {
         });
         let shown = || self.nodes.values().map(|(handle, _)| handle.overview().borrow().clone()).collect::<Vec<_>>();
         assert!(waited.await.is_ok(), "{what}: {:#?}", shown());
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.scratch);
     }
 }
 

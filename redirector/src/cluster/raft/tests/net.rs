@@ -10,7 +10,9 @@ use crate::cluster::raft::log::disk::Memory;
 use crate::cluster::raft::node::{
     Action, CommitResult, Event, ProposalError, ProposalId, ProposeError, RaftConfig, RaftNode, Role,
 };
-use crate::cluster::state::{ClusterState, Command, CommandError, LogIndex, Member, RaftMembership, ServingState};
+use crate::cluster::state::{
+    ClusterState, Command, CommandError, Content, LogIndex, Member, RaftMembership, ServingState,
+};
 use crate::cluster::version::SupportedVersions;
 use crate::dataplane::slots::target;
 
@@ -371,7 +373,7 @@ pub(crate) fn genesis(id: NodeId, disk: u128) -> ClusterState {
         drained: false,
         incarnation: 1,
     };
-    ClusterState::genesis(id, member, SLOTS, "genesis".to_owned(), BTreeMap::new())
+    ClusterState::genesis(id, member, SLOTS, Content::of_text("genesis"))
 }
 
 pub(crate) fn text(text: &str) -> Command {

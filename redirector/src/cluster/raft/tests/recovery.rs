@@ -53,7 +53,7 @@ fn recovered_cluster_accepts_changes_and_old_majority_rejoins() {
     recover(&mut net, NodeId(1), &[2, 3].map(NodeId)).unwrap();
     let state = net.state(NodeId(1)).clone();
     assert!(state.index > before.index);
-    assert_eq!(state.config.text, before.config.text);
+    assert_eq!(state.config.content.text, before.config.content.text);
     // The removed nodes may still run, and commit configurations of their own until they learn of the recovery.
     assert!(state.config.version.0 > before.config.version.0 + 100, "{:?}", state.config);
     assert_eq!(state.members.keys().collect::<Vec<_>>(), [&NodeId(1)]);
@@ -70,7 +70,7 @@ fn recovered_cluster_accepts_changes_and_old_majority_rejoins() {
     net.start(NodeId(1));
     net.run(100);
     assert_eq!(net.leader(), NodeId(1));
-    assert_eq!(net.state(NodeId(1)).config.text, "again");
+    assert_eq!(&*net.state(NodeId(1)).config.content.text, "again");
 
     // The old majority returns, sets its logs aside and joins again.
     net.is_divided = true;
@@ -87,7 +87,7 @@ fn recovered_cluster_accepts_changes_and_old_majority_rejoins() {
     net.is_divided = false;
     add_voters(&mut net, &[2, 3].map(NodeId));
     net.until_agreed();
-    assert_eq!(net.state(NodeId(2)).config.text, "again");
+    assert_eq!(&*net.state(NodeId(2)).config.content.text, "again");
     assert_eq!(net.state(NodeId(3)).members[&NodeId(3)].state(), MemberState::Syncing);
 }
 
@@ -111,7 +111,7 @@ fn recovery_keeps_changes_acknowledged_by_lost_majority() {
     net.kill(leader);
     net.kill(other);
     recover(&mut net, left, &[leader, other]).unwrap();
-    assert_eq!(net.state(left).config.text, "acknowledged");
+    assert_eq!(&*net.state(left).config.content.text, "acknowledged");
 }
 
 #[test]

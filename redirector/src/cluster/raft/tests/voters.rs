@@ -41,7 +41,7 @@ fn seven_of_nine_nodes_vote_and_all_have_the_log() {
     let result = net.propose(leader, &text("a"));
     assert!(matches!(result, Some(ProposalResult::Committed { outcome: Ok(()), of: 7, .. })), "{result:?}");
     net.until_agreed();
-    assert!(net.machines.values().all(|machine| machine.state().config.text == "a"));
+    assert!(net.machines.values().all(|machine| &*machine.state().config.content.text == "a"));
     assert_eq!([8, 9].map(NodeId).map(|id| net.machines[&id].status().role), [Role::Learner; 2]);
 }
 
@@ -66,7 +66,7 @@ fn five_of_nine_nodes_may_die_if_voters_are_replaced_in_between() {
     dead.into_iter().for_each(|id| net.start(id));
     net.until_agreed();
     let configuration = &net.state(NodeId(1)).config;
-    assert_eq!((configuration.version, configuration.text.as_str()), (ConfigVersion(3), "five are dead"));
+    assert_eq!((configuration.version, &*configuration.content.text), (ConfigVersion(3), "five are dead"));
     assert_eq!(voters(&mut net).len(), 7);
 }
 
@@ -81,7 +81,7 @@ fn voter_with_failed_disk_is_replaced_and_gets_the_log_later() {
     net.machines.get_mut(&victim).unwrap().disk_mut().unwrap().is_full = false;
     net.until_agreed();
     assert_eq!(net.machines[&victim].status().role, Role::Learner);
-    assert_eq!(net.state(victim).config.text, "without it");
+    assert_eq!(&*net.state(victim).config.content.text, "without it");
 }
 
 #[test]
