@@ -1,8 +1,8 @@
 //! Answers requests from the control socket.
 
-use redirector_base::clock::Time;
 use std::net::IpAddr;
 
+use redirector_base::clock::Time;
 use redirector_base::event_log::Kind;
 
 use super::Agent;

@@ -6,8 +6,9 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::Traffic;
 use redirector_ebpf::tables::names::kind;
@@ -69,8 +70,8 @@ pub struct ServedRates {
 #[derive(Default)]
 pub(crate) struct RateHistory {
     /// Served, dropped and new flows at the last sample.
-    last: Option<(Instant, [u64; 3])>,
-    samples: VecDeque<(Instant, RateSample)>,
+    last: Option<(Time, [u64; 3])>,
+    samples: VecDeque<(Time, RateSample)>,
 }
 
 impl RateHistory {
@@ -82,10 +83,10 @@ impl RateHistory {
         let Ok(counts) = maps.all_reasons.sums(|cpus| cpus.iter().sum()) else { return };
         let count = |reason: Reason| counts.get(reason as usize).copied().unwrap_or(0);
         let dropped = Reason::ALL.iter().copied().filter(|reason| is_loss(*reason)).map(count).sum();
-        self.record(Instant::now(), [count(Reason::Served), dropped, count(Reason::FlowInserted)], load);
+        self.record(Time::now(), [count(Reason::Served), dropped, count(Reason::FlowInserted)], load);
     }
 
-    fn record(&mut self, now: Instant, totals: [u64; 3], load: u8) {
+    fn record(&mut self, now: Time, totals: [u64; 3], load: u8) {
         let Some((at, before)) = self.last.replace((now, totals)) else { return };
         let [served, dropped, new_flows] = std::array::from_fn(|one| per_second(totals[one], before[one], now - at));
         if self.samples.len() == SAMPLES_MAX {
@@ -96,7 +97,7 @@ impl RateHistory {
 
     /// Returns the samples, the oldest first.
     pub(crate) fn samples(&self) -> Vec<RateSample> {
-        let now = Instant::now();
+        let now = Time::now();
         self.samples
             .iter()
             .map(|(at, sample)| RateSample { age_ms: (now - *at).as_millis() as u64, ..*sample })
@@ -111,7 +112,7 @@ fn per_second(count: u64, before: u64, span: Duration) -> f32 {
 
 /// The counters of all services and backends, by id.
 struct Reading {
-    at: Instant,
+    at: Time,
     services: Vec<Traffic>,
     backends: Vec<Traffic>,
 }
@@ -123,7 +124,7 @@ impl Reading {
         let total = |counts: &[Traffic]| counts.iter().fold(Traffic::default(), add);
         let backends = maps.backend_traffic.sums(|cpus| [total(cpus.as_flattened()); 4])?;
         let services = maps.all_service_traffic.sums(total)?;
-        Ok(Self { at: Instant::now(), services, backends: backends.into_iter().map(|[all, ..]| all).collect() })
+        Ok(Self { at: Time::now(), services, backends: backends.into_iter().map(|[all, ..]| all).collect() })
     }
 }
 
@@ -202,7 +203,7 @@ mod tests {
 
     #[test]
     fn history_keeps_the_last_rates() {
-        let (mut history, start) = (RateHistory::default(), Instant::now());
+        let (mut history, start) = (RateHistory::default(), Time::now());
         for step in 0..200 {
             history.record(start + Duration::from_secs(2 * step), [100 * step, step, 0], step as u8);
         }

@@ -8,7 +8,7 @@ use redirector_ebpf::tables::path::RESOLVED;
 
 use super::{ClusterProblem, ProblemKind};
 use crate::agent::Agent;
-use crate::config::{Advertise, BackendConfig, BackendState, Config, Mode, PathConfig, Prefix};
+use crate::config::{Advertise, BackendConfig, BackendState, Config, Mode, PathConfig, Prefix, VipConfig};
 use crate::health::backend::checker::faults::FaultyPath;
 
 /// A faulty path with its configuration.
@@ -18,6 +18,8 @@ struct Case<'a> {
     mode: Mode,
     backend: &'a BackendConfig,
     path: &'a PathConfig,
+    /// The path's interface on this node.
+    interface: &'a str,
     fault: &'a FaultyPath,
     /// Whether the next hop answers ARP or ND.
     is_resolved: bool,
@@ -45,7 +47,9 @@ impl Agent {
             let rank = desired.backends.get(&fault.backend)?.paths.iter().position(|path| *path == fault.path)?;
             let next_hop = self.data_plane.maps.neighbours.get(&desired.paths.get(&fault.path)?.neighbour, 0);
             let is_resolved = next_hop.is_ok_and(|word| word & RESOLVED != 0);
-            let case = Case { name, mode, backend, path: backend.paths.get(rank)?, fault, is_resolved, subnets };
+            let path = backend.paths.get(rank)?;
+            let case =
+                Case { name, mode, backend, path, interface: path.interface_on(config), fault, is_resolved, subnets };
             Some(case.problems(&advertised))
         };
         faulty.iter().filter_map(problems_of).flatten().collect()
@@ -53,12 +57,12 @@ impl Agent {
 }
 
 /// The VIPs that nodes hold, each with its interface.
-type Advertised<'a> = HashMap<IpAddr, &'a String>;
+type Advertised<'a> = HashMap<IpAddr, &'a str>;
 
-fn advertised(config: &Config) -> Advertised<'_> {
-    let first = config.interfaces.first().map(|first| &first.name);
+fn advertised<'a>(config: &'a Config) -> Advertised<'a> {
     let held = config.vips.iter().filter(|vip| vip.advertise == Advertise::Arp);
-    held.filter_map(|vip| Some((vip.address.address(), vip.interface.as_ref().or(first)?))).collect()
+    let interface = |vip: &'a VipConfig| vip.interface.as_deref().unwrap_or(config.first_interface());
+    held.map(|vip| (vip.address.address(), interface(vip))).collect()
 }
 
 impl Case<'_> {
@@ -83,7 +87,7 @@ impl Case<'_> {
 
     /// Names a claim of a VIP, if clients or routers ask for that VIP on the path's segment.
     fn claim(&self, advertised: &Advertised<'_>) -> Option<ClusterProblem> {
-        let interface = &self.path.interface;
+        let interface = self.interface;
         let is_asked_for = |vip: &&IpAddr| {
             advertised.get(*vip) == Some(&interface)
                 || self.subnets.iter().any(|(name, subnet)| name == interface && subnet.contains(**vip))
@@ -110,7 +114,7 @@ impl Case<'_> {
 
     /// Names the reason why the path does not serve.
     fn failure(&self) -> Option<ClusterProblem> {
-        let PathConfig { interface, next_hop, .. } = self.path;
+        let (interface, next_hop) = (self.interface, self.path.next_hop);
         let silent_vip = self.fault.silent_vip;
         let paths = "redirector get paths".to_owned();
         Some(match (&self.fault.failure, silent_vip) {

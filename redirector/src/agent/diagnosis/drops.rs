@@ -2,9 +2,10 @@
 //! with a wrong key. A total says nothing about the present, so they are compared with their last values.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use redirector_base::clock::Time;
 use redirector_ebpf::reason::{Reason, XdpAction};
 use tokio::task::{JoinHandle, spawn_blocking};
 
@@ -41,10 +42,10 @@ struct Sample {
 pub(crate) struct DropWatch {
     /// Another thread reads the drivers' statistics, since some take milliseconds.
     reading: Option<JoinHandle<DriverDrops>>,
-    started_at: Option<Instant>,
+    started_at: Option<Time>,
     last: Option<Sample>,
     /// The frames that each lossy interface dropped between two samples, and until when that counts.
-    losses: BTreeMap<String, (u64, Instant)>,
+    losses: BTreeMap<String, (u64, Time)>,
     /// Whether XDP sent clients' frames between the last two samples.
     had_clients: bool,
     has_wrong_heartbeats: bool,
@@ -61,17 +62,17 @@ impl DropWatch {
             let sent = Reason::ALL.iter().filter(|reason| reason.action() == XdpAction::Transmit).map(count).sum();
             let served = [Reason::Served, Reason::Forwarded, Reason::ForwardedFinal].iter().map(count).sum();
             let wrong_heartbeats = count(&Reason::HeartbeatBadAuth);
-            self.compare(Sample { dropped, sent, served, wrong_heartbeats }, Instant::now());
+            self.compare(Sample { dropped, sent, served, wrong_heartbeats }, Time::now());
         }
         if self.reading.is_none() && self.started_at.is_none_or(|at| at.elapsed() >= INTERVAL) {
             let names: Vec<String> = config.interfaces.iter().map(|interface| interface.name.clone()).collect();
             let read = |name: String| driver_drops(&name).map(|count| (name, count));
             self.reading = Some(spawn_blocking(move || names.into_iter().filter_map(read).collect()));
-            self.started_at = Some(Instant::now());
+            self.started_at = Some(Time::now());
         }
     }
 
-    fn compare(&mut self, sample: Sample, now: Instant) {
+    fn compare(&mut self, sample: Sample, now: Time) {
         if let Some(last) = &self.last {
             self.has_wrong_heartbeats = sample.wrong_heartbeats > last.wrong_heartbeats;
             let sent = sample.sent.saturating_sub(last.sent);
@@ -111,7 +112,7 @@ mod tests {
 
     #[test]
     fn driver_loss_counts_until_frames_pass_again() {
-        let (mut watch, start) = (DropWatch::default(), Instant::now());
+        let (mut watch, start) = (DropWatch::default(), Time::now());
         for (label, seconds, served, dropped, is_problem) in [
             ("old drops", 0, 100, 50, false),
             ("a burst", 2, 10_100, 60, false),

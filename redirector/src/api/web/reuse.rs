@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::{Request, State};
@@ -10,13 +10,14 @@ use axum::http::response::Parts;
 use axum::http::{Method, Uri};
 use axum::middleware::Next;
 use axum::response::Response;
+use redirector_base::clock::Time;
 use tokio::sync::OnceCell;
 
 /// How long an answer is reused.
 const FRESH: Duration = Duration::from_millis(500);
 
 struct Answer {
-    made_at: Instant,
+    made_at: Time,
     head: Parts,
     body: Bytes,
 }
@@ -45,7 +46,7 @@ pub(super) async fn answer(State(answers): State<Answers>, mut request: Request,
         let (head, body) = next.run(request).await.into_parts();
         // All routes answer from memory, so this cannot fail.
         let body = to_bytes(body, usize::MAX).await.unwrap_or_default();
-        Answer { made_at: Instant::now(), head, body }
+        Answer { made_at: Time::now(), head, body }
     };
     let Answer { head, body, .. } = place.get_or_init(make).await;
     Response::from_parts(head.clone(), Body::from(body.clone()))

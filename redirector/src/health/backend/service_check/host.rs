@@ -1,11 +1,11 @@
 //! One checked host: turns its questions into frames.
 
-use redirector_base::clock::Time;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use redirector_base::clock::Time;
 use redirector_base::net::arp_nd;
 use redirector_base::net::arp_nd::socket::Segment;
 use redirector_base::net::packet_socket::PacketSocket;
@@ -74,14 +74,14 @@ pub(super) struct Host {
     /// MAC address of the next hop.
     pub(super) mac: [u8; 6],
     /// The silent service because of which it was last asked at its own address, and when.
-    asked_directly: Option<(CheckedService, Duration)>,
+    asked_directly: Option<(CheckedService, Time)>,
     /// When to probe next whether it claims a VIP.
-    claim_probe_due: Duration,
+    claim_probe_due: Time,
 }
 
 impl Host {
     pub(super) fn new(id: u16, secret: Secret, checks: CheckedHost, state: HostCheck) -> Self {
-        Self { id, secret, checks, state, mac: [0; 6], asked_directly: None, claim_probe_due: Duration::ZERO }
+        Self { id, secret, checks, state, mac: [0; 6], asked_directly: None, claim_probe_due: Time::ZERO }
     }
 
     fn symptom_interval(&self) -> Duration {

@@ -7,11 +7,11 @@
 //! | an ARP or ND probe for a VIP, to the host alone | any | it attracts the VIP's clients |
 //! | the empty datagram of a UDP check | from another address | clients drop its replies |
 
-use redirector_base::clock::Time;
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
+
+use redirector_base::clock::Time;
 
 use crate::dataplane::desired::checks::CheckedHost;
 
@@ -28,7 +28,7 @@ pub(crate) enum Symptom {
 
 /// The symptoms of all hosts, each with the time until which it counts. Healthy hosts have no entry.
 #[derive(Debug, Default)]
-pub(super) struct Symptoms(Mutex<HashMap<CheckedHost, BTreeMap<Symptom, Duration>>>);
+pub(super) struct Symptoms(Mutex<HashMap<CheckedHost, BTreeMap<Symptom, Time>>>);
 
 impl Symptoms {
     pub(super) fn note(&self, host: &CheckedHost, symptom: Symptom, until: Time) {
