@@ -10,13 +10,12 @@ groups:
           summary: "Service {{ $labels.service }} has no healthy backend."
           runbook_url: "{{ $externalLabels.redirector_docs }}troubleshooting.md#service-down"
 
-      # A node that is not scraped may still hold the VIP.
       - alert: RedirectorVipNotHeld
-        expr: max by (job, vip) (redirector_vip_held) == 0 unless on (job) min by (job) (up) == 0
+        expr: min by (job) (redirector_problems{kind="vip-not-held"}) > 0
         for: 15s
         labels: { severity: critical }
         annotations:
-          summary: "No node answers ARP or ND for {{ $labels.vip }}."
+          summary: "No node answers ARP or ND for {{ $value }} of the VIPs."
           runbook_url: "{{ $externalLabels.redirector_docs }}troubleshooting.md#vip-not-held"
 
       - alert: RedirectorOverloaded
@@ -54,13 +53,22 @@ groups:
           summary: "The agent at {{ $labels.instance }} cannot be scraped."
           runbook_url: "{{ $externalLabels.redirector_docs }}troubleshooting.md#agent-down"
 
-      # A cluster of one node is never redundant.
-      - alert: RedirectorNotRedundant
-        expr: >
-          max by (job) (redirector_cluster_redundant) == 0
-          and max by (job) (count by (job, instance) (redirector_member_state)) > 1
-        for: 15m
+      - alert: RedirectorCertificateExpiring
+        expr: redirector_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+        for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "The failure of one more node may break connections."
-          runbook_url: "{{ $externalLabels.redirector_docs }}troubleshooting.md#not-redundant"
+          summary: "The certificate of {{ $labels.instance }} expires within 30 days."
+          runbook_url: "{{ $externalLabels.redirector_docs }}troubleshooting.md#certificate-expiring"
+
+      # All else that `redirector status` names. The kind is the heading of its runbook.
+      - alert: RedirectorProblem
+        expr: >
+          max by (job, kind) (redirector_problems{
+            kind!~"service-down|vip-not-held|node-overloaded|node-down|certificate-expiring"
+          }) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "`redirector status` names {{ $value }} of the kind {{ $labels.kind }}."
+          runbook_url: "{{ $externalLabels.redirector_docs }}troubleshooting.md#{{ $labels.kind }}"

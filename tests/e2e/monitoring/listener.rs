@@ -15,6 +15,7 @@ use crate::harness::backends::answering;
 use crate::harness::{Cluster, WAIT_TIMEOUT, wait_until};
 
 const WITNESS: &str = Lab::WITNESS_HOST;
+const EXPIRY: &str = "certificate_expiry_timestamp_seconds";
 
 fn wait_for_status(cluster: &Cluster, host: &str, path: &str, status: u16) -> Result<()> {
     wait_until(&format!("{path} on {host} has status {status}"), || {
@@ -37,7 +38,10 @@ fn listener_only_reads_and_survives_hostile_clients() -> Result<()> {
         wait_for_status(&cluster, host, "/readyz", 200)?;
         ensure_promtool_accepts(&cluster.lab.get_ok(host, "/metrics")?)?;
     }
-    ensure!(sample(&cluster.lab.get_ok(WITNESS, "/metrics")?, "redirector_cluster_majority") == Some(1.0));
+    for (host, series) in [(WITNESS, "raft_term"), (WITNESS, EXPIRY), ("n1", EXPIRY)] {
+        let value = sample(&cluster.lab.get_ok(host, "/metrics")?, &format!("redirector_{series}"));
+        ensure!(value >= Some(1.0), "{series} on {host} is {value:?}");
+    }
     ensure_only_reads(&cluster)?;
     ensure_metrics_match_commands(&cluster)?;
     ensure_hostile_clients_do_no_harm(&cluster)?;

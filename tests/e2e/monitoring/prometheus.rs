@@ -13,7 +13,7 @@ use serde_json::Value;
 use xtask::lab::{Config, Role, Topology};
 use xtask::traffic::HTTP_PORT;
 
-use super::{add_to_node, ensure_promtool_accepts};
+use super::{add_to_node, ensure_promtool_accepts, sample};
 use crate::harness::backends::answering;
 use crate::harness::{Cluster, output_text, wait_at_most, wait_until};
 
@@ -126,6 +126,7 @@ fn prometheus_fires_for_a_dead_node_and_a_dead_service() -> Result<()> {
     })
     .with_context(|| format!("{empty:?}"))?;
     let metrics = cluster.lab.get_ok("n1", "/metrics")?;
+    ensure!(sample(&metrics, "redirector_problems{kind=\"service-down\"}") == Some(1.0), "{metrics}");
     ensure_promtool_accepts(&metrics)?;
     ensure_shipped_files_name_real_metrics(&metrics)
 }
@@ -134,11 +135,14 @@ fn prometheus_fires_for_a_dead_node_and_a_dead_service() -> Result<()> {
 fn promtool_accepts_the_rules_and_each_has_a_runbook() -> Result<()> {
     let output = Command::new("promtool").args(["check", "config"]).arg(shipped("prometheus.yml")).output()?;
     ensure!(output.status.success() && output_text(&output).contains("rules found"), "{}", output_text(&output));
+    let runbooks = fs::read_to_string(shipped("../../docs/troubleshooting.md"))?;
     for rule in fs::read_to_string(shipped("alerts.yml"))?.split("- alert:").skip(1) {
         let anchor = rule.split_once("troubleshooting.md#").and_then(|(_, rest)| rest.split('"').next());
-        let is_kind =
-            |anchor| anchor == "{{ $labels.kind }}" || ProblemKind::ALL.iter().any(|kind| kind.name() == anchor);
-        ensure!(anchor.is_some_and(is_kind), "no runbook: {rule}");
+        let kinds = match anchor.with_context(|| format!("no link: {rule}"))? {
+            "{{ $labels.kind }}" => ProblemKind::ALL.iter().map(|kind| kind.name()).collect(),
+            kind => vec![kind],
+        };
+        ensure!(kinds.iter().all(|kind| runbooks.contains(&format!("# {kind}\n"))), "no runbook: {rule}");
     }
     Ok(())
 }

@@ -5,8 +5,17 @@ use std::fmt;
 use super::Views;
 use super::encoder::{Encoder, Histogram, from_ms, from_percent, from_us, word};
 use crate::agent::ConsensusStatus;
-use crate::api::view::{FailoverTimes, Node, Owner, TimeHistogram};
+use crate::api::view::{FailoverTimes, Node, Owner, ProblemKind, Summary, TimeHistogram};
 use crate::health::heartbeat::LatencySummary;
+
+pub(super) fn summary(out: &mut Encoder, summary: Option<&Summary>) -> fmt::Result {
+    let mut t = out.single(summary);
+    t.gauges("problems", "Problems that `status` names in the whole cluster, 100 at most.", "kind", |summary| {
+        let count = move |kind: ProblemKind| summary.problems.iter().filter(|problem| problem.kind == kind).count();
+        ProblemKind::ALL.iter().map(move |kind| (kind.name(), count(*kind)))
+    })?;
+    t.gauge("cluster_redundant", "Whether any one node may fail.", |summary| summary.is_redundant)
+}
 
 pub(super) fn nodes(out: &mut Encoder, nodes: &[Node]) -> fmt::Result {
     let mut t = out.table(nodes, ["node"], |node| [node.name.clone()]);
@@ -78,7 +87,6 @@ pub(super) fn slots(out: &mut Encoder, owners: &[Owner]) -> fmt::Result {
 pub(super) fn consensus(out: &mut Encoder, status: Option<&ConsensusStatus>) -> fmt::Result {
     let mut t = out.single(status);
     t.gauge("cluster_majority", "Whether a majority of the voters is reachable.", |status| status.quorum)?;
-    t.gauge("cluster_redundant", "Whether any one node may fail without loss.", |status| status.redundant)?;
     t.gauge("cluster_spare_voter", "Whether the majority survives a failure.", |status| status.has_spare_voter)?;
     t.gauge("cluster_flows_in_sync", "Whether all peers have this node's flows.", |status| status.flows_in_sync)?;
     t.gauge("cluster_version", "Version of the formats between members.", |status| status.cluster_version)?;

@@ -9,6 +9,8 @@ use crate::api::view::{BfdStatus, BreakerStatus, HealthStatus};
 pub(super) fn agent(out: &mut Encoder, views: &Views) -> fmt::Result {
     let mut t = out.table(views.own(), ["node", "version"], |own| [own.name.clone(), env!("CARGO_PKG_VERSION").into()]);
     t.gauge("build_info", "Name of this node, and version of its program.", |_| true)?;
+    let mut t = out.single(views.certificate_expires_at_s);
+    t.gauge("certificate_expiry_timestamp_seconds", "End of the validity of this agent's certificate.", |at| at)?;
     out.single(Some(views.age.unwrap_or_default())).gauge(
         "state_age_seconds",
         "Age of the agent's state in this scrape. It is 0 unless the agent is busy.",

@@ -16,8 +16,8 @@ use prometheus_client::encoding::{DescriptorEncoder, prometheus_text};
 use prometheus_client::registry::Registry;
 use serde::Deserialize;
 
-use super::Problem;
 use super::view::{self, Source};
+use super::{Answer, Problem, Status};
 
 /// Parameters of `/metrics`.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
@@ -36,11 +36,13 @@ enum Omit {
     Backends,
 }
 
-/// The views of one scrape. A witness has only the first two.
+/// The views of one scrape. A witness has only the first three.
 #[derive(Debug, Default)]
 pub(super) struct Views {
     nodes: Vec<view::Node>,
     breakers: Vec<view::BreakerStatus>,
+    certificate_expires_at_s: Option<u64>,
+    summary: Option<view::Summary>,
     services: Vec<view::Service>,
     vips: Vec<view::Vip>,
     backends: Vec<view::Backend>,
@@ -59,16 +61,23 @@ pub(super) struct Views {
 impl Views {
     /// Reads the views. Those that need the agent are missing if it has no answer.
     pub(super) fn read(source: &dyn Source, is_witness: bool, options: ScrapeOptions) -> Result<Self, Problem> {
-        let (nodes, breakers) = (view::nodes(source)?, view::breakers(source).unwrap_or_default());
+        let breakers = view::breakers(source).unwrap_or_default();
         if is_witness {
-            return Ok(Self { nodes, breakers, ..Self::default() });
+            let certificate_expires_at_s = match source.status(Status::Findings)? {
+                Answer::Findings { findings } => findings.certificate_expires_at_s,
+                _ => None,
+            };
+            return Ok(Self { nodes: view::nodes(source)?, breakers, certificate_expires_at_s, ..Self::default() });
         }
+        let view::Survey { summary, nodes, services, vips, backends } = view::survey(source)?;
         Ok(Self {
             nodes,
             breakers,
-            services: view::services(source)?,
-            vips: view::vips(source)?,
-            backends: view::backends(source)?,
+            certificate_expires_at_s: summary.certificate_expires_at_s,
+            summary: Some(summary),
+            services,
+            vips,
+            backends,
             paths: if options.omit.is_none() { view::paths(source)? } else { Vec::new() },
             owners: view::owners(source)?,
             bfd: view::bfd(source).unwrap_or_default(),
@@ -101,6 +110,7 @@ impl Collector for Views {
         host::health(out, self.health.as_ref())?;
         host::breakers(out, &self.breakers)?;
         host::bfd(out, &self.bfd)?;
+        cluster::summary(out, self.summary.as_ref())?;
         cluster::nodes(out, &self.nodes)?;
         cluster::heartbeats(out, self)?;
         cluster::slots(out, &self.owners)?;

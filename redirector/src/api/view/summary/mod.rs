@@ -78,7 +78,7 @@ fn count<'a>(objects: impl IntoIterator<Item = (&'a str, String)>) -> Vec<StateC
 
 /// Returns the state of the whole cluster. Without the agent, it has only what this node's maps show.
 pub(crate) fn summary(source: &dyn Source) -> Result<Summary, Problem> {
-    let first = look(source)?;
+    let first = survey(source)?.summary;
     // A healthy cluster has these for a moment: while a VIP is handed over, or while one agent is late.
     let may_pass =
         |problem: &ClusterProblem| matches!(problem.kind, ProblemKind::NotRedundant | ProblemKind::VipNotHeld);
@@ -86,10 +86,20 @@ pub(crate) fn summary(source: &dyn Source) -> Result<Summary, Problem> {
         return Ok(first);
     }
     thread::sleep(SECOND_LOOK);
-    look(source)
+    Ok(survey(source)?.summary)
 }
 
-fn look(source: &dyn Source) -> Result<Summary, Problem> {
+/// A summary, and the views that it was made from.
+pub(crate) struct Survey {
+    pub(crate) summary: Summary,
+    pub(crate) nodes: Vec<Node>,
+    pub(crate) services: Vec<Service>,
+    pub(crate) vips: Vec<Vip>,
+    pub(crate) backends: Vec<Backend>,
+}
+
+/// Looks at the whole cluster once.
+pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
     let objects = || Ok::<_, Problem>((nodes(source)?, services(source)?, vips(source)?, backends(source)?));
     let own = source.status_soon(Status::Findings);
     let has_agent = matches!(own, Some(Answer::Findings { .. }));
@@ -107,7 +117,7 @@ fn look(source: &dyn Source) -> Result<Summary, Problem> {
     let holders = holders(&vips, &nodes, &reports);
     let effects = degraded_services(&services).chain(unheld_vips(&vips, &holders)).collect();
     let consensus = nodes.iter().find_map(|node| node.consensus.as_deref());
-    Ok(Summary {
+    let summary = Summary {
         node: me,
         version: consensus.map(|consensus| consensus.version).filter(|version| *version != ConfigVersion::NONE),
         leader: nodes.iter().find(|node| node.is_leader).map(|node| node.name.clone()),
@@ -121,7 +131,8 @@ fn look(source: &dyn Source) -> Result<Summary, Problem> {
         nodes: count(nodes.iter().map(|node| (node.state.as_str(), node.name.clone()))),
         backends: count(backends.iter().map(|one| (backend_state(one), format!("{}/{}", one.pool, one.name)))),
         problems: join(&reports, unanswered, effects),
-    })
+    };
+    Ok(Survey { summary, nodes, services, vips, backends })
 }
 
 /// Returns the findings of the peers that have answered, and a problem for each other one.

@@ -85,7 +85,7 @@ export function showFreshness() {
   const age = trueAt && `This is the state of ${clock(trueAt)}, ${duration(Math.max(1000, Date.now() - trueAt))} ago.`;
   document.body.classList.toggle("is-stale", Boolean(reason && data));
   show("stale", reason && data && h("p", h("b", "Stale data. "), age, " ", reason));
-  show("freshness", reason ? [dot("down"), "stale"] : trueAt && [dot("up"), `live · ${clock(trueAt)}`]);
+  show("freshness", data && (reason ? [dot("down"), "stale"] : [dot("up"), `live · ${clock(trueAt)}`]));
   const [colour, headline] = reason || !data ? ["idle", "Stale data"] : verdict(data);
   document.title = data ? `${headline} · ${data.node} · Redirector` : "Redirector";
   const icon = `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 2 2"><circle cx="1" cy="1" r=".9" fill="${ICON_COLOURS[colour]}"/></svg>`;
