@@ -5,14 +5,15 @@ import { feeds } from "./feeds.js";
 
 const INCIDENTS_SHOWN = 6;
 
+/** Shows the stages. The command shows the other events of that time too. */
 function timeline({ timeline, started_at_ms, services, number }) {
   const entry = ({ at_ms, stage, message }) =>
-    h(`li.${stage ? "" : "muted"}`,
+    h("li",
       h("span.number", `+${duration(Math.max(0, at_ms - started_at_ms))}`),
-      h("b", stage?.replaceAll("-", " ")),
+      h("b", stage.replaceAll("-", " ")),
       h("span", message));
   return h("div.timeline",
-    h("ol", timeline.map(entry)),
+    h("ol", timeline.filter((one) => one.stage).map(entry)),
     services.length > 0 && h("p.muted", `Touched ${some(services, 6)}`),
     h("code", `redirector incidents show ${number} --markdown`));
 }
