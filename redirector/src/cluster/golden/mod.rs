@@ -1,6 +1,7 @@
 //! Compares what this build stores, sends and computes with the samples in `redirector/golden`.
 
 mod consensus;
+mod files;
 mod packets;
 
 use std::fmt::{Debug, Display, Write as _};
@@ -58,6 +59,6 @@ impl Golden {
     }
 }
 
-fn hex(bytes: &[u8]) -> String {
+pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -2,6 +2,7 @@
 
 use proptest::prelude::*;
 
+use crate::cluster::golden::{Golden, hex};
 use crate::cluster::transport::Channel;
 use crate::cluster::transport::frame::{FrameError, HEADER, Header, Kind, PAYLOAD_MAX, VERSION, check_length, header};
 
@@ -17,6 +18,17 @@ fn read(bytes: &[u8]) -> Result<(Channel, Kind, Vec<u8>), FrameError> {
     let header = Header::read(first)?;
     header.check(payload)?;
     Ok((header.channel, header.kind, payload.to_vec()))
+}
+
+#[test]
+fn frames_match_their_golden_file() {
+    let mut golden = Golden::default();
+    for channel in Channel::ALL {
+        for kind in [Kind::OneWay, Kind::Request, Kind::Answer, Kind::Accepted, Kind::GoAway] {
+            golden.line(format_args!("{channel:?} {kind:?} {}", hex(&frame(channel, kind, b"ab"))));
+        }
+    }
+    golden.check("transport.txt");
 }
 
 fn channel() -> impl Strategy<Value = Channel> {
