@@ -7,11 +7,11 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use std::{fs, thread};
 
 use anyhow::{Context, Result, bail, ensure};
-use serde::Deserialize;
+use redirector::api::view::{BfdState, BfdStatus, Path, PathState};
 use xtask::lab::{Config, Fabric, Json, Role, Topology};
 
 use crate::harness::bird::{ROUTER, next_hops, node_bird_config, router_bird_config, start_bird, wait_for_next_hops};
-use crate::harness::path_json::{Path, paths};
+use crate::harness::views::paths;
 use crate::harness::vips::configure;
 use crate::harness::{Cluster, output_text, wait_until};
 
@@ -24,17 +24,7 @@ const ROUTER_MULTIPLIER: u64 = 4;
 /// BIRD's `poll` has a resolution of milliseconds, and BIRD may log an event one round later.
 const BIRD_TICK: Duration = Duration::from_millis(5);
 
-#[derive(Debug, Deserialize)]
-struct Session {
-    peer: std::net::IpAddr,
-    interface: Option<String>,
-    state: String,
-    interval_us: Option<u64>,
-    detection_us: Option<u64>,
-    downs: u64,
-}
-
-fn sessions(cluster: &Cluster, node: &str) -> Result<Vec<Session>> {
+fn sessions(cluster: &Cluster, node: &str) -> Result<Vec<BfdStatus>> {
     cluster.lab.ask(node, &["get", "bfd"])
 }
 
@@ -160,8 +150,8 @@ fn bfd_detects_failures_in_both_directions() -> Result<()> {
         wait_until(&format!("all four sessions of {name} are up as negotiated"), || {
             let own = sessions(&cluster, &name)?;
             let bird = bird_sessions(&cluster, *node)?;
-            let is_expected = |session: &Session| {
-                session.state == "up"
+            let is_expected = |session: &BfdStatus| {
+                session.state == BfdState::Up
                     && (session.interval_us, session.detection_us) == (Some(interval), Some(detection))
             };
             let expected = [format!("{:.3}", ROUTER_MIN_TX_MS as f64 / 1e3), format!("{:.3}", timeout as f64 / 1e3)];
@@ -182,8 +172,9 @@ fn bfd_detects_failures_in_both_directions() -> Result<()> {
             let is_expected = |path: &Path| {
                 let health = path.health.as_ref();
                 let why = health.and_then(|health| health.reason.as_deref());
-                let state = health.map(|health| health.state.as_str());
-                path.alive == alive && (alive || (state, why) == (Some("suspect"), Some("its BFD session is down")))
+                let state = health.map(|health| health.state);
+                path.alive == alive
+                    && (alive || (state, why) == (Some(PathState::Suspect), Some("its BFD session is down")))
             };
             Ok(!paths.is_empty() && paths.iter().all(is_expected))
         })?;

@@ -6,9 +6,11 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
+use redirector::agent::PathStatus;
+use redirector::api::view::{Path, PathState};
 use xtask::lab::{Role, Topology};
 
-use crate::harness::path_json::{Health, Path, paths};
+use crate::harness::views::paths;
 use crate::harness::{Cluster, REPLY_TIMEOUT, all_service_kinds, wait_until};
 
 const PORT: u16 = 3306;
@@ -44,7 +46,7 @@ run --socket="$PWD/socket" --pid-file="$PWD/pid" --bind-address='*'"#;
 }
 
 /// Returns the state of a backend's only path.
-fn health(cluster: &Cluster, backend: &str) -> Result<Health> {
+fn health(cluster: &Cluster, backend: &str) -> Result<PathStatus> {
     let mut paths = paths(cluster, "n1")?.into_iter();
     paths.find(|path: &Path| path.backend == backend).and_then(|path| path.health).context("the path has no state")
 }
@@ -80,7 +82,7 @@ fn mysql_probes_do_not_block_the_node() -> Result<()> {
     ensure!(denied.contains("Access denied for user 'redirector'@'n1'"), "{denied}");
 
     cluster.lab.process("b1-mariadb")?.stop()?;
-    wait_until("the stopped server is out", || Ok(health(&cluster, "b1")?.state == "suspect"))?;
+    wait_until("the stopped server is out", || Ok(health(&cluster, "b1")?.state == PathState::Suspect))?;
     let reason = health(&cluster, "b1")?.reason.unwrap_or_default();
     ensure!(reason.contains("Connection refused"), "{reason}");
 

@@ -5,26 +5,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use redirector::api::view::Drain;
 use redirector_ebpf::reason::Reason;
-use serde::Deserialize;
 use xtask::lab::{Json, Topology};
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, LongReport, Stream};
 
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, targets, wait_until};
-
-/// An entry of `get drains -o json`.
-#[derive(Debug, Deserialize)]
-struct Drain {
-    pool: String,
-    name: String,
-    flows: u64,
-    flows_here: u64,
-    unreported_nodes: Vec<u8>,
-    empty_in_ms: Option<u64>,
-    timeout_in_ms: Option<u64>,
-    flows_left_at_timeout: Option<u64>,
-    is_over: bool,
-}
 
 /// `on_drain_timeout` of each pool: stateless and stateful, for IPv4 and IPv6.
 const ON_TIMEOUT: [&str; 4] = ["reset", "rehash", "rehash", "reset"];
@@ -47,7 +33,7 @@ fn reset_drains(cluster: &Cluster, node: &str) -> Result<Vec<Drain>> {
 }
 
 fn flows_left(drains: &[Drain]) -> u64 {
-    drains.iter().map(|drain| drain.flows).sum()
+    drains.iter().map(|drain| drain.status.flows).sum()
 }
 
 /// Waits until every node shows this number of remaining flows in [`reset_drains`].
@@ -57,11 +43,11 @@ fn wait_for_flows(cluster: &Cluster, left: u64) -> Result<()> {
         let mut last = Vec::new();
         let result = wait_until(&format!("{node} shows {left} flows"), || {
             last = reset_drains(cluster, node)?;
-            Ok(last.iter().all(|drain| drain.name == "b1" && drain.unreported_nodes.is_empty())
+            Ok(last.iter().all(|drain| drain.name == "b1" && drain.status.unreported_nodes.is_empty())
                 && flows_left(&last) == left)
         });
         result.with_context(|| format!("{last:#?}"))?;
-        here += last.iter().map(|drain| drain.flows_here).sum::<u64>();
+        here += last.iter().map(|drain| drain.status.flows_here).sum::<u64>();
     }
     ensure!(here == left, "{} nodes count {here} own flows in total, not {left}", nodes.len());
     Ok(())
@@ -100,7 +86,7 @@ fn wait_for_drain_timeout(cluster: &Cluster) -> Result<()> {
     for node in cluster.lab.nodes() {
         wait_until(&format!("{node} shows that the drain has timed out"), || {
             let drains = drains(cluster, &node)?;
-            Ok(!drains.is_empty() && drains.iter().all(|drain| drain.is_over))
+            Ok(!drains.is_empty() && drains.iter().all(|drain| drain.status.is_over))
         })?;
     }
     Ok(())
@@ -128,14 +114,15 @@ fn flows_of_draining_backend_are_counted_and_end_at_timeout() -> Result<()> {
     ensure!(ended.broken == 0 && on_b1(&ended) > 0, "{ended:#?}");
     wait_until("the number falls as flows end, and an estimate is shown", || {
         let drains = reset_drains(&cluster, "n1")?;
-        Ok(flows_left(&drains) < total && drains.iter().any(|drain| drain.empty_in_ms > Some(0) && drain.flows > 0))
+        Ok(flows_left(&drains) < total
+            && drains.iter().any(|drain| drain.status.empty_in_ms > Some(0) && drain.status.flows > 0))
     })?;
     let output = cluster.run_ok("n1", &["get", "backends", "-o", "wide"])?;
     ensure!(output.contains("draining") && output.contains("left, the last ends in about"), "{output}");
     ensure!(
         drains(&cluster, "n1")?
             .iter()
-            .all(|drain| drain.timeout_in_ms.is_none() && drain.flows_left_at_timeout.is_none())
+            .all(|drain| drain.status.timeout_in_ms.is_none() && drain.status.flows_left_at_timeout.is_none())
     );
     let left = flows_left(&reset_drains(&cluster, "n1")?);
     println!("of {total} flows, {} ended and {left} are left", on_b1(&ended));

@@ -8,10 +8,11 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use redirector::api::view::Path;
 use xtask::lab::{Config, Topology};
 use xtask::traffic::{HTTP_PORT, Load, LoadReport, LongConnections};
 
-use crate::harness::path_json::{Path, paths};
+use crate::harness::views::paths;
 use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, all_service_kinds, targets, wait_until};
 
 /// New connections per second.

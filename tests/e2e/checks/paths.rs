@@ -6,24 +6,17 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use serde::Deserialize;
+use redirector::api::view::{Path, PathState};
+use redirector::api::why::Explanation;
 use xtask::lab::{Between, Config, Impairment, Json, Place, Topology, client_addresses};
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream};
 
-use crate::harness::path_json::{Path, paths};
+use crate::harness::views::paths;
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, pool_of, targets, wait_until};
 
 const CONNECTIONS: usize = 40;
 const PER_SECOND: u32 = 500;
 const FLOWS: usize = 32;
-
-/// Part of the output of `why -o json`.
-#[derive(Debug, Deserialize)]
-struct Why {
-    backend: Option<String>,
-    path: Option<u8>,
-    path_reason: Option<String>,
-}
 
 fn start_cluster(name: &str, modes: &[&str]) -> Result<Cluster> {
     let cluster = start_without_agents(name, modes)?;
@@ -43,13 +36,13 @@ fn start_without_agents(name: &str, modes: &[&str]) -> Result<Cluster> {
 
 /// Waits until exactly the paths of these ranks are alive on every node, in the agent's status and in the maps. `of`:
 /// backend, or all if empty.
-fn wait_for_ranks(cluster: &Cluster, ranks: &[u8], of: &str) -> Result<()> {
+fn wait_for_ranks(cluster: &Cluster, ranks: &[usize], of: &str) -> Result<()> {
     for node in cluster.lab.nodes() {
         wait_until(&format!("{node} sees only the paths {ranks:?} of {of} alive"), || {
             let is_expected = |path: &Path| {
-                let state = path.health.as_ref().map_or("", |health| health.state.as_str());
+                let state = path.health.as_ref().map(|health| health.state);
                 let expected = ranks.contains(&path.rank);
-                path.alive == expected && (state == "alive") == expected
+                path.alive == expected && (state == Some(PathState::Alive)) == expected
             };
             Ok(paths(cluster, &node)?.iter().filter(|path| of.is_empty() || path.backend == of).all(is_expected))
         })?;
@@ -62,13 +55,13 @@ fn packets_by_rank(cluster: &Cluster) -> Result<[u64; 3]> {
     let mut packets_by_rank = [0; 3];
     for node in cluster.lab.nodes() {
         for path in paths(cluster, &node)? {
-            packets_by_rank[usize::from(path.rank) - 1] += path.packets;
+            packets_by_rank[path.rank - 1] += path.packets;
         }
     }
     Ok(packets_by_rank)
 }
 
-fn why(cluster: &Cluster, vip: IpAddr, port: u16) -> Result<Why> {
+fn why(cluster: &Cluster, vip: IpAddr, port: u16) -> Result<Explanation> {
     let source = SocketAddr::new(client_addresses(vip)[0], port).to_string();
     let target = SocketAddr::new(vip, HTTP_PORT).to_string();
     cluster.lab.ask("n1", &["why", "tcp", &source, &target])

@@ -9,10 +9,12 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use redirector::agent::PathStatus;
+use redirector::api::view::{CheckResult, Path, PathState};
 use xtask::lab::Topology;
 use xtask::traffic::{HTTP_PORT, Load};
 
-use crate::harness::path_json::{Health, Path, paths};
+use crate::harness::views::paths;
 use crate::harness::{Cluster, all_service_kinds, ensure_all_ok, pool_of, targets, wait_until};
 
 /// Port for health checks of the application, which serves on another.
@@ -85,12 +87,12 @@ fn has_http_probe(path: &Path) -> bool {
 fn wait_for(cluster: &Cluster, what: &str, dead: impl Fn(&Path) -> bool) -> Result<()> {
     wait_until(what, || {
         let is_expected = |path: &Path| {
-            let Some(Health { state, reason: why, probe: Some(probe), .. }) = &path.health else { return false };
+            let Some(PathStatus { state, reason: why, probe: Some(probe), .. }) = &path.health else { return false };
             if path.backend == "b1" && dead(path) {
                 let has_reason = why.as_deref().unwrap_or_default().starts_with("its probes fail: ");
-                !path.alive && state == "suspect" && probe.result == "unhealthy" && has_reason
+                !path.alive && *state == PathState::Suspect && probe.result == CheckResult::Unhealthy && has_reason
             } else {
-                path.alive && state == "alive" && probe.result == "healthy"
+                path.alive && *state == PathState::Alive && probe.result == CheckResult::Healthy
             }
         };
         Ok(paths(cluster, "n1")?.iter().all(is_expected))

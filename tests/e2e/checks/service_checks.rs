@@ -6,30 +6,15 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use serde::Deserialize;
+use redirector::api::view;
 use xtask::lab::{Backend, BackendPath, Config, Topology};
 use xtask::traffic::{HTTP_PORT, Load};
 
 use crate::harness::{Cluster, all_service_kinds, ensure_all_ok, output_text, wait_until};
 
-/// Part of an entry of `get backends -o json`.
-#[derive(Debug, Deserialize)]
-struct BackendStatus {
-    pool: String,
-    name: String,
-    entries: usize,
-    health: Option<Health>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Health {
-    state: String,
-    reason: Option<String>,
-}
-
 /// Returns the backends by pool and name.
-fn backends(cluster: &Cluster) -> Result<BTreeMap<(String, String), BackendStatus>> {
-    let backends: Vec<BackendStatus> = cluster.lab.ask("n1", &["get", "backends"])?;
+fn backends(cluster: &Cluster) -> Result<BTreeMap<(String, String), view::Backend>> {
+    let backends: Vec<view::Backend> = cluster.lab.ask("n1", &["get", "backends"])?;
     Ok(backends.into_iter().map(|backend| ((backend.pool.clone(), backend.name.clone()), backend)).collect())
 }
 
@@ -37,7 +22,7 @@ fn backends(cluster: &Cluster) -> Result<BTreeMap<(String, String), BackendStatu
 fn wait_for_b1(cluster: &Cluster, what: &str, is_down: impl Fn(&str) -> bool, why: &str) -> Result<()> {
     let began = Instant::now();
     wait_until(what, || {
-        let is_expected = |backend: &BackendStatus| {
+        let is_expected = |backend: &view::Backend| {
             let Some(health) = &backend.health else { return false };
             match backend.name == "b1" && is_down(&backend.pool) {
                 true => {
@@ -130,7 +115,7 @@ fn many_paths_to_one_host_are_alive() -> Result<()> {
     cluster.lab.host("b1")?.ip(&lines.collect::<Vec<_>>())?;
     cluster.lab.start_agents()?;
     let count = |state: &str| -> Result<usize> {
-        let is_so = |backend: &BackendStatus| backend.health.as_ref().is_some_and(|health| health.state == state);
+        let is_so = |backend: &view::Backend| backend.health.as_ref().is_some_and(|health| health.state == state);
         Ok(backends(&cluster)?.values().filter(|backend| is_so(backend)).count())
     };
     let all = cluster.config.pool.len() * usize::from(PATHS);

@@ -6,7 +6,6 @@ pub(crate) mod bird;
 pub(crate) mod consensus;
 pub(crate) mod flows;
 pub(crate) mod loss;
-pub(crate) mod path_json;
 pub(crate) mod raw_frames;
 pub(crate) mod requests;
 pub(crate) mod servers;

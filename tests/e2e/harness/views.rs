@@ -6,11 +6,10 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use redirector::api::view::{Flow, Owner};
+use redirector::api::view::{Flow, Node, Owner, Path};
 use redirector::api::why::Explanation;
 use redirector_ebpf::tables::{AliveNodes, MaglevEntry, Slot};
-use serde::Deserialize;
-use xtask::lab::{Json, ObservedRoute, VIPS4, VIPS6, client_addresses};
+use xtask::lab::{ObservedRoute, VIPS4, VIPS6, client_addresses};
 use xtask::traffic::{HTTP_PORT, Load};
 
 use crate::harness::{Cluster, ensure_all_ok, raw_frames, targets, wait_until};
@@ -21,36 +20,15 @@ const CONNECTIONS: u32 = 24;
 /// Attempts to find a node's tables unchanged during a comparison.
 const MAX_TRIES: u32 = 20;
 
-/// Part of an entry of `get nodes -o json`.
-#[derive(Clone, Debug, Deserialize)]
-pub(crate) struct Node {
-    pub(crate) name: String,
-    #[serde(rename = "self")]
-    pub(crate) is_self: bool,
-    pub(crate) state: String,
-    pub(crate) alive: bool,
-    pub(crate) primary_slots: usize,
-    pub(crate) cluster_state: Option<MemberState>,
-    pub(crate) consensus: Option<Consensus>,
-}
-
-/// Committed state of a node.
-#[derive(Clone, Debug, Deserialize)]
-pub(crate) struct MemberState {
-    pub(crate) state: String,
-}
-
-/// State of consensus on the queried node.
-#[derive(Clone, Debug, Deserialize)]
-pub(crate) struct Consensus {
-    pub(crate) quorum: bool,
-    pub(crate) redundant: bool,
-}
-
 /// Returns the nodes as one of them sees them, by name.
 pub(crate) fn nodes(cluster: &Cluster, by: &str) -> Result<BTreeMap<String, Node>> {
     let nodes: Vec<Node> = cluster.lab.ask(by, &["get", "nodes"])?;
     Ok(nodes.into_iter().map(|node| (node.name.clone(), node)).collect())
+}
+
+/// Returns all paths of a node.
+pub(crate) fn paths(cluster: &Cluster, node: &str) -> Result<Vec<Path>> {
+    cluster.lab.ask(node, &["get", "paths"])
 }
 
 /// Waits until `get nodes` of a node fulfils a condition.
@@ -117,8 +95,8 @@ pub(crate) struct SeenTables {
 /// Returns the tables that a node has now.
 pub(crate) fn tables(cluster: &Cluster, node: &str) -> Result<SeenTables> {
     let maps = cluster.maps(node)?;
-    let seen: Vec<Json> = cluster.lab.ask(node, &["get", "nodes"])?;
-    let suspicions = seen.iter().filter_map(|peer| peer["measured"]["suspicions"].as_u64()).sum();
+    let seen = nodes(cluster, node)?.into_values().filter_map(|peer| peer.measured);
+    let suspicions = seen.map(|measured| measured.peer.suspicions).sum();
     let maglev_entries = cluster.maglev_entries(node)?;
     Ok(SeenTables { slots: maps.slots()?, maglev_entries, alive: maps.alive.get(&0, 0)?, suspicions })
 }

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
+use redirector::api::view::Node;
 use redirector_ebpf::reason::Reason;
-use serde::Deserialize;
 use xtask::lab::{Between, Cut, Json, Place, Topology, VIPS4, VIPS6};
 
 use crate::harness::flows::is_in_sync;
@@ -20,34 +20,6 @@ const SECOND: &str = "eth1";
 /// Longer than any timeout: a node that is silent for so long is suspected.
 const SILENT_MS: u64 = 1500;
 
-/// Part of an entry of `get nodes -o json`.
-#[derive(Debug, Deserialize)]
-struct Node {
-    name: String,
-    state: String,
-    alive: bool,
-    primary_slots: usize,
-    /// Egress interface for packets to it.
-    interface: Option<String>,
-    links: Vec<Link>,
-    measured: Option<Measured>,
-}
-
-/// Heartbeat replies on a link.
-#[derive(Debug, Deserialize)]
-struct Link {
-    interface: String,
-    answered: u64,
-    round_trip_us: Option<u64>,
-    silent_ms: Option<u64>,
-}
-
-/// Counters of the queried node's agent.
-#[derive(Debug, Deserialize)]
-struct Measured {
-    suspicions: u64,
-}
-
 /// Returns the other nodes as one of them sees them.
 fn peers(cluster: &Cluster, by: &str) -> Result<BTreeMap<String, Node>> {
     let nodes: Vec<Node> = cluster.lab.ask(by, &["get", "nodes"])?;
@@ -57,7 +29,7 @@ fn peers(cluster: &Cluster, by: &str) -> Result<BTreeMap<String, Node>> {
 fn suspicions(cluster: &Cluster) -> Result<u64> {
     let mut sum = 0;
     for by in cluster.lab.nodes() {
-        let counted = |peer: &Node| peer.measured.as_ref().map(|measured| measured.suspicions);
+        let counted = |peer: &Node| peer.measured.as_ref().map(|measured| measured.peer.suspicions);
         let all: Option<u64> = peers(cluster, &by)?.values().map(counted).sum();
         sum += all.with_context(|| format!("the agent of {by} has no counters of a peer"))?;
     }

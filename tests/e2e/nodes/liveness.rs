@@ -5,36 +5,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use redirector::api::view::Node;
 use redirector::dataplane::maps::peers::LivenessTables as _;
-use redirector::health::heartbeat::LatencySummary;
 use redirector_ebpf::reason::Reason;
-use serde::Deserialize;
 use xtask::lab::{Config, Topology};
 
 use crate::harness::{Cluster, output_text, wait_until};
-
-/// Part of an entry of `get nodes -o json`.
-#[derive(Debug, Deserialize)]
-struct Node {
-    name: String,
-    state: String,
-    alive: bool,
-    sees_alive: Vec<String>,
-    measured: Option<Measured>,
-}
-
-/// Counters of the queried node's agent.
-#[derive(Debug, Deserialize)]
-struct Measured {
-    suspicions: u64,
-    false_suspicions: u64,
-    links: Vec<Link>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Link {
-    gap_us: LatencySummary,
-}
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
@@ -82,7 +58,7 @@ fn suspicions(cluster: &Cluster, by: &[&str]) -> Result<(u64, u64)> {
         for (name, node) in seen_by(cluster, by)? {
             if name != *by {
                 let counted = node.measured.with_context(|| format!("the agent of {by} has no counters of {name}"))?;
-                sum = (sum.0 + counted.suspicions, sum.1 + counted.false_suspicions);
+                sum = (sum.0 + counted.peer.suspicions, sum.1 + counted.peer.false_suspicions);
             }
         }
     }
@@ -183,7 +159,7 @@ fn isolated_node_is_suspected_and_returns() -> Result<()> {
         wait_for_all(&cluster)?;
         for (by, of) in [("n1", "n3"), ("n3", "n1")] {
             let measured = seen_by(&cluster, by)?.remove(of).and_then(|node| node.measured).context("an agent")?;
-            let gap_us = measured.links.iter().map(|link| link.gap_us.max).max();
+            let gap_us = measured.links.iter().map(|link| link.status.gap_us.max).max();
             ensure!(
                 gap_us >= Some(cut_us),
                 "{by} shows a gap of {gap_us:?} us to {of}, which was cut off for {cut_us} us"

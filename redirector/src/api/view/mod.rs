@@ -69,7 +69,8 @@ pub use crate::cluster::flow_sync::Counters as Replication;
 use crate::config::Config;
 use crate::dataplane::flows::FlowCounts;
 use crate::dataplane::maps::{Maps, MapsError, read};
-pub use crate::health::bfd::BfdStatus;
+pub use crate::health::backend::path_state::{CheckResult, PathState};
+pub use crate::health::bfd::{BfdState, BfdStatus};
 
 /// Where a view gets its data. The API is a source within the agent, and a command is one outside of it.
 pub(crate) trait Source: Sync {

@@ -25,6 +25,6 @@ mod speaker;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use packet::BfdState;
+pub use packet::BfdState;
 pub use speaker::BfdStatus;
 pub(crate) use speaker::Speaker;
