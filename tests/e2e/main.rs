@@ -11,6 +11,7 @@ mod cluster;
 mod config;
 mod connections;
 mod harness;
+mod history;
 mod monitoring;
 mod nodes;
 mod traffic;

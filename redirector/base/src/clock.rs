@@ -42,6 +42,11 @@ impl Time {
         self.0.as_nanos() as u64
     }
 
+    /// Returns the milliseconds since the boot.
+    pub const fn as_millis(self) -> u64 {
+        self.0.as_millis() as u64
+    }
+
     /// Returns how long ago it was.
     pub fn elapsed(self) -> Duration {
         Self::now() - self

@@ -12,6 +12,7 @@ pub mod breaker;
 pub mod clock;
 pub mod event_log;
 pub mod file;
+pub mod moment;
 pub mod namespace;
 pub mod net;
 #[cfg(feature = "tokio")]

@@ -133,6 +133,7 @@ pub async fn run<S>(
     // If this takes too long, peers detect the end of the connection themselves.
     let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, node.end()).await;
     node.events.event_log.note(Kind::Agent, None, "the agent stops; the data plane keeps forwarding");
+    node.observer.end();
     node.events.event_log.flush();
     tracing::info!("agent stopped; the data plane keeps forwarding");
     Ok(())

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use redirector_base::event_log::{EventLog, Kind};
-use redirector_base::node::NodeId;
+use redirector_base::clock::now;
+use redirector_base::event_log::{EventLog, Fact, FactKind, Kind};
+use redirector_base::node::{NodeId, name};
 
 use super::history::FailoverTimes;
-use super::member::heartbeats::Liveness;
+use super::member::heartbeats::{Liveness, Silence};
 use crate::cluster::flow_sync::Received;
 use crate::cluster::raft::driver::ConsensusOverview;
 use crate::cluster::raft::node::Event;
@@ -51,19 +52,23 @@ impl EventRecorder {
         Self { event_log, ..Self::default() }
     }
 
-    /// Reports the states of the peers and of this node.
-    pub(super) fn states(&mut self, liveness: &Liveness) {
+    /// Reports the states of the peers and of this node. `services_of` returns the services that depend on a peer.
+    pub(super) fn states(&mut self, liveness: &Liveness, services_of: impl Fn(NodeId) -> Vec<String>) {
         let (detector, own) = liveness.states();
-        self.peers.retain(|id, _| detector.peers().contains_key(id));
+        for (id, _) in self.peers.extract_if(.., |id, _| !detector.peers().contains_key(id)) {
+            self.event_log.note_fact(
+                Kind::Peer,
+                Some(id),
+                "it is no peer any more",
+                Fact::new(FactKind::NodeBack, [name(id)]),
+            );
+        }
         for (&id, peer) in detector.peers() {
             let Some((state, false_before)) = self.peers.insert(id, (peer.state, peer.false_suspicions)) else {
                 continue;
             };
             if state == peer.state {
                 continue;
-            }
-            if peer.state == PeerState::Suspect {
-                self.failover_times.suspected.record(liveness.silence(id).detect_ms());
             }
             let what = match peer.state {
                 PeerState::Unknown => "no state known any more",
@@ -74,7 +79,16 @@ impl EventRecorder {
                 PeerState::AgentSilent => "it serves, but its agent is inactive",
                 PeerState::Suspect => "suspected: the next owners serve its slots",
             };
-            self.event_log.note(Kind::Peer, Some(id), what);
+            let has_served = matches!(state, PeerState::Alive | PeerState::AgentSilent);
+            let fact = match peer.state {
+                PeerState::Suspect if has_served => Some(self.suspicion(id, liveness.silence(id), services_of(id))),
+                PeerState::Alive if !has_served => Some(Fact::new(FactKind::NodeBack, [name(id)])),
+                _ => None,
+            };
+            match fact {
+                Some(fact) => self.event_log.note_fact(Kind::Peer, Some(id), what, fact),
+                None => self.event_log.note(Kind::Peer, Some(id), what),
+            }
         }
         if self.own.replace(own).is_some_and(|before| before != own) {
             let what = match own {
@@ -84,6 +98,19 @@ impl EventRecorder {
             };
             self.event_log.note(Kind::Own, None, what);
         }
+    }
+
+    /// Measures how long the suspicion of a peer took, and returns its fact.
+    fn suspicion(&mut self, node: NodeId, silence: Silence, services: Vec<String>) -> Fact {
+        self.failover_times.suspected.record(silence.detect_ms());
+        let since = |at_ms: u64| (now() / 1_000_000).saturating_sub(at_ms);
+        let (silent_ms, delay_ms) = (since(silence.heard_at_ms), since(silence.suspected_at_ms));
+        Fact { services, silent_ms, delay_ms, ..Fact::new(FactKind::NodeSuspected, [name(node)]) }
+    }
+
+    /// Returns whether this node reached a majority at the last report.
+    pub(super) fn has_quorum(&self) -> bool {
+        self.quorum == Some(true)
     }
 
     /// Reports the interface for packets to a peer, and whether it is the preferred one.
@@ -122,11 +149,11 @@ impl EventRecorder {
     pub(crate) fn consensus(&mut self, overview: &ConsensusOverview) {
         let quorum = overview.status.has_quorum;
         if self.quorum.replace(quorum).is_some_and(|before| before != quorum) {
-            let what = match quorum {
-                true => "quorum reached: changes are possible",
-                false => "quorum lost: no changes are possible",
+            let (what, kind) = match quorum {
+                true => ("quorum reached: changes are possible", FactKind::MajorityBack),
+                false => ("quorum lost: no changes are possible", FactKind::MajorityLost),
             };
-            self.event_log.note(Kind::Consensus, None, what);
+            self.event_log.note_fact(Kind::Consensus, None, what, Fact::new(kind, []));
         }
         let counters = &overview.counters;
         for (kind, what, count) in [

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use redirector_base::clock::Time;
 use redirector_base::event_log::Kind;
+use redirector_base::moment::Moment;
 
 use super::Agent;
 use super::change::outcome::{Applied, ApplyError, Change, PendingChange, summary};
@@ -46,6 +47,8 @@ fn status(node: &Agent, status: Status) -> Answer {
         Status::Paths => Answer::Paths { paths: liveness.path_status() },
         Status::Services => Answer::Services { down: node.backends.down_services().clone() },
         Status::Failovers => Answer::Failovers { times: node.events.failover_times.clone() },
+        Status::History => Answer::History { history: Box::new(node.history()) },
+        Status::Clock => Answer::Clock { now: Moment::now() },
         Status::Backends => {
             let backends = node.backends.status(&node.data_plane.desired, &liveness.paths, &node.drains);
             Answer::Backends { backends, configured: configured_backends(node) }
@@ -79,6 +82,7 @@ pub(crate) async fn answer(node: &mut Agent, query: Query) {
     let version = node.config.saved.version;
     let cluster = &node.cluster;
     let now = match request {
+        Request::Get { status: Status::History } => return answer_with_events(node, answer),
         Request::Get { status: kind } => status(node, kind),
         Request::Learn => {
             node.host.load_shedder.learn(&node.config.in_force);
@@ -176,6 +180,13 @@ fn answer_change(node: &Agent, change: Result<(Change, Warnings), ApplyError>, b
     };
     // The client may have disconnected.
     let _ = answer.send(now);
+}
+
+/// Answers with the node's history when its events are read from the disk.
+fn answer_with_events(node: &mut Agent, answer: Reply) {
+    // The observed time must reach until now.
+    node.observe(false);
+    node.observer.answer_with_events(node.history(), answer);
 }
 
 /// Answers when `work` is done.

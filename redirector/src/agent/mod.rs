@@ -16,6 +16,7 @@ mod event_loop;
 mod events;
 mod handle;
 pub mod history;
+pub mod hooks;
 mod host;
 pub(crate) mod logging;
 pub mod member;
@@ -39,6 +40,7 @@ pub use change::preflight::LaggingNode;
 use diagnosis::DropWatch;
 pub use event_loop::run;
 use events::EventRecorder;
+use history::{Observer, services_of_node};
 pub use host::HealthStatus;
 use host::HostHealth;
 use member::Cluster;
@@ -81,6 +83,7 @@ struct Agent {
     drains: BackendDrains,
     drops: DropWatch,
     events: EventRecorder,
+    observer: Observer,
     /// When the peers were last checked, and how many changes of paths the leader knew then. `None`: the next tick
     /// checks the peers.
     quiet_since: Option<(Time, Option<u64>)>,
@@ -257,8 +260,10 @@ impl Agent {
     /// each tick.
     fn log_events(&mut self, all: bool) {
         self.data_plane.log.flush();
+        self.events.states(&self.cluster.liveness, |node| services_of_node(&self.config.in_force, &self.cluster, node));
         self.cluster.log_events(&mut self.events, all);
         self.data_plane.log_events(&mut self.events, all);
+        self.observe(all);
     }
 
     /// Stops load shedding, BFD, consensus and the connections to peers.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_base::clock::now;
+use redirector_base::moment::Moment;
 use redirector_base::node::{NodeId, name};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -22,6 +23,10 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a peer may take to acknowledge the question. The connection to a dead agent stays open for some seconds.
 const ACK_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Most questions for a peer's clock, and the round trip after which no further one is needed.
+const CLOCK_SAMPLES: usize = 8;
+const GOOD_ROUND_TRIP: Duration = Duration::from_millis(2);
 
 /// What another node or a witness has answered.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -50,14 +55,40 @@ impl StatusPeers {
         for node in self.transport.counters().peers.into_keys() {
             let peers = self.clone();
             asked.spawn(async move {
-                let asked_at = now();
-                let answer = peers.ask_one(node, status).await;
-                PeerAnswer { node, name: name(node), answer, midway_ms: asked_at.midpoint(now()) / 1_000_000 }
+                match status {
+                    Status::Clock => peers.read_clock(node).await,
+                    _ => peers.ask_timed(node, status).await.0,
+                }
             });
         }
         let mut answers = asked.join_all().await;
         answers.sort_by_key(|answer| answer.node);
         answers
+    }
+
+    /// Returns the quickest of several answers. A clock is only known to within half of the round trip.
+    async fn read_clock(&self, node: NodeId) -> PeerAnswer {
+        let (mut best, mut least) = self.ask_timed(node, Status::Clock).await;
+        for _ in 1..CLOCK_SAMPLES {
+            if best.answer.is_err() || least <= GOOD_ROUND_TRIP {
+                break;
+            }
+            match self.ask_timed(node, Status::Clock).await {
+                (PeerAnswer { answer: Err(_), .. }, _) => break,
+                (answer, round_trip) if round_trip < least => (best, least) = (answer, round_trip),
+                _ => {}
+            }
+        }
+        best
+    }
+
+    /// Returns an answer, and how long it took.
+    async fn ask_timed(&self, node: NodeId, status: Status) -> (PeerAnswer, Duration) {
+        let asked_at = now();
+        let answer = self.ask_one(node, status).await;
+        let answered_at = now();
+        let midway_ms = asked_at.midpoint(answered_at) / 1_000_000;
+        (PeerAnswer { node, name: name(node), answer, midway_ms }, Duration::from_nanos(answered_at - asked_at))
     }
 
     async fn ask_one(&self, node: NodeId, status: Status) -> Result<Answer, String> {
@@ -82,6 +113,11 @@ pub(super) fn answer(agent: &Handle, cluster: u32, incoming: Incoming) -> Option
         return Some(incoming);
     };
     let (agent, reply) = (agent.clone(), incoming.reply?);
+    if status == Status::Clock {
+        // Each further step would blur the time. The peer may have given up.
+        let _ = reply.send(codec::seal(Kind::StatusAnswer, cluster.into(), &Answer::Clock { now: Moment::now() }));
+        return None;
+    }
     tokio::spawn(async move {
         let (answer, _) = agent.status(status).await;
         // The answer of a large site has megabytes, and the agent's loop runs on this thread.

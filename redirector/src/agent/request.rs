@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use redirector_base::breaker;
 use redirector_base::clock::Time;
+use redirector_base::moment::Moment;
 use redirector_base::node::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
 use super::diagnosis::Findings;
-use super::history::FailoverTimes;
+use super::history::{FailoverTimes, NodeHistory};
 use super::member::raft_client::Durability;
 use super::member::status::ConsensusStatus;
 use super::peer_status::{PeerAnswer, StatusPeers};
@@ -149,9 +150,14 @@ pub enum Status {
     Failovers,
     /// What it finds wrong.
     Findings,
+    /// What the node remembers about faults.
+    History,
+    /// The node's clocks.
+    Clock,
 }
 
 impl Status {
+    /// The parts of which a busy agent has a last known state.
     pub(crate) const ALL: [Self; 12] = [
         Self::Version,
         Self::Configuration,
@@ -238,6 +244,16 @@ pub enum Answer {
         /// Its problems, and its faults with peers.
         findings: Box<Findings>,
     },
+    /// Answer to [`Status::History`].
+    History {
+        /// Events and downtime.
+        history: Box<NodeHistory>,
+    },
+    /// Answer to [`Status::Clock`].
+    Clock {
+        /// The present.
+        now: Moment,
+    },
     /// Answer to [`Status::Bfd`].
     Bfd {
         /// All sessions.
@@ -287,7 +303,7 @@ pub(super) fn rejected(reason: String) -> Answer {
     Answer::Rejected { reason, present: None, is_unsure: false, is_temporary: false }
 }
 
-fn unavailable(reason: &str) -> Answer {
+pub(super) fn unavailable(reason: &str) -> Answer {
     Answer::Rejected { reason: reason.to_owned(), present: None, is_unsure: false, is_temporary: true }
 }
 

@@ -17,6 +17,7 @@ use super::change::store;
 use super::data_dir::{self, DISK};
 use super::diagnosis::DropWatch;
 use super::events::EventRecorder;
+use super::history::Observer;
 use super::host::HostHealth;
 use super::member::{Cluster, connections};
 use super::reconcile::installer::DataPlane;
@@ -39,6 +40,7 @@ impl Agent {
         let mut cluster = Cluster::start(&config, &data_plane, &host, &event_log)?;
         let mut parts = Parts::default();
         parts.record(Part::Checks, cluster.liveness.start_error.take().map_or(Ok(()), Err));
+        let observer = Observer::start(&config.in_force, &host.breakers, &event_log)?;
         Ok(Self {
             config,
             data_plane,
@@ -48,6 +50,7 @@ impl Agent {
             drains: BackendDrains::default(),
             drops: DropWatch::default(),
             events: EventRecorder::new(event_log),
+            observer,
             quiet_since: None,
             vips: None,
             parts,

@@ -3,6 +3,7 @@
 //!
 //! Exit status: 0 success, 1 failure, 2 wrong arguments, 3 a change is committed but not in force on all live nodes.
 
+mod availability;
 mod backup;
 mod cluster;
 mod config;
@@ -13,6 +14,7 @@ mod events;
 mod get;
 mod help;
 mod history;
+mod incidents;
 mod maps;
 mod measure_capacity;
 mod output;
@@ -98,6 +100,10 @@ enum Command {
     Get(get::Get),
     /// Show this node's event log. The agent need not run.
     Events(events::Events),
+    /// Show one timeline for each fault, from the events of all nodes.
+    Incidents(incidents::Incidents),
+    /// Show the downtime of each service against a budget.
+    Availability(availability::Availability),
     /// Show the contents of the BPF maps.
     #[command(subcommand)]
     Maps(maps::Maps),
@@ -147,6 +153,8 @@ pub fn main(arguments: Arguments) -> ExitCode {
         Command::Status(command) => command.run(),
         Command::Get(command) => command.run(),
         Command::Events(command) => command.run(),
+        Command::Incidents(command) => command.run(),
+        Command::Availability(command) => command.run(),
         Command::Maps(command) => command.run(),
         Command::Why(command) => command.run(),
         Command::Trace(command) => command.run(),

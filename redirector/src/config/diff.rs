@@ -39,6 +39,7 @@ pub enum Kind {
     Health,
     Interface,
     Bfd,
+    Hook,
     Member,
     Witness,
     Vip,
@@ -124,7 +125,7 @@ pub fn diff(old: &Config, new: &Config) -> Vec<Change> {
 }
 
 /// The order of the differences. Objects that others refer to come first.
-const KINDS: [Kind; 19] = [
+const KINDS: [Kind; 20] = [
     Kind::Node,
     Kind::Cluster,
     Kind::Tables,
@@ -136,6 +137,7 @@ const KINDS: [Kind; 19] = [
     Kind::Health,
     Kind::Interface,
     Kind::Bfd,
+    Kind::Hook,
     Kind::Member,
     Kind::Witness,
     Kind::Vip,
@@ -170,6 +172,7 @@ fn things(config: &Config, other: &Config) -> BTreeMap<(usize, String), Value> {
     put(Kind::Confirmation, String::new(), json(&BTreeMap::from([("within", within)])));
     config.interfaces.iter().for_each(|i| put(Kind::Interface, i.name.clone(), json(i)));
     config.bfds.iter().for_each(|b| put(Kind::Bfd, b.peer.to_string(), json(b)));
+    config.hooks.iter().for_each(|h| put(Kind::Hook, h.name.clone(), json(h)));
     config.members.iter().for_each(|m| put(Kind::Member, m.id.to_string(), json(m)));
     config.witnesses.iter().for_each(|w| put(Kind::Witness, w.id.to_string(), json(w)));
     let changed = config.vips.iter().filter(|vip| vips.get(&vip.address) != Some(vip));

@@ -35,6 +35,7 @@ pub use model::bfd::{BfdAuthKind, BfdConfig, BfdKey, KEY_MAX};
 pub use model::checks::{DownAction, PassiveCheckMode, PoolHealthConfig, ServiceCheckTiming};
 use model::decap;
 pub use model::decap::DecapConfig;
+pub use model::hook::{HookAction, HookConfig, HookEvent};
 pub use model::host::{DenyAction, HealthConfig, SheddingConfig};
 pub use model::node::*;
 pub use model::prefix::Prefix;

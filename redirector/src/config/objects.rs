@@ -57,6 +57,7 @@ impl Objects {
             map_sizes: _,
             interfaces: _,
             bfds: _,
+            hooks: _,
             confirm_within: _,
             decap: _,
         } = config.clone();

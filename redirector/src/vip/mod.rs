@@ -34,12 +34,13 @@ use std::time::Duration;
 
 use advertise::route;
 use anyhow::{Context as _, Result};
+use crossbeam::channel::{Receiver, unbounded};
 use redirector_base::breaker::{Breaker, Breakers, Policy};
 use redirector_base::event_log::EventLog;
 use redirector_base::netlink;
 use redirector_base::netlink::AttachedMode;
 use redirector_base::node::NodeId;
-pub use thread::{Handle, VipSettings, held};
+pub use thread::{Handle, HolderChange, VipSettings, held};
 
 use crate::cluster::peers::{ClusterLiveness, Eligibility};
 use crate::config::{Config, Prefix, XdpMode};
@@ -55,6 +56,7 @@ const ROUTING: Policy = Policy {
 /// All VIPs of a node.
 pub struct Vips {
     handle: Handle,
+    changes: Receiver<HolderChange>,
     routed: BTreeSet<Prefix>,
     view: ClusterLiveness,
     routing: Arc<Breaker>,
@@ -68,16 +70,22 @@ impl Vips {
     /// # Errors
     /// The maps cannot be opened, or the thread cannot be started.
     pub fn start(config: &Config, breakers: &Breakers, event_log: EventLog) -> Result<Self> {
-        let handle = thread::start(VipSettings::of(config, &BTreeMap::new()), event_log)
+        let (changed, changes) = unbounded();
+        let handle = thread::start(VipSettings::of(config, &BTreeMap::new()), event_log, changed)
             .context("cannot start the VIP thread")?;
         let routing = breakers.breaker("routing", ROUTING);
         let routed = route::announced(config);
-        Ok(Self { handle, routed, view: ClusterLiveness::default(), routing, announces: true })
+        Ok(Self { handle, changes, routed, view: ClusterLiveness::default(), routing, announces: true })
     }
 
     /// Returns a handle to the thread that holds VIPs.
     pub fn handle(&self) -> Handle {
         self.handle.clone()
+    }
+
+    /// Returns the VIPs that this node has acquired or released since the last call, in order.
+    pub fn changes(&self) -> impl Iterator<Item = HolderChange> {
+        self.changes.try_iter()
     }
 
     /// Returns whether a view differs from the last one.

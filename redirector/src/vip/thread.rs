@@ -14,7 +14,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use redirector_base::clock::{Time, timespec};
-use redirector_base::event_log::{EventLog, Kind};
+use redirector_base::event_log::{EventLog, Fact, FactKind, Kind};
 use redirector_base::net;
 use redirector_base::net::arp_nd::socket::Segment;
 use redirector_base::node::NodeId;
@@ -64,6 +64,19 @@ impl VipSettings {
             timing: Timing::default(),
         }
     }
+}
+
+/// This node has acquired or released a VIP.
+#[derive(Clone, Copy, Debug)]
+pub struct HolderChange {
+    /// The VIP.
+    pub vip: IpAddr,
+    /// Whether the node holds it now.
+    pub is_held: bool,
+    /// Whether it stands in for a holder that does not answer.
+    pub is_stand_in: bool,
+    /// When, by the monotonic clock.
+    pub at_ms: u64,
 }
 
 enum Input {
@@ -124,11 +137,15 @@ impl Drop for Inner {
 ///
 /// # Errors
 /// The maps cannot be opened, or the thread cannot be started.
-pub(super) fn start(settings: VipSettings, event_log: EventLog) -> anyhow::Result<Handle> {
+pub(super) fn start(
+    settings: VipSettings,
+    event_log: EventLog,
+    changes: crossbeam::channel::Sender<HolderChange>,
+) -> anyhow::Result<Handle> {
     let maps = Maps::open(&settings.pins)?;
     let wake = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
     let (sender, inputs) = channel();
-    let mut worker = VipThread::new(settings, maps, event_log)?;
+    let mut worker = VipThread::new(settings, maps, event_log, changes)?;
     let woken = wake.clone();
     let thread = std::thread::Builder::new().name("vip".into()).spawn(move || worker.run(&inputs, &woken))?;
     Ok(Handle { inner: Arc::new(Inner { inputs: Some(sender), wake, thread: Some(thread) }) })
@@ -144,10 +161,16 @@ struct VipThread {
     /// Interfaces on which the last frame could not be sent, and when their sockets may be opened again.
     failing: BTreeMap<String, Time>,
     event_log: EventLog,
+    changes: crossbeam::channel::Sender<HolderChange>,
 }
 
 impl VipThread {
-    fn new(settings: VipSettings, maps: Maps, event_log: EventLog) -> Result<Self, MapsError> {
+    fn new(
+        settings: VipSettings,
+        maps: Maps,
+        event_log: EventLog,
+        changes: crossbeam::channel::Sender<HolderChange>,
+    ) -> Result<Self, MapsError> {
         let held = held(&maps)?;
         let machine = VipStateMachine::new(settings.me, settings.timing, &settings.plan, &held);
         let announcements = AnnouncementSchedule::new(Time::now());
@@ -160,6 +183,7 @@ impl VipThread {
             watch: HolderWatch::new(Time::now()),
             failing: BTreeMap::new(),
             event_log,
+            changes,
         };
         let not_planned = |vip: &IpAddr| !worker.settings.plan.contains_key(vip);
         for vip in held.into_iter().filter(not_planned).collect::<Vec<_>>() {
@@ -214,19 +238,28 @@ impl VipThread {
             match action {
                 VipAction::Hold(vip) => {
                     tracing::info!(%vip, "VIP acquired");
-                    self.event_log.note(Kind::Takeover, None, format!("VIP {vip} acquired"));
+                    let fact = Fact::new(FactKind::VipAcquired, [vip.to_string()]);
+                    self.event_log.note_fact(Kind::Takeover, None, format!("VIP {vip} acquired"), fact);
                     self.apply("hold", vip, Self::hold);
+                    self.report(vip, true);
                 }
                 VipAction::Release(vip) => {
                     tracing::info!(%vip, "VIP released");
                     self.event_log.note(Kind::Takeover, None, format!("VIP {vip} released"));
                     self.announcements.stop(vip);
                     self.apply("release", vip, Self::release);
+                    self.report(vip, false);
                 }
                 VipAction::Probe(vip) => self.on_segment("probe for", vip, |segment| segment.probe(vip)),
                 VipAction::Announce(vip) => self.announcements.start(vip, Time::now()),
             }
         }
+    }
+
+    fn report(&self, vip: IpAddr, is_held: bool) {
+        let is_stand_in = is_held && self.machine.is_standing_in(vip);
+        // The agent may be stopping.
+        let _ = self.changes.send(HolderChange { vip, is_held, is_stand_in, at_ms: Time::now().as_millis() });
     }
 
     fn apply(&mut self, what: &str, vip: IpAddr, act: fn(&mut Self, IpAddr) -> Result<(), MapsError>) {

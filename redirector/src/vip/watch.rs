@@ -13,6 +13,8 @@ use redirector_base::clock::Time;
 const INTERVAL: Duration = Duration::from_millis(200);
 /// Unanswered probes in a row after which a VIP is silent. Default heartbeats notice a death much sooner.
 const MISSES: u8 = 4;
+/// Time from the round before the first unanswered probe until a VIP is silent.
+pub const SILENT_AFTER: Duration = INTERVAL.saturating_mul(MISSES as u32 + 1);
 /// Further VIPs in each round while a holder seems silent. With the repeated probes, a switch gets 500 per second.
 const BATCH: usize = 25;
 

@@ -1,10 +1,6 @@
 //! Jumps of the wall clock by years must not affect a cluster, since decisions use only monotonic time.
 
-use std::fs::File;
-use std::io::Write;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 use std::{fs, thread};
 
@@ -15,75 +11,8 @@ use crate::harness::consensus::slot_tables_match;
 use crate::harness::flows::is_in_sync;
 use crate::harness::traffic::{Traffic, ensure_no_suspicions, ensure_unbroken};
 use crate::harness::views::holds_on_all;
-use crate::harness::{Cluster, all_service_kinds, output_text, wait_until};
-
-/// A library that replaces the C library's wall clock functions. It adds an offset in seconds from a file.
-const SHIM: &str = r#"
-#define _GNU_SOURCE
-#include <fcntl.h>
-#include <sys/mman.h>
-#include <sys/syscall.h>
-#include <sys/time.h>
-#include <time.h>
-#include <unistd.h>
-
-static volatile long *offset;
-
-static __attribute__((constructor)) void begin(void) {
-    int file = open(OFFSET, O_RDONLY | O_CLOEXEC);
-    void *at = file < 0 ? MAP_FAILED : mmap(0, sizeof *offset, PROT_READ, MAP_SHARED, file, 0);
-    if (at != MAP_FAILED)
-        offset = at;
-}
-
-int clock_gettime(clockid_t clock, struct timespec *now) {
-    int failed = syscall(SYS_clock_gettime, clock, now);
-    if (!failed && offset && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE))
-        now->tv_sec += *offset;
-    return failed;
-}
-
-int gettimeofday(struct timeval *now, void *zone) {
-    int failed = syscall(SYS_gettimeofday, now, zone);
-    if (!failed && offset)
-        now->tv_sec += *offset;
-    return failed;
-}
-
-time_t time(time_t *now) {
-    struct timespec read;
-    clock_gettime(CLOCK_REALTIME, &read);
-    if (now)
-        *now = read.tv_sec;
-    return read.tv_sec;
-}
-"#;
-
-const YEAR: i64 = 365 * 86_400;
-
-/// Controls the wall clock of agents that start after its creation.
-struct WallClock(File);
-
-impl WallClock {
-    fn of(cluster: &Cluster) -> Result<Self> {
-        let path = |name: &str| cluster.lab.directory().join(name);
-        let (source, library, offset) = (path("clock.c"), path("clock.so"), path("clock.offset"));
-        fs::write(&source, SHIM)?;
-        let mut file = File::options().create(true).truncate(true).write(true).open(&offset)?;
-        file.write_all(&0_i64.to_ne_bytes())?;
-        let define = format!("-DOFFSET=\"{}\"", offset.display());
-        // `cc` is installed, since it has linked these tests.
-        let built = Command::new("cc").args(["-shared", "-fPIC", &define, "-o"]).arg(&library).arg(&source).output();
-        let built = built.context("cannot run `cc`")?;
-        ensure!(built.status.success(), "{}", output_text(&built));
-        cluster.lab.preload(&library)?;
-        Ok(Self(file))
-    }
-
-    fn jump(&self, years: i64) -> Result<()> {
-        Ok(self.0.write_all_at(&(years * YEAR).to_ne_bytes(), 0)?)
-    }
-}
+use crate::harness::wall_clock::WallClock;
+use crate::harness::{Cluster, all_service_kinds, wait_until};
 
 /// Returns whether the last line of an agent's log is from another year than `from`.
 fn has_jumped(cluster: &Cluster, node: &str, from: &str) -> Result<bool> {

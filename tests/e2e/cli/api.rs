@@ -25,9 +25,24 @@ const GROUP: u32 = 61_234;
 const NOBODY: u32 = 65_534;
 
 /// Paths below `/v1` that need no parameter, and that a node without peers answers.
-const VIEWS: [&str; 14] = [
-    "nodes", "services", "backends", "drains", "paths", "owners", "slots", "vips", "health", "breakers", "bfd",
-    "stats", "flows", "events",
+const VIEWS: [&str; 17] = [
+    "nodes",
+    "services",
+    "backends",
+    "drains",
+    "paths",
+    "owners",
+    "slots",
+    "vips",
+    "health",
+    "breakers",
+    "bfd",
+    "stats",
+    "flows",
+    "events",
+    "failovers",
+    "incidents",
+    "availability",
 ];
 
 /// Runs curl as root, or as nobody in a group.
@@ -283,8 +298,13 @@ fn commands_work_for_a_member(cluster: &Cluster, member: &Curl) -> Result<()> {
     };
     let views = "nodes backends drains paths slots vips health breakers bfd stats flows".split(' ');
     let why = format!("why tcp 10.0.0.1:1234 {}:{HTTP_PORT}", vip4(2));
-    for line in views.map(|view| format!("get {view}")).chain([why, "events --last 3".to_owned(), "status".to_owned()])
-    {
+    for line in views.map(|view| format!("get {view}")).chain([
+        why,
+        "status".to_owned(),
+        "events --last 3".to_owned(),
+        "incidents".to_owned(),
+        "availability".to_owned(),
+    ]) {
         let output = command(&line, GROUP).output()?;
         ensure!(output.status.success() && !output.stdout.is_empty(), "{line}: {}", output_text(&output));
     }

@@ -12,6 +12,7 @@ pub(crate) mod servers;
 pub(crate) mod traffic;
 pub(crate) mod views;
 pub(crate) mod vips;
+pub(crate) mod wall_clock;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};

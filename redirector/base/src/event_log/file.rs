@@ -1,7 +1,7 @@
 //! The files of the event log. Each line holds a version, a checksum and an event.
 //!
 //! ```text
-//! 1 5f2a90c4 {"at_ms":1795819302653,"uptime_ms":81234,"kind":"peer","node":3,"what":"suspected"}
+//! 1 5f2a90c4 {"at_ms":1795819302653,"uptime_ms":81234,"boot":77,"kind":"peer","node":3,"message":"suspected"}
 //! ```
 //! The checksum is the CRC-32C of the JSON text. A full file replaces the older one, so there are at most two files of
 //! limited size.

@@ -11,6 +11,7 @@
 //! Writing an event never blocks. The thread keeps events until the disk accepts them. Events that do not fit into the
 //! queue are counted, and the count is logged as an event later.
 
+mod fact;
 mod file;
 mod follow;
 #[cfg(test)]
@@ -21,16 +22,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use crossbeam::channel::{Receiver, Sender, bounded};
+pub use fact::{Fact, FactKind};
 use file::File;
 pub use file::{Entry, read};
 pub use follow::Follower;
 use serde::{Deserialize, Serialize};
 
 use crate::breaker::Breaker;
-use crate::clock::now;
+use crate::moment::Moment;
 use crate::node::NodeId;
 
 /// Size of the queue, and the maximum number of events that the thread holds.
@@ -78,6 +80,10 @@ pub enum Kind {
     Disk,
     /// A backend went down or is up again, or too much of a pool is down.
     Backend,
+    /// A service went down, or is up again.
+    Service,
+    /// A hook failed.
+    Hook,
     /// Events before this one are missing.
     Lost,
 }
@@ -96,17 +102,36 @@ pub struct LoggedEvent {
     pub at_ms: u64,
     /// Milliseconds since the host booted.
     pub uptime_ms: u64,
+    /// Changes with each boot of the host.
+    pub boot: u32,
     pub kind: Kind,
     /// The node that the event is about, unless it is this node.
     pub node: Option<NodeId>,
     pub message: String,
+    /// The same for programs, if the event is about a fault.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fact: Option<Fact>,
 }
 
 impl LoggedEvent {
     /// Creates an event with the current time.
     fn now(kind: Kind, node: Option<NodeId>, what: String) -> Self {
-        let at_ms = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64);
-        Self { at_ms, uptime_ms: now() / 1_000_000, kind, node, message: what }
+        let Moment { at_ms, uptime_ms, boot } = Moment::now();
+        Self { at_ms, uptime_ms, boot, kind, node, message: what, fact: None }
+    }
+
+    /// Returns when it was logged.
+    pub fn moment(&self) -> Moment {
+        Moment { at_ms: self.at_ms, uptime_ms: self.uptime_ms, boot: self.boot }
+    }
+
+    /// Returns the message without what a change has changed. The values of a configuration may be tokens, or fingerprints
+    /// of passwords.
+    pub fn public_message(&self) -> &str {
+        match self.message.split_once(':') {
+            Some((subject, _)) if self.kind == Kind::Change => subject,
+            _ => &self.message,
+        }
     }
 }
 
@@ -154,10 +179,19 @@ impl EventLog {
 
     /// Logs an event with the current time. Never blocks.
     pub fn note(&self, kind: Kind, node: Option<NodeId>, what: impl Into<String>) {
+        self.send(LoggedEvent::now(kind, node, what.into()));
+    }
+
+    /// As [`EventLog::note`], for an event about a fault.
+    pub fn note_fact(&self, kind: Kind, node: Option<NodeId>, what: impl Into<String>, fact: Fact) {
+        self.send(LoggedEvent { fact: Some(fact), ..LoggedEvent::now(kind, node, what.into()) });
+    }
+
+    fn send(&self, event: LoggedEvent) {
         let Some(inputs) = &self.inputs else { return };
         // Count first, since the thread may write the event at once.
         self.counts.waiting.fetch_add(1, Relaxed);
-        if inputs.try_send(Input::Event(LoggedEvent::now(kind, node, what.into()))).is_err() {
+        if inputs.try_send(Input::Event(event)).is_err() {
             self.counts.waiting.fetch_sub(1, Relaxed);
             self.counts.lost.fetch_add(1, Relaxed);
         }

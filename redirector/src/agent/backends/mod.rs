@@ -15,7 +15,7 @@ use std::time::Duration;
 use diversions::{Closed, Diversions};
 use drain::{BackendDrains, DrainStatus};
 use redirector_base::clock::Time;
-use redirector_base::event_log::Kind;
+use redirector_base::event_log::{Fact, FactKind, Kind};
 use redirector_ebpf::tables::Pool;
 use redirector_ebpf::tables::names::kind;
 use serde::{Deserialize, Serialize};
@@ -76,6 +76,8 @@ pub(super) struct BackendTracker {
     has_failed: bool,
     /// Names of the services that are not up.
     down_services: BTreeSet<String>,
+    /// How often they were judged.
+    revision: u64,
     /// Slow-start steps.
     warming: Warming,
     /// Log index of the last applied committed state.
@@ -376,7 +378,8 @@ impl BackendTracker {
     fn set_out(&mut self, out: Out, desired: &DesiredTables, events: &EventRecorder) {
         let (before, after) = (names(&self.out), names(&out));
         for name in after.difference(&before) {
-            events.event_log.note(Kind::Backend, None, format!("{name} is down: it gets no new flows"));
+            let fact = Fact::new(FactKind::BackendDown, [name.clone()]);
+            events.event_log.note_fact(Kind::Backend, None, format!("{name} is down: it gets no new flows"), fact);
         }
         let is_used =
             |name: &String| name.split_once('/').is_none_or(|(pool, _)| !is_replaced(pool, &self.panics, desired));

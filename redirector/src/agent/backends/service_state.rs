@@ -6,11 +6,13 @@
 
 use std::collections::BTreeSet;
 
+use redirector_base::clock::Time;
 use redirector_ebpf::tables::names::kind;
 
-use super::BackendTracker;
+use super::{BackendTracker, names};
 use crate::cluster::state::LogIndex;
 use crate::dataplane::desired::DesiredTables;
+use crate::health::backend::checker::Paths;
 
 impl BackendTracker {
     /// Returns the names of the services that are not up.
@@ -22,8 +24,9 @@ impl BackendTracker {
     pub(super) fn judge_services(&mut self, desired: &DesiredTables) {
         let services = desired.services.values().chain(desired.ranges.values());
         let down = services.filter(|service| !self.is_served(desired, service.id, service.pool));
-        let names = down.filter_map(|service| desired.registry.name(kind::SERVICE, service.id.into()));
-        self.down_services = names.map(str::to_owned).collect();
+        let down = down.filter_map(|service| desired.registry.name(kind::SERVICE, service.id.into()));
+        self.down_services = down.map(str::to_owned).collect();
+        self.revision += 1;
     }
 
     fn is_served(&self, desired: &DesiredTables, service: u16, pool: u16) -> bool {
@@ -37,5 +40,47 @@ impl BackendTracker {
                 && !self.findings.closed.contains(&(service, backend.id))
                 && (!self.down.contains_key(&backend.id) || has_detours())
         })
+    }
+}
+
+/// What the observer of faults needs. All times are monotonic.
+impl BackendTracker {
+    /// Returns a number that changes with the states of backends and services.
+    pub(crate) fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// Returns when this node last reached no backend at all.
+    pub(crate) fn cut_off_at_ms(&self) -> Option<u64> {
+        self.cut_off_at.map(Time::as_millis)
+    }
+
+    /// Returns the configured backends that this node does not reach, or that get no new flows for their health.
+    pub(crate) fn troubled_backends(&self) -> BTreeSet<String> {
+        &(&names(&self.found) | &names(&self.out)) - &names(&self.removed)
+    }
+
+    /// Returns the configured backends that get no new flows for their health, or only since panic mode uses them.
+    pub(crate) fn down_backends(&self) -> BTreeSet<String> {
+        let mut in_panic = self.found.clone();
+        in_panic.retain(|pool, _| self.panics.contains_key(pool));
+        &(&names(&in_panic) | &names(&self.out)) - &names(&self.removed)
+    }
+
+    /// Returns the last sign of life of a backend such as `web/b1`. `None` if this node reaches it.
+    pub(crate) fn backend_alive_at_ms(&self, name: &str, desired: &DesiredTables, paths: &Paths) -> Option<u64> {
+        let id = desired.registry.id(kind::BACKEND, name)? as u16;
+        let alive_at = paths.alive_at(&desired.backends.get(&id)?.paths, None);
+        self.down.contains_key(&id).then_some(alive_at.as_millis())
+    }
+
+    /// Returns when a backend of a service's pool or of its backup last passed the checks for the service.
+    pub(crate) fn service_alive_at_ms(&self, name: &str, desired: &DesiredTables, paths: &Paths) -> u64 {
+        let service = desired.registry.id(kind::SERVICE, name).map(|id| id as u16);
+        let own = service.and_then(|id| desired.service_pools.get(&id));
+        let pools = [own, own.and_then(|own| desired.backups.get(own))].into_iter().flatten();
+        let members = pools.filter_map(|pool| desired.pools.get(pool)).flat_map(|pool| &pool.members);
+        let backends = members.filter_map(|member| desired.backends.get(&member.id));
+        backends.map(|backend| paths.alive_at(&backend.paths, service)).max().map_or(0, Time::as_millis)
     }
 }

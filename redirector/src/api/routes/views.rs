@@ -15,7 +15,9 @@ use super::source::{Outcome, on_worker, respond};
 use super::{Node, Routes, Served};
 use crate::api::Problem;
 use crate::api::access::Caller;
-use crate::api::view::{self, Event, EventOptions, EventReader, FOLLOW_INTERVAL, FlowFilter, Source};
+use crate::api::view::{
+    self, AvailabilityOptions, Event, EventOptions, EventReader, FOLLOW_INTERVAL, FlowFilter, Source,
+};
 use crate::api::why::{Explanation, Question, explain};
 
 /// Returns the routes for all clients, also those of the HTTP listener.
@@ -35,6 +37,8 @@ pub(super) fn readable() -> Routes {
         .routes(routes!(breakers))
         .routes(routes!(bfd))
         .routes(routes!(failovers))
+        .routes(routes!(incidents))
+        .routes(routes!(availability))
         .routes(routes!(stats))
         .routes(routes!(rates))
         .routes(routes!(why))
@@ -135,6 +139,21 @@ async fn bfd(node: Node) -> Outcome {
 #[utoipa::path(get, path = "/v1/failovers", tag = "read", responses((status = OK, body = view::FailoverTimes)))]
 async fn failovers(node: Node) -> Outcome {
     serve(node, view::failovers).await
+}
+
+/// Show one timeline for each fault, from the events of all nodes.
+#[utoipa::path(get, path = "/v1/incidents", tag = "read", responses((status = OK, body = view::Incidents)))]
+async fn incidents(node: Node) -> Outcome {
+    serve(node, view::incidents).await
+}
+
+/// Show the downtime of each service against a budget.
+#[utoipa::path(
+    get, path = "/v1/availability", tag = "read", params(AvailabilityOptions),
+    responses((status = OK, body = view::Availability))
+)]
+async fn availability(node: Node, Query(options): Query<AvailabilityOptions>) -> Outcome {
+    serve(node, move |source| view::availability(source, &options)).await
 }
 
 /// Show packet counters by reason, and how full the flow tables are.

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use redirector_base::event_log::{Entry, Follower, Kind, LoggedEvent};
+use redirector_base::event_log::{Entry, Follower};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -29,12 +29,12 @@ pub struct Event {
 }
 
 impl Event {
-    /// Removes what a change has changed. The values of a configuration may be tokens, or fingerprints of passwords.
+    /// Removes what only root may see.
     pub(in crate::api) fn hide_values(&mut self) {
-        if let Entry::Event(LoggedEvent { kind: Kind::Change, message, .. }) = &mut self.entry
-            && let Some((subject, _)) = message.split_once(':')
+        if let Entry::Event(event) = &mut self.entry
+            && event.public_message() != event.message
         {
-            *message = format!("{subject}: (only root sees the details)");
+            event.message = format!("{}: (only root sees the details)", event.public_message());
         }
     }
 }

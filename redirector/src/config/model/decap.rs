@@ -39,6 +39,7 @@ pub(crate) fn decap_alone(root: &mut Reader<'_>) -> DecapConfig {
         "health",
         "interface",
         "bfd",
+        "hook",
         "member",
         "witness",
         "vip",

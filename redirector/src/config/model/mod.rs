@@ -3,6 +3,7 @@
 pub(crate) mod bfd;
 pub(crate) mod checks;
 pub(crate) mod decap;
+pub(crate) mod hook;
 pub(crate) mod host;
 pub(crate) mod node;
 pub(crate) mod prefix;

@@ -13,7 +13,9 @@ use serde::{Deserialize, Serialize};
 
 use super::text_form;
 use crate::config::parse::values;
-use crate::config::{BfdConfig, DecapConfig, HealthConfig, PoolConfig, ServiceConfig, SheddingConfig, VipConfig};
+use crate::config::{
+    BfdConfig, DecapConfig, HealthConfig, HookConfig, PoolConfig, ServiceConfig, SheddingConfig, VipConfig,
+};
 
 /// Time limit for the confirmation of a version. An operator needs some seconds to look at the result.
 pub const CONFIRMATION: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(3600);
@@ -45,6 +47,9 @@ pub struct Config {
     /// BFD sessions with routers.
     #[serde(rename = "bfd")]
     pub bfds: Vec<BfdConfig>,
+    /// Programs and URLs that learn of changes.
+    #[serde(rename = "hook")]
+    pub hooks: Vec<HookConfig>,
     /// Every node of the cluster, including this one. Empty for a cluster of one.
     #[serde(rename = "member")]
     pub members: Vec<MemberConfig>,

@@ -305,21 +305,22 @@ fn question(r: &mut Reader<'_>, kind: Kind) -> ProbeKind {
             ProbeKind::Sip { port: port(r, Some(5060)), status: statuses(r, &default) }
         }
         Kind::Neighbour => ProbeKind::Neighbour,
-        Kind::Command => {
-            let fix = "write an absolute path and arguments, as in command = [\"/usr/local/bin/check\", \"web\"]";
-            let words = r.item("command").and_then(|item| item.elements(fix));
-            let words: Vec<String> = words.iter().flatten().filter_map(|word| word.parsed(plain)).collect();
-            if !words.first().is_some_and(|first| first.starts_with('/')) {
-                match r.has("command") {
-                    true => {
-                        r.wrong("command", InvalidValue::new("the command does not begin with an absolute path", fix))
-                    }
-                    false => r.must("command", None, (), fix),
-                }
-            }
-            ProbeKind::Command { command: words }
+        Kind::Command => ProbeKind::Command { command: command(r) },
+    }
+}
+
+/// Reads `command`: a program and its arguments.
+pub(super) fn command(r: &mut Reader<'_>) -> Vec<String> {
+    let fix = "write an absolute path and arguments, as in command = [\"/usr/local/bin/check\", \"web\"]";
+    let words = r.item("command").and_then(|item| item.elements(fix));
+    let words: Vec<String> = words.iter().flatten().filter_map(|word| word.parsed(plain)).collect();
+    if !words.first().is_some_and(|first| first.starts_with('/')) {
+        match r.has("command") {
+            true => r.wrong("command", InvalidValue::new("the command does not begin with an absolute path", fix)),
+            false => r.must("command", None, (), fix),
         }
     }
+    words
 }
 
 type Http = (String, Option<String>, Statuses, Option<String>);
@@ -386,7 +387,7 @@ fn plain(text: &str) -> Result<String, InvalidValue> {
     }
 }
 
-fn absolute(text: &str) -> Result<PathBuf, InvalidValue> {
+pub(super) fn absolute(text: &str) -> Result<PathBuf, InvalidValue> {
     match text.starts_with('/') {
         true => values::file(text),
         false => Err(InvalidValue::new(

@@ -13,7 +13,7 @@ use redirector_ebpf::abi::BACKENDS_MAX;
 use super::reader::{Item, Reader};
 use super::values::InvalidValue;
 use super::{listener, values};
-use crate::config::model::{bfd, checks, decap, host, probe};
+use crate::config::model::{bfd, checks, decap, hook, host, probe};
 use crate::config::*;
 
 /// Placeholder for an address that could not be read.
@@ -53,6 +53,7 @@ pub(crate) fn config(root: &mut Reader<'_>, beside: Option<&Path>) -> Config {
         shedding: root.table("shedding").map_or_else(SheddingConfig::default, host::shedding),
         health: root.table("health").map_or_else(HealthConfig::default, host::health),
         bfds: root.tables("bfd").into_iter().map(bfd::bfd).collect(),
+        hooks: root.tables("hook").into_iter().map(hook::hook).collect(),
         members: root.tables("member").into_iter().map(member).collect(),
         witnesses: root.tables("witness").into_iter().map(witness).collect(),
         vips: root.tables("vip").into_iter().map(vip).collect(),

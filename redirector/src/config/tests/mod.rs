@@ -384,3 +384,28 @@ fn each_error_is_reported_once_at_its_field() {
         assert!(is_expected, "{from:?} -> {to:?}: expected {field}: {words}\nfound {found:#?}");
     }
 }
+
+#[test]
+fn hook_has_defaults_and_stays_in_the_node_file() {
+    let text = format!("{SOUND}\n[[hook]]\nname = \"a\"\nurl = \"https://example.org/secret\"\n");
+    let hook = parse("hook.toml", &text).unwrap().hooks.remove(0);
+    assert_eq!((hook.on.len(), hook.timeout.as_secs(), hook.retries), (11, 10, 3));
+    assert!(!text::shared(&text).unwrap().contains("secret"));
+    assert!(merge("hook.toml", &text, &sound()).unwrap().hooks.is_empty());
+}
+
+#[test]
+fn wrong_hooks_are_reported() {
+    for (fields, expected) in [
+        ("", "or command ="),
+        ("url = \"ftp://a\"", "http:// or https://"),
+        ("url = \"http://me:secret@a\"", "has a user"),
+        ("command = [\"notify\"]", "absolute path"),
+        ("command = [\"/a\"]\nurl = \"http://a\"", "a command or a URL"),
+        ("command = [\"/a\"]\non = [\"vip-lost\"]", "vip-released"),
+        ("command = [\"/a\"]\n[[hook]]\nname = \"a\"\ncommand = [\"/b\"]", "a name of its own"),
+    ] {
+        let mistakes = parse("hook.toml", &format!("{SOUND}\n[[hook]]\nname = \"a\"\n{fields}\n")).unwrap_err();
+        assert!(mistakes.list().len() == 1 && mistakes.to_string().contains(expected), "{fields}: {mistakes}");
+    }
+}

@@ -21,6 +21,12 @@ pub(super) fn check(config: &Config, notes: &DiagnosticCollector) {
         interfaces(config, notes);
     }
     sessions(config, notes);
+    unique(
+        notes,
+        config.hooks.iter().map(|hook| &hook.name),
+        |i| format!("hook[{i}].name"),
+        "give it a name of its own",
+    );
     members(config, notes);
     let vips = config.vips.iter().map(|vip| vip.address);
     unique(notes, vips, |i| format!("vip[{i}].address"), "remove one of the two");

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crossbeam::atomic::AtomicCell;
+use redirector_base::clock::Time;
 use serde::{Deserialize, Serialize};
 
 use super::down_cause::CheckFailure;
@@ -96,6 +97,12 @@ impl ProbeResults {
     /// Why the last failed probe failed.
     pub(crate) fn failure(&self) -> Option<CheckFailure> {
         self.machine().failure.clone()
+    }
+
+    /// When the last probe succeeded, if the result is unhealthy.
+    pub(crate) fn failed_after(&self) -> Option<Time> {
+        let machine = self.machine();
+        (machine.check_result == CheckResult::Unhealthy).then_some(machine.succeeded_at)
     }
 
     /// The status, for display.

@@ -42,6 +42,8 @@ pub(crate) struct ProbeStateMachine {
     pub failure: Option<CheckFailure>,
     /// When it ended.
     pub failed_at: Time,
+    /// When the last successful probe ended. Before the first one: when the probes started.
+    pub succeeded_at: Time,
     /// Duration of the last successful probe.
     pub took: Option<Duration>,
     /// Number of successful probes.
@@ -65,6 +67,7 @@ impl ProbeStateMachine {
             due: now + Duration::from_nanos(random % spread.max(1)),
             failure: None,
             failed_at: Time::ZERO,
+            succeeded_at: now,
             took: None,
             succeeded: 0,
             failed: 0,
@@ -86,7 +89,7 @@ impl ProbeStateMachine {
         let is_good = result.is_ok();
         match result {
             Ok(took) => {
-                self.took = took;
+                (self.took, self.succeeded_at) = (took, now);
                 self.succeeded += 1;
             }
             Err(failure) => {

@@ -239,6 +239,11 @@ impl VipStateMachine {
         vec![VipAction::Hold(vip), VipAction::Announce(vip)]
     }
 
+    /// Returns whether this node holds a VIP only since its holder does not answer.
+    pub fn is_standing_in(&self, vip: IpAddr) -> bool {
+        self.standing_in.contains(&vip)
+    }
+
     /// Handles the timers that are due. Call it at the time that [`VipStateMachine::due`] returns.
     pub fn handle_time(&mut self, now: Time) -> Vec<VipAction> {
         let mut actions = Vec::new();

@@ -1,7 +1,43 @@
 //! Availability: the downtime of each service against a budget.
 
+mod count;
+mod intervals;
+
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use utoipa::{IntoParams, ToSchema};
+
+use super::{Source, incidents, past};
+use crate::api::Problem;
+
+/// Five nines: 5 minutes and 15 seconds a year.
+const TARGET_PERCENT: f64 = 99.999;
+
+// Arguments of the command, and parameters of the route.
+#[derive(Clone, Debug, Serialize, Deserialize, IntoParams, clap::Args)]
+#[serde(default, deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct AvailabilityOptions {
+    /// Show only this service, with each of its outages.
+    pub(crate) service: Option<String>,
+    /// Show this day, its month and its year instead of today's, as in 2026-12-25.
+    #[arg(long)]
+    pub(crate) date: Option<String>,
+    /// The share of time that a service should be up. The rest is the budget.
+    #[arg(long, value_name = "PERCENT", default_value_t = TARGET_PERCENT)]
+    pub(crate) target: f64,
+}
+
+impl Default for AvailabilityOptions {
+    fn default() -> Self {
+        Self { service: None, date: None, target: TARGET_PERCENT }
+    }
+}
+
+/// Returns the downtime by the records of all nodes that answer. It needs the agent.
+pub(crate) fn availability(source: &dyn Source, options: &AvailabilityOptions) -> Result<Availability, Problem> {
+    let history = past::collect(source)?;
+    count::count(&history, &incidents::find(&history), options)
+}
 
 /// The answer of `GET /v1/availability`. All times are by the wall clock of the node that answers, in ms since 1970.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]

@@ -1,7 +1,17 @@
 //! Incidents: the events of all nodes, put together into one timeline for each fault.
 
+mod faults;
+#[cfg(test)]
+mod tests;
+mod timeline;
+
+use faults::Seen;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
+
+use super::Source;
+use super::past::{self, ClusterHistory};
+use crate::api::Problem;
 
 /// The answer of `GET /v1/incidents`. All times are by the wall clock of the node that answers, in ms since 1970.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
@@ -12,14 +22,14 @@ pub struct Incidents {
     pub unanswered: Vec<String>,
 }
 
-/// One fault, from the last sign of life until the cluster is redundant again.
+/// One fault, from the last sign of life until its repair.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Incident {
     /// Its place among all incidents in the event logs, from 1.
     pub number: usize,
     /// What has failed.
     pub kind: FaultKind,
-    /// Names of the nodes, backends or services that have failed. Empty for the majority.
+    /// Names of the nodes, backends, services or VIPs that have failed. Empty for the majority.
     pub subjects: Vec<String>,
     /// The same in a few words, such as `node n2 failed`.
     pub title: String,
@@ -37,8 +47,8 @@ pub struct Incident {
     pub timeline: Vec<TimelineEntry>,
 }
 
-/// What has failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+/// What has failed. A cause comes before its effects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum FaultKind {
     /// A node fell silent.
@@ -47,6 +57,8 @@ pub enum FaultKind {
     Backend,
     /// Services had no backend, although none had failed as a whole.
     Service,
+    /// A live holder did not answer for its VIPs.
+    Vip,
     /// The voters had no majority, although no node had failed.
     Majority,
 }
@@ -82,4 +94,39 @@ pub enum Stage {
     Back,
     /// Any one node may fail again.
     Redundant,
+}
+
+/// Returns the incidents in the event logs of all nodes that answer. It needs the agent.
+pub(crate) fn incidents(source: &dyn Source) -> Result<Incidents, Problem> {
+    let history = past::collect(source)?;
+    Ok(Incidents { incidents: find(&history), unanswered: history.unanswered })
+}
+
+/// Puts the events of all nodes together.
+pub(super) fn find(history: &ClusterHistory) -> Vec<Incident> {
+    let (mut facts, mut others) = (Vec::new(), Vec::new());
+    for node in &history.nodes {
+        for event in &node.history.events {
+            let delay_ms = event.fact.as_ref().map_or(0, |fact| fact.delay_ms);
+            let seen = Seen { at_ms: node.place(event.at).saturating_sub(delay_ms), node: &node.history.node, event };
+            match &event.fact {
+                Some(fact) => facts.push((seen, fact)),
+                None => others.push(seen),
+            }
+        }
+    }
+    facts.sort_by_key(|(seen, _)| seen.at_ms);
+    others.sort_by_key(|seen| seen.at_ms);
+    let mut faults = faults::find(&facts);
+    let still_fails = |kind, name: &str| {
+        history.nodes.iter().any(|node| match kind {
+            FaultKind::Majority => !node.history.has_majority,
+            _ => node.history.failing.contains(name),
+        })
+    };
+    faults.iter_mut().for_each(|fault| fault.end_unless(still_fails));
+    let mut incidents: Vec<Incident> = faults.iter().map(|fault| timeline::incident(fault, &others)).collect();
+    incidents.sort_by_key(|incident| incident.started_at_ms);
+    (1..).zip(&mut incidents).for_each(|(number, incident)| incident.number = number);
+    incidents
 }

@@ -4,6 +4,7 @@
 pub(crate) mod faults;
 mod input;
 mod path;
+mod sign_of_life;
 pub(crate) mod status;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};

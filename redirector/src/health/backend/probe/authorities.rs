@@ -36,7 +36,7 @@ pub(crate) fn check(config: &Config) -> Result<(), AuthorityError> {
 ///
 /// # Errors
 /// Why the file cannot be used.
-pub(super) fn read(file: &Path) -> Result<RootCertStore, String> {
+pub(crate) fn read(file: &Path) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_file_iter(file).map_err(|error| error.to_string())? {
         roots.add(certificate.map_err(|error| error.to_string())?).map_err(|error| error.to_string())?;

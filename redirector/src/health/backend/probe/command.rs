@@ -9,10 +9,10 @@ use super::connect::Deadline;
 use crate::dataplane::desired::checks::Target;
 use crate::health::backend::down_cause::CheckFailure;
 
-/// Kills the command's process group when it is dropped.
-struct Group(Option<u32>);
+/// Kills a command's process group when it is dropped.
+pub(crate) struct ProcessGroup(pub(crate) Option<u32>);
 
-impl Drop for Group {
+impl Drop for ProcessGroup {
     fn drop(&mut self) {
         if let Some(group) = self.0.and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
             // The group may be gone already.
@@ -49,7 +49,7 @@ pub(super) async fn ask(target: &Target, command: &[String], deadline: Deadline)
         .kill_on_drop(true)
         .spawn()
         .map_err(|error| CheckFailure::unwell(format!("{program} cannot be started: {error}")))?;
-    let _group = Group(child.id());
+    let _group = ProcessGroup(child.id());
     let status = deadline.within(program, child.wait()).await?.map_err(CheckFailure::unwell)?;
     if status.success() { Ok(()) } else { Err(CheckFailure::unwell(format!("{program} ended with {status}"))) }
 }

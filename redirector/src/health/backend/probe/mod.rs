@@ -26,6 +26,7 @@ mod tests;
 mod tls;
 mod via_vip;
 
+pub(crate) use command::ProcessGroup;
 use connect::{Deadline, Route, Stream};
 use neighbour::NeighbourProber;
 pub(crate) use prober::Prober;

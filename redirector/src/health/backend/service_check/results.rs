@@ -60,6 +60,14 @@ impl ServiceResults {
         closed
     }
 
+    /// Returns when the last check succeeded, if a service fails. Without a service: if the whole path fails.
+    pub(crate) fn failed_after(&self, service: Option<u16>) -> Option<Time> {
+        let own =
+            self.0.iter().filter(|(id, _)| Some(*id) == service).filter_map(|(_, port)| port.failed_after()).min();
+        let all = self.0.iter().filter_map(|(_, port)| port.failed_after()).max();
+        own.or(all.filter(|_| self.result() == CheckResult::Unhealthy))
+    }
+
     /// Returns whether there are no checks.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()

@@ -1,0 +1,82 @@
+//! Keeps the ledger on disk. A thread of its own writes it, since the disk may hang.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io, thread};
+
+use crossbeam::channel::{Receiver, Sender, bounded};
+use redirector_base::breaker::Breaker;
+use redirector_base::event_log::{EventLog, Kind};
+use redirector_base::file;
+
+use super::ledger::Ledger;
+
+pub(super) const FILE: &str = "availability.json";
+const FORMAT: &str = "1";
+
+/// Pause after a failed write.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// How long a stopping agent waits for the last write.
+const END_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Reads the ledger in a data directory. If it cannot be used, the time that it covered is unknown.
+pub(super) fn read(data: &Path, event_log: &EventLog) -> Ledger {
+    let why = match fs::read_to_string(data.join(FILE)).map(|text| file::open(FORMAT, &text)) {
+        Ok(Some(ledger)) => return ledger,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ledger::default(),
+        Ok(None) => "it is damaged".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    event_log.note(
+        Kind::Damage,
+        None,
+        format!("cannot read {FILE}, so this node's earlier downtime is unknown: {why}"),
+    );
+    Ledger::default()
+}
+
+/// Writes a ledger, and returns when it is on disk.
+pub(super) fn write(data: &Path, ledger: &Ledger) -> io::Result<()> {
+    file::replace(&data.join(FILE), file::seal(FORMAT, ledger)?.as_bytes(), file::SECRET)
+}
+
+/// Passes ledgers to the thread.
+pub(super) struct LedgerWriter {
+    next: Sender<Ledger>,
+    /// Takes back a ledger that still waits.
+    waiting: Receiver<Ledger>,
+    /// Closes when the thread has ended.
+    ended: Receiver<()>,
+}
+
+impl LedgerWriter {
+    pub(super) fn start(data: PathBuf, breaker: Arc<Breaker>) -> io::Result<Self> {
+        let ((next, waiting), (running, ended)) = (bounded::<Ledger>(1), bounded(0));
+        let ledgers = waiting.clone();
+        thread::Builder::new().name("availability".to_owned()).spawn(move || {
+            let _running = running;
+            for ledger in &ledgers {
+                // The circuit breaker logs failures.
+                while breaker.call(|| write(&data, &ledger)).is_err() && ledgers.is_empty() {
+                    thread::sleep(RETRY_PAUSE);
+                }
+            }
+        })?;
+        Ok(Self { next, waiting, ended })
+    }
+
+    /// Has a ledger written instead of one that still waits. Never blocks.
+    pub(super) fn save(&self, ledger: Ledger) {
+        let _ = self.waiting.try_recv();
+        // There is room now, since nobody else sends.
+        let _ = self.next.try_send(ledger);
+    }
+
+    /// Waits a short time until the last ledger is on disk.
+    pub(super) fn end(self) {
+        drop(self.next);
+        let _ = self.ended.recv_timeout(END_TIMEOUT);
+    }
+}

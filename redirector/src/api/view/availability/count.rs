@@ -1,0 +1,238 @@
+//! Counts the downtime of each service from the ledgers of all nodes.
+//!
+//! | at some time | the service counts as |
+//! |---|---|
+//! | a node has recorded that its VIP had no holder | down |
+//! | else: a node saw it up | up: a node that is cut off finds all backends dead |
+//! | else: a node saw it down | down |
+//! | else | unknown |
+
+use std::collections::{BTreeSet, HashMap};
+use std::ops::Range;
+use std::time::{Duration, UNIX_EPOCH};
+
+use super::intervals::Intervals;
+use super::{Availability, AvailabilityOptions, Outage, Period, ServiceAvailability};
+use crate::agent::history::{OutageCause, RecordedOutage};
+use crate::api::Problem;
+use crate::api::view::past::{ClusterHistory, PlacedHistory};
+use crate::api::view::{FaultKind, Incident};
+
+const DAY_MS: u64 = 86_400_000;
+
+/// How far the times of an outage and of its incident may differ, in ms.
+const SLACK_MS: u64 = 2000;
+
+/// A day, month or year: its name, and its time.
+type CalendarPeriod = (String, Range<u64>);
+
+/// The ledger of one node, by this node's wall clock.
+struct NodeRecords<'a> {
+    node: &'a PlacedHistory,
+    observed: Intervals,
+    /// By service.
+    outages: HashMap<&'a str, Vec<(Range<u64>, &'a RecordedOutage)>>,
+}
+
+impl<'a> NodeRecords<'a> {
+    fn of(node: &'a PlacedHistory) -> Self {
+        let time = |start, length_ms| node.place(start)..node.place(start) + length_ms;
+        let ledger = &node.history.ledger;
+        let mut outages: HashMap<&str, Vec<_>> = HashMap::new();
+        for outage in &ledger.outages {
+            for service in &outage.services {
+                outages.entry(service).or_default().push((time(outage.start, outage.length_ms), outage));
+            }
+        }
+        Self { node, observed: ledger.spans.iter().map(|span| time(span.start, span.length_ms)).collect(), outages }
+    }
+
+    fn outages_of(&self, service: &str) -> &[(Range<u64>, &'a RecordedOutage)] {
+        self.outages.get(service).map_or(&[], Vec::as_slice)
+    }
+}
+
+/// Returns the availability of the services that this node knows.
+pub(super) fn count(
+    history: &ClusterHistory,
+    incidents: &[Incident],
+    options: &AvailabilityOptions,
+) -> Result<Availability, Problem> {
+    let target_percent = options.target;
+    if !(target_percent > 0.0 && target_percent < 100.0) {
+        return Err(Problem::bad_request(format!("the target {target_percent} is not between 0 and 100 per cent")));
+    }
+    let date = options.date.clone().unwrap_or_else(|| date_of(history.now_ms));
+    let Some(periods) = calendar(&date) else {
+        return Err(Problem::bad_request(format!("{date:?} is not a date: write it as in 2026-12-25")));
+    };
+    let mut names: BTreeSet<&String> =
+        history.nodes.iter().flat_map(|node| node.history.ledger.services.keys()).collect();
+    if let Some(wanted) = &options.service {
+        names.retain(|name| *name == wanted);
+        if names.is_empty() {
+            return Err(Problem::not_found(format!(
+                "there is no service {wanted}: `redirector get services` lists them"
+            )));
+        }
+    }
+    let records: Vec<NodeRecords<'_>> = history.nodes.iter().map(NodeRecords::of).collect();
+    let services = names.into_iter().map(|name| {
+        let (up, down) = up_and_down(name, &records, history.now_ms);
+        let year = &periods[2].1;
+        let times = down.ranges().filter(|time| time.start < year.end && time.end > year.start);
+        let outages: Vec<Outage> = times.map(|time| outage(name, time, &records, incidents)).collect();
+        let [day, month, year] =
+            periods.clone().map(|period| sum_up(period, [&up, &down], &outages, history.now_ms, target_percent));
+        ServiceAvailability { name: name.clone(), day, month, year, outages }
+    });
+    Ok(Availability { target_percent, services: services.collect(), unanswered: history.unanswered.clone() })
+}
+
+/// Returns the times in which a service was up, and those in which it was down.
+fn up_and_down(service: &str, records: &[NodeRecords<'_>], now_ms: u64) -> (Intervals, Intervals) {
+    let (mut observed, mut served, mut without_holder) = (Vec::new(), Vec::new(), Vec::new());
+    for node in records {
+        let Some(since) = node.node.history.ledger.services.get(service) else { continue };
+        let times = |cause| {
+            let outages = node.outages_of(service).iter().filter(move |(_, outage)| outage.cause == cause);
+            outages.map(|(time, _)| time.start..time.end.min(now_ms))
+        };
+        let own: Intervals = node.observed.within(node.node.place(*since)..now_ms).collect();
+        served.extend(own.without(&times(OutageCause::NoBackend).collect()).ranges());
+        observed.extend(own.ranges());
+        without_holder.extend(times(OutageCause::NoHolder));
+    }
+    let up = Intervals::from_iter(served).without(&without_holder.iter().cloned().collect());
+    let down = observed.into_iter().chain(without_holder).collect::<Intervals>().without(&up);
+    (up, down)
+}
+
+/// Describes a time in which a service was down.
+fn outage(service: &str, time: Range<u64>, records: &[NodeRecords<'_>], incidents: &[Incident]) -> Outage {
+    let all = records.iter().flat_map(|node| node.outages_of(service));
+    let reports: Vec<_> = all.filter(|(other, _)| other.start < time.end && other.end > time.start).collect();
+    let first =
+        reports.iter().map(|(other, outage)| (other.start + outage.detect_ms, outage.cause)).min_by_key(|(at, _)| *at);
+    let (noticed_at_ms, cause) = first.unwrap_or((time.start, OutageCause::NoBackend));
+    let is_its_incident = |incident: &&Incident| {
+        matches!(incident.kind, FaultKind::Node | FaultKind::Vip) == (cause == OutageCause::NoHolder)
+            && incident.started_at_ms <= noticed_at_ms + SLACK_MS
+            && incident.ended_at_ms.is_none_or(|end| time.start <= end + SLACK_MS)
+            && incident.services.iter().any(|touched| touched == service)
+    };
+    let down_ms = time.end - time.start;
+    Outage {
+        started_at_ms: time.start,
+        down_ms,
+        detect_ms: noticed_at_ms.saturating_sub(time.start).min(down_ms),
+        is_open: reports.iter().any(|(other, outage)| outage.is_open && other.end <= time.end),
+        cause: match cause {
+            OutageCause::NoBackend => "no backend passed its checks".to_owned(),
+            OutageCause::NoHolder => "the holder of its VIP had failed".to_owned(),
+        },
+        incident: incidents.iter().rfind(is_its_incident).map(|incident| incident.number),
+    }
+}
+
+fn sum_up(
+    (name, time): CalendarPeriod,
+    [up, down]: [&Intervals; 2],
+    outages: &[Outage],
+    now_ms: u64,
+    target: f64,
+) -> Period {
+    let (up_ms, down_ms) = (up.length_within(time.clone()), down.length_within(time.clone()));
+    let overlaps =
+        |outage: &&Outage| outage.started_at_ms < time.end && outage.started_at_ms + outage.down_ms > time.start;
+    let outages = || outages.iter().filter(overlaps);
+    let mean = |times: Vec<u64>| times.iter().sum::<u64>().checked_div(times.len() as u64);
+    Period {
+        name,
+        up_ms,
+        down_ms,
+        unknown_ms: now_ms.min(time.end).saturating_sub(time.start + up_ms + down_ms),
+        budget_ms: ((time.end - time.start) as f64 * (100.0 - target) / 100.0).round() as u64,
+        up_percent: (up_ms + down_ms > 0).then(|| up_ms as f64 * 100.0 / (up_ms + down_ms) as f64),
+        mean_detect_ms: mean(outages().map(|outage| outage.detect_ms).collect()),
+        mean_recover_ms: mean(outages().filter(|outage| !outage.is_open).map(|outage| outage.down_ms).collect()),
+        incidents: outages().filter_map(|outage| outage.incident).collect::<BTreeSet<_>>().into_iter().collect(),
+    }
+}
+
+fn date_of(at_ms: u64) -> String {
+    let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(at_ms)).to_string();
+    time.split('T').next().unwrap_or_default().to_owned()
+}
+
+/// Returns the day, the month and the year of a date such as `2026-12-25`.
+fn calendar(date: &str) -> Option<[CalendarPeriod; 3]> {
+    let start = |date: &str| {
+        let time = humantime::parse_rfc3339(&format!("{date}T00:00:00Z")).ok()?;
+        Some(time.duration_since(UNIX_EPOCH).ok()?.as_millis() as u64)
+    };
+    let day = start(date)?;
+    let (year, month): (u32, u32) = (date.get(..4)?.parse().ok()?, date.get(5..7)?.parse().ok()?);
+    let first = |year: u32, month: u32| start(&format!("{year}-{month:02}-01"));
+    Some([
+        (date.to_owned(), day..day + DAY_MS),
+        (format!("{year}-{month:02}"), first(year, month)?..first(year + month / 12, month % 12 + 1)?),
+        (year.to_string(), first(year, 1)?..first(year + 1, 1)?),
+    ])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::agent::history::ObservedSpan;
+    use crate::api::view::past::tests::{at, cluster};
+
+    /// Time of the day at which the samples start.
+    const MORNING_MS: u64 = 8 * 3_600_000;
+
+    fn record(node: &mut PlacedHistory, spans: &[(u64, u64)], outages: &[(u64, u64, OutageCause)]) {
+        let ledger = &mut node.history.ledger;
+        ledger.services.insert("web".to_owned(), at(1000));
+        ledger
+            .spans
+            .extend(spans.iter().map(|&(start, end)| ObservedSpan { start: at(start), length_ms: end - start }));
+        ledger.outages.extend(outages.iter().map(|&(start, end, cause)| RecordedOutage {
+            start: at(start),
+            length_ms: end - start,
+            detect_ms: 200,
+            is_open: false,
+            cause,
+            services: ["web".to_owned()].into(),
+        }));
+    }
+
+    fn options(date: Option<&str>, target: f64) -> AvailabilityOptions {
+        AvailabilityOptions { service: None, date: date.map(str::to_owned), target }
+    }
+
+    #[test]
+    fn only_observed_time_is_up_and_one_node_does_not_make_it_down() {
+        use OutageCause::{NoBackend, NoHolder};
+        let mut history = cluster(2, 100_000);
+        let first = [(10_000, 14_000, NoBackend), (20_000, 20_300, NoHolder)];
+        record(&mut history.nodes[0], &[(0, 50_000), (80_000, 100_000)], &first);
+        // The second outage is its own: it was cut off.
+        record(&mut history.nodes[1], &[(0, 60_000)], &[(10_100, 15_000, NoBackend), (30_000, 40_000, NoBackend)]);
+        let web = count(&history, &[], &options(None, 99.999)).unwrap().services.remove(0);
+        let day = &web.day;
+        assert_eq!((day.up_ms, day.down_ms, day.unknown_ms), (74_800, 4200, MORNING_MS + 1000 + 20_000));
+        assert_eq!((day.mean_detect_ms, day.mean_recover_ms), (Some(150), Some(2100)));
+        let budgets = [&web.day, &web.month, &web.year].map(|period| (period.name.as_str(), period.budget_ms));
+        assert_eq!(budgets, [("2027-01-15", 864), ("2027-01", 26_784), ("2027", 315_360)]);
+        let earlier = count(&history, &[], &options(Some("2026-12-31"), 99.9)).unwrap().services.remove(0);
+        assert_eq!((earlier.day.unknown_ms, earlier.year.up_percent, earlier.outages.len()), (DAY_MS, None, 0));
+        assert_eq!(earlier.month.budget_ms, 31 * 86_400);
+    }
+
+    #[test]
+    fn wrong_options_are_rejected() {
+        for wrong in [options(Some("2027-02-30"), 99.0), options(Some("today"), 99.0), options(None, 100.0)] {
+            assert_eq!(count(&cluster(1, 0), &[], &wrong).unwrap_err().status, 400, "{wrong:?}");
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! Decides which events belong to the same fault.
+//!
+//! Nodes come first: a node that is cut off also finds its peers, its backends and the majority gone. That is all part of
+//! its own fault.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use redirector_base::event_log::{Fact, FactKind};
+
+use super::FaultKind;
+use crate::agent::history::PastEvent;
+
+/// Faults that are noticed within this time have the same cause, in ms. Nodes also report one change within it.
+pub(super) const TOGETHER_MS: u64 = 2000;
+
+/// How long after a node's return the cluster may still recover from its fault, in ms.
+const AFTERMATH_MS: u64 = 10_000;
+
+/// How long after a node's return the cluster may become redundant because of that, in ms.
+const REDUNDANT_WITHIN_MS: u64 = 600_000;
+
+/// An event of some node, by this node's wall clock.
+#[derive(Clone, Copy)]
+pub(super) struct Seen<'a> {
+    pub(super) at_ms: u64,
+    pub(super) node: &'a str,
+    pub(super) event: &'a PastEvent,
+}
+
+/// The same with its fact.
+pub(super) type SeenFact<'a> = (Seen<'a>, &'a Fact);
+
+/// A fault and its events.
+pub(super) struct Fault<'a> {
+    noticed_at_ms: u64,
+    pub(super) facts: Vec<SeenFact<'a>>,
+    pub(super) services: BTreeSet<&'a str>,
+    subjects: BTreeMap<(FaultKind, &'a str), Subject<'a>>,
+}
+
+/// Something that has failed.
+#[derive(Default)]
+struct Subject<'a> {
+    /// The nodes that say so.
+    witnesses: BTreeSet<&'a str>,
+    back_at_ms: Option<u64>,
+}
+
+/// Returns what a fact says has failed or is back, and whether it is back.
+fn subjects(fact: &Fact) -> Option<(Vec<(FaultKind, &str)>, bool)> {
+    let (kind, is_back) = match fact.kind {
+        FactKind::NodeSuspected | FactKind::NodeDown => (FaultKind::Node, false),
+        FactKind::NodeBack => (FaultKind::Node, true),
+        FactKind::BackendSuspected | FactKind::BackendDown => (FaultKind::Backend, false),
+        FactKind::BackendBack => (FaultKind::Backend, true),
+        FactKind::ServiceDown => (FaultKind::Service, false),
+        FactKind::ServiceBack => (FaultKind::Service, true),
+        FactKind::VipSilent => (FaultKind::Vip, false),
+        FactKind::VipBack => (FaultKind::Vip, true),
+        FactKind::MajorityLost => return Some((vec![(FaultKind::Majority, "")], false)),
+        FactKind::MajorityBack => return Some((vec![(FaultKind::Majority, "")], true)),
+        FactKind::VipAcquired | FactKind::Redundant => return None,
+    };
+    Some((fact.subjects.iter().map(|name| (kind, name.as_str())).collect(), is_back))
+}
+
+impl<'a> Fault<'a> {
+    /// Returns the kind of what has failed first in the chain of causes.
+    pub(super) fn kind(&self) -> FaultKind {
+        self.subjects.keys().next().map_or(FaultKind::Majority, |(kind, _)| *kind)
+    }
+
+    /// Returns what has failed. Both sides of a partition suspect each other: the side that more nodes suspect has failed.
+    fn failed(&self) -> impl Iterator<Item = (&(FaultKind, &'a str), &Subject<'a>)> {
+        let witnesses = self.subjects.values().map(|subject| subject.witnesses.len());
+        let least = if self.kind() == FaultKind::Node { witnesses.max().unwrap_or(0) } else { 0 };
+        self.subjects.iter().filter(move |(_, subject)| subject.witnesses.len() >= least)
+    }
+
+    /// Returns the names of what has failed, without the services that went down because of that.
+    pub(super) fn names(&self) -> impl Iterator<Item = &'a str> {
+        let own = self.kind();
+        self.failed().filter(move |((kind, name), _)| *kind == own && !name.is_empty()).map(|((_, name), _)| *name)
+    }
+
+    /// Returns when all was back.
+    pub(super) fn ended_at_ms(&self) -> Option<u64> {
+        self.failed().try_fold(0, |last, (_, subject)| Some(subject.back_at_ms?.max(last)))
+    }
+
+    /// Ends the fault with its last event, if the events of its end are lost.
+    pub(super) fn end_unless(&mut self, still_fails: impl Fn(FaultKind, &str) -> bool) {
+        let last = self.facts.last().map(|(seen, _)| seen.at_ms);
+        for (_, subject) in self.subjects.iter_mut().filter(|((kind, name), _)| !still_fails(*kind, name)) {
+            subject.back_at_ms = subject.back_at_ms.or(last);
+        }
+    }
+
+    fn covers(&self, at_ms: u64, aftermath_ms: u64) -> bool {
+        self.noticed_at_ms <= at_ms + TOGETHER_MS && self.ended_at_ms().is_none_or(|end| at_ms <= end + aftermath_ms)
+    }
+
+    /// Returns whether a further failure is part of this fault.
+    fn includes(&self, (seen, fact): SeenFact<'a>, failed: &[(FaultKind, &'a str)]) -> bool {
+        // A commit may arrive just after the return.
+        let is_commit = matches!(fact.kind, FactKind::NodeDown | FactKind::BackendDown);
+        let is_recent = |back_at_ms: u64| is_commit && seen.at_ms <= back_at_ms + TOGETHER_MS;
+        let is_known = |key| self.subjects.get(key).is_some_and(|subject| subject.back_at_ms.is_none_or(is_recent));
+        if failed.iter().any(is_known)
+            && (self.kind() != FaultKind::Node || self.names().any(|name| failed[0].1 == name))
+        {
+            return true;
+        }
+        let is_effect =
+            fact.kind == FactKind::ServiceDown && failed.iter().any(|(_, name)| self.services.contains(name));
+        (is_effect || seen.at_ms <= self.noticed_at_ms + TOGETHER_MS) && self.ended_at_ms().is_none()
+    }
+}
+
+/// Groups the facts of all nodes, which are sorted by time.
+pub(super) fn find<'a>(facts: &[SeenFact<'a>]) -> Vec<Fault<'a>> {
+    let kind = |(_, fact): &SeenFact<'a>| subjects(fact).and_then(|(subjects, _)| Some(subjects.first()?.0));
+    let mut faults = group(facts.iter().copied().filter(|fact| kind(fact) == Some(FaultKind::Node)));
+    let [mut of_backends, mut of_vips, mut of_majority] = [const { Vec::new() }; 3];
+    for &(seen, fact) in facts.iter().filter(|fact| kind(fact) != Some(FaultKind::Node)) {
+        let is_part = |fault: &&mut Fault<'a>| match fact.kind {
+            FactKind::Redundant => fault.noticed_at_ms <= seen.at_ms && fault.covers(seen.at_ms, REDUNDANT_WITHIN_MS),
+            FactKind::VipAcquired | FactKind::MajorityLost | FactKind::MajorityBack => {
+                fault.covers(seen.at_ms, AFTERMATH_MS)
+            }
+            FactKind::VipSilent => seen.at_ms.abs_diff(fault.noticed_at_ms) <= TOGETHER_MS,
+            _ => fault.covers(seen.at_ms, 0) && fault.names().any(|name| name == seen.node),
+        };
+        let is_back = subjects(fact).is_some_and(|(_, is_back)| is_back);
+        // A return before the fault ends an earlier one.
+        let fault = faults.iter_mut().rev().filter(|fault| !is_back || fault.noticed_at_ms <= seen.at_ms).find(is_part);
+        let is_separate = fault.is_none() || is_back;
+        fault.into_iter().for_each(|fault| fault.facts.push((seen, fact)));
+        match kind(&(seen, fact)) {
+            Some(FaultKind::Majority) if is_separate => of_majority.push((seen, fact)),
+            Some(FaultKind::Vip) if is_separate => of_vips.push((seen, fact)),
+            Some(_) if is_separate => of_backends.push((seen, fact)),
+            _ => {}
+        }
+    }
+    faults.extend([of_backends, of_vips, of_majority].into_iter().flat_map(|facts| group(facts.into_iter())));
+    faults.iter_mut().for_each(|fault| fault.facts.sort_by_key(|(seen, _)| seen.at_ms));
+    faults
+}
+
+/// Groups facts about failures and returns.
+fn group<'a>(facts: impl Iterator<Item = SeenFact<'a>>) -> Vec<Fault<'a>> {
+    let mut faults: Vec<Fault<'a>> = Vec::new();
+    // The last fault of each subject.
+    let mut last: BTreeMap<(FaultKind, &str), usize> = BTreeMap::new();
+    for (seen, fact) in facts {
+        let Some((subjects, is_back)) = subjects(fact) else { continue };
+        if is_back {
+            let mut ended = BTreeSet::new();
+            for (key, &index) in subjects.iter().filter_map(|key| last.get_key_value(key)) {
+                let back_at_ms = *faults[index].subjects.entry(*key).or_default().back_at_ms.get_or_insert(seen.at_ms);
+                ended.extend((seen.at_ms <= back_at_ms + AFTERMATH_MS).then_some(index));
+            }
+            ended.into_iter().for_each(|index| faults[index].facts.push((seen, fact)));
+            continue;
+        }
+        let index = faults.iter().rposition(|fault| fault.includes((seen, fact), &subjects)).unwrap_or_else(|| {
+            let (facts, services, subjects) = Default::default();
+            faults.push(Fault { noticed_at_ms: seen.at_ms, facts, services, subjects });
+            faults.len() - 1
+        });
+        for key in subjects {
+            // A restarted agent reports all that has failed at once. Each subject stays in its own fault.
+            let is_open = |other: &&usize| faults[**other].subjects[&key].back_at_ms.is_none();
+            if key.0 != FaultKind::Node && last.get(&key).filter(is_open).is_some_and(|other| *other != index) {
+                continue;
+            }
+            let subject = faults[index].subjects.entry(key).or_default();
+            subject.witnesses.insert(seen.node);
+            subject.back_at_ms =
+                subject.back_at_ms.filter(|_| matches!(fact.kind, FactKind::NodeDown | FactKind::BackendDown));
+            last.insert(key, index);
+        }
+        faults[index].services.extend(fact.services.iter().map(String::as_str));
+        faults[index].facts.push((seen, fact));
+    }
+    faults
+}

@@ -1,0 +1,113 @@
+use redirector_base::event_log::FactKind::*;
+use redirector_base::event_log::{Fact, FactKind, Kind};
+
+use super::*;
+use crate::agent::history::PastEvent;
+use crate::api::view::past::tests::{START_MS, at, cluster};
+
+/// Time, the nodes that see it, what they see, and its subjects. Suspicions follow 300 ms of silence.
+type Line<'a> = (u64, &'a [usize], FactKind, &'a str);
+
+fn incidents_of(lines: &[Line<'_>], failing: &str) -> Vec<Incident> {
+    let mut history = cluster(3, 1_000_000);
+    history.nodes[0].history.failing = failing.split_whitespace().map(str::to_owned).collect();
+    for (ms, nodes, kind, subjects) in lines {
+        for (later_ms, node) in (0..).zip(*nodes) {
+            let mut fact = Fact::new(*kind, subjects.split_whitespace().map(str::to_owned));
+            if matches!(kind, NodeSuspected | BackendSuspected) {
+                (fact.silent_ms, fact.services) = (300, vec!["web".to_owned()]);
+            }
+            let event = PastEvent { at: at(ms + later_ms), kind: Kind::Peer, message: String::new(), fact: Some(fact) };
+            history.nodes[node - 1].history.events.push(event);
+        }
+    }
+    find(&history)
+}
+
+/// Returns title, start and end.
+fn outline(incidents: &[Incident]) -> Vec<(&str, u64, Option<u64>)> {
+    let end = |one: &Incident| one.ended_at_ms.map(|at_ms| at_ms - START_MS);
+    incidents.iter().map(|one| (one.title.as_str(), one.started_at_ms - START_MS, end(one))).collect()
+}
+
+fn stages(incident: &Incident) -> Vec<Stage> {
+    incident.timeline.iter().filter_map(|entry| entry.stage).collect()
+}
+
+#[test]
+fn both_sides_of_a_partition_make_one_incident() {
+    let incidents = incidents_of(
+        &[
+            (10_000, &[1, 2], NodeSuspected, "n3"),
+            (10_020, &[1], VipAcquired, "192.0.2.1"),
+            (10_300, &[3], NodeSuspected, "n1"),
+            (10_300, &[3], NodeSuspected, "n2"),
+            (11_000, &[3], MajorityLost, ""),
+            (11_500, &[3], BackendSuspected, "web/a web/b"),
+            (13_000, &[3], ServiceDown, "web"),
+            (15_000, &[1, 2], NodeDown, "n3"),
+            (30_000, &[1, 2], NodeBack, "n3"),
+            (32_000, &[2, 1], FactKind::Redundant, ""),
+        ],
+        "",
+    );
+    assert_eq!(outline(&incidents), [("node n3 failed", 9700, Some(30_000))]);
+    use Stage::*;
+    let expected = [LastSignOfLife, Suspected, Switched, Switched, Committed, Back, Redundant];
+    assert_eq!(stages(&incidents[0]), expected);
+    assert_eq!((incidents[0].detect_ms, incidents[0].recover_ms), (Some(300), Some(320)));
+    assert_eq!(incidents[0].services, ["web"]);
+}
+
+#[test]
+fn each_fault_has_its_own_incident() {
+    let incidents = incidents_of(
+        &[
+            (10_000, &[1, 2, 3], BackendSuspected, "web/a"),
+            (10_100, &[1, 2, 3], BackendDown, "web/a"),
+            (20_000, &[1, 2], NodeSuspected, "n3"),
+            (30_000, &[1, 2], BackendSuspected, "web/b"),
+            (30_100, &[1, 2], ServiceDown, "web"),
+            // A restarted agent finds both again.
+            (35_000, &[2], BackendSuspected, "web/a web/b"),
+            (40_000, &[1, 2], BackendBack, "web/b"),
+            (40_000, &[1, 2], ServiceBack, "web"),
+            (50_000, &[1, 2], NodeBack, "n3"),
+            (70_000, &[1, 2], NodeSuspected, "n3"),
+        ],
+        "web/a n3",
+    );
+    let expected = [
+        ("backend web/a failed", 9700, None),
+        ("node n3 failed", 19_700, Some(50_000)),
+        ("backend web/b failed", 29_700, Some(40_000)),
+        ("node n3 failed", 69_700, None),
+    ];
+    assert_eq!(outline(&incidents), expected);
+    assert_eq!(incidents.iter().map(|one| one.number).collect::<Vec<_>>(), [1, 2, 3, 4]);
+    assert_eq!((incidents[0].recover_ms, incidents[2].recover_ms), (Some(402), Some(10_300)));
+}
+
+#[test]
+fn silent_vip_is_an_incident_unless_its_holder_has_died() {
+    let incidents = incidents_of(
+        &[
+            (10_000, &[1], VipSilent, "192.0.2.1"),
+            (20_000, &[1], VipBack, "192.0.2.1"),
+            (30_000, &[1], VipSilent, "192.0.2.1"),
+            (31_000, &[1, 2], NodeSuspected, "n3"),
+        ],
+        "n3 192.0.2.1",
+    );
+    assert_eq!(
+        outline(&incidents),
+        [("VIP 192.0.2.1 fell silent", 10_000, Some(20_000)), ("node n3 failed", 30_700, None)]
+    );
+}
+
+#[test]
+fn incident_without_its_last_event_does_not_stay_open() {
+    let incidents = incidents_of(&[(10_000, &[1], MajorityLost, ""), (20_000, &[1], ServiceDown, "web")], "");
+    let expected = [("the majority was lost", 10_000, Some(10_000)), ("service web went down", 20_000, Some(20_000))];
+    assert_eq!(outline(&incidents), expected);
+}

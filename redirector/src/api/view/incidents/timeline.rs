@@ -1,0 +1,203 @@
+//! Turns the events of a fault into an incident.
+
+use std::collections::BTreeSet;
+
+use redirector_base::event_log::{FactKind, Kind};
+
+use super::faults::{Fault, Seen, SeenFact, TOGETHER_MS};
+use super::{FaultKind, Incident, Stage, TimelineEntry};
+
+/// Other events are shown if they are this near to a step, in ms.
+const CONTEXT_MS: u64 = 3000;
+
+/// Changes of the configuration are shown from this long before the fault, in ms. They cause many.
+const CHANGES_BEFORE_MS: u64 = 60_000;
+
+/// Most lines with other events.
+const CONTEXT_MAX: usize = 30;
+
+/// Most names in a line.
+const NAMES_MAX: usize = 3;
+
+/// A change that several nodes have reported.
+struct Step<'a> {
+    kind: FactKind,
+    /// Whether the nodes that report it are those that have failed. Their view explains the fault, but is no stage of it.
+    is_inside: bool,
+    first_at_ms: u64,
+    last_at_ms: u64,
+    nodes: Vec<String>,
+    subjects: BTreeSet<&'a str>,
+}
+
+/// Returns the incident of a fault, without its number. `others` are all events without a fact, sorted by time.
+pub(super) fn incident(fault: &Fault<'_>, others: &[Seen<'_>]) -> Incident {
+    let (kind, names): (_, BTreeSet<&str>) = (fault.kind(), fault.names().collect());
+    // If two nodes suspect each other, nobody has a better view.
+    let is_failed = |seen: &Seen<'_>| kind == FaultKind::Node && names.contains(seen.node);
+    let has_outside = fault.facts.iter().any(|(seen, fact)| !is_failed(seen) && fact.kind == FactKind::NodeSuspected);
+    let is_inside = |seen: &Seen<'_>| has_outside && is_failed(seen);
+    let outside: Vec<SeenFact<'_>> = fault.facts.iter().copied().filter(|(seen, _)| !is_inside(seen)).collect();
+    let (started_at_ms, detect_ms, sign_of_life) = start(&outside);
+    let steps = steps(&fault.facts, is_inside);
+    let mut timeline: Vec<TimelineEntry> =
+        sign_of_life.into_iter().chain(steps.iter().flat_map(Step::entries)).collect();
+    timeline.extend(context(&timeline, others, started_at_ms));
+    timeline.sort_by_key(|entry| entry.at_ms);
+    let services = outside.iter().flat_map(|(_, fact)| &fact.services).cloned();
+    Incident {
+        number: 0,
+        kind,
+        title: title(kind, &names),
+        subjects: names.iter().map(|name| (*name).to_owned()).collect(),
+        started_at_ms,
+        ended_at_ms: fault.ended_at_ms(),
+        detect_ms,
+        recover_ms: recovered_at_ms(fault, &steps).map(|at_ms| at_ms.saturating_sub(started_at_ms)),
+        services: services.collect::<BTreeSet<_>>().into_iter().collect(),
+        timeline,
+    }
+}
+
+/// Returns the start of a fault, the time until a node noticed it, and the line about the last sign of life.
+fn start(facts: &[SeenFact<'_>]) -> (u64, Option<u64>, Option<TimelineEntry>) {
+    let noticed_at_ms = facts.first().map_or(0, |(seen, _)| seen.at_ms);
+    let first = facts.iter().take_while(|(seen, _)| seen.at_ms <= noticed_at_ms + TOGETHER_MS);
+    let timed = first.filter(|(_, fact)| fact.silent_ms > 0);
+    let signs =
+        timed.map(|(seen, fact)| ((seen.at_ms + fact.delay_ms).saturating_sub(fact.silent_ms), seen.node, fact.kind));
+    let Some((at_ms, node, kind)) = signs.min_by_key(|(at_ms, ..)| *at_ms) else { return (noticed_at_ms, None, None) };
+    let message = match kind {
+        FactKind::NodeSuspected | FactKind::NodeDown => "the last heartbeat arrived".to_owned(),
+        FactKind::VipSilent => "the holder last answered".to_owned(),
+        _ => "the last check succeeded".to_owned(),
+    };
+    let entry = TimelineEntry { at_ms, stage: Some(Stage::LastSignOfLife), nodes: vec![node.to_owned()], message };
+    (at_ms, Some(noticed_at_ms.saturating_sub(at_ms)), Some(entry))
+}
+
+/// Returns when traffic was served again.
+fn recovered_at_ms(fault: &Fault<'_>, steps: &[Step<'_>]) -> Option<u64> {
+    let of = |kind| steps.iter().filter(move |step| step.kind == kind && !step.is_inside);
+    let back = of(FactKind::ServiceBack).next_back().map(|step| step.first_at_ms);
+    if let Some(down) = of(FactKind::ServiceDown).next_back() {
+        return back.filter(|back| *back >= down.first_at_ms).or(fault.ended_at_ms());
+    }
+    let switched = match fault.kind() {
+        FaultKind::Node => {
+            let slots = of(FactKind::NodeSuspected).chain(of(FactKind::NodeDown)).next()?;
+            // A later takeover is the return of the VIP, or has another cause.
+            let until = of(FactKind::NodeBack).next().map_or(u64::MAX, |back| back.first_at_ms);
+            let vips = of(FactKind::VipAcquired).next().filter(|vips| vips.first_at_ms < until);
+            Some(slots.last_at_ms.max(vips.map_or(0, |vips| vips.last_at_ms)))
+        }
+        FaultKind::Backend => of(FactKind::BackendDown).next().map(|step| step.last_at_ms),
+        FaultKind::Vip => of(FactKind::VipSilent).next().map(|step| step.last_at_ms),
+        FaultKind::Service | FaultKind::Majority => None,
+    };
+    switched.or(fault.ended_at_ms())
+}
+
+/// Joins the reports of the same change.
+fn steps<'a>(facts: &[SeenFact<'a>], is_inside: impl Fn(&Seen<'a>) -> bool) -> Vec<Step<'a>> {
+    let mut steps: Vec<Step<'a>> = Vec::new();
+    for (seen, fact) in facts {
+        let (kind, is_inside) = (fact.kind, is_inside(seen));
+        let is_same = |step: &Step<'a>| (step.kind, step.is_inside) == (kind, is_inside);
+        let known = steps.iter().rposition(|step| is_same(step) && seen.at_ms <= step.first_at_ms + TOGETHER_MS);
+        let index = known.unwrap_or_else(|| {
+            let (nodes, subjects) = Default::default();
+            steps.push(Step { kind, is_inside, first_at_ms: seen.at_ms, last_at_ms: seen.at_ms, nodes, subjects });
+            steps.len() - 1
+        });
+        let step = &mut steps[index];
+        step.last_at_ms = seen.at_ms;
+        step.subjects.extend(fact.subjects.iter().map(String::as_str));
+        add_node(&mut step.nodes, seen.node);
+    }
+    steps
+}
+
+impl Step<'_> {
+    fn entries(&self) -> Vec<TimelineEntry> {
+        let names = list(&self.subjects);
+        let (stage, message) = match self.kind {
+            FactKind::NodeSuspected => (Stage::Suspected, format!("no reply from {names}")),
+            FactKind::NodeDown => (Stage::Committed, format!("committed as down: {names}")),
+            FactKind::VipAcquired => (Stage::Switched, format!("VIP acquired: {names}")),
+            FactKind::VipSilent => (Stage::Suspected, format!("no node answers for {names}")),
+            FactKind::VipBack => (Stage::Back, format!("the holder answers again for {names}")),
+            FactKind::BackendSuspected => (Stage::Suspected, format!("no path works to {names}")),
+            FactKind::BackendDown => (Stage::Committed, format!("no new flows for {names}")),
+            FactKind::NodeBack | FactKind::BackendBack => (Stage::Back, format!("back, or removed: {names}")),
+            FactKind::ServiceDown => (Stage::Down, format!("service down: {names}")),
+            FactKind::ServiceBack => (Stage::Back, format!("service up: {names}")),
+            FactKind::MajorityLost => (Stage::Down, "no majority: no changes are possible".to_owned()),
+            FactKind::MajorityBack => (Stage::Back, "a majority is reached again".to_owned()),
+            FactKind::Redundant => (Stage::Redundant, "any one node may fail again".to_owned()),
+        };
+        let entry = |at_ms, stage, message| TimelineEntry { at_ms, stage, nodes: self.nodes.clone(), message };
+        if self.is_inside {
+            return vec![entry(self.first_at_ms, None, message)];
+        }
+        let switch = match self.kind {
+            FactKind::NodeSuspected => Some("the next owners serve its slots"),
+            FactKind::VipSilent => Some("the next holder stands in"),
+            FactKind::BackendDown => Some("the other backends get the new flows"),
+            _ => None,
+        };
+        let switch = switch.map(|message| entry(self.last_at_ms, Some(Stage::Switched), message.to_owned()));
+        [entry(self.first_at_ms, Some(stage), message)].into_iter().chain(switch).collect()
+    }
+}
+
+/// Returns the other events around the lines of a timeline.
+fn context(timeline: &[TimelineEntry], others: &[Seen<'_>], started_at_ms: u64) -> Vec<TimelineEntry> {
+    let until = timeline.iter().map(|entry| entry.at_ms).max().unwrap_or(0) + CONTEXT_MS;
+    let from = others.partition_point(|seen| seen.at_ms + CHANGES_BEFORE_MS < started_at_ms);
+    let mut entries: Vec<TimelineEntry> = Vec::new();
+    for seen in others[from..].iter().take_while(|seen| seen.at_ms <= until) {
+        let is_near = timeline.iter().any(|entry| entry.at_ms.abs_diff(seen.at_ms) <= CONTEXT_MS);
+        if !is_near && seen.event.kind != Kind::Change {
+            continue;
+        }
+        let message = &seen.event.message;
+        let is_same = |entry: &&mut TimelineEntry| entry.message == *message && seen.at_ms <= entry.at_ms + TOGETHER_MS;
+        if let Some(entry) = entries.iter_mut().find(is_same) {
+            add_node(&mut entry.nodes, seen.node);
+        } else if entries.len() < CONTEXT_MAX {
+            let nodes = vec![seen.node.to_owned()];
+            entries.push(TimelineEntry { at_ms: seen.at_ms, stage: None, nodes, message: message.clone() });
+        }
+    }
+    entries
+}
+
+fn add_node(nodes: &mut Vec<String>, node: &str) {
+    if !nodes.iter().any(|known| known == node) {
+        nodes.push(node.to_owned());
+    }
+}
+
+fn title(kind: FaultKind, names: &BTreeSet<&str>) -> String {
+    let (noun, verb) = match kind {
+        FaultKind::Node => ("node", "failed"),
+        FaultKind::Backend => ("backend", "failed"),
+        FaultKind::Service => ("service", "went down"),
+        FaultKind::Vip => ("VIP", "fell silent"),
+        FaultKind::Majority => return "the majority was lost".to_owned(),
+    };
+    match names.len() {
+        1 => format!("{noun} {} {verb}", list(names)),
+        2 if kind == FaultKind::Node => format!("{noun}s {} {verb}", list(names)),
+        count => format!("{count} {noun}s {verb}"),
+    }
+}
+
+fn list(names: &BTreeSet<&str>) -> String {
+    let first = names.iter().take(NAMES_MAX).copied().collect::<Vec<_>>().join(", ");
+    match names.len().saturating_sub(NAMES_MAX) {
+        0 => first,
+        more => format!("{first} and {more} more"),
+    }
+}

@@ -1,0 +1,68 @@
+//! `availability`: the downtime of each service against a budget.
+
+use anyhow::Result;
+
+use super::events::time;
+use super::incidents::{duration, short_list, warn_unanswered};
+use super::output::{Output, cell, text_table};
+use super::target::Node;
+use crate::api::view::{self, AvailabilityOptions, Outage, Period};
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Availability {
+    #[command(flatten)]
+    options: AvailabilityOptions,
+    #[command(flatten)]
+    node: Node,
+    #[command(flatten)]
+    output: Output,
+}
+
+impl Availability {
+    pub(super) fn run(self) -> Result<()> {
+        let path = format!("/v1/availability?{}", serde_urlencoded::to_string(&self.options)?);
+        let all: view::Availability = self.node.client()?.get(&path)?;
+        warn_unanswered(&all.unanswered);
+        self.output.one(&all, || self.text(&all))
+    }
+
+    fn text(&self, all: &view::Availability) -> String {
+        let mut rows = Vec::new();
+        for service in &all.services {
+            rows.extend(
+                [&service.day, &service.month, &service.year].map(|period| period_cells(&service.name, period)),
+            );
+        }
+        let mut text = text_table("SERVICE PERIOD DOWN BUDGET USED UNKNOWN DETECT RECOVER INCIDENTS", rows);
+        text += &format!("the budget is for {} %; days are in UTC\n", all.target_percent);
+        if let ([service], Some(_)) = (&all.services[..], &self.options.service)
+            && !service.outages.is_empty()
+        {
+            text += "\n";
+            text += &text_table("START DOWN DETECT INCIDENT CAUSE", service.outages.iter().map(outage_cells).collect());
+        }
+        text
+    }
+}
+
+fn period_cells(service: &str, period: &Period) -> Vec<String> {
+    // Without an observed time, no downtime would look like good news.
+    let known = |text: String| cell(period.up_percent.map(|_| text));
+    let incidents: Vec<String> = period.incidents.iter().rev().map(usize::to_string).collect();
+    vec![
+        service.to_owned(),
+        period.name.clone(),
+        known(duration(period.down_ms)),
+        duration(period.budget_ms),
+        known(format!("{}%", (period.down_ms * 100).div_ceil(period.budget_ms.max(1)))),
+        duration(period.unknown_ms),
+        cell(period.mean_detect_ms.map(duration)),
+        cell(period.mean_recover_ms.map(duration)),
+        short_list(&incidents),
+    ]
+}
+
+fn outage_cells(outage: &Outage) -> Vec<String> {
+    let down = duration(outage.down_ms) + if outage.is_open { " so far" } else { "" };
+    vec![time(outage.started_at_ms), down, duration(outage.detect_ms), cell(outage.incident), outage.cause.clone()]
+}

@@ -1,0 +1,231 @@
+//! Incidents and downtime, held against what a client measures.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use anyhow::{Context, Result, ensure};
+use redirector::api::view::{Availability, FaultKind, Incident, Incidents, Outage, ServiceAvailability, Stage};
+use xtask::lab::{Topology, vip4};
+use xtask::traffic::{HTTP_PORT, fetch};
+
+use super::{one_service, view, wait_for_service};
+use crate::harness::consensus::wait_until_redundant;
+use crate::harness::wall_clock::WallClock;
+use crate::harness::{Cluster, wait_until};
+
+/// Time limit of the client's requests. It limits how exactly the client measures.
+const TRY: Duration = Duration::from_millis(200);
+
+#[test]
+fn incidents_and_downtime_match_what_a_client_saw() -> Result<()> {
+    let topology = Topology { backends: 2, ..Topology::for_test("incidents") };
+    let mut config = one_service(&topology).with_holders();
+    // A failover must take longer than the client's time limit, and heartbeats must find the fault before ARP probes do.
+    config.heartbeat = Some("150ms x 4".to_owned());
+    let mut cluster = Cluster::without_agents(&topology, config)?;
+    cluster.lab.route_vips_on_link()?;
+    cluster.lab.start_agents()?;
+    let holder = cluster.lab.holder(vip4(1).into())?;
+    let others: Vec<String> = cluster.lab.nodes().into_iter().filter(|node| *node != holder).collect();
+    let (asked, skewed) = (&others[0], &others[1]);
+    let clock = WallClock::of(&cluster)?;
+    clock.jump(-1)?;
+    cluster.lab.process(&format!("{skewed}-agent"))?.stop()?;
+    cluster.lab.start_agent(skewed)?;
+    wait_until_redundant(&cluster)?;
+    wait_until("the service is observed", || Ok(web(&cluster, asked)?.year.up_ms > 2000))?;
+
+    dead_backends_are_downtime(&mut cluster, asked)?;
+    let number = dead_holder_is_an_incident(&mut cluster, &holder, [asked, skewed])?;
+    clock.jump(0)?;
+    cluster.lab.heal()?;
+    incident_ends_with_redundancy(&cluster, asked, number)?;
+    downtime_survives_and_a_pause_is_unknown(&cluster, asked)
+}
+
+#[test]
+fn silent_interface_of_a_live_holder_is_downtime() -> Result<()> {
+    let topology = Topology { backends: 1, between: true, ..Topology::for_test("standin") };
+    let mut cluster = Cluster::without_agents(&topology, one_service(&topology).with_holders())?;
+    cluster.lab.join_nodes_by_fabric_a()?;
+    cluster.lab.route_vips_on_link()?;
+    cluster.lab.start_agents()?;
+    wait_until_redundant(&cluster)?;
+    wait_until("the service is observed", || Ok(web(&cluster, "n1")?.year.up_ms > 2000))?;
+    let link = cluster.lab.holder(vip4(1).into())?.parse().map_err(anyhow::Error::msg)?;
+    let measured = measure(&mut cluster, |cluster| cluster.lab.cut(&link))?;
+    let number = matching_outage(&cluster, "n1", &measured, 700)?.incident.context("the outage has no incident")?;
+    let silence = incident(&cluster, "n1", number)?;
+    ensure!(silence.services == ["web"] && has_stage(&silence, Stage::Switched), "{silence:#?}");
+    cluster.lab.heal()?;
+    wait_until("the incident is over", || Ok(incident(&cluster, "n1", number)?.ended_at_ms.is_some()))
+}
+
+fn web(cluster: &Cluster, node: &str) -> Result<ServiceAvailability> {
+    let mut found = None;
+    // The agents of a new cluster know no service during their first seconds.
+    wait_until("the service is known", || {
+        found = view::<Availability>(cluster, node, &["availability"])?.services.pop();
+        Ok(found.is_some())
+    })?;
+    found.context("no service")
+}
+
+fn incident(cluster: &Cluster, node: &str, number: usize) -> Result<Incident> {
+    view(cluster, node, &["incidents", "show", &number.to_string()])
+}
+
+fn has_stage(incident: &Incident, stage: Stage) -> bool {
+    incident.timeline.iter().any(|entry| entry.stage == Some(stage))
+}
+
+/// What a client has seen of a fault.
+#[derive(Debug)]
+struct Measured {
+    /// A time at which it was not served, by the wall clock.
+    at_ms: u64,
+    /// The time from the last good request before that until the next response.
+    down_ms: u64,
+}
+
+/// Runs a fault while a client sends requests. The fault returns when it has started.
+fn measure(cluster: &mut Cluster, fault: impl FnOnce(&mut Cluster) -> Result<Instant>) -> Result<Measured> {
+    let (client, is_over) = (cluster.lab.client(), AtomicBool::new(false));
+    let request = || {
+        let sent = Instant::now();
+        fetch((vip4(1), HTTP_PORT).into(), "/", None, TRY).ok().map(|_| sent..Instant::now())
+    };
+    let mut served_at = Vec::new();
+    let wait_for_response = || wait_until("the client is served", || Ok(client.run(request)?.is_some()));
+    wait_for_response()?;
+    served_at.push(Instant::now()..Instant::now());
+    let started = thread::scope(|scope| {
+        scope.spawn(|| {
+            client.run(|| {
+                while !is_over.load(Ordering::Relaxed) {
+                    served_at.extend(request());
+                    thread::sleep(Duration::from_millis(10));
+                }
+            })
+        });
+        let started = fault(cluster).and_then(|started| wait_for_response().map(|()| started));
+        is_over.store(true, Ordering::Relaxed);
+        started
+    })?;
+    served_at.push(Instant::now()..Instant::now());
+    let during = started + TRY;
+    let gap = served_at
+        .windows(2)
+        .find(|pair| (pair[0].start..pair[1].start).contains(&during))
+        .context("the fault had no effect")?;
+    let at_ms = (UNIX_EPOCH.elapsed()? - during.elapsed()).as_millis() as u64;
+    Ok(Measured { at_ms, down_ms: (gap[1].end - gap[0].start).as_millis() as u64 })
+}
+
+/// Waits for the outage that a client has measured. The nodes may count `more_ms` on top of it.
+fn matching_outage(cluster: &Cluster, node: &str, measured: &Measured, more_ms: u64) -> Result<Outage> {
+    /// The client notices a recovery only with its next request, and may have to wait for a CPU.
+    const LESS_MS: u64 = 1000;
+    let is_it =
+        |one: &Outage| !one.is_open && (one.started_at_ms..one.started_at_ms + one.down_ms).contains(&measured.at_ms);
+    let find = || anyhow::Ok(web(cluster, node)?.outages.into_iter().find(is_it));
+    wait_until(&format!("an outage is recorded around {measured:?}"), || Ok(find()?.is_some()))?;
+    let (outage, measured_ms) = (find()?.context("the outage is gone")?, measured.down_ms);
+    println!("{}: the client measured {measured_ms} ms, the nodes {} ms", outage.cause, outage.down_ms);
+    ensure!(
+        outage.down_ms + LESS_MS >= measured_ms && outage.down_ms <= measured_ms + more_ms,
+        "{outage:?} {measured:?}"
+    );
+    ensure!(outage.detect_ms > 0 && outage.detect_ms <= outage.down_ms, "{outage:?}");
+    Ok(outage)
+}
+
+fn dead_backends_are_downtime(cluster: &mut Cluster, asked: &str) -> Result<()> {
+    let measured = measure(cluster, |cluster| {
+        ["b1", "b2"].into_iter().for_each(|backend| cluster.lab.stop_server(backend));
+        let stopped = Instant::now();
+        wait_for_service(cluster, asked, false)?;
+        wait_until("the outage has lasted 6 s", || {
+            Ok(web(cluster, asked)?.outages.iter().any(|outage| outage.is_open && outage.down_ms > 6000))
+        })?;
+        cluster.lab.serve().map(|()| stopped)
+    })?;
+    wait_for_service(cluster, asked, true)?;
+    // The nodes count from the last good check until the checks have passed again.
+    let outage = matching_outage(cluster, asked, &measured, 3500)?;
+    let number = outage.incident.context("the outage has no incident")?;
+    wait_until("the incident is over", || Ok(incident(cluster, asked, number)?.ended_at_ms.is_some()))?;
+    let incident = incident(cluster, asked, number)?;
+    ensure!(incident.kind == FaultKind::Backend && incident.services == ["web"], "{incident:#?}");
+    ensure!(has_stage(&incident, Stage::Down) && incident.recover_ms >= Some(6000), "{incident:#?}");
+    ensure!(web(cluster, asked)?.year.incidents.contains(&number));
+    Ok(())
+}
+
+/// Kills the holder. The second of the others has a clock that is a year behind. Returns the number of the incident.
+fn dead_holder_is_an_incident(cluster: &mut Cluster, holder: &str, [asked, skewed]: [&str; 2]) -> Result<usize> {
+    let measured = measure(cluster, |cluster| cluster.lab.kill(holder))?;
+    let outage = matching_outage(cluster, asked, &measured, 500)?;
+    let number = outage.incident.context("the outage has no incident")?;
+    wait_until("the death is committed", || Ok(has_stage(&incident(cluster, asked, number)?, Stage::Committed)))
+        .with_context(|| format!("{:#?}", view::<Incidents>(cluster, asked, &["incidents"])))?;
+    let all: Incidents = view(cluster, asked, &["incidents"])?;
+    let death = &all.incidents[number - 1];
+    ensure!(all.unanswered == [holder] && death.subjects == [holder] && death.services == ["web"], "{all:#?}");
+    ensure!(death.ended_at_ms.is_none() && death.started_at_ms.abs_diff(outage.started_at_ms) < 500, "{death:#?}");
+    ensure!(death.detect_ms >= Some(450) && death.recover_ms >= death.detect_ms, "{death:#?}");
+    let first = |stage| death.timeline.iter().position(|entry| entry.stage == Some(stage));
+    let order = [Stage::LastSignOfLife, Stage::Suspected, Stage::Switched, Stage::Committed].map(first);
+    ensure!(order[0].is_some() && order.is_sorted(), "{death:#?}");
+    let suspected = death.timeline.iter().find(|entry| entry.message.starts_with("no reply from"));
+    ensure!(
+        suspected.is_some_and(|entry| entry.nodes.len() == 2),
+        "the node with the wrong clock is not in the same line: {death:#?}"
+    );
+    let there = incident(cluster, skewed, number)?;
+    let behind_days = (death.started_at_ms + 1000 - there.started_at_ms) / 86_400_000;
+    ensure!(there.subjects == [holder] && behind_days == 365, "{there:#?}");
+    Ok(number)
+}
+
+fn incident_ends_with_redundancy(cluster: &Cluster, asked: &str, number: usize) -> Result<()> {
+    wait_until("the incident is over, and the cluster is redundant", || {
+        let incident = incident(cluster, asked, number)?;
+        Ok(incident.ended_at_ms.is_some()
+            && has_stage(&incident, Stage::Back)
+            && has_stage(&incident, Stage::Redundant))
+    })?;
+    let number = number.to_string();
+    for (command, part) in [
+        (&["incidents"][..], " failed "),
+        (&["incidents", "show", &number], "last-sign-of-life"),
+        (&["incidents", "show", &number, "--markdown"], "| switched |"),
+        (&["availability", "web"], "the holder of its VIP had failed"),
+    ] {
+        let text = cluster.run_ok(asked, command)?;
+        println!("$ redirector {}\n{text}", command.join(" "));
+        ensure!(text.contains(part), "{command:?}: {text}");
+    }
+    ensure!(cluster.run_err(asked, &["incidents", "show", "99"])?.contains("there is no incident 99"));
+    Ok(())
+}
+
+fn downtime_survives_and_a_pause_is_unknown(cluster: &Cluster, asked: &str) -> Result<()> {
+    let started = Instant::now();
+    let before = web(cluster, asked)?.year;
+    cluster.lab.nodes().iter().try_for_each(|node| cluster.lab.kill_agent(node).map(drop))?;
+    let killed = Instant::now();
+    thread::sleep(Duration::from_secs(3));
+    let pause = killed.elapsed();
+    cluster.lab.start_agents()?;
+    let after = web(cluster, asked)?.year;
+    // The clocks of the nodes are matched anew for each answer.
+    ensure!(
+        after.down_ms.abs_diff(before.down_ms) < 500 && after.incidents == before.incidents,
+        "{before:?} {after:?}"
+    );
+    ensure!(after.up_ms <= before.up_ms + (started.elapsed() - pause).as_millis() as u64, "{before:?} {after:?}");
+    ensure!(after.unknown_ms >= before.unknown_ms + pause.as_millis() as u64, "{before:?} {after:?}");
+    Ok(())
+}
