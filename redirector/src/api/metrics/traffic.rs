@@ -112,6 +112,15 @@ pub(super) fn paths(out: &mut Encoder, paths: &[Path]) -> fmt::Result {
     t.counter("path_heartbeats_sent", "Heartbeats to the end of a path.", |(_, stats)| stats.sent)?;
     t.counter("path_heartbeats_answered", "Replies to them.", |(_, stats)| stats.answered)?;
     t.gauge("path_round_trip_seconds", "Their smoothed round trip.", |(_, stats)| from_us(stats.round_trip_us))?;
+    let sampled = paths.iter().filter_map(|row| Some((row, row.health.as_ref()?.passive_check.as_ref()?)));
+    let mut t = out.table(sampled, names, |(row, _)| labels(row));
+    t.gauge("path_passive_fault", "Whether the passive check has found a fault.", |(_, check)| check.fault.is_some())?;
+    // Most paths of a large site have no recent samples.
+    t.gauges("path_passive_packets", "Recent packets of the sampled flows.", "kind", |(_, check)| {
+        let recent = &check.recent;
+        let counts = [("syn", recent.syns), ("repeated-syn", recent.retransmits), ("reset", recent.resets)];
+        counts.into_iter().filter(|(_, count)| *count > 0)
+    })?;
     let checks = paths.iter().filter_map(|row| Some((row, row.health.as_ref()?))).flat_map(|(row, health)| {
         let checks = [("service", &health.services), ("probe", &health.probe)];
         checks.into_iter().filter_map(move |(check, status)| Some((row, check, status.as_ref()?)))
