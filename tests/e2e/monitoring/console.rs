@@ -36,6 +36,7 @@ fn console_shows_a_dead_node_and_says_when_it_is_stale() -> Result<()> {
     page.wait_for("h1", "a problem", |text| text.contains("problem"))?;
     page.wait_for("[data-key='node n3']", "a dead node", |text| text.contains("suspect") || text.contains("down"))?;
     page.wait_for_text("[data-key='node n2']", "alive")?;
+    page.wait_for_text("#incidents ul", "node n3")?;
 
     cluster.lab.pause("n1")?;
     page.wait_for_text("#stale", "The agent of n1 does not answer")?;

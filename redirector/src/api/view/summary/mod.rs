@@ -43,7 +43,7 @@ pub struct Summary {
     pub services: Vec<StateCount>,
     /// VIPs: `held`, `routed` or `not-held`.
     pub vips: Vec<StateCount>,
-    /// Nodes and witnesses, by the states of `get nodes`.
+    /// Nodes and witnesses, by the states of `get nodes`. One that is committed as down counts as `down`.
     pub nodes: Vec<StateCount>,
     /// Backends, by the states of `get backends`.
     pub backends: Vec<StateCount>,
@@ -128,7 +128,7 @@ pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
             services.chunk_by(|a, b| a.name == b.name).map(|rows| (service_state(&rows[0]), rows[0].name.clone())),
         ),
         vips: count(vips.iter().map(|vip| vip_state(vip, &holders))),
-        nodes: count(nodes.iter().map(|node| (node.state.as_str(), node.name.clone()))),
+        nodes: count(nodes.iter().map(|node| (node_state(node), node.name.clone()))),
         backends: count(backends.iter().map(|one| (backend_state(one), format!("{}/{}", one.pool, one.name)))),
         problems: join(&reports, unanswered, effects),
     };
@@ -190,6 +190,14 @@ fn vip_state(vip: &Vip, holders: &HashMap<&str, &str>) -> (&'static str, String)
         Some(holder) => ("held", format!("{} by {holder}", vip.address)),
         None if vip.holders.is_empty() => ("routed", vip.address.clone()),
         None => ("not-held", vip.address.clone()),
+    }
+}
+
+/// Returns `down` if the cluster has committed that, and otherwise what this node sees.
+fn node_state(node: &Node) -> &str {
+    match &node.cluster_state {
+        Some(member) if member.state == "down" && !node.alive => "down",
+        _ => &node.state,
     }
 }
 
