@@ -284,7 +284,7 @@ impl Agent {
         if status.is_some_and(|status| status.redundant) {
             self.observer.degraded_until = 0;
             let fact = Fact::new(FactKind::Redundant, []);
-            self.events.event_log.note_fact(Kind::Consensus, None, "any one node may fail again", fact);
+            self.events.event_log.note_fact(Kind::Consensus, None, "each slot and VIP has a second node again", fact);
         }
     }
 

@@ -134,7 +134,7 @@ impl Step<'_> {
             FactKind::ServiceBack => (Stage::Back, format!("service up: {names}")),
             FactKind::MajorityLost => (Stage::Down, "no majority: no changes are possible".to_owned()),
             FactKind::MajorityBack => (Stage::Back, "a majority is reached again".to_owned()),
-            FactKind::Redundant => (Stage::Redundant, "any one node may fail again".to_owned()),
+            FactKind::Redundant => (Stage::Redundant, "each slot and VIP has a second node again".to_owned()),
         };
         let entry = |at_ms, stage, message| TimelineEntry { at_ms, stage, nodes: self.nodes.clone(), message };
         if self.is_inside {
