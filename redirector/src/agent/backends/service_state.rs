@@ -57,14 +57,22 @@ impl BackendTracker {
 
     /// Returns the configured backends that this node does not reach, or that get no new flows for their health.
     pub(crate) fn troubled_backends(&self) -> BTreeSet<String> {
-        &(&names(&self.found) | &names(&self.out)) - &names(&self.removed)
+        self.with_those_out(names(&self.found))
     }
 
     /// Returns the configured backends that get no new flows for their health, or only since panic mode uses them.
     pub(crate) fn down_backends(&self) -> BTreeSet<String> {
         let mut in_panic = self.found.clone();
         in_panic.retain(|pool, _| self.panics.contains_key(pool));
-        &(&names(&in_panic) | &names(&self.out)) - &names(&self.removed)
+        self.with_those_out(names(&in_panic))
+    }
+
+    /// Adds the backends that get no new flows for their health, and leaves out those that are no longer configured.
+    fn with_those_out(&self, mut backends: BTreeSet<String>) -> BTreeSet<String> {
+        let removed = names(&self.removed);
+        backends.extend(names(&self.out));
+        backends.retain(|name| !removed.contains(name));
+        backends
     }
 
     /// Returns the last sign of life of a backend such as `web/b1`. `None` if this node reaches it.
