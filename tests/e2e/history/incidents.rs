@@ -10,6 +10,7 @@ use xtask::lab::{Topology, vip4};
 use xtask::traffic::{HTTP_PORT, fetch};
 
 use super::{one_service, view, wait_for_service};
+use crate::harness::backends::wait_for_state;
 use crate::harness::consensus::wait_until_redundant;
 use crate::harness::wall_clock::WallClock;
 use crate::harness::{Cluster, wait_until};
@@ -151,7 +152,9 @@ fn dead_backends_are_downtime(cluster: &mut Cluster, asked: &str) -> Result<()> 
         })?;
         cluster.lab.serve().map(|()| stopped)
     })?;
-    wait_for_service(cluster, asked, true)?;
+    // The next fault must not overlap with this one on any node.
+    ["b1", "b2"].into_iter().try_for_each(|backend| wait_for_state(cluster, backend, "alive"))?;
+    cluster.lab.nodes().iter().try_for_each(|node| wait_for_service(cluster, node, true))?;
     // The nodes count from the last good check until the checks have passed again.
     let outage = matching_outage(cluster, asked, &measured, 3500)?;
     let number = outage.incident.context("the outage has no incident")?;

@@ -112,9 +112,11 @@ fn up_and_down(service: &str, records: &[NodeRecords<'_>], now_ms: u64) -> (Inte
 fn outage(service: &str, time: Range<u64>, records: &[NodeRecords<'_>], incidents: &[Incident]) -> Outage {
     let all = records.iter().flat_map(|node| node.outages_of(service));
     let reports: Vec<_> = all.filter(|(other, _)| other.start < time.end && other.end > time.start).collect();
-    let first =
-        reports.iter().map(|(other, outage)| (other.start + outage.detect_ms, outage.cause)).min_by_key(|(at, _)| *at);
-    let (noticed_at_ms, cause) = first.unwrap_or((time.start, OutageCause::NoBackend));
+    // Outages with different causes can overlap. The one that lasted longest names the cause.
+    let longest = reports.iter().max_by_key(|(other, _)| other.end.min(time.end) - other.start.max(time.start));
+    let cause = longest.map_or(OutageCause::NoBackend, |(_, outage)| outage.cause);
+    let of_cause = reports.iter().filter(|(_, outage)| outage.cause == cause);
+    let noticed_at_ms = of_cause.map(|(other, outage)| other.start + outage.detect_ms).min().unwrap_or(time.start);
     let is_its_incident = |incident: &&Incident| {
         matches!(incident.kind, FaultKind::Node | FaultKind::Vip) == (cause == OutageCause::NoHolder)
             && incident.started_at_ms <= noticed_at_ms + SLACK_MS
@@ -227,6 +229,16 @@ mod tests {
         let earlier = count(&history, &[], &options(Some("2026-12-31"), 99.9)).unwrap().services.remove(0);
         assert_eq!((earlier.day.unknown_ms, earlier.year.up_percent, earlier.outages.len()), (DAY_MS, None, 0));
         assert_eq!(earlier.month.budget_ms, 31 * 86_400);
+    }
+
+    #[test]
+    fn short_report_of_another_cause_does_not_name_the_outage() {
+        let mut history = cluster(2, 100_000);
+        record(&mut history.nodes[0], &[(0, 100_000)], &[(20_000, 20_700, OutageCause::NoHolder)]);
+        record(&mut history.nodes[1], &[(0, 100_000)], &[(19_900, 20_100, OutageCause::NoBackend)]);
+        let web = count(&history, &[], &options(None, 99.999)).unwrap().services.remove(0);
+        let outages: Vec<_> = web.outages.iter().map(|one| (one.cause.as_str(), one.down_ms, one.detect_ms)).collect();
+        assert_eq!(outages, [("the holder of its VIP had failed", 700, 200)]);
     }
 
     #[test]

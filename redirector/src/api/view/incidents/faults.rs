@@ -113,7 +113,11 @@ impl<'a> Fault<'a> {
         }
         let is_effect =
             fact.kind == FactKind::ServiceDown && failed.iter().any(|(_, name)| self.services.contains(name));
-        (is_effect || seen.at_ms <= self.noticed_at_ms + TOGETHER_MS) && self.ended_at_ms().is_none()
+        match self.ended_at_ms() {
+            None => is_effect || seen.at_ms <= self.noticed_at_ms + TOGETHER_MS,
+            // One node may find the service down while another already reports the return.
+            Some(end) => is_effect && seen.at_ms <= end + TOGETHER_MS,
+        }
     }
 }
 

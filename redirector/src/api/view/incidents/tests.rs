@@ -89,6 +89,20 @@ fn each_fault_has_its_own_incident() {
 }
 
 #[test]
+fn late_report_of_a_service_belongs_to_the_fault_of_its_backend() {
+    let incidents = incidents_of(
+        &[
+            (10_000, &[1, 2, 3], BackendSuspected, "web/a"),
+            (20_000, &[1], BackendBack, "web/a"),
+            (20_050, &[2], ServiceDown, "web"),
+            (20_200, &[2], ServiceBack, "web"),
+        ],
+        "",
+    );
+    assert_eq!(outline(&incidents), [("backend web/a failed", 9700, Some(20_200))]);
+}
+
+#[test]
 fn silent_vip_is_an_incident_unless_its_holder_has_died() {
     let incidents = incidents_of(
         &[
