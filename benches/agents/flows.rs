@@ -55,7 +55,10 @@ impl Node {
         wrapper.load()?;
         // Attach the wrapper to an interface without traffic. Otherwise each test run registers it with the kernel's
         // XDP dispatcher and unregisters it again, which takes longer than thousands of packets.
-        lab.host(&name)?.run(|| wrapper.attach("lo", XdpMode::Skb))??;
+        // It cannot be `lo`, which carries the scrapes.
+        let host = lab.host(&name)?;
+        host.ip(&["link add idle0 type veth peer name idle1"])?;
+        host.run(|| wrapper.attach("idle0", XdpMode::Skb))??;
         let mut measured = ProgramArray::try_from(ebpf.take_map("MEASURED").context("no map MEASURED")?)?;
         let link = load::directory(&config.node.pin_dir).join("link-eth0");
         measured.set(0, &attached(&link)?, 0)?;
