@@ -168,7 +168,9 @@ impl Lab {
             let is_witness = |one: &&Json| one["cluster_state"]["state"] == "witness";
             let is_up = |one: &Json| one["cluster_state"]["state"] == "up" || is_witness(&one);
             let voters = nodes.iter().filter(|one| one["cluster_state"]["raft_role"] == "voter").count();
-            let is_settled = nodes.iter().all(is_up) && voters == nodes.len().min(VOTERS_MAX);
+            // A node that has just lost its maps is still up in the committed state.
+            let serves = !nodes.iter().any(|one| one["self"] == true && one["state"] == "syncing");
+            let is_settled = serves && nodes.iter().all(is_up) && voters == nodes.len().min(VOTERS_MAX);
             let owners = || nodes.iter().filter(|one| !is_witness(one));
             let shares = || owners().filter_map(|one| one["primary_slots"].as_u64());
             let (least, most) = (shares().min().unwrap_or(0), shares().max().unwrap_or(0));
