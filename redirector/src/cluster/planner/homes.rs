@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 
-use super::{Planner, PlannerInput};
+use super::{NodeReport, Planner, PlannerInput};
 use crate::cluster::state::{ClusterState, Command, NextHome, ServiceHome};
 
 impl Planner {
@@ -39,6 +39,14 @@ impl Planner {
             return None;
         }
         Some(Command::SetHomes { version, homes })
+    }
+
+    /// Returns whether the node with this report diverts all services that serving nodes do. They may have begun without
+    /// a majority. A node that does not know would send the open connections of a stateless service to other backends.
+    pub(super) fn has_all_diversions(&self, state: &ClusterState, own: &NodeReport, now: Time) -> bool {
+        let reports = state.members.keys().filter(|id| state.is_up(**id)).filter_map(|id| self.report(*id, now));
+        let mut diverted = reports.flat_map(|report| report.diverted.keys());
+        diverted.all(|service| own.diverted.contains_key(service) || !state.homes.contains_key(service))
     }
 
     /// Returns the next home pool of a service with this configured `pool`, and whether it is diverted then.

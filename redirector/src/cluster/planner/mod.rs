@@ -4,7 +4,7 @@
 //! |---|---|
 //! | a majority of the others suspects a node for long | mark it down; if two suspect each other, the less healthy |
 //! | a node that is down reports again and no node suspects it; or it has new maps | mark it syncing |
-//! | a syncing node has the flows of all slots that list it | mark it up |
+//! | a syncing node has the flows of all slots that list it, and diverts what the others do | mark it up |
 //! | a majority of the other nodes has found a node's agent silent for a while | move its slots away |
 //! | the same, and its tables may still use a failed backend | move its slots away soon |
 //! | a slot's ranks differ from the target | add the new owners as further ranks; reorder when they have the flows |
@@ -403,7 +403,9 @@ impl Planner {
                 return Some(Command::NodeReturning { id, incarnation: report.incarnation });
             }
             let is_ready = member.serving_state == ServingState::Syncing && report.incarnation == incarnation;
-            (is_ready && self.has_its_flows(state, id, report)).then_some(Command::NodeUp { id, incarnation })
+            let is_up =
+                is_ready && self.has_its_flows(state, id, report) && self.has_all_diversions(state, report, now);
+            is_up.then_some(Command::NodeUp { id, incarnation })
         })
     }
 

@@ -6,7 +6,7 @@ use redirector_base::node::NodeId;
 
 use super::*;
 use crate::cluster::state::{
-    Content, EntrySet, LogIndex, Member, MemberState, MigrationPhase, PoolWeights, RaftMembership,
+    Content, EntrySet, LogIndex, Member, MemberState, MigrationPhase, PoolWeights, RaftMembership, ServiceHome,
 };
 use crate::dataplane::slots::target;
 use crate::health::host::FULL_SHARE;
@@ -190,6 +190,23 @@ fn returning_node_gets_slots_only_with_their_flows() {
     world.settle();
     assert_eq!(world.state.members[&NodeId(3)].state(), MemberState::Up);
     assert!(world.is_on_target());
+}
+
+#[test]
+fn returning_node_serves_only_when_it_diverts_what_the_others_do() {
+    let mut world = World::of(2);
+    let home = ServiceHome { pool: "web".into(), is_diverted: false, since: LogIndex(1) };
+    world.state.homes = BTreeMap::from([("web".to_owned(), home)]).into();
+    world.settle();
+    let divert =
+        |world: &mut World, id| world.reports.get_mut(&NodeId(id)).unwrap().diverted.insert("web".into(), false);
+    divert(&mut world, 1);
+    world.reports.get_mut(&NodeId(2)).unwrap().incarnation = 2;
+    world.settle();
+    assert_eq!(world.state.members[&NodeId(2)].serving_state, ServingState::Syncing);
+    divert(&mut world, 2);
+    world.settle();
+    assert!(world.state.is_up(NodeId(2)) && world.is_on_target());
 }
 
 #[test]
