@@ -4,7 +4,6 @@ use redirector_base::netlink;
 use serde::{Deserialize, Serialize};
 
 use super::preflight::{ConfigPeers, ConfigRequest, LaggingNode};
-use super::rollback::HistoryError;
 use super::writer::ConfigWriter;
 use crate::agent::member::raft_client::{Durability, Proposal};
 use crate::cluster::raft::driver::ProposeError;
@@ -220,6 +219,24 @@ pub enum ApplyError {
          agent's log says why this node cannot join"
     )]
     NoCluster,
+}
+
+/// Why the history has no version for a request.
+#[derive(Debug, thiserror::Error)]
+pub enum HistoryError {
+    #[error("the history has no version {0}: see `redirector history`")]
+    Unknown(ConfigVersion),
+    #[error("the history has no older version that differs from the one in force")]
+    NoOther,
+    #[error(
+        "version {0} is not in force any more, and was never confirmed. To go back, name a version of \
+         `redirector history`"
+    )]
+    NeverConfirmed(ConfigVersion),
+    #[error("{node} does not use version {newest} yet: run `redirector confirm` on another node")]
+    Behind { node: String, newest: ConfigVersion },
+    #[error("version {0} needs no confirmation")]
+    Confirmed(ConfigVersion),
 }
 
 impl ApplyError {

@@ -1,28 +1,10 @@
 //! Changes whose text comes from the history: the return to an earlier version, and the confirmation of the present one.
 
-use super::outcome::{ApplyError, Change};
+use super::outcome::{ApplyError, Change, HistoryError};
 use super::store::SavedConfig;
 use super::warnings::Warnings;
 use crate::agent::Agent;
 use crate::config::{self, Config, ConfigVersion};
-
-/// Why the history has no version for a request.
-#[derive(Debug, thiserror::Error)]
-pub enum HistoryError {
-    #[error("the history has no version {0}: see `redirector history`")]
-    Unknown(ConfigVersion),
-    #[error("the history has no older version that differs from the one in force")]
-    NoOther,
-    #[error(
-        "version {0} is not in force any more, and was never confirmed. To go back, name a version of \
-         `redirector history`"
-    )]
-    NeverConfirmed(ConfigVersion),
-    #[error("{node} does not use version {newest} yet: run `redirector confirm` on another node")]
-    Behind { node: String, newest: ConfigVersion },
-    #[error("version {0} needs no confirmation")]
-    Confirmed(ConfigVersion),
-}
 
 impl Agent {
     /// Proposes an earlier version again, by default the last one that differs from the one in force. Also returns what an

@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::agent::change::rollback::HistoryError;
+use crate::agent::change::outcome::HistoryError;
 use crate::agent::change::store::{self, SavedConfig};
 use crate::api::Problem;
 use crate::cluster::state::{Content, Origin};
