@@ -24,12 +24,8 @@ impl Connection {
     /// Opens a socket in the network namespace of this thread.
     pub(super) fn open(protocol: isize, groups: &[u32]) -> Result<Self, Error> {
         let open = || {
-            let mut socket = Socket::new(protocol)?;
-            socket.bind_auto()?;
+            let socket = open_socket(protocol)?;
             socket.set_non_blocking(true)?;
-            // Request error texts, and error replies without a copy of the request. Both exist since Linux 4.12.
-            socket.set_ext_ack(true)?;
-            socket.set_cap_ack(true)?;
             for &group in groups {
                 socket.add_membership(group)?;
             }
@@ -65,18 +61,11 @@ impl Connection {
             .async_io(Interest::WRITABLE, |socket| socket.send_to(&bytes, &SocketAddr::new(0, 0), 0))
             .await
             .map_err(|source| Error::Socket { doing: "send a request", source })?;
-        let (mut reply, mut consistent) = (Vec::new(), true);
+        let mut reply = Reply::new(request, self.sequence);
         loop {
             let datagram = self.receive().await.map_err(|source| Error::Socket { doing: "receive a reply", source })?;
-            for message in wire::messages(&datagram).filter(|message| message.sequence == self.sequence) {
-                consistent &= message.flags & NLM_F_DUMP_INTR == 0;
-                match message.kind {
-                    NLMSG_ERROR | NLMSG_DONE => {
-                        check_result(request.what, message)?;
-                        return Ok(consistent.then_some(reply));
-                    }
-                    _ => reply.extend(parse(message)),
-                }
+            if reply.read(&datagram, &parse)? {
+                return Ok(reply.is_consistent.then_some(reply.results));
             }
         }
     }
@@ -93,6 +82,57 @@ impl Connection {
         let (datagram, _) = self.socket.async_io(Interest::READABLE, Socket::recv_from_full).await?;
         Ok(datagram)
     }
+}
+
+fn open_socket(protocol: isize) -> io::Result<Socket> {
+    let mut socket = Socket::new(protocol)?;
+    socket.bind_auto()?;
+    // Request error texts, and error replies without a copy of the request. Both exist since Linux 4.12.
+    socket.set_ext_ack(true)?;
+    socket.set_cap_ack(true)?;
+    Ok(socket)
+}
+
+/// The part of a reply that has arrived.
+struct Reply<T> {
+    what: &'static str,
+    sequence: u32,
+    results: Vec<T>,
+    /// False if the table changed during the dump.
+    is_consistent: bool,
+}
+
+impl<T> Reply<T> {
+    fn new(request: &Request, sequence: u32) -> Self {
+        Self { what: request.what, sequence, results: Vec::new(), is_consistent: true }
+    }
+
+    /// Adds the messages of a datagram. Returns whether the reply is complete.
+    fn read(&mut self, datagram: &[u8], parse: impl Fn(Message<'_>) -> Option<T>) -> Result<bool, Error> {
+        for message in wire::messages(datagram).filter(|message| message.sequence == self.sequence) {
+            self.is_consistent &= message.flags & NLM_F_DUMP_INTR == 0;
+            match message.kind {
+                NLMSG_ERROR | NLMSG_DONE => return check_result(self.what, message).map(|()| true),
+                _ => self.results.extend(parse(message)),
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// As [`Connection::query`], for links, addresses or routes, and without a runtime.
+pub(super) fn query_blocking<T>(request: &Request, parse: impl Fn(Message<'_>) -> Option<T>) -> Result<Vec<T>, Error> {
+    let failed = |doing| move |source| Error::Socket { doing, source };
+    let socket = open_socket(NETLINK_ROUTE).map_err(failed("open a socket"))?;
+    for sequence in 1..=DUMPS_MAX as u32 {
+        socket.send_to(&request.encode(sequence), &SocketAddr::new(0, 0), 0).map_err(failed("send a request"))?;
+        let mut reply = Reply::new(request, sequence);
+        while !reply.read(&socket.recv_from_full().map_err(failed("receive a reply"))?.0, &parse)? {}
+        if reply.is_consistent {
+            return Ok(reply.results);
+        }
+    }
+    Err(Error::Inconsistent(request.what))
 }
 
 /// Sends a request about links, addresses or routes that has no reply but its result.

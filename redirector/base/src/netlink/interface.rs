@@ -131,7 +131,7 @@ fn attached(attribute: wire::Attribute<'_>) -> Option<Attached> {
     }
 }
 
-fn address(message: Message<'_>) -> Option<(u32, IpAddr, u8)> {
+pub(super) fn address(message: Message<'_>) -> Option<(u32, IpAddr, u8)> {
     let (header, attributes) = message.split(AddressHeader::parse)?;
     let mut address = None;
     for attribute in attributes {

@@ -1,8 +1,8 @@
 //! Netlink access to the kernel's interfaces, neighbours, routes and XDP features.
 //!
 //! This module reads and watches them, maintains neighbour entries, and adds routes with its own protocol number to its
-//! own table. It never changes interfaces, addresses or other routes of the host. `link_setup` sets up a namespace of this
-//! process.
+//! own table. [`loopback`] adds and removes VIPs on `lo`. Interfaces, other addresses and other routes of the host never
+//! change. `link_setup` sets up a namespace of this process.
 //!
 //! ```text
 //! interfaces, neighbours, routes, features ─► Request ─► Connection ─► kernel
@@ -21,6 +21,7 @@ mod features;
 pub mod interface;
 mod link_setup;
 pub mod link_stats;
+pub mod loopback;
 mod neighbour;
 mod own_route;
 mod route;

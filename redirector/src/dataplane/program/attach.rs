@@ -18,6 +18,7 @@ use redirector_base::bpf::link::{Link, Mode, passing_program};
 use redirector_base::netlink;
 use redirector_base::netlink::AttachedMode;
 
+use super::host_setup;
 use super::load::LoadError;
 use super::offloads::{self, Bits, Restored};
 use crate::config::XdpMode;
@@ -356,7 +357,7 @@ fn remove(path: &Path) -> Result<(), LoadError> {
 }
 
 /// Detaches all programs and removes the pins of all versions. Links go first, so that no program runs with half of its
-/// maps. Returns the offloads that were on before, or `None` if nothing was pinned.
+/// maps. Undoes the [`host_setup`]. Returns the offloads that were on before, or `None` if nothing was pinned.
 ///
 /// # Errors
 /// [`LoadError::Directory`].
@@ -369,6 +370,10 @@ pub fn unload(all: &Path) -> Result<Option<Vec<Restored>>, LoadError> {
         let (links, others): (Vec<_>, Vec<_>) = pins(&version)?.into_iter().partition(|pin| is_link(pin));
         links.iter().try_for_each(|pin| detach(pin))?;
         restored.extend(restore_offloads(&version, |_| true));
+        if let Err(error) = host_setup::undo(&version) {
+            let error = anyhow::Error::new(error);
+            tracing::warn!("VIPs or ARP settings may remain, check `ip address show lo`: {error:#}");
+        }
         others.iter().try_for_each(|pin| remove(pin))?;
         remove(&version)?;
     }

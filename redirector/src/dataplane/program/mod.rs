@@ -2,6 +2,7 @@
 
 pub mod attach;
 pub(crate) mod error;
+pub mod host_setup;
 pub mod load;
 pub(crate) mod log;
 pub(crate) mod offloads;

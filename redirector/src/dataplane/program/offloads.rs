@@ -161,6 +161,6 @@ pub(super) fn switch_on(interface: &str, offloads: Bits) -> Vec<Restored> {
 
 /// Returns the inode of this thread's network namespace, because interface indices are unique only within one. These
 /// inodes have 32 bits.
-fn namespace() -> u32 {
+pub(super) fn namespace() -> u32 {
     std::fs::metadata("/proc/thread-self/ns/net").map_or(0, |namespace| namespace.ino() as u32)
 }
