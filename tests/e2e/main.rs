@@ -14,5 +14,6 @@ mod harness;
 mod history;
 mod monitoring;
 mod nodes;
+mod sites;
 mod traffic;
 mod vips;

@@ -62,6 +62,7 @@ const PROGRAMS: &[Program] = &[
     program("haproxy", "haproxy", Purpose::Bench, "is a balancer to compare with"),
     program("ipvsadm", "ipvsadm", Purpose::Bench, "configures IPVS, a balancer to compare with"),
     program("nginx", "nginx", Purpose::Bench, "is the web server in the comparison"),
+    program("nginx", "nginx", Purpose::Test, "is the application in the tests of the examples"),
     program(NGINX_STREAM, "libnginx-mod-stream", Purpose::Bench, "makes nginx a balancer to compare with"),
     program("nsd", "nsd", Purpose::Bench, "is the DNS server in the comparison"),
     program("wrk", "wrk", Purpose::Bench, "sends HTTP requests"),

@@ -4,6 +4,8 @@ pub(crate) mod agents;
 pub(crate) mod backends;
 pub(crate) mod bird;
 pub(crate) mod consensus;
+#[allow(dead_code)]
+pub(crate) mod examples;
 pub(crate) mod flows;
 pub(crate) mod loss;
 pub(crate) mod raw_frames;

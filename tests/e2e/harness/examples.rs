@@ -1,0 +1,140 @@
+//! Labs that run a node file and a cluster file, such as those of `redirector/examples/`, and nginx on their hosts.
+
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use redirector::config::CLUSTER_FILE;
+use toml::{Table, Value};
+use xtask::lab::{Config, Lab, Topology, Vip};
+use xtask::traffic::KeptConnection;
+
+use crate::harness::Cluster;
+
+/// The two files of a site.
+#[derive(Clone, Debug)]
+pub(crate) struct SiteFiles {
+    /// The file of one node. Each node of the lab gets it with its own id, directories and certificate.
+    pub(crate) node: String,
+    pub(crate) cluster: String,
+}
+
+impl SiteFiles {
+    /// Reads `redirector/examples/NAME`.
+    pub(crate) fn example(name: &str) -> Result<Self> {
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("redirector/examples").join(name);
+        let read = |file| fs::read_to_string(directory.join(file)).with_context(|| format!("{name} has no {file}"));
+        Ok(Self { node: read("node.toml")?, cluster: read(CLUSTER_FILE)? })
+    }
+
+    /// Replaces whole addresses in both files by those of the lab.
+    pub(crate) fn with_addresses(self, addresses: &[(&str, IpAddr)]) -> Self {
+        let replace = |text: &str| {
+            let is_separator = |letter: char| !letter.is_ascii_hexdigit() && letter != '.' && letter != ':';
+            let pieces = text.split_inclusive(is_separator).map(|piece| {
+                let word = piece.trim_end_matches(is_separator);
+                match addresses.iter().find(|(old, _)| *old == word) {
+                    Some((_, new)) => format!("{new}{}", &piece[word.len()..]),
+                    None => piece.to_owned(),
+                }
+            });
+            pieces.collect()
+        };
+        Self { node: replace(&self.node), cluster: replace(&self.cluster) }
+    }
+
+    /// Builds a lab with these files, and starts nothing: start the servers, then call `lab.start_agents()`.
+    ///
+    /// The lab's backends get `backend_vips` on `lo`. In a switched lab, the client finds VIPs by ARP and ND.
+    pub(crate) fn lab(&self, topology: &Topology, backend_vips: &[IpAddr]) -> Result<Cluster> {
+        let lab = Lab::up(topology)?;
+        let config = Config { vip: backend_vips.iter().copied().map(Vip::new).collect(), ..Config::default() };
+        lab.configure(&config)?;
+        self.write(&lab)?;
+        if topology.fabric == xtask::lab::Fabric::Switched {
+            lab.route_vips_on_link()?;
+        }
+        Ok(Cluster { lab, config })
+    }
+
+    /// Writes the files of all nodes. `redirector apply` with a node's file then applies the cluster file.
+    pub(crate) fn write(&self, lab: &Lab) -> Result<()> {
+        // All nodes share the machine's CPUs, so each would count the soft interrupts of all nodes as its own.
+        let shedding = if self.cluster.contains("[shedding]") { "" } else { "[shedding]\ncount_softirq = false\n" };
+        for node in lab.nodes() {
+            let path = lab.config_file(&node);
+            let of_lab: Table = fs::read_to_string(&path)?.parse()?;
+            let mut file: Table = self.node.parse().context("the node file is not TOML")?;
+            for name in ["node", "cluster", "map_sizes"] {
+                let table = file.entry(name).or_insert_with(|| Table::new().into());
+                let table = table.as_table_mut().with_context(|| format!("[{name}] is no table"))?;
+                table.remove("key_file");
+                table.extend(of_lab.get(name).and_then(Value::as_table).cloned().unwrap_or_default());
+            }
+            fs::write(&path, toml::to_string(&file)?)?;
+            fs::write(path.with_file_name(CLUSTER_FILE), format!("{}\n{shedding}", self.cluster))?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the command that runs nginx in the foreground on a host, on a port of all its addresses. It answers each
+/// request as the lab's own servers do, so `fetch`, `Load` and `KeptConnection` work with it.
+pub(crate) fn nginx(lab: &Lab, host: &str, port: u16) -> Result<Command> {
+    let files = format!("{}/{host}-nginx-{port}", lab.directory().display());
+    let config = format!(
+        r#"daemon off;
+        pid {files}.pid;
+        error_log stderr;
+        events {{ worker_connections 1000; }}
+        http {{
+            access_log off;
+            keepalive_timeout 1h;
+            keepalive_requests 1000000;
+            map $remote_addr $client {{ ~: [$remote_addr]; default $remote_addr; }}
+            map $server_addr $server {{ ~: [$server_addr]; default $server_addr; }}
+            server {{
+                listen {port};
+                listen [::]:{port};
+                return 200 "backend: {host}\npath: $request_uri\nclient: $client:$remote_port\nserver: $server:$server_port\n";
+            }}
+        }}"#
+    );
+    let mut nginx = lab.host(host)?.command("nginx");
+    nginx.args(["-e", "stderr", "-c"]).arg(lab.write_file(&format!("{host}-nginx-{port}.conf"), &config)?);
+    Ok(nginx)
+}
+
+/// Starts [`nginx`] as a single process with the label `HOST-nginx`, and waits until it listens.
+pub(crate) fn start_nginx(lab: &Lab, host: &str, port: u16) -> Result<()> {
+    let mut nginx = nginx(lab, host, port)?;
+    // Workers would outlive a killed master.
+    nginx.args(["-g", "master_process off;"]);
+    lab.start_server(host, "nginx", nginx, port)
+}
+
+/// Ends the nginx of [`start_nginx`] by SIGKILL.
+pub(crate) fn kill_nginx(lab: &Lab, host: &str) -> Result<()> {
+    lab.process(&format!("{host}-nginx"))?.kill()
+}
+
+/// Sends a request from the client over a new connection, and returns the name of the host that answers.
+pub(crate) fn answering_host(lab: &Lab, target: SocketAddr, timeout: Duration) -> Result<String> {
+    lab.client().run(|| {
+        let mut connection = KeptConnection::open(&[target], 0, timeout)?;
+        connection.send()?;
+        connection.receive(timeout)?;
+        Ok(connection.backend)
+    })?
+}
+
+/// Adds the last lines of all processes of a lab to an error.
+pub(crate) fn with_logs<T>(lab: &Lab, result: Result<T>) -> Result<T> {
+    result.with_context(|| {
+        let processes = lab.processes().unwrap_or_default();
+        processes.iter().map(|process| format!("\n--- {}\n{}", process.label, process.log_tail())).collect::<String>()
+    })
+}

@@ -1,0 +1,1 @@
+//! The kinds of sites in `redirector/examples/`, with real servers.
