@@ -22,6 +22,8 @@ const NOWHERE: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 const NODES: RangeInclusive<u8> = 1..=254;
 /// Bits of an IPv6 address that stand for a client. A host may use many addresses of its /64.
 const CLIENT_PREFIXES: RangeInclusive<u8> = 1..=64;
+/// Weights of nodes and backends. IPVS and SRV records have the same limit.
+const WEIGHTS: RangeInclusive<u32> = 1..=65_535;
 /// VLAN ids. 0 is untagged, and 4095 is reserved.
 const VLANS: RangeInclusive<u16> = 0..=4094;
 /// Range of idle times. The agent expires flows at most once a second. The stamp of a flow entry wraps after 8,192 s.
@@ -296,7 +298,7 @@ fn member(mut r: Reader<'_>) -> MemberConfig {
         next_hop: r.parsed("next_hop", values::address).unwrap_or(address),
         vlan: r.number("vlan", VLANS).unwrap_or(0),
         forward: r.choice("forward").unwrap_or(Forward::L2),
-        weight: weight(&mut r, "write 1 to 1000; `redirector drain` takes a node out of service"),
+        weight: weight(&mut r, "write 1 to 65535; `redirector drain` takes a node out of service"),
         enabled: r.flag("enabled").unwrap_or(true),
         links: r.tables("link").into_iter().map(member_link).collect(),
     };
@@ -423,7 +425,7 @@ fn backend(mut r: Reader<'_>, mode: Mode) -> BackendConfig {
     let backend = BackendConfig {
         name: r.must("name", name, String::new(), "add a name, unique in the pool"),
         address,
-        weight: weight(&mut r, "write 1 to 1000, or use state = \"draining\""),
+        weight: weight(&mut r, "write 1 to 65535, or use state = \"draining\""),
         state: r.choice("state").unwrap_or(BackendState::Active),
         paths,
     };
@@ -437,7 +439,7 @@ fn weight(r: &mut Reader<'_>, fix: &str) -> u32 {
         r.wrong("weight", InvalidValue::new("the weight must not be 0", fix));
         return 1;
     }
-    r.number("weight", 1..=1000).unwrap_or(1)
+    r.number("weight", WEIGHTS).unwrap_or(1)
 }
 
 fn path(mut r: Reader<'_>, mode: Mode, backend: IpAddr) -> PathConfig {

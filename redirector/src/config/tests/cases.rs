@@ -41,7 +41,7 @@ pub(super) const CASES: &[(&str, &str, &str, &str)] = &[
     ("id = 1", "id = 255", "node.id", "255 is not within"),
     ("id = 2", "id = 99999999999999999999999", "member[1].id", "is not within"),
     ("weight = 5", "weight = 0", "pool[1].backend[0].weight", "state = \"draining\""),
-    ("weight = 5", "weight = 1001", "pool[1].backend[0].weight", "is not within"),
+    ("weight = 5", "weight = 65536", "pool[1].backend[0].weight", "is not within"),
     ("id = 2", "id = 2\nweight = 0", "member[1].weight", "redirector drain"),
     ("id = 2", "id = 2\nvlan = 4095", "member[1].vlan", "0 to 4094"),
     ("[[vip]]", "[limits]\nmin_shed_level = 4\n[[vip]]", "limits.min_shed_level", "0 to 3"),

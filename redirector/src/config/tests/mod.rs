@@ -236,7 +236,7 @@ fn error_is_printed_with_file_line_column_field_and_fix() {
 55 | weight = 0
    |          ^ pool[1].backend[0].weight
    |
-   = help: write 1 to 1000, or use state = "draining"
+   = help: write 1 to 65535, or use state = "draining"
 
 1 error in node.toml"#;
     assert_eq!(mistakes.to_string(), expected);

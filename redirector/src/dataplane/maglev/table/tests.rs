@@ -21,6 +21,13 @@ fn count_unrelated_moves(old: &[u16], new: &[u16], id: u16) -> usize {
     old.iter().zip(new).filter(|&(&old, &new)| old != new && old != id && new != id).count()
 }
 
+/// Slow start multiplies weights by 8.
+#[test]
+fn lightest_backend_keeps_one_entry_beside_the_heaviest() {
+    let counts = counts(&build(&members(&[1, 8 * 65_535, 8 * 65_535, 1]), MAX_ENTRIES));
+    assert_eq!([1, 2, 3, 4].map(|id| counts[&id]), [1, MAX_ENTRIES / 2 - 1, MAX_ENTRIES / 2 - 1, 1]);
+}
+
 #[test]
 fn table_sizes_are_powers_of_two() {
     assert_eq!(maglev_entries(0), 1 << 10);
