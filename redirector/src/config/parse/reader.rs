@@ -133,9 +133,12 @@ impl<'a> Reader<'a> {
             let fix = match nearest(key.get_ref(), &self.known) {
                 Some(name) => format!("did you mean {name:?}?"),
                 None => {
-                    let elsewhere: String =
-                        tables_with(key.get_ref()).iter().map(|table| format!("move it to {table}, or ")).collect();
-                    format!("{elsewhere}remove it; valid fields: {}", self.known.join(", "))
+                    let tables = tables_for(key.get_ref(), &header(&self.path));
+                    let elsewhere: String = tables.iter().map(|table| format!("move it to {table}, or ")).collect();
+                    // Two getters may read the same field.
+                    let mut listed = BTreeSet::new();
+                    let known: Vec<&str> = self.known.iter().copied().filter(|name| listed.insert(*name)).collect();
+                    format!("{elsewhere}remove it; valid fields: {}", known.join(", "))
                 }
             };
             self.notes.report_at(key.span(), &path, format!("unknown field {:?}", key.get_ref()), fix);
@@ -155,9 +158,7 @@ impl<'a> Item<'a> {
 
     /// Returns the header of the table or list, without brackets, such as `pool.backend`.
     fn header(&self) -> String {
-        let field = self.field();
-        let names = field.split('.').map(|part| part.split('[').next().unwrap_or(part));
-        names.collect::<Vec<_>>().join(".")
+        header(&self.field())
     }
 
     fn element(&self, index: usize, value: &'a Spanned<DeValue<'a>>) -> Self {
@@ -252,6 +253,28 @@ fn path(table: &str, name: &str) -> String {
     if table.is_empty() { name.to_owned() } else { format!("{table}.{name}") }
 }
 
+/// Returns the header of the table with this path, without brackets: `pool.backend` for `pool[0].backend[2]`.
+fn header(path: &str) -> String {
+    let names = path.split('.').map(|part| part.split('[').next().unwrap_or(part));
+    names.collect::<Vec<_>>().join(".")
+}
+
+/// Returns the headers of the tables for which a field in the table `here` was probably meant.
+///
+/// A plain word such as `port` or `password` means something else in each table. So it is only misplaced if the table is
+/// around or inside this one. A name of several words that only one table has is misplaced anywhere.
+fn tables_for(name: &str, here: &str) -> BTreeSet<&'static str> {
+    let mut tables = tables_with(name);
+    let is_unique = tables.len() == 1 && name.contains('_');
+    let is_inside = |inner: &str, outer: &str| outer.is_empty() || inner.starts_with(&format!("{outer}."));
+    tables.retain(|header| {
+        let table = header.trim_matches(['[', ']']);
+        let is_table_itself = table != here && table.ends_with(&format!(".{name}"));
+        is_unique && table != here || is_table_itself || is_inside(table, here) || is_inside(here, table)
+    });
+    tables
+}
+
 /// Returns the headers of the tables that have a field or table of this name. The full example shows every field of each
 /// table, some of them as comments.
 fn tables_with(name: &str) -> BTreeSet<&'static str> {
@@ -273,4 +296,33 @@ fn tables_with(name: &str) -> BTreeSet<&'static str> {
 fn nearest<'k>(name: &str, known: &[&'k str]) -> Option<&'k str> {
     let distance = |known: &&str| strsim::damerau_levenshtein(name, known);
     known.iter().copied().min_by_key(distance).filter(|best| distance(best) <= best.len().div_ceil(3))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hint_names_only_tables_in_which_the_field_means_the_same() {
+        for (name, here, expected) in [
+            ("password", "pool.probe", ""),
+            ("timeout", "pool.backend", ""),
+            ("weight", "service", ""),
+            ("weight", "pool.backend.path", "[[pool.backend]]"),
+            ("vlan", "pool.backend", "[[pool.backend.path]]"),
+            ("mode", "pool.health", "[[pool]]"),
+            ("panic_threshold", "pool.probe", "[pool.health]"),
+            ("path", "member", "[[pool.backend.path]]"),
+        ] {
+            assert_eq!(Vec::from_iter(tables_for(name, here)).join(" "), expected, "{name} in {here}");
+        }
+    }
+
+    #[test]
+    fn hint_lists_each_field_once() {
+        let text = "[[interface]]\nname = \"eth0\"\n[[pool]]\nname = \"p\"\n\
+                    backend = [{ name = \"b\", address = \"10.0.0.1\", colour = 1 }]\n";
+        let mistakes = crate::config::parse("test", text).unwrap_err();
+        assert_eq!(mistakes.list()[0].fix.matches("weight").count(), 1, "{mistakes}");
+    }
 }
