@@ -20,7 +20,7 @@ fn node_with_two_paths(hop: IpAddr) -> MemoryTables {
     let mut config = node::configuration(1);
     let ranked = config.pools.iter_mut().find(|pool| pool.name == "ranked").expect("the pool");
     for (path, interface) in Arc::make_mut(ranked).backends[0].paths.iter_mut().zip(["eth0", "eth1"]) {
-        (path.interface, path.next_hop) = (Some(interface.into()), hop);
+        (path.interface, path.next_hop) = (Some(interface.into()), Some(hop));
     }
     node::tables(&config)
 }

@@ -170,6 +170,9 @@ async fn run_checks(node: &mut Agent) {
     if !node.is_waiting() {
         node.audit();
         node.check_confirmation().await;
+        if node.data_plane.check_routes().await {
+            node.parts.mark(Part::Interfaces);
+        }
     }
     node.update_drains();
     node.sample_traffic();

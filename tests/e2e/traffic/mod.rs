@@ -4,6 +4,7 @@ mod driver_drops;
 mod interfaces;
 mod pmtu;
 mod routed;
+mod routes;
 mod services;
 mod unknown_senders;
 mod unload;

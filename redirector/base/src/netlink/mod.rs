@@ -25,6 +25,7 @@ pub mod loopback;
 mod neighbour;
 mod own_route;
 mod route;
+mod route_lookup;
 #[cfg(test)]
 mod tests;
 pub mod veth_peer;
@@ -40,6 +41,7 @@ pub use link_stats::{Received, received};
 pub use neighbour::{Kept, Neighbour, NeighbourState, drop_neighbour, keep_neighbour, neighbours};
 pub use own_route::{drop_route, owned_routes, put_route};
 pub use route::{DefaultRoute, Routes, routes};
+pub use route_lookup::{Destination, KernelRoute, look_up_routes};
 pub use veth_peer::{Place, VethPeer, far_end};
 pub use watch::{Event, Watch, watch};
 

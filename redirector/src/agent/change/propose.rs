@@ -18,6 +18,7 @@ use super::store::SavedConfig;
 use super::warnings::Warnings;
 use crate::agent::Agent;
 use crate::agent::member::commands;
+use crate::agent::reconcile::routes;
 use crate::cluster::peers;
 use crate::cluster::raft::driver::ProposeError;
 use crate::cluster::raft::node::{BootstrapError, ProposalError};
@@ -186,6 +187,7 @@ impl Agent {
         host_addresses::check(next, &netlink::interfaces().await?)?;
         latency_check::judge(next)?;
         authorities::check(next)?;
+        routes::check(&self.data_plane.unrouted_paths(next).await?)?;
         self.data_plane.check(next, self.config.key).await
     }
 

@@ -20,6 +20,8 @@ struct Case<'a> {
     path: &'a PathConfig,
     /// The path's interface on this node.
     interface: &'a str,
+    /// The path's next hop on this node.
+    next_hop: IpAddr,
     fault: &'a FaultyPath,
     /// Whether the next hop answers ARP or ND.
     is_resolved: bool,
@@ -45,11 +47,12 @@ impl Agent {
             let name = desired.registry.name(kind::BACKEND, fault.backend.into())?;
             let &(mode, backend) = backends.get(&name.split_once('/')?)?;
             let rank = desired.backends.get(&fault.backend)?.paths.iter().position(|path| *path == fault.path)?;
-            let next_hop = self.data_plane.maps.neighbours.get(&desired.paths.get(&fault.path)?.neighbour, 0);
-            let is_resolved = next_hop.is_ok_and(|word| word & RESOLVED != 0);
+            let neighbour = desired.paths.get(&fault.path)?.neighbour;
+            let (next_hop, interface) = desired.registry.next_hop(neighbour)?;
+            let is_resolved = self.data_plane.maps.neighbours.get(&neighbour, 0).is_ok_and(|word| word & RESOLVED != 0);
             let path = backend.paths.get(rank)?;
             let case =
-                Case { name, mode, backend, path, interface: path.interface_on(config), fault, is_resolved, subnets };
+                Case { name, mode, backend, path, interface, next_hop, fault, is_resolved, subnets };
             Some(case.problems(&advertised))
         };
         faulty.iter().filter_map(problems_of).flatten().collect()
@@ -114,7 +117,7 @@ impl Case<'_> {
 
     /// Names the reason why the path does not serve.
     fn failure(&self) -> Option<ClusterProblem> {
-        let (interface, next_hop) = (self.interface, self.path.next_hop);
+        let (interface, next_hop) = (self.interface, self.next_hop);
         let silent_vip = self.fault.silent_vip;
         let paths = "redirector get paths".to_owned();
         Some(match (&self.fault.failure, silent_vip) {
@@ -139,9 +142,9 @@ impl Case<'_> {
     /// Returns whether the backend is in none of this host's subnets, and the path does not cross routers. Either the path
     /// has no router as its next hop, or the router gets packets to the VIP without a tunnel.
     fn is_behind_router(&self, next_hop_answers: bool) -> bool {
-        let PathConfig { next_hop, remote, vlan, .. } = self.path;
+        let PathConfig { remote, vlan, .. } = self.path;
         let is_foreign = *vlan == 0 && !self.subnets.iter().any(|(_, subnet)| subnet.contains(*remote));
-        match next_hop == remote {
+        match self.next_hop == *remote {
             true => is_foreign && !self.is_resolved,
             false => is_foreign && self.mode == Mode::L2 && next_hop_answers,
         }
@@ -150,8 +153,8 @@ impl Case<'_> {
     fn behind_router(&self) -> ClusterProblem {
         let remote = self.path.remote;
         let fix = match self.mode {
-            Mode::L2 => "mode l2 does not cross routers: use mode gue or ipip, with the router as next_hop",
-            Mode::Ipip | Mode::Gue => "its path needs the router as next_hop",
+            Mode::L2 => "mode l2 does not cross routers: use mode gue or ipip",
+            Mode::Ipip | Mode::Gue => "its path needs a route over an [[interface]], or the router as next_hop",
         };
         let cause = format!("{remote} is in no subnet of the node, and {fix}");
         self.problem(ProblemKind::BackendBehindRouter, cause, format!("ip route get {remote}"))

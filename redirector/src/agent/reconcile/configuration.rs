@@ -234,13 +234,13 @@ impl Agent {
         self.parts.mark(Part::Configuration);
     }
 
-    /// Computes the tables again if the addresses of this host's interfaces have changed. Returns whether they have.
+    /// Computes the tables again if this host's addresses or routes have changed. Returns whether they have.
     pub(super) async fn install_for_changed_interfaces(&mut self) -> Result<bool, ApplyError> {
         let Some(addresses) = self.data_plane.changed_interfaces(&self.config.in_force).await? else {
             return Ok(false);
         };
         if addresses.is_empty() {
-            tracing::info!("this host's interfaces have changed");
+            tracing::info!("this host's interfaces or routes have changed");
         } else {
             let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
             let addresses = addresses.join(", ");

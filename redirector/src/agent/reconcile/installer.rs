@@ -20,7 +20,8 @@ use redirector_ebpf::tables::names::kind;
 
 use super::audit::AuditLoop;
 use super::reattach::Programs;
-use super::{next_hops, tables};
+use super::routes::{RouteWatch, Routed};
+use super::{next_hops, routes, tables};
 use crate::agent::backends::diversions;
 use crate::agent::change::outcome::ApplyError;
 use crate::agent::events::EventRecorder;
@@ -28,6 +29,7 @@ use crate::agent::member::heartbeats::Liveness;
 use crate::agent::member::raft_client::ConsensusClient;
 use crate::config::{Config, Prefix};
 use crate::dataplane::bpf::pin_lock;
+use crate::dataplane::desired::routes::RouteError;
 use crate::dataplane::desired::{self, DesiredTables, HostInterface, Links, NextHop, host_addresses};
 use crate::dataplane::flows::scan::{ScanResult, ScanTask};
 use crate::dataplane::flows::scan_thread::{FlowScanner, LastScan};
@@ -54,6 +56,7 @@ pub(crate) struct DataPlane {
     refreshed_by_agent: Vec<NextHop>,
     /// Whether the kernel may have deleted its entries of next hops.
     may_lack_next_hops: bool,
+    routes: RouteWatch,
     programs: Programs,
     pub(crate) log: BpfLog,
     audit: AuditLoop,
@@ -126,8 +129,14 @@ impl DataPlane {
             BpfLog::open(load::open(&directory, config, 0)?).context("cannot open the log of the BPF programs")?;
         let mut maps = Maps::open(&directory)?;
         let (present, on_backup) = diversions::read_present(&maps)?;
-        let mut desired = compile(config, key, &links(netlink::interfaces().await?), &present)?;
         let all = netlink::interfaces().await?;
+        let routed = RouteWatch::default().complete(config, &all, &present).await?;
+        // A route may have changed since the configuration was committed. That must not stop this node.
+        if !committed {
+            routes::check(&routed.errors)?;
+        }
+        let mut desired = compile(&routed.config, key, &links(all.clone()), &present)?;
+        desired.routes = routed.routes;
         let wanted: Vec<_> = config
             .interfaces
             .iter()
@@ -165,6 +174,7 @@ impl DataPlane {
             neighbours: Neighbours::default(),
             refreshed_by_agent,
             may_lack_next_hops: false,
+            routes: RouteWatch::default(),
             programs: Programs::default(),
             log,
             audit: AuditLoop::default(),
@@ -181,15 +191,18 @@ impl DataPlane {
     /// # Errors
     /// The configuration does not fit this host.
     pub(crate) async fn compile(&self, config: &Config, key: [u8; 16]) -> Result<DesiredTables, ApplyError> {
-        let links = links(netlink::interfaces().await?);
+        let interfaces = netlink::interfaces().await?;
+        let Routed { config, routes, .. } = self.routes.complete(config, &interfaces, &self.desired).await?;
+        let links = links(interfaces.clone());
         let is_same = |checked: &Checked| {
             checked.registry == self.desired.registry.changes() && checked.links == links && checked.config == *config
         };
         let checked = self.checked.lock().unwrap_or_else(PoisonError::into_inner).take();
-        match checked.filter(is_same) {
-            Some(checked) => Ok(checked.desired),
-            None => compile(config, key, &links, &self.desired),
-        }
+        let desired = match checked.filter(is_same) {
+            Some(checked) => checked.desired,
+            None => compile(&config, key, &links, &self.desired)?,
+        };
+        Ok(DesiredTables { routes, ..desired })
     }
 
     /// Checks that a configuration fits this host. Keeps its tables, since it will probably be committed.
@@ -197,16 +210,31 @@ impl DataPlane {
     /// # Errors
     /// It does not fit.
     pub(crate) async fn check(&self, config: &Config, key: [u8; 16]) -> Result<(), ApplyError> {
-        let links = links(netlink::interfaces().await?);
-        let registry = self.desired.registry.changes();
-        let desired = compile(config, key, &links, &self.desired)?;
-        let checked = Checked { config: config.clone(), links, registry, desired };
+        let interfaces = netlink::interfaces().await?;
+        let config = self.routes.complete(config, &interfaces, &self.desired).await?.config.into_owned();
+        let (links, registry) = (links(interfaces), self.desired.registry.changes());
+        let desired = compile(&config, key, &links, &self.desired)?;
+        let checked = Checked { config, links, registry, desired };
         *self.checked.lock().unwrap_or_else(PoisonError::into_inner) = Some(checked);
         Ok(())
     }
 
-    /// Returns the addresses of this host that VIPs cover, if the host's interfaces have changed since the tables were
-    /// computed: their MAC and IP addresses are in the tables.
+    /// Returns the new paths of a configuration that have no usable route.
+    ///
+    /// # Errors
+    /// The kernel cannot be asked.
+    pub(crate) async fn unrouted_paths(&self, config: &Config) -> Result<Vec<RouteError>, netlink::Error> {
+        let interfaces = netlink::interfaces().await?;
+        Ok(self.routes.complete(config, &interfaces, &self.desired).await?.errors)
+    }
+
+    /// Compares some routes to backends with the kernel's. Returns whether the tables must be computed again.
+    pub(crate) async fn check_routes(&mut self) -> bool {
+        self.routes.check(&self.desired.routes).await
+    }
+
+    /// Returns the addresses of this host that VIPs cover, if the host's interfaces or routes have changed since the tables
+    /// were computed: their MAC and IP addresses are in the tables.
     ///
     /// # Errors
     /// The kernel's list of interfaces cannot be read.
@@ -219,7 +247,7 @@ impl DataPlane {
             now.get(name).is_some_and(|link| link.index == known.index && link != known)
         };
         let is_same = known.eq(own.iter().copied()) && !self.desired.host_interfaces.iter().any(has_changed);
-        Ok((!is_same).then_some(own))
+        Ok((!is_same || self.routes.has_changed).then_some(own))
     }
 
     /// Replaces the desired tables, and writes them to the maps. `refreshed_by_agent` are the new next hops that the
@@ -247,6 +275,7 @@ impl DataPlane {
         }
         next_hops::release(&self.desired.neighbours, &desired.neighbours).await;
         self.desired = desired;
+        self.routes.has_changed = false;
         self.keep_vlan_tags().await;
         self.read_next_hops().await;
         Ok(())

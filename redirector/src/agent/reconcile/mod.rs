@@ -13,6 +13,7 @@ pub(crate) mod installer;
 pub(crate) mod next_hops;
 mod parts;
 mod reattach;
+pub(crate) mod routes;
 mod steps;
 pub mod tables;
 #[cfg(test)]
@@ -69,7 +70,7 @@ pub trait Node {
     /// Writes slots and Maglev entries. `is_complete` says whether all other parts have the state's version.
     fn write_slots(&mut self, state: &Arc<ClusterState>, is_complete: bool) -> Result<()>;
 
-    /// Computes the tables again if this host's interfaces have changed. Returns whether it did.
+    /// Computes the tables again if this host's interfaces or routes have changed. Returns whether it did.
     fn update_interfaces(&mut self) -> impl Future<Output = bool>;
 
     /// Copies the MAC addresses of next hops to the maps.

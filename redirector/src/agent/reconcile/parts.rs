@@ -16,7 +16,7 @@ pub enum Part {
     Checks,
     /// Slots and Maglev entries, from the state that [`Part::Configuration`] has taken.
     Slots,
-    /// The addresses of this host's interfaces in the maps.
+    /// The addresses of this host's interfaces in the maps, and the paths that follow its routes.
     Interfaces,
     /// The MAC addresses of next hops in the maps.
     NextHops,

@@ -227,28 +227,33 @@ pub enum BackendState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PathConfig {
-    /// Interface that packets leave by. `None`: the first one of each node, whatever its name is there.
+    /// Interface that packets leave by. `None`: that of each node's route, or else its first one.
     pub interface: Option<String>,
-    /// Next hop: frames carry its MAC address. Default: the end of the tunnel, or the backend in mode `l2`.
-    pub next_hop: IpAddr,
+    /// Next hop: frames carry its MAC address. `None`: that of each node's route, or else `remote`.
+    pub next_hop: Option<IpAddr>,
     /// VLAN on that interface; 0 is untagged.
     pub vlan: u16,
     /// Remote address of the tunnel. In mode `l2`, the backend's address.
     pub remote: IpAddr,
-    /// Local address of the tunnel. In mode `ipip` also a prefix, whose host bits vary with the flow. `None`: the first
-    /// address of the interface in the remote end's family.
+    /// Local address of the tunnel. In mode `ipip` also a prefix, whose host bits vary with the flow. `None`: that of each
+    /// node's route, or else the first address of the interface in the remote end's family.
     pub source: Option<Prefix>,
     /// Largest packet. `None`: the interface's MTU.
     pub mtu: Option<u16>,
 }
 
 impl PathConfig {
-    /// The path of a backend that names none: straight to the backend's address.
+    /// The path of a backend that names none: by the route to the backend's address.
     pub(crate) fn direct(backend: IpAddr) -> Self {
-        Self { interface: None, next_hop: backend, vlan: 0, remote: backend, source: None, mtu: None }
+        Self { interface: None, next_hop: None, vlan: 0, remote: backend, source: None, mtu: None }
     }
 
-    /// Returns the name of its interface on the node with this configuration.
+    /// Returns its next hop, unless a route gives it another one.
+    pub fn next_hop(&self) -> IpAddr {
+        self.next_hop.unwrap_or(self.remote)
+    }
+
+    /// Returns the name of its interface on the node with this configuration, unless a route gives it another one.
     pub fn interface_on<'a>(&'a self, config: &'a Config) -> &'a str {
         self.interface.as_deref().unwrap_or_else(|| config.first_interface())
     }

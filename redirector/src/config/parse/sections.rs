@@ -446,7 +446,7 @@ fn path(mut r: Reader<'_>, mode: Mode, backend: IpAddr) -> PathConfig {
     let remote = r.parsed("remote", values::address).unwrap_or(backend);
     let path = PathConfig {
         interface: r.parsed("interface", values::interface),
-        next_hop: r.parsed("next_hop", values::address).unwrap_or(remote),
+        next_hop: r.parsed("next_hop", values::address),
         vlan: r.number("vlan", VLANS).unwrap_or(0),
         remote,
         source: r.parsed("source", values::vip),

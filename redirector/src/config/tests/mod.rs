@@ -127,7 +127,7 @@ fn small_example_uses_defaults() {
     let backend = &config.pools[0].backends[1];
     assert_eq!((config.pools[0].mode, backend.weight), (Mode::L2, 1));
     let [path] = &backend.paths[..] else { panic!("one path, found {:?}", backend.paths) };
-    assert_eq!((path.interface_on(&config), path.next_hop, path.remote), ("eth0", backend.address, backend.address));
+    assert_eq!((path.interface_on(&config), path.next_hop(), path.remote), ("eth0", backend.address, backend.address));
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn missing_fields_get_defaults() {
     assert_eq!(config.services[2].ports, [PortRange::ANY]);
     assert_eq!(config.pools[0].min_migration_time, None);
     let backend = &config.pools[1].backends[0];
-    assert_eq!((backend.paths[0].remote, backend.paths[0].next_hop), (backend.address, backend.address));
+    assert_eq!((backend.paths[0].remote, backend.paths[0].next_hop()), (backend.address, backend.address));
 }
 
 #[test]

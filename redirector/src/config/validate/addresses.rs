@@ -93,7 +93,7 @@ fn addresses(config: &Config) -> BTreeMap<IpAddr, Reserved<'_>> {
         for backend in &pool.backends {
             let owner = Owner::Backend(pool, backend);
             for path in &backend.paths {
-                add(path.next_hop, owner, true);
+                add(path.next_hop(), owner, true);
                 add(path.remote, owner, false);
             }
             add(backend.address, owner, false);

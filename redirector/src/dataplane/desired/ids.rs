@@ -2,6 +2,7 @@
 //! and configuration changes. The registry is therefore read from the maps and written back to them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use foldhash::fast::RandomState;
@@ -64,6 +65,12 @@ impl Registry {
     /// Returns the id of a name.
     pub fn id(&self, kind: u32, name: &str) -> Option<u32> {
         self.ids.get(&kind)?.get(name).copied()
+    }
+
+    /// Returns the address of a next hop, and the name of its interface.
+    pub fn next_hop(&self, id: u32) -> Option<(IpAddr, &str)> {
+        let (address, interface) = self.name(kind::NEIGHBOUR, id)?.split_once('%')?;
+        Some((address.parse().ok()?, interface))
     }
 
     /// Returns whether a name has several ids. A changed path has two until no packet uses the old one.

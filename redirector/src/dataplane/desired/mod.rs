@@ -6,6 +6,7 @@ pub(crate) mod host_addresses;
 pub mod ids;
 mod pools;
 mod probe_target;
+pub mod routes;
 pub(crate) mod service_cache;
 mod services;
 
@@ -135,6 +136,8 @@ pub struct DesiredTables {
     pub node: LocalNode,
     /// The configured interfaces, as the host had them when the tables were computed.
     pub host_interfaces: Links,
+    /// The kernel's routes when the tables were computed.
+    pub routes: routes::Routes,
     pub interfaces: Vec<XdpInterface>,
     /// With an entry of its own, with id 0, for each address of this host that a VIP covers.
     pub vips: BTreeMap<Prefix, Vip>,
@@ -251,6 +254,9 @@ pub enum CompileError {
         /// The VIP.
         vip: IpAddr,
     },
+    /// The kernel's route to a backend cannot carry its packets.
+    #[error(transparent)]
+    Route(#[from] routes::RouteError),
     /// A map is too small.
     #[error(transparent)]
     Full(#[from] IdsExhausted),

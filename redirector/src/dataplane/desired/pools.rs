@@ -189,7 +189,7 @@ impl DesiredTables {
                 let size = paths_size(config);
                 paths[rank] = self.registry.assign_path(&format!("{name}/{}", rank + 1), &path_entry, size)?;
                 put(&mut self.paths, paths[rank], path_entry);
-                let checks = self.path_checks(config, input, &path_entry, (interface, path.next_hop), links);
+                let checks = self.path_checks(config, input, &path_entry, (interface, path.next_hop()), links);
                 put(&mut self.watched, paths[rank], checks);
             }
             let entry = Backend { pool: id, paths, ..Backend::default() };
@@ -325,7 +325,7 @@ impl DesiredTables {
     }
 
     fn path(&mut self, pool: &PoolConfig, path: &PathConfig, name: &str, links: &Links) -> Result<Path, CompileError> {
-        let neighbour = self.neighbour(name, path.next_hop)?;
+        let neighbour = self.neighbour(name, path.next_hop())?;
         let (interface, xdp_interface) = self.interface(name)?;
         let mtu = path.mtu.map_or(xdp_interface.mtu, u32::from).min(u32::from(u16::MAX)) as u16;
         let plain = Path { interface, vlan: path.vlan, neighbour, mtu, ..Path::default() };

@@ -1,0 +1,79 @@
+//! Asks the kernel how it would send a packet, as `ip route get` does. A dump would be too slow: a host that speaks BGP may
+//! have a million routes.
+
+use std::net::IpAddr;
+
+use netlink_packet_core::{parse_ip, parse_u32};
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteType};
+use netlink_sys::protocols::NETLINK_ROUTE;
+
+use super::Error;
+use super::connection::Connection;
+use super::wire::{self, Message, Request};
+
+/// The attribute with a gateway of another address family (RFC 8950). `libc` has it only for glibc.
+const RTA_VIA: u16 = 18;
+
+/// A host whose route is wanted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Destination {
+    /// Its address.
+    pub address: IpAddr,
+    /// Index of the interface that the route must use. `None`: any.
+    pub interface: Option<u32>,
+}
+
+/// The kernel's route to a [`Destination`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KernelRoute {
+    /// Index of its interface.
+    pub interface: u32,
+    /// The router. `None`: the destination is on the interface's segment.
+    pub gateway: Option<IpAddr>,
+    /// The source address that the kernel would use.
+    pub source: Option<IpAddr>,
+}
+
+/// Returns the route to each destination. `None` if no route leads there, or if the address is this host's.
+pub async fn look_up_routes(destinations: &[Destination]) -> Result<Vec<Option<KernelRoute>>, Error> {
+    let mut routes = Vec::new();
+    if destinations.is_empty() {
+        return Ok(routes);
+    }
+    let mut connection = Connection::open(NETLINK_ROUTE, &[])?;
+    for destination in destinations {
+        routes.push(match connection.query(request(destination), route).await {
+            Ok(mut found) => found.pop(),
+            // Each kind of route that drops packets has another error code.
+            Err(Error::Rejected { .. }) => None,
+            Err(error) => return Err(error),
+        });
+    }
+    Ok(routes)
+}
+
+fn request(&Destination { address, interface }: &Destination) -> Request {
+    let mut route = RouteMessage::default();
+    route.header.address_family = wire::family(address);
+    route.header.destination_prefix_length = if address.is_ipv4() { 32 } else { 128 };
+    route.attributes.push(RouteAttribute::Destination(address.into()));
+    route.attributes.extend(interface.map(RouteAttribute::Oif));
+    Request::new("look up a route", RouteNetlinkMessage::GetRoute(route))
+}
+
+fn route(message: Message<'_>) -> Option<KernelRoute> {
+    let (header, attributes) = message.split(RouteHeader::parse)?;
+    let mut route = KernelRoute { interface: 0, gateway: None, source: None };
+    for attribute in attributes {
+        match attribute.kind() {
+            libc::RTA_OIF => route.interface = parse_u32(attribute.value()).ok()?,
+            libc::RTA_GATEWAY => route.gateway = parse_ip(attribute.value()).ok(),
+            // Two bytes with the address family come first.
+            RTA_VIA => route.gateway = parse_ip(attribute.value().get(2..)?).ok(),
+            libc::RTA_PREFSRC => route.source = parse_ip(attribute.value()).ok(),
+            _ => {}
+        }
+    }
+    (header.kind == RouteType::Unicast).then_some(route)
+}
