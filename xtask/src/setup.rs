@@ -78,7 +78,7 @@ const PROGRAMS: &[Program] = &[
     program("promtool", "prometheus", Purpose::Test, "checks the names of the metrics, and the alerts"),
     program("chromium", "chromium", Purpose::Test, "opens the console"),
     program("mariadbd", "mariadb-server-core", Purpose::Test, "counts connections of probes that it takes for errors"),
-    program("knotd", "knot", Purpose::Test, "is the DNS server in the test of DNS failover"),
+    program("knotd", "knot", Purpose::Test, "is the DNS server in tests"),
     program("nsupdate", "bind9-dnsutils", Purpose::Test, "changes its records; `dig` reads them"),
     program("openssl", "openssl", Purpose::Test, "makes and serves old certificates"),
     program("cpio", "cpio", Purpose::Test, "packs their initramfs"),

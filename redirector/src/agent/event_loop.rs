@@ -170,6 +170,7 @@ async fn run_checks(node: &mut Agent) {
     if !node.is_waiting() {
         node.audit();
         node.check_confirmation().await;
+        node.update_dns().await;
         if node.data_plane.check_routes().await {
             node.parts.mark(Part::Interfaces);
         }

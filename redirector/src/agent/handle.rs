@@ -58,7 +58,8 @@ fn status(node: &Agent, status: Status) -> Answer {
 
 /// Returns address and weight of the configured backends, by id.
 fn configured_backends(node: &Agent) -> Vec<(u16, (IpAddr, u32))> {
-    let backends = node.config.in_force.pools.iter().flat_map(|pool| pool.backends.iter().map(move |one| (pool, one)));
+    let config = node.config.with_resolved();
+    let backends = config.pools.iter().flat_map(|pool| pool.backends.iter().map(move |one| (pool, one)));
     let id = |pool: &str, backend: &str| node.data_plane.desired.backend_id(pool, backend);
     backends.filter_map(|(pool, one)| Some((id(&pool.name, &one.name)?, (one.address, one.weight)))).collect()
 }

@@ -12,6 +12,7 @@ mod backends;
 pub(crate) mod change;
 mod data_dir;
 pub mod diagnosis;
+mod dns;
 mod event_loop;
 mod events;
 mod handle;
@@ -38,6 +39,7 @@ pub use change::outcome::{Applied, ApplyError, summary};
 use change::preflight::ConfigAnswer;
 pub use change::preflight::LaggingNode;
 use diagnosis::DropWatch;
+use dns::DnsWatch;
 pub use event_loop::run;
 use events::EventRecorder;
 use history::{Observer, services_of_node};
@@ -82,6 +84,7 @@ struct Agent {
     backends: BackendTracker,
     drains: BackendDrains,
     drops: DropWatch,
+    dns: DnsWatch,
     events: EventRecorder,
     observer: Observer,
     /// When the peers were last checked, and how many changes of paths the leader knew then. `None`: the next tick

@@ -16,6 +16,7 @@ use super::change::active::ActiveConfig;
 use super::change::store;
 use super::data_dir::{self, DISK};
 use super::diagnosis::DropWatch;
+use super::dns::DnsWatch;
 use super::events::EventRecorder;
 use super::history::Observer;
 use super::host::HostHealth;
@@ -49,6 +50,7 @@ impl Agent {
             backends: BackendTracker::default(),
             drains: BackendDrains::default(),
             drops: DropWatch::default(),
+            dns: DnsWatch::default(),
             events: EventRecorder::new(event_log),
             observer,
             quiet_since: None,
@@ -100,7 +102,7 @@ async fn load(
     }
     latency_check::judge(&config.in_force)
         .map_err(|error| anyhow::anyhow!("{error}; {}", latency_check::fix(&config.in_force, files.node_file())))?;
-    let data_plane = DataPlane::load(&config.in_force, config.key, was_committed).await?;
+    let data_plane = DataPlane::load(&config.with_resolved(), config.key, was_committed).await?;
     // An edited file is saved when it is committed. Until then, a restart finds the same situation.
     if !was_committed
         && on_disk.as_ref() != Some(&config.saved)

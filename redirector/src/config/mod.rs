@@ -18,6 +18,7 @@ mod known_pools;
 pub(crate) mod model;
 mod objects;
 pub mod parse;
+mod resolved;
 #[cfg(test)]
 mod tests;
 pub mod text;
@@ -47,6 +48,7 @@ pub use parse::diagnostic::{Diagnostic, Diagnostics};
 pub use parse::files::{CLUSTER_FILE, ConfigFiles, NamedText};
 use parse::reader::Reader;
 use parse::sections;
+pub use resolved::{DnsRecord, ResolvedBackends, backends_of_records};
 use toml::de::DeTable;
 pub use validate::detection_time::detection_times;
 pub use validate::warnings::warnings;

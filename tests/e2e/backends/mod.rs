@@ -1,5 +1,6 @@
 //! Backends fail, drain, leave and return.
 
+mod by_name;
 mod dead;
 mod downloads;
 mod drains;

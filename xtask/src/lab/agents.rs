@@ -1,5 +1,6 @@
 //! Starts the programs under test: the nodes' agents and the backends' decapsulators.
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
@@ -22,6 +23,8 @@ const CONSENSUS_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(20);
 /// File with the path of the library in the agents' `LD_PRELOAD`.
 const PRELOAD: &str = "preload";
+/// File that the agents see as `/etc/resolv.conf`.
+const RESOLV_CONF: &str = "resolv.conf";
 
 impl Lab {
     /// The host of the witness. It has no data plane.
@@ -231,8 +234,20 @@ impl Lab {
         fs::write(&file, library.display().to_string()).with_context(|| format!("cannot write {}", file.display()))
     }
 
+    /// Lets agents that start from now on ask this name server, and no other.
+    pub fn use_name_server(&self, address: IpAddr) -> Result<()> {
+        self.write_file(RESOLV_CONF, &format!("nameserver {address}\noptions timeout:1 attempts:1\n")).map(drop)
+    }
+
     pub(super) fn spawn_agent(&self, node: &str) -> Result<Process> {
         let mut command = self.redirector(node, &["run"])?;
+        let resolv_conf = self.directory.join(RESOLV_CONF);
+        if resolv_conf.exists() {
+            let mut private = Command::new("unshare");
+            private.args(["--mount", "sh", "-c", r#"mount --bind "$0" /etc/resolv.conf && exec "$@""#]);
+            private.arg(resolv_conf).arg(command.get_program()).args(command.get_args());
+            command = private;
+        }
         if let Ok(library) = fs::read_to_string(self.directory.join(PRELOAD)) {
             command.env("LD_PRELOAD", library);
         }

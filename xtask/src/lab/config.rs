@@ -25,6 +25,7 @@ pub(super) const PKI: &str = "pki";
 pub struct Config {
     pub vip: Vec<Vip>,
     pub service: Vec<Service>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub pool: Vec<Pool>,
     /// Flow timeouts by name, where they differ from the defaults.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]

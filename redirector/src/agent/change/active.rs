@@ -3,6 +3,7 @@
 //! In a cluster of one, the file counts as soon as it is edited. In a larger cluster, `apply` alone changes the
 //! configuration, and the file is only compared.
 
+use std::borrow::Cow;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
@@ -79,7 +80,9 @@ impl ActiveConfig {
         disk: Arc<Breaker>,
     ) -> Result<Self> {
         let was_committed = on_disk.as_ref().is_some_and(|on_disk| on_disk.is_committed);
+        let resolved = on_disk.as_ref().map(|on_disk| on_disk.resolved.clone()).unwrap_or_default();
         let (mut in_force, saved) = at_start(parsed, shared, on_disk);
+        let saved = SavedConfig { resolved, ..saved };
         override_mode(&mut in_force, mode);
         in_force.confirm_within = saved.history.present.confirm_within;
         let proposed_at = UNIX_EPOCH + Duration::from_millis(saved.history.present.at_ms);
@@ -99,6 +102,11 @@ impl ActiveConfig {
             in_force,
             saved,
         })
+    }
+
+    /// Returns the configuration in force, with the backends from DNS.
+    pub(crate) fn with_resolved(&self) -> Cow<'_, Config> {
+        self.saved.resolved.add_to(&self.in_force)
     }
 
     /// Returns the heartbeat keys that this node accepts. It sends with the first one.
@@ -253,6 +261,7 @@ impl ActiveConfig {
             version: state.config.version,
             file: self.saved.file,
             content: state.config.content.clone(),
+            resolved: state.resolved.clone(),
             is_committed: true,
             history: state.history.clone(),
             heartbeat_keys: state.heartbeat_keys,

@@ -19,6 +19,7 @@ fn saved_configuration_keeps_its_format() {
         version: state.config.version,
         file: 4,
         content: state.config.content,
+        resolved: state.resolved,
         is_committed: true,
         history: state.history,
         heartbeat_keys: state.heartbeat_keys,

@@ -188,7 +188,7 @@ impl Agent {
         latency_check::judge(next)?;
         authorities::check(next)?;
         routes::check(&self.data_plane.unrouted_paths(next).await?)?;
-        self.data_plane.check(next, self.config.key).await
+        self.data_plane.check(&self.config.saved.resolved.add_to(next), self.config.key).await
     }
 
     /// Answers another agent's question about this node's configuration.

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::codec;
 use crate::cluster::state::{Content, HeartbeatKeys, History};
-use crate::config::ConfigVersion;
+use crate::config::{ConfigVersion, ResolvedBackends};
 
 /// The configuration in force.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +28,8 @@ pub(crate) struct SavedConfig {
     /// Objects and text of the configuration.
     #[serde(skip)]
     pub(crate) content: Content,
+    /// The backends from DNS. A node needs them when it starts, also while DNS and the cluster do not answer.
+    pub(crate) resolved: ResolvedBackends,
     /// Whether a cluster has committed it. If so, the version is the cluster's.
     pub(crate) is_committed: bool,
     /// The committed history up to this content. A node needs it without the cluster to undo an unconfirmed version.
@@ -49,7 +51,7 @@ impl SavedConfig {
     pub(crate) fn before(&self) -> Option<Self> {
         let mut history = self.history.clone();
         let (version, content) = history.rewind(&self.content)?;
-        Some(Self { content, history, returned_to: Some(version), ..*self })
+        Some(Self { content, history, resolved: self.resolved.clone(), returned_to: Some(version), ..*self })
     }
 
     /// Returns the content of the version in force, or of an earlier one. `None` if the history does not have it.
@@ -61,9 +63,21 @@ impl SavedConfig {
         (record.version_in_force() == version).then_some(record.content)
     }
 
+    /// Returns whether the next record has the same committed version, and other backends from DNS.
+    pub(crate) fn differs_by_dns_only(&self, next: &Self) -> bool {
+        self.has_committed(next.version) && self.resolved != next.resolved && self.content == next.content
+    }
+
+    /// Returns whether it has the content that the cluster has committed as this version.
+    pub(crate) fn has_committed(&self, version: ConfigVersion) -> bool {
+        self.is_committed && self.returned_to.is_none() && self.version == version
+    }
+
     /// Returns whether both put the same configuration in force.
     pub(crate) fn has_same_content(&self, other: &Self) -> bool {
-        self.content == other.content && self.history.present.confirm_within == other.history.present.confirm_within
+        self.content == other.content
+            && self.resolved == other.resolved
+            && self.history.present.confirm_within == other.history.present.confirm_within
     }
 }
 
@@ -301,6 +315,7 @@ mod tests {
     fn record() -> SavedConfig {
         let heartbeat_keys = HeartbeatKeys { current: u128::MAX, previous: Some(7), ..HeartbeatKeys::default() };
         SavedConfig {
+            resolved: ResolvedBackends::default(),
             version: ConfigVersion(3),
             file: 4,
             content: Content::of_text("# one"),

@@ -31,11 +31,12 @@ struct Case<'a> {
 
 impl Agent {
     pub(super) fn backend_problems(&self) -> Vec<ClusterProblem> {
-        let (config, desired) = (&self.config.in_force, &self.data_plane.desired);
+        let desired = &self.data_plane.desired;
         let faulty = self.cluster.liveness.paths.faulty(desired);
         if faulty.is_empty() {
             return Vec::new();
         }
+        let config = &*self.config.with_resolved();
         let backends = config.pools.iter().flat_map(|pool| {
             pool.backends.iter().map(|backend| ((pool.name.as_str(), backend.name.as_str()), (pool.mode, backend)))
         });
@@ -51,8 +52,7 @@ impl Agent {
             let (next_hop, interface) = desired.registry.next_hop(neighbour)?;
             let is_resolved = self.data_plane.maps.neighbours.get(&neighbour, 0).is_ok_and(|word| word & RESOLVED != 0);
             let path = backend.paths.get(rank)?;
-            let case =
-                Case { name, mode, backend, path, interface, next_hop, fault, is_resolved, subnets };
+            let case = Case { name, mode, backend, path, interface, next_hop, fault, is_resolved, subnets };
             Some(case.problems(&advertised))
         };
         faulty.iter().filter_map(problems_of).flatten().collect()

@@ -14,7 +14,7 @@ pub(super) use drops::DropWatch;
 pub use problem::{ClusterProblem, PROBLEMS_PER_KIND, ProblemKind, keep_first};
 use serde::{Deserialize, Serialize};
 
-use super::Agent;
+use super::{Agent, dns};
 use crate::health::bfd::BfdState;
 use crate::health::host::{FULL_SHARE, Severity};
 use crate::vip;
@@ -53,6 +53,7 @@ impl Agent {
         problems.extend(self.drops.problems(me));
         problems.extend(self.health_problems());
         problems.extend(self.backend_problems());
+        problems.extend(self.dns_problems());
         for service in self.backends.down_services().iter().take(PROBLEMS_PER_KIND) {
             let cause = "no backend of its pool passes the checks";
             problems.push(ClusterProblem::new(ProblemKind::ServiceDown, service, cause, "redirector get backends"));
@@ -86,6 +87,17 @@ impl Agent {
             problems.push(self.own_problem(ProblemKind::BfdDown, cause, "redirector get bfd"));
         }
         problems
+    }
+
+    /// Only the leader asks DNS, so only it has such problems.
+    fn dns_problems(&self) -> Vec<ClusterProblem> {
+        let problem = |(pool, name, failure): (&str, &str, &str)| {
+            let cause = format!("it keeps its last backends, since {name} has no usable answer: {failure}");
+            let kind = if dns::is_srv(name) { "SRV" } else { "A" };
+            let next = format!("dig {name} {kind}   # on {}", self.config.in_force.node.name);
+            ClusterProblem::new(ProblemKind::DnsFailed, pool, cause, next)
+        };
+        self.dns.failures().map(problem).collect()
     }
 
     fn health_problems(&self) -> Vec<ClusterProblem> {

@@ -41,6 +41,7 @@ kinds! {
     BackendWrongSource "backend-wrong-source" "A UDP server replies from another address than the VIP.";
     BackendDown "backend-down" "A backend fails its checks for another reason.";
     PathDown "path-down" "A path to a backend fails, and another one serves.";
+    DnsFailed "dns-failed" "The DNS name of a pool has no usable answer.";
     ServiceDown "service-down" "A service has no healthy backend.";
     ServiceDegraded "service-degraded" "A service runs in panic mode.";
     VipNotHeld "vip-not-held" "No node answers ARP or ND for a VIP.";

@@ -222,7 +222,8 @@ impl Agent {
             state.push((if observer.down_services.contains(&service) { ServiceDown } else { ServiceUp }, service));
         }
         for pool in &config.pools {
-            for backend in pool.backends.iter().map(|backend| format!("{}/{}", pool.name, backend.name)) {
+            let backends = pool.backends.iter().chain(self.config.saved.resolved.added_to(pool));
+            for backend in backends.map(|backend| format!("{}/{}", pool.name, backend.name)) {
                 state.push((if observer.down_backends.contains(&backend) { BackendDown } else { BackendUp }, backend));
             }
         }

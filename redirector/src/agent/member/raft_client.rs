@@ -29,7 +29,7 @@ use crate::cluster::raft::node::Role;
 use crate::cluster::raft::{driver, node};
 use crate::cluster::state::{ClusterState, Command, Content, LogIndex, MigrationPhase, Origin};
 use crate::cluster::transport::{Counters, Transport};
-use crate::config::{Config, ConfigVersion};
+use crate::config::{BackendConfig, Config, ConfigVersion};
 
 /// Time limit for this node to apply a committed change before the client gets its answer.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -229,6 +229,16 @@ impl ConsensusClient {
         self.proposal(Some(if drains { Command::Drain(node) } else { Command::Undrain(node) }))
     }
 
+    /// Proposes the backends that the DNS names of these pools have given. Only the leader can.
+    pub(crate) fn resolve(&self, version: ConfigVersion, pools: BTreeMap<String, Vec<BackendConfig>>) {
+        let handle = self.handle.clone();
+        tokio::spawn(async move {
+            if let Err(error) = handle.propose(Command::Resolve { version, pools }).await {
+                tracing::warn!(%error, "cannot commit the backends from DNS, will retry");
+            }
+        });
+    }
+
     /// Waits for the configuration in force, which this node may still be applying.
     pub(crate) fn in_force(&self) -> Proposal {
         self.proposal(None)
@@ -259,7 +269,12 @@ impl ConsensusClient {
         if history.present.at_ms == 0 {
             history.present.at_ms = commands::unix_ms();
         }
-        let genesis = Box::new(move |disk| ClusterState { heartbeat_keys, history, ..genesis(disk) });
+        let resolved = saved.resolved.clone();
+        let genesis = Box::new(move |disk| {
+            let mut state = ClusterState { heartbeat_keys, history, ..genesis(disk) };
+            state.adopt_resolved(&resolved);
+            state
+        });
         let handle = self.handle.clone();
         async move { handle.bootstrap(genesis, begun).await }
     }

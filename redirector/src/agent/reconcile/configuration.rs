@@ -75,8 +75,10 @@ impl Agent {
 
     /// Takes the next step with the committed configuration: starts the slow work, or uses its result.
     pub(super) async fn install_committed(&mut self, state: &ClusterState) -> Result<Installed> {
-        // The cluster may have committed another version during the slow work.
-        let prepared = self.prepared.take().filter(|prepared| prepared.saved.version == state.config.version);
+        // The cluster may have committed another version, or other backends from DNS, during the slow work.
+        let is_current =
+            |saved: &SavedConfig| saved.version == state.config.version && saved.resolved == state.resolved;
+        let prepared = self.prepared.take().filter(|prepared| is_current(&prepared.saved));
         let installed = match prepared {
             Some(prepared) => self.finish_committed(*prepared, state).await,
             None => self.begin_committed(state).await.map(|()| Installed::Later),
@@ -109,14 +111,17 @@ impl Agent {
             self.config.saved = saved;
             return Ok(Installed::Unchanged);
         };
-        let (next, mut desired) = self.current_tables(compiled).await?;
+        let (next, mut desired) = self.current_tables(compiled, &saved).await?;
         if let Some(consensus) = &self.cluster.consensus {
             consensus.reconciler.add_committed(state, &self.data_plane.desired, &mut desired);
         }
-        let changes = self.config.changes_to(&next);
+        let (changes, cause) = match self.config.saved.differs_by_dns_only(&saved) {
+            true => (self.changes_by_dns(&saved.resolved), "backends have changed in DNS".to_owned()),
+            false => (self.config.changes_to(&next), format!("version {version} is in force")),
+        };
         self.put_in_force(next, desired, saved, refreshed).await?;
         tracing::info!(%version, changes = changes.len(), "committed configuration applied");
-        let message = format!("version {version} is in force: {}", summary(&changes));
+        let message = format!("{cause}: {}", summary(&changes));
         self.events.event_log.note(Kind::Change, None, message);
         if let Some(file) = written_file {
             self.config.saved.file = file;
@@ -133,7 +138,7 @@ impl Agent {
     async fn finish_return(&mut self, prepared: Prepared) -> Result<(), ApplyError> {
         let Prepared { saved, compiled, result, .. } = prepared;
         let (refreshed, Some(compiled)) = (result?, compiled) else { return Ok(()) };
-        let (next, mut desired) = self.current_tables(compiled).await?;
+        let (next, mut desired) = self.current_tables(compiled, &saved).await?;
         desired.slots.clone_from(&self.data_plane.desired.slots);
         self.put_in_force(next, desired, saved, refreshed).await?;
         self.parts.mark(Part::Checks);
@@ -153,10 +158,10 @@ impl Agent {
     ) -> Result<(), ApplyError> {
         let (mut compiled, mut hops, mut file_update) = (None, Vec::new(), None);
         if let Some(config) = next {
-            if saved.returned_to.is_none() {
+            if saved.returned_to.is_none() && !self.config.saved.differs_by_dns_only(&saved) {
                 file_update = self.config.file_update(&config, &saved);
             }
-            let desired = self.data_plane.compile(&config, self.config.key).await?;
+            let desired = self.data_plane.compile(&saved.resolved.add_to(&config), self.config.key).await?;
             hops = next_hops::added(&self.data_plane.desired.neighbours, &desired.neighbours);
             compiled = Some(Compiled { config, desired, registry: self.data_plane.desired.registry.changes() });
         }
@@ -176,10 +181,14 @@ impl Agent {
     }
 
     /// Returns a configuration with its tables. Computes them again if ids were released during the slow steps.
-    async fn current_tables(&self, compiled: Compiled) -> Result<(Config, DesiredTables), ApplyError> {
+    async fn current_tables(
+        &self,
+        compiled: Compiled,
+        saved: &SavedConfig,
+    ) -> Result<(Config, DesiredTables), ApplyError> {
         let Compiled { config, mut desired, registry } = compiled;
         if registry != self.data_plane.desired.registry.changes() {
-            desired = self.data_plane.compile(&config, self.config.key).await?;
+            desired = self.data_plane.compile(&saved.resolved.add_to(&config), self.config.key).await?;
         }
         Ok((config, desired))
     }
@@ -246,7 +255,7 @@ impl Agent {
             let addresses = addresses.join(", ");
             tracing::warn!(addresses, "VIPs cover addresses of this host, which gets their packets itself");
         }
-        let mut desired = self.data_plane.compile(&self.config.in_force, self.config.key).await?;
+        let mut desired = self.data_plane.compile(&self.config.with_resolved(), self.config.key).await?;
         desired.slots.clone_from(&self.data_plane.desired.slots);
         desired.committed_entries = Some(BTreeMap::new());
         let hops = next_hops::added(&self.data_plane.desired.neighbours, &desired.neighbours);

@@ -61,6 +61,11 @@ pub trait Node {
     /// Returns whether this node stays with its own file, which the cluster has not committed yet.
     fn keeps_own_file(&mut self, state: &ClusterState) -> bool;
 
+    /// Returns whether the state has the version in force, and other backends from DNS than this node.
+    fn has_old_dns_answers(&self, _state: &ClusterState) -> bool {
+        false
+    }
+
     /// Saves the committed configuration, and writes it to the maps.
     fn install(&mut self, state: &ClusterState) -> impl Future<Output = Result<Installed>>;
 
@@ -141,9 +146,9 @@ async fn update_configuration(node: &mut impl Node) {
     }
 }
 
-/// Installs the committed configuration if it is newer than the one in force.
+/// Installs the committed configuration if it is newer than the one in force, or has other backends from DNS.
 async fn install(node: &mut impl Node, state: &ClusterState) {
-    if !node.reconciler().is_some_and(|reconciler| reconciler.is_newer(state)) {
+    if !node.reconciler().is_some_and(|reconciler| reconciler.is_newer(state)) && !node.has_old_dns_answers(state) {
         return node.parts().record(Part::Configuration, Ok(()));
     }
     match node.install(state).await {

@@ -82,6 +82,10 @@ impl Node for Agent {
         self.config.has_uncommitted_file(&state.config.content.text)
     }
 
+    fn has_old_dns_answers(&self, state: &ClusterState) -> bool {
+        self.config.saved.has_committed(state.config.version) && self.config.saved.resolved != state.resolved
+    }
+
     async fn install(&mut self, state: &ClusterState) -> Result<Installed> {
         self.install_committed(state).await
     }

@@ -34,7 +34,7 @@ fn backend(name: &str) -> BTreeMap<String, BTreeSet<String>> {
 
 /// Returns a configuration with a pool `web` of these backends and weights. One of weight 0 drains.
 fn content(comment: &str, backends: &[(&str, u32)]) -> Content {
-    let mut text = format!("# {comment}\n[[pool]]\nname = \"web\"\n");
+    let mut text = format!("# {comment}\n[[pool]]\nname = \"web\"\ndns = \"web.example.org\"\n");
     for ((name, weight), host) in backends.iter().zip(1..) {
         let share = if *weight == 0 { "state = \"draining\"".to_owned() } else { format!("weight = {weight}") };
         text += &format!("[[pool.backend]]\nname = \"{name}\"\naddress = \"10.0.1.{host}\"\n{share}\n");
@@ -68,6 +68,8 @@ fn commands() -> Vec<Command> {
     let step = |since, advance| Command::PoolSteps(vec![PoolStep { pool: "web".to_owned(), since, advance }]);
     let join =
         |id| Command::Join { id, disk: id.0.into(), address: format!("10.0.0.{id}:4201"), weight: 2, incarnation: 5 };
+    let resolved =
+        content("", &[("a", 1), ("b", 1), ("c", 1), ("10.0.1.4", 4)]).objects.pools()[0].backends[3..].to_vec();
     vec![
         apply(Some(ConfigVersion(1)), ContentChange::whole(&two)),
         step(LogIndex(2), MigrationStep::Switch),
@@ -107,6 +109,7 @@ fn commands() -> Vec<Command> {
         Command::SetNames([(NodeId(1), "left".to_owned())].into()),
         Command::SetSupportedVersions([(NodeId(2), SupportedVersions::new(1, 2))].into()),
         Command::RaiseClusterVersion(ClusterVersion(1)),
+        Command::Resolve { version: ConfigVersion(3), pools: named("web", resolved) },
     ]
 }
 

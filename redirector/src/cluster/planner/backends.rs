@@ -119,8 +119,9 @@ impl Planner {
         }
         busy.iter().for_each(|(name, _)| drop(self.healthy.remove(*name)));
         self.healthy.extend(new.into_iter().map(|(name, pool)| (name.clone(), pool.configured.clone())));
-        if self.cleaned_at != state.config.version {
-            self.cleaned_at = state.config.version;
+        let backends = (state.config.version, state.resolved.clone());
+        if self.cleaned_at != backends {
+            self.cleaned_at = backends;
             self.forget_removed_backends(state);
         }
         if panicking != state.panicking {

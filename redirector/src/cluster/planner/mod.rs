@@ -54,7 +54,7 @@ pub(crate) use report::NodeReport;
 use super::raft::node::{JoinCandidate, RaftStatus, Role};
 use super::state::{ClusterState, Command, Member, PoolWeights, ServingState};
 use crate::cluster::state::LogIndex;
-use crate::config::ConfigVersion;
+use crate::config::{ConfigVersion, ResolvedBackends};
 
 /// Timeouts of the planner.
 #[derive(Clone, Copy, Debug)]
@@ -234,8 +234,8 @@ pub(crate) struct Planner {
     checked_at: LogIndex,
     /// Whether all pools were healthy at that check.
     are_all_healthy: bool,
-    /// Version of the configuration when removed backends were last forgotten.
-    cleaned_at: ConfigVersion,
+    /// Version of the configuration, and the backends from DNS, when removed backends were last forgotten.
+    cleaned_at: (ConfigVersion, ResolvedBackends),
     /// By pool and backend: the slow-start step, and since when.
     warm_since: BTreeMap<(String, String), (u8, Time)>,
     /// By pool and backend: the parts of the drain time passed, and since when.
@@ -269,7 +269,7 @@ impl Planner {
             healthy: BTreeMap::new(),
             checked_at: LogIndex::NONE,
             are_all_healthy: false,
-            cleaned_at: ConfigVersion::NONE,
+            cleaned_at: (ConfigVersion::NONE, ResolvedBackends::default()),
             warm_since: BTreeMap::new(),
             drained_since: BTreeMap::new(),
         }

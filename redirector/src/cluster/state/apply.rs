@@ -9,7 +9,7 @@ use super::command::{Command, CommandError, ConfigChange, MigrationStep, NextHom
 use super::pool::{Pool, PoolWeights};
 use super::{ClusterState, Member, RaftMembership, ServiceHome, ServingState, slots};
 use crate::cluster::state::LogIndex;
-use crate::config::ConfigVersion;
+use crate::config::{BackendConfig, ConfigVersion, Objects};
 use crate::dataplane::slots::Ranks;
 
 /// Applies a command as a whole, or changes nothing.
@@ -65,6 +65,8 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, command: &Command
             }
             Ok(())
         }
+        Command::Resolve { version, .. } if *version != state.config.version => Err(CommandError::OutOfTurn),
+        Command::Resolve { pools, .. } => set_backends(state, index, &state.config.content.objects.clone(), pools),
         Command::Warm { pool, steps } => warm(state, index, pool, steps),
         Command::Elapse { pool, version, parts } => elapse(state, pool, *version, parts),
         Command::Panic(pools) => {
@@ -130,12 +132,25 @@ fn configure(state: &mut ClusterState, index: LogIndex, change: &ConfigChange) -
         return Err(CommandError::Version { present, expected });
     }
     let (content, undo) = content.apply(&state.config.content).ok_or(CommandError::OtherConfig)?;
-    set_pools(state, index, &PoolWeights::of_all(&content.objects))?;
+    set_backends(state, index, &content.objects, &BTreeMap::new())?;
     if state.config.content != content || state.history.present.confirm_within != origin.confirm_within {
         state.history.push(present, undo, origin.clone());
         state.config.version = present.next();
         state.config.content = content;
     }
+    Ok(())
+}
+
+/// Gives the pools the backends of a configuration, and those from DNS. `answers` replace the last ones of their pools.
+fn set_backends(
+    state: &mut ClusterState,
+    index: LogIndex,
+    objects: &Objects,
+    answers: &BTreeMap<String, Vec<BackendConfig>>,
+) -> Result<(), CommandError> {
+    let resolved = state.resolved.updated(answers, objects.pools());
+    set_pools(state, index, &PoolWeights::of_all(objects, &resolved))?;
+    state.resolved = resolved;
     Ok(())
 }
 

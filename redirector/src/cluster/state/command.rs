@@ -11,7 +11,7 @@ use crate::cluster::codec;
 use crate::cluster::codec::{FrameError, Kind};
 use crate::cluster::state::LogIndex;
 use crate::cluster::version::{ClusterVersion, SupportedVersions};
-use crate::config::ConfigVersion;
+use crate::config::{BackendConfig, ConfigVersion};
 use crate::dataplane::slots::Ranks;
 
 /// A proposed change. The log stores the names of variants and fields, so they must not change.
@@ -90,6 +90,8 @@ pub enum Command {
     SetHomes { version: ConfigVersion, homes: BTreeMap<String, Option<NextHome>> },
     /// Gives added backends their share, by pool, since they have passed their first checks.
     Admit(BTreeMap<String, BTreeSet<String>>),
+    /// Sets the backends that the DNS names of these pools have given. `version` is that of the configuration.
+    Resolve { version: ConfigVersion, pools: BTreeMap<String, Vec<BackendConfig>> },
 }
 
 /// A change of the configuration.

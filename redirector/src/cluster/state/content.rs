@@ -91,6 +91,7 @@ impl Content {
             health: Default::default(),
             probe: None,
             backup: None,
+            dns: None,
             backends: weights.0.into_iter().map(backend).collect(),
         };
         let pools = pools.into_iter().map(pool).map(Arc::new).collect();

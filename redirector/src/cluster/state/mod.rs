@@ -38,7 +38,7 @@ use text_change::TextChange;
 
 use crate::cluster::codec;
 use crate::cluster::version::{ClusterVersion, SupportedVersions};
-use crate::config::ConfigVersion;
+use crate::config::{ConfigVersion, ResolvedBackends};
 use crate::dataplane::slots::Ranks;
 
 /// The committed state as of one log index.
@@ -55,6 +55,8 @@ pub struct ClusterState {
     pub members: BTreeMap<NodeId, Member>,
     /// The shared configuration.
     pub config: SharedConfig,
+    /// The backends that DNS names have given.
+    pub resolved: ResolvedBackends,
     /// The owners of each slot.
     #[serde(with = "codec::packed")]
     pub slots: Vec<Slot>,
@@ -192,7 +194,7 @@ impl Member {
 impl ClusterState {
     /// Creates the first state of a cluster: one node, which owns every slot.
     pub fn genesis(id: NodeId, member: Member, slots: u32, content: Content) -> Self {
-        let pools = PoolWeights::of_all(&content.objects);
+        let pools = PoolWeights::of_all(&content.objects, &ResolvedBackends::default());
         let ranks: Ranks = [id, NodeId::NONE, NodeId::NONE, NodeId::NONE];
         Self {
             index: LogIndex::FIRST,
@@ -205,6 +207,18 @@ impl ClusterState {
                 .map(|(name, definition)| (name, Pool::settled(definition, LogIndex::FIRST).into()))
                 .collect(),
             ..Self::default()
+        }
+    }
+
+    /// Gives a first state the backends from DNS that its node uses already.
+    pub fn adopt_resolved(&mut self, resolved: &ResolvedBackends) {
+        let objects = &self.config.content.objects;
+        self.resolved = resolved.updated(&BTreeMap::new(), objects.pools());
+        for (name, definition) in PoolWeights::of_all(objects, &self.resolved) {
+            if let Some(pool) = self.pools.get_mut(&name).filter(|pool| pool.configured != definition) {
+                let settled = Pool::settled(definition, LogIndex::FIRST);
+                *pool = Arc::new(Pool { size: settled.size.max(pool.size), ..settled });
+            }
         }
     }
 

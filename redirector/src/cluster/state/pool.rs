@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::{CommandError, MigrationStep};
 use crate::cluster::codec;
 use crate::cluster::state::LogIndex;
-use crate::config::{BackendConfig, BackendState, Objects, PoolConfig};
+use crate::config::{BackendConfig, BackendState, Objects, PoolConfig, ResolvedBackends};
 use crate::dataplane::maglev;
 use crate::dataplane::maglev::{Member, TableCache, migration, stable_hash};
 
@@ -102,10 +102,12 @@ pub enum MigrationPhase {
 
 impl PoolWeights {
     /// Returns the weights of all pools, by name. Only active backends have one.
-    pub(super) fn of_all(objects: &Objects) -> BTreeMap<String, Self> {
+    pub(super) fn of_all(objects: &Objects, resolved: &ResolvedBackends) -> BTreeMap<String, Self> {
         let weight = |backend: &BackendConfig| if backend.state == BackendState::Active { backend.weight } else { 0 };
-        let weights =
-            |pool: &PoolConfig| Self(pool.backends.iter().map(|one| (one.name.clone(), weight(one))).collect());
+        let weights = |pool: &PoolConfig| {
+            let backends = pool.backends.iter().chain(resolved.added_to(pool));
+            Self(backends.map(|one| (one.name.clone(), weight(one))).collect())
+        };
         objects.pools().iter().map(|pool| (pool.name.clone(), weights(pool))).collect()
     }
 

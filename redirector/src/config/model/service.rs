@@ -177,7 +177,9 @@ pub struct PoolConfig {
     pub probe: Option<ProbeConfig>,
     /// Name of the pool that serves while none of its backends is healthy.
     pub backup: Option<String>,
-    /// Its backends. At least one is active.
+    /// DNS name of further backends. A name that starts with `_` has SRV records, any other one A and AAAA records.
+    pub dns: Option<String>,
+    /// Its configured backends. At least one is active, unless it has a DNS name.
     #[serde(rename = "backend")]
     pub backends: Vec<BackendConfig>,
 }

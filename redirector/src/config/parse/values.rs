@@ -31,6 +31,20 @@ pub(crate) fn name(text: &str) -> Result<String, InvalidValue> {
     Err(InvalidValue::new(format!("{text:?} is not a name"), "write 1 to 63 of the characters A-Z a-z 0-9 - _ ."))
 }
 
+/// Parses a complete DNS name, with or without its last dot.
+pub(crate) fn dns_name(text: &str) -> Result<String, InvalidValue> {
+    if text.parse::<IpAddr>().is_ok() {
+        return Err(InvalidValue::new(format!("{text} is an address"), "write it as `address` of a [[pool.backend]]"));
+    }
+    let name = text.strip_suffix('.').unwrap_or(text);
+    let fits = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
+    if name.len() <= 253 && name.split('.').all(|label| (1..=63).contains(&label.len()) && label.chars().all(fits)) {
+        return Ok(name.to_owned());
+    }
+    let fix = "write a name such as \"web.example.org\", or \"_sip._udp.example.org\" for SRV records";
+    Err(InvalidValue::new(format!("{text:?} is not a DNS name"), fix))
+}
+
 /// Parses the timing of heartbeats: a profile, or interval and multiplier.
 pub(crate) fn heartbeats(text: &str) -> Result<HeartbeatTiming, InvalidValue> {
     let fix = "write \"standard\", \"fast\", \"extreme\", or 1ms to 10s and a multiplier of 2 to 8, as in \"25ms x 4\"";
@@ -109,7 +123,8 @@ pub(crate) fn vip(text: &str) -> Result<Prefix, InvalidValue> {
     Ok(prefix)
 }
 
-fn usable(address: IpAddr) -> Result<(), InvalidValue> {
+/// Checks that a host can have this address.
+pub(crate) fn usable(address: IpAddr) -> Result<(), InvalidValue> {
     let invalid = |what: &str| Err(InvalidValue::new(format!("{address} is {what}"), "write the address of a host"));
     match address {
         a if a.is_unspecified() => invalid("the unspecified address"),

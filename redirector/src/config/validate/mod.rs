@@ -301,8 +301,9 @@ fn overlaps(services: &[ServiceConfig], notes: &DiagnosticCollector) {
 fn pool_is_sound(pool: &PoolConfig, field: &str, notes: &DiagnosticCollector) {
     let names = pool.backends.iter().map(|backend| &backend.name);
     unique(notes, names, |i| format!("{field}.backend[{i}].name"), "give it a name of its own");
-    if pool.backends.iter().all(|backend| backend.state != BackendState::Active) {
-        let fix = "add a [[pool.backend]]; to stop the services, remove them";
+    let has_dns = || pool.dns.is_some() || notes.is_wrong(&format!("{field}.dns"));
+    if pool.backends.iter().all(|backend| backend.state != BackendState::Active) && !has_dns() {
+        let fix = "add a [[pool.backend]] or `dns`; to stop the services, remove them";
         notes.report(&format!("{field}.backend"), "the pool has no active backend", fix);
     }
     for (index, backend) in pool.backends.iter().enumerate() {

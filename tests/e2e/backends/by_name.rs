@@ -1,0 +1,142 @@
+//! Backends by DNS name, from a real DNS server.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use anyhow::{Context as _, Result, ensure};
+use redirector::api::view::{Backend, ProblemKind, Summary};
+use xtask::lab::{Config, Role, Topology, vip4};
+use xtask::traffic::HTTP_PORT;
+
+use crate::harness::backends::wait_for_backends;
+use crate::harness::traffic::Idle;
+use crate::harness::{Cluster, wait_until};
+
+/// The pools of the standard services. Only SRV records name the backends of the stateful ones.
+const POOLS: &str = r#"
+[[pool]]
+name = "stateless4"
+dns = "web.example.org"
+[[pool]]
+name = "stateless6"
+dns = "web.example.org"
+[[pool]]
+name = "stateful4"
+mode = "ipip"
+dns = "_http._tcp.example.org"
+[[pool]]
+name = "stateful6"
+mode = "gue"
+dns = "_http._tcp.example.org"
+"#;
+
+/// Returns records for which both names lead to these backends: b1 by IPv4 with weight 1, b2 by IPv6 with weight 2.
+fn records(backends: &[u8]) -> String {
+    let mut text = format!("web A {}\nweb A 127.0.0.1\nweb A 10.99.0.1\n", vip4(1));
+    text += "_http._tcp SRV 20 1 80 standby\nstandby A 10.77.2.99\n";
+    for &number in backends {
+        let address = Role::Backend(number).addresses()[usize::from(number == 2)];
+        let kind = if address.is_ipv4() { "A" } else { "AAAA" };
+        text += &format!("web {kind} {address}\nb{number} {kind} {address}\n_http._tcp SRV 10 {number} 80 b{number}\n");
+    }
+    text
+}
+
+/// Starts the DNS server with these records, in place of the one that runs.
+fn serve_zone(cluster: &Cluster, records: &str) -> Result<()> {
+    if let Ok(server) = cluster.lab.process("c1-knot") {
+        server.kill()?;
+    }
+    let directory = cluster.lab.directory().join("knot");
+    if directory.exists() {
+        fs::remove_dir_all(&directory)?;
+    }
+    fs::create_dir(&directory)?;
+    let zone = format!("$TTL 1\n@ SOA ns admin 1 3600 600 86400 1\n@ NS ns\nns A 192.0.2.53\n{records}");
+    fs::write(directory.join("example.org.zone"), zone)?;
+    let (directory, address) = (directory.display(), Role::Client.v4());
+    let settings = format!(
+        "server:\n  rundir: {directory}\n  listen: {address}@53\ndatabase:\n  storage: {directory}\n\
+         zone:\n  - domain: example.org\n    storage: {directory}\n"
+    );
+    let mut command = cluster.lab.client().command("knotd");
+    command.arg("--config").arg(cluster.lab.write_file("knot.conf", &settings)?);
+    cluster.lab.start_server("c1", "knot", command, 53)
+}
+
+/// Waits until each node has these backends in a pool, each as name and weight.
+fn wait_for_pool(cluster: &Cluster, pool: &str, expected: &[&str]) -> Result<()> {
+    for node in cluster.lab.nodes() {
+        let mut found = BTreeSet::new();
+        let waited = wait_until(&format!("{node} has {expected:?} in {pool}"), || {
+            let backends: Vec<Backend> = cluster.lab.ask(&node, &["get", "backends"])?;
+            let of_pool = backends.iter().filter(|backend| backend.pool == pool);
+            found = of_pool.filter_map(|backend| Some(format!("{} {}", backend.name, backend.weight?))).collect();
+            Ok(found.iter().eq(expected))
+        });
+        waited.with_context(|| format!("it has {found:?}"))?;
+    }
+    Ok(())
+}
+
+/// Waits until `status` says for this many pools that DNS has failed, with these words.
+fn wait_for_failures(cluster: &Cluster, count: usize, words: &str) -> Result<()> {
+    let mut problems = Vec::new();
+    let waited = wait_until(&format!("DNS has failed for {count} pools: {words}"), || {
+        problems = serde_json::from_slice::<Summary>(&cluster.run("n2", &["status", "-o", "json"])?.stdout)?.problems;
+        let failures = problems.iter().filter(|problem| problem.kind == ProblemKind::DnsFailed);
+        Ok(failures.filter(|problem| problem.cause.contains(words)).count() == count)
+    });
+    waited.with_context(|| format!("{problems:#?}"))
+}
+
+#[test]
+fn backends_follow_dns_and_outlive_its_failure() -> Result<()> {
+    let topology = Topology { nodes: 2, backends: 2, ..Topology::for_test("byname") };
+    let config = Config { pool: Vec::new(), more: POOLS.to_owned(), ..Config::standard(&topology).with_echo() };
+    let cluster = Cluster::without_agents(&topology, config)?;
+    let log = |node| cluster.lab.process(node).map(|agent| agent.log_tail()).unwrap_or_default();
+    follow_dns(&cluster).with_context(|| format!("n1:\n{}\nn2:\n{}", log("n1-agent"), log("n2-agent")))
+}
+
+fn follow_dns(cluster: &Cluster) -> Result<()> {
+    cluster.lab.use_name_server(Role::Client.v4().into())?;
+    serve_zone(cluster, &records(&[1]))?;
+    cluster.lab.start_agents()?;
+    wait_for_pool(cluster, "stateless4", &["10.77.2.1 1"])?;
+    wait_for_backends(cluster, &["b1"])?;
+    let mut idle = Idle::open(cluster, &cluster.config.targets(HTTP_PORT), 16)?;
+
+    serve_zone(cluster, &records(&[1, 2]))?;
+    wait_for_pool(cluster, "stateful4", &["10.77.2.1 1", "fd77--2-2 2"])?;
+    wait_for_backends(cluster, &["b1", "b2"])?;
+    serve_zone(cluster, &records(&[2]))?;
+    wait_for_backends(cluster, &["b2"])?;
+    idle.ensure_on(&["b1"])?;
+    let diff = cluster.run_ok("n1", &["diff", &cluster.lab.config_file("n1").display().to_string()])?;
+    let history: Vec<serde_json::Value> = cluster.lab.ask("n1", &["history"])?;
+    ensure!(diff.starts_with("0 changes") && history.len() == 1, "{diff}\n{history:#?}");
+
+    serve_zone(cluster, "")?;
+    wait_for_failures(cluster, 4, "it has no address")?;
+    wait_until("a metric counts the failures", || {
+        Ok(cluster.lab.get_ok("n2", "/metrics")?.contains("redirector_problems{kind=\"dns-failed\"} 4"))
+    })?;
+    wait_for_backends(cluster, &["b2"])?;
+
+    // One node starts without its maps, without DNS, and without a majority.
+    cluster.lab.process("c1-knot")?.kill()?;
+    cluster.lab.kill_agent("n2")?;
+    cluster.lab.kill_agent("n1")?;
+    cluster.run_ok("n1", &["unload"])?;
+    cluster.lab.start_agent("n1")?;
+    let backends: Vec<Backend> = cluster.lab.ask("n1", &["get", "backends"])?;
+    ensure!(backends.len() == 4 && backends.iter().all(|backend| backend.name == "fd77--2-2"), "{backends:#?}");
+    cluster.lab.start_agent("n2")?;
+    wait_for_failures(cluster, 4, "")?;
+    wait_for_backends(cluster, &["b2"])?;
+
+    serve_zone(cluster, &records(&[1]))?;
+    wait_for_backends(cluster, &["b1"])?;
+    wait_for_failures(cluster, 0, "")
+}
