@@ -186,6 +186,10 @@ async fn run_checks(node: &mut Agent) {
 }
 
 async fn handle_netlink_event(node: &mut Agent, event: Event) {
+    // A node holds floating VIPs only while their interfaces have a carrier.
+    if matches!(event, Event::Link { .. } | Event::Missed) && node.has_floating_vips() {
+        node.parts.mark(Part::Vips);
+    }
     match event {
         Event::Neighbour(neighbour) => node.data_plane.neighbour(&neighbour),
         Event::NeighbourGone { index, address } => node.data_plane.neighbour_gone(index, address),

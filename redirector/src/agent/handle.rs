@@ -47,6 +47,7 @@ fn status(node: &Agent, status: Status) -> Answer {
         Status::Paths => Answer::Paths { paths: liveness.path_status() },
         Status::Services => Answer::Services { down: node.backends.down_services().clone() },
         Status::Failovers => Answer::Failovers { times: node.events.failover_times.clone() },
+        Status::Floating => Answer::Floating { groups: node.floating_status() },
         Status::History => Answer::History { history: Box::new(node.history()) },
         Status::Clock => Answer::Clock { now: Moment::now() },
         Status::Backends => {
@@ -135,6 +136,9 @@ pub(crate) async fn answer(node: &mut Agent, query: Query) {
         }
         Request::Undrain { node: id } => {
             return answer_when_committed(node, cluster.drain(id, false), Warnings::default(), by, answer);
+        }
+        Request::MoveVip { vip, node: id } => {
+            return answer_when_committed(node, node.move_vip(vip, id), Warnings::default(), by, answer);
         }
         Request::RotateHeartbeatKey => {
             return answer_when_committed(node, node.rotate_heartbeat_key(), Warnings::default(), by, answer);

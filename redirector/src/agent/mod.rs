@@ -15,6 +15,7 @@ pub mod diagnosis;
 mod dns;
 mod event_loop;
 mod events;
+mod floating;
 mod handle;
 pub mod history;
 pub mod hooks;
@@ -165,7 +166,7 @@ impl Agent {
 
     /// Describes what works only by a detour or a stand-in. The cluster is not redundant then.
     fn half_failures(&self) -> Vec<String> {
-        let mut failures = Vec::new();
+        let mut failures = self.floating_half_failures();
         let unreached = self.backends.unreached();
         if !unreached.is_empty() {
             failures.push(format!("does not reach {}", summary(&unreached)));

@@ -23,6 +23,7 @@ use crate::cluster::state::backup::Backup;
 use crate::config::{ConfigVersion, ObjectEdit};
 use crate::dataplane::flows::scan_thread::LastScan;
 use crate::health::bfd;
+use crate::vip::floating::FloatingStatus;
 
 /// Most requests that wait for the agent.
 const QUEUE_MAX: usize = 16;
@@ -116,6 +117,13 @@ pub enum Request {
         /// The node.
         node: NodeId,
     },
+    /// Moves a floating VIP with its group.
+    MoveVip {
+        /// The VIP.
+        vip: IpAddr,
+        /// The node that should hold it.
+        node: NodeId,
+    },
     /// Starts to rotate the heartbeat key.
     RotateHeartbeatKey,
 }
@@ -148,6 +156,8 @@ pub enum Status {
     Services,
     /// How long failovers took.
     Failovers,
+    /// Floating VIPs.
+    Floating,
     /// What it finds wrong.
     Findings,
     /// What the node remembers about faults.
@@ -158,7 +168,7 @@ pub enum Status {
 
 impl Status {
     /// The parts of which a busy agent has a last known state.
-    pub(crate) const ALL: [Self; 12] = [
+    pub(crate) const ALL: [Self; 13] = [
         Self::Version,
         Self::Configuration,
         Self::Nodes,
@@ -170,6 +180,7 @@ impl Status {
         Self::Health,
         Self::Services,
         Self::Failovers,
+        Self::Floating,
         Self::Findings,
     ];
 }
@@ -231,6 +242,11 @@ pub enum Answer {
     Failovers {
         /// Their times.
         times: FailoverTimes,
+    },
+    /// Answer to [`Status::Floating`].
+    Floating {
+        /// All groups.
+        groups: Vec<FloatingStatus>,
     },
     /// Answer to [`Status::Rates`].
     Rates {

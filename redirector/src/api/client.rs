@@ -16,7 +16,7 @@ use tokio::net::UnixStream;
 use tokio::runtime::Runtime;
 
 use super::access::GROUP;
-use super::types::{Confirmation, Draft, Edits, Recovery, Replacement, Rollback};
+use super::types::{Confirmation, Draft, Edits, MovedVip, Recovery, Replacement, Rollback};
 use super::{AGE_HEADER, Answer, Problem, Request, Status};
 use crate::agent::PeerAnswer;
 
@@ -103,6 +103,9 @@ impl Call {
             }
             Request::Draining { node } => Self::new(Method::GET, format!("/v1/nodes/{node}/drain")),
             Request::Undrain { node } => Self::new(Method::DELETE, format!("/v1/nodes/{node}/drain")),
+            Request::MoveVip { vip, node } => {
+                Self::new(Method::POST, format!("/v1/nodes/{node}/vips")).json(&MovedVip { address: vip })?
+            }
             Request::RotateHeartbeatKey => Self::new(Method::POST, "/v1/cluster/heartbeat-key"),
         })
     }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::net::IpAddr;
 use std::str::FromStr;
 
 use redirector_base::node::NodeId;
@@ -53,6 +54,15 @@ pub struct Changed {
 pub struct DrainState {
     /// Whether the node is draining or drained.
     pub drains: bool,
+}
+
+/// A floating VIP that a node should hold.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct MovedVip {
+    /// Its address.
+    #[schema(value_type = String)]
+    pub(super) address: IpAddr,
 }
 
 /// A configuration to compare with the one in force.

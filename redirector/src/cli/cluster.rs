@@ -125,7 +125,7 @@ fn member(members: &[MemberStatus], id: NodeId) -> Option<&MemberStatus> {
 }
 
 /// Returns the member with this name or id.
-fn find_member<'a>(members: &'a [MemberStatus], which: &str) -> Result<&'a MemberStatus> {
+pub(super) fn find_member<'a>(members: &'a [MemberStatus], which: &str) -> Result<&'a MemberStatus> {
     let mut found = members.iter().filter(|member| member.name == which || member.node.to_string() == which);
     match (found.next(), found.next()) {
         (Some(member), None) => Ok(member),

@@ -17,6 +17,7 @@ mod history;
 mod incidents;
 mod maps;
 mod measure_capacity;
+mod move_vip;
 mod output;
 mod pki;
 mod run;
@@ -91,6 +92,8 @@ enum Command {
     Drain(cluster::Drain),
     /// Give slots and VIPs to a drained node again.
     Undrain(cluster::Member),
+    /// Move a floating VIP to another node. Its group moves too, and their connections break.
+    Move(move_vip::Move),
     /// Replace the key of heartbeats between nodes, without an interruption.
     RotateHeartbeatKey(cluster::RotateHeartbeatKey),
     /// Show the whole cluster and its problems. The exit status is 0 only if all is well.
@@ -149,6 +152,7 @@ pub fn main(arguments: Arguments) -> ExitCode {
         Command::Leave(member) => member.leave(),
         Command::Drain(command) => command.run(),
         Command::Undrain(member) => member.undrain(),
+        Command::Move(command) => command.run(),
         Command::RotateHeartbeatKey(command) => command.run(),
         Command::Status(command) => command.run(),
         Command::Get(command) => command.run(),

@@ -20,10 +20,13 @@
 //! The liveness thread sends its views directly to a [`Handle`], which is faster. If the agent is killed, VIPs and
 //! routes stay as they are.
 //!
+//! [`floating`] VIPs have a state machine of their own, on the same thread.
+//!
 //! This module never decides which node is alive.
 
 pub mod advertise;
 pub mod election;
+pub mod floating;
 pub mod plan;
 mod thread;
 pub mod watch;
@@ -35,14 +38,15 @@ use std::time::Duration;
 use advertise::route;
 use anyhow::{Context as _, Result};
 use crossbeam::channel::{Receiver, unbounded};
+use floating::{FloatingSettings, LocalChecks, LocalGroup};
 use redirector_base::breaker::{Breaker, Breakers, Policy};
 use redirector_base::event_log::EventLog;
 use redirector_base::netlink;
 use redirector_base::netlink::AttachedMode;
-use redirector_base::node::NodeId;
 pub use thread::{Handle, HolderChange, VipSettings, held};
 
 use crate::cluster::peers::{ClusterLiveness, Eligibility};
+use crate::cluster::state::ClusterState;
 use crate::config::{Config, Prefix, XdpMode};
 
 /// Circuit breaker for the kernel's routing table. It is checked every few seconds, and when the alive nodes change.
@@ -62,6 +66,8 @@ pub struct Vips {
     routing: Arc<Breaker>,
     /// Whether the kernel may have routes to VIPs.
     announces: bool,
+    local_checks: LocalChecks,
+    floating: Vec<LocalGroup>,
 }
 
 impl Vips {
@@ -71,11 +77,24 @@ impl Vips {
     /// The maps cannot be opened, or the thread cannot be started.
     pub fn start(config: &Config, breakers: &Breakers, event_log: EventLog) -> Result<Self> {
         let (changed, changes) = unbounded();
-        let handle = thread::start(VipSettings::of(config, &BTreeMap::new()), event_log, changed)
-            .context("cannot start the VIP thread")?;
+        let settings = VipSettings::of(config, &BTreeMap::new());
+        let mut local_checks = LocalChecks::new(&settings.pins, breakers);
+        let floating = local_checks.configure(config, &[]);
+        let handle =
+            thread::start(settings, FloatingSettings { groups: floating.clone(), moves: None }, event_log, changed)
+                .context("cannot start the VIP thread")?;
         let routing = breakers.breaker("routing", ROUTING);
         let routed = route::announced(config);
-        Ok(Self { handle, changes, routed, view: ClusterLiveness::default(), routing, announces: true })
+        Ok(Self {
+            handle,
+            changes,
+            routed,
+            view: ClusterLiveness::default(),
+            routing,
+            announces: true,
+            local_checks,
+            floating,
+        })
     }
 
     /// Returns a handle to the thread that holds VIPs.
@@ -101,9 +120,17 @@ impl Vips {
         self.update_routes().await;
     }
 
-    /// Applies a configuration and the committed plan.
-    pub async fn configure(&mut self, config: &Config, committed: &BTreeMap<String, Vec<NodeId>>) {
-        self.handle.change(VipSettings::of(config, committed));
+    /// Returns the groups of floating VIPs, with their local checks.
+    pub(crate) fn floating_groups(&self) -> &[LocalGroup] {
+        &self.floating
+    }
+
+    /// Applies a configuration, the committed plan and moves, and the state of the interfaces.
+    pub async fn configure(&mut self, config: &Config, committed: Option<&ClusterState>, links: Option<&Links>) {
+        self.floating = self.local_checks.configure(config, links.map_or(&[], |links| &links.without_carrier));
+        let (no_plan, moves) = (BTreeMap::new(), committed.map(|state| state.vip_moves.clone()));
+        let settings = VipSettings::of(config, committed.map_or(&no_plan, |state| &state.vips));
+        self.handle.change(settings, FloatingSettings { groups: self.floating.clone(), moves });
         self.routed = route::announced(config);
         self.update_routes().await;
     }

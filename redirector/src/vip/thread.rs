@@ -24,10 +24,11 @@ use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 
 use super::advertise::arp_nd::AnnouncementSchedule;
 use super::election::{Timing, VipAction, VipStateMachine};
+use super::floating::{FloatingHolder, FloatingSettings};
 use super::plan::{self, HolderPlan};
 use super::watch::HolderWatch;
 use crate::cluster::peers::ClusterLiveness;
-use crate::config::{Advertise, Config};
+use crate::config::Config;
 use crate::dataplane::maps::address::{address, ip, mac_bytes};
 use crate::dataplane::maps::{Maps, MapsError, read, written};
 use crate::dataplane::program::load;
@@ -44,7 +45,7 @@ pub struct VipSettings {
     pub pins: PathBuf,
     /// Plan of VIP holders.
     pub plan: HolderPlan,
-    /// Interface of each VIP.
+    /// Interface of each VIP, also of the floating ones.
     pub interfaces: BTreeMap<IpAddr, String>,
     /// Timing of the state machine.
     pub timing: Timing,
@@ -53,14 +54,12 @@ pub struct VipSettings {
 impl VipSettings {
     /// Creates the settings from a configuration and the committed plan.
     pub fn of(config: &Config, committed: &BTreeMap<String, Vec<NodeId>>) -> Self {
-        let first = config.first_interface();
-        let held = config.vips.iter().filter(|vip| vip.advertise == Advertise::Arp);
-        let interface = |vip: &crate::config::VipConfig| vip.interface.as_deref().unwrap_or(first).to_owned();
+        let held = config.vips.iter().filter(|vip| vip.has_holder());
         Self {
             me: config.node.id,
             pins: load::directory(&config.node.pin_dir),
             plan: plan::committed(config, committed),
-            interfaces: held.map(|vip| (vip.address.address(), interface(vip))).collect(),
+            interfaces: held.map(|vip| (vip.address.address(), vip.interface_on(config).to_owned())).collect(),
             timing: Timing::default(),
         }
     }
@@ -81,7 +80,7 @@ pub struct HolderChange {
 
 enum Input {
     View(ClusterLiveness),
-    Settings(VipSettings),
+    Settings(VipSettings, FloatingSettings),
 }
 
 /// Handle to the thread. When the last clone is dropped, the thread ends. The node keeps its VIPs, because XDP still
@@ -103,9 +102,9 @@ impl Handle {
         self.inner.send(Input::View(view));
     }
 
-    /// Changes plan and interfaces. Returns at once.
-    pub fn change(&self, settings: VipSettings) {
-        self.inner.send(Input::Settings(settings));
+    /// Changes plan, interfaces and floating VIPs. Returns at once.
+    pub(super) fn change(&self, settings: VipSettings, floating: FloatingSettings) {
+        self.inner.send(Input::Settings(settings, floating));
     }
 }
 
@@ -139,6 +138,7 @@ impl Drop for Inner {
 /// The maps cannot be opened, or the thread cannot be started.
 pub(super) fn start(
     settings: VipSettings,
+    floating: FloatingSettings,
     event_log: EventLog,
     changes: crossbeam::channel::Sender<HolderChange>,
 ) -> anyhow::Result<Handle> {
@@ -146,6 +146,8 @@ pub(super) fn start(
     let wake = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
     let (sender, inputs) = channel();
     let mut worker = VipThread::new(settings, maps, event_log, changes)?;
+    let actions = worker.floating.configure(floating, Time::now());
+    worker.act(actions);
     let woken = wake.clone();
     let thread = std::thread::Builder::new().name("vip".into()).spawn(move || worker.run(&inputs, &woken))?;
     Ok(Handle { inner: Arc::new(Inner { inputs: Some(sender), wake, thread: Some(thread) }) })
@@ -155,6 +157,7 @@ struct VipThread {
     settings: VipSettings,
     maps: Maps,
     machine: VipStateMachine,
+    floating: FloatingHolder,
     segments: BTreeMap<String, Segment>,
     announcements: AnnouncementSchedule,
     watch: HolderWatch,
@@ -173,11 +176,15 @@ impl VipThread {
     ) -> Result<Self, MapsError> {
         let held = held(&maps)?;
         let machine = VipStateMachine::new(settings.me, settings.timing, &settings.plan, &held);
+        let is_floating = |vip: &IpAddr| settings.interfaces.contains_key(vip) && !settings.plan.contains_key(vip);
+        let floating = held.iter().copied().filter(is_floating).collect();
+        let floating = FloatingHolder::new(settings.me, settings.pins.clone(), floating);
         let announcements = AnnouncementSchedule::new(Time::now());
         let mut worker = Self {
             settings,
             maps,
             machine,
+            floating,
             segments: BTreeMap::new(),
             announcements,
             watch: HolderWatch::new(Time::now()),
@@ -185,8 +192,8 @@ impl VipThread {
             event_log,
             changes,
         };
-        let not_planned = |vip: &IpAddr| !worker.settings.plan.contains_key(vip);
-        for vip in held.into_iter().filter(not_planned).collect::<Vec<_>>() {
+        let is_removed = |vip: &IpAddr| !worker.settings.interfaces.contains_key(vip);
+        for vip in held.into_iter().filter(is_removed).collect::<Vec<_>>() {
             worker.release(vip)?;
         }
         worker.open_segments();
@@ -201,15 +208,22 @@ impl VipThread {
         loop {
             loop {
                 let now = Time::now();
-                let actions = match inputs.try_recv() {
-                    Ok(Input::View(view)) => self.machine.handle_view(view, now),
-                    Ok(Input::Settings(settings)) => self.change(settings, now),
+                match inputs.try_recv() {
+                    Ok(Input::View(view)) => {
+                        self.floating.handle_view(&view, now);
+                        let actions = self.machine.handle_view(view, now);
+                        self.act(actions);
+                    }
+                    Ok(Input::Settings(settings, floating)) => self.change(settings, floating, now),
                     Err(TryRecvError::Empty) => break,
                     Err(TryRecvError::Disconnected) => return,
-                };
-                self.act(actions);
+                }
             }
+            // This thread may stall. An answer that it has not read yet must not count as missing.
+            let listened_at = Time::now();
             self.listen();
+            let actions = self.floating.handle_time(listened_at);
+            self.act(actions);
             let actions = self.machine.handle_time(Time::now());
             self.act(actions);
             self.watch_holders();
@@ -218,19 +232,24 @@ impl VipThread {
         }
     }
 
-    fn change(&mut self, settings: VipSettings, now: Time) -> Vec<VipAction> {
-        if self.settings == settings {
-            return Vec::new();
+    fn change(&mut self, settings: VipSettings, floating: FloatingSettings, now: Time) {
+        let has_changed = self.settings != settings;
+        if has_changed {
+            self.settings = settings;
+            self.open_segments();
         }
-        self.settings = settings;
-        self.open_segments();
-        // A VIP may have moved to another interface.
-        for (vip, state) in self.machine.states().collect::<Vec<_>>() {
-            if state.holds() && self.settings.plan.contains_key(&vip) {
-                self.apply("hold", vip, Self::hold);
-            }
+        let actions = self.floating.configure(floating, now);
+        self.act(actions);
+        if !has_changed {
+            return;
         }
-        self.machine.handle_plan(&self.settings.plan, now)
+        let actions = self.machine.handle_plan(&self.settings.plan, now);
+        self.act(actions);
+        // A VIP may have moved to another interface, or from the plan to a floating group.
+        let planned = self.machine.states().filter(|(_, state)| state.holds()).map(|(vip, _)| vip);
+        for vip in planned.chain(self.floating.held().iter().copied()).collect::<Vec<_>>() {
+            self.apply("hold", vip, Self::hold);
+        }
     }
 
     fn act(&mut self, actions: Vec<VipAction>) {
@@ -289,7 +308,16 @@ impl VipThread {
     }
 
     fn listen(&mut self) {
-        let claimed: BTreeSet<IpAddr> = self.segments.values().flat_map(Segment::claimed_addresses).collect();
+        let mut claimed = BTreeSet::new();
+        for (name, segment) in &self.segments {
+            for vip in segment.claimed_addresses() {
+                // Another interface on the same segment hears this node's own announcements.
+                if self.settings.interfaces.get(&vip) == Some(name) {
+                    self.floating.handle_answer(vip);
+                }
+                claimed.insert(vip);
+            }
+        }
         for vip in claimed {
             self.watch.forget(vip);
             let actions = self.machine.handle_answer(vip, Time::now());
@@ -329,6 +357,7 @@ impl VipThread {
             return;
         };
         self.watch.forget(vip);
+        self.floating.handle_unsent_frame(vip);
         let now = Time::now();
         match self.failing.get(&name) {
             None => tracing::warn!(%vip, interface = name, %error, "cannot {what} the VIP"),
@@ -369,7 +398,8 @@ impl VipThread {
 
     fn sleep(&self, wake: &OwnedFd) {
         let watch = (!self.settings.plan.is_empty()).then(|| self.watch.due());
-        let due = [self.announcements.due(), self.machine.due(), watch].into_iter().flatten().min();
+        let due =
+            [self.announcements.due(), self.machine.due(), self.floating.due(), watch].into_iter().flatten().min();
         let left = due.map(|at| at - Time::now());
         let sockets = self.segments.values().flat_map(Segment::descriptors);
         let all = std::iter::once(wake.as_fd()).chain(sockets);

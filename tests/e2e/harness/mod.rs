@@ -4,7 +4,6 @@ pub(crate) mod agents;
 pub(crate) mod backends;
 pub(crate) mod bird;
 pub(crate) mod consensus;
-#[allow(dead_code)]
 pub(crate) mod examples;
 pub(crate) mod flows;
 pub(crate) mod loss;

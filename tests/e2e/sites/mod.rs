@@ -1,1 +1,3 @@
 //! The kinds of sites in `redirector/examples/`, with real servers.
+
+mod floating;

@@ -1,5 +1,7 @@
 //! Result of a configuration change: applied, or rejected with a reason.
 
+use std::net::IpAddr;
+
 use redirector_base::netlink;
 use serde::{Deserialize, Serialize};
 
@@ -127,6 +129,12 @@ pub enum ApplyError {
     /// The history has no version for the request.
     #[error(transparent)]
     History(#[from] HistoryError),
+    /// An operator wants to move another kind of address.
+    #[error("{0} is not a floating VIP: `redirector get vips` lists them")]
+    NotFloating(IpAddr),
+    /// An operator wants to move a floating VIP to a node that may not hold it.
+    #[error("{0} is not among the `nodes` of VIP {1}: add it there first")]
+    NotListed(String, IpAddr),
     /// The configuration is invalid.
     #[error(transparent)]
     Mistakes(#[from] Diagnostics),

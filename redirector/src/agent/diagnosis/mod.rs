@@ -52,6 +52,7 @@ impl Agent {
         problems.extend(self.interface_problems());
         problems.extend(self.drops.problems(me));
         problems.extend(self.health_problems());
+        problems.extend(self.local_check_problem());
         problems.extend(self.backend_problems());
         problems.extend(self.dns_problems());
         for service in self.backends.down_services().iter().take(PROBLEMS_PER_KIND) {

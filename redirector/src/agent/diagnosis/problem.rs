@@ -44,6 +44,7 @@ kinds! {
     DnsFailed "dns-failed" "The DNS name of a pool has no usable answer.";
     ServiceDown "service-down" "A service has no healthy backend.";
     ServiceDegraded "service-degraded" "A service runs in panic mode.";
+    LocalCheckFails "local-check-fails" "A node cannot hold a floating VIP, since its local check fails.";
     VipNotHeld "vip-not-held" "No node answers ARP or ND for a VIP.";
     BfdDown "bfd-down" "A BFD session with a router is not up.";
     NotAMember "not-a-member" "A node takes no part in the cluster.";
@@ -65,7 +66,9 @@ impl ProblemKind {
 
     /// Returns whether it is a fault of a node, after which the cluster is seldom redundant.
     pub fn explains_lost_redundancy(self) -> bool {
-        self <= Self::DriverDrops || (Self::NotAMember..=Self::ConfigNotApplied).contains(&self)
+        self <= Self::DriverDrops
+            || self == Self::LocalCheckFails
+            || (Self::NotAMember..=Self::ConfigNotApplied).contains(&self)
     }
 }
 

@@ -22,7 +22,7 @@ use crate::agent::hooks::Hooks;
 use crate::agent::member::Cluster;
 use crate::agent::request::Reply;
 use crate::cluster::state::{ClusterState, LogIndex, ServingState};
-use crate::config::{Advertise, Config, ConfigVersion, HookEvent, Prefix};
+use crate::config::{Config, ConfigVersion, HookEvent, Prefix};
 use crate::dataplane::maps::peers::LivenessTables as _;
 use crate::health::heartbeat::PeerState;
 use crate::vip;
@@ -210,8 +210,7 @@ impl Agent {
             (if observer.has_majority { MajorityBack } else { MajorityLost }, String::new()),
         ];
         if let Ok(held) = vip::held(&self.data_plane.maps) {
-            let vips =
-                config.vips.iter().filter(|vip| vip.advertise == Advertise::Arp).map(|vip| vip.address.address());
+            let vips = config.vips.iter().filter(|vip| vip.has_holder()).map(|vip| vip.address.address());
             state
                 .extend(vips.map(|vip| (if held.contains(&vip) { VipAcquired } else { VipReleased }, vip.to_string())));
         }

@@ -11,6 +11,7 @@ pub(crate) mod status;
 pub mod tick;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::Result;
@@ -208,11 +209,6 @@ impl Cluster {
         self.consensus.as_ref().and_then(|consensus| consensus.reconciler.followed())
     }
 
-    /// Returns the nodes that should hold each VIP, in order of preference.
-    pub(super) fn planned_vips(&self) -> BTreeMap<String, Vec<NodeId>> {
-        self.followed().map(|state| state.vips.clone()).unwrap_or_default()
-    }
-
     /// Returns whether the node keeps an older slot table on purpose.
     pub(super) fn keeps_old_slots(&self) -> bool {
         self.consensus.as_ref().is_some_and(|consensus| consensus.reconciler.awaited().is_some())
@@ -243,6 +239,12 @@ impl Cluster {
         self.check_membership()?;
         let action = if drains { "drains" } else { "no longer drains" };
         Ok(PendingChange::of(self.consensus()?.drain(node, drains), format!("{} {action}", name(node))))
+    }
+
+    /// Proposes to move the group of floating VIPs with this first one.
+    pub(super) fn move_vip(&self, vip: IpAddr, node: NodeId) -> Result<PendingChange, ApplyError> {
+        self.check_membership()?;
+        Ok(PendingChange::of(self.consensus()?.move_vip(vip, node), format!("{vip} moves to {}", name(node))))
     }
 
     /// Returns the other members of a configuration that have joined the cluster. `None` without messaging.

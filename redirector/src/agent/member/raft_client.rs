@@ -2,6 +2,7 @@
 //! the committed state.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -237,6 +238,11 @@ impl ConsensusClient {
                 tracing::warn!(%error, "cannot commit the backends from DNS, will retry");
             }
         });
+    }
+
+    /// Proposes to move a group of floating VIPs.
+    pub(crate) fn move_vip(&self, vip: IpAddr, node: NodeId) -> Proposal {
+        self.proposal(Some(Command::MoveVip { vip, node }))
     }
 
     /// Waits for the configuration in force, which this node may still be applying.

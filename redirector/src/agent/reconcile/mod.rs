@@ -182,7 +182,7 @@ fn update_slots(node: &mut impl Node) {
     let Some((state, uses_configuration)) = parts.next_slots.take() else { return };
     let has_failed = parts.has_failed(Part::Configuration) || parts.has_failed(Part::Checks);
     let followed = node.reconciler().and_then(|reconciler| reconciler.followed());
-    if followed.is_none_or(|followed| followed.vips != state.vips) {
+    if followed.is_none_or(|followed| followed.vips != state.vips || followed.vip_moves != state.vip_moves) {
         node.parts().mark(Part::Vips);
     }
     let result = node.write_slots(&state, uses_configuration && !has_failed);

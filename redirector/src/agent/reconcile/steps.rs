@@ -129,7 +129,8 @@ impl Node for Agent {
     async fn configure_vips(&mut self) {
         self.set_links(vip::links(&self.config.in_force).await);
         if let Some(vips) = &mut self.vips {
-            vips.configure(&self.config.in_force, &self.cluster.planned_vips()).await;
+            let committed = self.cluster.followed().map(|state| &**state);
+            vips.configure(&self.config.in_force, committed, self.host.links.as_ref()).await;
         }
     }
 

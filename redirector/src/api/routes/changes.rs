@@ -17,8 +17,8 @@ use crate::agent::{Answer, Request, Status};
 use crate::api::Problem;
 use crate::api::access::Caller;
 use crate::api::types::{
-    Changed, Configuration, Confirmation, Draft, DrainOptions, DrainState, Edits, Recovery, Replacement, Rollback,
-    Version,
+    Changed, Configuration, Confirmation, Draft, DrainOptions, DrainState, Edits, MovedVip, Recovery, Replacement,
+    Rollback, Version,
 };
 use crate::api::view::{History, Revision};
 use crate::cluster::state::backup::Backup;
@@ -47,6 +47,7 @@ pub(super) fn restricted() -> Routes {
         .routes(routes!(recover))
         .routes(routes!(rotate_heartbeat_key))
         .routes(routes!(drain, undrain))
+        .routes(routes!(move_vip))
         .routes(routes!(reload_capacity))
         .route("/internal/status/{part}", get(status))
         .route("/internal/peers/{part}", get(peer_statuses))
@@ -240,6 +241,15 @@ async fn drain(node: Node, user: User, Path(id): Path<NodeId>, Query(options): Q
 )]
 async fn undrain(node: Node, user: User, Path(id): Path<NodeId>) -> Outcome {
     change(node, user, Request::Undrain { node: id }).await
+}
+
+/// Start to move a floating VIP to a node, with its group.
+#[utoipa::path(
+    post, path = "/v1/nodes/{id}/vips", tag = "admin",
+    params(("id" = NodeId, Path)), request_body = MovedVip, responses((status = OK, body = Changed))
+)]
+async fn move_vip(node: Node, user: User, Path(id): Path<NodeId>, JsonBody(vip): JsonBody<MovedVip>) -> Outcome {
+    change(node, user, Request::MoveVip { vip: vip.address, node: id }).await
 }
 
 /// Read the capacity again that `redirector measure-capacity` has saved.

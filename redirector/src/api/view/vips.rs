@@ -3,13 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
+use redirector_base::node::NodeId;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::Vip as Line;
+use redirector_ebpf::tables::service::unmatched::PASS;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::names::{echo, unmatched};
-use super::{LocalMaps, Source, all, ranges};
+use super::{FloatingVip, LocalMaps, Source, all, floating_vips, ranges};
 use crate::api::{Answer, Problem, Status};
 use crate::config::{ConfigVersion, Prefix};
 use crate::dataplane::maps::address::ip;
@@ -26,9 +28,12 @@ pub struct Vip {
     pub icmp_echo: String,
     /// Whether this node answers ARP or neighbour discovery for it.
     pub is_held: bool,
-    /// Nodes that should hold it, best first. Empty if no node holds it, or if no configuration was given.
+    /// Nodes that should hold it, best first. Empty if no node holds it, or if no configuration was given. A floating
+    /// VIP has its present holder first.
     pub holders: Vec<String>,
     pub services: Vec<String>,
+    /// `None` unless it is a floating VIP.
+    pub floating: Option<FloatingVip>,
 }
 
 /// Returns all VIPs.
@@ -42,15 +47,26 @@ pub(crate) fn vips(source: &dyn Source) -> Result<Vec<Vip>, Problem> {
     for (vip, service) in single.chain(ranges(&local.maps)?.into_iter().map(|(key, _, line)| (key.vip, line.id))) {
         services.entry(vip).or_default().insert(local.names.service(service));
     }
-    let row = |(address, line): (Prefix, Line)| Vip {
-        address: address.to_string(),
-        default_action: unmatched(line.unmatched).to_owned(),
-        icmp_echo: echo(line.echo).to_owned(),
-        is_held: address.is_single() && held.contains(&address.address()),
-        holders: if address.is_single() { ranks(address.address()) } else { Vec::new() },
-        services: services.remove(&line.id).unwrap_or_default().into_iter().collect(),
+    let lines = vip_lines(&local.maps)?;
+    // Only a VIP that passes its packets can be a floating one. Other sites need not ask their nodes.
+    let mut floating = match lines.values().any(|line| line.id != 0 && line.unmatched == PASS) {
+        true => floating_vips(source, &local.maps, &local.names, NodeId(local.node.id))?,
+        false => HashMap::new(),
     };
-    Ok(vip_lines(&local.maps)?.into_iter().map(row).collect())
+    let row = |(address, line): (Prefix, Line)| {
+        let single = address.is_single().then(|| address.address());
+        let (floating, nodes) = single.and_then(|vip| floating.remove(&vip)).unzip();
+        Vip {
+            address: address.to_string(),
+            default_action: unmatched(line.unmatched).to_owned(),
+            icmp_echo: echo(line.echo).to_owned(),
+            is_held: single.is_some_and(|vip| held.contains(&vip)),
+            holders: nodes.or_else(|| single.map(ranks)).unwrap_or_default(),
+            services: services.remove(&line.id).unwrap_or_default().into_iter().collect(),
+            floating,
+        }
+    };
+    Ok(lines.into_iter().map(row).collect())
 }
 
 /// Returns the planned holders: from the agent, or from the configuration if the agent does not answer.

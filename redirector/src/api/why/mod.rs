@@ -9,6 +9,8 @@ mod tables;
 
 pub use explanation::{Explanation, KnownFlow, MaglevRow, NextHop, Rank};
 use query::{End, Protocol, Query};
+use redirector_base::node::NodeId;
+use redirector_ebpf::reason::Reason;
 use serde::{Deserialize, Serialize};
 use utoipa::IntoParams;
 
@@ -58,5 +60,13 @@ pub(crate) fn explain(source: &dyn Source, question: Question) -> Result<Explana
     let mut explanation = Explanation::new(&tables, &names, &query);
     explanation.explain(&names, &view::path_statuses(source), &view::backend_statuses(source));
     explanation.count(view::denied(&maps, &names)?);
+    if explanation.verdict == Reason::NoServicePass.name() || explanation.verdict == Reason::IcmpEchoPass.name() {
+        let mut floating = view::floating_vips(source, &maps, &names, NodeId(tables.desired.node.id))?;
+        let vip = floating.remove(&query.destination.ip());
+        explanation.notes.extend(vip.map(|(vip, _)| match vip.holder {
+            Some(holder) => format!("this is a floating VIP: the own stack of {holder} gets all its packets"),
+            None => "this is a floating VIP, and no node that answers holds it: see `redirector get vips`".to_owned(),
+        }));
+    }
     Ok(explanation)
 }

@@ -110,6 +110,7 @@ fn commands() -> Vec<Command> {
         Command::SetSupportedVersions([(NodeId(2), SupportedVersions::new(1, 2))].into()),
         Command::RaiseClusterVersion(ClusterVersion(1)),
         Command::Resolve { version: ConfigVersion(3), pools: named("web", resolved) },
+        Command::MoveVip { vip: [192, 0, 2, 9].into(), node: NodeId(2) },
     ]
 }
 

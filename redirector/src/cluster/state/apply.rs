@@ -7,7 +7,7 @@ use redirector_base::node::NodeId;
 
 use super::command::{Command, CommandError, ConfigChange, MigrationStep, NextHome, PoolStep};
 use super::pool::{Pool, PoolWeights};
-use super::{ClusterState, Member, RaftMembership, ServiceHome, ServingState, slots};
+use super::{ClusterState, Member, RaftMembership, ServiceHome, ServingState, VipMove, slots};
 use crate::cluster::state::LogIndex;
 use crate::config::{BackendConfig, ConfigVersion, Objects};
 use crate::dataplane::slots::Ranks;
@@ -17,6 +17,11 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, command: &Command
     match command {
         Command::Apply(change) => configure(state, index, change),
         Command::PlanVips(vips) => plan_vips(state, vips),
+        Command::MoveVip { node, .. } if !state.is_node(*node) => Err(CommandError::Unknown(*node)),
+        Command::MoveVip { vip, node } => {
+            state.vip_moves.insert(*vip, VipMove { node: *node, index });
+            Ok(())
+        }
         Command::NodeDown { id, incarnation } => down(state, index, *id, *incarnation),
         Command::NodeReturning { id, incarnation } => returning(state, index, *id, *incarnation),
         Command::NodeUp { id, incarnation } => up(state, *id, *incarnation),

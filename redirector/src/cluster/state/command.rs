@@ -1,6 +1,7 @@
 //! The commands in the Raft log.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use redirector_base::node::{NodeId, name};
 use serde::{Deserialize, Serialize};
@@ -23,6 +24,8 @@ pub enum Command {
     Apply(ConfigChange),
     /// Sets the nodes that may hold each VIP, in order of rank.
     PlanVips(BTreeMap<String, Vec<NodeId>>),
+    /// Moves the group of floating VIPs with this first one to a node.
+    MoveVip { vip: IpAddr, node: NodeId },
     /// Marks a node down. In its slots the nodes behind it move up.
     NodeDown { id: NodeId, incarnation: u64 },
     /// Marks a node as syncing: it is back, or has lost its maps. It owns nothing until it has its flows.
@@ -208,8 +211,11 @@ impl Command {
 
     /// Returns whether an operator can ask for it. All others are the leader's own.
     pub fn is_of_operator(&self) -> bool {
-        use Command::{Apply, Drain, RaiseClusterVersion, RotateHeartbeatKey, Undrain};
-        matches!(self, Apply(_) | Drain(_) | Undrain(_) | RotateHeartbeatKey { .. } | RaiseClusterVersion(_))
+        use Command::{Apply, Drain, MoveVip, RaiseClusterVersion, RotateHeartbeatKey, Undrain};
+        matches!(
+            self,
+            Apply(_) | Drain(_) | Undrain(_) | MoveVip { .. } | RotateHeartbeatKey { .. } | RaiseClusterVersion(_)
+        )
     }
 
     /// Returns whether it changes voters or learners.

@@ -22,6 +22,7 @@ mod unsafe_recover;
 mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 pub use command::{Command, CommandError, ConfigChange, MigrationStep, NextHome, PoolStep};
@@ -67,6 +68,9 @@ pub struct ClusterState {
     pub homes: Arc<BTreeMap<String, ServiceHome>>,
     /// The nodes that may hold each VIP, in order of rank.
     pub vips: BTreeMap<String, Vec<NodeId>>,
+    /// The last move of each group of floating VIPs, by its first VIP. It does not say where the group is now.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub vip_moves: BTreeMap<IpAddr, VipMove>,
     /// UUIDs of the disks that an operator has removed. Their nodes must join with a new log.
     pub given_up: BTreeSet<u128>,
     /// Backends in slow start, by pool, and how many of [`WARMTH`] steps of their weight they have.
@@ -81,6 +85,16 @@ pub struct ClusterState {
     pub names: BTreeMap<NodeId, String>,
     /// Earlier versions of the configuration, and whether the present one awaits its confirmation.
     pub history: History,
+}
+
+/// An operator's move of floating VIPs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct VipMove {
+    /// The target.
+    pub node: NodeId,
+    /// Its log index. It distinguishes two moves to the same node.
+    pub index: LogIndex,
 }
 
 /// The shared configuration.

@@ -407,6 +407,11 @@ pub struct WitnessConfig {
 }
 
 impl Config {
+    /// Returns the ids of the nodes, in the order of the file. Without members, this node is the only one.
+    pub fn node_ids(&self) -> Vec<NodeId> {
+        if self.members.is_empty() { vec![self.node.id] } else { self.members.iter().map(|member| member.id).collect() }
+    }
+
     /// Returns whether this is the configuration of a witness.
     pub fn is_witness(&self) -> bool {
         self.witnesses.iter().any(|witness| witness.id == self.node.id)

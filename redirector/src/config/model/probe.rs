@@ -262,6 +262,18 @@ pub(crate) fn probe(mut r: Reader<'_>) -> Option<ProbeConfig> {
     Some(ProbeConfig { question: question?, target, interval, timeout, jitter, rise, fall })
 }
 
+/// Reads the table `probe` of a check that goes to this host itself.
+pub(crate) fn local(r: &mut Reader<'_>) -> Option<ProbeConfig> {
+    let local = r.table("probe").and_then(probe)?;
+    if local.target == ProbeTarget::Vip {
+        r.wrong("probe", InvalidValue::new("a local check goes to this host itself", "remove `target`"));
+    } else if local.question == ProbeKind::Neighbour {
+        let fix = "write kind = \"command\" with a program that checks the router";
+        r.wrong("probe", InvalidValue::new("a local check has no next hop", fix));
+    }
+    Some(local)
+}
+
 fn question(r: &mut Reader<'_>, kind: Kind) -> ProbeKind {
     match kind {
         Kind::Tcp => ProbeKind::Tcp { port: port(r, None), banner: r.parsed("banner", plain) },

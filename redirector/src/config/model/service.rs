@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use clap::ValueEnum;
+use redirector_base::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::text_form;
@@ -25,6 +26,30 @@ pub struct VipConfig {
     pub advertise: Advertise,
     /// Interface on which the VIP holder answers ARP or neighbour discovery. `None`: the node's first one.
     pub interface: Option<String>,
+    /// The nodes that may hold a floating VIP, the preferred one first. Empty: all members, in their order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<NodeId>,
+    /// Whether a better node takes a floating VIP back.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub preempt: bool,
+    /// The floating VIP with which this one moves.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub follows: Option<Prefix>,
+    /// The check that a node must pass to hold a floating VIP. It goes to the node itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub probe: Option<ProbeConfig>,
+}
+
+impl VipConfig {
+    /// Returns whether one node holds it, and answers ARP or neighbour discovery.
+    pub fn has_holder(&self) -> bool {
+        matches!(self.advertise, Advertise::Arp | Advertise::Floating)
+    }
+
+    /// Returns the interface on which its holder answers.
+    pub fn interface_on<'a>(&'a self, config: &'a Config) -> &'a str {
+        self.interface.as_deref().unwrap_or(config.first_interface())
+    }
 }
 
 /// How the network sends the packets of a VIP to the nodes.
@@ -37,6 +62,8 @@ pub enum Advertise {
     Arp,
     /// Every node that is ready installs a route, which BIRD or FRR announces.
     Route,
+    /// As `Arp`, but nothing is balanced: the holder's own stack gets all packets.
+    Floating,
 }
 
 /// What happens to packets to a VIP that match no service.

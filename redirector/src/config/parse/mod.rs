@@ -6,3 +6,4 @@ mod listener;
 pub(crate) mod reader;
 pub(crate) mod sections;
 pub(crate) mod values;
+mod vips;

@@ -12,7 +12,7 @@ use redirector_ebpf::abi::BACKENDS_MAX;
 
 use super::reader::{Item, Reader};
 use super::values::InvalidValue;
-use super::{listener, values};
+use super::{listener, values, vips};
 use crate::config::model::{bfd, checks, decap, hook, host, probe};
 use crate::config::*;
 
@@ -58,7 +58,7 @@ pub(crate) fn config(root: &mut Reader<'_>, beside: Option<&Path>) -> Config {
         hooks: root.tables("hook").into_iter().map(hook::hook).collect(),
         members: root.tables("member").into_iter().map(member).collect(),
         witnesses: root.tables("witness").into_iter().map(witness).collect(),
-        vips: root.tables("vip").into_iter().map(vip).collect(),
+        vips: root.tables("vip").into_iter().map(vips::vip).collect(),
         services: root.tables("service").into_iter().map(service).collect(),
         pools: root.tables("pool").into_iter().map(|r| Arc::new(pool(r))).collect(),
         interfaces,
@@ -81,7 +81,7 @@ pub(crate) fn shared(root: &mut Reader<'_>, own: &Config) -> Config {
         health: root.table("health").map_or_else(HealthConfig::default, host::health),
         members: root.tables("member").into_iter().map(member).collect(),
         witnesses: root.tables("witness").into_iter().map(witness).collect(),
-        vips: root.tables("vip").into_iter().map(vip).collect(),
+        vips: root.tables("vip").into_iter().map(vips::vip).collect(),
         services: root.tables("service").into_iter().map(service).collect(),
         pools: root.tables("pool").into_iter().map(|r| Arc::new(pool(r))).collect(),
         confirm_within: Duration::ZERO,
@@ -329,19 +329,6 @@ fn member_link(mut r: Reader<'_>) -> MemberLinkConfig {
     };
     r.done();
     link
-}
-
-fn vip(mut r: Reader<'_>) -> VipConfig {
-    let address = r.parsed("address", values::vip);
-    let vip = VipConfig {
-        address: r.must("address", address, NOWHERE.into(), "add address = \"192.0.2.1\" or a prefix"),
-        default_action: r.choice("default_action").unwrap_or(DefaultAction::Drop),
-        icmp_echo: r.choice("icmp_echo").unwrap_or(Echo::Answer),
-        advertise: r.choice("advertise").unwrap_or(Advertise::None),
-        interface: r.parsed("interface", values::interface),
-    };
-    r.done();
-    vip
 }
 
 fn service(mut r: Reader<'_>) -> ServiceConfig {

@@ -440,7 +440,7 @@ pub(super) const CASES: &[(&str, &str, &str, &str)] = &[
         "\"10.1.0.1\"\n",
         "\"10.1.0.1\"\nadvertise = \"route\"\ninterface = \"eth0\"\n",
         "vip[0].interface",
-        "for advertise = \"arp\" only",
+        "for advertise = \"arp\" or \"floating\" only",
     ),
     (
         "\"10.1.0.1\"\n",

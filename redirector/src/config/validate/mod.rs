@@ -2,6 +2,7 @@
 
 mod addresses;
 pub(crate) mod detection_time;
+mod floating;
 pub(crate) mod warnings;
 
 use std::collections::hash_map::Entry;
@@ -33,6 +34,7 @@ pub(super) fn check(config: &Config, notes: &DiagnosticCollector) {
     addresses::check(config, notes);
     addresses::check_backends(config, notes);
     ingress(config, notes);
+    floating::check(config, notes);
     services(config, notes);
     let backups: HashMap<&str, bool> =
         config.pools.iter().map(|pool| (pool.name.as_str(), pool.backup.is_some())).collect();
@@ -216,17 +218,16 @@ fn one_family_across_routers(members: &[MemberConfig], own: usize, notes: &Diagn
 /// Reports VIPs that no node can hold, and interfaces of VIPs that are not held.
 fn ingress(config: &Config, notes: &DiagnosticCollector) {
     for (index, vip) in config.vips.iter().enumerate() {
-        let arp = vip.advertise == Advertise::Arp;
-        if arp && !vip.address.is_single() {
-            let message = format!("advertise = \"arp\" needs a single address, and {} is a prefix", vip.address);
+        if vip.has_holder() && !vip.address.is_single() {
+            let message = format!("a VIP that one node holds needs a single address, and {} is a prefix", vip.address);
             let fix = "write advertise = \"route\", or each address as a [[vip]] of its own";
             notes.report(&format!("vip[{index}].advertise"), message, fix);
         }
-        if !arp && vip.interface.is_some() {
+        if !vip.has_holder() && vip.interface.is_some() {
             let fix = "add advertise = \"arp\", or remove it";
             notes.report(
                 &format!("vip[{index}].interface"),
-                "an interface is possible for advertise = \"arp\" only",
+                "an interface is possible for advertise = \"arp\" or \"floating\" only",
                 fix,
             );
         }

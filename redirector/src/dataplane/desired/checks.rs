@@ -1,6 +1,6 @@
 //! What to check on each path. It follows from the same configuration as the tables.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use redirector_ebpf::tables::Path;
 
@@ -85,6 +85,15 @@ pub struct Target {
     pub check_user: String,
     /// The way to the VIPs, if the probe goes there and not to `address`.
     pub vips: Option<VipPath>,
+}
+
+impl Target {
+    /// Returns the target of a probe that goes to this host's loopback address.
+    pub fn local(probe: ProbeConfig, is_v6: bool, check_user: &str) -> Self {
+        let address = if is_v6 { Ipv6Addr::LOCALHOST.into() } else { Ipv4Addr::LOCALHOST.into() };
+        let (interface, check_user) = ("lo".to_owned(), check_user.to_owned());
+        Self { probe, address, next_hop: address, interface, is_tagged: false, mac: [0; 6], check_user, vips: None }
+    }
 }
 
 /// A path to VIPs.

@@ -5,7 +5,7 @@ use std::net::{IpAddr, UdpSocket};
 use redirector_base::netlink::Interface;
 
 use super::CompileError;
-use crate::config::{Config, DefaultAction, Echo};
+use crate::config::{Advertise, Config, DefaultAction, Echo, ProbeKind};
 
 /// Checks that the addresses in a configuration fit this host.
 ///
@@ -55,10 +55,24 @@ fn check_own(config: &Config, interfaces: &[Interface]) -> Result<(), CompileErr
 fn check_accepted(config: &Config, accepts: impl Fn(IpAddr) -> bool) -> Result<(), CompileError> {
     let passes =
         config.vips.iter().filter(|vip| vip.default_action == DefaultAction::Pass || vip.icmp_echo == Echo::Pass);
+    // The agent itself gives the holder a floating VIP.
+    let passes = passes.filter(|vip| vip.advertise != Advertise::Floating);
     match passes.map(|vip| vip.address).find(|vip| !accepts(vip.address())) {
         Some(vip) => Err(CompileError::NotAccepted(vip)),
         None => Ok(()),
     }
+}
+
+/// Rejects a local check that runs a program which this node does not allow.
+pub(super) fn check_local_commands(config: &Config) -> Result<(), CompileError> {
+    for vip in &config.vips {
+        if let Some(ProbeKind::Command { command }) = vip.probe.as_ref().map(|probe| &probe.question)
+            && let Some(program) = command.first().filter(|program| !config.node.check_commands.contains(program))
+        {
+            return Err(CompileError::LocalCommandNotAllowed { vip: vip.address, program: program.clone() });
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -91,6 +105,16 @@ mod tests {
         let rejected = check_member(&swapped, &[interface("eth0", "192.0.2.1")]).unwrap_err().to_string();
         assert!(rejected.contains("192.0.2.2") && rejected.contains("node 1"), "{rejected}");
         check_member(&swapped, &[interface("eth0", "192.0.2.1"), interface("eth1", "192.0.2.2")]).unwrap();
+    }
+
+    #[test]
+    fn local_check_runs_only_allowed_programs() {
+        let probe = "[vip.probe]\nkind = \"command\"\ncommand = [\"/bin/true\"]\n";
+        let mut config = config(&format!("[[vip]]\naddress = \"192.0.2.1\"\nadvertise = \"floating\"\n{probe}"));
+        let rejected = check_local_commands(&config).unwrap_err().to_string();
+        assert!(rejected.contains("192.0.2.1") && rejected.contains("check_commands"), "{rejected}");
+        config.node.check_commands.push("/bin/true".to_owned());
+        check_local_commands(&config).unwrap();
     }
 
     #[test]

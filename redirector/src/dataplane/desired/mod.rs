@@ -240,6 +240,17 @@ pub enum CompileError {
         /// The program.
         program: String,
     },
+    /// The local check of a floating VIP runs a program that this node does not allow.
+    #[error(
+        "VIP {vip} is checked by `{program}`, which this node does not allow: add it to `check_commands` in [node], and \
+         restart the agent"
+    )]
+    LocalCommandNotAllowed {
+        /// The VIP.
+        vip: Prefix,
+        /// The program.
+        program: String,
+    },
     /// A VIP cannot answer probes.
     #[error(
         "interface `{interface}` has no {} address, so VIP {vip} cannot answer the probes of pool `{pool}`: add an \
@@ -288,6 +299,7 @@ pub fn compile_after(
 ) -> Result<DesiredTables, CompileError> {
     let (registry, maglev_tables) = (before.registry.clone(), before.maglev_tables.clone());
     let mut desired = DesiredTables { registry, maglev_tables, ..DesiredTables::default() };
+    host_addresses::check_local_commands(config)?;
     desired.add_interfaces(config, links)?;
     desired.node(config, key);
     desired.members(config, links)?;

@@ -1,18 +1,20 @@
 //! Files with the authorities that sign the certificates of backends.
 
+use std::fmt;
 use std::path::{Path, PathBuf};
 
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
-use crate::config::{Config, ProbeKind};
+use crate::config::{Config, ProbeConfig, ProbeKind};
 
 /// A probe's file with authorities cannot be used on this host.
 #[derive(Debug, thiserror::Error)]
-#[error("`ca` of pool `{pool}`: {}: {reason}: copy the file to every node", .file.display())]
+#[error("`ca` of {owner}: {}: {reason}: copy the file to every node", .file.display())]
 pub struct AuthorityError {
-    pool: String,
+    /// The pool or VIP with the probe.
+    owner: String,
     file: PathBuf,
     reason: String,
 }
@@ -22,14 +24,14 @@ pub struct AuthorityError {
 /// # Errors
 /// The first file that cannot be used.
 pub(crate) fn check(config: &Config) -> Result<(), AuthorityError> {
-    for pool in &config.pools {
-        if let Some(ProbeKind::Https { ca: Some(file), .. }) = pool.probe.as_ref().map(|probe| &probe.question)
-            && let Err(reason) = read(file)
-        {
-            return Err(AuthorityError { pool: pool.name.clone(), file: file.clone(), reason });
-        }
-    }
-    Ok(())
+    let check = |probe: &Option<ProbeConfig>, owner: fmt::Arguments<'_>| match probe {
+        Some(ProbeConfig { question: ProbeKind::Https { ca: Some(file), .. }, .. }) => read(file)
+            .map(drop)
+            .map_err(|reason| AuthorityError { owner: owner.to_string(), file: file.clone(), reason }),
+        _ => Ok(()),
+    };
+    config.pools.iter().try_for_each(|pool| check(&pool.probe, format_args!("pool `{}`", pool.name)))?;
+    config.vips.iter().try_for_each(|vip| check(&vip.probe, format_args!("VIP {}", vip.address)))
 }
 
 /// Reads the authorities in a PEM file.

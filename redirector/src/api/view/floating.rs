@@ -1,0 +1,76 @@
+//! Floating VIPs. No plan says where they are, so this view asks all nodes.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+
+use redirector_base::node::NodeId;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::Source;
+use super::names::Names;
+use crate::api::{Answer, Problem, Status};
+use crate::dataplane::maps::Maps;
+use crate::vip;
+use crate::vip::floating::{FloatingGroup, FloatingStatus};
+
+/// Where a floating VIP is.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct FloatingVip {
+    /// The node that holds it. `None` if no node that answers does.
+    pub holder: Option<String>,
+    /// The VIPs that move together, this one included.
+    pub group: Vec<String>,
+    /// Why nodes of its list would not take it now, by their names.
+    pub obstacles: BTreeMap<String, String>,
+}
+
+/// Returns each floating VIP with the names of its nodes: the holder first, then the others in their order.
+pub(crate) fn floating_vips(
+    source: &dyn Source,
+    maps: &Maps,
+    names: &Names,
+    me: NodeId,
+) -> Result<HashMap<IpAddr, (FloatingVip, Vec<String>)>, Problem> {
+    let reports = reports(source, maps, me)?;
+    let mut vips = HashMap::new();
+    for FloatingStatus { group, .. } in reports.get(&me).into_iter().flatten() {
+        let status = |node: &NodeId| reports.get(node)?.iter().find(|one| one.group.vips.first() == group.vips.first());
+        let holder = group.nodes.iter().find(|node| status(node).is_some_and(|status| status.is_held));
+        let obstacle = |node: &NodeId| match status(node) {
+            Some(status) => Some((names.node(*node), status.obstacle.clone()?)),
+            None => Some((names.node(*node), "its agent does not answer".to_owned())),
+        };
+        let vip = FloatingVip {
+            holder: holder.map(|node| names.node(*node)),
+            group: group.vips.iter().map(IpAddr::to_string).collect(),
+            obstacles: group.nodes.iter().filter_map(obstacle).collect(),
+        };
+        let nodes = holder.into_iter().chain(group.nodes.iter().filter(|node| Some(*node) != holder));
+        let nodes: Vec<String> = nodes.map(|node| names.node(*node)).collect();
+        vips.extend(group.vips.iter().map(|address| (*address, (vip.clone(), nodes.clone()))));
+    }
+    Ok(vips)
+}
+
+/// Returns what each node says. Without the agent, only this node's file and maps are known.
+fn reports(source: &dyn Source, maps: &Maps, me: NodeId) -> Result<HashMap<NodeId, Vec<FloatingStatus>>, Problem> {
+    let Some(Answer::Floating { groups }) = source.status_soon(Status::Floating) else {
+        let held = vip::held(maps)?;
+        let status = |group: FloatingGroup| FloatingStatus {
+            is_held: group.vips.iter().any(|vip| held.contains(vip)),
+            obstacle: Some("its agent does not answer".to_owned()),
+            group,
+        };
+        let groups = source.config()?.map(|config| FloatingGroup::of(&config)).unwrap_or_default();
+        return Ok([(me, groups.into_iter().map(status).collect())].into());
+    };
+    let peers = if groups.is_empty() { Vec::new() } else { source.ask_peers(Status::Floating).unwrap_or_default() };
+    let mut reports = HashMap::from([(me, groups)]);
+    for peer in peers {
+        if let Ok(Answer::Floating { groups }) = peer.answer {
+            reports.insert(peer.node, groups);
+        }
+    }
+    Ok(reports)
+}

@@ -1,0 +1,166 @@
+//! The example `floating`: two servers with nginx, and an IPv4 and an IPv6 address that move together.
+
+use std::fs;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use xtask::lab::{Role, Topology, vip4, vip6};
+use xtask::traffic::{HTTP_PORT, KeptConnection, fetch};
+
+use crate::harness::examples::{SiteFiles, answering_host, kill_nginx, start_nginx, with_logs};
+use crate::harness::{Cluster, REPLY_TIMEOUT, output_text, wait_until};
+
+/// Time limit of one request while the addresses may have no holder.
+const ATTEMPT: Duration = Duration::from_millis(200);
+
+fn targets() -> [SocketAddr; 2] {
+    [(vip4(10), HTTP_PORT).into(), (vip6(10), HTTP_PORT).into()]
+}
+
+#[test]
+fn floating_addresses_follow_the_application_and_do_not_move_back() -> Result<()> {
+    let files = SiteFiles::example("floating")?.with_addresses(&[
+        ("192.0.2.1", Role::Node(1).v4().into()),
+        ("192.0.2.2", Role::Node(2).v4().into()),
+        ("192.0.2.10", vip4(10).into()),
+        ("2001:db8::10", vip6(10).into()),
+    ]);
+    let cluster = files.lab(&Topology { nodes: 2, backends: 0, ..Topology::for_test("floating") }, &[])?;
+    let run = || {
+        // The operator's own address must outlive `unload`.
+        cluster.lab.host("n2")?.ip(&["address add 198.51.100.7/32 dev lo"])?;
+        ["n1", "n2"].into_iter().try_for_each(|node| start_nginx(&cluster.lab, node, HTTP_PORT))?;
+        cluster.lab.start_agents()?;
+        // The agents start at different times, so either node may have the addresses.
+        move_to(&cluster, "n1")?;
+        holder_gets_all_traffic(&cluster)?;
+        application_dies_and_returns(&cluster)?;
+        host_dies_and_returns(&cluster)?;
+        preferred_node_preempts(&cluster)?;
+        unload_undoes_the_setup(&cluster)
+    };
+    with_logs(&cluster.lab, run())
+}
+
+fn move_to(cluster: &Cluster, node: &str) -> Result<()> {
+    wait_until_well(cluster)?;
+    let output = cluster.run_ok("n2", &["move", &vip6(10).to_string(), node])?;
+    println!("{output}");
+    wait_until_served_by(cluster, node)
+}
+
+fn wait_until_well(cluster: &Cluster) -> Result<()> {
+    wait_until("both nodes can hold the addresses", || {
+        let vips: serde_json::Value = serde_json::from_str(&cluster.run_ok("n2", &["get", "vips", "-o", "json"])?)?;
+        let has_majority = !output_text(&cluster.run("n2", &["status"])?).contains("no-majority");
+        Ok(has_majority && vips[0]["floating"]["obstacles"] == serde_json::json!({}))
+    })
+}
+
+fn wait_until_served_by(cluster: &Cluster, node: &str) -> Result<()> {
+    targets().into_iter().try_for_each(|target| {
+        wait_until(&format!("{node} serves {target}"), || {
+            Ok(answering_host(&cluster.lab, target, ATTEMPT).is_ok_and(|host| host == node))
+        })
+    })
+}
+
+fn holder_gets_all_traffic(cluster: &Cluster) -> Result<()> {
+    let lab = &cluster.lab;
+    for target in targets() {
+        for host in ["n1", "n2"] {
+            let response = lab.host(host)?.run(|| fetch(target, "/", None, REPLY_TIMEOUT))??;
+            ensure!(response.backend == "n1", "a program on {host} reached {} at {target}", response.backend);
+        }
+        let server = lab.host("n1")?.run(|| UdpSocket::bind((target.ip(), 5060)))??;
+        let any: IpAddr = if target.is_ipv4() { [0u8; 4].into() } else { [0u8; 16].into() };
+        lab.client().run(|| UdpSocket::bind((any, 0))?.send_to(b"hello", (target.ip(), 5060)))??;
+        server.set_read_timeout(Some(REPLY_TIMEOUT))?;
+        ensure!(server.recv(&mut [0; 16])? == 5, "another datagram arrived at {target}");
+    }
+    let why = cluster.run_ok("n2", &["why", "tcp", "10.77.3.1:4000", &targets()[0].to_string()])?;
+    ensure!(why.contains("floating") && why.contains("n1"), "{why}");
+    let metrics = lab.get_ok("n1", "/metrics")?;
+    ensure!(metrics.contains(&format!("vip_held{{vip=\"{}\"}} 1", vip6(10))), "{metrics}");
+    Ok(())
+}
+
+fn application_dies_and_returns(cluster: &Cluster) -> Result<()> {
+    let died = Instant::now();
+    kill_nginx(&cluster.lab, "n1")?;
+    wait_until_served_by(cluster, "n2")?;
+    println!("n2 serves {:?} after the death of nginx", died.elapsed());
+    println!("{}", cluster.run_ok("n2", &["get", "vips"])?);
+    wait_until("status names the check", || {
+        Ok(output_text(&cluster.run("n2", &["status"])?).contains("local-check-fails"))
+    })?;
+    let rejected = cluster.run_err("n2", &["move", &vip4(10).to_string(), "n1"])?;
+    ensure!(rejected.contains("its local check fails"), "{rejected}");
+    connections_stay_on_n2(cluster, || start_nginx(&cluster.lab, "n1", HTTP_PORT))?;
+    move_to(cluster, "n1")
+}
+
+fn host_dies_and_returns(cluster: &Cluster) -> Result<()> {
+    let died = cluster.lab.kill("n1")?;
+    wait_until_served_by(cluster, "n2")?;
+    println!("n2 serves {:?} after the death of the host", died.elapsed());
+    connections_stay_on_n2(cluster, || {
+        cluster.lab.heal()?;
+        start_nginx(&cluster.lab, "n1", HTTP_PORT)?;
+        wait_until_well(cluster)?;
+        // The new agent of the holder finds the old move to n1 in the committed state.
+        cluster.lab.kill_agent("n2")?;
+        cluster.lab.start_agent("n2").map(drop)
+    })
+}
+
+/// Opens 20 connections to each address, brings n1 back, and uses them for longer than n1 would wait to preempt.
+fn connections_stay_on_n2(cluster: &Cluster, bring_back: impl FnOnce() -> Result<()>) -> Result<()> {
+    let open = |number| KeptConnection::open(&targets(), number, REPLY_TIMEOUT);
+    let mut connections = cluster.lab.client().run(|| (0..40).map(open).collect::<Result<Vec<_>>>())??;
+    bring_back()?;
+    wait_until_well(cluster)?;
+    for _ in 0..4 {
+        std::thread::sleep(Duration::from_millis(500));
+        for connection in &mut connections {
+            connection.send()?;
+            connection.receive(REPLY_TIMEOUT)?;
+            ensure!(connection.backend == "n2", "{} answers at {}", connection.backend, connection.target);
+        }
+    }
+    for target in targets() {
+        ensure!(cluster.lab.holders(target.ip())? == ["n2"], "{target} has moved");
+    }
+    Ok(())
+}
+
+fn preferred_node_preempts(cluster: &Cluster) -> Result<()> {
+    let change = ["set", "vip", &vip4(10).to_string(), "preempt=true"];
+    wait_until("the change is made", || Ok(cluster.run("n2", &change)?.status.success()))?;
+    wait_until("only n1 holds the addresses", || Ok(cluster.lab.holders(vip6(10).into())? == ["n1"]))?;
+    wait_until_served_by(cluster, "n1")?;
+    cluster.run_ok("n2", &["drain", "n1", "--wait", "0"])?;
+    wait_until_served_by(cluster, "n2")
+}
+
+fn unload_undoes_the_setup(cluster: &Cluster) -> Result<()> {
+    let host = cluster.lab.host("n2")?;
+    let setup = || -> Result<(String, String)> {
+        let read = |name| fs::read_to_string(format!("/proc/sys/net/ipv4/conf/all/{name}"));
+        let settings = host.run(|| anyhow::Ok(read("arp_ignore")? + &read("arp_announce")?))??;
+        Ok((output_text(&host.command("ip").args(["address", "show", "lo"]).output()?), settings))
+    };
+    let has = |addresses: &str| targets().map(|target| addresses.contains(&format!(" {}/", target.ip())));
+    let (addresses, settings) = setup()?;
+    ensure!(has(&addresses) == [true; 2] && settings == "1\n2\n", "{addresses}\n{settings}");
+    cluster.lab.kill_agent("n2")?;
+    cluster.run_ok("n2", &["unload"])?;
+    let (addresses, settings) = setup()?;
+    ensure!(has(&addresses) == [false; 2] && addresses.contains("198.51.100.7"), "{addresses}");
+    // A new namespace inherits these settings from the machine.
+    let read = |name| fs::read_to_string(format!("/proc/sys/net/ipv4/conf/all/{name}"));
+    let untouched = cluster.lab.client().run(|| anyhow::Ok(read("arp_ignore")? + &read("arp_announce")?))??;
+    ensure!(settings == untouched, "{settings}");
+    Ok(())
+}
