@@ -313,3 +313,21 @@ fn next_hop_without_reply_is_reported() {
         assert_eq!(entry.address, address(SILENT));
     });
 }
+
+#[test]
+fn addresses_and_prefixes_on_loopback_keep_their_protocol() {
+    with_veth(async |_| {
+        ip("link set lo up");
+        let ours = || {
+            let all = [loopback::addresses().unwrap(), loopback::routes().unwrap()].concat();
+            all.into_iter().filter(|prefix| prefix.protocol == 202).collect::<Vec<_>>()
+        };
+        for (text, length) in [("192.0.2.1", 32), ("192.0.2.0", 24), ("2001:db8::1", 128), ("2001:db8::", 64)] {
+            let prefix = loopback::LocalPrefix { address: address(text), length, protocol: 202 };
+            prefix.add().unwrap();
+            assert_eq!(ours(), [prefix]);
+            prefix.remove().unwrap();
+            assert_eq!(ours(), []);
+        }
+    });
+}
