@@ -134,6 +134,15 @@ pub fn parse_decap(name: &str, text: &str) -> Result<DecapConfig, Diagnostics> {
     })
 }
 
+/// Reads a check of this host itself, from an inline table with the fields of `[pool.probe]`.
+pub fn parse_local_probe(name: &str, table: &str) -> Result<Option<ProbeConfig>, Diagnostics> {
+    checked(name, &format!("probe = {table}"), |mut root, _, _| {
+        let probe = model::probe::local(&mut root);
+        root.done();
+        probe
+    })
+}
+
 /// Runs `sections` over the parsed text. Returns its value only if there is no error. The flag that `read` gets is true
 /// if the syntax is valid, so that `read` sees the whole file.
 fn checked<T>(

@@ -9,10 +9,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use xtask::lab::{Json, Topology, binary};
+use rustix::process::{Pid, Signal, kill_process_group};
+use xtask::lab::{Json, Lab, Role, Topology, binary};
 use xtask::traffic::{HTTP_PORT, Load};
 
-use crate::harness::{Cluster, all_service_kinds, ensure_all_ok, targets, wait_until};
+use crate::harness::examples::{answering_host, nginx, with_logs};
+use crate::harness::{Cluster, REPLY_TIMEOUT, all_service_kinds, ensure_all_ok, targets, wait_until};
 
 fn committed_state(cluster: &Cluster, name: &str) -> Result<String> {
     let nodes: Vec<Json> = cluster.lab.ask("n1", &["get", "nodes"])?;
@@ -160,4 +162,41 @@ fn label(cluster: &Cluster, name: &str) -> String {
 
 fn socket_of(cluster: &Cluster, name: &str) -> PathBuf {
     PathBuf::from(format!("/run/redirector/supervisor-{}.sock", label(cluster, name)))
+}
+
+#[test]
+fn unmodified_nginx_is_healthy_while_it_runs_or_while_its_probe_succeeds() -> Result<()> {
+    let lab = Lab::up(&Topology { nodes: 0, backends: 2, ..Topology::for_test("guardedn") })?;
+    let supervise = |host: &str, options: &[&str]| {
+        let (nginx, name) = (nginx(&lab, host, HTTP_PORT)?, format!("{}-{host}", lab.topology().name));
+        let mut supervisor = lab.host(host)?.command(binary()?);
+        supervisor.args(["supervise", "--name", &name, "--health-listen", &format!("[::]:{HEALTH_PORT}")]);
+        supervisor.args(options).arg("--").arg(nginx.get_program()).args(nginx.get_args());
+        lab.spawn(host, "guard", supervisor)
+    };
+    let master = |host: &str| fs::read_to_string(lab.directory().join(format!("{host}-nginx-{HTTP_PORT}.pid")));
+    let answers = |number| answering_host(&lab, (Role::Backend(number).v4(), HTTP_PORT).into(), REPLY_TIMEOUT).is_ok();
+    let run = || {
+        let plain = supervise("b1", &[])?;
+        let probed = supervise("b2", &["--probe", r#"{ kind = "http", port = 80, interval = "1s" }"#])?;
+        wait_until("both serve", || Ok(answers(1) && answers(2)))?;
+        let masters = [master("b1")?, master("b2")?];
+        // This takes three times as long as the longest time without a sign of life.
+        for supervisor in [&plain, &probed] {
+            wait_until("the backend is in service", || Ok(supervisor.log_tail().contains("is in service")))?;
+        }
+        ensure!([master("b1")?, master("b2")?] == masters, "a healthy nginx was restarted");
+
+        let group = |text: &str| text.trim().parse().ok().and_then(Pid::from_raw).context("nginx has no pid");
+        kill_process_group(group(&masters[0])?, Signal::KILL)?;
+        kill_process_group(group(&masters[1])?, Signal::STOP)?;
+        for (number, host, before) in [(1, "b1", &masters[0]), (2, "b2", &masters[1])] {
+            wait_until(&format!("nginx on {host} is restarted"), || {
+                Ok(master(host).is_ok_and(|now| now != *before) && answers(number))
+            })?;
+        }
+        ensure!(probed.log_tail().contains("took longer than"), "the log does not say why the probe failed");
+        plain.stop().and(probed.stop())
+    };
+    with_logs(&lab, run())
 }

@@ -1,5 +1,5 @@
-//! Supervision of an application: starts it, restarts it when it sends no keepalives, and takes its node or backend out
-//! of service after repeated failures.
+//! Supervision of an application: starts it, restarts it when it ends or shows no sign of life, and takes its node or
+//! backend out of service after repeated failures.
 //!
 //! [`SupervisorStateMachine`] makes the decisions, without processes, sockets and clock. `redirector supervise` carries
 //! them out. For a backend, the nodes' probes see the result at a health endpoint.
@@ -10,6 +10,7 @@ mod health_endpoint;
 mod keepalive;
 mod node_drain;
 mod process;
+mod sign_of_life;
 mod state_machine;
 
 pub(super) use health_endpoint::HealthEndpoint;

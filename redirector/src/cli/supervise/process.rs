@@ -26,7 +26,7 @@ pub(crate) struct SupervisedProcess {
 }
 
 impl SupervisedProcess {
-    /// Starts the application in its own process group, with the environment of a systemd service with a watchdog. The
+    /// Starts the application in its own process group, with the environment of a systemd service. The
     /// kernel kills it when the thread that started it ends: the next supervisor would start a second one otherwise.
     ///
     /// # Errors
@@ -36,12 +36,12 @@ impl SupervisedProcess {
         command: &[OsString],
         socket: &Path,
         lines: &Path,
-        timeout: Duration,
+        watchdog: Option<Duration>,
     ) -> io::Result<()> {
         let mut started = Command::new(&command[0]);
         started.args(&command[1..]).process_group(0);
-        started.env("NOTIFY_SOCKET", socket).env("WATCHDOG_USEC", timeout.as_micros().to_string());
-        started.env("KEEPALIVE_SOCKET", lines);
+        started.env("NOTIFY_SOCKET", socket).env("KEEPALIVE_SOCKET", lines).env_remove("WATCHDOG_USEC");
+        started.envs(watchdog.map(|timeout| ("WATCHDOG_USEC", timeout.as_micros().to_string())));
         kill_with_parent(&mut started);
         self.child = Some((started.spawn()?, Time::now()));
         Ok(())
