@@ -274,7 +274,7 @@ mod tests {
     #[test]
     fn every_kind_of_probe_is_read_back() {
         for probe in [
-            "kind = \"tcp\"\nport = 25\nbanner = \"220\"",
+            "kind = \"tcp\"\nport = 25\nsteps = [{ expect = \"220\" }, { send = \"QUIT\\r\\n\" }]",
             "kind = \"http\"\nport = 80\nstatus = [200, \"400-404\"]",
             "kind = \"https\"\nport = 443\nca = \"/ca.pem\"",
             "kind = \"grpc\"\nport = 50051",

@@ -52,8 +52,8 @@ pub enum ProbeTarget {
 #[expect(missing_docs, reason = "the fields are those of the file, which `example.toml` explains")]
 #[serde(deny_unknown_fields)]
 pub enum ProbeKind {
-    /// The backend accepts a connection. If `banner` is set, it sends this text before the client speaks.
-    Tcp { port: u16, banner: Option<String> },
+    /// The backend accepts a connection, and answers each step as expected.
+    Tcp { port: u16, steps: Vec<TcpStep> },
     /// The response has this status, and its body contains the text.
     Http { port: u16, path: String, host: Option<String>, status: Statuses, body: Option<String> },
     /// The same over TLS. Without `ca`, any certificate is accepted.
@@ -74,6 +74,16 @@ pub enum ProbeKind {
     Neighbour,
     /// The program exits with status 0.
     Command { command: Vec<String> },
+}
+
+/// One step of a `tcp` probe. It has at least one of the two texts.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TcpStep {
+    /// The text that the probe sends.
+    pub send: Option<String>,
+    /// The text that it then waits for. It may be anywhere after the text of the step before.
+    pub expect: Option<String>,
 }
 
 /// Accepted statuses.
@@ -276,7 +286,7 @@ pub(crate) fn local(r: &mut Reader<'_>) -> Option<ProbeConfig> {
 
 fn question(r: &mut Reader<'_>, kind: Kind) -> ProbeKind {
     match kind {
-        Kind::Tcp => ProbeKind::Tcp { port: port(r, None), banner: r.parsed("banner", plain) },
+        Kind::Tcp => ProbeKind::Tcp { port: port(r, None), steps: r.tables("steps").into_iter().map(step).collect() },
         Kind::Http => {
             let port = port(r, Some(80));
             let (path, host, status, body) = http(r);
@@ -319,6 +329,15 @@ fn question(r: &mut Reader<'_>, kind: Kind) -> ProbeKind {
         Kind::Neighbour => ProbeKind::Neighbour,
         Kind::Command => ProbeKind::Command { command: command(r) },
     }
+}
+
+fn step(mut r: Reader<'_>) -> TcpStep {
+    let step = TcpStep { send: r.parsed("send", plain), expect: r.parsed("expect", plain) };
+    if !r.has("send") {
+        r.must("expect", None, (), "add `send`, `expect` or both, as in { send = \"PING\\r\\n\", expect = \"+PONG\" }");
+    }
+    r.done();
+    step
 }
 
 /// Reads `command`: a program and its arguments.

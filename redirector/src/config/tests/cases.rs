@@ -241,9 +241,15 @@ pub(super) const CASES: &[(&str, &str, &str, &str)] = &[
     ),
     (
         "min_migration_time = \"10s\"",
-        "min_migration_time = \"10s\"\n[pool.probe]\nkind = \"tcp\"\nport = 25\nbanner = \"\"",
-        "pool[1].probe.banner",
+        "min_migration_time = \"10s\"\n[pool.probe]\nkind = \"tcp\"\nport = 25\nsteps = [{ expect = \"\" }]",
+        "pool[1].probe.steps[0].expect",
         "1 to 1024 bytes",
+    ),
+    (
+        "min_migration_time = \"10s\"",
+        "min_migration_time = \"10s\"\n[pool.probe]\nkind = \"tcp\"\nport = 25\nsteps = [{ send = \"a\" }, {}]",
+        "pool[1].probe.steps[1].expect",
+        "add `send`, `expect` or both",
     ),
     (
         "min_migration_time = \"10s\"",

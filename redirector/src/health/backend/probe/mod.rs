@@ -11,7 +11,6 @@
 //! With `target = "vip"`, it goes to the VIP through the path instead; see [`vip`].
 
 pub(crate) mod authorities;
-mod banner;
 mod command;
 mod connect;
 mod datagram;
@@ -21,6 +20,7 @@ mod icmp;
 mod mysql;
 mod neighbour;
 mod prober;
+mod steps;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -48,12 +48,9 @@ async fn ask(
     open: &mut Option<Box<dyn Stream>>,
 ) -> Result<(), CheckFailure> {
     match &target.probe.question {
-        ProbeKind::Tcp { port, banner } => {
+        ProbeKind::Tcp { port, steps } => {
             let stream = open.insert(Box::new(connect::tcp(route, *port, deadline).await?));
-            match banner {
-                Some(wanted) => banner::check(stream, wanted, deadline).await,
-                None => Ok(()),
-            }
+            steps::run(stream, steps, deadline).await
         }
         ProbeKind::Http { port, path, host, status, body } => {
             let stream = open.insert(Box::new(connect::tcp(route, *port, deadline).await?));

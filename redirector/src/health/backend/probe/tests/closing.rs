@@ -1,5 +1,6 @@
 //! How connections of probes end: servers see no reset, and this process keeps no socket.
 
+use crate::config::TcpStep;
 use std::io;
 
 use tokio::net::TcpStream;
@@ -35,9 +36,35 @@ async fn tcp_probe_ends_without_a_reset() {
     }
 }
 
+/// Returns a probe with these texts to send and to expect. An empty text is none.
+fn with_steps(port: u16, steps: &[(&str, &str)]) -> ProbeKind {
+    let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    let steps = steps.iter().map(|(send, expect)| TcpStep { send: text(send), expect: text(expect) });
+    ProbeKind::Tcp { port, steps: steps.collect() }
+}
+
+#[tokio::test]
+async fn tcp_probe_takes_its_steps_in_order() {
+    let (listener, port) = listen().await;
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let mut request = [0; 4];
+            while stream.read_exact(&mut request).await.is_ok() && &request != b"QUIT" {
+                let _ = stream.write_all(if &request == b"PING" { b"+PONG" } else { b"role:slave, up" }).await;
+            }
+        }
+    });
+    assert_eq!(probe(with_steps(port, &[("PING", "+PONG"), ("INFO", "role:slave"), ("QUIT", "")])).await, Ok(()));
+    assert_eq!(probe(with_steps(port, &[("INFO", "role"), ("", "up")])).await, Ok(()), "one reply for two steps");
+    let why = probe(with_steps(port, &[("PING", "+PONG"), ("INFOQUIT", "role:master")])).await.unwrap_err();
+    assert_eq!(why, r#"step 2 expects "role:master", but got "role:slave, up""#);
+    let why = probe(with_steps(port, &[("PING", "+PONG"), ("QUIT", "+PONG")])).await.unwrap_err();
+    assert_eq!(why, r#"step 2 expects "+PONG", but got """#, "a reply counts once");
+}
+
 #[tokio::test]
 async fn tcp_probe_compares_the_banner() {
-    let banner = |port, wanted: &str| ProbeKind::Tcp { port, banner: Some(wanted.into()) };
+    let banner = |port, wanted: &str| with_steps(port, &[("", wanted)]);
     let (listener, port) = listen().await;
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
@@ -48,9 +75,9 @@ async fn tcp_probe_compares_the_banner() {
     });
     assert_eq!(probe(banner(port, "220 mail.example")).await, Ok(()), "the banner arrives in two parts");
     let why = probe(banner(port, "SSH-2.0")).await.unwrap_err();
-    assert_eq!(why, r#"the banner "220 mail.example ESMTP\r\n" does not contain "SSH-2.0""#);
+    assert_eq!(why, r#"step 1 expects "SSH-2.0", but got "220 mail.example ESMTP""#);
     let silent = server(b"", b"", NOW, true).await;
-    assert_eq!(probe_timeout(banner(silent, "220")).await, "the banner took longer than 300ms");
+    assert_eq!(probe_timeout(banner(silent, "220")).await, "step 1 took longer than 300ms");
 }
 
 /// Returns how many sockets of this process are connected to a port.

@@ -73,7 +73,7 @@ async fn probe_timeout(question: ProbeKind) -> String {
 }
 
 fn tcp(port: u16) -> ProbeKind {
-    ProbeKind::Tcp { port, banner: None }
+    ProbeKind::Tcp { port, steps: Vec::new() }
 }
 
 fn http(port: u16, body: Option<&str>) -> ProbeKind {
