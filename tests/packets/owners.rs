@@ -194,6 +194,36 @@ fn state_of_backend_decides_about_its_flows() {
     }
 }
 
+/// No other backend can serve: all Maglev entries name l2/a.
+#[test]
+fn closed_and_fenced_backends_reject_clients() {
+    use Reason::{IcmpUnreachableSent, Served, TcpResetSent};
+    let https6 = |client: u16| tcp(&format!("[2001:db8:7::7]:{client}"), "[2001:db8:100::1]:443");
+    let sip6 = |client: u16| udp(&format!("[2001:db8:7::7]:{client}"), "[2001:db8:100::1]:5060");
+    for (state, of_connection) in [(BackendState::Closed, Served), (BackendState::Fenced, TcpResetSent)] {
+        let mut tables = owner("l2/a", "l2/a");
+        for packet in [https(1).syn(), https(1), sip(1), https6(1).syn(), https6(1), sip6(1)] {
+            assert_eq!(send(&tables, &packet.bytes()).verdict.reason, Served);
+        }
+        tables.desired.backend_states = tables.desired.backends.keys().map(|id| (*id, state)).collect();
+        for (label, packet, expected) in [
+            ("tracked connection", https(1), of_connection),
+            ("tracked connection, IPv6", https6(1), of_connection),
+            ("connection of a stateless service", http(1), of_connection),
+            ("new connection", https(2).syn(), TcpResetSent),
+            ("repeated SYN", https(2).syn(), TcpResetSent),
+            ("new connection, IPv6", https6(2).syn(), TcpResetSent),
+            ("new connection of a stateless service", http(2).syn(), TcpResetSent),
+            ("old UDP flow", sip(1), IcmpUnreachableSent),
+            ("old UDP flow, IPv6", sip6(1), IcmpUnreachableSent),
+            ("new UDP flow", sip(2), IcmpUnreachableSent),
+        ] {
+            tables.now.set(tables.now.get() + 100_000_000);
+            assert_eq!(send(&tables, &packet.bytes()).verdict.reason, expected, "{label}, backend is {state:?}");
+        }
+    }
+}
+
 /// An assured connection on l2/a, while new flows get l2/b.
 fn established_on_a(state: BackendState) -> MemoryTables {
     let mut tables = owner("l2/a", "l2/a");

@@ -5,8 +5,9 @@ use super::path;
 use super::redispatch::Redispatch;
 use super::reply::Reply;
 use super::subprograms::Subprograms;
+use crate::packet::{Packet, PacketKind, protocol};
 use crate::reason::{Reason, StageResult};
-use crate::tables::{ForwardedBy, Service};
+use crate::tables::{BackendState, ForwardedBy, Service};
 
 /// Where a packet goes.
 pub(super) enum Destination {
@@ -56,7 +57,7 @@ impl Destination {
     }
 }
 
-/// Selects the path to this backend.
+/// Selects the path to this backend, or rejects the client if the backend must not get the packet.
 #[inline(always)]
 pub(super) fn select_path<T: Subprograms>(
     tables: &T,
@@ -70,6 +71,12 @@ pub(super) fn select_path<T: Subprograms>(
         return Err(Reason::NoBackend);
     }
     context.backend = id;
+    if backend.rejects_new_flows() {
+        let is_of_connection = context.packet.tuple.protocol == protocol::TCP && !context.packet.is_syn();
+        if backend.state != BackendState::Closed as u32 || !is_of_connection {
+            return reject(&context.packet);
+        }
+    }
     let choice = path::choose(tables, &backend)?;
     context.path = choice.path;
     context.rank = choice.rank;
@@ -87,4 +94,13 @@ pub(super) fn select_path<T: Subprograms>(
         context.rank = replacement.rank();
     }
     Ok(Destination::Backend)
+}
+
+/// Answers as a host without the service would. Fragments and ICMP errors get no reply.
+#[inline(always)]
+fn reject(packet: &Packet) -> StageResult<Destination> {
+    if !matches!(packet.kind, PacketKind::Unfragmented) {
+        return Err(Reason::NoBackend);
+    }
+    Ok(Destination::Reply(if packet.tuple.protocol == protocol::TCP { Reply::FlowReset } else { Reply::Reject }))
 }

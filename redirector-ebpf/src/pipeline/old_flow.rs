@@ -6,9 +6,11 @@
 //! | active | stays | stays | stays | stays |
 //! | draining, removed | moves after 3 s of silence | stays | stays | stays |
 //! | down, unwell | moves after 3 s of silence | stays | stays | moves |
-//! | down, refusing | moves | stays | moves | moves |
-//! | down, silent | moves | reset | moves | moves |
+//! | down, refusing; closed | moves | stays | moves | moves |
+//! | down, silent; fenced | moves | reset | moves | moves |
 //! | down, rehashed | moves | moves | moves | moves |
+//!
+//! A flow may move to a backend that is closed or fenced too. Then its client is rejected.
 //!
 //! "Not tracked" is about flows that may be older than the pool's last change. Later unknown flows are new.
 //!
@@ -66,14 +68,14 @@ impl PacketOf {
 /// `None` if the flow table does not have the flow.
 #[inline(always)]
 pub const fn rule(state: BackendState, packet: PacketOf, silence: Option<u64>) -> OldFlow {
-    use BackendState::{Active, Draining, Refusing, Rehashed, Silent, Unwell};
+    use BackendState::{Active, Closed, Draining, Fenced, Refusing, Rehashed, Silent, Unwell};
     let is_in_use = matches!(silence, Some(seconds) if seconds < SILENCE_S);
     match (packet, state) {
         (_, Active) | (PacketOf::Error, _) => OldFlow::Stays,
         (PacketOf::Syn, Draining | Unwell) if is_in_use => OldFlow::Stays,
         (PacketOf::Syn, _) => OldFlow::Moves,
-        (PacketOf::Tcp, Draining | Unwell | Refusing) => OldFlow::Stays,
-        (PacketOf::Tcp, Silent) => OldFlow::Reset,
+        (PacketOf::Tcp, Draining | Unwell | Refusing | Closed) => OldFlow::Stays,
+        (PacketOf::Tcp, Silent | Fenced) => OldFlow::Reset,
         (PacketOf::Datagram, Draining) => OldFlow::Stays,
         (PacketOf::Datagram, Unwell) if silence.is_some() => OldFlow::Stays,
         (PacketOf::Datagram, _) | (PacketOf::Tcp, Rehashed) => OldFlow::Moves,
@@ -116,6 +118,17 @@ mod tests {
         (PacketOf::Error, Some(2), [Stays; 6]),
         (PacketOf::Error, Some(3), [Stays; 6]),
     ];
+
+    #[test]
+    fn closed_is_as_refusing_and_fenced_as_silent() {
+        for (state, like) in [(BackendState::Closed, BackendState::Refusing), (BackendState::Fenced, BackendState::Silent)] {
+            assert_eq!(BackendState::from_number(state as u32), state);
+            assert!(may_leave(state as u32, false), "the fast path would serve a {state:?} backend");
+            for (packet, silence, _) in TABLE {
+                assert_eq!(rule(state, packet, silence), rule(like, packet, silence), "{packet:?}, {state:?}");
+            }
+        }
+    }
 
     #[test]
     fn every_packet_in_every_state() {

@@ -56,6 +56,12 @@ impl Backend {
         1 << (service % 32)
     }
 
+    /// Whether the clients of its new flows are rejected.
+    #[inline(always)]
+    pub const fn rejects_new_flows(&self) -> bool {
+        self.state >= BackendState::Closed as u32
+    }
+
     /// Whether it does not serve this service, while others work.
     #[inline(always)]
     pub const fn is_closed_for(&self, service: &Service) -> bool {
@@ -81,13 +87,17 @@ pub enum BackendState {
     Silent = 4,
     /// It is down, and all its flows move to other backends.
     Rehashed = 5,
+    /// It keeps its TCP connections. No other backend can serve, so the clients of all other flows are rejected.
+    Closed = 6,
+    /// It gets no packet. Clients whose Maglev entry names it are rejected.
+    Fenced = 7,
 }
 
 impl BackendState {
     /// Whether open TCP connections stay on the backend.
     #[inline(always)]
     pub const fn keeps_connections(self) -> bool {
-        !matches!(self, Self::Silent | Self::Rehashed)
+        !matches!(self, Self::Silent | Self::Rehashed | Self::Fenced)
     }
 
     /// Returns the state with this number. An unknown number counts as [`BackendState::Active`].
@@ -99,6 +109,8 @@ impl BackendState {
             3 => Self::Refusing,
             4 => Self::Silent,
             5 => Self::Rehashed,
+            6 => Self::Closed,
+            7 => Self::Fenced,
             _ => Self::Active,
         }
     }
