@@ -1,0 +1,76 @@
+//! Panic mode in the maps, in the log and in warnings.
+
+use redirector_base::event_log::Kind;
+use redirector_ebpf::tables::Pool;
+use redirector_ebpf::tables::names::kind;
+
+use super::BackendTracker;
+use super::verdicts::Panics;
+use crate::agent::events::EventRecorder;
+use crate::config::{BackendState, Config};
+use crate::dataplane::desired::DesiredTables;
+use crate::dataplane::maps::committed::ClusterTables;
+use crate::dataplane::maps::{Maps, MapsError, written};
+use crate::health::backend::down_cause::DownCause;
+
+impl BackendTracker {
+    /// Sets the pools in panic mode, and logs changes. [`note_backups`](super::note_backups) logs those whose backups serve.
+    pub(super) fn set_panics(&mut self, panics: Panics, desired: &DesiredTables, events: &EventRecorder) {
+        let was_known = |pool: &String| self.panics.contains_key(pool) && !is_replaced(pool, &self.panics, desired);
+        let is_new = |pool: &String| !was_known(pool) && !is_replaced(pool, &panics, desired);
+        for (pool, healthy) in panics.iter().filter(|(pool, _)| is_new(pool)) {
+            tracing::error!(pool, healthy, "panic mode on: too few backends are healthy, using all of them");
+            let what = format!("panic mode: {healthy} % of pool {pool} is healthy, using all its backends");
+            events.event_log.note(Kind::Backend, None, what);
+        }
+        for pool in self.panics.keys().filter(|pool| !panics.contains_key(*pool) && was_known(pool)) {
+            tracing::warn!(pool, "panic mode off: enough backends are healthy");
+            events.event_log.note(Kind::Backend, None, format!("panic mode off: enough of pool {pool} is healthy"));
+        }
+        self.panics = panics;
+    }
+
+    /// Returns a warning for each pool that a new configuration brings into panic mode, since some of its backends are
+    /// down now.
+    pub(crate) fn panics_after(&self, next: &Config, desired: &DesiredTables) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for pool in next.pools.iter().filter(|pool| !self.panics.contains_key(&pool.name)) {
+            let Some(down) = self.out.get(&pool.name) else { continue };
+            let active = pool.backends.iter().filter(|backend| backend.state == BackendState::Active);
+            // Panic mode does not use backends that refuse or are silent.
+            let cause = |name: &str| self.findings.causes.get(&desired.backend_id(&pool.name, name)?).copied();
+            let (mut all, mut healthy) = (0, 0);
+            for backend in active.filter(|backend| cause(&backend.name) < Some(DownCause::Refusing)) {
+                all += u64::from(backend.weight);
+                healthy += if down.contains(&backend.name) { 0 } else { u64::from(backend.weight) };
+            }
+            if healthy == 0 || healthy * 100 < all * u64::from(pool.health.panic_threshold) {
+                let (name, share) = (&pool.name, healthy * 100 / all.max(1));
+                warnings.push(format!(
+                    "{share} % of pool {name} would be healthy, since backends are down: panic mode would use those too"
+                ));
+            }
+        }
+        warnings
+    }
+
+    /// Writes to the maps which pools are in panic mode. There, XDP does not redispatch new flows.
+    pub(super) fn mark_panics(&self, maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
+        for id in desired.pools.keys().copied() {
+            let name = desired.registry.name(kind::POOL, u32::from(id));
+            let is_panic_mode = u16::from(name.is_some_and(|name| self.panics.contains_key(name)));
+            let pool = ClusterTables::pool(maps, id)?;
+            if pool.is_panic_mode != is_panic_mode {
+                maps.pools.set(u32::from(id), Pool { is_panic_mode, ..pool }, 0).map_err(written("POOLS"))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether the backup of a pool serves instead of it.
+pub(super) fn is_replaced(pool: &str, panics: &Panics, desired: &DesiredTables) -> bool {
+    let has_backup =
+        || desired.registry.id(kind::POOL, pool).is_some_and(|id| desired.backups.contains_key(&(id as u16)));
+    panics.get(pool) == Some(&0) && has_backup()
+}
