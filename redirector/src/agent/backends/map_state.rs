@@ -37,6 +37,14 @@ pub(crate) fn set(desired: &mut DesiredTables, state: &ClusterState, verdicts: &
         let ids = down.iter().filter_map(|backend| desired.backend_id(name, backend));
         states.extend(ids.map(|id| (id, when_down(target.on_down, causes.get(&id).copied()))));
     }
+    // Without panic mode and without a backup, the Maglev table names backends that must get no new flows.
+    let lacking = verdicts.panics.keys().filter_map(pool);
+    for (_, target) in lacking.filter(|(id, target)| target.panic_threshold == 0 && !desired.backups.contains_key(*id)) {
+        for id in target.members.iter().map(|member| member.id) {
+            let keeps_connections = when_down(target.on_down, causes.get(&id).copied()).keeps_connections();
+            states.insert(id, if keeps_connections { BackendState::Closed } else { BackendState::Fenced });
+        }
+    }
     // If a backend is both, the drain action wins: the user set a timeout to end its flows.
     for name in state.drains.keys() {
         let Some((_, target)) = pool(name) else { continue };

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use diversions::{Closed, Diversions};
 use drain::{BackendDrains, DrainStatus};
-use panic_mode::is_replaced;
+use panic_mode::is_unused;
 use redirector_base::clock::Time;
 use redirector_base::event_log::{Fact, FactKind, Kind};
 use redirector_ebpf::tables::names::kind;
@@ -328,7 +328,7 @@ impl BackendTracker {
             events.event_log.note_fact(Kind::Backend, None, format!("{name} is down: it gets no new flows"), fact);
         }
         let is_used =
-            |name: &String| name.split_once('/').is_none_or(|(pool, _)| !is_replaced(pool, &self.panics, desired));
+            |name: &String| name.split_once('/').is_none_or(|(pool, _)| !is_unused(pool, &self.panics, desired));
         for name in before.difference(&after).filter(|name| is_used(name)) {
             events.event_log.note(Kind::Backend, None, format!("{name} gets new flows again"));
         }
@@ -350,7 +350,7 @@ impl BackendTracker {
             let (closed, [_, joining]) = (paths.why_closed(&maglev_entry.paths), &self.awaited);
             let state = match since {
                 _ if !desired.backends.contains_key(&id) => "removed",
-                Some(_) if is_replaced(pool, &self.panics, desired) => "down",
+                Some(_) if is_unused(pool, &self.panics, desired) => "down",
                 _ if is_out => "down",
                 Some(_) if self.panics.contains_key(pool) => "panic",
                 Some(_) => "suspect",

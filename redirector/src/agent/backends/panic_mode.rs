@@ -16,8 +16,8 @@ use crate::health::backend::down_cause::DownCause;
 impl BackendTracker {
     /// Sets the pools in panic mode, and logs changes. [`note_backups`](super::note_backups) logs those whose backups serve.
     pub(super) fn set_panics(&mut self, panics: Panics, desired: &DesiredTables, events: &EventRecorder) {
-        let was_known = |pool: &String| self.panics.contains_key(pool) && !is_replaced(pool, &self.panics, desired);
-        let is_new = |pool: &String| !was_known(pool) && !is_replaced(pool, &panics, desired);
+        let was_known = |pool: &String| self.panics.contains_key(pool) && !is_unused(pool, &self.panics, desired);
+        let is_new = |pool: &String| !was_known(pool) && !is_unused(pool, &panics, desired);
         for (pool, healthy) in panics.iter().filter(|(pool, _)| is_new(pool)) {
             tracing::error!(pool, healthy, "panic mode on: too few backends are healthy, using all of them");
             let what = format!("panic mode: {healthy} % of pool {pool} is healthy, using all its backends");
@@ -35,7 +35,7 @@ impl BackendTracker {
     pub(crate) fn panics_after(&self, next: &Config, desired: &DesiredTables) -> Vec<String> {
         let mut warnings = Vec::new();
         for pool in next.pools.iter().filter(|pool| !self.panics.contains_key(&pool.name)) {
-            let Some(down) = self.out.get(&pool.name) else { continue };
+            let Some(down) = self.out.get(&pool.name).filter(|_| pool.health.panic_threshold > 0) else { continue };
             let active = pool.backends.iter().filter(|backend| backend.state == BackendState::Active);
             // Panic mode does not use backends that refuse or are silent.
             let cause = |name: &str| self.findings.causes.get(&desired.backend_id(&pool.name, name)?).copied();
@@ -58,7 +58,8 @@ impl BackendTracker {
     pub(super) fn mark_panics(&self, maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
         for id in desired.pools.keys().copied() {
             let name = desired.registry.name(kind::POOL, u32::from(id));
-            let is_panic_mode = u16::from(name.is_some_and(|name| self.panics.contains_key(name)));
+            let lacks_backends = name.is_some_and(|name| self.panics.contains_key(name));
+            let is_panic_mode = u16::from(lacks_backends && !never_panics(id, desired));
             let pool = ClusterTables::pool(maps, id)?;
             if pool.is_panic_mode != is_panic_mode {
                 maps.pools.set(u32::from(id), Pool { is_panic_mode, ..pool }, 0).map_err(written("POOLS"))?;
@@ -68,9 +69,14 @@ impl BackendTracker {
     }
 }
 
-/// Returns whether the backup of a pool serves instead of it.
-pub(super) fn is_replaced(pool: &str, panics: &Panics, desired: &DesiredTables) -> bool {
-    let has_backup =
-        || desired.registry.id(kind::POOL, pool).is_some_and(|id| desired.backups.contains_key(&(id as u16)));
-    panics.get(pool) == Some(&0) && has_backup()
+
+/// Returns whether a pool without a healthy backend gets no new flows: its backup serves, or it has no panic mode.
+pub(super) fn is_unused(pool: &str, panics: &Panics, desired: &DesiredTables) -> bool {
+    let Some(healthy) = panics.get(pool) else { return false };
+    let Some(id) = desired.registry.id(kind::POOL, pool).map(|id| id as u16) else { return false };
+    *healthy == 0 && desired.backups.contains_key(&id) || never_panics(id, desired)
+}
+
+fn never_panics(pool: u16, desired: &DesiredTables) -> bool {
+    desired.pools.get(&pool).is_some_and(|pool| pool.panic_threshold == 0)
 }

@@ -76,6 +76,7 @@ fn list(source: &dyn Source, local: &LocalMaps) -> Result<Vec<(u16, Backend)>, M
     let mut backends = Vec::with_capacity(names.len());
     for ((pool, name), id, row) in names {
         let Share { current, leaving, whole } = shares.get(id).copied().unwrap_or_default();
+        let current = if row.rejects_new_flows() { 0 } else { current };
         let paths: Vec<u16> = row.paths.into_iter().filter(|path| *path != 0).collect();
         let traffic = sum(traffic.get(usize::from(*id)).copied().unwrap_or_default());
         let backend = Backend {

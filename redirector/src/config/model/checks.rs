@@ -27,7 +27,8 @@ pub struct PoolHealthConfig {
     /// Shortest time before a path that is back is used again. It damps flapping paths.
     #[serde(with = "text_form::duration")]
     pub hold_down: Duration,
-    /// If less than this share of the weight is healthy, in per cent, all backends are used.
+    /// If less than this share of the weight is healthy, in per cent, all backends are used. 0: never; a pool without
+    /// a healthy backend rejects clients.
     pub panic_threshold: u8,
     /// Whether a path is unusable while the BFD session with its next hop or far end is down.
     pub follow_bfd: bool,
