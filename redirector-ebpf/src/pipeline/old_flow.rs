@@ -121,7 +121,9 @@ mod tests {
 
     #[test]
     fn closed_is_as_refusing_and_fenced_as_silent() {
-        for (state, like) in [(BackendState::Closed, BackendState::Refusing), (BackendState::Fenced, BackendState::Silent)] {
+        for (state, like) in
+            [(BackendState::Closed, BackendState::Refusing), (BackendState::Fenced, BackendState::Silent)]
+        {
             assert_eq!(BackendState::from_number(state as u32), state);
             assert!(may_leave(state as u32, false), "the fast path would serve a {state:?} backend");
             for (packet, silence, _) in TABLE {

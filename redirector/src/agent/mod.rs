@@ -35,6 +35,7 @@ pub use backends::BackendStatus;
 use backends::BackendTracker;
 use backends::drain::BackendDrains;
 pub use backends::drain::DrainStatus;
+use backends::one_active::Voters;
 use change::active::ActiveConfig;
 pub use change::outcome::{Applied, ApplyError, summary};
 use change::preflight::ConfigAnswer;
@@ -149,6 +150,15 @@ impl Agent {
     fn update_backends(&mut self) {
         let has_majority = self.cluster.consensus.as_ref().is_some_and(ConsensusClient::has_majority);
         let (state, paths) = (self.cluster.state(), &self.cluster.liveness.paths);
+        if let Some(state) = &state {
+            let (liveness, me) = (&self.cluster.liveness, self.config.in_force.node.id);
+            let voters = || {
+                let (alive, ahead) =
+                    (liveness.maps.alive(), liveness.controller.ahead(&liveness.maps, Some(state.index)));
+                Voters::new(state, |id| id == me || alive.is_alive(id.0), ahead)
+            };
+            self.backends.contact.observe(has_majority, voters, Time::now());
+        }
         let DataPlane { desired, maps, .. } = &mut self.data_plane;
         self.backends.update(desired, paths, state.as_deref(), has_majority, maps, &self.events);
     }

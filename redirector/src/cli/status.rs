@@ -24,7 +24,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 const LABEL: usize = 10;
 
 /// States that need no second look.
-const USUAL_STATES: [&str; 5] = ["up", "alive", "held", "routed", "reached"];
+const USUAL_STATES: [&str; 7] = ["up", "alive", "active", "standby", "held", "routed", "reached"];
 
 const GOOD: Style = AnsiColor::Green.on_default();
 const ODD: Style = AnsiColor::Yellow.on_default();

@@ -104,7 +104,7 @@ fn shown(value: &Value) -> String {
 }
 
 /// Returns the differences, sorted by kind and name. Paths are compared in their order. The order of services, pools,
-/// backends and other named objects does not count.
+/// backends and other named objects does not count, except that of backends in a pool with `one_active`.
 pub fn diff(old: &Config, new: &Config) -> Vec<Change> {
     let (mut old, mut new) = (things(old, new), things(new, old));
     let mut changes = Vec::new();
@@ -183,6 +183,9 @@ fn things(config: &Config, other: &Config) -> BTreeMap<(usize, String), Value> {
     for pool in config.pools.iter().filter(|pool| pools.get(pool.name.as_str()) != Some(pool)) {
         let mut fields = json(pool);
         fields.as_object_mut().and_then(|fields| fields.remove("backend"));
+        if let Some(fields) = fields.as_object_mut().filter(|_| pool.one_active) {
+            fields.insert("order".to_owned(), pool.backends.iter().map(|backend| backend.name.clone()).collect());
+        }
         put(Kind::Pool, pool.name.clone(), fields);
         let known = pools.get(pool.name.as_str()).map_or(&[][..], |pool| &pool.backends);
         let known: HashMap<&str, &BackendConfig> = known.iter().map(|one| (one.name.as_str(), one)).collect();

@@ -40,7 +40,9 @@ pub use model::hook::{HookAction, HookConfig, HookEvent};
 pub use model::host::{DenyAction, HealthConfig, SheddingConfig};
 pub use model::node::*;
 pub use model::prefix::Prefix;
-pub use model::probe::{Bytes, ProbeConfig, ProbeKind, ProbeTarget, QueryType, ResponseCode, StatusRange, Statuses, TcpStep};
+pub use model::probe::{
+    Bytes, ProbeConfig, ProbeKind, ProbeTarget, QueryType, ResponseCode, StatusRange, Statuses, TcpStep,
+};
 pub use model::service::*;
 pub use objects::{ObjectChanges, Objects};
 use parse::diagnostic::DiagnosticCollector;

@@ -39,7 +39,8 @@ pub(crate) fn set(desired: &mut DesiredTables, state: &ClusterState, verdicts: &
     }
     // Without panic mode and without a backup, the Maglev table names backends that must get no new flows.
     let lacking = verdicts.panics.keys().filter_map(pool);
-    for (_, target) in lacking.filter(|(id, target)| target.panic_threshold == 0 && !desired.backups.contains_key(*id)) {
+    for (_, target) in lacking.filter(|(id, target)| target.panic_threshold == 0 && !desired.backups.contains_key(*id))
+    {
         for id in target.members.iter().map(|member| member.id) {
             let keeps_connections = when_down(target.on_down, causes.get(&id).copied()).keeps_connections();
             states.insert(id, if keeps_connections { BackendState::Closed } else { BackendState::Fenced });
@@ -55,6 +56,17 @@ pub(crate) fn set(desired: &mut DesiredTables, state: &ClusterState, verdicts: &
         }
     }
     (desired.backend_states, desired.drained) = (states, drained);
+}
+
+/// Sets the states of the backends of pools with `one_active`. `backends` says which ones get packets.
+pub(super) fn fence(desired: &mut DesiredTables, backends: &[(u16, bool)]) {
+    for &(id, gets_packets) in backends {
+        if gets_packets {
+            desired.backend_states.remove(&id);
+        } else {
+            desired.backend_states.insert(id, BackendState::Fenced);
+        }
+    }
 }
 
 /// Returns the state of a backend that is down.

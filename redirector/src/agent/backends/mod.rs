@@ -6,6 +6,7 @@ pub(crate) mod drain;
 pub(crate) mod drain_counts;
 mod drain_estimate;
 mod map_state;
+pub(crate) mod one_active;
 mod panic_mode;
 mod service_state;
 mod verdicts;
@@ -15,6 +16,7 @@ use std::time::Duration;
 
 use diversions::{Closed, Diversions};
 use drain::{BackendDrains, DrainStatus};
+use one_active::{Contact, Roles, Trust};
 use panic_mode::is_unused;
 use redirector_base::clock::Time;
 use redirector_base::event_log::{Fact, FactKind, Kind};
@@ -60,9 +62,11 @@ pub(super) struct BackendTracker {
     cut_off_at: Option<Time>,
     /// The services that an earlier agent had found closed, and until when they count.
     adopted: Option<(Closed, Time)>,
-    /// Backends that are out in the committed state, and those that are joining.
+    /// Backends that are out in the committed state, and those that are joining or in a pool with `one_active`.
     awaited: [Vec<u16>; 2],
     pub(crate) diversions: Diversions,
+    pub(crate) contact: Contact,
+    roles: Roles,
     /// Value of [`Paths::changes`] at the last check.
     checked: Option<u64>,
     /// Backends that get no new flows.
@@ -92,12 +96,13 @@ struct Findings {
     closed: Closed,
     /// Backends that are out, and that this node has not found healthy.
     unverified: Vec<u16>,
-    /// Joining backends that it has found healthy.
+    /// Backends that it has found healthy, and that are joining or in a pool with `one_active`.
     verified: Vec<u16>,
     /// Whether it decides without a majority.
     is_alone: bool,
     /// Whether the committed state is as new as the maps.
     is_current: bool,
+    trust: Trust,
 }
 
 /// State of a backend, for `get backends`.
@@ -107,6 +112,8 @@ pub struct BackendStatus {
     pub backend: u16,
     /// State:
     /// - `alive`
+    /// - `active`: the backend that serves a pool with `one_active`
+    /// - `standby`: another backend of that pool that answers, also if its probe fails
     /// - `unwatched`: used, but no check has found it alive
     /// - `joining`: added, and not used before its first good check
     /// - `partial`: some services are closed on it, and use other backends
@@ -154,7 +161,8 @@ impl BackendTracker {
         let mut found = self.found.clone();
         found.retain(|pool, _| !self.panics.contains_key(pool));
         let (out, removed) = (names(&self.out), names(&self.removed));
-        names(&found).into_iter().filter(|name| !out.contains(name) && !removed.contains(name)).collect()
+        let is_used = |name: &String| !out.contains(name) && !removed.contains(name) && !self.is_standby(name);
+        names(&found).into_iter().filter(is_used).collect()
     }
 
     /// Returns the number of changes of paths that [`BackendTracker::report`] knows.
@@ -180,6 +188,7 @@ impl BackendTracker {
         let has_new_paths = self.look(desired, paths);
         let Some(state) = state else {
             if has_new_paths {
+                self.set_roles(desired, paths, &mut Verdicts::default(), events);
                 self.judge_services(desired);
             }
             return;
@@ -195,7 +204,8 @@ impl BackendTracker {
         self.findings = findings;
         let before = (desired.backend_states.clone(), desired.closed_services.clone());
         let (diversions, on_backup) = (desired.diversions.clone(), desired.services_on_backup());
-        let verdicts = self.decide(desired, state);
+        let mut verdicts = self.decide(desired, state);
+        self.set_roles(desired, paths, &mut verdicts, events);
         self.set_panics(verdicts.panics, desired, events);
         self.set_out(verdicts.out, desired, events);
         self.judge_services(desired);
@@ -222,7 +232,9 @@ impl BackendTracker {
             true => Verdicts::local(state, desired, &self.dead(desired), &self.findings.causes),
             false => Verdicts::committed(state),
         };
+        let one_active = self.choose_active(desired, state);
         map_state::set(desired, state, &verdicts, &self.findings.lasting_causes);
+        map_state::fence(desired, &one_active);
         if self.findings.is_current || self.findings.is_alone {
             self.diversions.plan(desired, state, &verdicts, &self.findings.closed);
         }
@@ -261,7 +273,8 @@ impl BackendTracker {
         let [mut unverified, mut verified] = self.awaited.clone();
         unverified.retain(|id| !paths.are_verified(&backend(id).paths));
         verified.retain(|id| paths.are_verified(&backend(id).paths));
-        Findings { causes, lasting_causes, closed, unverified, verified, is_alone, is_current: false }
+        let trust = self.contact.trust;
+        Findings { causes, lasting_causes, closed, unverified, verified, is_alone, is_current: false, trust }
     }
 
     /// Checks all backends if paths have changed. Returns whether it did.
@@ -298,6 +311,10 @@ impl BackendTracker {
             for (ids, backends) in self.awaited.iter_mut().zip([&pool.out, &pool.joining]) {
                 ids.extend(backends.iter().filter_map(|backend| desired.backend_id(name, backend)));
             }
+            if pool.one_active.is_some() {
+                let [_, awaits_checks] = &mut self.awaited;
+                awaits_checks.extend(pool.configured.0.keys().filter_map(|backend| desired.backend_id(name, backend)));
+            }
         }
     }
 
@@ -329,7 +346,7 @@ impl BackendTracker {
         }
         let is_used =
             |name: &String| name.split_once('/').is_none_or(|(pool, _)| !is_unused(pool, &self.panics, desired));
-        for name in before.difference(&after).filter(|name| is_used(name)) {
+        for name in before.difference(&after).filter(|name| is_used(name) && !self.is_standby(name)) {
             events.event_log.note(Kind::Backend, None, format!("{name} gets new flows again"));
         }
         self.out = out;
@@ -350,11 +367,13 @@ impl BackendTracker {
             let (closed, [_, joining]) = (paths.why_closed(&maglev_entry.paths), &self.awaited);
             let state = match since {
                 _ if !desired.backends.contains_key(&id) => "removed",
+                _ if self.is_standby(name) && drains.is_none() => "standby",
+                None if self.roles.active.contains(name) => "active",
                 Some(_) if is_unused(pool, &self.panics, desired) => "down",
                 _ if is_out => "down",
                 Some(_) if self.panics.contains_key(pool) => "panic",
                 Some(_) => "suspect",
-                None if joining.contains(&id) => "joining",
+                None if joining.contains(&id) && !self.is_standby(name) => "joining",
                 None if step.is_some() => "slow-start",
                 None if drains.is_none() && closed.is_some() => "partial",
                 None if drains.is_none() && !paths.have_answered(&maglev_entry.paths) => "unwatched",
@@ -366,7 +385,10 @@ impl BackendTracker {
                 reason: match step {
                     Some(step) => Some(format!("slow start: it has {step}/{WARMTH} of its weight")),
                     None if drains.is_some() => drains.map(DrainStatus::why),
-                    None => since.and_then(|_| paths.why_down(&maglev_entry.paths)).or(closed),
+                    None => since
+                        .and_then(|_| paths.why_down(&maglev_entry.paths))
+                        .or(closed)
+                        .or_else(|| self.why_role(name)),
                 },
                 drain,
                 state_age_ms: since.map(|since| (time - *since).as_millis() as u64),

@@ -34,7 +34,7 @@ impl BackendTracker {
     /// down now.
     pub(crate) fn panics_after(&self, next: &Config, desired: &DesiredTables) -> Vec<String> {
         let mut warnings = Vec::new();
-        for pool in next.pools.iter().filter(|pool| !self.panics.contains_key(&pool.name)) {
+        for pool in next.pools.iter().filter(|pool| !pool.one_active && !self.panics.contains_key(&pool.name)) {
             let Some(down) = self.out.get(&pool.name).filter(|_| pool.health.panic_threshold > 0) else { continue };
             let active = pool.backends.iter().filter(|backend| backend.state == BackendState::Active);
             // Panic mode does not use backends that refuse or are silent.
@@ -68,7 +68,6 @@ impl BackendTracker {
         Ok(())
     }
 }
-
 
 /// Returns whether a pool without a healthy backend gets no new flows: its backup serves, or it has no panic mode.
 pub(super) fn is_unused(pool: &str, panics: &Panics, desired: &DesiredTables) -> bool {

@@ -67,11 +67,11 @@ impl BackendTracker {
         self.with_those_out(names(&in_panic))
     }
 
-    /// Adds the backends that get no new flows for their health, and leaves out those that are no longer configured.
+    /// Adds the backends that get no new flows for their health, and leaves out standbys and removed backends.
     fn with_those_out(&self, mut backends: BTreeSet<String>) -> BTreeSet<String> {
         let removed = names(&self.removed);
         backends.extend(names(&self.out));
-        backends.retain(|name| !removed.contains(name));
+        backends.retain(|name| !removed.contains(name) && !self.is_standby(name));
         backends
     }
 

@@ -48,6 +48,10 @@ impl Verdicts {
         for (name, dead) in dead {
             let target = desired.registry.id(kind::POOL, name).and_then(|id| desired.pools.get(&(id as u16)));
             let Some((pool, target)) = state.pools.get(name).zip(target) else { continue };
+            if target.has_one_active {
+                // Only a majority switches.
+                continue;
+            }
             let cause = |backend: &String| {
                 let known = desired.backend_id(name, backend).and_then(|id| causes.get(&id));
                 dead.contains(backend).then(|| known.copied().unwrap_or(DownCause::Silent))

@@ -55,7 +55,11 @@ impl Agent {
             let case = Case { name, mode, backend, path, interface, next_hop, fault, is_resolved, subnets };
             Some(case.problems(&advertised))
         };
-        faulty.iter().filter_map(problems_of).flatten().collect()
+        // A replica fails the probe that asks for the primary.
+        let is_normal = |problem: &ClusterProblem| {
+            problem.kind == ProblemKind::BackendDown && self.backends.is_standby(&problem.subject)
+        };
+        faulty.iter().filter_map(problems_of).flatten().filter(|problem| !is_normal(problem)).collect()
     }
 }
 

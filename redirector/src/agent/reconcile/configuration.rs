@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use super::{Installed, Part, next_hops};
 use crate::agent::Agent;
-use crate::agent::backends::diversions;
+use crate::agent::backends::{diversions, one_active};
 use crate::agent::change::outcome::{ApplyError, summary};
 use crate::agent::change::store::SavedConfig;
 use crate::agent::member::commands;
@@ -277,6 +277,7 @@ impl Agent {
         desired.node.shed_level = shed_level;
         let before = &self.data_plane.desired;
         diversions::carry_over(&mut desired, before, &before.services_on_backup(), now());
+        one_active::carry_over(&mut desired, before);
         if let Some(state) = self.cluster.state() {
             self.backends.decide(&mut desired, &state);
         }

@@ -22,7 +22,7 @@ use super::audit::AuditLoop;
 use super::reattach::Programs;
 use super::routes::{RouteWatch, Routed};
 use super::{next_hops, routes, tables};
-use crate::agent::backends::diversions;
+use crate::agent::backends::{diversions, one_active};
 use crate::agent::change::outcome::ApplyError;
 use crate::agent::events::EventRecorder;
 use crate::agent::member::heartbeats::Liveness;
@@ -157,6 +157,9 @@ impl DataPlane {
         }
         tables::adopt(committed, &mut desired, maps.slots()?, &mut maps.liveness)?;
         diversions::carry_over(&mut desired, &present, &on_backup, now());
+        // Only committed state can have made a backend the active one.
+        let adopted = if desired.committed_entries.is_some() { &present } else { &DesiredTables::default() };
+        one_active::carry_over(&mut desired, adopted);
         let refreshed_by_agent = next_hops::resolve(&next_hops::added(&BTreeMap::new(), &desired.neighbours)).await;
         next_hops::learn(&mut maps, &desired, &BTreeMap::new()).await;
         install::install(&mut maps, &desired)?;

@@ -15,8 +15,8 @@ use crate::cluster::raft::message::{Body, Entry, Envelope, RaftMessage, Snapshot
 use crate::cluster::raft::node::{CommitResult, ProposalError, ProposeError};
 use crate::cluster::state::backup::Backup;
 use crate::cluster::state::{
-    ClusterState, Command, CommandError, ConfigChange, Content, ContentChange, EntrySelection, LogIndex, Member,
-    MigrationStep, NextHome, Origin, PoolStep, RaftMembership, ServingState,
+    ActiveStep, ClusterState, Command, CommandError, ConfigChange, Content, ContentChange, EntrySelection, LogIndex,
+    Member, MigrationStep, NextHome, OneActive, Origin, PoolStep, RaftMembership, ServingState,
 };
 use crate::cluster::version::{ClusterVersion, SupportedVersions};
 use crate::config::{self, ConfigVersion, Objects};
@@ -142,6 +142,27 @@ fn commands_keep_their_format() {
     golden.check("commands.txt");
 }
 
+/// Returns the commands for a new pool `db` with `one_active`.
+fn active_commands() -> [Command; 2] {
+    let step = |since, next| Command::SetActive(vec![ActiveStep { pool: "db".to_owned(), since, next }]);
+    [step(LogIndex(1), OneActive::Serving("a".to_owned())), step(LogIndex(2), OneActive::Stopped("a".to_owned()))]
+}
+
+#[test]
+fn active_backends_keep_their_format() {
+    let text = "[[pool]]\nname = \"db\"\none_active = true\nbackend = [{ name = \"a\", address = \"10.0.1.1\" }]\n";
+    let config = config::parse("sample", &format!("[[interface]]\nname = \"eth0\"\n{text}")).unwrap();
+    let mut state =
+        ClusterState::genesis(NodeId(1), genesis().members[&NodeId(1)].clone(), 4, Content::of(&config, text));
+    let mut golden = Golden::default();
+    for command in active_commands() {
+        golden.message(Kind::Snapshot, &state.pools);
+        golden.frame("Command", &command.seal());
+        assert_eq!(state.apply(state.index.next(), &command), Ok(()));
+    }
+    golden.check("one-active.txt");
+}
+
 /// The example has every field.
 #[test]
 fn objects_keep_their_format() {
@@ -153,7 +174,7 @@ fn objects_keep_their_format() {
 
 #[test]
 fn each_command_has_a_sample() {
-    let samples = serde_json::to_string(&commands()).unwrap();
+    let samples = serde_json::to_string(&(commands(), active_commands())).unwrap();
     // The error lists all variants in backticks.
     let error = serde_json::from_str::<Command>("\"\"").unwrap_err().to_string();
     let variants: Vec<&str> = error.split('`').skip(3).step_by(2).collect();

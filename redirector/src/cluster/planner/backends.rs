@@ -17,7 +17,7 @@ use crate::health::backend::pool_verdict::{Backend, PoolDecision, judge};
 
 impl Planner {
     /// Returns the nodes that have a say about backends: the present ones, unless they are known to be unable to report.
-    fn judges(&self, state: &ClusterState, now: Time) -> Vec<NodeId> {
+    pub(super) fn judges(&self, state: &ClusterState, now: Time) -> Vec<NodeId> {
         let is_away = |id: &NodeId| self.suspected_since.contains_key(id) || self.silent_since.contains_key(id);
         let present = state.members.keys().copied().filter(|id| state.is_present(*id));
         present.filter(|id| self.report(*id, now).is_some() || !is_away(id)).collect()
@@ -50,14 +50,17 @@ impl Planner {
         let (mut next, mut panicking) = (BTreeMap::new(), BTreeMap::new());
         let reports: Vec<&NodeReport> = fresh.iter().filter_map(|&id| self.report(id, now)).collect();
         let is_same_state = self.checked_at == state.index;
-        if is_same_state && self.are_all_healthy && reports.iter().all(|report| report.dead.is_empty()) {
+        let has_one_active = |name: &String| state.pools.get(name).is_some_and(|pool| pool.one_active.is_some());
+        let has_no_dead = |report: &&NodeReport| report.dead.keys().all(has_one_active);
+        if is_same_state && self.are_all_healthy && reports.iter().all(has_no_dead) {
             return None;
         }
         let is_quiet = |name: &String, pool: &Pool| {
             let is_reported = reports.iter().any(|report| report.dead.contains_key(name));
             !is_reported && pool.out.is_empty() && !state.panicking.contains_key(name)
         };
-        let (quiet, busy): (Vec<_>, Vec<_>) = state.pools.iter().partition(|(name, pool)| is_quiet(name, pool));
+        let balanced = state.pools.iter().filter(|(_, pool)| pool.one_active.is_none());
+        let (quiet, busy): (Vec<_>, Vec<_>) = balanced.partition(|(name, pool)| is_quiet(name, pool));
         (self.checked_at, self.are_all_healthy) = (state.index, busy.is_empty());
         // All backends of these pools were alive at the last check, and still are.
         let is_known = |name: &String, pool: &Pool| match self.healthy.get(name) {

@@ -12,6 +12,7 @@
 //! | a draining node has owned nothing for long enough, and holds no VIP | mark it drained |
 //! | a majority has found a backend down for a while, or no longer does | take it out of the pool, or put it back |
 //! | half of the nodes have found an added backend healthy | give it its share |
+//! | the active backend of a pool is down on a majority; no node uses it any more | stop the pool; start the next backend |
 //! | a node diverts a service, or no node needs to any more | divert it on all nodes, or end that |
 //! | too few healthy backends would remain in a pool, or no longer | start panic mode, or end it |
 //! | a backend in slow start is out, or had its present weight for long enough | set the first step, or the next one |
@@ -36,6 +37,7 @@
 mod backends;
 mod homes;
 mod members;
+mod one_active;
 mod pools;
 mod report;
 mod slots;
@@ -122,6 +124,8 @@ pub(crate) enum ProposalKind {
     Backends,
     /// Added backends.
     Joining,
+    /// Active backends of pools with `one_active`.
+    OneActive,
     /// Diversions of services.
     Homes,
     /// Slow start of backends.
@@ -142,7 +146,7 @@ pub(crate) enum ProposalKind {
 
 impl ProposalKind {
     /// All kinds, in the order in which they are planned.
-    const ALL: [Self; 15] = [
+    const ALL: [Self; 16] = [
         Self::ServingState,
         Self::Slots,
         Self::Forwarding,
@@ -150,6 +154,7 @@ impl ProposalKind {
         Self::Vips,
         Self::Backends,
         Self::Joining,
+        Self::OneActive,
         Self::Homes,
         Self::Warmth,
         Self::Deadlines,
@@ -212,6 +217,7 @@ pub(crate) struct Planner {
     target: slots::Target,
     forwarding: slots::Forwarding,
     voters: voters::Voters,
+    one_active: one_active::OneActivePools,
     settled_at: BTreeMap<String, Time>,
     /// Log index of the last state in which no pool migrated.
     settled_index: LogIndex,
@@ -258,6 +264,7 @@ impl Planner {
             target: slots::Target::default(),
             forwarding: slots::Forwarding::default(),
             voters: voters::Voters::default(),
+            one_active: one_active::OneActivePools::default(),
             settled_at: BTreeMap::new(),
             settled_index: LogIndex::NONE,
             homes_version: ConfigVersion::NONE,
@@ -325,6 +332,7 @@ impl Planner {
                 ProposalKind::Vips => self.vips(view, now),
                 ProposalKind::Backends => self.backends(view, now),
                 ProposalKind::Joining => self.joining(view.state, now),
+                ProposalKind::OneActive => self.active_backends(view.state, now),
                 ProposalKind::Homes => self.homes(view, now),
                 ProposalKind::Warmth => self.plan_slow_start(view, now),
                 ProposalKind::Deadlines => self.deadlines(view, now),

@@ -46,7 +46,7 @@ pub struct NodeReport {
     pub refusing: BTreeMap<String, BTreeSet<String>>,
     /// The backends in `dead` whose hosts answer nothing.
     pub unreachable: BTreeMap<String, BTreeSet<String>>,
-    /// Joining backends that have passed their first checks, by pool.
+    /// Backends that pass all their checks, by pool: only joining ones, and those of pools with `one_active`.
     pub verified: BTreeMap<String, BTreeSet<String>>,
     /// The services that it diverts, and whether it could stop that.
     pub diverted: BTreeMap<String, bool>,

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use redirector_base::node::NodeId;
 
-use super::command::{Command, CommandError, ConfigChange, MigrationStep, NextHome, PoolStep};
-use super::pool::{Pool, PoolWeights};
+use super::command::{ActiveStep, Command, CommandError, ConfigChange, MigrationStep, NextHome, PoolStep};
+use super::pool::{OneActive, Pool, PoolWeights};
 use super::{ClusterState, Member, RaftMembership, ServiceHome, ServingState, VipMove, slots};
 use crate::cluster::state::LogIndex;
 use crate::config::{BackendConfig, ConfigVersion, Objects};
@@ -55,6 +55,10 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, command: &Command
                     pool.lead(warming(&state.warming, name), index);
                 }
             }
+            Ok(())
+        }
+        Command::SetActive(steps) => {
+            steps.iter().for_each(|step| set_active(state, index, step));
             Ok(())
         }
         Command::SetHomes { version, .. } if *version != state.config.version => Err(CommandError::OutOfTurn),
@@ -143,6 +147,7 @@ fn configure(state: &mut ClusterState, index: LogIndex, change: &ConfigChange) -
         state.config.version = present.next();
         state.config.content = content;
     }
+    follow_one_active(state, index);
     Ok(())
 }
 
@@ -157,6 +162,24 @@ fn set_backends(
     set_pools(state, index, &PoolWeights::of_all(objects, &resolved))?;
     state.resolved = resolved;
     Ok(())
+}
+
+/// Starts or ends `one_active` in the pools whose configuration says so.
+pub(super) fn follow_one_active(state: &mut ClusterState, index: LogIndex) {
+    for config in state.config.content.objects.pools() {
+        let pool = state.pools.get_mut(&config.name);
+        if let Some(pool) = pool.filter(|pool| pool.one_active.is_some() != config.one_active) {
+            let next = config.one_active.then_some(OneActive::NoneYet);
+            Arc::make_mut(pool).set_one_active(next, warming(&state.warming, &config.name), index);
+        }
+    }
+}
+
+fn set_active(state: &mut ClusterState, index: LogIndex, step: &ActiveStep) {
+    let pool = state.pools.get_mut(&step.pool);
+    if let Some(pool) = pool.filter(|pool| pool.since == step.since && pool.one_active.is_some()) {
+        Arc::make_mut(pool).set_one_active(Some(step.next.clone()), warming(&state.warming, &step.pool), index);
+    }
 }
 
 fn set_pools(

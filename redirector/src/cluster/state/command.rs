@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use redirector_base::node::{NodeId, name};
 use serde::{Deserialize, Serialize};
 
-use super::pool::EntrySelection;
+use super::pool::{EntrySelection, OneActive};
 use super::{ContentChange, Origin};
 use crate::cluster::codec;
 use crate::cluster::codec::{FrameError, Kind};
@@ -95,6 +95,20 @@ pub enum Command {
     Admit(BTreeMap<String, BTreeSet<String>>),
     /// Sets the backends that the DNS names of these pools have given. `version` is that of the configuration.
     Resolve { version: ConfigVersion, pools: BTreeMap<String, Vec<BackendConfig>> },
+    /// Starts or stops the active backends of pools with `one_active`. A pool that has changed since is skipped.
+    SetActive(Vec<ActiveStep>),
+}
+
+/// A step of one pool in [`Command::SetActive`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ActiveStep {
+    /// The pool's name.
+    pub pool: String,
+    /// Log index of the step before this one.
+    pub since: LogIndex,
+    /// Which backend gets packets from now on.
+    pub next: OneActive,
 }
 
 /// A change of the configuration.

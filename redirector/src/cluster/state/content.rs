@@ -91,6 +91,7 @@ impl Content {
             health: Default::default(),
             probe: None,
             backup: None,
+            one_active: false,
             dns: None,
             backends: weights.0.into_iter().map(backend).collect(),
         };

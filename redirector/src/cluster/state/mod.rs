@@ -25,12 +25,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-pub use command::{Command, CommandError, ConfigChange, MigrationStep, NextHome, PoolStep};
+pub use command::{ActiveStep, Command, CommandError, ConfigChange, MigrationStep, NextHome, PoolStep};
 pub use content::{Content, ContentChange};
 pub use heartbeat_keys::HeartbeatKeys;
 pub use history::{History, Origin};
 pub use log_index::LogIndex;
-pub use pool::{DRAIN_PARTS, EntrySelection, EntrySet, MigrationPhase, Pool, PoolChange, PoolWeights, WARMTH};
+pub use pool::{
+    DRAIN_PARTS, EntrySelection, EntrySet, MigrationPhase, OneActive, Pool, PoolChange, PoolWeights, WARMTH,
+};
 use redirector_base::node::NodeId;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher24;
@@ -210,7 +212,7 @@ impl ClusterState {
     pub fn genesis(id: NodeId, member: Member, slots: u32, content: Content) -> Self {
         let pools = PoolWeights::of_all(&content.objects, &ResolvedBackends::default());
         let ranks: Ranks = [id, NodeId::NONE, NodeId::NONE, NodeId::NONE];
-        Self {
+        let mut state = Self {
             index: LogIndex::FIRST,
             cluster_version: SupportedVersions::OWN.newest,
             members: BTreeMap::from([(id, member)]),
@@ -221,7 +223,9 @@ impl ClusterState {
                 .map(|(name, definition)| (name, Pool::settled(definition, LogIndex::FIRST).into()))
                 .collect(),
             ..Self::default()
-        }
+        };
+        apply::follow_one_active(&mut state, LogIndex::FIRST);
+        state
     }
 
     /// Gives a first state the backends from DNS that its node uses already.
@@ -298,9 +302,9 @@ impl ClusterState {
         self.slots.iter().all(|slot| slot.ranks.iter().filter(|&&id| up[usize::from(id)]).count() >= 2)
     }
 
-    /// Returns whether a pool with a failed backend has changed after a log index.
+    /// Returns whether a pool with a failed backend, or with `one_active`, has changed after a log index.
     pub fn has_failure_since(&self, index: LogIndex) -> bool {
-        self.pools.values().any(|pool| !pool.out.is_empty() && pool.since > index)
+        self.pools.values().any(|pool| (!pool.out.is_empty() || pool.one_active.is_some()) && pool.since > index)
     }
 
     /// Returns a digest of the whole state.

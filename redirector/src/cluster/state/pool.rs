@@ -57,6 +57,22 @@ pub struct Pool {
     pub steps: Vec<PoolChange>,
     /// Log index of the last step.
     pub since: LogIndex,
+    /// Set if the pool has `one_active`. Then it has no steps, and no backend is out or joining.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub one_active: Option<OneActive>,
+}
+
+/// Which backend of a pool with `one_active` gets packets.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub enum OneActive {
+    /// No backend has been active yet.
+    #[default]
+    NoneYet,
+    /// This backend is active.
+    Serving(String),
+    /// No backend is active. This one was the last.
+    Stopped(String),
 }
 
 /// A step of a pool's migration; see [`migration`].
@@ -180,7 +196,40 @@ impl Pool {
     /// Creates a pool without migrating entries.
     pub fn settled(definition: PoolWeights, since: LogIndex) -> Self {
         let (configured, out, joining) = (definition.clone(), BTreeSet::new(), BTreeSet::new());
-        Self { configured, out, joining, size: definition.size() as u32, base: definition, steps: Vec::new(), since }
+        let size = definition.size() as u32;
+        Self { configured, out, joining, size, base: definition, steps: Vec::new(), since, one_active: None }
+    }
+
+    /// Returns its active backend, if it has `one_active` and serves.
+    pub fn active(&self) -> Option<&String> {
+        match &self.one_active {
+            Some(OneActive::Serving(backend)) => Some(backend),
+            _ => None,
+        }
+    }
+
+    /// Starts or ends `one_active`, or changes the active backend.
+    pub(super) fn set_one_active(&mut self, next: Option<OneActive>, warming: &BTreeMap<String, u8>, index: LogIndex) {
+        (self.one_active, self.since) = (next, index);
+        self.lead(warming, index);
+    }
+
+    /// Gives a pool with `one_active` its table at once: no flow may stay on another backend, so nothing migrates. Without
+    /// an active backend, the table names all backends, and each rejects its clients.
+    fn replace_table(&mut self, index: LogIndex) {
+        self.out.clear();
+        self.joining.clear();
+        if let Some(drained) = self.active().filter(|backend| self.weight(backend) == 0).cloned() {
+            (self.one_active, self.since) = (Some(OneActive::Stopped(drained)), index);
+        }
+        let mut target = self.configured.clone();
+        if let Some(active) = self.active() {
+            target.0.iter_mut().for_each(|(backend, weight)| *weight = u32::from(backend == active));
+        }
+        if self.base != target || !self.steps.is_empty() {
+            self.size = migration::size(self.size as usize, target.size()) as u32;
+            (self.base, self.steps, self.since) = (target, Vec::new(), index);
+        }
     }
 
     /// Returns the state of its migration.
@@ -308,6 +357,9 @@ impl Pool {
 
     /// Starts a migration to the table that it should have, unless it has that already.
     pub(super) fn lead(&mut self, warming: &BTreeMap<String, u8>, index: LogIndex) {
+        if self.one_active.is_some() {
+            return self.replace_table(index);
+        }
         let target = self.target(warming);
         if *self.latest() != target {
             self.steps.push(PoolChange::Announce(target));

@@ -204,6 +204,9 @@ pub struct PoolConfig {
     pub probe: Option<ProbeConfig>,
     /// Name of the pool that serves while none of its backends is healthy.
     pub backup: Option<String>,
+    /// Whether only one of its backends gets packets at a time.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub one_active: bool,
     /// DNS name of further backends. A name that starts with `_` has SRV records, any other one A and AAAA records.
     pub dns: Option<String>,
     /// Its configured backends. At least one is active, unless it has a DNS name.

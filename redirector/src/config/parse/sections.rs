@@ -396,10 +396,11 @@ fn pool(mut r: Reader<'_>) -> PoolConfig {
     let health = r.table("health").map_or_else(PoolHealthConfig::default, checks::health);
     let probe = r.table("probe").and_then(probe::probe);
     let backup = r.parsed("backup", values::name);
+    let one_active = r.flag("one_active").unwrap_or(false);
     let dns = r.parsed("dns", values::dns_name);
     let backends = r.tables("backend").into_iter().map(|r| backend(r, mode)).collect();
     r.done();
-    PoolConfig { name, mode, min_migration_time, udp_migration_time, health, probe, backup, dns, backends }
+    PoolConfig { name, mode, min_migration_time, udp_migration_time, health, probe, backup, one_active, dns, backends }
 }
 
 fn backend(mut r: Reader<'_>, mode: Mode) -> BackendConfig {

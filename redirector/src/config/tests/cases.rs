@@ -384,6 +384,7 @@ pub(super) const CASES: &[(&str, &str, &str, &str)] = &[
     ("\"10.2.0.1\"", "\"10.0.0.2\"", "pool[0].backend[0].address", "10.0.0.2 is the address of node 2"),
     ("mode = \"l2\"", "mode = \"l2\"\nbackup = \"sorry\"", "pool[0].backup", "there is no [[pool]] \"sorry\""),
     ("mode = \"l2\"", "mode = \"l2\"\nbackup = \"plain\"", "pool[0].backup", "has a backup itself"),
+    ("mode = \"l2\"", "mode = \"l2\"\none_active = true\nbackup = \"tunnel\"", "pool[0].backup", "beside the active"),
     ("name = \"web6\"", "name = \"web\"", "service[1].name", "web is already used"),
     (
         "[[pool]]",

@@ -42,6 +42,10 @@ pub(super) fn check(config: &Config, notes: &DiagnosticCollector) {
         pool_is_sound(pool, &format!("pool[{index}]"), notes);
         let Some(backup) = &pool.backup else { continue };
         let (message, fix) = match backups.get(backup.as_str()) {
+            _ if pool.one_active => (
+                "a backup could serve beside the active backend".to_owned(),
+                "remove `backup`, and list its backends last in this pool",
+            ),
             None => (format!("there is no [[pool]] {backup:?}"), "write the name of a [[pool]]"),
             Some(true) => (format!("{backup:?} has a backup itself"), "write a pool without `backup`"),
             Some(false) => continue,

@@ -114,6 +114,8 @@ pub struct DesiredPool {
     pub reset_after: Duration,
     /// Share of healthy weight below which panic mode starts, in per cent.
     pub panic_threshold: u8,
+    /// Whether only one backend gets packets at a time.
+    pub has_one_active: bool,
     /// Action for flows that are left on a draining backend after the drain timeout.
     pub on_drain_timeout: DownAction,
     /// Backends that are configured out. Their flows are reset at once.

@@ -212,6 +212,7 @@ impl DesiredTables {
             maglev_entries: maglev::maglev_entries(pool.backends.len()),
             reset_after: pool.health.reset_after,
             panic_threshold: pool.health.panic_threshold,
+            has_one_active: pool.one_active,
             on_down: pool.health.on_down,
             on_drain_timeout: pool.health.on_drain_timeout,
             out,

@@ -45,8 +45,8 @@ function patchElement(old, next) {
 }
 
 const TONES = {
-  good: ["alive", "up", "held", "routed", "reached", "witness", "unwatched"],
-  idle: ["draining", "drained", "removed", "joining", "slow-start", "syncing", "unknown"],
+  good: ["alive", "active", "up", "held", "routed", "reached", "witness", "unwatched"],
+  idle: ["standby", "draining", "drained", "removed", "joining", "slow-start", "syncing", "unknown"],
   bad: ["down", "suspect", "panic", "isolated", "away", "not-held"],
 };
 

@@ -1,4 +1,5 @@
 mod backends;
+mod one_active;
 mod witness;
 
 use redirector_base::clock::Time;

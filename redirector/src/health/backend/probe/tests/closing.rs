@@ -1,12 +1,12 @@
 //! How connections of probes end: servers see no reset, and this process keeps no socket.
 
-use crate::config::TcpStep;
 use std::io;
 
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
 use super::*;
+use crate::config::TcpStep;
 
 /// Talks to one client as a database does, and fails if the client resets the connection.
 async fn greet(mut stream: TcpStream) -> io::Result<()> {
