@@ -79,6 +79,7 @@ const PROGRAMS: &[Program] = &[
     program("chromium", "chromium", Purpose::Test, "opens the console"),
     program("mariadbd", "mariadb-server-core", Purpose::Test, "counts connections of probes that it takes for errors"),
     program("knotd", "knot", Purpose::Test, "is the DNS server in tests"),
+    program("redis-server", "redis-server", Purpose::Test, "is the database in the test of one active backend"),
     program("nsupdate", "bind9-dnsutils", Purpose::Test, "changes its records; `dig` reads them"),
     program("openssl", "openssl", Purpose::Test, "makes and serves old certificates"),
     program("cpio", "cpio", Purpose::Test, "packs their initramfs"),

@@ -1,0 +1,299 @@
+//! `examples/database` with a Redis primary and two replicas, and pools without panic mode.
+
+use std::collections::BTreeSet;
+use std::io::{self, BufRead as _, BufReader, ErrorKind, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::atomic::Ordering;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use redirector::api::view::{Backend, Incidents};
+use xtask::lab::{Cut, Role, Topology, vip4, vip6};
+use xtask::traffic::{ECHO_PORT, HTTP_PORT, KeptConnection, ask, fetch};
+
+use crate::harness::backends::{TRY, wait_for_backends, wait_for_state};
+use crate::harness::examples::{SiteFiles, with_logs};
+use crate::harness::servers::HealthEndpoint;
+use crate::harness::{Cluster, REPLY_TIMEOUT, all_service_kinds, output_text, wait_until};
+
+const PORT: u16 = 6379;
+
+fn vips() -> [SocketAddr; 2] {
+    [(vip4(1), PORT).into(), (vip6(1), PORT).into()]
+}
+
+/// A connection to Redis.
+struct Redis(BufReader<TcpStream>);
+
+impl Redis {
+    fn connect(cluster: &Cluster, to: SocketAddr) -> Result<io::Result<Self>> {
+        cluster.lab.client().run(|| {
+            let stream = TcpStream::connect_timeout(&to, REPLY_TIMEOUT)?;
+            stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
+            Ok(Self(BufReader::new(stream)))
+        })
+    }
+
+    /// Sends a command, and returns the last line of a reply that has this many.
+    fn command(&mut self, command: &str, lines: usize) -> io::Result<String> {
+        self.0.get_mut().write_all(format!("{command}\r\n").as_bytes())?;
+        let mut line = String::new();
+        for _ in 0..lines {
+            line.clear();
+            self.0.read_line(&mut line)?;
+        }
+        Ok(line.trim().to_owned())
+    }
+
+    /// Writes a key, and returns the server's name.
+    fn write(&mut self) -> io::Result<String> {
+        match self.command("SET key value", 1)? {
+            reply if reply == "+OK" => self.command("CONFIG GET dbfilename", 5),
+            reply => Err(io::Error::other(reply)),
+        }
+    }
+}
+
+/// Starts `dbN` on the host `bN`, as a primary or as the replica of another server.
+fn start_redis(cluster: &Cluster, number: u8, replica_of: Option<u8>) -> Result<()> {
+    let host = format!("b{number}");
+    let mut redis = cluster.lab.host(&host)?.command("redis-server");
+    redis.args(["--protected-mode", "no", "--save", "", "--repl-diskless-sync-delay", "0"]);
+    redis.args(["--dbfilename", &format!("db{number}"), "--dir"]);
+    redis.arg(cluster.lab.config_file(&host).with_file_name("data"));
+    if let Some(primary) = replica_of {
+        redis.args(["--replicaof", &Role::Backend(primary).v4().to_string(), &PORT.to_string()]);
+    }
+    cluster.lab.start_server(&host, "redis", redis, PORT)
+}
+
+/// Makes a server a primary, or the replica of another one.
+fn set_role(cluster: &Cluster, number: u8, replica_of: Option<u8>) -> Result<()> {
+    let primary = replica_of.map_or_else(|| "NO ONE".to_owned(), |of| format!("{} {PORT}", Role::Backend(of).v4()));
+    let mut redis = Redis::connect(cluster, (Role::Backend(number).v4(), PORT).into())??;
+    let reply = redis.command(&format!("REPLICAOF {primary}"), 1)?;
+    ensure!(reply == "+OK", "{reply}");
+    Ok(())
+}
+
+/// Starts the example. The primary is the second backend, so that the order alone does not choose it.
+fn start(name: &str) -> Result<Cluster> {
+    let [v4, v6] = vips().map(|vip| vip.ip());
+    let files = SiteFiles::example("database")?.with_addresses(&[
+        ("192.0.2.1", Role::Node(1).v4().into()),
+        ("192.0.2.2", Role::Node(2).v4().into()),
+        ("192.0.2.3", Role::Node(3).v4().into()),
+        ("192.0.2.21", Role::Backend(1).v4().into()),
+        ("192.0.2.22", Role::Backend(2).v4().into()),
+        ("192.0.2.23", Role::Backend(3).v4().into()),
+        ("192.0.2.10", v4),
+        ("2001:db8::10", v6),
+    ]);
+    let cluster = files.lab(&Topology::for_test(name), &[v4, v6])?;
+    for (number, replica_of) in [(2, None), (1, Some(2)), (3, Some(2))] {
+        start_redis(&cluster, number, replica_of)?;
+    }
+    cluster.lab.start_agents()?;
+    Ok(cluster)
+}
+
+/// Lets the client send to the VIPs through this node.
+fn enter_at(cluster: &Cluster, node: &str) -> Result<()> {
+    vips().iter().try_for_each(|vip| cluster.lab.steer(&vip.ip().to_string(), &[node]))
+}
+
+/// Writes over new connections to both VIPs. Returns the servers that took the writes, or the errors.
+fn writers(cluster: &Cluster, connections: usize) -> Result<BTreeSet<String>> {
+    let write = |vip| {
+        let written = Redis::connect(cluster, vip)?.and_then(|mut redis| redis.write());
+        Ok(written.unwrap_or_else(|error| format!("{:?}", error.kind())))
+    };
+    vips().into_iter().cycle().take(connections).map(write).collect()
+}
+
+/// Waits until new connections have this result of [`writers`], and checks it with 90 more.
+fn wait_for_writer(cluster: &Cluster, expected: &str) -> Result<()> {
+    let started = Instant::now();
+    wait_until(&format!("new connections get {expected}"), || Ok(writers(cluster, 2)?.iter().eq([expected])))?;
+    println!("new connections get {expected} after {:.1?}", started.elapsed());
+    let found = writers(cluster, 90)?;
+    ensure!(found.iter().eq([expected]), "90 connections got {found:?} instead of {expected}");
+    Ok(())
+}
+
+const REFUSED: &str = "ConnectionRefused";
+
+fn backends(cluster: &Cluster, node: &str) -> Result<Vec<Backend>> {
+    cluster.lab.ask(node, &["get", "backends"])
+}
+
+/// Waits until `status` finds no problem, and no incident is open.
+fn wait_until_all_is_well(cluster: &Cluster) -> Result<()> {
+    wait_until("`status` finds no problem", || Ok(cluster.run("n1", &["status"])?.status.success()))?;
+    wait_until("no incident is open", || {
+        let all: Incidents = serde_json::from_str(&cluster.run_ok("n1", &["incidents", "-o", "json"])?)?;
+        Ok(all.incidents.iter().all(|incident| incident.ended_at_ms.is_some()))
+    })
+}
+
+/// Runs a test in a lab with the example. An error has the logs and `status`.
+fn with_example(name: &str, test: fn(&Cluster) -> Result<()>) -> Result<()> {
+    let cluster = start(name)?;
+    let result = test(&cluster);
+    if result.is_err() {
+        println!("{}", output_text(&cluster.run("n1", &["status"])?));
+    }
+    with_logs(&cluster.lab, result)
+}
+
+#[test]
+fn only_one_server_takes_writes() -> Result<()> {
+    with_example("database", |cluster| {
+        replicas_get_nothing(cluster)?;
+        enter_at(cluster, "n1")?;
+        restart_of_an_agent_keeps_connections(cluster)?;
+        old_primary_gets_nothing(cluster)?;
+        partitioned_node_does_not_serve(cluster)
+    })
+}
+
+fn replicas_get_nothing(cluster: &Cluster) -> Result<()> {
+    for node in cluster.lab.nodes() {
+        wait_until(&format!("{node} has the roles"), || {
+            let states = backends(cluster, &node)?.into_iter().filter_map(|backend| Some(backend.health?.state));
+            Ok(states.eq(["standby", "active", "standby"]))
+        })?;
+    }
+    wait_for_writer(cluster, "db2")?;
+    for node in cluster.lab.nodes() {
+        let all = backends(cluster, &node)?;
+        ensure!(all.iter().all(|backend| backend.name == "db2" || backend.packets == 0), "{node}: {all:#?}");
+    }
+    wait_until_all_is_well(cluster)?;
+    let why = cluster.run_ok("n1", &["why", "tcp", "192.0.2.99:5000", &vips()[0].to_string()])?;
+    ensure!(why.contains("redis/db2 is active"), "{why}");
+    let curl = cluster.lab.host("n1")?.command("curl").args(["-sS", "http://127.0.0.1:4202/metrics"]).output()?;
+    let metrics = output_text(&curl);
+    ensure!(metrics.contains(r#"backend_state{pool="redis",backend="db2",state="active"} 1"#), "{metrics}");
+    println!("{}{}", cluster.run_ok("n1", &["get", "backends"])?, cluster.run_ok("n1", &["status"])?);
+    Ok(())
+}
+
+fn restart_of_an_agent_keeps_connections(cluster: &Cluster) -> Result<()> {
+    let mut open = Redis::connect(cluster, vips()[0])??;
+    thread::scope(|scope| {
+        let restart = scope.spawn(|| {
+            cluster.lab.kill_agent("n1")?;
+            cluster.lab.start_agent("n1")?;
+            wait_until_all_is_well(cluster)
+        });
+        while !restart.is_finished() {
+            ensure!(open.write()? == "db2");
+            thread::sleep(Duration::from_millis(5));
+        }
+        restart.join().unwrap_or_else(|payload| std::panic::resume_unwind(payload))
+    })
+}
+
+/// The primary is killed, a replica is promoted, and the old primary starts again as a second one.
+fn old_primary_gets_nothing(cluster: &Cluster) -> Result<()> {
+    cluster.lab.process("b2-redis")?.kill()?;
+    wait_for_state(cluster, "db2", "down")?;
+    wait_for_writer(cluster, REFUSED)?;
+    wait_until("`status` names the dead server", || {
+        let status = output_text(&cluster.run("n1", &["status"])?);
+        Ok(status.contains("service-down") && status.contains("backend-down: redis/db2"))
+    })?;
+    set_role(cluster, 3, None)?;
+    wait_for_writer(cluster, "db3")?;
+    start_redis(cluster, 2, None)?;
+    for node in cluster.lab.nodes() {
+        wait_until(&format!("{node} finds db2 healthy"), || Ok(backends(cluster, &node)?[1].paths_alive == 1))?;
+    }
+    wait_until_all_is_well(cluster)?;
+    wait_for_writer(cluster, "db3")?;
+    let events = cluster.run_ok("n1", &["events"])?;
+    ensure!(events.contains("redis/db3 is the active backend"), "{events}");
+    Ok(())
+}
+
+/// Node n3 reaches clients and servers, but no other node. The others switch from db3, which stays alive, to db2.
+fn partitioned_node_does_not_serve(cluster: &Cluster) -> Result<()> {
+    let mut open = [Redis::connect(cluster, vips()[0])??, Redis::connect(cluster, vips()[1])??];
+    cluster.lab.partition(&["n3"], &["n1", "n2"], Cut::BothWays)?;
+    enter_at(cluster, "n3")?;
+    wait_for_writer(cluster, REFUSED)?;
+    enter_at(cluster, "n1")?;
+    for redis in &mut open {
+        ensure!(redis.write()? == "db3");
+    }
+    set_role(cluster, 3, Some(2))?;
+    wait_for_writer(cluster, "db2")?;
+    for redis in &mut open {
+        let reply = redis.command("PING", 1);
+        ensure!(reply.as_ref().is_err_and(|error| error.kind() == ErrorKind::ConnectionReset), "{reply:?}");
+    }
+    enter_at(cluster, "n3")?;
+    wait_for_writer(cluster, REFUSED)?;
+    cluster.lab.heal()?;
+    wait_for_writer(cluster, "db2")
+}
+
+#[test]
+fn hosts_of_the_leader_and_of_the_primary_die() -> Result<()> {
+    with_example("dbhosts", |cluster| {
+        let leader = cluster.lab.leader()?;
+        let survivor = if leader == "n1" { "n2" } else { "n1" };
+        enter_at(cluster, survivor)?;
+        wait_for_writer(cluster, "db2")?;
+        let mut open = Redis::connect(cluster, vips()[0])??;
+        cluster.lab.kill(&leader)?;
+        // This is longer than a node without a majority needs to fence its backends.
+        for _ in 0..200 {
+            ensure!(open.write()? == "db2");
+            thread::sleep(Duration::from_millis(20));
+        }
+        cluster.lab.unplug("b2")?;
+        set_role(cluster, 1, None)?;
+        wait_until("db1 is active", || Ok(backends(cluster, survivor)?[0].entries > 0))?;
+        wait_for_writer(cluster, "db1")?;
+        let reply = open.write();
+        ensure!(reply.as_ref().is_err_and(|error| error.kind() == ErrorKind::ConnectionReset), "{reply:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn pool_without_panic_mode_rejects_clients() -> Result<()> {
+    let topology = Topology { nodes: 1, backends: 2, ..Topology::for_test("nopanic") };
+    let mut config = all_service_kinds(&topology, &["l2"]);
+    for pool in &mut config.pool {
+        pool.probe = "kind = \"http\"\nport = 8080\ninterval = \"500ms\"".parse()?;
+        pool.health.panic_threshold = Some(0);
+    }
+    let cluster = Cluster::without_agents(&topology, config)?;
+    let endpoints = [HealthEndpoint::start(&cluster, "b1")?, HealthEndpoint::start(&cluster, "b2")?];
+    cluster.lab.start_agents()?;
+    let mut open =
+        cluster.lab.client().run(|| KeptConnection::open(&cluster.config.targets(HTTP_PORT), 0, REPLY_TIMEOUT))??;
+    endpoints.iter().for_each(|endpoint| endpoint.is_unwell.store(true, Ordering::Relaxed));
+    let is_rejected = |target: &SocketAddr| {
+        let answer = match target.port() {
+            HTTP_PORT => fetch(*target, "/", None, TRY).map(|response| response.backend),
+            _ => ask(*target, None, b"query", TRY),
+        };
+        answer.is_err_and(|error| format!("{error:#}").contains("refused"))
+    };
+    let targets = [HTTP_PORT, ECHO_PORT].map(|port| cluster.config.targets(port)).concat();
+    wait_until("all services reject clients", || cluster.lab.client().run(|| targets.iter().all(is_rejected)))?;
+    open.send()?;
+    open.receive(REPLY_TIMEOUT)?;
+    wait_for_state(&cluster, "b1", "down")?;
+    for command in [&["status"][..], &["events"], &["get", "services"]] {
+        let text = output_text(&cluster.run("n1", command)?);
+        ensure!(!text.contains("panic mode") && !text.contains("PANIC"), "{text}");
+    }
+    endpoints[1].is_unwell.store(false, Ordering::Relaxed);
+    wait_for_backends(&cluster, &["b2"])
+}
