@@ -1,4 +1,4 @@
 //! The kinds of sites in `redirector/examples/`, with real servers.
 
-mod floating;
 mod database;
+mod floating;
