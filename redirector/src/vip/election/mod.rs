@@ -37,7 +37,8 @@ use redirector_base::node::NodeId;
 use redirector_ebpf::tables::AliveNodes;
 
 pub use self::rules::ShouldHold;
-pub(crate) use self::rules::{has_quorum, should_hold};
+use self::rules::has_quorum;
+pub(crate) use self::rules::should_hold;
 use super::plan::HolderPlan;
 use crate::cluster::peers::{ClusterLiveness, Eligibility};
 

@@ -49,7 +49,7 @@ fn suspects(view: &ClusterLiveness, me: NodeId, member: NodeId, node: NodeId) ->
     heard.is_some_and(|view| !view.is_alive(node.0))
 }
 
-pub(crate) fn has_quorum(view: &ClusterLiveness) -> bool {
+pub(super) fn has_quorum(view: &ClusterLiveness) -> bool {
     is_majority(view, |member| view.has_vote(member))
 }
 

@@ -17,7 +17,6 @@ use redirector_base::node::NodeId;
 
 use super::FloatingGroup;
 use crate::cluster::peers::{ClusterLiveness, Eligibility};
-use crate::vip::election::has_quorum;
 
 /// Time between two rounds.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -71,6 +70,12 @@ impl Situation<'_> {
             Eligibility::Ready => self.better().filter(can_take).count(),
             _ => self.others().filter(can_take).count() + self.better().count(),
         }
+    }
+
+    /// Returns whether most members are alive. Late agents count too: they do not show that this node is cut off.
+    fn hears_majority(&self) -> bool {
+        let members = &self.view.members;
+        members.iter().filter(|node| self.view.alive.is_alive(node.0)).count() * 2 > members.len()
     }
 
     fn is_barred(&self) -> bool {
@@ -185,7 +190,7 @@ impl GroupStateMachine {
     pub(super) fn run_round(&mut self, situation: Situation<'_>, now: Time) -> Frames {
         let is_answered = std::mem::take(&mut self.is_answered);
         let is_silent = self.is_probing && !is_answered;
-        if !has_quorum(situation.view) {
+        if !situation.hears_majority() {
             self.doubt_until = now + DOUBT_TIME;
         }
         let needs_announcement = self.is_held && is_silent && self.conflicts > 0;
@@ -264,7 +269,7 @@ impl GroupStateMachine {
         let is_steady = now - *self.ready_since.get_or_insert(now) >= PREEMPT_DELAY;
         // A holder without an agent would never release.
         let all_can_yield = !situation.others().any(|node| view.without_agent.is_alive(node.0));
-        if !situation.group.preempt || !is_steady || !all_can_yield || !has_quorum(view) {
+        if !situation.group.preempt || !is_steady || !all_can_yield || !situation.hears_majority() {
             return false;
         }
         // A peer is heard before it counts as alive.
