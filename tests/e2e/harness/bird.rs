@@ -53,10 +53,16 @@ pub(crate) fn routes(host: &Host, args: &[&str]) -> Result<Vec<Value>> {
     Ok(routes)
 }
 
-pub(crate) fn start_bird(cluster: &Cluster, role: Role, text: &str) -> Result<()> {
+/// Starts BIRD with these protocols.
+pub(crate) fn start_bird(cluster: &Cluster, role: Role, protocols: &str) -> Result<()> {
+    start_bird_with_file(cluster, role, &format!("router id {};\nprotocol device {{}}\n{protocols}", role.v4()))
+}
+
+/// Starts BIRD with the text of a whole file.
+pub(crate) fn start_bird_with_file(cluster: &Cluster, role: Role, text: &str) -> Result<()> {
     let name = role.name(Fabric::Routed);
     let file = cluster.lab.directory().join(format!("{name}.bird.conf"));
-    fs::write(&file, format!("router id {};\nprotocol device {{}}\n{text}", role.v4()))?;
+    fs::write(&file, text)?;
     let mut command = cluster.lab.host(&name)?.command("bird");
     command.arg("-f").arg("-c").arg(&file).arg("-s").arg(file.with_extension("ctl"));
     let bird = cluster.lab.spawn(&name, "bird", command).context("`cargo xtask setup test` installs bird2")?;

@@ -32,17 +32,7 @@ impl SiteFiles {
 
     /// Replaces whole addresses in both files by those of the lab.
     pub(crate) fn with_addresses(self, addresses: &[(&str, IpAddr)]) -> Self {
-        let replace = |text: &str| {
-            let is_separator = |letter: char| !letter.is_ascii_hexdigit() && letter != '.' && letter != ':';
-            let pieces = text.split_inclusive(is_separator).map(|piece| {
-                let word = piece.trim_end_matches(is_separator);
-                match addresses.iter().find(|(old, _)| *old == word) {
-                    Some((_, new)) => format!("{new}{}", &piece[word.len()..]),
-                    None => piece.to_owned(),
-                }
-            });
-            pieces.collect()
-        };
+        let replace = |text| replace_addresses(text, addresses);
         Self { node: replace(&self.node), cluster: replace(&self.cluster) }
     }
 
@@ -79,6 +69,19 @@ impl SiteFiles {
         }
         Ok(())
     }
+}
+
+/// Replaces whole addresses in a text.
+pub(crate) fn replace_addresses(text: &str, addresses: &[(&str, IpAddr)]) -> String {
+    let is_separator = |letter: char| !letter.is_ascii_hexdigit() && letter != '.' && letter != ':';
+    let pieces = text.split_inclusive(is_separator).map(|piece| {
+        let word = piece.trim_end_matches(is_separator);
+        match addresses.iter().find(|(old, _)| *old == word) {
+            Some((_, new)) => format!("{new}{}", &piece[word.len()..]),
+            None => piece.to_owned(),
+        }
+    });
+    pieces.collect()
 }
 
 /// Returns the command that runs nginx in the foreground on a host, on a port of all its addresses. It answers each

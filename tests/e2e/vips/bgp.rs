@@ -1,6 +1,7 @@
 //! BIRD announces the VIPs' routes: a router with ECMP must send flows only to nodes that are ready.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, thread};
@@ -10,57 +11,94 @@ use redirector::vip::advertise::route::TABLE;
 use xtask::lab::{Config, Fabric, Role, Topology, VIPS4, VIPS6, vip4, vip6};
 use xtask::traffic::{HTTP_PORT, Load};
 
-use crate::harness::bird::{ROUTER, node_bird_config, router_bird_config, routes, start_bird, wait_for_next_hops};
+use crate::harness::bird::{ROUTER, router_bird_config, routes, start_bird, start_bird_with_file, wait_for_next_hops};
+use crate::harness::examples::{SiteFiles, answering_host, kill_nginx, replace_addresses, start_nginx, with_logs};
+use crate::harness::traffic::Idle;
 use crate::harness::vips::configure;
-use crate::harness::{Cluster, WAIT_TIMEOUT, ensure_all_ok, targets, wait_until};
+use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, ensure_all_ok, targets, wait_until};
 
+/// Runs the files of `redirector/examples/bgp`.
 #[test]
 fn router_sends_only_to_nodes_that_announce_routes() -> Result<()> {
     let topology = Topology { fabric: Fabric::Routed, ..Topology::for_test("announced") };
-    let mut config = Config::standard(&topology);
-    config.vip.retain(|vip| [vip4(1).to_string(), vip6(1).to_string()].contains(&vip.address));
-    config.service.retain(|service| config.vip.iter().any(|vip| vip.address == service.vip));
-    config.more = "[health]\ndwell = \"500ms\"\n[shedding]\ncount_softirq = false\n".into();
-    let cluster = Cluster::without_agents(&topology, config)?;
-    cluster.lab.give_disk("n2")?;
-    configure(&cluster, "route", &[])?;
-    // From here on, the router learns VIPs' routes only by BGP.
-    cluster.lab.host("r1")?.ip(&[VIPS4, VIPS6].map(|vips| format!("route del {vips}")))?;
-    cluster.lab.start_agents()?;
-    start_birds(&cluster)?;
-    wait_for_next_hops(&cluster, &[1, 2, 3])?;
+    let mut files = SiteFiles::example("bgp")?.with_addresses(&lab_addresses());
+    files.cluster += "[health]\ndwell = \"500ms\"\n";
+    let cluster = files.lab(&topology, &[vip4(1).into(), vip6(1).into()])?;
+    let result = start_example(&cluster)
+        .and_then(|()| nodes_out_of_service_withdraw_their_routes(&cluster))
+        .and_then(|()| unhealthy_node_withdraws_its_routes(&cluster))
+        .and_then(|()| site_survives_a_node_and_a_server(&cluster));
+    with_logs(&cluster.lab, result)
+}
 
+/// Returns the addresses of the example, each with that of the lab.
+fn lab_addresses() -> Vec<(&'static str, IpAddr)> {
+    let mut addresses = vec![
+        ("192.0.2.254", ROUTER.v4().into()),
+        ("2001:db8::fe", ROUTER.v6().into()),
+        ("203.0.113.10", vip4(1).into()),
+        ("2001:db8:100::10", vip6(1).into()),
+    ];
+    let hosts = [("192.0.2.1", "198.51.100.1"), ("192.0.2.2", "198.51.100.2"), ("192.0.2.3", "198.51.100.3")];
+    for ((node, backend), number) in hosts.into_iter().zip(1..) {
+        addresses.push((node, Role::Node(number).v4().into()));
+        addresses.push((backend, Role::Backend(number).v4().into()));
+    }
+    addresses
+}
+
+/// Starts nginx and `decap` on the backends, agent and BIRD on the nodes, and BIRD on the router.
+fn start_example(cluster: &Cluster) -> Result<()> {
+    let lab = &cluster.lab;
+    let backend_file =
+        replace_addresses(include_str!("../../../redirector/examples/bgp/backend.toml"), &lab_addresses());
+    let bird_file = replace_addresses(include_str!("../../../redirector/examples/bgp/bird.conf"), &lab_addresses());
+    for backend in lab.backends() {
+        fs::write(lab.config_file(&backend), &backend_file)?;
+        start_nginx(lab, &backend, HTTP_PORT)?;
+    }
+    lab.start_decaps()?;
+    lab.give_disk("n2")?;
+    // From here on, the router learns VIPs' routes only by BGP.
+    lab.host("r1")?.ip(&[VIPS4, VIPS6].map(|vips| format!("route del {vips}")))?;
+    lab.start_agents()?;
+    let nodes: Vec<Role> = (1..=lab.topology().nodes).map(Role::Node).collect();
+    nodes.iter().try_for_each(|node| start_bird_with_file(cluster, *node, &bird_file))?;
+    start_bird(cluster, ROUTER, &router_bird_config(&nodes))?;
+    wait_for_next_hops(cluster, &[1, 2, 3])
+}
+
+fn nodes_out_of_service_withdraw_their_routes(cluster: &Cluster) -> Result<()> {
     let client = cluster.lab.client();
     let load = Load::new(targets(&cluster.config, HTTP_PORT), 200, Duration::from_secs(4));
     let load = thread::scope(|scope| -> Result<_> {
         let running = scope.spawn(|| client.run(|| load.run()));
         cluster.run_ok("n1", &["drain", "n2"])?;
-        wait_for_next_hops(&cluster, &[1, 3])?;
+        wait_for_next_hops(cluster, &[1, 3])?;
         running.join().unwrap_or_else(|payload| std::panic::resume_unwind(payload))
     })?;
     ensure_all_ok(&load)?;
     ensure!(
-        announced(&cluster, "n2")?.is_empty() && announced(&cluster, "n1")?.len() == 2,
+        announced(cluster, "n2")?.is_empty() && announced(cluster, "n1")?.len() == 2,
         "{:?}",
-        announced(&cluster, "n2")?
+        announced(cluster, "n2")?
     );
 
     cluster.lab.process("n3-agent")?.stop()?;
-    wait_for_next_hops(&cluster, &[1])?;
+    wait_for_next_hops(cluster, &[1])?;
     // A killed agent leaves its routes, since the data plane keeps forwarding.
     cluster.lab.process("n1-agent")?.kill()?;
     ensure!(
-        announced(&cluster, "n1")?.len() == 2,
+        announced(cluster, "n1")?.len() == 2,
         "the killed agent's routes are gone: {:?}",
-        announced(&cluster, "n1")?
+        announced(cluster, "n1")?
     );
 
     for node in ["n1", "n3"] {
         cluster.lab.start_agent(node)?;
     }
     cluster.run_ok("n3", &["undrain", "n2"])?;
-    wait_for_next_hops(&cluster, &[1, 2, 3])?;
-    unhealthy_node_withdraws_its_routes(&cluster)
+    wait_for_next_hops(cluster, &[1, 2, 3])
 }
 
 /// The disk of node 2 is full. It withdraws its routes while it can still serve, and announces them again afterwards.
@@ -86,6 +124,24 @@ fn unhealthy_node_withdraws_its_routes(cluster: &Cluster) -> Result<()> {
     wait_for_next_hops(cluster, &[1, 2, 3])
 }
 
+/// A dead node withdraws nothing, so BGP's hold time ends its routes. No connection breaks. Then an nginx dies.
+fn site_survives_a_node_and_a_server(cluster: &Cluster) -> Result<()> {
+    let targets = targets(&cluster.config, HTTP_PORT);
+    let mut connections = Idle::open(cluster, &targets, 64)?;
+    connections.ensure_on(&["b1", "b2", "b3"])?;
+    let died = cluster.lab.kill("n3")?;
+    wait_for_next_hops(cluster, &[1, 2])?;
+    println!("the router has dropped the dead node after {:?}", died.elapsed());
+    connections.ensure_on(&["b1", "b2", "b3"])?;
+
+    kill_nginx(&cluster.lab, "b1")?;
+    wait_until("40 requests in a row work", || {
+        Ok(targets.iter().cycle().take(40).all(|target| answering_host(&cluster.lab, *target, REPLY_TIMEOUT).is_ok()))
+    })?;
+    connections.0.retain(|connection| connection.backend != "b1");
+    connections.ensure_on(&["b2", "b3"])
+}
+
 /// A node without data plane must not announce routes.
 #[test]
 fn node_without_data_plane_withdraws_its_routes() -> Result<()> {
@@ -102,13 +158,4 @@ fn node_without_data_plane_withdraws_its_routes() -> Result<()> {
 fn announced(cluster: &Cluster, node: &str) -> Result<BTreeSet<String>> {
     let all = routes(&cluster.lab.host(node)?, &["show", "table", &TABLE.to_string()])?;
     Ok(all.iter().filter_map(|route| route["dst"].as_str().map(str::to_owned)).collect())
-}
-
-/// Starts BIRD on every node and on the router, with BGP between them.
-fn start_birds(cluster: &Cluster) -> Result<()> {
-    let nodes: Vec<Role> = (1..=cluster.lab.topology().nodes).map(Role::Node).collect();
-    for node in &nodes {
-        start_bird(cluster, *node, &node_bird_config(*node))?;
-    }
-    start_bird(cluster, ROUTER, &router_bird_config(&nodes))
 }
