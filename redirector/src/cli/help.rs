@@ -9,7 +9,7 @@ use super::output::wrap;
 const GROUPS: [(&str, &str); 7] = [
     ("Watch the cluster", "status get events incidents availability"),
     ("Find a fault", "doctor why trace maps"),
-    ("Change the configuration", "check diff apply confirm set add remove edit history rollback"),
+    ("Change the configuration", "check diff apply confirm set add remove edit history rollback convert"),
     ("Run a node", "run load unload measure-capacity"),
     ("Create and change a cluster", "pki bootstrap join leave drain undrain move witness rotate-heartbeat-key"),
     ("Recover a cluster", "backup restore unsafe-recover"),

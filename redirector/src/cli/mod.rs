@@ -8,6 +8,7 @@ mod backup;
 mod cluster;
 mod config;
 mod connect;
+mod convert;
 mod decap;
 mod doctor;
 mod events;
@@ -55,6 +56,8 @@ enum Command {
     Unload(target::Target),
     /// Check a configuration file and report all errors.
     Check(config::Check),
+    /// Convert the configuration of keepalived. Each line that is not carried over is named.
+    Convert(convert::Convert),
     /// Apply a new configuration to the cluster: all changes or none.
     Apply(config::Apply),
     /// Keep a version that was applied with `--confirm`.
@@ -134,6 +137,7 @@ pub fn main(arguments: Arguments) -> ExitCode {
         Command::Load(command) => command.run(),
         Command::Unload(target) => run::unload(&target),
         Command::Check(command) => command.run(),
+        Command::Convert(command) => command.run(),
         Command::Apply(command) => command.run(),
         Command::Diff(command) => command.run(),
         Command::Bootstrap(node) => cluster::bootstrap(&node),

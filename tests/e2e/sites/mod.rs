@@ -1,4 +1,5 @@
 //! The kinds of sites in `redirector/examples/`, with real servers.
 
+mod convert;
 mod database;
 mod floating;

@@ -1,0 +1,197 @@
+//! Converts the checks of real servers to the probe of their pool.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::scripts;
+use super::site::{Probe, Question, Timing, list, string};
+use super::statement::{Fate, Statement};
+
+const CHECKS: &str = "TCP_CHECK|HTTP_GET|SSL_GET|SMTP_CHECK|DNS_CHECK|MISC_CHECK|PING_CHECK|UDP_CHECK";
+/// Settings that checks inherit from their real server and virtual server.
+const INHERITED: &str = "delay_loop|connect_timeout|retry|nb_get_retry|virtualhost";
+
+type Keys = Vec<(&'static str, String)>;
+
+/// A `real_server`, with the blocks around it.
+#[derive(Clone, Copy)]
+pub(super) struct RealServer<'a> {
+    pub(super) node: &'a Statement,
+    pub(super) virtual_server: &'a Statement,
+    pub(super) block: &'a Statement,
+    pub(super) address: IpAddr,
+    /// 0 if neither it nor its virtual server has one.
+    pub(super) port: u16,
+}
+
+impl<'a> RealServer<'a> {
+    /// Returns a setting of a check, or the one that it inherits.
+    fn setting(&self, check: &'a Statement, keywords: &str) -> Option<&'a Statement> {
+        check.take(keywords).or_else(|| self.block.take(keywords)).or_else(|| self.virtual_server.take(keywords))
+    }
+}
+
+/// Returns the probe of a pool, if all its real servers have the same check.
+pub(super) fn probe(servers: &[RealServer<'_>], check_user: &mut Option<String>) -> Option<Probe> {
+    let probes: Vec<Option<(&Statement, Probe)>> =
+        servers.iter().map(|server| first_check(server, check_user)).collect();
+    for block in servers.iter().flat_map(|server| [server.block, server.virtual_server]) {
+        for unused in block.all(INHERITED).into_iter().filter(|line| line.verdict().is_none()) {
+            unused.mark(Fate::Unneeded, "no probe uses it");
+        }
+    }
+    let (_, first) = probes.iter().flatten().next()?;
+    let is_shared = probes.iter().all(|own| own.as_ref().is_some_and(|(_, own)| own.question == first.question));
+    for (server, (check, own)) in servers.iter().zip(&probes).filter_map(|(server, own)| Some((server, own.as_ref()?)))
+    {
+        if is_shared && own.timing != first.timing {
+            check.mark(Fate::Changed, "a pool has one probe, with the timing of its first check");
+        } else if !is_shared && own.question == Question::Network("tcp", vec![("port", server.port.to_string())]) {
+            check.mark_all_unneeded("the service check connects to each backend's own port");
+        } else if !is_shared {
+            check.mark(Fate::Lost, "a pool has one probe, and these real servers differ; service checks watch them");
+        }
+    }
+    is_shared.then(|| first.clone())
+}
+
+/// Converts one check of a real server. It prefers a check that asks more than the service check does.
+fn first_check<'a>(server: &RealServer<'a>, check_user: &mut Option<String>) -> Option<(&'a Statement, Probe)> {
+    let mut checks = server.block.all(CHECKS);
+    checks.sort_by_key(|check| ["TCP_CHECK", "PING_CHECK"].contains(&check.word(0)));
+    let mut first = None;
+    for check in checks {
+        match first {
+            None => first = convert(server, check, check_user).map(|probe| (check, probe)),
+            Some(_) => check.mark(Fate::Lost, "a pool has one probe, beside its service check"),
+        }
+    }
+    first
+}
+
+fn convert(server: &RealServer<'_>, check: &Statement, check_user: &mut Option<String>) -> Option<Probe> {
+    if check.value::<IpAddr>("connect_ip").is_some_and(|address| address != server.address) {
+        return check.lose("a probe goes to the backend's own address");
+    }
+    let network = |kind, keys: Keys| match check.value("connect_port").unwrap_or(server.port) {
+        0 => check.lose("it has no port"),
+        port => Some(Question::Network(kind, [vec![("port", port.to_string())], keys].concat())),
+    };
+    let (question, default_retries) = match check.word(0) {
+        "HTTP_GET" => (network("http", http(server, check)?)?, 1),
+        "SSL_GET" => (network("https", http(server, check)?)?, 1),
+        "SMTP_CHECK" => (network("tcp", vec![("steps", SMTP_STEPS.to_owned())])?, 1),
+        "DNS_CHECK" => (network("dns", dns(check)?)?, 3),
+        "UDP_CHECK" => (network("udp", udp(check)?)?, 1),
+        "MISC_CHECK" => (command(server, check, check_user)?, 0),
+        "PING_CHECK" => (Question::Network("icmp", Vec::new()), 1),
+        _ => (network("tcp", Vec::new())?, 1),
+    };
+    check.mark_used();
+    let retries: u32 =
+        server.setting(check, "retry|nb_get_retry").and_then(Statement::argument).unwrap_or(default_retries);
+    let (default_timeout, timeout) = match question {
+        Question::Command(_) => (Duration::MAX, check.take("misc_timeout")),
+        Question::Network(..) => (Duration::from_secs(5), server.setting(check, "connect_timeout")),
+    };
+    let fall = retries.saturating_add(1);
+    let defaults = Timing { interval: Duration::from_secs(60), timeout: default_timeout, rise: 1, fall };
+    Some(Probe { question, timing: scripts::timing(server.setting(check, "delay_loop"), timeout, defaults) })
+}
+
+/// The dialogue of `SMTP_CHECK`.
+const SMTP_STEPS: &str =
+    r#"[{ expect = "220" }, { send = "HELO localhost\r\n", expect = "250" }, { send = "QUIT\r\n" }]"#;
+
+fn http(server: &RealServer<'_>, check: &Statement) -> Option<Keys> {
+    let urls = check.all("url");
+    let Some((url, further)) = urls.split_first() else { return check.lose("it has no `url`") };
+    further.iter().for_each(|url| url.mark(Fate::Lost, "a probe asks for one path"));
+    url.mark_used();
+    let path = url.value("path").unwrap_or_else(|| "/".to_owned());
+    if !path.starts_with('/') || !path.chars().all(|c| c.is_ascii_graphic()) || path.len() > 1024 {
+        return check.lose(format!("{path:?} is not the path of a request"));
+    }
+    let mut keys = vec![("path", string(&path))];
+    let host = url.take("virtualhost").or_else(|| server.setting(check, "virtualhost"));
+    keys.extend(host.and_then(domain).map(|host| ("host", string(&host))));
+    keys.push(("status", url.take("status_code").and_then(statuses).unwrap_or_else(|| string("200-299"))));
+    let is_text =
+        |regex: &String| (1..=1024).contains(&regex.len()) && !regex.contains(|c| "\\^$.|?*+()[]{}".contains(c));
+    if let [regex] = url.all("regex|regex_no_match|regex_options")[..]
+        && regex.word(0) == "regex"
+        && let Some(text) = regex.argument().filter(is_text)
+    {
+        regex.mark_used();
+        keys.push(("body", string(&text)));
+    }
+    Some(keys)
+}
+
+fn statuses(line: &Statement) -> Option<String> {
+    let status = |text: &str| text.parse::<u16>().ok().filter(|status| (100..=699).contains(status));
+    let is_range = |text: &String| {
+        let (first, last) = text.split_once('-').unwrap_or((text, text));
+        status(first).zip(status(last)).is_some_and(|(first, last)| first <= last)
+    };
+    match &line.words[1..] {
+        ranges if !ranges.is_empty() && ranges.iter().all(is_range) => Some(list(ranges)),
+        _ => line.lose("the value is not valid"),
+    }
+}
+
+fn domain(line: &Statement) -> Option<String> {
+    let name: String = line.argument()?;
+    let fits = |label: &str| {
+        (1..=63).contains(&label.len()) && label.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
+    };
+    match name.len() <= 253 && name.strip_suffix('.').unwrap_or(&name).split('.').all(fits) {
+        true => Some(name),
+        false => line.lose("this is not a host name"),
+    }
+}
+
+fn dns(check: &Statement) -> Option<Keys> {
+    let Some(name) = check.take("name").and_then(domain) else {
+        return check.lose("a `dns` probe needs a name other than the root");
+    };
+    let query_type = check.value::<String>("type").map_or_else(|| "SOA".to_owned(), |name| name.to_uppercase());
+    if !["A", "NS", "CNAME", "SOA", "MX", "TXT", "AAAA"].contains(&query_type.as_str()) {
+        return check.lose("its `type` is not valid");
+    }
+    check.mark(Fate::Changed, "the answer must have a record");
+    Some(vec![("name", string(&name)), ("query_type", string(&query_type))])
+}
+
+fn udp(check: &Statement) -> Option<Keys> {
+    let Some(reply) = check.take("require_reply") else {
+        check.mark_all_unneeded("the service check notices a closed UDP port");
+        return None;
+    };
+    let (send, receive) = (check.take("payload").map_or(Some("00".to_owned()), hexadecimal), hexadecimal(reply));
+    let Some((send, receive)) = send.filter(|send| !send.is_empty()).zip(receive) else {
+        return check.lose("a `udp` probe needs whole bytes in hexadecimal, without wildcards");
+    };
+    let mut keys = vec![("send", string(&send))];
+    keys.extend((!receive.is_empty()).then(|| ("receive", string(&receive))));
+    Some(keys)
+}
+
+fn hexadecimal(line: &Statement) -> Option<String> {
+    let is_bytes = |word: &String| word.len().is_multiple_of(2) && word.chars().all(|c| c.is_ascii_hexdigit());
+    Some(line.words[1..].concat()).filter(|all| all.len() <= 2048 && line.words[1..].iter().all(is_bytes))
+}
+
+/// Converts a `MISC_CHECK`. The backend's address becomes a variable, so that all backends have the same command.
+fn command(server: &RealServer<'_>, check: &Statement, check_user: &mut Option<String>) -> Option<Question> {
+    let Some(script) = check.take("misc_path").and_then(scripts::only_script) else {
+        return check.lose("it has no valid `misc_path`");
+    };
+    scripts::choose_user(server.node, check, check_user);
+    let address = server.address.to_string();
+    // A shell replaces no variable within single quotes.
+    let is_address = |word: &str| word == address && !script.contains('\'');
+    let words: Vec<&str> =
+        script.split(' ').map(|word| if is_address(word) { "$REDIRECTOR_ADDRESS" } else { word }).collect();
+    Some(Question::Command(scripts::command(&words.join(" "))))
+}

@@ -1,0 +1,253 @@
+//! The converted site, and its text as TOML.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// Stands for the address of a member that no file names. `redirector check` rejects it.
+pub(super) const UNKNOWN_ADDRESS: &str = "FILL-IN";
+/// The interface of a site whose files name none.
+pub(super) const DEFAULT_INTERFACE: &str = "eth0";
+
+#[derive(Default)]
+pub(super) struct Site {
+    /// The first one connects the nodes.
+    pub(super) interfaces: Vec<String>,
+    /// The address of each node, in the order of the ids. A single node has no member.
+    pub(super) members: Vec<Option<IpAddr>>,
+    /// The number of nodes whose file was read. They have the first ids.
+    pub(super) files: usize,
+    pub(super) vips: Vec<Vip>,
+    pub(super) services: Vec<Service>,
+    pub(super) pools: Vec<Pool>,
+    /// The user of `command` probes.
+    pub(super) check_user: Option<String>,
+}
+
+pub(super) struct Vip {
+    pub(super) address: IpAddr,
+    pub(super) interface: Option<String>,
+    pub(super) role: Role,
+}
+
+pub(super) enum Role {
+    /// It has services, and no `vrrp_instance`.
+    Routed,
+    /// It has services, and a holder.
+    Balanced,
+    /// The backends of a NAT pool send their replies to it.
+    Gateway,
+    Floating {
+        nodes: Vec<usize>,
+        preempt: bool,
+        probe: Option<Probe>,
+    },
+    Follows(IpAddr),
+}
+
+#[derive(Clone, PartialEq)]
+pub(super) struct Service {
+    pub(super) vip: IpAddr,
+    pub(super) protocol: &'static str,
+    /// 0 stands for all ports.
+    pub(super) port: u16,
+    pub(super) hash: Option<&'static str>,
+    pub(super) pool: String,
+}
+
+impl Service {
+    pub(super) fn name(&self) -> String {
+        let port = if self.port == 0 { "any".to_owned() } else { self.port.to_string() };
+        format!("{}-{}-{port}", name_of(self.vip), self.protocol)
+    }
+}
+
+#[derive(Clone, PartialEq)]
+pub(super) struct Pool {
+    pub(super) name: String,
+    pub(super) mode: &'static str,
+    pub(super) probe: Option<Probe>,
+    pub(super) backup: Option<String>,
+    pub(super) backends: Vec<Backend>,
+}
+
+#[derive(Clone, PartialEq)]
+pub(super) struct Backend {
+    pub(super) address: IpAddr,
+    pub(super) port: Option<u16>,
+    /// 0 drains it.
+    pub(super) weight: u16,
+}
+
+impl Backend {
+    pub(super) fn name(&self) -> String {
+        name_of(self.address) + &self.port.map(|port| format!("-{port}")).unwrap_or_default()
+    }
+}
+
+#[derive(Clone, PartialEq)]
+pub(super) struct Probe {
+    pub(super) question: Question,
+    pub(super) timing: Timing,
+}
+
+#[derive(Clone, PartialEq)]
+pub(super) enum Question {
+    Command(Vec<String>),
+    /// The `kind`, and its keys with their values as TOML.
+    Network(&'static str, Vec<(&'static str, String)>),
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct Timing {
+    pub(super) interval: Duration,
+    pub(super) timeout: Duration,
+    pub(super) rise: u32,
+    pub(super) fall: u32,
+}
+
+pub(super) struct Hook {
+    pub(super) name: &'static str,
+    pub(super) events: Vec<&'static str>,
+    /// A program for `/bin/sh`.
+    pub(super) script: String,
+}
+
+impl Site {
+    /// Returns the programs that probes run.
+    pub(super) fn check_commands(&self) -> BTreeSet<&String> {
+        let of_vips = self.vips.iter().filter_map(|vip| match &vip.role {
+            Role::Floating { probe, .. } => probe.as_ref(),
+            _ => None,
+        });
+        let probes = of_vips.chain(self.pools.iter().filter_map(|pool| pool.probe.as_ref()));
+        let programs = probes.filter_map(|probe| match &probe.question {
+            Question::Command(command) => command.first(),
+            Question::Network(..) => None,
+        });
+        programs.collect()
+    }
+
+    /// Returns the file of one node.
+    pub(super) fn node_file(&self, id: usize, key: &str, hooks: &[Hook]) -> String {
+        let mut text = format!("\n[node]\nid = {id}\n");
+        let commands = self.check_commands();
+        if !commands.is_empty() {
+            text += &format!("check_commands = {}\n", list(commands));
+            text += &format!("check_user = {}\n", string(self.check_user.as_deref().unwrap_or("root")));
+        }
+        if !self.members.is_empty() {
+            text += &format!("\n[cluster]\nkey = \"{key}\"\nca = \"ca.crt\"\n");
+            text += &format!("certificate = \"node-{id}.crt\"\nprivate_key = \"node-{id}.key\"\n");
+        }
+        for interface in &self.interfaces {
+            text += &format!("\n[[interface]]\nname = {}\n", string(interface));
+        }
+        for (Hook { name, events, script }, number) in hooks.iter().zip(1..) {
+            text += &format!("\n[[hook]]\nname = \"{name}-{number}\"\non = {}\n", list(events));
+            // keepalived runs a script once, and without a time limit.
+            text += &format!("command = {}\ntimeout = \"5m\"\nretries = 0\n", list(["/bin/sh", "-c", script]));
+        }
+        text
+    }
+
+    /// Returns the file that all nodes share.
+    pub(super) fn cluster_file(&self) -> String {
+        let mut text = String::new();
+        let interface = self.interfaces.first().map_or("", String::as_str);
+        for (address, id) in self.members.iter().zip(1..) {
+            let address = address.map_or(UNKNOWN_ADDRESS.to_owned(), |address| address.to_string());
+            text += &format!("\n[[member]]\nid = {id}\naddress = \"{address}\"\ninterface = {}\n", string(interface));
+        }
+        text.extend(self.vips.iter().map(|vip| vip_table(vip, interface)));
+        text.extend(self.services.iter().map(service_table));
+        text.extend(self.pools.iter().map(pool_table));
+        text
+    }
+}
+
+fn vip_table(vip: &Vip, default_interface: &str) -> String {
+    let mut text = format!("\n[[vip]]\naddress = \"{}\"\n", vip.address);
+    if let Some(interface) = vip.interface.as_ref().filter(|interface| *interface != default_interface) {
+        text += &format!("interface = {}\n", string(interface));
+    }
+    text + &match &vip.role {
+        Role::Routed => "advertise = \"none\"\n".to_owned(),
+        Role::Balanced => "advertise = \"arp\"\n".to_owned(),
+        Role::Gateway => "advertise = \"arp\"  # the gateway of backends in mode \"nat\"\n".to_owned(),
+        Role::Follows(first) => format!("advertise = \"floating\"\nfollows = \"{first}\"\n"),
+        Role::Floating { nodes, preempt, probe } => {
+            let probe = probe.as_ref().map(|probe| probe_table("vip", probe)).unwrap_or_default();
+            format!("advertise = \"floating\"\nnodes = {nodes:?}\npreempt = {preempt}\n{probe}")
+        }
+    }
+}
+
+fn service_table(service: &Service) -> String {
+    let Service { vip, protocol, port, hash, pool } = service;
+    let ports = if *port == 0 { string("any") } else { port.to_string() };
+    let hash = hash.map(|hash| format!("hash = \"{hash}\"\n")).unwrap_or_default();
+    format!(
+        "\n[[service]]\nname = \"{}\"\nvip = \"{vip}\"\nprotocol = \"{protocol}\"\nports = {ports}\n{hash}pool = \"{pool}\"\n",
+        service.name()
+    )
+}
+
+fn pool_table(pool: &Pool) -> String {
+    let mut text = format!("\n[[pool]]\nname = \"{}\"\nmode = \"{}\"\n", pool.name, pool.mode);
+    text.extend(pool.backup.iter().map(|backup| format!("backup = \"{backup}\"\n")));
+    if let Some(probe) = &pool.probe {
+        text += "\n[pool.health]\npanic_threshold = 0  # as in keepalived, a backend that fails is never used\n";
+        text += &probe_table("pool", probe);
+    }
+    for backend in &pool.backends {
+        text += &format!("\n[[pool.backend]]\nname = \"{}\"\naddress = \"{}\"\n", backend.name(), backend.address);
+        text.extend(backend.port.map(|port| format!("port = {port}\n")));
+        match backend.weight {
+            0 => text += "state = \"draining\"\n",
+            1 => {}
+            weight => text += &format!("weight = {weight}\n"),
+        }
+    }
+    text
+}
+
+fn probe_table(owner: &str, probe: &Probe) -> String {
+    let mut text = format!("\n[{owner}.probe]\n");
+    match &probe.question {
+        Question::Command(command) => text += &format!("kind = \"command\"\ncommand = {}\n", list(command)),
+        Question::Network(kind, keys) => {
+            text += &format!("kind = \"{kind}\"\n");
+            text.extend(keys.iter().map(|(key, value)| format!("{key} = {value}\n")));
+        }
+    }
+    let Timing { interval, timeout, rise, fall } = probe.timing;
+    text + &format!("interval = {}\ntimeout = {}\nrise = {rise}\nfall = {fall}\n", time(interval), time(timeout))
+}
+
+fn time(time: Duration) -> String {
+    match time.subsec_millis() {
+        0 => format!("\"{}s\"", time.as_secs()),
+        _ => format!("\"{}ms\"", time.as_millis()),
+    }
+}
+
+/// Returns an address as part of a name, which has no colons.
+fn name_of(address: IpAddr) -> String {
+    address.to_string().replace(':', "_")
+}
+
+/// Returns a text as a TOML string in one line.
+pub(super) fn string(text: &str) -> String {
+    let escape = |c: char| match c {
+        '"' | '\\' => format!("\\{c}"),
+        _ if c.is_control() => format!("\\u{:04x}", u32::from(c)),
+        _ => c.to_string(),
+    };
+    format!("\"{}\"", text.chars().map(escape).collect::<String>())
+}
+
+/// Returns texts as a TOML list.
+pub(super) fn list(texts: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    format!("[{}]", texts.into_iter().map(|text| string(text.as_ref())).collect::<Vec<_>>().join(", "))
+}

@@ -1,0 +1,152 @@
+//! The statements of a keepalived file, and what became of each.
+//!
+//! The code that reads a statement marks it. `notes` reports a statement without a mark as lost, so none is dropped
+//! silently.
+
+use std::cell::RefCell;
+use std::fmt;
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::str::FromStr;
+use std::time::Duration;
+
+/// A line of a file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Place {
+    pub(super) file: Rc<str>,
+    /// Counts from 1.
+    pub(super) line: usize,
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.file, self.line)
+    }
+}
+
+/// What became of a statement, the worst first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Fate {
+    /// It has an effect in keepalived that the new files lack.
+    Lost,
+    /// It is carried over, but Redirector behaves differently.
+    Changed,
+    /// It has no effect, or concerns only how keepalived works.
+    Unneeded,
+    /// It is carried over.
+    Used,
+}
+
+/// A keyword with its arguments and its block.
+#[derive(Debug, Default)]
+pub(super) struct Statement {
+    pub(super) place: Place,
+    /// The line at which its block ends.
+    pub(super) last_line: usize,
+    pub(super) words: Vec<String>,
+    pub(super) block: Vec<Self>,
+    verdict: RefCell<Option<(Fate, String)>>,
+}
+
+impl Statement {
+    pub(super) fn new(place: Place, words: Vec<String>) -> Self {
+        Self { last_line: place.line, place, words, ..Self::default() }
+    }
+
+    /// Returns a word, or an empty text. The keyword is word 0.
+    pub(super) fn word(&self, index: usize) -> &str {
+        self.words.get(index).map_or("", String::as_str)
+    }
+
+    /// Returns the word that follows an option, such as `dev`.
+    pub(super) fn option(&self, name: &str) -> Option<&str> {
+        self.words.iter().skip(1).position(|word| word == name).map(|index| self.word(index + 2))
+    }
+
+    /// Returns the fate and its reason.
+    pub(super) fn verdict(&self) -> Option<(Fate, String)> {
+        self.verdict.borrow().clone()
+    }
+
+    /// Records a fate, unless the statement has a worse one.
+    pub(super) fn mark(&self, fate: Fate, reason: impl Into<String>) {
+        let mut verdict = self.verdict.borrow_mut();
+        if verdict.as_ref().is_none_or(|(old, _)| fate < *old) {
+            *verdict = Some((fate, reason.into()));
+        }
+    }
+
+    pub(super) fn mark_used(&self) {
+        self.mark(Fate::Used, "");
+    }
+
+    /// Marks the statement and all of its block as not needed.
+    pub(super) fn mark_all_unneeded(&self, reason: &str) {
+        self.mark(Fate::Unneeded, reason);
+        self.block.iter().for_each(|inner| inner.mark_all_unneeded(reason));
+    }
+
+    /// Marks the statement as lost. Returns `None`, for the reader that gives up.
+    pub(super) fn lose<T>(&self, reason: impl Into<String>) -> Option<T> {
+        self.mark(Fate::Lost, reason);
+        None
+    }
+
+    /// Returns the statements of the block that have one of these keywords, which `|` separates.
+    pub(super) fn all(&self, keywords: &str) -> Vec<&Self> {
+        self.block.iter().filter(|inner| keywords.split('|').any(|keyword| keyword == inner.word(0))).collect()
+    }
+
+    /// Returns the last statement with such a keyword, and marks it as used. It replaces earlier ones.
+    pub(super) fn take(&self, keywords: &str) -> Option<&Self> {
+        let mut all = self.all(keywords);
+        let last = all.pop()?;
+        all.iter().for_each(|earlier| earlier.mark(Fate::Lost, format!("{} sets this again", last.place)));
+        last.mark_used();
+        Some(last)
+    }
+
+    /// Returns the entries of all lists with such a keyword, and marks the lists as used.
+    pub(super) fn entries(&self, keywords: &str) -> Vec<&Self> {
+        let lists = self.all(keywords);
+        for list in &lists {
+            match list.words.len() {
+                1 => list.mark_used(),
+                _ => list.mark(Fate::Lost, "the entries of a list belong between braces"),
+            }
+        }
+        lists.into_iter().filter(|list| list.words.len() == 1).flat_map(|list| &list.block).collect()
+    }
+
+    /// Parses the only argument.
+    pub(super) fn argument<T: FromStr>(&self) -> Option<T> {
+        match self.word(1).parse() {
+            Ok(value) if self.words.len() == 2 => Some(value),
+            _ => self.lose("the value is not valid"),
+        }
+    }
+
+    /// Returns the value of a keyword in the block.
+    pub(super) fn value<T: FromStr>(&self, keywords: &str) -> Option<T> {
+        self.take(keywords)?.argument()
+    }
+
+    /// Parses the only argument as seconds, which may have a fraction.
+    pub(super) fn seconds(&self) -> Option<Duration> {
+        Duration::try_from_secs_f64(self.argument()?).ok().or_else(|| self.lose("the value is not a time"))
+    }
+
+    /// Parses a word as the address of a host.
+    pub(super) fn address(&self, text: &str) -> Option<IpAddr> {
+        match text.parse::<IpAddr>().map(|address| address.to_canonical()) {
+            Ok(address) if is_of_host(address) => Some(address),
+            Ok(address) => self.lose(format!("other hosts cannot reach {address}")),
+            Err(_) => self.lose(format!("{text:?} is not an IP address")),
+        }
+    }
+}
+
+/// Returns whether a host can have this address on a network.
+pub(super) fn is_of_host(address: IpAddr) -> bool {
+    !(address.is_unspecified() || address.is_loopback() || address.is_multicast() || address == IpAddr::from([255; 4]))
+}

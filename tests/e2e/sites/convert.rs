@@ -1,0 +1,113 @@
+//! A pair of keepalived hosts is converted, serves with nginx, and fails over.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use xtask::lab::{Lab, Role, Topology, binary, vip4};
+use xtask::traffic::HTTP_PORT;
+
+use crate::harness::examples::{SiteFiles, answering_host, kill_nginx, start_nginx, with_logs};
+use crate::harness::{output_text, wait_until};
+
+/// The address that follows the nginx of the nodes, and the one that is balanced to the backends.
+const FLOATING: u8 = 1;
+const BALANCED: u8 = 2;
+
+/// Returns the keepalived.conf of a node. Its notify script leaves a file in `directory`.
+fn keepalived_file(id: u8, directory: &Path) -> String {
+    let (state, priority, peer) = if id == 2 { ("MASTER", 150, 1) } else { ("BACKUP", 100, 2) };
+    let (floating, balanced, peer) = (vip4(FLOATING), vip4(BALANCED), Role::Node(peer).v4());
+    let real_server = |number| {
+        let address = Role::Backend(number).v4();
+        format!("real_server {address} 80 {{\n HTTP_GET {{\n url {{ path / }}\n retry 2\n }}\n }}")
+    };
+    format!(
+        r#"vrrp_script nginx {{
+            script "</dev/tcp/127.0.0.1/80"
+            fall 3
+        }}
+        vrrp_instance own {{
+            state {state}
+            interface eth0
+            virtual_router_id 51
+            priority {priority}
+            unicast_peer {{ {peer} }}
+            virtual_ipaddress {{ {floating} }}
+            track_script {{ nginx }}
+            notify_master "/bin/touch {}/master-$REDIRECTOR_NODE"
+        }}
+        vrrp_instance web {{
+            interface eth0
+            virtual_router_id 52
+            virtual_ipaddress {{ {balanced} }}
+        }}
+        virtual_server {balanced} 80 {{
+            lb_kind DR
+            delay_loop 1
+            {}
+            {}
+        }}"#,
+        directory.display(),
+        real_server(1),
+        real_server(2),
+    )
+}
+
+/// Converts the files of both nodes.
+fn convert(directory: &Path) -> Result<SiteFiles> {
+    for id in [1, 2] {
+        fs::write(directory.join(format!("n{id}.conf")), keepalived_file(id, directory))?;
+    }
+    let output = Command::new(binary()?).args(["convert", "n1.conf", "n2.conf"]).current_dir(directory).output()?;
+    let text = output_text(&output);
+    ensure!(output.status.success() && text.contains("nothing is lost"), "{text}");
+    ensure!(text.contains("n2.conf:8: `virtual_router_id 51`"), "{text}");
+    let read = |name| fs::read_to_string(directory.join(name));
+    Ok(SiteFiles { node: read("node.toml")?, cluster: read("cluster.toml")? })
+}
+
+#[test]
+fn converted_pair_serves_and_fails_over() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let topology = Topology { nodes: 2, backends: 2, ..Topology::for_test("convert") };
+    let cluster = convert(directory.path())?.lab(&topology, &[IpAddr::from(vip4(BALANCED))])?;
+    with_logs(&cluster.lab, serve_and_fail_over(&cluster.lab, directory.path()))
+}
+
+fn serve_and_fail_over(lab: &Lab, directory: &Path) -> Result<()> {
+    for host in ["n1", "n2", "b1", "b2"] {
+        start_nginx(lab, host, HTTP_PORT)?;
+    }
+    lab.start_agents()?;
+    wait_for_answers(lab, FLOATING, &["n2"])?;
+    wait_for_answers(lab, BALANCED, &["b1", "b2"])?;
+
+    kill_nginx(lab, "n2")?;
+    kill_nginx(lab, "b1")?;
+    wait_for_answers(lab, FLOATING, &["n1"])?;
+    wait_until("notify_master has run on n1", || Ok(directory.join("master-n1").exists()))?;
+    wait_for_answers(lab, BALANCED, &["b2"])?;
+
+    // keepalived preempts by default.
+    start_nginx(lab, "n2", HTTP_PORT)?;
+    wait_for_answers(lab, FLOATING, &["n2"])?;
+
+    lab.kill("n2")?;
+    wait_for_answers(lab, FLOATING, &["n1"])?;
+    wait_for_answers(lab, BALANCED, &["b2"])
+}
+
+/// Waits until 20 requests in a row work, and exactly these hosts answer them.
+fn wait_for_answers(lab: &Lab, vip: u8, hosts: &[&str]) -> Result<()> {
+    let target = SocketAddr::from((vip4(vip), HTTP_PORT));
+    wait_until(&format!("{hosts:?} answer at {target}"), || {
+        let answers: Result<BTreeSet<String>> =
+            (0..20).map(|_| answering_host(lab, target, Duration::from_secs(1))).collect();
+        Ok(answers.is_ok_and(|answers| answers.iter().eq(hosts)))
+    })
+}
