@@ -2,7 +2,7 @@
 
 use etherparse::{PacketBuilder, VlanId};
 use redirector_ebpf::bench::TEMPLATE;
-use redirector_ebpf::reason::Reason;
+use redirector_ebpf::reason::{Reason, XdpAction};
 
 use crate::node::{CLIENT_MAC, NODE_MAC};
 
@@ -63,6 +63,10 @@ pub(crate) const fn cell(name: &'static str, port: u16, table: Table, targets: [
     Cell { name, port, v6, is_tagged, varies: Varies::Source, opens, table, targets, reason: Reason::Served }
 }
 
+/// Ports of the services whose backends are on nodes. They have a VIP of their own, since it takes the slow path.
+const THIS_NODE: u16 = 87;
+const OTHER_NODE: u16 = 88;
+
 /// All cells, in output order.
 pub(crate) const ALL: &[Cell] = &[
     cell("stateless-l2", 80, Table::Empty, [3.0; 3]),
@@ -74,6 +78,10 @@ pub(crate) const ALL: &[Cell] = &[
     cell("stateful-ipip", 85, Table::Known, [4.0, 6.0, 11.0]),
     Cell { opens: true, ..cell("stateful-new", 84, Table::Others, [6.0, 10.0, 15.0]) },
     Cell { reason: Reason::Forwarded, ..cell("stateful-forward", 84, Table::Elsewhere, [3.5; 3]) },
+    cell("stateless-nat", 86, Table::Empty, [5.25; 3]),
+    Cell { reason: Reason::NatReply, ..cell("nat-reply", 8080, Table::Empty, [5.25; 3]) },
+    Cell { reason: Reason::Delivered, ..cell("backend-on-this-node", THIS_NODE, Table::Empty, [9.0; 3]) },
+    cell("backend-on-other-node", OTHER_NODE, Table::Empty, [9.0; 3]),
     Cell { is_tagged: true, ..cell("slow-stateless-l2", 80, Table::Empty, [7.0; 3]) },
     Cell { is_tagged: true, ..cell("slow-stateful-ipip", 85, Table::Known, [9.0, 12.0, 18.0]) },
     Cell { reason: Reason::NotVip, ..cell("pass", 0, Table::Empty, [2.2; 3]) },
@@ -91,20 +99,32 @@ impl Cell {
         Self { opens, ..*self }
     }
 
+    /// Whether its packets are replies of a backend in mode `nat`.
+    pub(crate) fn is_reply(&self) -> bool {
+        self.reason == Reason::NatReply
+    }
+
     /// The first bytes of the cell's packets.
     pub(crate) fn packet(&self) -> Vec<u8> {
         let link = PacketBuilder::ethernet2(CLIENT_MAC, NODE_MAC);
-        let vip4 = if self.port == 0 { [192, 0, 2, 1] } else { [198, 51, 100, 1] };
+        let vip4 = match self.port {
+            0 => [192, 0, 2, 1],
+            THIS_NODE | OTHER_NODE => [198, 51, 100, 2],
+            _ => [198, 51, 100, 1],
+        };
         let (builder, headers) = if self.is_tagged {
             (link.single_vlan(VlanId::ZERO).ipv4([10, 0, 0, 0], vip4, 64), 18 + 20 + 20)
         } else if self.v6 {
             let (client, vip) = ([0x20, 1, 0xd, 0xb8, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0], "2001:db8:100::1");
             let vip: std::net::Ipv6Addr = vip.parse().unwrap_or(std::net::Ipv6Addr::LOCALHOST);
             (link.ipv6(client, vip.octets(), 64), 14 + 40 + 20)
+        } else if self.is_reply() {
+            (link.ipv4([10, 0, 1, 1], [10, 0, 0, 0], 64), 14 + 20 + 20)
         } else {
             (link.ipv4([10, 0, 0, 0], vip4, 64), 14 + 20 + 20)
         };
-        let tcp = builder.tcp(40_000, self.port.max(1), 1, 1000);
+        let (from, to) = if self.is_reply() { (self.port, 40_000) } else { (40_000, self.port.max(1)) };
+        let tcp = builder.tcp(from, to, 1, 1000);
         let tcp = if self.opens { tcp.syn() } else { tcp.ack(1) };
         let payload = vec![0; TEMPLATE - headers];
         let mut packet = Vec::new();
@@ -118,6 +138,7 @@ impl Cell {
         let tag = if self.is_tagged { 4 } else { 0 };
         tag + match (self.varies, self.v6) {
             (Varies::Source, true) => 14 + 8 + 12,
+            (Varies::Source, false) if self.is_reply() => 14 + 16,
             (Varies::Source, false) => 14 + 12,
             (Varies::Port, true) => 14 + 40,
             (Varies::Port, false) => 14 + 20,
@@ -134,6 +155,6 @@ impl Cell {
 
     /// The expected XDP action.
     pub(crate) fn action(&self) -> u32 {
-        if self.reason == Reason::NotVip { XDP_PASS } else { XDP_TX }
+        if self.reason.action() == XdpAction::Pass { XDP_PASS } else { XDP_TX }
     }
 }

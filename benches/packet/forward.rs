@@ -181,7 +181,7 @@ fn measure(options: &Options, rows: &mut Rows, nftables: Result<(), String>) -> 
 }
 
 /// Moves this thread into a new network namespace.
-fn isolate() -> Result<()> {
+pub(crate) fn isolate() -> Result<()> {
     // SAFETY: touches this thread's network alone.
     let result = unsafe { libc::unshare(libc::CLONE_NEWNET) };
     ensure!(result == 0, "cannot create a network namespace: {}", std::io::Error::last_os_error());
@@ -464,7 +464,7 @@ fn index(interface: &str) -> Result<u32> {
     Ok(index)
 }
 
-fn ip(lines: &[&str]) -> Result<()> {
+pub(crate) fn ip(lines: &[&str]) -> Result<()> {
     lines.iter().try_for_each(|line| step::run(Command::new("ip").args(line.split(' '))))
 }
 

@@ -145,10 +145,14 @@ fn cells(options: &Options, rows: &mut Rows) -> Result<()> {
         Some(file) => fs::read(file).with_context(|| format!("cannot read {file}"))?,
         None => redirector::OBJECT.to_vec(),
     };
+    // Translated replies need a route. The loopback stands for the node's interface.
+    forward::isolate()?;
+    forward::ip(&["link set lo up", "route add default dev lo", "neighbour add 0.0.0.0 lladdr 0:0:0:0:0:0 dev lo"])?;
+    fs::write("/proc/sys/net/ipv4/ip_forward", "1").context("cannot switch forwarding on")?;
     let mut bench = Bench::new(&object)?;
     let mut of_one_flow = HashMap::new();
     println!(
-        "{:<16} {:>9} {:>8} {:>9} {:>10} {:>6} {:>13} {:>7}",
+        "{:<22} {:>9} {:>8} {:>9} {:>10} {:>6} {:>13} {:>7}",
         "cell", "flows", "ns", "floor ns", "wrapper ns", "ratio", "p10..p90", "target"
     );
     for cell in cells::ALL.iter().filter(|cell| options.selects(cell.name)) {
@@ -209,7 +213,7 @@ impl Measurement {
             None => "–".to_owned(),
         };
         println!(
-            "{:<16} {:>9} {:>8.1} {:>9.1} {:>10.1} {:>6.2} {:>6.2}..{:<5.2} {:>7}",
+            "{:<22} {:>9} {:>8.1} {:>9.1} {:>10.1} {:>6.2} {:>6.2}..{:<5.2} {:>7}",
             self.cell,
             self.flows,
             self.ns_median,

@@ -121,6 +121,7 @@ impl Bench {
             Table::Elsewhere => self.node.own_slots(2)?,
             _ => self.node.own_slots(1)?,
         }
+        self.node.expect_replies(cell.is_reply())?;
         self.node.sweep(true);
         if matches!(cell.table, Table::Known | Table::Others | Table::Shared) {
             // Open each flow with a SYN and send more packets after a pause, so that all flows are assured. Midstream

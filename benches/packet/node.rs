@@ -13,7 +13,7 @@ use redirector::dataplane::maps::{Maps, install};
 use redirector::dataplane::program::{attach, load};
 use redirector_base::clock::now;
 use redirector_ebpf::reason::Reason;
-use redirector_ebpf::tables::{PathMonitorConfig, Slot};
+use redirector_ebpf::tables::{LocalNode, PathMonitorConfig, Slot};
 
 /// Source MAC address of the packets.
 pub(crate) const CLIENT_MAC: [u8; 6] = [2, 0, 0, 0, 9, 9];
@@ -79,6 +79,11 @@ impl Node {
         let slot = Slot { ranks: [node, 3 - node, 0, 0], version: 1, ..Slot::default() };
         let table = batch::new_array(&vec![slot; self.desired.slots.len()], "SLOTS")?;
         self.maps.slots.set(0, &table, 0).context("the slot table")
+    }
+
+    /// Sets whether packets may be replies to translate. Only nodes with NAT pay for that.
+    pub(crate) fn expect_replies(&mut self, has_nat: bool) -> Result<()> {
+        Ok(self.maps.node.set(0, LocalNode { has_nat: has_nat.into(), ..self.desired.node }, 0)?)
     }
 
     /// Stores the current time, as the kernel timer does every millisecond.

@@ -16,8 +16,12 @@ pub mod program {
     pub const SLOW_PATH: u32 = 0;
     /// The program that sends packets, which the slow path calls.
     pub const TRANSMIT: u32 = 1;
+    /// The program that translates a packet for its backend, after it was made ready to send.
+    pub const NAT: u32 = 2;
+    /// The program that translates replies. On a node with NAT, fast paths call it, and it calls the slow path.
+    pub const NAT_REPLY: u32 = 3;
     /// Number of places.
-    pub const COUNT: usize = 2;
+    pub const COUNT: usize = 4;
 }
 
 /// Node ids are 1..=254; 0 means none.
@@ -35,6 +39,9 @@ pub const SLOTS_MAX: usize = 1 << 16;
 /// Maximum backend id. Ids start at 1, and flow entries and Maglev entries store them in 16 bits. 0 means none, and a
 /// Maglev entry uses the greatest number for itself.
 pub const BACKENDS_MAX: u32 = u16::MAX as u32 - 1;
+
+/// Maximum number of allowed client prefixes of all services.
+pub const CLIENT_PREFIXES: usize = 1 << 16;
 
 /// Cells of the per-source rate limits.
 pub const SOURCE_CELLS: usize = 1 << 16;

@@ -54,6 +54,9 @@ reasons! {
     NdPass "nd-pass" Pass "Neighbour discovery for a VIP that this node does not hold.";
     IcmpEchoPass "icmp-echo-pass" Pass "An echo request to a VIP whose `icmp_echo` is `pass`.";
     Served "served" Transmit "Sent to its backend.";
+    Delivered "delivered" Pass "Passed to its backend on this node.";
+    NatReply "nat-reply" Transmit "A reply of a backend, translated and sent to its client.";
+    NatReplyViaKernel "nat-reply-via-kernel" Pass "A reply of a backend, translated and passed to the kernel for routing.";
     Forwarded "forwarded" Transmit "Forwarded to the slot's owner.";
     ForwardedFinal "forwarded-final" Transmit "Forwarded to the slot's previous owner, or on a detour to the backend.";
     ArpReplySent "arp-reply-sent" Transmit "Replied to an ARP request for a VIP that this node holds.";
@@ -73,6 +76,7 @@ reasons! {
     IcmpUnsupported "icmp-unsupported" Drop "An ICMP message to a VIP that is neither an echo request nor an error.";
     IcmpBadQuote "icmp-bad-quote" Drop "An ICMP error whose quoted packet is truncated or not from the VIP.";
     FragmentWithoutFirst "fragment-without-first" Drop "A later fragment without a known first fragment.";
+    ClientNotAllowed "client-not-allowed" Drop "The source is in none of the service's `clients`.";
     ShedNewFlow "shed-new-flow" Drop "A new flow, denied by the shed level.";
     ShedEstablished "shed-established" Drop "A packet of the lowest priority at the highest shed level.";
     NewFlowLimit "new-flow-limit" Drop "Too many new flows on this CPU.";

@@ -10,6 +10,7 @@ mod heartbeats;
 mod jumbo;
 mod kernel;
 mod routes;
+mod sites;
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use redirector_ebpf::abi::PATHS;
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::flow::FlowEntry;
 use redirector_ebpf::tables::path::alive;
+use redirector_ebpf::tables::service::option;
 use redirector_ebpf::tables::{BackendState, MaglevEntry};
 use suite::generate::{REQUESTED4, REQUESTED6, Source};
 use suite::node::{self, Family};
@@ -58,7 +60,7 @@ fn randomize(tables: &mut MemoryTables, random: &mut Random) {
     let mut services: Vec<_> = tables.desired.services.iter_mut().collect();
     services.sort_by_key(|(key, _)| key.words());
     for (_, service) in services {
-        service.dscp = random.pick(&[0, 1]);
+        service.options |= random.pick(&[0, option::DSCP]);
         service.class = random.pick(&[0, 1, 2, 3]);
     }
     node::divert_randomly(tables, random);

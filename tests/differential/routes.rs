@@ -13,10 +13,10 @@ use suite::packet::{tcp, udp};
 use super::NOT_ROOT;
 use super::kernel::Kernel;
 
-const GATEWAY: [u8; 6] = [2, 0xaa, 0, 0, 0, 1];
+pub(crate) const GATEWAY: [u8; 6] = [2, 0xaa, 0, 0, 0, 1];
 
 /// Adds routes to the clients over eth0 in this thread's network namespace.
-fn routes() {
+pub(crate) fn routes() {
     let run = |command: &str| {
         let mut words = command.split_whitespace();
         let status = Command::new(words.next().expect("a command")).args(words).status();

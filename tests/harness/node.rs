@@ -12,7 +12,7 @@ use redirector_ebpf::packet::Tuple;
 use redirector_ebpf::pipeline::{self, PacketContext};
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::names::kind;
-use redirector_ebpf::tables::path::{FINAL_BIT, RESOLVED};
+use redirector_ebpf::tables::path::{DELIVER_BIT, FINAL_BIT, RESOLVED};
 use redirector_ebpf::tables::{Diversion, ForwardedBy, MaglevEntry};
 
 use super::packet::Mac;
@@ -31,6 +31,13 @@ pub fn mac(node: u8, interface: u8) -> Mac {
 pub fn final_mac(node: u8, interface: u8) -> Mac {
     let mut mac = mac(node, interface);
     mac[0] ^= FINAL_BIT as u8;
+    mac
+}
+
+/// The MAC address of a node's first interface in frames for a backend on the receiver.
+pub fn deliver_mac(node: u8) -> Mac {
+    let mut mac = mac(node, 0);
+    mac[0] ^= DELIVER_BIT as u8;
     mac
 }
 
@@ -165,6 +172,7 @@ pub fn tables_of(desired: DesiredTables, config: &Config) -> MemoryTables {
         if member.id != config.node.id {
             tables.peer_macs.insert(mac_word(mac(member.id.0, 0)), ForwardedBy::forwarded(member.id.0));
             tables.peer_macs.insert(mac_word(final_mac(member.id.0, 0)), ForwardedBy::forwarded_final(member.id.0));
+            tables.peer_macs.insert(mac_word(deliver_mac(member.id.0)), ForwardedBy::delivered(member.id.0));
         }
     }
     tables
@@ -187,7 +195,8 @@ pub struct Done {
 pub fn send(tables: &MemoryTables, frame: &[u8]) -> Done {
     tables.counted.borrow_mut().clear();
     let (mut frame, mut context) = (MemoryFrame::new(frame), PacketContext::default());
-    let verdict = pipeline::process_packet(&mut frame, tables, &mut context);
+    let reply = (tables.desired.node.has_nat != 0).then(|| pipeline::nat::reply::run(&mut frame, tables, &mut context));
+    let verdict = reply.flatten().unwrap_or_else(|| pipeline::process_packet(&mut frame, tables, &mut context));
     let mut notes = tables.counted.borrow().clone();
     assert_eq!(notes.pop(), Some(verdict.reason), "the verdict must be counted last");
     assert!(notes.iter().all(|note| note.is_note()), "a packet must have one verdict: {notes:?}");

@@ -132,12 +132,12 @@ fn dscp_sets_priority_if_service_allows_it() {
         // The ECN bits must not matter.
         let packet = Parsed { tos: dscp << 2 | 3, ..Parsed::default() };
         let by =
-            |priority_from_dscp: u8| Service { class: class::HIGH, dscp: priority_from_dscp, ..Service::default() };
+            |priority_from_dscp: u8| Service { class: class::HIGH, options: priority_from_dscp, ..Service::default() };
         assert_eq!(redirector_ebpf::pipeline::admission::class(&by(1), &packet), expected, "{dscp}");
         assert_eq!(redirector_ebpf::pipeline::admission::class(&by(0), &packet), class::HIGH, "{dscp}");
     }
     let mut tables = node_at(1, class::NORMAL);
-    tables.desired.services.values_mut().for_each(|service| service.dscp = 1);
+    tables.desired.services.values_mut().for_each(|service| service.options = 1);
     tables.service_cache = tables.desired.service_cache();
     assert_eq!(reason_of(&tables, &stateless(1).syn()), Reason::Served);
     assert_eq!(reason_of(&tables, &stateless(1).syn().tos(1 << 2)), Reason::ShedNewFlow);

@@ -6,7 +6,7 @@ use aya_ebpf::btf_maps::{
     Array, ArrayOfMaps, DevMap, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerCpuHashMap, ProgramArray, RingBuf,
 };
 use aya_ebpf::macros::btf_map;
-use redirector_ebpf::abi::{EVERY_INTERFACE, INTERFACES_MAX, NODES, SOURCE_CELLS, program};
+use redirector_ebpf::abi::{CLIENT_PREFIXES, EVERY_INTERFACE, INTERFACES_MAX, NODES, SOURCE_CELLS, program};
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::decap::DecapParams;
 use redirector_ebpf::packet::Address;
@@ -17,14 +17,15 @@ use redirector_ebpf::tables::liveness::{
     HeartbeatConfig, LINKS, LinkRx, LinkTx, LocalStatus, SuspectLatch, TimerState, TrackedPeerCell,
 };
 use redirector_ebpf::tables::names::{Name, NameKey};
+use redirector_ebpf::tables::nat::NAT_PORTS;
 use redirector_ebpf::tables::passive_check::SYN_RECORDS as SYN_RECORD_COUNT;
 use redirector_ebpf::tables::path_monitor::{MONITORS, PathMonitorConfig, PathMonitorRx, PathMonitorTx};
 use redirector_ebpf::tables::service_cache::{LISTED_WORDS, SETS, ServiceCacheSet};
 use redirector_ebpf::tables::trace::{CapturedPacket, PackedTrace, TraceFilter};
 use redirector_ebpf::tables::{
     AliveNodes, BUDGETS as RATE_LIMIT_COUNT, Backend, Bucket, Diversion, FlowRecord4, FlowRecord6, FragmentKey,
-    LocalNode, MaglevEntry, NeighbourKey, Path, PathTcpStats, Pool, Service, ServiceKey, Slot, Traffic, Vip,
-    XdpInterface,
+    LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, Path, PathTcpStats, Pool, Service, ServiceKey, Slot,
+    Traffic, Vip, XdpInterface,
 };
 
 /// Number of kinds of errors that the programs log.
@@ -45,6 +46,18 @@ pub(crate) struct Errors {
 pub(crate) struct TimerCell {
     pub(crate) timer: bpf_timer,
 }
+
+/// A route that was looked up.
+#[repr(C)]
+pub(crate) struct CachedRoute {
+    pub(crate) address: Address,
+    pub(crate) v6: u64,
+    pub(crate) until_ns: u64,
+    pub(crate) route: u64,
+}
+
+/// Bits of a place in the route cache.
+pub(crate) const ROUTE_CACHE_BITS: u32 = 10;
 
 const NO_PREALLOC: usize = 1;
 const INNER_MAP: usize = 1 << 12;
@@ -117,6 +130,18 @@ pub(crate) static SERVICES: HashMap<ServiceKey, Service, 16384, NO_PREALLOC> = H
 #[btf_map]
 pub(crate) static PORT_RANGES: LpmTrie<[u32; 2], Service, 65536> = LpmTrie::new();
 
+/// Allowed clients: the service's id, followed by a prefix. The value is 1 for IPv6. Written by the agent.
+#[btf_map]
+pub(crate) static CLIENTS: LpmTrie<[u32; 5], u8, CLIENT_PREFIXES> = LpmTrie::new();
+
+/// Sources for the replies of backends in mode `nat`. Written by the agent.
+#[btf_map]
+pub(crate) static NAT_SOURCES: HashMap<NatKey, NatSource, NAT_PORTS, NO_PREALLOC> = HashMap::new();
+
+/// Recent routes of translated replies. Written by XDP.
+#[btf_map]
+pub(crate) static ROUTE_CACHE: PerCpuArray<CachedRoute, { 1 << ROUTE_CACHE_BITS }> = PerCpuArray::new();
+
 /// Diversions, by service. Written by the agent.
 #[btf_map]
 pub(crate) static DIVERSIONS: Array<Diversion, 1> = Array::new();
@@ -180,7 +205,7 @@ pub(crate) static PEER_EGRESS: Array<SharedU64, NODES, MMAPABLE> = Array::new();
 
 /// Nodes by source MAC address, as [`redirector_ebpf::tables::ForwardedBy`]. Written by the agent.
 #[btf_map]
-pub(crate) static PEER_MACS: HashMap<u64, u32, 1024, NO_PREALLOC> = HashMap::new();
+pub(crate) static PEER_MACS: HashMap<u64, u32, 4096, NO_PREALLOC> = HashMap::new();
 
 /// Backends, by id. Written by the agent.
 #[btf_map]
@@ -304,7 +329,7 @@ pub(crate) static DENIED: PerCpuHashMap<u32, u64, 16384, NO_PREALLOC> = PerCpuHa
 #[btf_map]
 pub(crate) static SERVICE_TRAFFIC: PerCpuArray<Traffic, 16384> = PerCpuArray::new();
 
-/// Packets and bytes by backend and rank of the path; the fourth is unused. Written by XDP.
+/// Packets and bytes by backend and rank of the path; the fourth has its translated replies. Written by XDP.
 #[btf_map]
 pub(crate) static BACKEND_TRAFFIC: PerCpuArray<[Traffic; 4], 8192> = PerCpuArray::new();
 

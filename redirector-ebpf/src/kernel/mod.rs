@@ -4,6 +4,7 @@ mod flow_event;
 mod frame;
 mod log;
 mod maps;
+mod route;
 mod subprograms;
 mod tables;
 mod timer;
@@ -18,6 +19,7 @@ use redirector_ebpf::abi::program;
 use redirector_ebpf::reason::{Reason, Verdict, XdpAction};
 use redirector_ebpf::tables::Tables as _;
 use redirector_ebpf::{decap, pipeline};
+use subprograms::tail_call;
 use tables::{BackendTables, MapTables};
 
 /// The data plane of a node: the fast path, with a tail call to the slow path.
@@ -31,11 +33,10 @@ pub(crate) fn redirector(ctx: XdpContext) -> u32 {
                 // SAFETY: a per-CPU value that no other program uses.
                 unsafe { (*context).ingress = maps::ingress() };
             }
-            // SAFETY: the map is an array of programs of this type.
-            unsafe { maps::PROGRAMS.tail_call(&ctx, program::SLOW_PATH) };
-            log::record(ErrorKind::ProgramMissing, 0);
-            maps::count(Reason::TablesMissing);
-            XDP_DROP
+            if maps::LOCAL_NODE.get(0).is_some_and(|node| node.has_nat != 0) {
+                return xdp_action(tail_call(&ctx, program::NAT_REPLY));
+            }
+            xdp_action(tail_call(&ctx, program::SLOW_PATH))
         }
     }
 }
@@ -79,6 +80,29 @@ pub(crate) fn redirector_transmit(ctx: XdpContext) -> u32 {
     // SAFETY: as above.
     let context = unsafe { &mut *context };
     xdp_action(pipeline::transmit_packet(&mut XdpFrame::new(&ctx), &MapTables::new(&ctx), context))
+}
+
+/// Translates a packet for its backend, after `redirector_transmit`.
+#[xdp(frags)]
+#[inline(always)]
+pub(crate) fn redirector_nat(ctx: XdpContext) -> u32 {
+    let Some(context) = maps::PACKET_CONTEXT.get_ptr_mut(0) else { return XDP_ABORTED };
+    // SAFETY: as above.
+    let context = unsafe { &mut *context };
+    xdp_action(pipeline::nat::translate(&mut XdpFrame::new(&ctx), &MapTables::new(&ctx), context))
+}
+
+/// Translates the replies of backends, with a tail call to the slow path for all other packets.
+#[xdp(frags)]
+#[inline(always)]
+pub(crate) fn redirector_nat_reply(ctx: XdpContext) -> u32 {
+    let Some(context) = maps::PACKET_CONTEXT.get_ptr_mut(0) else { return XDP_ABORTED };
+    // SAFETY: as above.
+    let context = unsafe { &mut *context };
+    match pipeline::nat::reply::run(&mut XdpFrame::new(&ctx), &MapTables::new(&ctx), context) {
+        Some(verdict) => xdp_action(verdict),
+        None => xdp_action(tail_call(&ctx, program::SLOW_PATH)),
+    }
 }
 
 /// Converts a verdict into the action for the driver.

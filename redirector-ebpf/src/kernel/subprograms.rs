@@ -4,7 +4,7 @@ use aya_ebpf::programs::XdpContext;
 use redirector_ebpf::abi::program;
 use redirector_ebpf::packet::Frame;
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
-use redirector_ebpf::pipeline::{PacketContext, detour, neighbour, path, redispatch, relay};
+use redirector_ebpf::pipeline::{PacketContext, admission, detour, neighbour, path, redispatch, relay};
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::trace::switch;
 use redirector_ebpf::tables::{Tables, XdpInterface};
@@ -66,6 +66,23 @@ fn note_context(ctx: &XdpContext) -> u32 {
     // SAFETY: a per-CPU value that no other program uses.
     path::note_context(&MapTables::new(ctx), unsafe { &*context });
     0
+}
+
+/// Checks the current packet's client. Not inlined, since its key needs stack.
+#[inline(never)]
+fn is_client_allowed(ctx: &XdpContext) -> u32 {
+    let Some(context) = maps::PACKET_CONTEXT.get(0) else { return 0 };
+    admission::is_client_allowed(&MapTables::new(ctx), context).into()
+}
+
+/// Calls a shared program. Returns only if that is missing.
+#[inline(always)]
+pub(super) fn tail_call(ctx: &XdpContext, program: u32) -> Verdict {
+    // SAFETY: the map is an array of programs of this type.
+    unsafe { maps::PROGRAMS.tail_call(ctx, program) };
+    log::record(ErrorKind::ProgramMissing, 0);
+    maps::count(Reason::TablesMissing);
+    Verdict { reason: Reason::TablesMissing, interface: 0 }
 }
 
 const REQUEST: u32 = 1;
@@ -142,11 +159,17 @@ impl Subprograms for MapTables<'_> {
 
     #[inline(always)]
     fn transmit<F: Frame>(&self, _: &mut F, _: &mut PacketContext) -> Verdict {
-        // SAFETY: the map is an array of programs of this type.
-        unsafe { maps::PROGRAMS.tail_call(self.ctx, program::TRANSMIT) };
-        log::record(ErrorKind::ProgramMissing, 0);
-        maps::count(Reason::TablesMissing);
-        Verdict { reason: Reason::TablesMissing, interface: 0 }
+        tail_call(self.ctx, program::TRANSMIT)
+    }
+
+    #[inline(always)]
+    fn translate<F: Frame>(&self, _: &mut F, _: &mut PacketContext) -> Verdict {
+        tail_call(self.ctx, program::NAT)
+    }
+
+    #[inline(always)]
+    fn is_client_allowed(&self, _: &PacketContext) -> bool {
+        is_client_allowed(self.ctx) != 0
     }
 
     #[inline(always)]

@@ -1,13 +1,11 @@
 //! The tables that the stages read, implemented with maps.
 
-use aya_ebpf::bindings::bpf_fib_lookup;
 use aya_ebpf::btf_maps::lpm_trie::Key;
 use aya_ebpf::helpers::bpf_ktime_get_ns;
-use aya_ebpf::helpers::generated::{bpf_fib_lookup as fib_lookup, bpf_ktime_get_coarse_ns};
+use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
 use aya_ebpf::programs::XdpContext;
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::decap::{DecapParams, DecapTables};
-use redirector_ebpf::packet::headers::Mac;
 use redirector_ebpf::packet::{Address, Packet, Tuple};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, Timestamp};
@@ -15,12 +13,13 @@ use redirector_ebpf::tables::liveness::{TimerState, link};
 use redirector_ebpf::tables::path::{RESOLVED, alive};
 use redirector_ebpf::tables::{
     AliveNodes, Backend, Bucket, DeniedKey, Diversion, ForwardedBy, FragmentKey, HeartbeatConfig, LinkRx, LinkTx,
-    LocalNode, LocalStatus, MaglevEntry, NeighbourKey, Path, PathMonitorConfig, PathMonitorRx, PathMonitorTx,
-    PathTcpStats, Pool, RateLimit, Service, ServiceCacheSet, ServiceKey, Slot, Tables, Traffic, Vip, XdpInterface,
+    LocalNode, LocalStatus, MaglevEntry, NatKey, NatSource, NeighbourKey, Path, PathMonitorConfig, PathMonitorRx,
+    PathMonitorTx, PathTcpStats, Pool, RateLimit, Service, ServiceCacheSet, ServiceKey, Slot, Tables, Traffic, Vip,
+    XdpInterface,
 };
 
 use super::log::{self, ErrorKind};
-use super::{flow_event, maps};
+use super::{flow_event, maps, route};
 
 /// A node's maps.
 pub(crate) struct MapTables<'a> {
@@ -40,39 +39,6 @@ fn add(traffic: *mut Traffic, bytes: u64) {
     unsafe {
         (*traffic).packets += 1;
         (*traffic).bytes += bytes;
-    }
-}
-
-/// Returns the kernel's route to `address`: the next hop's neighbour word, and the interface's number in the upper
-/// eight bits; 0: none.
-///
-/// Its parameters are in a map, since they need too much stack.
-#[inline(never)]
-fn kernel_route(ctx: &XdpContext, address: &Address, v6: bool, ifindex: u32) -> u64 {
-    let Some(params) = maps::FIB_LOOKUP.get_ptr_mut(0) else { return 0 };
-    // SAFETY: a per-CPU value that only this function uses.
-    let params = unsafe { &mut *params };
-    params.family = if v6 { 10 } else { 2 };
-    params.l4_protocol = 0;
-    params.sport = 0;
-    params.dport = 0;
-    params.__bindgen_anon_1.tot_len = 0;
-    params.__bindgen_anon_2.flowinfo = 0;
-    params.__bindgen_anon_3.ipv6_src = [0; 4];
-    params.ifindex = ifindex;
-    params.__bindgen_anon_4.ipv6_dst = address.words;
-    let size = core::mem::size_of::<bpf_fib_lookup>() as i32;
-    // SAFETY: the context is this program's own, and the parameters have the given size.
-    if unsafe { fib_lookup(ctx.ctx.cast(), &raw mut *params, size, 0) } != 0 {
-        return 0;
-    }
-    let d = params.dmac;
-    let mac =
-        Mac([u16::from_ne_bytes([d[0], d[1]]), u16::from_ne_bytes([d[2], d[3]]), u16::from_ne_bytes([d[4], d[5]])]);
-    // SAFETY: copied at once. If the entry is replaced at the same time, the copy is the old or the new value.
-    match unsafe { maps::IFINDEX_TO_ID.get(params.ifindex).copied() } {
-        Some(number) => mac.word() | RESOLVED | u64::from(number) << 56,
-        None => 0,
     }
 }
 
@@ -148,6 +114,18 @@ impl Tables for MapTables<'_> {
     #[inline(always)]
     fn service_range(&self, key: &ServiceKey) -> Option<Service> {
         maps::PORT_RANGES.get(&Key::new(64, key.words())).copied()
+    }
+
+    #[inline(always)]
+    fn lists_client(&self, service: u16, client: &Address) -> bool {
+        let [a, b, c, d] = client.words;
+        maps::CLIENTS.get(&Key::new(160, [service.into(), a, b, c, d])).is_some()
+    }
+
+    #[inline(always)]
+    fn nat_source(&self, key: &NatKey) -> Option<&NatSource> {
+        // SAFETY: the kernel keeps the memory of a replaced value valid while a program runs.
+        unsafe { maps::NAT_SOURCES.get(key) }
     }
 
     #[inline(always)]
@@ -231,10 +209,14 @@ impl Tables for MapTables<'_> {
 
     #[inline(always)]
     fn route(&self, address: &Address, v6: bool) -> Option<(u8, u64)> {
-        match kernel_route(self.ctx, address, v6, self.ingress()?.1.ifindex) {
-            0 => None,
-            route => Some(((route >> 56) as u8, route & (RESOLVED | (RESOLVED - 1)))),
-        }
+        let route = route::look_up(self.ctx, address, v6, self.ingress()?.1.ifindex);
+        (route & RESOLVED != 0).then_some(((route >> 56) as u8, route & (RESOLVED | (RESOLVED - 1))))
+    }
+
+    #[inline(always)]
+    fn client_route(&self, address: &Address, v6: bool) -> u64 {
+        let Some((_, interface)) = self.ingress() else { return 0 };
+        route::look_up_cached(self.ctx, address, v6, interface.ifindex, self.now())
     }
 
     #[inline(always)]

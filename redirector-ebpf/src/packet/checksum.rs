@@ -1,5 +1,6 @@
 //! The Internet checksum (RFC 1071) and its incremental update (RFC 1624).
 
+use super::Address;
 use super::headers::Ipv4;
 
 /// Folds the carries of a sum of 16-bit words.
@@ -48,4 +49,28 @@ fn sum_ipv4(header: &Ipv4) -> u32 {
 #[inline(always)]
 pub fn ipv4(header: &Ipv4) -> u16 {
     !fold(sum_ipv4(header))
+}
+
+/// Returns the sum of the pseudo-header of TCP, UDP and ICMPv6 (RFC 9293 section 3.1, RFC 8200 section 8.1).
+#[inline(always)]
+pub fn pseudo_header(src: &Address, dst: &Address, protocol: u8, len: usize) -> u32 {
+    let mut sum = u32::from((len as u16).to_be()) + u32::from(u16::from(protocol).to_be());
+    let mut i = 0;
+    while i < 4 {
+        sum += halves(src.words[i]) + halves(dst.words[i]);
+        i += 1;
+    }
+    sum
+}
+
+/// Returns what a change of a word adds to a sum.
+#[inline(always)]
+pub fn difference(old: u32, new: u32) -> u32 {
+    halves(!old) + halves(new)
+}
+
+/// Returns the checksum after changes with this sum of [`difference`]s.
+#[inline(always)]
+pub fn after_change(checksum: u16, difference: u32) -> u16 {
+    !fold(u32::from(!checksum) + difference)
 }

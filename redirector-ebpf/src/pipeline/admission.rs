@@ -15,6 +15,7 @@ use super::context::PacketContext;
 use crate::atomic::SharedU64;
 use crate::flow_hash::mix;
 use crate::packet::Packet;
+use crate::tables::service::option;
 use crate::tables::{DeniedKey, DenyReason, LocalNode, RateLimit, Service, Tables};
 
 /// Priorities by number.
@@ -43,7 +44,7 @@ pub fn is_shed(class: u8, level: u8) -> bool {
 /// except for lower effort (RFC 8622), which is low.
 #[inline(always)]
 pub fn class(service: &Service, packet: &Packet) -> u8 {
-    if service.dscp == 0 {
+    if !service.has(option::DSCP) {
         return service.class;
     }
     let dscp = packet.tos >> 2;
@@ -54,6 +55,15 @@ pub fn class(service: &Service, packet: &Packet) -> u8 {
         2 => class::NORMAL,
         3 | 4 => class::HIGH,
         _ => class::CRITICAL,
+    }
+}
+
+/// Returns whether the packet's client may use its service.
+#[inline(always)]
+pub fn is_client_allowed<T: Tables>(tables: &T, context: &PacketContext) -> bool {
+    match &context.service {
+        Some(service) if service.has(option::RESTRICTED) => tables.lists_client(service.id, &context.packet.tuple.src),
+        _ => true,
     }
 }
 

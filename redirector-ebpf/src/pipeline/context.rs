@@ -49,8 +49,10 @@ pub struct PacketContext {
     pub heartbeat: Heartbeat,
     /// The interface on which it arrived, from the fast path to the programs behind it.
     pub ingress: u32,
-    /// Where it goes, as `Destination::word`.
+    /// Where it goes, as `Destination::word`. For a translated reply: its route.
     pub destination: u64,
+    /// The state of a checksum that is being finished.
+    pub summation: Summation,
 }
 
 impl PacketContext {
@@ -83,4 +85,12 @@ impl PacketContext {
         store_volatile(&mut self.redispatched_from, 0);
         store_volatile(&mut self.deny_reason, 0);
     }
+}
+
+/// The state of a sum over a packet. It is in a map, so that the verifier takes all rounds for the same.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Summation {
+    pub(super) at: u32,
+    pub(super) end: u32,
+    pub(super) sum: u32,
 }

@@ -75,8 +75,9 @@ pub(super) fn store_decision<T: Tables>(tables: &T, context: &PacketContext, des
     tables.store_fragment(&key(context), decision.to_word());
 }
 
+/// Returns the key that all fragments of the packet have.
 #[inline(always)]
-fn key(context: &PacketContext) -> FragmentKey {
+pub(super) fn key(context: &PacketContext) -> FragmentKey {
     let packet = &context.packet;
     FragmentKey {
         src: packet.tuple.src,

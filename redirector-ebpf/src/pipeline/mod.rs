@@ -13,6 +13,7 @@ pub mod flow;
 pub mod fragment;
 pub mod heartbeat;
 pub mod maglev;
+pub mod nat;
 pub mod neighbour;
 pub mod old_flow;
 pub mod owner;

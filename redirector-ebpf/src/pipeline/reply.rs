@@ -8,7 +8,7 @@
 use super::admission;
 use super::context::PacketContext;
 use crate::packet::headers::{DONT_FRAGMENT, Ethernet, Icmp, Ipv4, Ipv6, Mac, Ports, Tcp, Vlan, icmp, icmpv6};
-use crate::packet::{Address, Frame, Packet, checksum, protocol, tcp};
+use crate::packet::{Frame, Packet, checksum, protocol, tcp};
 use crate::reason::{Reason, StageResult, Verdict};
 use crate::tables::path::RESOLVED;
 use crate::tables::{LocalNode, RateLimit, Tables};
@@ -215,18 +215,6 @@ fn write_ip<F: Frame>(frame: &mut F, packet: &Packet, protocol: u8, len: usize) 
     }
 }
 
-/// The sum of the pseudo-header of TCP and ICMPv6 (RFC 9293 section 3.1, RFC 8200 section 8.1).
-#[inline(always)]
-fn pseudo_header(src: &Address, dst: &Address, protocol: u8, len: usize) -> u32 {
-    let mut sum = u32::from((len as u16).to_be()) + u32::from(u16::from(protocol).to_be());
-    let mut i = 0;
-    while i < 4 {
-        sum += checksum::halves(src.words[i]) + checksum::halves(dst.words[i]);
-        i += 1;
-    }
-    sum
-}
-
 /// Turns a TCP segment into a reset (RFC 9293, section 3.5.2).
 #[inline(always)]
 fn reset<F: Frame>(frame: &mut F, packet: &Packet) -> StageResult<()> {
@@ -249,7 +237,7 @@ fn reset<F: Frame>(frame: &mut F, packet: &Packet) -> StageResult<()> {
         checksum: 0,
         urgent: 0,
     };
-    let sum = pseudo_header(&packet.tuple.dst, &packet.tuple.src, protocol::TCP, 20)
+    let sum = checksum::pseudo_header(&packet.tuple.dst, &packet.tuple.src, protocol::TCP, 20)
         + u32::from(reply.ports.src)
         + u32::from(reply.ports.dst)
         + checksum::halves(reply.seq)
@@ -280,7 +268,8 @@ fn error<F: Frame>(frame: &mut F, packet: &Packet, link: &Link, kind: u8, code: 
     // For IPv4, the MTU is the lower half of the field. For IPv6 it is the whole field, but always fits into the lower
     // half.
     let mut header = Icmp { kind, code, checksum: 0, id: 0, sequence: mtu.to_be() };
-    let mut sum = if packet.v6 { pseudo_header(&packet.tuple.dst, &packet.tuple.src, next, 8 + quote) } else { 0 };
+    let mut sum =
+        if packet.v6 { checksum::pseudo_header(&packet.tuple.dst, &packet.tuple.src, next, 8 + quote) } else { 0 };
     sum += u32::from(u16::from_ne_bytes([kind, code])) + u32::from(header.sequence);
     let mut at = 0;
     while at < QUOTE_MAX {

@@ -43,7 +43,11 @@ pub fn transmit_packet<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, cont
         Ok(verdict) => verdict,
         Err(reason) => Verdict { reason, interface: 0 },
     };
-    finish(tables, context)
+    let verdict = finish(tables, context);
+    if verdict.reason == Reason::Served && tables.path(context.path).is_some_and(|path| path.kind == kind::NAT) {
+        return tables.translate(frame, context);
+    }
+    verdict
 }
 
 /// Counts and traces the verdict.
@@ -78,7 +82,7 @@ fn choose_destination<F: Frame, T: Subprograms>(
 
     if context.packet.is_fragment() {
         context.hash = FlowHash::of_fragment(&node.hash_key, &context.packet.tuple, context.packet.v6);
-        verify_forward_header(node, context)?;
+        check_sender(tables, node, &vip, context)?;
         if let Some(destination) = fragment::choose_destination(tables, node, context)? {
             return Ok(destination);
         }
@@ -87,7 +91,7 @@ fn choose_destination<F: Frame, T: Subprograms>(
     let destination_hash = DestinationHash::of(&node.hash_key, tuple, *v6);
     context.hash = FlowHash::from(&node.hash_key, destination_hash, &tuple.src, tuple.sport, *v6);
     if !context.packet.is_fragment() {
-        verify_forward_header(node, context)?;
+        check_sender(tables, node, &vip, context)?;
     }
     let cached = tables
         .service_cache_set(service_cache::set_of(destination_hash))
@@ -100,6 +104,9 @@ fn choose_destination<F: Frame, T: Subprograms>(
         };
     };
     context.service = Some(service);
+    if !tables.is_client_allowed(context) {
+        return Err(Reason::ClientNotAllowed);
+    }
     let destination = serve(tables, node, &service, context)?;
     if matches!(context.packet.kind, PacketKind::FirstFragment) {
         fragment::store_decision(tables, context, &destination);
@@ -137,10 +144,21 @@ fn find_vip<F: Frame, T: Subprograms>(
 }
 
 /// Verifies the tag of the packet's forward header, if it had one.
+///
+/// # Errors
+/// The tag is wrong, or [`Reason::Delivered`]: another node has balanced the packet.
 #[inline(always)]
-fn verify_forward_header(node: &LocalNode, context: &mut PacketContext) -> StageResult<()> {
+fn check_sender<T: Subprograms>(
+    tables: &T,
+    node: &LocalNode,
+    vip: &Vip,
+    context: &mut PacketContext,
+) -> StageResult<()> {
     if let Some(unverified) = &context.unverified {
         context.forwarded_by = unverified.verify(node, context.hash)?;
+    }
+    if vip.is_local != 0 && context.forwarded_by(tables).is_delivered() {
+        return Err(Reason::Delivered);
     }
     Ok(())
 }
@@ -279,8 +297,12 @@ fn send<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &PacketCon
         _ => context.hash,
     };
     let forward = (path.kind == kind::HOP).then(|| forward_header::header(node, forwarded_by, context.version, hash));
-    match transmit::send_any(frame, tables, packet, path, hash, forwarded_by, forward) {
-        Ok(()) => {
+    let sent = match path.kind {
+        kind::LOCAL => Ok(Reason::Delivered),
+        _ => transmit::send_any(frame, tables, packet, path, hash, forwarded_by, forward).map(|()| reason),
+    };
+    match sent {
+        Ok(reason) => {
             if let Some(service) = context.service {
                 tables.count_service(service.id, u64::from(packet.l3_len));
             }

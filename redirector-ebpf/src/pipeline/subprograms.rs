@@ -39,6 +39,10 @@ pub trait Subprograms: Tables {
     fn note_context(&self, context: &PacketContext);
     /// [`transmit_packet`](super::transmit_packet). In XDP it is a program of its own: then this does not return.
     fn transmit<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict;
+    /// [`translate`](super::nat::translate). In XDP it is a program of its own, too.
+    fn translate<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict;
+    /// [`is_client_allowed`](super::admission::is_client_allowed).
+    fn is_client_allowed(&self, context: &PacketContext) -> bool;
     /// Records the decision for `trace`, if it matches the filter.
     fn trace(&self, context: &PacketContext);
 }

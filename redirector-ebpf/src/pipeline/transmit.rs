@@ -9,7 +9,7 @@ use crate::forward_header::{self, ForwardHeader};
 use crate::packet::headers::{DONT_FRAGMENT, Ethernet, Gue, Ipv4Ttl, Mac, ethertype};
 use crate::packet::{Address, Frame, Packet, checksum, protocol};
 use crate::reason::{Reason, StageResult};
-use crate::tables::path::{FINAL_BIT, RESOLVED, kind};
+use crate::tables::path::{DELIVER_BIT, FINAL_BIT, RESOLVED, kind};
 use crate::tables::{ForwardedBy, Path, Tables};
 
 /// TTL of outer headers.
@@ -45,6 +45,12 @@ pub(super) struct Link {
 }
 
 impl Link {
+    /// Returns the addresses for a neighbour's word, and the MAC address of the interface.
+    #[inline(always)]
+    pub(super) fn new(neighbour: u64, own: u64) -> Self {
+        Self { dst: neighbour & MAC, src: own }
+    }
+
     /// Returns the addresses for a path, if the packet can take it.
     ///
     /// # Errors
@@ -65,7 +71,7 @@ impl Link {
         if usize::from(packet.l3_len) + overhead(path) > usize::from(path.mtu) {
             return Err(Reason::MtuExceeded);
         }
-        Ok(Self { dst: neighbour & MAC, src: interface.mac })
+        Ok(Self::new(neighbour, interface.mac))
     }
 
     /// Returns the first and the last eight bytes of the header. They overlap by two bytes.
@@ -90,9 +96,12 @@ pub(super) fn send_any<F: Frame, T: Tables>(
     forward: Option<ForwardHeader>,
 ) -> StageResult<()> {
     let mut link = Link::of(tables, packet, path)?;
-    if path.kind == kind::L2 && forwarded_by.is_final() {
-        link.src ^= FINAL_BIT;
-    }
+    let mark = match path.kind {
+        kind::L2 if forwarded_by.is_final() => FINAL_BIT,
+        kind::NODE => DELIVER_BIT,
+        _ => 0,
+    };
+    link.src ^= mark;
     send(frame, packet, path, &link, hash, packet.v6, forward).ok_or(Reason::ResizeFailed)?;
     if path.vlan == 0 { Ok(()) } else { tag(frame, &link, path.vlan).ok_or(Reason::ResizeFailed) }
 }
@@ -118,15 +127,10 @@ pub(super) fn send<F: Frame>(
     v6: bool,
     forward: Option<ForwardHeader>,
 ) -> Option<()> {
-    decrement_ttl(frame, packet, v6)?;
-    if path.kind == kind::L2 {
-        make_room(frame, packet, 0)?;
-        let mut head = frame.head_mut::<14>()?;
-        let (first, last) = link.words(if v6 { ethertype::IPV6 } else { ethertype::IPV4 });
-        head.put::<0, _>(first);
-        head.put::<6, _>(last);
-        return Some(());
+    if !path.is_tunnel() {
+        return send_without_tunnel(frame, packet, link, v6);
     }
+    decrement_ttl(frame, packet, v6)?;
     let inner = if v6 { protocol::IPV6 } else { protocol::IPIP };
     match (path.kind, path.outer_v6, forward) {
         (kind::IPIP, 0, _) => {
@@ -170,6 +174,18 @@ pub(super) fn send<F: Frame>(
             Some(())
         }
     }
+}
+
+/// Gives the packet a new link-layer header. None if the frame cannot be resized.
+#[inline(always)]
+pub(super) fn send_without_tunnel<F: Frame>(frame: &mut F, packet: &Packet, link: &Link, v6: bool) -> Option<()> {
+    decrement_ttl(frame, packet, v6)?;
+    make_room(frame, packet, 0)?;
+    let mut head = frame.head_mut::<14>()?;
+    let (first, last) = link.words(if v6 { ethertype::IPV6 } else { ethertype::IPV4 });
+    head.put::<0, _>(first);
+    head.put::<6, _>(last);
+    Some(())
 }
 
 #[inline(always)]

@@ -13,6 +13,7 @@ pub mod flow_event;
 mod fragment;
 pub mod liveness;
 pub mod names;
+pub mod nat;
 pub mod passive_check;
 pub mod path;
 pub mod path_monitor;
@@ -23,6 +24,7 @@ pub mod trace;
 pub use flow::{Bucket, FlowRecord4, FlowRecord6};
 pub use fragment::FragmentKey;
 pub use liveness::{HeartbeatConfig, LinkRx, LinkTx, LocalStatus};
+pub use nat::{NatKey, NatSource};
 pub use passive_check::PathTcpStats;
 pub use path::{Backend, BackendState, NeighbourKey, Path, XdpInterface};
 pub use path_monitor::{PathMonitorConfig, PathMonitorRx, PathMonitorTx};
@@ -53,6 +55,10 @@ pub trait Tables {
     fn service(&self, key: &ServiceKey) -> Option<Service>;
     /// The service with the narrowest port range that contains `key.port`.
     fn service_range(&self, key: &ServiceKey) -> Option<Service>;
+    /// Whether a service lists a prefix with this client's address.
+    fn lists_client(&self, service: u16, client: &Address) -> bool;
+    /// The source for replies from this port of a backend.
+    fn nat_source(&self, key: &NatKey) -> Option<&NatSource>;
     /// The diversion of a service. It is valid if [`Service::is_diverted`].
     fn diversion(&self, service: u16) -> Option<&Diversion>;
     /// A pool.
@@ -84,6 +90,9 @@ pub trait Tables {
     /// The kernel's route to `address`: outgoing interface and next hop's MAC address. Used for replies to forwarded
     /// packets, whose source MAC address is the forwarding node's.
     fn route(&self, address: &Address, v6: bool) -> Option<(u8, u64)>;
+    /// As [`Tables::route`], for translated replies: a neighbour's word, with the interface in the upper eight bits. Or
+    /// [`nat::ROUTE_BY_KERNEL`], or 0 if this host does not forward to the address. It may be some milliseconds old.
+    fn client_route(&self, address: &Address, v6: bool) -> u64;
     /// A bucket of the flow table.
     fn bucket(&self, v6: bool, index: u32) -> Option<&Bucket>;
     /// Number of main buckets in the flow table, minus one. The number is a power of two.
@@ -245,6 +254,10 @@ pub struct LocalNode {
     pub min_shed_level: u8,
     /// 1: the node [relays](crate::pipeline::relay). The timer writes it in every round.
     pub is_relay: u8,
+    /// 1: packets that are for no VIP may be replies to [translate](crate::pipeline::nat).
+    pub has_nat: u8,
+    /// Zero.
+    pub pad: [u8; 7],
 }
 
 impl LocalNode {
@@ -307,6 +320,7 @@ impl ForwardedBy {
     /// Not forwarded.
     pub const NONE: Self = Self(0);
     const FINAL: u32 = 0x100;
+    const DELIVERED: u32 = 0x200;
 
     /// Forwarded by this node.
     #[inline(always)]
@@ -318,6 +332,18 @@ impl ForwardedBy {
     #[inline(always)]
     pub const fn forwarded_final(node: u8) -> Self {
         Self(node as u32 | Self::FINAL)
+    }
+
+    /// Sent by this node to a backend on the receiver.
+    #[inline(always)]
+    pub const fn delivered(node: u8) -> Self {
+        Self(node as u32 | Self::DELIVERED)
+    }
+
+    /// Whether the sender has chosen a backend on the receiver.
+    #[inline(always)]
+    pub const fn is_delivered(self) -> bool {
+        self.0 & Self::DELIVERED != 0
     }
 
     /// The node that forwarded it; 0: none.
@@ -360,7 +386,7 @@ macro_rules! no_padding {
 pub(crate) use no_padding;
 
 no_padding! {
-    LocalNode = 96 + 16 + 32 + 4 * 6 + 16 + 4 + 4,
+    LocalNode = 96 + 16 + 32 + 4 * 6 + 16 + 8 + 8,
     Slot = 16,
     AliveNodes = 32,
     Traffic = 16,

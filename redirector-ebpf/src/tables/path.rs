@@ -35,6 +35,9 @@ pub struct NeighbourKey {
 /// Inverted in the source MAC address of a forwarded packet that is final. It is the locally administered bit.
 pub const FINAL_BIT: u64 = 0x02;
 
+/// Inverted in the source MAC address of a packet for a backend on another node. That node must not balance it again.
+pub const DELIVER_BIT: u64 = 0x04;
+
 /// A backend, in two words that change separately. Flow entries refer to it, so that its paths can change.
 #[repr(C, align(8))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -130,12 +133,18 @@ pub mod alive {
 pub mod kind {
     /// Rewrites the MAC addresses; the backend holds the VIP (direct server return).
     pub const L2: u8 = 0;
+    /// As `L2`, and [translates](crate::pipeline::nat) the destination to the path's remote address and port.
+    pub const NAT: u8 = 1;
     /// IP in IP (RFC 2003, RFC 2473).
-    pub const IPIP: u8 = 1;
+    pub const IPIP: u8 = 2;
     /// GUE over UDP.
-    pub const GUE: u8 = 2;
-    /// To another node, with the [`crate::forward_header`] over UDP.
-    pub const HOP: u8 = 3;
+    pub const GUE: u8 = 3;
+    /// To another node, with the [`crate::forward_header`] over UDP. The fast path takes the kinds before it.
+    pub const HOP: u8 = 4;
+    /// As `L2`, to a backend on another node. The frame has the [`DELIVER_BIT`](super::DELIVER_BIT).
+    pub const NODE: u8 = 5;
+    /// To a backend on this node: the kernel gets the packet.
+    pub const LOCAL: u8 = 6;
 }
 
 /// An immutable path to a backend or to another node: one cache line.
@@ -152,20 +161,34 @@ pub struct Path {
     pub neighbour: u32,
     /// Maximum length of an IP packet, tunnel headers included.
     pub mtu: u16,
-    /// 1: the outer header of the tunnel is IPv6.
+    /// 1: the remote address is IPv6.
     pub outer_v6: u8,
     /// Number of low bits in the tunnel's source address that vary by flow, at most 16.
     pub source_bits: u8,
-    /// Destination port of the tunnel's UDP header, in network order.
+    /// Destination port of the tunnel's UDP header, in network order. With NAT the backend's port; 0: that of the VIP.
     pub remote_port: u16,
     /// Zero.
     pub pad: u16,
     /// Tunnel source.
     pub local: Address,
-    /// Tunnel destination.
+    /// Tunnel destination. With NAT the backend's address.
     pub remote: Address,
     /// Zero.
     pub pad2: [u64; 2],
+}
+
+impl Path {
+    /// Whether packets get outer headers.
+    #[inline(always)]
+    pub const fn is_tunnel(&self) -> bool {
+        matches!(self.kind, kind::IPIP..=kind::HOP)
+    }
+
+    /// Whether it ends at a backend on a node.
+    #[inline(always)]
+    pub const fn ends_on_node(&self) -> bool {
+        self.kind >= kind::NODE
+    }
 }
 
 no_padding! { XdpInterface = 16, NeighbourKey = 16 + 4 + 4, Backend = 16, Path = 64 }

@@ -15,8 +15,8 @@ pub struct Vip {
     pub unmatched: u8,
     /// Action for echo requests without a service: a constant of [`echo`].
     pub echo: u8,
-    /// Zero.
-    pub pad: u8,
+    /// 1: a backend on this node serves it, so other nodes may deliver packets.
+    pub is_local: u8,
 }
 
 /// Values of [`Vip::unmatched`].
@@ -74,8 +74,8 @@ pub struct Service {
     pub class: u8,
     /// Why the owner of the slot tracks each flow: bits of [`tracking`]. 0: any node serves a packet by its Maglev entry.
     pub tracking: u8,
-    /// 1: the packet's DSCP overrides the priority; see [`crate::pipeline::admission::class`].
-    pub dscp: u8,
+    /// Bits of [`option`].
+    pub options: u8,
     /// The parts of a flow that select its Maglev entry; see [`hash_by`](crate::flow_hash::hash_by).
     pub hash_by: u8,
 }
@@ -88,7 +88,21 @@ pub mod tracking {
     pub const DIVERTED: u8 = 2;
 }
 
+/// Bits of [`Service::options`].
+pub mod option {
+    /// The packet's DSCP overrides the priority; see [`crate::pipeline::admission::class`].
+    pub const DSCP: u8 = 1;
+    /// Only some client prefixes may use it.
+    pub const RESTRICTED: u8 = 2;
+}
+
 impl Service {
+    /// Whether it has this bit of [`option`].
+    #[inline(always)]
+    pub const fn has(&self, option: u8) -> bool {
+        self.options & option != 0
+    }
+
     /// Whether it is configured as stateful.
     #[inline(always)]
     pub const fn is_stateful(&self) -> bool {

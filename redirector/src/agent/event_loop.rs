@@ -178,6 +178,7 @@ async fn run_checks(node: &mut Agent) {
     node.update_drains();
     node.sample_traffic();
     node.drops.update(&node.config.in_force, &node.data_plane.maps);
+    node.replies.update(&node.data_plane.desired, &node.data_plane.maps);
     node.update_flow_scan();
     node.check_programs().await;
     node.cluster.update_membership();

@@ -40,7 +40,7 @@ use change::active::ActiveConfig;
 pub use change::outcome::{Applied, ApplyError, summary};
 use change::preflight::ConfigAnswer;
 pub use change::preflight::LaggingNode;
-use diagnosis::DropWatch;
+use diagnosis::{DropWatch, ReplyWatch};
 use dns::DnsWatch;
 pub use event_loop::run;
 use events::EventRecorder;
@@ -87,6 +87,7 @@ struct Agent {
     drains: BackendDrains,
     drops: DropWatch,
     dns: DnsWatch,
+    replies: ReplyWatch,
     events: EventRecorder,
     observer: Observer,
     /// When the peers were last checked, and how many changes of paths the leader knew then. `None`: the next tick

@@ -83,7 +83,11 @@ impl RateHistory {
         let Ok(counts) = maps.all_reasons.sums(|cpus| cpus.iter().sum()) else { return };
         let count = |reason: Reason| counts.get(reason as usize).copied().unwrap_or(0);
         let dropped = Reason::ALL.iter().copied().filter(|reason| is_loss(*reason)).map(count).sum();
-        self.record(Time::now(), [count(Reason::Served), dropped, count(Reason::FlowInserted)], load);
+        self.record(
+            Time::now(),
+            [count(Reason::Served) + count(Reason::Delivered), dropped, count(Reason::FlowInserted)],
+            load,
+        );
     }
 
     fn record(&mut self, now: Time, totals: [u64; 3], load: u8) {
@@ -122,7 +126,9 @@ impl Reading {
         let add =
             |sum: Traffic, one: &Traffic| Traffic { packets: sum.packets + one.packets, bytes: sum.bytes + one.bytes };
         let total = |counts: &[Traffic]| counts.iter().fold(Traffic::default(), add);
-        let backends = maps.backend_traffic.sums(|cpus| [total(cpus.as_flattened()); 4])?;
+        let sent =
+            |cpus: &[[Traffic; 4]]| cpus.iter().flat_map(|[by_path @ .., _]| by_path).fold(Traffic::default(), add);
+        let backends = maps.backend_traffic.sums(|cpus| [sent(cpus); 4])?;
         let services = maps.all_service_traffic.sums(total)?;
         Ok(Self { at: Time::now(), services, backends: backends.into_iter().map(|[all, ..]| all).collect() })
     }

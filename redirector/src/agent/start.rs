@@ -15,7 +15,7 @@ use super::backends::drain::BackendDrains;
 use super::change::active::ActiveConfig;
 use super::change::store;
 use super::data_dir::{self, DISK};
-use super::diagnosis::DropWatch;
+use super::diagnosis::{DropWatch, ReplyWatch};
 use super::dns::DnsWatch;
 use super::events::EventRecorder;
 use super::history::Observer;
@@ -51,6 +51,7 @@ impl Agent {
             drains: BackendDrains::default(),
             drops: DropWatch::default(),
             dns: DnsWatch::default(),
+            replies: ReplyWatch::default(),
             events: EventRecorder::new(event_log),
             observer,
             quiet_since: None,

@@ -71,6 +71,11 @@ impl Objects {
         Self { pools, ..Self::default() }
     }
 
+    /// Returns the members.
+    pub fn members(&self) -> &[MemberConfig] {
+        &self.settings.members
+    }
+
     /// Returns the pools.
     pub fn pools(&self) -> &[Arc<PoolConfig>] {
         &self.pools

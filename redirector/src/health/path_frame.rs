@@ -8,7 +8,7 @@ use redirector_ebpf::packet::headers::{Mac, ethertype};
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::pipeline::heartbeat::udp_checksum;
 use redirector_ebpf::tables::Path;
-use redirector_ebpf::tables::path::kind;
+use redirector_ebpf::tables::path::{DELIVER_BIT, kind};
 
 use crate::dataplane::maps::address::ip;
 
@@ -67,7 +67,8 @@ impl FrameAddresses {
             target: ip(&path.remote, v6),
             gue: (path.kind == kind::GUE).then_some(path.remote_port),
         };
-        let tunnel = (path.kind != kind::L2).then_some(tunnel);
+        let tunnel = path.is_tunnel().then_some(tunnel);
+        let mac = if path.kind == kind::NODE { mac ^ DELIVER_BIT } else { mac };
         Self { source_mac: octets(mac), target_mac: [0; 6], vlan: path.vlan, source, target, tunnel }
     }
 }

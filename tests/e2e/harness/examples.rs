@@ -1,10 +1,11 @@
 //! Labs that run a node file and a cluster file, such as those of `redirector/examples/`, and nginx on their hosts.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use redirector::config::CLUSTER_FILE;
@@ -12,7 +13,8 @@ use toml::{Table, Value};
 use xtask::lab::{Config, Lab, Topology, Vip};
 use xtask::traffic::KeptConnection;
 
-use crate::harness::Cluster;
+use crate::harness::backends::TRY;
+use crate::harness::{Cluster, wait_until};
 
 /// The two files of a site.
 #[derive(Clone, Debug)]
@@ -140,4 +142,29 @@ pub(crate) fn with_logs<T>(lab: &Lab, result: Result<T>) -> Result<T> {
         let processes = lab.processes().unwrap_or_default();
         processes.iter().map(|process| format!("\n--- {}\n{}", process.label, process.log_tail())).collect::<String>()
     })
+}
+
+/// Waits until 40 requests in a row work, and reach exactly these hosts. Prints how long requests failed after `fault`.
+pub(crate) fn wait_for_hosts(lab: &Lab, targets: &[SocketAddr], hosts: &[&str], fault: Instant) -> Result<()> {
+    let mut began = Instant::now();
+    wait_until(&format!("requests to {targets:?} reach {hosts:?}"), || {
+        // A failed request starts the row again at once. The pause between polls would count as outage.
+        let mut row = Vec::new();
+        for target in targets.iter().cycle().take(200) {
+            if row.is_empty() {
+                began = Instant::now();
+            }
+            match answering_host(lab, *target, TRY / 2) {
+                Ok(host) => row.push(host),
+                Err(_) if fault.elapsed() < 10 * TRY => row.clear(),
+                Err(_) => break,
+            }
+            if row.len() == 40 {
+                return Ok(row.iter().collect::<BTreeSet<_>>().into_iter().eq(hosts));
+            }
+        }
+        Ok(false)
+    })?;
+    println!("requests reach {hosts:?} after {:.1?}", began - fault);
+    Ok(())
 }

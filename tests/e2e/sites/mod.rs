@@ -3,3 +3,5 @@
 mod convert;
 mod database;
 mod floating;
+mod nat;
+mod two_servers;

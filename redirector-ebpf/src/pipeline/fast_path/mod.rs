@@ -12,7 +12,7 @@ mod parse;
 use super::decide::{Decision, commit, decide};
 use super::subprograms::Subprograms;
 use super::transmit::{self, Link};
-use super::{admission, maglev, old_flow, path};
+use super::{admission, maglev, nat, old_flow, path};
 use crate::abi::{FORWARD_PORT, HEARTBEAT_PORT};
 use crate::flow_hash::{DestinationHash, FlowHash};
 use crate::packet::{Frame, Packet, protocol};
@@ -71,7 +71,10 @@ fn serve<F: Frame, T: Subprograms>(
         Decision::Reopened(..) | Decision::ForwardFinal(_) | Decision::Reset(_) => return None,
     };
     let link = Link::of(tables, packet, path).ok()?;
-    if path.vlan != 0 || path.kind == kind::HOP || node.reply_to_denied != 0 && node.limits_new_flows() {
+    if path.vlan != 0 || path.kind >= kind::HOP || node.reply_to_denied != 0 && node.limits_new_flows() {
+        return None;
+    }
+    if path.kind == kind::NAT && nat::unfinished::is_unfinished(frame, packet) {
         return None;
     }
 
@@ -84,7 +87,8 @@ fn serve<F: Frame, T: Subprograms>(
     if backend != 0 && path::is_syn_or_rst(packet) {
         tables.record_tcp_packet(path::connection_hash(hash, packet), backend, rank, packet.tcp_flags);
     }
-    if transmit::send(frame, packet, path, &link, hash, v6, None).is_none() {
+    let is_ready = path.kind != kind::NAT || nat::translate_plain(frame, packet, path, v6).is_some();
+    if !is_ready || transmit::send(frame, packet, path, &link, hash, v6, None).is_none() {
         tables.count(Reason::ResizeFailed);
         return Some(Verdict { reason: Reason::ResizeFailed, interface: ingress });
     }
@@ -99,7 +103,7 @@ fn serve<F: Frame, T: Subprograms>(
     Some(Verdict { reason, interface: path.interface })
 }
 
-/// Handles a packet without an entry in the service cache. It is not for a VIP if no VIP, prefix or node can match.
+/// Handles a packet without an entry in the service cache. It is not for a VIP if no VIP, prefix, node or reply can match.
 #[inline(always)]
 fn handle_cache_miss<T: Tables>(
     tables: &T,
@@ -111,7 +115,7 @@ fn handle_cache_miss<T: Tables>(
     let (word, bit) = service_cache::vip_filter_bit(destination_hash);
     let between_nodes = packet.tuple.protocol == protocol::UDP
         && (packet.tuple.dport == FORWARD_PORT.to_be() || packet.tuple.dport == HEARTBEAT_PORT.to_be());
-    if node.prefixes != 0 || between_nodes || tables.vip_filter_word(word)? & bit != 0 {
+    if node.prefixes | node.has_nat != 0 || between_nodes || tables.vip_filter_word(word)? & bit != 0 {
         return None;
     }
     tables.count(Reason::NotVip);

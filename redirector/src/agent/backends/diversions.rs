@@ -5,6 +5,7 @@
 //! | the service has got another pool | that pool |
 //! | no backend of its pool serves it | the backup |
 //! | it is closed on some backends, while other services work there | the other backends |
+//! | a backend on another node is silent | the other backends |
 //! | backends are down, and there is no majority to change the Maglev table | the other backends |
 //!
 //! A node diverts a service at once, and reports that. The leader then makes all nodes track its flows, until no node
@@ -182,6 +183,7 @@ pub(crate) fn read_present(maps: &Maps) -> Result<(DesiredTables, BTreeSet<u16>)
             present.service_pools.insert(service.id, service.pool);
         }
     }
+    present.nat_sources = maps.nat_sources.iter().collect::<Result<_, _>>().map_err(read("NAT_SOURCES"))?;
     let closed = present.registry.backends.iter().map(|(id, backend)| (*id, backend.closed_services));
     present.closed_services = closed.filter(|(_, services)| *services != 0).collect();
     Ok((present, on_backup))

@@ -64,6 +64,8 @@ pub(super) struct BackendTracker {
     adopted: Option<(Closed, Time)>,
     /// Backends that are out in the committed state, and those that are joining or in a pool with `one_active`.
     awaited: [Vec<u16>; 2],
+    /// Backends on nodes that drain.
+    resting: Vec<u16>,
     pub(crate) diversions: Diversions,
     pub(crate) contact: Contact,
     roles: Roles,
@@ -270,6 +272,10 @@ impl BackendTracker {
         }
         let mut closed = paths.closed_services();
         closed.extend(adopted.iter().filter(|_| time < *until));
+        // A backend that has died with its node may have taken the leader or the majority along. So nobody waits for them.
+        for id in self.silent_since.keys() {
+            closed.extend(desired.services_on_peer(&backend(id)).into_iter().map(|service| (service, *id)));
+        }
         let [mut unverified, mut verified] = self.awaited.clone();
         unverified.retain(|id| !paths.are_verified(&backend(id).paths));
         verified.retain(|id| paths.are_verified(&backend(id).paths));
@@ -307,7 +313,9 @@ impl BackendTracker {
         self.index = state.index;
         self.warming.clone_from(&state.warming);
         self.awaited = Default::default();
+        self.resting.clear();
         for (name, pool) in &state.pools {
+            self.resting.extend(pool.resting.iter().filter_map(|backend| desired.backend_id(name, backend)));
             for (ids, backends) in self.awaited.iter_mut().zip([&pool.out, &pool.joining]) {
                 ids.extend(backends.iter().filter_map(|backend| desired.backend_id(name, backend)));
             }
@@ -374,6 +382,7 @@ impl BackendTracker {
                 Some(_) if self.panics.contains_key(pool) => "panic",
                 Some(_) => "suspect",
                 None if joining.contains(&id) && !self.is_standby(name) => "joining",
+                None if self.resting.contains(&id) => "draining",
                 None if step.is_some() => "slow-start",
                 None if drains.is_none() && closed.is_some() => "partial",
                 None if drains.is_none() && !paths.have_answered(&maglev_entry.paths) => "unwatched",
@@ -385,6 +394,7 @@ impl BackendTracker {
                 reason: match step {
                     Some(step) => Some(format!("slow start: it has {step}/{WARMTH} of its weight")),
                     None if drains.is_some() => drains.map(DrainStatus::why),
+                    None if state == "draining" => Some("its node drains".to_owned()),
                     None => since
                         .and_then(|_| paths.why_down(&maglev_entry.paths))
                         .or(closed)

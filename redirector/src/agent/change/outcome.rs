@@ -14,6 +14,7 @@ use crate::cluster::state::CommandError;
 use crate::config::{ConfigVersion, Diagnostics, EditError};
 use crate::dataplane::desired::CompileError;
 use crate::dataplane::maps::MapsError;
+use crate::dataplane::program::host_setup::HostSetupError;
 use crate::health::backend::probe::authorities::AuthorityError;
 use crate::health::doctor::latency_check::LatencyCheckError;
 
@@ -204,6 +205,9 @@ pub enum ApplyError {
     /// A map cannot be read or written.
     #[error(transparent)]
     Maps(#[from] MapsError),
+    /// The host cannot be prepared for a backend on this node.
+    #[error(transparent)]
+    HostSetup(#[from] HostSetupError),
     /// The kernel's list of interfaces cannot be read.
     #[error(transparent)]
     Netlink(#[from] netlink::Error),

@@ -48,9 +48,14 @@ impl Agent {
             let name = desired.registry.name(kind::BACKEND, fault.backend.into())?;
             let &(mode, backend) = backends.get(&name.split_once('/')?)?;
             let rank = desired.backends.get(&fault.backend)?.paths.iter().position(|path| *path == fault.path)?;
-            let neighbour = desired.paths.get(&fault.path)?.neighbour;
-            let (next_hop, interface) = desired.registry.next_hop(neighbour)?;
-            let is_resolved = self.data_plane.maps.neighbours.get(&neighbour, 0).is_ok_and(|word| word & RESOLVED != 0);
+            let entry = desired.paths.get(&fault.path)?;
+            let (next_hop, interface, is_resolved) = match desired.registry.next_hop(entry.neighbour) {
+                Some((next_hop, interface)) if !entry.ends_on_node() => {
+                    let word = self.data_plane.maps.neighbours.get(&entry.neighbour, 0);
+                    (next_hop, interface, word.is_ok_and(|word| word & RESOLVED != 0))
+                }
+                _ => (backend.address, config.interfaces.first()?.name.as_str(), true),
+            };
             let path = backend.paths.get(rank)?;
             let case = Case { name, mode, backend, path, interface, next_hop, fault, is_resolved, subnets };
             Some(case.problems(&advertised))
@@ -158,7 +163,9 @@ impl Case<'_> {
         let remote = self.path.remote;
         let fix = match self.mode {
             Mode::L2 => "mode l2 does not cross routers: use mode gue or ipip",
-            Mode::Ipip | Mode::Gue => "its path needs a route over an [[interface]], or the router as next_hop",
+            Mode::Ipip | Mode::Gue | Mode::Nat => {
+                "its path needs a route over an [[interface]], or the router as next_hop"
+            }
         };
         let cause = format!("{remote} is in no subnet of the node, and {fix}");
         self.problem(ProblemKind::BackendBehindRouter, cause, format!("ip route get {remote}"))
@@ -166,7 +173,7 @@ impl Case<'_> {
 
     fn lacks_vip(&self, vip: IpAddr) -> ClusterProblem {
         let (why, command) = match self.mode {
-            Mode::L2 => ("a firewall drops it", format!("ip address add {vip} dev lo")),
+            Mode::L2 | Mode::Nat => ("a firewall drops it", format!("ip address add {vip} dev lo")),
             Mode::Ipip | Mode::Gue => ("its tunnel does not work", "redirector decap --check".to_owned()),
         };
         let cause = format!("it answers at its own address, but not at {vip}: the VIP is missing on its lo, or {why}");

@@ -1,17 +1,19 @@
 //! Finds what is wrong, as far as this node can see it. The view `status` asks each node for its [`Findings`], and joins
-//! them. Only the counters of drops are read without a question.
+//! them. Only the counters of drops and of replies are read without a question.
 
 mod backends;
 mod cluster;
 mod drops;
 mod problem;
+mod replies;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 pub use cluster::{Heard, PeerFault};
 pub(super) use drops::DropWatch;
 pub use problem::{ClusterProblem, PROBLEMS_PER_KIND, ProblemKind, keep_first};
+pub(super) use replies::ReplyWatch;
 use serde::{Deserialize, Serialize};
 
 use super::{Agent, dns};
@@ -31,6 +33,9 @@ pub struct Findings {
     pub has_wrong_heartbeats: bool,
     /// The VIPs for which it answers ARP or ND.
     pub held_vips: BTreeSet<IpAddr>,
+    /// The backends in mode `nat` with recent traffic, and whether it has translated replies of each.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub nat_replies: BTreeMap<String, bool>,
     /// End of the validity of its certificate, in seconds since 1970.
     pub certificate_expires_at_s: Option<u64>,
 }
@@ -47,6 +52,7 @@ impl Agent {
         };
         findings.has_wrong_heartbeats = self.drops.has_wrong_heartbeats();
         findings.held_vips = vip::held(&self.data_plane.maps).unwrap_or_default();
+        findings.nat_replies = self.replies.findings(&self.data_plane.desired);
         let problems = &mut findings.problems;
         problems.extend(self.consensus_problems());
         problems.extend(self.interface_problems());
@@ -135,6 +141,7 @@ mod tests {
             peers: vec![PeerFault { name: "n2".to_owned(), heard: Heard::DataPlane, dial_failure, port: 4201 }],
             has_wrong_heartbeats: true,
             held_vips: [IpAddr::from([192, 0, 2, 1])].into(),
+            nat_replies: BTreeMap::new(),
             certificate_expires_at_s: Some(1_800_000_000),
         };
         let mut golden = Golden::default();

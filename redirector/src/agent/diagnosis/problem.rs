@@ -39,6 +39,7 @@ kinds! {
     BackendBehindRouter "backend-behind-router" "A backend is behind a router, and its path does not cross routers.";
     BackendLacksVip "backend-lacks-vip" "A backend answers at its own address, but not at the VIP.";
     BackendWrongSource "backend-wrong-source" "A UDP server replies from another address than the VIP.";
+    BackendRepliesBypass "backend-replies-bypass" "The replies of a backend in mode `nat` do not pass the nodes.";
     BackendDown "backend-down" "A backend fails its checks for another reason.";
     PathDown "path-down" "A path to a backend fails, and another one serves.";
     DnsFailed "dns-failed" "The DNS name of a pool has no usable answer.";

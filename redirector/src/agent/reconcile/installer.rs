@@ -36,7 +36,7 @@ use crate::dataplane::flows::scan_thread::{FlowScanner, LastScan};
 use crate::dataplane::maps::install::GcStats;
 use crate::dataplane::maps::{Maps, install};
 use crate::dataplane::program::log::BpfLog;
-use crate::dataplane::program::{attach, load, offloads};
+use crate::dataplane::program::{attach, host_setup, load, offloads};
 use crate::health::host::{Neighbours, Unresolved};
 
 /// The data plane of this host. It continues without this value.
@@ -162,6 +162,7 @@ impl DataPlane {
         one_active::carry_over(&mut desired, adopted);
         let refreshed_by_agent = next_hops::resolve(&next_hops::added(&BTreeMap::new(), &desired.neighbours)).await;
         next_hops::learn(&mut maps, &desired, &BTreeMap::new()).await;
+        host_setup::keep_local_vips(&directory, &desired.local_vips())?;
         install::install(&mut maps, &desired)?;
         desired.forget_old_names();
         claim.hand_over(&directory, &programs)?;
@@ -267,11 +268,19 @@ impl DataPlane {
         let is_used: HashSet<&NextHop> = desired.neighbours.values().collect();
         self.refreshed_by_agent.retain(|hop| is_used.contains(hop));
         self.refreshed_by_agent.extend(refreshed_by_agent);
+        // Until the maps have changed, packets for the earlier VIPs pass too.
+        let (local_vips, earlier) = (desired.local_vips(), self.desired.local_vips());
+        if !local_vips.is_subset(&earlier) {
+            host_setup::keep_local_vips(&self.directory, &(&local_vips | &earlier))?;
+        }
         // After a failed write, nobody knows what the maps hold.
         let before =
             if std::mem::replace(&mut self.is_incomplete, true) { &DesiredTables::default() } else { &self.desired };
         install::install_after(&mut self.maps, &desired, before)?;
         self.is_incomplete = false;
+        if !earlier.is_subset(&local_vips) {
+            host_setup::keep_local_vips(&self.directory, &local_vips)?;
+        }
         desired.forget_old_names();
         if self.desired.backends.keys().ne(desired.backends.keys()) {
             self.audit.forget();

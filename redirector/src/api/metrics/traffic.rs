@@ -89,6 +89,10 @@ pub(super) fn backends(out: &mut Encoder, backends: &[Backend]) -> fmt::Result {
     t.gauge("backend_flows", "Its tracked flows at the last scan.", |row| row.flows)?;
     t.counter("backend_packets", "Packets sent to a backend.", |row| row.packets)?;
     t.counter("backend_bytes", "Bytes sent to a backend.", |row| row.bytes)?;
+    // Only backends in mode `nat` have them.
+    let mut t = out.table(backends.iter().filter(|row| row.reply_packets > 0), ["pool", "backend"], labels);
+    t.counter("backend_reply_packets", "Replies of a backend that were translated.", |row| row.reply_packets)?;
+    t.counter("backend_reply_bytes", "Bytes of these replies.", |row| row.reply_bytes)?;
     let drains = backends.iter().filter_map(|row| Some((row, row.health.as_ref()?.drain.as_ref()?)));
     let mut t = out.table(drains, ["pool", "backend"], |(row, _)| labels(row));
     t.gauge("drain_flows", "Flows left on a draining backend, on all nodes.", |(_, drain)| drain.flows)?;

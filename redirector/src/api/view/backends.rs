@@ -36,6 +36,9 @@ pub struct Backend {
     pub flows: usize,
     pub packets: u64,
     pub bytes: u64,
+    /// Its replies that this node has translated, in mode `nat`.
+    pub reply_packets: u64,
+    pub reply_bytes: u64,
     /// State of the backend. `None`: the agent does not answer.
     pub health: Option<BackendStatus>,
 }
@@ -78,7 +81,8 @@ fn list(source: &dyn Source, local: &LocalMaps) -> Result<Vec<(u16, Backend)>, M
         let Share { current, leaving, whole } = shares.get(id).copied().unwrap_or_default();
         let current = if row.rejects_new_flows() { 0 } else { current };
         let paths: Vec<u16> = row.paths.into_iter().filter(|path| *path != 0).collect();
-        let traffic = sum(traffic.get(usize::from(*id)).copied().unwrap_or_default());
+        let [by_path @ .., replies] = traffic.get(usize::from(*id)).copied().unwrap_or_default();
+        let traffic = sum(by_path);
         let backend = Backend {
             pool,
             name,
@@ -92,6 +96,8 @@ fn list(source: &dyn Source, local: &LocalMaps) -> Result<Vec<(u16, Backend)>, M
             flows: flows.on(*id),
             packets: traffic.packets,
             bytes: traffic.bytes,
+            reply_packets: replies.packets,
+            reply_bytes: replies.bytes,
             health: None,
         };
         backends.push((*id, backend));

@@ -93,6 +93,10 @@ impl Names {
 
     /// Returns a next hop's address.
     pub(crate) fn neighbour(&self, id: u32) -> String {
+        // The path to a backend on this node has none.
+        if id == 0 {
+            return "-".to_owned();
+        }
         let name = self.name(kind::NEIGHBOUR, id);
         name.split_once('%').map_or(name.clone(), |(address, _)| address.to_owned())
     }
@@ -139,6 +143,9 @@ pub(crate) fn mode(kind: u8) -> &'static str {
         carried::L2 => "l2",
         carried::IPIP => "ipip",
         carried::GUE => "gue",
+        carried::NAT => "nat",
+        carried::NODE => "node",
+        carried::LOCAL => "local",
         _ => "hop",
     }
 }

@@ -14,6 +14,7 @@ use redirector_ebpf::pipeline::{self, PacketContext, maglev, owner, path};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::kind as carriage;
+use redirector_ebpf::tables::service::option;
 use redirector_ebpf::tables::{Backend, BackendState, DenyReason, Path, Slot, Tables};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -213,7 +214,12 @@ impl Explanation {
             notes: Vec::new(),
         };
         explanation.notes = notes(tables, &explanation, is_forwarded);
-        if service.is_some_and(|service| service.dscp == 0 && query.dscp != 0) {
+        if let Some(path) = path.filter(|path| path.kind == carriage::NAT) {
+            let port = if path.remote_port == 0 { query.destination.port() } else { u16::from_be(path.remote_port) };
+            let backend = SocketAddr::new(ip(&path.remote, path.outer_v6 != 0), port);
+            explanation.notes.push(format!("the destination becomes {backend}; replies must pass a node"));
+        }
+        if service.is_some_and(|service| !service.has(option::DSCP) && query.dscp != 0) {
             explanation
                 .notes
                 .push("the service ignores the DSCP: set `priority_from_dscp = true` to use it".to_owned());
@@ -324,7 +330,7 @@ fn next_hop(tables: &MemoryTables, names: &Names, path: &Path) -> NextHop {
         vlan: (path.vlan != 0).then_some(path.vlan),
         address: names.neighbour(path.neighbour),
         mac: mac(tables.neighbour(path.neighbour)),
-        remote: (path.kind != carriage::L2).then(|| ip(&path.remote, path.outer_v6 != 0)),
+        remote: path.is_tunnel().then(|| ip(&path.remote, path.outer_v6 != 0)),
     }
 }
 

@@ -10,6 +10,7 @@ use redirector_ebpf::packet::Packet;
 use redirector_ebpf::pipeline::flow::tuple_index;
 use redirector_ebpf::pipeline::service;
 use redirector_ebpf::tables::names::kind;
+use redirector_ebpf::tables::service::option;
 use redirector_ebpf::tables::{LocalNode, Path};
 
 use super::query::Query;
@@ -33,6 +34,10 @@ pub(super) fn read(maps: &Maps, names: &Names, query: &Query) -> Result<MemoryTa
     let packet = Packet { v6: query.v6(), tuple: query.tuple(), ..Packet::default() };
     let vip = service::find_vip(&tables, &packet).ok();
     let Some(service) = vip.and_then(|vip| service::find(&tables, &vip, &packet)) else { return Ok(tables) };
+    if service.has(option::RESTRICTED) {
+        let clients = maps.clients.iter().map(|entry| entry.map(|(key, v6)| ((key.prefix_len(), key.data()), v6)));
+        tables.desired.clients = clients.collect::<Result<_, _>>().map_err(reading("CLIENTS"))?;
+    }
     let diversion = maps.diversions.get(&u32::from(service.id), 0).map_err(reading("DIVERSIONS"))?;
     tables.desired.diversions.insert(service.id, diversion);
     let pools = [service.pool, diversion.home_pool];

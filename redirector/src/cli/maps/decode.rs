@@ -1,6 +1,6 @@
 //! Decodes the entries of all maps.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail};
@@ -8,12 +8,12 @@ use aya::Pod;
 use aya::maps::{Array, Map, MapData, MapError, PerCpuArray};
 use redirector_base::clock::now;
 use redirector_base::node::NodeId;
-use redirector_ebpf::abi::{INTERFACES_MAX, program};
+use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::WAYS;
 use redirector_ebpf::tables::names::kind;
-use redirector_ebpf::tables::path::{alive, kind as carried};
+use redirector_ebpf::tables::path::alive;
 use redirector_ebpf::tables::service_cache::ServiceCacheEntry;
 use redirector_ebpf::tables::{
     AliveNodes, Backend, BackendState, Diversion, ForwardedBy, FragmentKey, LocalNode, MaglevEntry, NeighbourKey, Path,
@@ -64,7 +64,8 @@ impl Decoder {
                 let programs: Array<_, u32> = Array::try_from(Map::Array(self.pin("PROGRAMS")?))?;
                 let set = (0..programs.len()).filter_map(move |place| Some((place, programs.get(&place, 0).ok()?)));
                 Box::new(set.map(|(place, id)| {
-                    entry(if place == program::TRANSMIT { "transmit" } else { "slow-path" }, json!({"program": id}))
+                    let name = load::SHARED_PROGRAMS.iter().find(|(known, _)| *known == place).map(|(_, name)| *name);
+                    entry(name.unwrap_or_default(), json!({"program": id}))
                 }))
             }
             "INTERFACES" => array("INTERFACES", maps.interfaces.iter(), |index, interface: XdpInterface| {
@@ -104,6 +105,17 @@ impl Decoder {
                     .into_iter()
                     .map(|(key, bits, line)| entry(self.service_key(&key, bits), self.service(&line))),
             ),
+            "CLIENTS" => hash("CLIENTS", maps.clients.iter(), |key, v6| {
+                let ([service, words @ ..], length) = (key.data(), key.prefix_len().saturating_sub(u32::BITS));
+                let prefix = format!("{}/{length}", ip(&Address { words }, v6 != 0));
+                entry(prefix, json!({"service": names.service(service as u16)}))
+            })?,
+            "NAT_SOURCES" => hash("NAT_SOURCES", maps.nat_sources.iter(), |key, source| {
+                let socket = |address, port| SocketAddr::new(ip(address, key.v6 != 0), u16::from_be(port));
+                let value =
+                    json!({"source": socket(&source.vip, source.port), "backend": names.backend_if(source.backend)});
+                entry(format!("{} {}", protocol(key.protocol), socket(&key.address, key.port)), value)
+            })?,
             "DIVERSIONS" => array("DIVERSIONS", maps.diversions.iter(), |index, row: Diversion| {
                 let substitutes: Vec<_> = row.substitutes.into_iter().filter_map(|id| names.backend_if(id)).collect();
                 let (service, home) = (names.service(index as u16), names.pool(row.home_pool));
@@ -152,7 +164,7 @@ impl Decoder {
                 let forwarded_by = ForwardedBy(forwarded_by);
                 entry(
                     mac(word).unwrap_or_default(),
-                    json!({"node": names.node(NodeId(forwarded_by.sender())), "final": forwarded_by.is_final()}),
+                    json!({"node": names.node(NodeId(forwarded_by.sender())), "final": forwarded_by.is_final(), "delivered": forwarded_by.is_delivered()}),
                 )
             })?,
             "BACKENDS" => array("BACKENDS", maps.backends.iter(), |index, row: Backend| {
@@ -308,7 +320,7 @@ impl Decoder {
 
     fn path(&self, name: Option<String>, path: &Path) -> Value {
         let v6 = path.outer_v6 != 0;
-        let tunnel = path.kind != carried::L2;
+        let tunnel = path.is_tunnel();
         json!({
             "name": name, "mode": mode(path.kind), "interface": self.names.interface(path.interface),
             "vlan": (path.vlan != 0).then_some(path.vlan), "next_hop": self.names.neighbour(path.neighbour),

@@ -1,6 +1,7 @@
 //! The effect of each command on the state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use redirector_base::node::NodeId;
@@ -14,6 +15,14 @@ use crate::dataplane::slots::Ranks;
 
 /// Applies a command as a whole, or changes nothing.
 pub(super) fn apply(state: &mut ClusterState, index: LogIndex, command: &Command) -> Result<(), CommandError> {
+    change(state, index, command)?;
+    if matches!(command, Command::Apply(_) | Command::Drain(_) | Command::Undrain(_) | Command::Leave(_)) {
+        rest_backends(state, index);
+    }
+    Ok(())
+}
+
+fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Result<(), CommandError> {
     match command {
         Command::Apply(change) => configure(state, index, change),
         Command::PlanVips(vips) => plan_vips(state, vips),
@@ -211,6 +220,22 @@ fn set_pools(
         }
     }
     Ok(())
+}
+
+/// Takes new flows from the backends on draining nodes, and gives them back to the others.
+fn rest_backends(state: &mut ClusterState, index: LogIndex) {
+    let objects = &state.config.content.objects;
+    let members = objects.members().iter().filter(|one| state.members.get(&one.id).is_some_and(|one| one.draining));
+    let addresses: Vec<IpAddr> = members.map(|member| member.address).collect();
+    for config in objects.pools() {
+        let backends = config.backends.iter().filter(|backend| addresses.contains(&backend.address));
+        let resting: BTreeSet<String> = backends.map(|backend| backend.name.clone()).collect();
+        if let Some(pool) = state.pools.get_mut(&config.name).filter(|pool| pool.resting != resting) {
+            let pool = Arc::make_mut(pool);
+            pool.resting = resting;
+            pool.lead(warming(&state.warming, &config.name), index);
+        }
+    }
 }
 
 /// Returns the slow-start steps of a pool's backends.

@@ -79,6 +79,7 @@ impl Content {
         let backend = |(name, weight): (String, u32)| BackendConfig {
             name,
             address,
+            port: None,
             weight: weight.max(1),
             state: if weight == 0 { BackendState::Draining } else { BackendState::Active },
             paths: vec![PathConfig::direct(address)],

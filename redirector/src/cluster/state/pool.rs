@@ -49,6 +49,9 @@ pub struct Pool {
     pub out: BTreeSet<String>,
     /// Added backends before their first good check. They get no flows either.
     pub joining: BTreeSet<String>,
+    /// Backends on nodes that drain. They get new flows only if no other backend can.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub resting: BTreeSet<String>,
     /// The table before the first unfinished change.
     pub base: PoolWeights,
     /// Size of that table in entries. It never shrinks.
@@ -197,7 +200,17 @@ impl Pool {
     pub fn settled(definition: PoolWeights, since: LogIndex) -> Self {
         let (configured, out, joining) = (definition.clone(), BTreeSet::new(), BTreeSet::new());
         let size = definition.size() as u32;
-        Self { configured, out, joining, size, base: definition, steps: Vec::new(), since, one_active: None }
+        Self {
+            configured,
+            out,
+            joining,
+            resting: BTreeSet::new(),
+            size,
+            base: definition,
+            steps: Vec::new(),
+            since,
+            one_active: None,
+        }
     }
 
     /// Returns its active backend, if it has `one_active` and serves.
@@ -351,7 +364,10 @@ impl Pool {
             _ => own.saturating_mul(scale),
         };
         let target = self.configured.0.iter().map(|(name, &own)| (name.clone(), weight(name, own)));
-        let target = PoolWeights(target.collect());
+        let mut target = PoolWeights(target.collect());
+        if target.0.iter().any(|(name, &weight)| weight > 0 && !self.resting.contains(name)) {
+            target.0.iter_mut().filter(|(name, _)| self.resting.contains(*name)).for_each(|(_, weight)| *weight = 0);
+        }
         if target.0.values().all(|&weight| weight == 0) { self.configured.clone() } else { target }
     }
 

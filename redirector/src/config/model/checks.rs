@@ -65,6 +65,9 @@ impl ServiceCheckTiming {
     /// Finds a dead host within a second. So a client's first TCP retransmission reaches another one.
     pub const DEFAULT: Self = Self { interval: Duration::from_millis(500), fall: 3 };
 
+    /// The default for backends on nodes. A site of two servers has no third to which a client could turn.
+    pub const ON_NODES: Self = Self { interval: Duration::from_millis(150), fall: 3 };
+
     /// Greatest number of checks that a node sends per second.
     const MAX_PER_SECOND: f64 = 5000.0;
 

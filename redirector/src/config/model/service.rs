@@ -112,6 +112,9 @@ pub struct ServiceConfig {
     pub hash: HashBy,
     /// Number of bits of an IPv6 address that count as the client, with [`HashBy::Client`].
     pub client_prefix: u8,
+    /// The prefixes of the clients that may use it. Empty: all may.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub clients: Vec<Prefix>,
     /// Name of the pool.
     pub pool: String,
 }
@@ -224,6 +227,15 @@ pub enum Mode {
     Ipip,
     /// Generic UDP encapsulation.
     Gue,
+    /// XDP translates the destination. The backend routes its replies through a node, which translates them back.
+    Nat,
+}
+
+impl Mode {
+    /// Returns whether packets get outer headers.
+    pub fn is_tunnel(self) -> bool {
+        matches!(self, Self::Ipip | Self::Gue)
+    }
 }
 
 /// A host that serves flows.
@@ -232,8 +244,11 @@ pub enum Mode {
 pub struct BackendConfig {
     /// Unique in the pool. The Maglev table is computed from the names.
     pub name: String,
-    /// Its address.
+    /// Its address. With that of a member, it runs on that node.
     pub address: IpAddr,
+    /// Its port in mode `nat`. `None`: that of the service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
     /// Share of the Maglev entries, relative to the other backends.
     pub weight: u32,
     /// Whether it gets new flows.

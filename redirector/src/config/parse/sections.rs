@@ -351,10 +351,17 @@ fn service(mut r: Reader<'_>) -> ServiceConfig {
         stateful: r.flag("stateful").unwrap_or(false),
         hash,
         client_prefix: client_prefix.unwrap_or(*CLIENT_PREFIXES.end()),
+        clients: clients(&mut r),
         pool: r.must("pool", pool, String::new(), "add the name of a [[pool]]"),
     };
     r.done();
     service
+}
+
+fn clients(r: &mut Reader<'_>) -> Vec<Prefix> {
+    let fix =
+        "write a list of prefixes, as in clients = [\"192.0.2.0/24\"], or remove it: then all clients are allowed";
+    r.item("clients").and_then(|item| item.list(fix, |prefix| prefix.parsed(values::prefix))).unwrap_or_default()
 }
 
 fn ports_of(r: &mut Reader<'_>, protocol: Option<Protocol>) -> Vec<PortRange> {
@@ -411,9 +418,15 @@ fn backend(mut r: Reader<'_>, mode: Mode) -> BackendConfig {
     if paths.is_empty() {
         paths.push(PathConfig::direct(address));
     }
+    let port = r.number("port", 1..=u16::MAX);
+    if port.is_some() && mode != Mode::Nat {
+        let fix = "set mode = \"nat\" in the pool, or let the backend listen at the service's port";
+        r.wrong("port", InvalidValue::new("only mode \"nat\" can change the port", fix));
+    }
     let backend = BackendConfig {
         name: r.must("name", name, String::new(), "add a name, unique in the pool"),
         address,
+        port,
         weight: weight(&mut r, "write 1 to 65535, or use state = \"draining\""),
         state: r.choice("state").unwrap_or(BackendState::Active),
         paths,
@@ -441,8 +454,8 @@ fn path(mut r: Reader<'_>, mode: Mode, backend: IpAddr) -> PathConfig {
         source: r.parsed("source", values::vip),
         mtu: r.number("mtu", 576..=65_535),
     };
-    for name in ["remote", "source"].into_iter().filter(|name| mode == Mode::L2 && r.has(name)) {
-        let message = format!("{name:?} has no effect in mode \"l2\": there is no tunnel");
+    for name in ["remote", "source"].into_iter().filter(|name| !mode.is_tunnel() && r.has(name)) {
+        let message = format!("{name:?} has no effect in this mode: there is no tunnel");
         r.wrong(name, InvalidValue::new(message, "remove it, or set the pool's mode to \"ipip\" or \"gue\""));
     }
     r.done();

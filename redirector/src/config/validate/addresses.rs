@@ -1,4 +1,4 @@
-//! Addresses that other fields must not use: VIPs may not cover what nodes must reach, and no backend runs on a node.
+//! Addresses that other fields must not use: VIPs may not cover what nodes must reach, and backends on nodes must be reachable.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use redirector_base::node::NodeId;
 
 use crate::config::parse::diagnostic::DiagnosticCollector;
-use crate::config::{BackendConfig, Config, PoolConfig};
+use crate::config::{BackendConfig, Config, Forward, Mode, PathConfig, PoolConfig};
 
 /// Reports VIPs that are or cover an address of a node, witness, router, next hop or backend. XDP would take all packets
 /// to it.
@@ -28,23 +28,36 @@ pub(crate) fn check(config: &Config, notes: &DiagnosticCollector) {
     }
 }
 
-/// Reports backends with the address of a node. The node's XDP program takes the packets that other nodes send there, so
-/// only the connections that this node itself balances would work.
+/// Reports backends on nodes that other nodes could not deliver packets to.
 pub(super) fn check_backends(config: &Config, notes: &DiagnosticCollector) {
     let mut nodes = BTreeMap::new();
     for member in &config.members {
-        nodes.insert(member.address, member.id);
-        nodes.extend(member.links.iter().map(|link| (link.address, member.id)));
+        nodes.insert(member.address, member);
+        nodes.extend(member.links.iter().map(|link| (link.address, member)));
     }
     nodes.remove(&IpAddr::from([0, 0, 0, 0]));
+    let has_routers = config.members.iter().any(|member| member.forward == Forward::Udp);
     for (pool_index, pool) in config.pools.iter().enumerate() {
         for (index, backend) in pool.backends.iter().enumerate() {
-            let Some(id) = nodes.get(&backend.address) else { continue };
+            let Some(member) = nodes.get(&backend.address) else { continue };
+            let (problem, fix) = if backend.address != member.address {
+                ("but not that of its [[member]]", format!("write \"{}\"", member.address))
+            } else if pool.mode != Mode::L2 {
+                ("and a backend on a node needs mode \"l2\"", "put it into a pool of that mode".to_owned())
+            } else if backend.paths != [PathConfig::direct(backend.address)] {
+                ("so its path is that of the [[member]]", "remove its [[pool.backend.path]]".to_owned())
+            } else if has_routers {
+                ("and backends on nodes need all nodes in one segment", "run the service on another host".to_owned())
+            } else {
+                continue;
+            };
             let field = format!("pool[{pool_index}].backend[{index}].address");
             if !notes.is_wrong(&field) {
-                let message =
-                    format!("{} is the address of node {id}, and a node cannot be a backend", backend.address);
-                notes.report(&field, message, "run the service on another host");
+                notes.report(
+                    &field,
+                    format!("{} is an address of node {}, {problem}", backend.address, member.id),
+                    fix,
+                );
             }
         }
     }

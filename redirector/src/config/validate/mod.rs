@@ -3,6 +3,7 @@
 mod addresses;
 pub(crate) mod detection_time;
 mod floating;
+mod nat;
 pub(crate) mod warnings;
 
 use std::collections::hash_map::Entry;
@@ -36,6 +37,7 @@ pub(super) fn check(config: &Config, notes: &DiagnosticCollector) {
     ingress(config, notes);
     floating::check(config, notes);
     services(config, notes);
+    nat::check(config, notes);
     let backups: HashMap<&str, bool> =
         config.pools.iter().map(|pool| (pool.name.as_str(), pool.backup.is_some())).collect();
     for (index, pool) in config.pools.iter().enumerate() {
@@ -254,6 +256,13 @@ fn services(config: &Config, notes: &DiagnosticCollector) {
                 format!("add [[vip]] with address = \"{}\", correct the address, or remove the service", service.vip);
             notes.report(&format!("service[{index}].vip"), format!("there is no [[vip]] {}", service.vip), fix);
         }
+        let is_v4 = service.vip.address().is_ipv4();
+        if let Some(other) = service.clients.iter().find(|prefix| prefix.address().is_ipv4() != is_v4)
+            && !notes.is_wrong(&format!("service[{index}].vip"))
+        {
+            let message = format!("{other} and the VIP {} are of different families", service.vip);
+            notes.report(&format!("service[{index}].clients"), message, "list it in a service of the other family");
+        }
         if !pools_unread && !pools.contains(service.pool.as_str()) {
             let message = format!("there is no pool {:?}", service.pool);
             notes.report(
@@ -325,7 +334,7 @@ fn paths_are_sound(mode: Mode, backend: &BackendConfig, field: impl Fn(usize) ->
         if backend.paths[..index].contains(path) {
             notes.report(&field(index), "the path is listed twice", "remove one of the two");
         }
-        let Some(source) = path.source.filter(|_| mode != Mode::L2) else { continue };
+        let Some(source) = path.source.filter(|_| mode.is_tunnel()) else { continue };
         let source_field = format!("{}.source", field(index));
         if source.address().is_ipv4() != path.remote.is_ipv4() {
             let message = format!("source {source} and far end {} are of different families", path.remote);

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::config::{Config, Mode, PoolConfig, Prefix};
+use crate::config::{Config, PoolConfig, Prefix};
 
 /// Returns a warning for each such setting. `addresses` are those of this host, with their prefix lengths.
 pub fn warnings(config: &Config, addresses: &[(IpAddr, u8)]) -> Vec<String> {
@@ -13,7 +13,7 @@ pub fn warnings(config: &Config, addresses: &[(IpAddr, u8)]) -> Vec<String> {
         }
     }
     let has_checks = |pool: &PoolConfig| pool.health.service_check.is_some() || pool.probe.is_some();
-    let tunnels = config.pools.iter().filter(|pool| pool.mode != Mode::L2 && !has_checks(pool));
+    let tunnels = config.pools.iter().filter(|pool| pool.mode.is_tunnel() && !has_checks(pool));
     let tunnels = tunnels.map(|pool| pool.name.as_str());
     if config.cluster.path_heartbeat_key.is_none()
         && let Some(pools) = listed(tunnels.collect())

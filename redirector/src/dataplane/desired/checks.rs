@@ -77,8 +77,8 @@ pub struct Target {
     pub next_hop: IpAddr,
     /// The path's interface.
     pub interface: String,
-    /// Whether the path uses a VLAN.
-    pub is_tagged: bool,
+    /// Whether the kernel's routes choose the interface: the path uses a VLAN, or ends on this host.
+    pub follows_routes: bool,
     /// The interface's MAC address.
     pub mac: [u8; 6],
     /// The user as which a command runs.
@@ -92,7 +92,7 @@ impl Target {
     pub fn local(probe: ProbeConfig, is_v6: bool, check_user: &str) -> Self {
         let address = if is_v6 { Ipv6Addr::LOCALHOST.into() } else { Ipv4Addr::LOCALHOST.into() };
         let (interface, check_user) = ("lo".to_owned(), check_user.to_owned());
-        Self { probe, address, next_hop: address, interface, is_tagged: false, mac: [0; 6], check_user, vips: None }
+        Self { probe, address, next_hop: address, interface, follows_routes: false, mac: [0; 6], check_user, vips: None }
     }
 }
 

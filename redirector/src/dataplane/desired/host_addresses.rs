@@ -1,19 +1,22 @@
 //! Checks the VIPs of a configuration against the addresses of this host.
 
+use std::fs;
 use std::net::{IpAddr, UdpSocket};
 
 use redirector_base::netlink::Interface;
 
 use super::CompileError;
-use crate::config::{Advertise, Config, DefaultAction, Echo, ProbeKind};
+use crate::config::{Advertise, Config, DefaultAction, Echo, InterfaceConfig, Mode, ProbeKind};
 
 /// Checks that the addresses in a configuration fit this host.
 ///
 /// # Errors
-/// [`CompileError::NotHere`], [`CompileError::OwnAddress`], [`CompileError::NotAccepted`].
+/// [`CompileError::NotHere`], [`CompileError::OwnAddress`], [`CompileError::NoForwarding`],
+/// [`CompileError::NotAccepted`].
 pub(crate) fn check(config: &Config, interfaces: &[Interface]) -> Result<(), CompileError> {
     check_member(config, interfaces)?;
     check_own(config, interfaces)?;
+    check_forwarding(config)?;
     // A socket can bind to an address only if the kernel accepts packets to it.
     check_accepted(config, |address| UdpSocket::bind((address, 0)).is_ok())
 }
@@ -45,6 +48,26 @@ fn check_own(config: &Config, interfaces: &[Interface]) -> Result<(), CompileErr
             if let Some(vip) = config.vips.iter().find(|vip| vip.address.contains(address)) {
                 return Err(CompileError::OwnAddress { vip: vip.address, address, interface: interface.name.clone() });
             }
+        }
+    }
+    Ok(())
+}
+
+/// Rejects mode `nat` on a host that does not forward. The agent does not switch that on: it opens the host's other
+/// networks too, and an IPv6 router ignores router advertisements.
+fn check_forwarding(config: &Config) -> Result<(), CompileError> {
+    for (v6, family, setting) in
+        [(false, "ipv4", "net.ipv4.ip_forward"), (true, "ipv6", "net.ipv6.conf.all.forwarding")]
+    {
+        let is_off = |interface: &InterfaceConfig| {
+            let file = format!("/proc/sys/net/{family}/conf/{}/forwarding", interface.name);
+            fs::read_to_string(file).is_ok_and(|value| value.trim() == "0")
+        };
+        let mut pools = config.pools.iter().filter(|pool| pool.mode == Mode::Nat);
+        if let Some(pool) = pools.find(|pool| pool.backends.iter().any(|backend| backend.address.is_ipv6() == v6))
+            && config.interfaces.iter().all(is_off)
+        {
+            return Err(CompileError::NoForwarding { pool: pool.name.clone(), setting });
         }
     }
     Ok(())

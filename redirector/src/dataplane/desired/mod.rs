@@ -4,6 +4,8 @@ pub mod checks;
 mod cluster;
 pub(crate) mod host_addresses;
 pub mod ids;
+mod nat;
+mod on_nodes;
 mod pools;
 mod probe_target;
 pub mod routes;
@@ -22,8 +24,8 @@ use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::names::{NameKey, kind as named};
 use redirector_ebpf::tables::{
-    AliveNodes, Backend, BackendState, Diversion, LocalNode, MaglevEntry, NeighbourKey, Path, Service, ServiceKey,
-    Slot, Vip, XdpInterface,
+    AliveNodes, Backend, BackendState, Diversion, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, Path,
+    Service, ServiceKey, Slot, Vip, XdpInterface,
 };
 pub use services::own_addresses;
 
@@ -152,6 +154,9 @@ pub struct DesiredTables {
     pub services: HashMap<ServiceKey, Service>,
     /// By key and prefix length, of 64 bits.
     pub ranges: HashMap<(ServiceKey, u32), Service>,
+    /// By prefix length, and the service's id with the address. The value is 1 for IPv6.
+    pub clients: HashMap<(u32, [u32; 5]), u8>,
+    pub nat_sources: HashMap<NatKey, NatSource>,
     pub pools: DesiredPools,
     /// From what the entries of the pools were computed.
     pub pool_inputs: PoolInputs,
@@ -231,6 +236,24 @@ pub enum CompileError {
         /// The VIP.
         Prefix,
     ),
+    /// A backend has an address of this node by which its peers do not know it.
+    #[error("backend {backend} has an address of this node: write that of its [[member]], {member}")]
+    NotMemberAddress {
+        /// The backend's address.
+        backend: IpAddr,
+        /// The member's address.
+        member: IpAddr,
+    },
+    /// The kernel gives XDP no routes for translated replies.
+    #[error(
+        "pool `{pool}` has mode `nat`, and this node does not forward: run `sysctl -w {setting}=1`, and make that last"
+    )]
+    NoForwarding {
+        /// The pool.
+        pool: String,
+        /// The sysctl.
+        setting: &'static str,
+    },
     /// A probe runs a program that this node does not allow.
     #[error(
         "pool `{pool}` probes by `{program}`, which this node does not allow: add it to `check_commands` in [node], and \
@@ -307,6 +330,8 @@ pub fn compile_after(
     desired.members(config, links)?;
     desired.pools(config, links, before)?;
     desired.services(config, links)?;
+    desired.mark_local_vips(config, before);
+    desired.add_nat_sources(config, before);
     desired.add_next_hops();
     Ok(desired)
 }

@@ -13,17 +13,20 @@ use redirector_ebpf::tables::{Backend, Path, XdpInterface};
 use super::probe_target::{check_vip_sources, far_end, services_by_pool, vips};
 use super::{CompileError, DesiredPool, DesiredTables, Links, PathChecks, PathMonitor, paths_size, source};
 use crate::config::{
-    BackendState, BfdConfig, ClusterConfig, Config, HeartbeatTiming, MapSizesConfig, Mode, NodeConfig, PathConfig,
-    PoolConfig, ProbeKind, Protocol, ServiceConfig,
+    BackendState, BfdConfig, ClusterConfig, Config, HeartbeatTiming, MapSizesConfig, MemberConfig, Mode, NodeConfig,
+    PathConfig, PoolConfig, ProbeKind, Protocol, ServiceCheckTiming, ServiceConfig,
 };
 use crate::dataplane::desired::checks::{CheckedHost, CheckedService, Expected, SERVICES_MAX, ServiceChecks};
 use crate::dataplane::desired::ids::Registry;
 use crate::dataplane::maglev;
 use crate::dataplane::maglev::Member;
-use crate::dataplane::maps::address::address;
+use crate::dataplane::maps::address::{address, ip};
 
 /// All flows that are not idle show up within this time after a change.
 const SETTLE_TIME: Duration = Duration::from_secs(60);
+
+/// The interface `lo`. It has this index in every network namespace.
+const LOOPBACK: XdpInterface = XdpInterface { mac: 0, ifindex: 1, mtu: 0 };
 
 /// Rejects a probe that runs a program which only another node allows.
 fn check_command(config: &Config, pool: &PoolConfig) -> Result<(), CompileError> {
@@ -70,6 +73,15 @@ fn checked_services(services: &[&ServiceConfig], registry: &Registry) -> Vec<(u1
     checked
 }
 
+/// Returns a service as the end of a path gets its packets.
+fn as_translated(service: &CheckedService, path: &Path) -> CheckedService {
+    if path.kind != carried::NAT {
+        return *service;
+    }
+    let port = if path.remote_port == 0 { service.port } else { u16::from_be(path.remote_port) };
+    CheckedService { vip: ip(&path.remote, path.outer_v6 != 0), port, ..*service }
+}
+
 /// From what the entries of all pools were computed.
 #[derive(Clone, Debug, Default)]
 pub struct PoolInputs {
@@ -86,6 +98,7 @@ struct SharedInput {
     map_sizes: MapSizesConfig,
     heartbeat: HeartbeatTiming,
     bfds: Vec<BfdConfig>,
+    members: Vec<MemberConfig>,
     interfaces: Vec<XdpInterface>,
     links: Links,
 }
@@ -113,6 +126,7 @@ impl DesiredTables {
             map_sizes: config.map_sizes.clone(),
             heartbeat: config.liveness.heartbeat,
             bfds: config.bfds.clone(),
+            members: config.members.clone(),
             interfaces: self.interfaces.clone(),
             links: self.host_interfaces.clone(),
         });
@@ -185,7 +199,10 @@ impl DesiredTables {
             let mut paths = [0; PATHS];
             for (rank, path) in backend.paths.iter().take(PATHS).enumerate() {
                 let interface = path.interface_on(config);
-                let path_entry = self.path(pool, path, interface, links)?;
+                let (path_entry, interface) = match self.path_to_node(config, pool, backend.address)? {
+                    Some(on_node) => on_node,
+                    None => (self.path(pool, path, backend.port, interface, links)?, interface),
+                };
                 let size = paths_size(config);
                 paths[rank] = self.registry.assign_path(&format!("{name}/{}", rank + 1), &path_entry, size)?;
                 put(&mut self.paths, paths[rank], path_entry);
@@ -284,7 +301,7 @@ impl DesiredTables {
             None => bfd.peer == target,
         };
         let monitor = |source| PathMonitor { path: Path { mtu: 0, ..*path_entry }, source, target };
-        let sends_heartbeats = config.cluster.path_heartbeat_key.is_some();
+        let sends_heartbeats = config.cluster.path_heartbeat_key.is_some() && !path_entry.ends_on_node();
         PathChecks {
             monitor: source(links, interface, target).ok().filter(|_| sends_heartbeats).map(monitor),
             heartbeats: pool.health.heartbeat.unwrap_or(config.liveness.heartbeat),
@@ -306,14 +323,21 @@ impl DesiredTables {
         services: &[(u16, CheckedService)],
         links: &Links,
     ) -> Option<ServiceChecks> {
-        let timing = pool.health.service_check?;
+        let timing = match pool.health.service_check? {
+            ServiceCheckTiming::DEFAULT if path_entry.ends_on_node() => ServiceCheckTiming::ON_NODES,
+            timing => timing,
+        };
         let with_source = |(id, service): &(u16, CheckedService)| {
+            let service = &as_translated(service, path_entry);
             // Without an address of the VIP's family, there is nowhere to answer to.
             let source = source(links, interface, service.vip).ok()?;
             Some((*id, CheckedService { source, ..*service }))
         };
         let services: Vec<_> = services.iter().filter_map(with_source).collect();
-        let XdpInterface { ifindex, mac, .. } = self.interfaces[usize::from(path_entry.interface)];
+        let XdpInterface { ifindex, mac, .. } = match path_entry.kind {
+            carried::LOCAL => LOOPBACK,
+            _ => self.interfaces[usize::from(path_entry.interface)],
+        };
         let host = CheckedHost {
             path: Path { mtu: 0, ..*path_entry },
             next_hop,
@@ -325,13 +349,30 @@ impl DesiredTables {
         (!services.is_empty()).then_some(ServiceChecks { host, services })
     }
 
-    fn path(&mut self, pool: &PoolConfig, path: &PathConfig, name: &str, links: &Links) -> Result<Path, CompileError> {
+    fn path(
+        &mut self,
+        pool: &PoolConfig,
+        path: &PathConfig,
+        port: Option<u16>,
+        name: &str,
+        links: &Links,
+    ) -> Result<Path, CompileError> {
         let neighbour = self.neighbour(name, path.next_hop())?;
         let (interface, xdp_interface) = self.interface(name)?;
         let mtu = path.mtu.map_or(xdp_interface.mtu, u32::from).min(u32::from(u16::MAX)) as u16;
         let plain = Path { interface, vlan: path.vlan, neighbour, mtu, ..Path::default() };
         let kind = match pool.mode {
             Mode::L2 => return Ok(Path { kind: carried::L2, ..plain }),
+            Mode::Nat => {
+                let (remote, outer_v6) = (address(path.remote), path.remote.is_ipv6().into());
+                return Ok(Path {
+                    kind: carried::NAT,
+                    remote,
+                    outer_v6,
+                    remote_port: port.unwrap_or(0).to_be(),
+                    ..plain
+                });
+            }
             Mode::Ipip => carried::IPIP,
             Mode::Gue => carried::GUE,
         };

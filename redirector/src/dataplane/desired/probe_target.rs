@@ -71,7 +71,10 @@ pub(super) fn check_vip_sources(
 
 /// Returns the address where a path ends.
 pub(super) fn far_end(path_entry: &Path, next_hop: IpAddr) -> IpAddr {
-    if path_entry.kind == carried::L2 { next_hop } else { ip(&path_entry.remote, path_entry.outer_v6 != 0) }
+    match path_entry.kind {
+        carried::L2 | carried::NODE | carried::LOCAL => next_hop,
+        _ => ip(&path_entry.remote, path_entry.outer_v6 != 0),
+    }
 }
 
 impl DesiredTables {
@@ -86,8 +89,14 @@ impl DesiredTables {
         links: &Links,
     ) -> Option<Target> {
         let probe = pool.probe.as_ref()?;
+        let (is_local, mut address) = (path_entry.kind == carried::LOCAL, far_end(path_entry, next_hop));
         let vips = match vips {
             None => None,
+            // This host has the VIP itself.
+            Some(vips) if is_local => {
+                address = *vips.first()?;
+                None
+            }
             Some(vips) => {
                 let vips = Some(probed_vips(vips, interface, links)).filter(|vips| !vips.is_empty())?;
                 let XdpInterface { ifindex, mac, .. } = self.interfaces[usize::from(path_entry.interface)];
@@ -96,10 +105,10 @@ impl DesiredTables {
         };
         Some(Target {
             probe: probe.clone(),
-            address: far_end(path_entry, next_hop),
+            address,
             next_hop,
             interface: interface.to_owned(),
-            is_tagged: path_entry.vlan != 0,
+            follows_routes: is_local || path_entry.vlan != 0,
             mac: links.get(interface).map_or([0; 6], |link| link.mac),
             check_user: config.node.check_user.clone(),
             vips,

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use redirector_ebpf::flow_hash::hash_by;
 use redirector_ebpf::tables::names::kind as named;
-use redirector_ebpf::tables::service::{echo, tracking, unmatched};
+use redirector_ebpf::tables::service::{echo, option, tracking, unmatched};
 use redirector_ebpf::tables::{Diversion, Service, ServiceKey, Vip};
 
 use super::{CompileError, DesiredTables, Links, protocol_number};
-use crate::config::{Config, DefaultAction, Echo, HashBy, PortRange, Prefix, Protocol};
+use crate::config::{Config, DefaultAction, Echo, HashBy, PortRange, Prefix, Protocol, ServiceConfig};
+use crate::dataplane::maps::address::address;
 
 /// Returns the addresses of this host that VIPs cover. The host gets their packets.
 pub fn own_addresses(config: &Config, links: &Links) -> BTreeSet<Prefix> {
@@ -71,7 +72,7 @@ impl DesiredTables {
                     Echo::Pass => echo::PASS,
                     Echo::Drop => echo::DROP,
                 },
-                pad: 0,
+                is_local: 0,
             };
             self.vips.insert(vip.address, vip_entry);
         }
@@ -92,7 +93,7 @@ impl DesiredTables {
                 pool: pool as u16,
                 class: service.priority as u8,
                 tracking: if service.stateful { tracking::STATEFUL } else { 0 },
-                dscp: u8::from(service.priority_from_dscp),
+                options: options(service),
                 hash_by: match service.hash {
                     HashBy::Flow => hash_by::FLOW,
                     HashBy::Client => service.client_prefix,
@@ -106,6 +107,13 @@ impl DesiredTables {
                 pad: 0,
                 port: port.to_be(),
             };
+            self.clients.extend(service.clients.iter().map(|prefix| {
+                let [a, b, c, d] = address(prefix.address()).words;
+                (
+                    (u32::BITS + u32::from(prefix.length()), [id.into(), a, b, c, d]),
+                    u8::from(prefix.address().is_ipv6()),
+                )
+            }));
             self.service_pools.insert(id, service_entry.pool);
             if matches!(service.protocol, Protocol::Icmp) {
                 self.services.insert(key(0), service_entry);
@@ -123,6 +131,11 @@ impl DesiredTables {
         }
         Ok(())
     }
+}
+
+fn options(service: &ServiceConfig) -> u8 {
+    let dscp = if service.priority_from_dscp { option::DSCP } else { 0 };
+    dscp | if service.clients.is_empty() { 0 } else { option::RESTRICTED }
 }
 
 /// Returns the smallest set of 16-bit port prefixes that covers a range, as (port, prefix length).

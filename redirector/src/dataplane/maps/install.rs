@@ -12,10 +12,11 @@ use aya::maps::lpm_trie::{Key, LpmTrie};
 use aya::maps::{HashMap, MapData, MapError};
 use redirector_base::clock::now;
 use redirector_base::node::NodeId;
-use redirector_ebpf::abi::INTERFACES_MAX;
+use redirector_ebpf::abi::{CLIENT_PREFIXES, INTERFACES_MAX};
 use redirector_ebpf::tables::liveness::link;
 use redirector_ebpf::tables::names::{NameKey, kind};
-use redirector_ebpf::tables::path::{FINAL_BIT, RESOLVED, alive};
+use redirector_ebpf::tables::nat::NAT_PORTS;
+use redirector_ebpf::tables::path::{DELIVER_BIT, FINAL_BIT, RESOLVED, alive};
 use redirector_ebpf::tables::{Backend, ForwardedBy, LocalNode, Path, Pool};
 
 use super::address::address;
@@ -48,6 +49,9 @@ pub fn install_after(maps: &mut Maps, desired: &DesiredTables, before: &DesiredT
     maps.node.set(0, LocalNode { is_relay, ..desired.node }, 0).map_err(written("LOCAL_NODE"))?;
     alive(maps, desired)?;
     committed::slots(maps, desired)?;
+    if desired.nat_sources != before.nat_sources {
+        update(&mut maps.nat_sources, &desired.nat_sources, "NAT_SOURCES")?;
+    }
     if desired.paths != before.paths {
         paths(maps, desired, before)?;
     }
@@ -67,6 +71,7 @@ pub fn install_after(maps: &mut Maps, desired: &DesiredTables, before: &DesiredT
     let has_same_services = desired.vips == before.vips
         && desired.services == before.services
         && desired.ranges == before.ranges
+        && desired.clients == before.clients
         && desired.diversions == before.diversions;
     if !has_same_services {
         vips_and_services(maps, desired)?;
@@ -118,6 +123,8 @@ pub fn check_map_sizes(desired: &DesiredTables) -> Result<(), MapsError> {
     let limits = [
         ("prefixes for port ranges", desired.ranges.len(), 65_536),
         ("VIP prefixes", desired.vips.keys().filter(|vip| !vip.is_single()).count(), 1_024),
+        ("prefixes of clients", desired.clients.len(), CLIENT_PREFIXES),
+        ("ports of backends in mode `nat`", desired.nat_sources.len(), NAT_PORTS),
     ];
     match limits.into_iter().find(|(_, needed, size)| needed > size) {
         Some((what, needed, size)) => Err(MapsError::Full { what, needed, size }),
@@ -182,6 +189,10 @@ pub fn vips_and_services(maps: &mut Maps, desired: &DesiredTables) -> Result<(),
     for (&id, diversion) in &desired.diversions {
         maps.diversions.set(id.into(), diversion, 0).map_err(written("DIVERSIONS"))?;
     }
+    // A service's clients are listed as long as it has the flag.
+    for ((bits, data), value) in &desired.clients {
+        maps.clients.insert(&Key::new(*bits, *data), value, 0).map_err(written("CLIENTS"))?;
+    }
     update(&mut maps.services, &desired.services, "SERVICES")?;
     let ranges: Table<_, _> =
         desired.ranges.iter().map(|((key, bits), service)| ((*bits, key.words()), *service)).collect();
@@ -210,6 +221,7 @@ pub fn vips_and_services(maps: &mut Maps, desired: &DesiredTables) -> Result<(),
         let table = batch::new_array_of_size(&cells, "SERVICE_CACHE")?;
         maps.cells.set(0, &table, 0).map_err(written("SERVICE_CACHE"))?;
     }
+    update_trie(&mut maps.clients, &desired.clients, "CLIENTS")?;
     set_vip_filter(maps, &present, |word| vip_filter[word])
 }
 
@@ -299,6 +311,10 @@ pub struct GcStats {
 /// [`MapsError`].
 pub fn collect_garbage(maps: &mut Maps, desired: &mut DesiredTables, scan: &ScanResult) -> Result<GcStats, MapsError> {
     let released = release(maps, desired, &scan.unused)?;
+    if released > 0 && !desired.nat_sources.is_empty() {
+        desired.remove_unused_nat_sources();
+        update(&mut maps.nat_sources, &desired.nat_sources, "NAT_SOURCES")?;
+    }
     remove_former_members(maps, desired)?;
     remove_unused_next_hops(maps, desired)?;
     Ok(GcStats { deleted: scan.deleted, released })
@@ -382,10 +398,11 @@ pub fn set_neighbour(maps: &mut Maps, id: u32, mac: u64, peer: Option<NodeId>) -
     let Some(node) = peer else { return Ok(()) };
     let old = before & !RESOLVED;
     if old != 0 && old != mac {
-        for stale in [old, old ^ FINAL_BIT] {
+        for stale in [old, old ^ FINAL_BIT, old ^ DELIVER_BIT] {
             maps.peer_macs.remove(&stale).or_else(ignore_missing).map_err(written("PEER_MACS"))?;
         }
     }
     maps.peer_macs.insert(mac, ForwardedBy::forwarded(node.0).0, 0).map_err(written("PEER_MACS"))?;
+    maps.peer_macs.insert(mac ^ DELIVER_BIT, ForwardedBy::delivered(node.0).0, 0).map_err(written("PEER_MACS"))?;
     maps.peer_macs.insert(mac ^ FINAL_BIT, ForwardedBy::forwarded_final(node.0).0, 0).map_err(written("PEER_MACS"))
 }

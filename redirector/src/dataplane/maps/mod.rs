@@ -24,8 +24,8 @@ use redirector_ebpf::tables::names::{Name, NameKey, kind};
 use redirector_ebpf::tables::service_cache::{SETS, ServiceCacheSet};
 use redirector_ebpf::tables::trace::TraceFilter;
 use redirector_ebpf::tables::{
-    AliveNodes, Backend, DeniedKey, Diversion, FragmentKey, LocalNode, MaglevEntry, NeighbourKey, Path, Pool, Service,
-    ServiceKey, Slot, Traffic, Vip, XdpInterface,
+    AliveNodes, Backend, DeniedKey, Diversion, FragmentKey, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey,
+    Path, Pool, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
 };
 
 use super::bpf::batch;
@@ -50,6 +50,8 @@ pub struct Maps {
     pub vip_filter: Array<MapData, u64>,
     pub services: HashMap<MapData, ServiceKey, Service>,
     pub ranges: LpmTrie<MapData, [u32; 2], Service>,
+    pub clients: LpmTrie<MapData, [u32; 5], u8>,
+    pub nat_sources: HashMap<MapData, NatKey, NatSource>,
     pub diversions: Array<MapData, Diversion>,
     pub pools: Array<MapData, Pool>,
     pub pool_tables: ArrayOfMaps<MapData>,
@@ -109,6 +111,8 @@ impl Maps {
             vip_filter: open(directory, "VIP_FILTER", Map::Array)?,
             services: open(directory, "SERVICES", Map::HashMap)?,
             ranges: open(directory, "PORT_RANGES", Map::LpmTrie)?,
+            clients: open(directory, "CLIENTS", Map::LpmTrie)?,
+            nat_sources: open(directory, "NAT_SOURCES", Map::HashMap)?,
             diversions: open(directory, "DIVERSIONS", Map::Array)?,
             pools: open(directory, "POOLS", Map::Array)?,
             pool_tables: open(directory, "MAGLEV_TABLES", Map::ArrayOfMaps)?,

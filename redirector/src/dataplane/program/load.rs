@@ -35,6 +35,8 @@ pub const PINNED: &[&str] = &[
     "VIP_FILTER",
     "SERVICES",
     "PORT_RANGES",
+    "CLIENTS",
+    "NAT_SOURCES",
     "DIVERSIONS",
     "POOLS",
     "MAGLEV_TABLES",
@@ -315,13 +317,21 @@ fn last_lines(log: &str) -> String {
     last.iter().map(|line| format!("  {line}")).collect::<Vec<_>>().join("\n")
 }
 
+/// The places and names of the shared programs. Each follows those that it calls.
+pub const SHARED_PROGRAMS: [(u32, &str); place::COUNT] = [
+    (place::NAT, "redirector_nat"),
+    (place::TRANSMIT, "redirector_transmit"),
+    (place::SLOW_PATH, "redirector_slow"),
+    (place::NAT_REPLY, "redirector_nat_reply"),
+];
+
 /// Loads the programs that the fast paths of all interfaces share. `ebpf` is the object for [`EVERY_INTERFACE`]. An
 /// attached fast path of this version calls them from now on.
 ///
 /// # Errors
 /// [`LoadError::Program`].
 pub fn shared_programs(ebpf: &mut Ebpf) -> Result<(), LoadError> {
-    for (index, name) in [(place::TRANSMIT, "redirector_transmit"), (place::SLOW_PATH, "redirector_slow")] {
+    for (index, name) in SHARED_PROGRAMS {
         let error = |source| LoadError::Program { program: name, source };
         let program = file_descriptor(ebpf, name)?;
         let programs = ebpf.map_mut("PROGRAMS").ok_or_else(|| error(ProgramError::NotLoaded))?;

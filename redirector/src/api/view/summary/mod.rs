@@ -115,7 +115,11 @@ pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
     let (mut reports, unanswered) = sort_answers(answers);
     reports.insert(me.clone(), own);
     let holders = holders(&vips, &nodes, &reports);
-    let effects = degraded_services(&services).chain(unheld_vips(&vips, &holders)).collect();
+    let mut effects: Vec<_> = degraded_services(&services).chain(unheld_vips(&vips, &holders)).collect();
+    // A node that does not answer may be the gateway.
+    if unanswered.is_empty() {
+        effects.extend(bypassing_backends(&backends, &reports));
+    }
     let consensus = nodes.iter().find_map(|node| node.consensus.as_deref());
     let summary = Summary {
         node: me,
@@ -231,6 +235,22 @@ fn unheld_vips(vips: &[Vip], holders: &HashMap<&str, &str>) -> impl Iterator<Ite
         let cause = "no node answers ARP or neighbour discovery for it";
         ClusterProblem::new(ProblemKind::VipNotHeld, &vip.address, cause, "redirector get vips")
     })
+}
+
+/// Names the healthy backends in mode `nat` that get packets, and whose replies no node sees.
+fn bypassing_backends(backends: &[Backend], reports: &Reports) -> Vec<ClusterProblem> {
+    let mut has_replied: BTreeMap<&str, bool> = BTreeMap::new();
+    for (name, replied) in reports.values().flat_map(|findings| &findings.nat_replies) {
+        *has_replied.entry(name).or_default() |= replied;
+    }
+    let problem = |name: &str| {
+        let is_it = |backend: &&Backend| name.split_once('/') == Some((&backend.pool, &backend.name));
+        let address = backends.iter().find(is_it).filter(|backend| backend_state(backend) == "alive")?.address?;
+        let cause = "it gets connections, but no node sees its replies: its gateway must be a VIP of the nodes";
+        let next = format!("ip {}route show   # on {address}", if address.is_ipv6() { "-6 " } else { "" });
+        Some(ClusterProblem::new(ProblemKind::BackendRepliesBypass, name, cause, next))
+    };
+    has_replied.into_iter().filter(|(_, replied)| !replied).filter_map(|(name, _)| problem(name)).collect()
 }
 
 /// Returns each problem once, with the nodes that see it. Leaves out those that another one explains.

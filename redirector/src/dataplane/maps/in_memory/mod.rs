@@ -14,18 +14,21 @@ use redirector_ebpf::abi::SOURCE_CELLS;
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::packet::{Address, Frame, Packet, Tuple};
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
-use redirector_ebpf::pipeline::{PacketContext, detour, neighbour, path, redispatch, relay, transmit_packet};
+use redirector_ebpf::pipeline::{
+    PacketContext, admission, detour, nat, neighbour, path, redispatch, relay, transmit_packet,
+};
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, WAYS};
 use redirector_ebpf::tables::flow_event::FlowEvent;
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, LINKS, LinkRx, LinkTx, LocalStatus};
+use redirector_ebpf::tables::nat::ROUTE_BY_KERNEL;
 use redirector_ebpf::tables::passive_check::SYN_RECORDS;
 use redirector_ebpf::tables::path::{RESOLVED, alive};
 use redirector_ebpf::tables::path_monitor::{PathMonitorConfig, PathMonitorRx, PathMonitorTx};
 use redirector_ebpf::tables::{
     AliveNodes, BUDGETS, Backend, Bucket, DeniedKey, Diversion, ForwardedBy, FragmentKey, LocalNode, MaglevEntry,
-    NeighbourKey, Path, PathTcpStats, Pool, RateLimit, Service, ServiceCacheSet, ServiceKey, Slot, Tables, Vip,
-    XdpInterface,
+    NatKey, NatSource, NeighbourKey, Path, PathTcpStats, Pool, RateLimit, Service, ServiceCacheSet, ServiceKey, Slot,
+    Tables, Vip, XdpInterface,
 };
 
 use super::address::ip;
@@ -203,6 +206,17 @@ impl Tables for MemoryTables {
         (48..=64).rev().find_map(|bits| self.desired.ranges.get(&(masked(bits), bits)).copied())
     }
 
+    fn lists_client(&self, service: u16, client: &Address) -> bool {
+        let bits = |words: &[u32]| words.iter().fold(0, |bits, word| bits << 32 | u128::from(u32::from_be(*word)));
+        self.desired.clients.keys().any(|(length, [id, prefix @ ..])| {
+            *id == u32::from(service) && (bits(prefix) ^ bits(&client.words)).leading_zeros() + u32::BITS >= *length
+        })
+    }
+
+    fn nat_source(&self, key: &NatKey) -> Option<&NatSource> {
+        self.desired.nat_sources.get(key)
+    }
+
     fn diversion(&self, service: u16) -> Option<&Diversion> {
         self.desired.diversions.get(&service)
     }
@@ -263,6 +277,15 @@ impl Tables for MemoryTables {
 
     fn route(&self, address: &Address, _v6: bool) -> Option<(u8, u64)> {
         self.routes.get(address).copied()
+    }
+
+    fn client_route(&self, address: &Address, v6: bool) -> u64 {
+        let is_own = self.desired.host_interfaces.values().any(|link| link.addresses.contains(&ip(address, v6)));
+        match self.routes.get(address) {
+            Some((interface, mac)) => mac | RESOLVED | u64::from(*interface) << 56,
+            None if is_own => 0,
+            None => ROUTE_BY_KERNEL,
+        }
     }
 
     fn bucket(&self, v6: bool, index: u32) -> Option<&Bucket> {
@@ -400,6 +423,14 @@ impl Subprograms for MemoryTables {
 
     fn transmit<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict {
         transmit_packet(frame, self, context)
+    }
+
+    fn translate<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict {
+        nat::translate(frame, self, context)
+    }
+
+    fn is_client_allowed(&self, context: &PacketContext) -> bool {
+        admission::is_client_allowed(self, context)
     }
 
     fn trace(&self, _context: &PacketContext) {}

@@ -18,7 +18,6 @@ use redirector_base::boot::boot_id;
 use redirector_base::breaker::Breakers;
 use redirector_base::clock::Time;
 use redirector_ebpf::tables::Backend;
-use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::path_monitor::{MONITORS, PathMonitorConfig, TrackedPath};
 use status::PathStatus;
 
@@ -181,7 +180,7 @@ impl Paths {
             watch.services = checked.remove(&id).unwrap_or_default();
             watch.probed = probed.get(&id).cloned();
             watch.probe_uses_path =
-                row.kind == kind::L2 || watched.probe.as_ref().is_some_and(|probe| probe.vips.is_some());
+                !row.is_tunnel() || watched.probe.as_ref().is_some_and(|probe| probe.vips.is_some());
             watch.session = watched.session;
             self.maps.set_tracked_path(watch.row, tracked_path(id, &watch, &self.down));
             self.paths.insert(id, watch);

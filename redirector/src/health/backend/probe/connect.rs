@@ -85,7 +85,7 @@ impl<'a> Route<'a> {
     pub(crate) fn new(target: &'a Target, vip: Option<&'a VipConnection>) -> Self {
         let from = match vip {
             Some(vip) => return Self { address: vip.vip, from: From::Vip(vip) },
-            None if target.is_tagged => From::AnyInterface,
+            None if target.follows_routes => From::AnyInterface,
             None => From::Interface(&target.interface),
         };
         Self { address: target.address, from }

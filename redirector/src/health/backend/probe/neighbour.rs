@@ -44,7 +44,7 @@ pub(super) struct NeighbourProber {
 impl NeighbourProber {
     /// Asks for the next hop's MAC address and waits for the reply.
     pub(super) async fn ask(&self, target: &Target, deadline: Deadline) -> Result<(), CheckFailure> {
-        if target.is_tagged {
+        if target.follows_routes {
             return Err(CheckFailure::unwell(
                 "ARP and ND probes do not support VLANs: configure another kind of probe",
             ));

@@ -54,14 +54,14 @@ impl Frames {
 }
 
 /// Returns whether the backend itself is the next hop, and answers ARP or ND. The kernel cannot receive these answers
-/// from a VLAN that it is not in.
+/// from a VLAN that it is not in. A node is not asked: it answers for the VIPs that it holds, and has heartbeats.
 pub(super) fn is_neighbour(host: &CheckedHost) -> bool {
-    host.path.vlan == 0 && own_address(host) == host.next_hop
+    host.path.vlan == 0 && !host.path.ends_on_node() && own_address(host) == host.next_hop
 }
 
 /// Returns the address where the path to a host ends.
 pub(super) fn own_address(CheckedHost { path, next_hop, .. }: &CheckedHost) -> IpAddr {
-    if path.kind == kind::L2 { *next_hop } else { ip(&path.remote, path.outer_v6 != 0) }
+    if path.is_tunnel() || path.kind == kind::NAT { ip(&path.remote, path.outer_v6 != 0) } else { *next_hop }
 }
 
 /// A host and the state of its checks.
@@ -102,6 +102,10 @@ impl Host {
         }
         if *asks_neighbour {
             self.queue_probe(self.checks.next_hop, sockets);
+        }
+        // With NAT, it was asked at its own address, and has no VIP.
+        if self.checks.path.kind == kind::NAT {
+            return;
         }
         if self.state.is_silent(service) && self.asked_directly.is_none_or(|(_, at)| now >= at + SYMPTOM_INTERVAL) {
             self.asked_directly = Some((*service, now));
@@ -144,7 +148,10 @@ impl Host {
     pub(super) fn queue(&self, request: Request, service: &CheckedService, sockets: &mut Sockets) {
         let Some((_, frames)) = sockets.interfaces.get_mut(&self.checks.ifindex) else { return };
         let addresses = self.addresses(service.source, service.vip);
-        packet::write(frames.add(), request, self.secret, self.id, service, &addresses);
+        match self.checks.path.kind {
+            kind::NAT => packet::write_routed(frames.add(), request, self.secret, self.id, service.port, &addresses),
+            _ => packet::write(frames.add(), request, self.secret, self.id, service, &addresses),
+        }
     }
 
     /// Queues a request to the silent service's port at the host's own address, without the path's tunnel. A firewall is
@@ -155,7 +162,7 @@ impl Host {
         let (path, target) = (&self.checks.path, own_address(&self.checks));
         let source = match service.source {
             source if source.is_ipv6() == target.is_ipv6() => source,
-            _ if path.kind == kind::L2 => return,
+            _ if !path.is_tunnel() => return,
             _ => ip(&path.local, path.outer_v6 != 0),
         };
         let addresses = FrameAddresses { tunnel: None, ..self.addresses(source, target) };

@@ -13,7 +13,7 @@ use aya::maps::{Array, MapData};
 use redirector_base::clock::{Time, sleep_until};
 use redirector_base::net::packet_socket::PacketSocket;
 use redirector_base::net::reserved_port::{BLOCK, ReservedPorts};
-use redirector_ebpf::tables::path::RESOLVED;
+use redirector_ebpf::tables::path::{RESOLVED, kind};
 use socket2::Socket;
 
 use super::ServiceResults;
@@ -265,9 +265,11 @@ impl Work {
                 continue;
             }
             let claimed: BTreeSet<IpAddr> = claims.iter().map(|(address, _)| *address).collect();
+            // With NAT, the checks ask for a host's own address.
+            let own: HashSet<IpAddr> = self.hosts.values().map(|host| own_address(&host.checks)).collect();
             let vips: BTreeMap<[u8; 6], IpAddr> = claims
                 .iter()
-                .filter(|(address, _)| self.vips.contains(address))
+                .filter(|(address, _)| self.vips.contains(address) && !own.contains(address))
                 .map(|(vip, mac)| (*mac, *vip))
                 .collect();
             for host in self.hosts.values_mut().filter(|host| host.checks.ifindex == *ifindex) {
@@ -296,7 +298,7 @@ impl Work {
                 let word = *next_hop.get_or_insert_with(read);
                 host.mac = octets(word);
                 // An unresolved next hop gets no frame. Then the check fails, since clients' packets would be lost, too.
-                if word & RESOLVED == 0 {
+                if word & RESOLVED == 0 && host.checks.path.kind != kind::LOCAL {
                     continue;
                 }
                 // A machine with several addresses would take two SYNs from one port for the same connection.

@@ -43,8 +43,8 @@ fn target(question: ProbeKind, timeout: Duration) -> Target {
     let probe = ProbeConfig { question, target: ProbeTarget::Backend, interval, timeout, jitter: 10, rise: 2, fall: 3 };
     let check_user = "nobody".to_owned();
     let interface = "lo".to_owned();
-    let (is_tagged, mac, vips) = (false, [0; 6], None);
-    Target { probe, address: LOCAL, next_hop: LOCAL, interface, is_tagged, mac, check_user, vips }
+    let (follows_routes, mac, vips) = (false, [0; 6], None);
+    Target { probe, address: LOCAL, next_hop: LOCAL, interface, follows_routes, mac, check_user, vips }
 }
 
 async fn ask_once(target: &Target) -> Result<(), CheckFailure> {

@@ -1,0 +1,94 @@
+//! Translates the replies of backends, and routes them to their clients.
+//!
+//! A node is the backends' gateway, so it also gets their other packets. These go to the kernel unchanged. So do replies
+//! to the node's own checks, and those that need an ICMP error.
+
+use super::rewrite::{self, Side};
+use super::unfinished;
+use crate::packet::headers::DONT_FRAGMENT;
+use crate::packet::{Frame, Packet, PacketKind};
+use crate::pipeline::context::PacketContext;
+use crate::pipeline::transmit::{self, Link};
+use crate::pipeline::{fragment, parse};
+use crate::reason::{Reason, Verdict};
+use crate::tables::nat::REPLY_COUNTER;
+use crate::tables::path::RESOLVED;
+use crate::tables::{NatKey, NatSource, Tables};
+use crate::verifier::barrier_ref;
+
+/// Marks the word in the table of fragments that has a reply's port and protocol.
+const FIRST_FRAGMENT: u64 = 1 << 63;
+
+/// Translates and sends a reply. `None`: the packet is none, and is unchanged.
+#[inline(always)]
+pub fn run<F: Frame, T: Tables>(frame: &mut F, tables: &T, context: &mut PacketContext) -> Option<Verdict> {
+    let (_, interface) = tables.ingress()?;
+    context.packet = parse::network(frame, interface).ok()?;
+    parse::transport(frame, &mut barrier_ref(context).packet).ok()?;
+    let source = find_source(tables, barrier_ref(context))?;
+    context.destination = route(frame, tables, &barrier_ref(context).packet)?;
+    let verdict = send(frame, tables, barrier_ref(context), source);
+    let verdict = verdict.unwrap_or(Verdict { reason: Reason::MalformedTransport, interface: 0 });
+    tables.count(verdict.reason);
+    tables.count_backend(source.backend, REPLY_COUNTER, context.packet.l3_len.into());
+    Some(verdict)
+}
+
+/// Returns the source that the packet must get. Later fragments follow the first one.
+#[inline(always)]
+fn find_source<'a, T: Tables>(tables: &'a T, context: &PacketContext) -> Option<&'a NatSource> {
+    let Packet { tuple, v6, kind, .. } = &context.packet;
+    let mut key = NatKey { address: tuple.src, port: tuple.sport, protocol: tuple.protocol, v6: u8::from(*v6) };
+    if matches!(kind, PacketKind::LaterFragment) {
+        let word = tables.fragment(&fragment::key(context));
+        if word & FIRST_FRAGMENT == 0 {
+            return None;
+        }
+        (key.port, key.protocol) = (word as u16, (word >> 16) as u8);
+    }
+    let source = tables.nat_source(&key)?;
+    if matches!(kind, PacketKind::FirstFragment) {
+        let word = FIRST_FRAGMENT | u64::from(tuple.protocol) << 16 | u64::from(tuple.sport);
+        tables.store_fragment(&fragment::key(context), word);
+    }
+    Some(source)
+}
+
+/// Returns the [route](Tables::client_route) of a reply. Without [`RESOLVED`], the kernel must send it.
+#[inline(always)]
+fn route<F: Frame, T: Tables>(frame: &F, tables: &T, packet: &Packet) -> Option<u64> {
+    let route = tables.client_route(&packet.tuple.dst, packet.v6);
+    if route == 0 || packet.ttl <= 1 {
+        return None;
+    }
+    if route & RESOLVED == 0 || u32::from(packet.l3_len) <= tables.interface((route >> 56) as u8)?.mtu {
+        return Some(route);
+    }
+    let may_fragment = !packet.v6 && frame.read::<u16>(usize::from(packet.l3) + 6)? & DONT_FRAGMENT == 0;
+    may_fragment.then_some(route & !RESOLVED)
+}
+
+#[inline(always)]
+fn send<F: Frame, T: Tables>(
+    frame: &mut F,
+    tables: &T,
+    context: &mut PacketContext,
+    source: &NatSource,
+) -> Option<Verdict> {
+    if unfinished::is_unfinished(frame, &context.packet) {
+        if context.destination & RESOLVED == 0 {
+            rewrite::packet(frame, &context.packet, Side::Source, &source.vip, source.port)?;
+            unfinished::restart(frame, &context.packet, &source.vip)?;
+            return Some(Verdict { reason: Reason::NatReplyViaKernel, interface: 0 });
+        }
+        unfinished::finish(frame, context)?;
+    }
+    rewrite::packet(frame, &barrier_ref(context).packet, Side::Source, &source.vip, source.port)?;
+    let PacketContext { packet, destination: route, .. } = &*barrier_ref(context);
+    if route & RESOLVED == 0 {
+        return Some(Verdict { reason: Reason::NatReplyViaKernel, interface: 0 });
+    }
+    let interface = (route >> 56) as u8;
+    transmit::send_without_tunnel(frame, packet, &Link::new(*route, tables.interface(interface)?.mac), packet.v6)?;
+    Some(Verdict { reason: Reason::NatReply, interface })
+}

@@ -1,0 +1,159 @@
+//! `examples/nat`: backends without the VIP, on another port.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Instant;
+
+use anyhow::{Result, ensure};
+use redirector::api::view::{ProblemKind, Summary};
+use redirector_ebpf::reason::Reason;
+use xtask::lab::{Role, Topology, vip4, vip6};
+use xtask::step;
+use xtask::traffic::{ECHO_PORT, HTTP_PORT, KeptConnection, ask, upload};
+
+use crate::harness::backends::TRY;
+use crate::harness::consensus::wait_until_redundant;
+use crate::harness::examples::{SiteFiles, answering_host, kill_nginx, start_nginx, wait_for_hosts, with_logs};
+use crate::harness::traffic::Idle;
+use crate::harness::{Cluster, REPLY_TIMEOUT, wait_until};
+
+const BOTH: [&str; 2] = ["b1", "b2"];
+const NGINX_PORT: u16 = 8080;
+
+/// Ports of the VIPs that lead to the lab's own servers.
+const UPLOAD_PORT: u16 = 81;
+const DATAGRAM_PORT: u16 = 82;
+
+/// The lab's clients, which backends reach through the gateway.
+const CLIENTS: [&str; 2] = ["10.77.3.0/24", "fd77::3:0/112"];
+
+fn vips() -> [IpAddr; 2] {
+    [vip4(1).into(), vip6(1).into()]
+}
+
+fn gateways() -> [IpAddr; 2] {
+    [vip4(254).into(), vip6(254).into()]
+}
+
+/// Returns the tables that the example lacks: IPv6, UDP, uploads, and a service for one client.
+fn further_tables() -> String {
+    let mut text = String::new();
+    for address in [vips()[1], gateways()[1]] {
+        text += &format!("[[vip]]\naddress = '{address}'\nadvertise = 'arp'\n");
+    }
+    let services = [("tcp", HTTP_PORT, NGINX_PORT), ("tcp", UPLOAD_PORT, HTTP_PORT), ("udp", DATAGRAM_PORT, ECHO_PORT)];
+    for (family, (protocol, port, to)) in (0..2).flat_map(|family| services.map(|service| (family, service))).skip(1) {
+        let (name, vip, client) =
+            (format!("{protocol}{port}-{family}"), vips()[family], Role::Client.addresses()[family]);
+        let clients = if port == UPLOAD_PORT { format!("clients = ['{client}']") } else { String::new() };
+        let backend = |number| {
+            format!("{{ name = 'b{number}', address = '{}', port = {to} }}", Role::Backend(number).addresses()[family])
+        };
+        text += &format!(
+            "[[service]]\nname = '{name}'\nvip = '{vip}'\nprotocol = '{protocol}'\nports = {port}\npool = '{name}'\n{clients}\n\
+             [[pool]]\nname = '{name}'\nmode = 'nat'\nbackend = [{}, {}]\n",
+            backend(1),
+            backend(2)
+        );
+    }
+    text
+}
+
+fn route_through_gateway(cluster: &Cluster, backend: &str) -> Result<()> {
+    let route = |family: usize| format!("route replace {} via {} mtu 1500", CLIENTS[family], gateways()[family]);
+    cluster.lab.host(backend)?.ip(&[route(0), route(1)])
+}
+
+fn problems(cluster: &Cluster) -> Result<Vec<(ProblemKind, String)>> {
+    let summary: Summary = serde_json::from_slice(&cluster.run("n1", &["status", "-o", "json"])?.stdout)?;
+    Ok(summary.problems.into_iter().map(|problem| (problem.kind, problem.subject)).collect())
+}
+
+#[test]
+fn translated_connections_survive_a_node() -> Result<()> {
+    let mut files = SiteFiles::example("nat")?.with_addresses(&[
+        ("192.0.2.1", Role::Node(1).v4().into()),
+        ("192.0.2.2", Role::Node(2).v4().into()),
+        ("192.0.2.21", Role::Backend(1).v4().into()),
+        ("192.0.2.22", Role::Backend(2).v4().into()),
+        ("192.0.2.10", vips()[0]),
+        ("192.0.2.254", gateways()[0]),
+    ]);
+    files.cluster += &further_tables();
+    let mut cluster = files.lab(&Topology { nodes: 2, backends: 2, ..Topology::for_test("nat") }, &[])?;
+    cluster.lab.serve()?;
+    with_logs(&cluster.lab, run(&cluster))
+}
+
+fn run(cluster: &Cluster) -> Result<()> {
+    let (lab, web) = (&cluster.lab, vips().map(|vip| SocketAddr::new(vip, HTTP_PORT)));
+    for backend in BOTH {
+        start_nginx(lab, backend, NGINX_PORT)?;
+    }
+    route_through_gateway(cluster, "b1")?;
+    lab.start_agents()?;
+    wait_until("`status` names no problem", || Ok(problems(cluster)?.is_empty()))?;
+
+    wait_until("`status` names the backend that replies past the nodes", || {
+        // Half of them fail.
+        (0..4).for_each(|_| drop(answering_host(lab, web[0], TRY)));
+        Ok(problems(cluster)? == [(ProblemKind::BackendRepliesBypass, "web/b2".to_owned())])
+    })?;
+    route_through_gateway(cluster, "b2")?;
+    wait_for_hosts(lab, &web, &BOTH, Instant::now())?;
+    wait_until("`status` names no problem again", || Ok(problems(cluster)?.is_empty()))?;
+
+    large_messages_arrive(cluster)?;
+    leave_checksums_to_cards(cluster)?;
+    large_messages_arrive(cluster)?;
+    other_clients_are_dropped(cluster)?;
+
+    let mut open = Idle::open(cluster, &web, 60)?;
+    open.ensure_on(&BOTH)?;
+    wait_until_redundant(cluster)?;
+    let died = lab.kill(&lab.holder(gateways()[0])?)?;
+    wait_for_hosts(lab, &web, &BOTH, died)?;
+    open.ensure_on(&BOTH)?;
+
+    open.0.retain(|connection| connection.backend == "b2");
+    kill_nginx(lab, "b1")?;
+    wait_for_hosts(lab, &web, &["b2"], Instant::now())?;
+    open.ensure_on(&["b2"])
+}
+
+/// Sends an upload, and datagrams of one and of three fragments.
+fn large_messages_arrive(cluster: &Cluster) -> Result<()> {
+    for (vip, client) in vips().into_iter().zip(Role::Client.addresses()) {
+        // The only allowed client must be the source.
+        cluster.lab.client().ip(&[format!("route replace {vip} dev eth0 src {client}")])?;
+        cluster.lab.client().run(|| {
+            upload((vip, UPLOAD_PORT).into(), &"0123456789".repeat(100_000), REPLY_TIMEOUT)?;
+            let echo = |len| ask((vip, DATAGRAM_PORT).into(), None, &vec![7; len], REPLY_TIMEOUT).map(drop);
+            [1, 1_001, 4_000].into_iter().try_for_each(echo)
+        })??;
+    }
+    Ok(())
+}
+
+/// Switches the checksum offloads on, as veth has them by default.
+fn leave_checksums_to_cards(cluster: &Cluster) -> Result<()> {
+    let lab = &cluster.lab;
+    let switch = lab.host(&Role::Fabric.name(lab.topology().fabric))?;
+    let senders = [(lab.client(), "eth0"), (lab.host("b1")?, "eth0"), (lab.host("b2")?, "eth0")];
+    for (host, interface) in senders.into_iter().chain([(switch.clone(), "n1"), (switch, "n2")]) {
+        step::read(host.command("ethtool").args(["-K", interface, "tx", "on"]))?;
+    }
+    Ok(())
+}
+
+fn other_clients_are_dropped(cluster: &Cluster) -> Result<()> {
+    for vip in vips() {
+        let connected =
+            cluster.lab.client().run(|| KeptConnection::open(&[(vip, UPLOAD_PORT).into()], 5, TRY).is_ok())?;
+        ensure!(!connected, "a client that is not listed has reached {vip}");
+    }
+    let dropped = cluster.count("n1", Reason::ClientNotAllowed)? + cluster.count("n2", Reason::ClientNotAllowed)?;
+    ensure!(dropped >= 2, "{dropped} packets were dropped");
+    let why = cluster.run_ok("n1", &["why", "tcp", "10.77.3.9:9", &format!("{}:{UPLOAD_PORT}", vips()[0])])?;
+    ensure!(why.contains("client-not-allowed"), "{why}");
+    Ok(())
+}

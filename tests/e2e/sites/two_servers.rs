@@ -1,0 +1,100 @@
+//! `examples/two-servers`: the nodes run nginx themselves.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use anyhow::{Result, ensure};
+use xtask::lab::{Role, Topology, vip4, vip6};
+use xtask::step;
+use xtask::traffic::{ECHO_PORT, HTTP_PORT, Server, ask};
+
+use crate::harness::backends::{TRY, wait_for_state};
+use crate::harness::consensus::wait_until_redundant;
+use crate::harness::examples::{SiteFiles, kill_nginx, start_nginx, wait_for_hosts, with_logs};
+use crate::harness::traffic::Idle;
+use crate::harness::{Cluster, wait_until};
+
+const BOTH: [&str; 2] = ["n1", "n2"];
+
+fn targets(port: u16) -> [SocketAddr; 2] {
+    [(vip4(1), port).into(), (vip6(1), port).into()]
+}
+
+#[test]
+fn two_servers_share_the_load_and_survive_each_other() -> Result<()> {
+    let files = SiteFiles::example("two-servers")?.with_addresses(&[
+        ("192.0.2.1", Role::Node(1).v4().into()),
+        ("192.0.2.2", Role::Node(2).v4().into()),
+        ("192.0.2.10", vip4(1).into()),
+        ("2001:db8::10", vip6(1).into()),
+    ]);
+    let cluster = files.lab(&Topology { nodes: 2, backends: 0, ..Topology::for_test("twoservers") }, &[])?;
+    with_logs(&cluster.lab, run(&cluster, files))
+}
+
+fn run(cluster: &Cluster, files: SiteFiles) -> Result<()> {
+    let (lab, web) = (&cluster.lab, targets(HTTP_PORT));
+    BOTH.iter().try_for_each(|node| start_nginx(lab, node, HTTP_PORT))?;
+    lab.start_agents()?;
+    wait_until("`status` names no problem", || Ok(cluster.run("n1", &["status"])?.status.success()))?;
+    wait_for_hosts(lab, &web, &BOTH, Instant::now())?;
+
+    let mut open = Idle::open(cluster, &web, 60)?;
+    open.ensure_on(&BOTH)?;
+    lab.drain("n1")?;
+    wait_for_state(cluster, "n1", "draining")?;
+    wait_for_hosts(lab, &web, &["n2"], Instant::now())?;
+    open.ensure_on(&BOTH)?;
+    lab.undrain("n1")?;
+    wait_for_hosts(lab, &web, &BOTH, Instant::now())?;
+
+    open.0.retain(|connection| connection.backend == "n2");
+    kill_nginx(lab, "n1")?;
+    wait_for_hosts(lab, &web, &["n2"], Instant::now())?;
+    open.ensure_on(&["n2"])?;
+    start_nginx(lab, "n1", HTTP_PORT)?;
+    wait_for_hosts(lab, &web, &BOTH, Instant::now())?;
+
+    wait_until_redundant(cluster)?;
+    let died = lab.kill("n1")?;
+    wait_for_hosts(lab, &web, &["n2"], died)?;
+    open.ensure_on(&["n2"])?;
+    lab.heal()?;
+    lab.wait_for_voters()?;
+
+    datagrams_are_balanced(cluster, files)?;
+    unload_undoes_the_setup(cluster)
+}
+
+/// Replaces nginx by servers that echo datagrams.
+fn datagrams_are_balanced(cluster: &Cluster, mut files: SiteFiles) -> Result<()> {
+    let lab = &cluster.lab;
+    BOTH.iter().try_for_each(|node| kill_nginx(lab, node))?;
+    let _servers = BOTH.iter().map(|node| lab.host(node)?.run(|| Server::start(node))?).collect::<Result<Vec<_>>>()?;
+    for (number, target) in targets(ECHO_PORT).iter().enumerate() {
+        let service = format!("name = 'echo{number}'\nvip = '{}'\nprotocol = 'udp'\nports = {ECHO_PORT}", target.ip());
+        files.cluster += &format!("[[service]]\n{service}\npool = 'servers'\n");
+    }
+    files.write(lab)?;
+    cluster.run_ok("n2", &["apply", &lab.config_file("n2").display().to_string()])?;
+    wait_until("both nodes echo", || {
+        let echo = |number: usize| ask(targets(ECHO_PORT)[number % 2], None, &[7; 1_400], TRY);
+        let found = lab.client().run(|| (0..40).map(echo).collect::<Result<BTreeSet<_>>>())?;
+        Ok(found.is_ok_and(|found| found.iter().eq(BOTH)))
+    })
+}
+
+fn unload_undoes_the_setup(cluster: &Cluster) -> Result<()> {
+    let host = cluster.lab.host("n2")?;
+    let setup = || {
+        let script = "ip -o address show dev lo scope global | wc -l; cd /proc/sys/net/ipv4/conf/all; cat arp_ignore arp_announce";
+        step::read(host.command("sh").args(["-c", script]))
+            .map(|text| text.split_whitespace().collect::<Vec<_>>().join(" "))
+    };
+    ensure!(setup()? == "2 1 2", "addresses and ARP settings: {}", setup()?);
+    cluster.lab.process("n2-agent")?.stop()?;
+    cluster.run_ok("n2", &["unload"])?;
+    ensure!(setup()? == "0 0 0", "addresses and ARP settings after `unload`: {}", setup()?);
+    Ok(())
+}
