@@ -10,6 +10,9 @@ use crate::traffic::HTTP_PORT;
 
 const BACKEND: Role = Role::Backend(1);
 
+/// A second address of the backend. Replies from it go through the node that translates.
+pub(super) const NAT_BACKEND: Ipv4Addr = Ipv4Addr::new(10, 77, 2, 101);
+
 /// A way to the backend. Its number is that of its host and its VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Balancer {
@@ -19,11 +22,23 @@ pub(super) enum Balancer {
     Nginx,
     Nftables,
     Ipvs,
+    /// Redirector in mode `nat`.
+    Nat,
+    /// Redirector with the servers on its own host.
+    Local,
 }
 
 impl Balancer {
-    pub(super) const ALL: [Self; 6] =
-        [Self::Direct, Self::Redirector, Self::Haproxy, Self::Nginx, Self::Nftables, Self::Ipvs];
+    pub(super) const ALL: [Self; 8] = [
+        Self::Direct,
+        Self::Redirector,
+        Self::Haproxy,
+        Self::Nginx,
+        Self::Nftables,
+        Self::Ipvs,
+        Self::Nat,
+        Self::Local,
+    ];
 
     pub(super) fn name(self) -> &'static str {
         match self {
@@ -33,6 +48,8 @@ impl Balancer {
             Self::Nginx => "nginx stream",
             Self::Nftables => "nftables DNAT",
             Self::Ipvs => "IPVS",
+            Self::Nat => "Redirector, NAT",
+            Self::Local => "Redirector, local",
         }
     }
 
@@ -60,7 +77,7 @@ impl Balancer {
     /// Starts it, and returns when it serves.
     pub(super) fn start(self, lab: &Lab) -> Result<()> {
         let (name, vip) = (self.host(), self.address());
-        if !matches!(self, Self::Direct | Self::Redirector) {
+        if !matches!(self, Self::Direct | Self::Redirector | Self::Nat | Self::Local) {
             let host = lab.host(&name)?;
             host.ip(&[format!("address add {vip}/32 dev eth0")])?;
             // A proxy would run out of source ports within seconds. The backend ignores ARP requests from a VIP.
@@ -68,36 +85,50 @@ impl Balancer {
         }
         match self {
             Self::Direct => Ok(()),
-            Self::Redirector => start_redirector(lab, &name, vip),
+            Self::Redirector => self.start_redirector(lab, "l2", BACKEND.v4()),
+            Self::Nat => {
+                let route = format!("route add default via {} table 100", Role::Node(self as u8).v4());
+                lab.host(servers::HOST)?.ip(&[route, format!("rule add from {NAT_BACKEND} table 100")])?;
+                self.start_redirector(lab, "nat", NAT_BACKEND)
+            }
+            Self::Local => {
+                servers::start(lab, &name, &[vip])?;
+                self.start_redirector(lab, "l2", Role::Node(self as u8).v4())
+            }
             Self::Haproxy => start_haproxy(lab, &name),
             Self::Nginx => servers::start_nginx(lab, &name, &nginx_stream(vip)),
             Self::Nftables => lab.host(&name)?.feed("nft", "nftables", &["-f", "-"], &dnat(vip)),
             Self::Ipvs => lab.host(&name)?.feed("ipvsadm", "ipvsadm", &["--restore"], &direct_routing(vip)),
         }
     }
-}
 
-/// Starts a single node with the default kind of service: stateless, `l2`, with service checks.
-fn start_redirector(lab: &Lab, host: &str, vip: Ipv4Addr) -> Result<()> {
-    let service = |(protocol, port): (&str, u16)| Service {
-        name: format!("{protocol}{port}"),
-        vip: vip.to_string(),
-        protocol: protocol.into(),
-        ports: Ports::One(port),
-        priority: "normal".into(),
-        stateful: false,
-        pool: format!("{protocol}{port}"),
-    };
-    let service = SERVICES.map(service).to_vec();
-    let mut pool: Vec<Pool> = service.iter().map(|one| Pool::of_all(lab.topology(), &one.pool, "l2", false)).collect();
-    // iperf3 closes its port between two runs.
-    for pool in pool.iter_mut().filter(|pool| pool.name == format!("tcp{IPERF_PORT}")) {
-        pool.health.service_check = Some("off".into());
+    /// Starts a single node with the default kind of service: stateless, with service checks.
+    fn start_redirector(self, lab: &Lab, mode: &str, backend: Ipv4Addr) -> Result<()> {
+        let (host, vip) = (&self.host(), self.address());
+        let service = |(protocol, port): (&str, u16)| Service {
+            name: format!("{protocol}{port}"),
+            vip: vip.to_string(),
+            protocol: protocol.into(),
+            ports: Ports::One(port),
+            priority: "normal".into(),
+            stateful: false,
+            pool: format!("{protocol}{port}"),
+        };
+        let service = SERVICES.map(service).to_vec();
+        let mut pool: Vec<Pool> =
+            service.iter().map(|one| Pool::of_all(lab.topology(), &one.pool, mode, false)).collect();
+        for one in pool.iter_mut().flat_map(|pool| &mut pool.backend) {
+            (one.address, one.path) = (backend.into(), Vec::new());
+        }
+        // iperf3 closes its port between two runs.
+        for pool in pool.iter_mut().filter(|pool| pool.name == format!("tcp{IPERF_PORT}")) {
+            pool.health.service_check = Some("off".into());
+        }
+        let members = [(self as u8, 1)].into();
+        let config = Config { vip: vec![Vip::new(vip.into())], service, pool, members, ..Config::default() };
+        lab.configure(&config.with_holders())?;
+        lab.start_agent(host)?.wait_until("it holds the VIP", || Ok(!lab.held_vips(host)?.is_empty()))
     }
-    let members = [(Balancer::Redirector as u8, 1)].into();
-    let config = Config { vip: vec![Vip::new(vip.into())], service, pool, members, ..Config::default() };
-    lab.configure(&config.with_holders())?;
-    lab.start_agent(host)?.wait_until("it holds the VIP", || Ok(!lab.held_vips(host)?.is_empty()))
 }
 
 /// Starts HAProxy in TCP mode before all backends of the lab. It has a thread for each CPU.

@@ -13,8 +13,8 @@ mod servers;
 mod workload;
 
 use anyhow::{Context as _, Result};
-use balancer::Balancer;
 pub(super) use balancer::start_haproxy;
+use balancer::{Balancer, NAT_BACKEND};
 use serde::Serialize;
 use serde_json::json;
 use workload::{Sample, Workload};
@@ -72,7 +72,8 @@ pub(super) fn run(short: bool, rows: &mut Rows) -> Result<()> {
     let lab =
         Lab::up(&Topology { nodes: Balancer::ALL.len() as u8 - 1, backends: 1, ..Topology::for_test("compare") })?;
     lab.route_vips_on_link()?;
-    servers::start(&lab, &Balancer::ALL.map(Balancer::address))?;
+    lab.host(servers::HOST)?.ip(&[format!("address add {NAT_BACKEND}/16 dev eth0")])?;
+    servers::start(&lab, servers::HOST, &[&Balancer::ALL.map(Balancer::address)[..], &[NAT_BACKEND]].concat())?;
     let mut missing = Vec::new();
     for balancer in Balancer::ALL {
         match balancer.missing_in_kernel(&lab)? {
@@ -128,7 +129,7 @@ fn measure(
         };
         let Ratios { ratio_median, ratio_p10, ratio_p90 } = row.rate.share;
         println!(
-            "  {:<14} {:>8.0} {}/s, {ratio_median:.2} of direct ({ratio_p10:.2}..{ratio_p90:.2}), {} failed",
+            "  {:<18} {:>8.0} {}/s, {ratio_median:.2} of direct ({ratio_p10:.2}..{ratio_p90:.2}), {} failed",
             row.balancer, row.rate.median, row.unit, row.failed
         );
         rows.push(&row)?;

@@ -7,7 +7,8 @@ use anyhow::Result;
 use crate::lab::Lab;
 use crate::traffic::HTTP_PORT;
 
-const HOST: &str = "b1";
+/// The backend.
+pub(super) const HOST: &str = "b1";
 pub(super) const IPERF_PORT: u16 = 5201;
 pub(super) const DNS_PORT: u16 = 53;
 /// Protocols and ports of all servers.
@@ -22,9 +23,9 @@ $TTL 60
 www A 192.0.2.1
 ";
 
-/// Starts the servers. They answer at all these addresses, which direct server return needs.
-pub(super) fn start(lab: &Lab, addresses: &[Ipv4Addr]) -> Result<()> {
-    let host = lab.host(HOST)?;
+/// Starts the servers on a host. They answer at all these addresses, which direct server return needs.
+pub(super) fn start(lab: &Lab, name: &str, addresses: &[Ipv4Addr]) -> Result<()> {
+    let host = lab.host(name)?;
     host.ip(&addresses.iter().map(|address| format!("address replace {address}/32 dev lo")).collect::<Vec<_>>())?;
     let http = format!(
         "http {{
@@ -33,11 +34,11 @@ pub(super) fn start(lab: &Lab, addresses: &[Ipv4Addr]) -> Result<()> {
             server {{ listen {HTTP_PORT} reuseport backlog=4096; return 200 'hello'; }}
         }}"
     );
-    start_nginx(lab, HOST, &http)?;
+    start_nginx(lab, name, &http)?;
     let mut iperf = host.command("iperf3");
     iperf.args(["--server", "--interval=0", &format!("--port={IPERF_PORT}")]);
-    lab.start_server(HOST, "iperf3", iperf, IPERF_PORT)?;
-    start_nsd(lab, addresses)
+    lab.start_server(name, "iperf3", iperf, IPERF_PORT)?;
+    start_nsd(lab, name, addresses)
 }
 
 /// Starts nginx with a worker for each CPU. `block` is its `http` or `stream` block.
@@ -60,7 +61,7 @@ pub(super) fn start_nginx(lab: &Lab, host: &str, block: &str) -> Result<()> {
     lab.start_server(host, "nginx", nginx, HTTP_PORT)
 }
 
-fn start_nsd(lab: &Lab, addresses: &[Ipv4Addr]) -> Result<()> {
+fn start_nsd(lab: &Lab, name: &str, addresses: &[Ipv4Addr]) -> Result<()> {
     lab.write_file("bench.zone", ZONE)?;
     let directory = lab.directory().display();
     // With a socket for each address, a reply comes from the address that was asked.
@@ -73,8 +74,8 @@ fn start_nsd(lab: &Lab, addresses: &[Ipv4Addr]) -> Result<()> {
             pidfile: ""
             zonesdir: "{directory}"
             xfrdir: "{directory}"
-            xfrdfile: "xfrd.state"
-            zonelistfile: "zone.list"
+            xfrdfile: "{name}-xfrd.state"
+            zonelistfile: "{name}-zone.list"
             rrl-ratelimit: 0
         remote-control:
             control-enable: no
@@ -83,7 +84,7 @@ fn start_nsd(lab: &Lab, addresses: &[Ipv4Addr]) -> Result<()> {
             zonefile: bench.zone
         "#
     );
-    let mut nsd = lab.host(HOST)?.command("nsd");
-    nsd.args(["-d", "-c"]).arg(lab.write_file("nsd.conf", &config)?);
-    lab.start_server(HOST, "nsd", nsd, DNS_PORT)
+    let mut nsd = lab.host(name)?.command("nsd");
+    nsd.args(["-d", "-c"]).arg(lab.write_file(&format!("{name}-nsd.conf"), &config)?);
+    lab.start_server(name, "nsd", nsd, DNS_PORT)
 }

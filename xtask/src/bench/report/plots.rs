@@ -92,7 +92,11 @@ fn compare(rows: &[Value]) -> Result<Option<String>> {
     let bar = |row: &Value| {
         Some(Bar {
             label: format!("{}, {}", text(row, "workload"), text(row, "balancer")),
-            colour: if row["balancer"] == "Redirector" { STATELESS } else { OTHERS },
+            colour: if row["balancer"].as_str().is_some_and(|name| name.starts_with("Redirector")) {
+                STATELESS
+            } else {
+                OTHERS
+            },
             value: figure(row, "rate.ratio_median")?,
             marks: vec![figure(row, "rate.ratio_p10")?, figure(row, "rate.ratio_p90")?],
             target: None,
