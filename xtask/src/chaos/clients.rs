@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 
+use super::layout::Layout;
 use super::site::Site;
 use crate::lab::client_addresses;
 use crate::traffic::{ECHO_PORT, HTTP_PORT, KeptConnection, ask, fetch};
@@ -62,12 +63,14 @@ pub(super) struct Clients {
 impl Clients {
     pub(super) fn start(site: &Site) -> Result<Self> {
         let ((sender, observations), waiting) = (mpsc::channel(), Arc::<RwLock<()>>::default());
+        let is_translated = site.shape.layout == Layout::Nat;
         site.lab.client().run(|| {
             for (traffic, count) in CLIENTS {
                 let is_udp = matches!(traffic, Traffic::Dns | Traffic::Sip);
                 let targets = site.config.targets(if is_udp { ECHO_PORT } else { HTTP_PORT });
                 for (number, target) in targets.into_iter().cycle().take(count).enumerate() {
-                    let client = Client { traffic, target, number, flow: None, call: None, connection: None };
+                    let client =
+                        Client { traffic, target, number, is_translated, flow: None, call: None, connection: None };
                     let (sender, waiting) = (sender.clone(), waiting.clone());
                     thread::spawn(move || client.run(&sender, &waiting));
                 }
@@ -119,6 +122,7 @@ struct Client {
     traffic: Traffic,
     target: SocketAddr,
     number: usize,
+    is_translated: bool,
     flow: Option<(String, Instant)>,
     call: Option<UdpSocket>,
     connection: Option<KeptConnection>,
@@ -151,6 +155,12 @@ impl Client {
     fn request(&mut self) -> Result<String> {
         let source = client_addresses(self.target.ip())[self.number];
         match self.traffic {
+            // `fetch` would insist that the backend has seen the VIP.
+            Traffic::Web if self.is_translated => {
+                let mut connection = KeptConnection::open(&[self.target], self.number, ANSWER_TIMEOUT)?;
+                connection.send().and_then(|()| connection.receive(ANSWER_TIMEOUT))?;
+                Ok(connection.backend)
+            }
             Traffic::Web => Ok(fetch(self.target, "/", Some(source), ANSWER_TIMEOUT)?.backend),
             Traffic::Dns => ask(self.target, Some(source), b"query", ANSWER_TIMEOUT),
             Traffic::Sip => {

@@ -7,8 +7,9 @@ use anyhow::Result;
 use clap::ValueEnum;
 use fastrand::Rng;
 
+use super::layout::{Layout, POOLS};
 use super::router;
-use super::site::{BACKENDS, POOLS, Shape, Site};
+use super::site::{BACKENDS, Shape, Site};
 use crate::lab::{Cut, Impairment, Lab, Place, Role};
 use crate::step;
 
@@ -51,6 +52,27 @@ pub(super) enum Kind {
     MoveService,
 }
 
+impl Kind {
+    /// Returns whether it can happen in a site, and the site promises to get over it.
+    fn fits(self, shape: Shape) -> bool {
+        match self {
+            Self::KillWitness => shape.has_witness,
+            Self::MoveService => shape.layout == Layout::Tier,
+            Self::DrainBackend | Self::Weight => shape.layout != Layout::Floating,
+            Self::DeadBackend | Self::ShortCutBackend | Self::ClosedPort | Self::AddBackend => {
+                !shape.layout.is_on_nodes()
+            }
+            // Two servers that lose each other both answer for the VIP.
+            Self::Partition
+            | Self::PartitionFromOne
+            | Self::PartitionOneWay
+            | Self::PartitionHeartbeats
+            | Self::PartitionFromBackends => !shape.layout.is_on_nodes(),
+            _ => true,
+        }
+    }
+}
+
 /// A fault or an action, until the end of its episode.
 #[derive(Clone, Debug)]
 pub(super) struct Fault {
@@ -73,11 +95,16 @@ pub(super) fn draw(shape: Shape, random: &mut Rng) -> Vec<Fault> {
         // A cut takes only the card with the VIPs.
         kinds.extend([Kind::Cut; 6]);
     }
-    kinds.retain(|kind| shape.has_witness || *kind != Kind::KillWitness);
+    kinds.retain(|kind| kind.fits(shape));
+    // A second fault would take the majority that these sites need, or their last server.
+    let most = if matches!(shape.layout, Layout::Tier | Layout::Nat) { 2 } else { 1 };
     let mut faults: Vec<Fault> = Vec::new();
-    for _ in 0..random.usize(1..=3).min(2) {
+    for _ in 0..random.usize(1..=3).min(most) {
         let kind = kinds[random.usize(..kinds.len())];
         let target = match kind {
+            Kind::DrainBackend | Kind::Weight if shape.layout.is_on_nodes() => {
+                format!("n{}", random.u8(1..=shape.nodes))
+            }
             Kind::DeadBackend | Kind::ShortCutBackend | Kind::ClosedPort | Kind::DrainBackend | Kind::Weight => {
                 format!("b{}", random.u8(1..BACKENDS))
             }

@@ -9,6 +9,7 @@
 
 mod clients;
 mod fault;
+mod layout;
 mod router;
 mod site;
 mod verdict;
@@ -20,6 +21,7 @@ use anyhow::{Context as _, Result, ensure};
 use clients::Clients;
 use fastrand::Rng;
 use fault::Fault;
+pub use layout::Layout;
 use site::{Shape, Site};
 use verdict::Episode;
 
@@ -35,7 +37,7 @@ const DURATIONS_S: [u64; 4] = [4, 5, 7, 13];
 /// How long and what to run.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Start no further round after this time. Eight rounds cover all kinds of sites, in about twelve minutes
+    /// Start no further round after this time. Eight rounds cover all shapes of a cluster, in about twelve minutes
     #[arg(long, default_value_t = 10)]
     minutes: u64,
     /// Select the faults
@@ -44,6 +46,9 @@ pub struct Args {
     /// Run only this round of the seed
     #[arg(long, conflicts_with = "minutes")]
     round: Option<u64>,
+    /// The kind of site
+    #[arg(long, value_enum, default_value_t = Layout::Tier)]
+    site: Layout,
 }
 
 /// Runs rounds, and prints each failure with the command that replays it.
@@ -55,7 +60,7 @@ pub fn command(args: &Args) -> Result<()> {
     }
     let (started, mut failures) = (Instant::now(), Vec::new());
     for round in args.round.unwrap_or(1).. {
-        failures.extend(run_round(args.seed, round)?);
+        failures.extend(run_round(args.site, args.seed, round)?);
         if args.round.is_some() || started.elapsed().as_secs() / 60 >= args.minutes {
             break;
         }
@@ -70,13 +75,13 @@ pub fn command(args: &Args) -> Result<()> {
 ///
 /// # Errors
 /// The lab does not start.
-pub fn run_round(seed: u64, round: u64) -> Result<Vec<String>> {
+pub fn run_round(layout: Layout, seed: u64, round: u64) -> Result<Vec<String>> {
     let mut random = Rng::with_seed(seed << 32 ^ round);
-    let shape = Shape::nth(seed.wrapping_add(round));
+    let shape = Shape::nth(layout, seed.wrapping_add(round));
     println!("round {round}: {shape}");
     let site = Site::up(shape)?;
     let mut clients = Clients::start(&site)?;
-    let logs = step::target().join(format!("chaos/{seed}-{round}"));
+    let logs = step::target().join(format!("chaos/{layout}-{seed}-{round}"));
     let mut reports = Vec::new();
     for _ in 0..EPISODES {
         let faults = fault::draw(shape, &mut random);
@@ -90,7 +95,7 @@ pub fn run_round(seed: u64, round: u64) -> Result<Vec<String>> {
         };
         if !failures.is_empty() {
             println!("  FAILED: {}", failures.join("; "));
-            let replay = format!("cargo xtask chaos --seed {seed} --round {round}");
+            let replay = format!("cargo xtask chaos --site {layout} --seed {seed} --round {round}");
             let (failures, logs) = (failures.join("\n  "), logs.display());
             reports.push(format!("{shape}: {names}\n  {failures}\n  logs: {logs}\n  replay: {replay}"));
         }

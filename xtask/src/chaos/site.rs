@@ -5,9 +5,11 @@ use std::{fmt, thread};
 
 use anyhow::{Context as _, Result, ensure};
 
+use super::layout::Layout;
 use super::router::Router;
-use crate::lab::{Config, Json, Lab, Pool, Topology};
+use crate::lab::{Config, Json, Lab, Topology};
 use crate::step;
+use crate::traffic::Server;
 
 /// Time limit for the recovery. A node that has failed often is held out for half a minute.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
@@ -15,12 +17,10 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 /// Number of backends. Each pool begins with three of them.
 pub(super) const BACKENDS: u8 = 4;
 
-/// Names of the pools. All services begin in the first.
-pub(super) const POOLS: [&str; 2] = ["blue", "green"];
-
-/// The kind of a site.
+/// The shape of a site.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shape {
+    pub(super) layout: Layout,
     pub(super) nodes: u8,
     pub(super) has_witness: bool,
     /// Whether a router spreads the flows. Otherwise one node holds each VIP.
@@ -31,9 +31,12 @@ pub(super) struct Shape {
 
 impl Shape {
     /// Returns the eight shapes in turn. Every other time, three nodes with ARP have two cards.
-    pub(super) fn nth(number: u64) -> Self {
+    pub(super) fn nth(layout: Layout, number: u64) -> Self {
+        if layout.is_on_nodes() {
+            return Self { layout, nodes: 2, has_witness: number % 2 == 1, is_routed: false, has_two_cards: false };
+        }
         let (nodes, has_witness) = [(2, false), (2, true), (3, false), (5, false)][number as usize % 4];
-        Self { nodes, has_witness, is_routed: number % 8 >= 4, has_two_cards: number % 16 == 10 }
+        Self { layout, nodes, has_witness, is_routed: number % 8 >= 4, has_two_cards: number % 16 == 10 }
     }
 }
 
@@ -50,29 +53,29 @@ pub(super) struct Site {
     pub(super) shape: Shape,
     /// Before the lab, so that it stops first.
     _router: Option<Router>,
+    /// The application, if it runs on the nodes.
+    _servers: Vec<Server>,
     pub(super) lab: Lab,
     pub(super) config: Config,
 }
 
 impl Site {
-    /// Starts TCP and UDP services for both IP versions. Half of them are stateful.
+    /// Starts the site, and waits until it is whole.
     pub(super) fn up(shape: Shape) -> Result<Self> {
         let topology = Topology {
             nodes: shape.nodes,
-            backends: BACKENDS,
+            backends: if shape.layout.is_on_nodes() { 0 } else { BACKENDS },
             between: shape.has_two_cards,
             ..Topology::for_test("chaos")
         };
-        let mut config = Config { has_witness: shape.has_witness, ..Config::standard(&topology).with_echo() };
-        config.pool = POOLS.map(|name| Pool::of_all(&topology, name, "l2", false)).into();
-        config.pool[0].backend.pop();
-        config.pool[1].backend.remove(0);
-        config.service.iter_mut().for_each(|service| service.pool = POOLS[0].into());
-        config.vip.iter_mut().for_each(|vip| vip.advertise = if shape.is_routed { "route" } else { "arp" }.into());
+        let config = Config { has_witness: shape.has_witness, ..shape.layout.config(&topology, shape.is_routed) };
         let mut lab = Lab::up(&topology)?;
         lab.serve()?;
         lab.nodes().iter().try_for_each(|node| lab.give_disk(node))?;
         lab.configure(&config)?;
+        shape.layout.prepare(&lab)?;
+        let hosts = if shape.layout.is_on_nodes() { lab.nodes() } else { Vec::new() };
+        let servers = hosts.iter().map(|node| lab.host(node)?.run(|| Server::start(node))?).collect::<Result<_>>()?;
         if shape.has_two_cards {
             lab.join_nodes_by_fabric_a()?;
         }
@@ -84,7 +87,7 @@ impl Site {
             lab.route_vips_on_link()?;
         }
         let router = shape.is_routed.then(|| Router::start(&lab)).transpose()?;
-        let site = Self { shape, _router: router, lab, config };
+        let site = Self { shape, _router: router, _servers: servers, lab, config };
         site.wait_until_whole()?;
         Ok(site)
     }
@@ -124,7 +127,8 @@ impl Site {
         }
         for one in self.lab.ask::<Vec<Json>>(node, &["get", "backends"])? {
             let state = &one["health"]["state"];
-            ensure!(*state == "alive" || *state == "unwatched", "{} is {state} for {node}", one["name"]);
+            let is_well = ["alive", "unwatched", "active", "standby"].iter().any(|well| *state == *well);
+            ensure!(is_well, "{} is {state} for {node}", one["name"]);
         }
         Ok(())
     }

@@ -2,13 +2,15 @@
 //!
 //! - A flow that was open while the cluster said "redundant" keeps its backend, unless that backend has failed.
 //! - Two seconds after a fault, every new request and every datagram gets an answer.
+//! - In a pool with one active backend, one backend gives all these answers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use super::clients::{ANSWER_TIMEOUT, Observation, Traffic};
 use super::fault::{Fault, Kind};
+use super::layout::Layout;
 use super::site::Shape;
 
 /// Time for the cluster to get over a fault.
@@ -36,11 +38,15 @@ impl Episode {
         let mut unanswered: Vec<_> = self.observations.iter().filter(|one| self.must_be_answered(one)).collect();
         let tolerated =
             if self.count(&[Kind::Loss, Kind::Corrupt]) > 0 { unanswered.len() * LOSSY_PCT / 100 } else { 0 };
+        let answering: BTreeSet<String> = unanswered.iter().filter_map(|one| one.result.clone().ok()).collect();
         unanswered.retain(|one| one.result.is_err());
         let mut failures =
             self.describe("broken", self.observations.iter().filter(|one| self.is_broken(one)).collect());
         if unanswered.len() > tolerated {
             failures.extend(self.describe("unanswered", unanswered));
+        }
+        if self.shape.layout == Layout::Database && answering.len() > 1 {
+            failures.push(format!("several backends were active: {answering:?}"));
         }
         failures
     }
@@ -86,10 +92,20 @@ impl Episode {
         one.traffic <= Traffic::Sip && one.sent >= self.began && is_promised && !self.disturbances.iter().any(is_near)
     }
 
+    /// Returns the faults of a backend that may end its flows.
+    fn fatal_faults(&self) -> &'static [Kind] {
+        match self.shape.layout {
+            Layout::Tier | Layout::Nat => &[Kind::DeadBackend],
+            Layout::Database => &[Kind::DeadBackend, Kind::ShortCutBackend, Kind::ClosedPort, Kind::DrainBackend],
+            Layout::TwoServers => &[Kind::Kill, Kind::Unplug, Kind::Cut, Kind::ShortCut],
+            Layout::Floating => &[Kind::Kill, Kind::Unplug, Kind::Cut, Kind::ShortCut, Kind::Drain],
+        }
+    }
+
     fn is_broken(&self, one: &Observation) -> bool {
         let Some((backend, opened)) = &one.flow else { return false };
         let has = |kind| self.faults.iter().any(|fault| fault.kind == kind && fault.target == *backend);
-        if *opened >= self.began || has(Kind::DeadBackend) {
+        if *opened >= self.began || self.fatal_faults().iter().any(|kind| has(*kind)) {
             return false;
         }
         match (one.traffic, &one.result) {
@@ -155,7 +171,7 @@ mod tests {
                 result: answer.map(str::to_owned).ok_or_else(String::new),
             };
             let episode = Episode {
-                shape: Shape::nth(2),
+                shape: Shape::nth(Layout::Tier, 2),
                 faults: vec![Fault { kind: Kind::DeadBackend, target: "b1".into() }],
                 began: at(10),
                 disturbances: vec![at(10)..at(10), at(20)..at(20)],

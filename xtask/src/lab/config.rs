@@ -24,6 +24,7 @@ pub(super) const PKI: &str = "pki";
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Config {
     pub vip: Vec<Vip>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub service: Vec<Service>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub pool: Vec<Pool>,
@@ -66,11 +67,13 @@ pub struct Config {
 #[derive(Clone, Debug, Serialize)]
 pub struct Vip {
     pub address: String,
-    /// `drop`, `reject` or `pass`.
+    /// `drop`, `reject` or `pass`. Empty for a floating VIP.
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub default_action: String,
-    /// `answer`, `pass` or `drop`.
+    /// `answer`, `pass` or `drop`. Empty for a floating VIP.
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub icmp_echo: String,
-    /// `none`, `arp` or `route`.
+    /// `none`, `arp`, `route` or `floating`.
     pub advertise: String,
 }
 
@@ -101,7 +104,7 @@ pub enum Ports {
 #[derive(Clone, Debug, Serialize)]
 pub struct Pool {
     pub name: String,
-    /// `l2`, `ipip` or `gue`.
+    /// `l2`, `nat`, `ipip` or `gue`.
     pub mode: String,
     /// Minimum time for which entries migrate after a change of the pool, if not the default.
     pub min_migration_time: Option<String>,
@@ -114,6 +117,9 @@ pub struct Pool {
     /// Pool that serves while no backend is healthy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup: Option<String>,
+    /// Whether only one backend gets flows.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub one_active: bool,
     pub backend: Vec<Backend>,
 }
 
@@ -151,6 +157,7 @@ pub struct Backend {
     /// `active` or `draining`.
     pub state: String,
     /// Paths to it, best first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub path: Vec<BackendPath>,
 }
 
@@ -356,6 +363,7 @@ impl Pool {
             health: Health::default(),
             probe: toml::Table::new(),
             backup: None,
+            one_active: false,
             backend,
         }
     }
