@@ -9,7 +9,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::parse::values;
-use super::{BackendConfig, BackendState, Config, PathConfig, PoolConfig, checked, validate};
+use super::{BackendConfig, BackendState, Config, Mode, PathConfig, PoolConfig, checked, validate};
 
 /// A host in a DNS answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,15 +59,20 @@ impl ResolvedBackends {
 
 /// Returns whether a configured backend replaces one from DNS. So an operator can drain that, or give it a weight.
 fn is_configured(pool: &PoolConfig, resolved: &BackendConfig) -> bool {
-    pool.backends.iter().any(|backend| backend.name == resolved.name || backend.address == resolved.address)
+    let is_same = |backend: &BackendConfig| (backend.address, backend.port) == (resolved.address, resolved.port);
+    pool.backends.iter().any(|backend| backend.name == resolved.name || is_same(backend))
 }
 
 impl DnsRecord {
     /// Returns its backend. The name depends on nothing else in the answer, so the backend keeps its Maglev entries.
-    fn backend(&self) -> BackendConfig {
+    fn backend(&self, mode: Mode) -> BackendConfig {
+        // Only NAT can change the port.
+        let port = self.port.filter(|_| mode == Mode::Nat);
+        let host = self.address.to_string().replace(':', "-");
         BackendConfig {
-            name: self.address.to_string().replace(':', "-"),
+            name: port.map_or(host.clone(), |port| format!("{host}_{port}")),
             address: self.address,
+            port,
             // RFC 2782 gives a target of weight 0 a very small share.
             weight: self.weight.max(1).into(),
             state: BackendState::Active,
@@ -87,7 +92,7 @@ pub fn backends_of_records(
     let services = config.services.iter().filter(|service| service.pool == pool.name).cloned().collect();
     let mut site = Config { services, ..config.clone() };
     let (mut backends, mut rejections) = (BTreeMap::new(), Vec::new());
-    for backend in records.iter().map(DnsRecord::backend) {
+    for backend in records.iter().map(|record| record.backend(pool.mode)) {
         site.pools = vec![Arc::new(PoolConfig { backup: None, backends: vec![backend.clone()], ..pool.clone() })];
         match rejection(&site, backend.address) {
             None => drop(backends.entry(backend.name.clone()).or_insert(backend)),
@@ -147,6 +152,15 @@ mod tests {
         assert_eq!(resolved.updated(&BTreeMap::new(), &config.pools), resolved);
         let without_dns = Arc::new(PoolConfig { dns: None, ..PoolConfig::clone(&config.pools[0]) });
         assert_eq!(resolved.updated(&BTreeMap::new(), &[without_dns]), ResolvedBackends::default());
+    }
+
+    #[test]
+    fn port_of_a_record_counts_only_with_nat() {
+        let records = [8080, 8081].map(|port| DnsRecord { address: [10, 0, 0, 7].into(), port: Some(port), weight: 1 });
+        for (mode, expected) in [("l2", &["10.0.0.7"][..]), ("nat", &["10.0.0.7_8080", "10.0.0.7_8081"])] {
+            let config = parse("test", &format!("{SITE}mode = \"{mode}\"")).unwrap();
+            assert_eq!(names(&backends_of_records(&config, &config.pools[0], &records).0), expected);
+        }
     }
 
     #[test]

@@ -16,7 +16,10 @@ use crate::dataplane::slots::Ranks;
 /// Applies a command as a whole, or changes nothing.
 pub(super) fn apply(state: &mut ClusterState, index: LogIndex, command: &Command) -> Result<(), CommandError> {
     change(state, index, command)?;
-    if matches!(command, Command::Apply(_) | Command::Drain(_) | Command::Undrain(_) | Command::Leave(_)) {
+    if matches!(
+        command,
+        Command::Apply(_) | Command::Resolve { .. } | Command::Drain(_) | Command::Undrain(_) | Command::Leave(_)
+    ) {
         rest_backends(state, index);
     }
     Ok(())
@@ -228,7 +231,8 @@ fn rest_backends(state: &mut ClusterState, index: LogIndex) {
     let members = objects.members().iter().filter(|one| state.members.get(&one.id).is_some_and(|one| one.draining));
     let addresses: Vec<IpAddr> = members.map(|member| member.address).collect();
     for config in objects.pools() {
-        let backends = config.backends.iter().filter(|backend| addresses.contains(&backend.address));
+        let backends = config.backends.iter().chain(state.resolved.added_to(config));
+        let backends = backends.filter(|backend| addresses.contains(&backend.address));
         let resting: BTreeSet<String> = backends.map(|backend| backend.name.clone()).collect();
         if let Some(pool) = state.pools.get_mut(&config.name).filter(|pool| pool.resting != resting) {
             let pool = Arc::make_mut(pool);
