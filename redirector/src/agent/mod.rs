@@ -141,9 +141,13 @@ impl Agent {
     }
 
     fn measure_host(&mut self) {
-        let Self { config, data_plane, host, cluster, .. } = self;
+        let Self { config, data_plane, host, cluster, backends, .. } = self;
         let Cluster { liveness, messaging, .. } = cluster;
-        let condition = host.measure(&config.in_force, data_plane, messaging.as_ref(), || liveness.heard_first());
+        let mut condition = host.measure(&config.in_force, data_plane, messaging.as_ref(), || liveness.heard_first());
+        // Requests can take a detour, but replies cannot: another node must become the backends' gateway.
+        if data_plane.desired.node.has_nat != 0 && backends.is_cut_off(&liveness.paths) {
+            (condition.health, condition.share) = (0, 0);
+        }
         liveness.controller.set_condition(condition);
     }
 

@@ -6,7 +6,7 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use redirector::api::view::{ProblemKind, Summary};
 use redirector_ebpf::reason::Reason;
-use xtask::lab::{Role, Topology, vip4, vip6};
+use xtask::lab::{Cut, Role, Topology, vip4, vip6};
 use xtask::step;
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, KeptConnection, ask, upload};
 
@@ -110,6 +110,13 @@ fn run(cluster: &Cluster) -> Result<()> {
     let mut open = Idle::open(cluster, &web, 60)?;
     open.ensure_on(&BOTH)?;
     wait_until_redundant(cluster)?;
+    lab.partition(&[&lab.holder(gateways()[0])?], &BOTH, Cut::BothWays)?;
+    wait_for_hosts(lab, &web, &BOTH, Instant::now())?;
+    open.ensure_on(&BOTH)?;
+    lab.heal()?;
+    wait_until_redundant(cluster)?;
+    // The VIPs return to their planned holders.
+    wait_until("`status` names no problem after the partition", || Ok(problems(cluster)?.is_empty()))?;
     let died = lab.kill(&lab.holder(gateways()[0])?)?;
     wait_for_hosts(lab, &web, &BOTH, died)?;
     open.ensure_on(&BOTH)?;

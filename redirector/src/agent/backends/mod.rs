@@ -167,6 +167,11 @@ impl BackendTracker {
         names(&found).into_iter().filter(is_used).collect()
     }
 
+    /// Returns whether this node reaches no backend at all, although the cluster considers some healthy.
+    pub(super) fn is_cut_off(&self, paths: &Paths) -> bool {
+        !self.silent_since.is_empty() && !paths.reach_any() && !self.unreached().is_empty()
+    }
+
     /// Returns the number of changes of paths that [`BackendTracker::report`] knows.
     pub(crate) fn checked(&self) -> Option<u64> {
         self.checked
