@@ -92,7 +92,16 @@ impl Target {
     pub fn local(probe: ProbeConfig, is_v6: bool, check_user: &str) -> Self {
         let address = if is_v6 { Ipv6Addr::LOCALHOST.into() } else { Ipv4Addr::LOCALHOST.into() };
         let (interface, check_user) = ("lo".to_owned(), check_user.to_owned());
-        Self { probe, address, next_hop: address, interface, follows_routes: false, mac: [0; 6], check_user, vips: None }
+        Self {
+            probe,
+            address,
+            next_hop: address,
+            interface,
+            follows_routes: false,
+            mac: [0; 6],
+            check_user,
+            vips: None,
+        }
     }
 }
 
