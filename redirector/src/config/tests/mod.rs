@@ -1,4 +1,5 @@
 mod cases;
+mod conflicts;
 mod liveness;
 
 use std::fs;
@@ -378,7 +379,7 @@ fn single_node_needs_only_an_interface() {
 
 #[test]
 fn each_error_is_reported_once_at_its_field() {
-    for &(from, to, field, words) in cases::CASES {
+    for &(from, to, field, words) in cases::CASES.iter().chain(conflicts::CASES) {
         let found = mistakes(&changed(from, to));
         let is_expected = matches!(&found[..], [(at, message)] if at == field && message.contains(words));
         assert!(is_expected, "{from:?} -> {to:?}: expected {field}: {words}\nfound {found:#?}");
