@@ -121,7 +121,7 @@ pub fn links(config: &Config) -> Links {
     let own = config.members.iter().find(|member| member.id == me).map(|member| member.address);
     let link = |interface: u8| {
         let mut addresses = vec![
-            format!("10.0.{interface}.{me}").parse().expect("an address"),
+            format!("10.{}.0.{me}", 50 * interface).parse().expect("an address"),
             format!("2001:db8:{interface}::{me}").parse().expect("an address"),
         ];
         addresses.extend(own.filter(|_| interface == 0));

@@ -56,13 +56,13 @@ fn most_specific_vip_prefix_wins() {
 fn nodes_own_address_is_served_by_the_kernel_although_a_vip_covers_it() {
     let config = node::parse(
         "[cluster]\nkey = \"000102030405060708090a0b0c0d0e0f\"\n[[interface]]\nname = \"eth0\"\n\
-         [[interface]]\nname = \"eth1\"\n[[vip]]\naddress = \"10.0.0.0/24\"\n[[vip]]\naddress = \"10.0.1.1\"\n\
-         [[service]]\nname = \"web\"\nvip = \"10.0.1.1\"\nprotocol = \"tcp\"\nports = 22\npool = \"web\"\n\
+         [[interface]]\nname = \"eth1\"\n[[vip]]\naddress = \"10.0.0.0/24\"\n[[vip]]\naddress = \"10.50.0.1\"\n\
+         [[service]]\nname = \"web\"\nvip = \"10.50.0.1\"\nprotocol = \"tcp\"\nports = 22\npool = \"web\"\n\
          [[pool]]\nname = \"web\"\n[[pool.backend]]\nname = \"b1\"\naddress = \"10.0.2.1\"\n\
          [[pool.backend.path]]\ninterface = \"eth0\"\n",
     );
     for (to, reason) in
-        [("10.0.0.1:22", Reason::NotVip), ("10.0.0.2:22", Reason::NoServiceDrop), ("10.0.1.1:22", Reason::NotVip)]
+        [("10.0.0.1:22", Reason::NotVip), ("10.0.0.2:22", Reason::NoServiceDrop), ("10.50.0.1:22", Reason::NotVip)]
     {
         case(to, &tcp(CLIENT, to)).with(|tables| *tables = node::tables(&config)).ends(reason, &[]);
     }

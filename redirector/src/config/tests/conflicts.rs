@@ -9,7 +9,7 @@ pub(super) const CASES: &[(&str, &str, &str, &str)] = &[
     ("[[vip]]", "[[vip]]\naddress = \"10.0.0.0/30\"\n[[vip]]", "vip[0].address", "10.0.0.1, the address of node 1"),
     ("[[vip]]", "[[vip]]\naddress = \"10.2.0.8/29\"\n[[vip]]", "vip[0].address", "the address of backend tunnel/t1"),
     ("\"10.0.0.2\"", "\"10.0.0.2\"\nnext_hop = \"10.2.0.1\"", "member[1].next_hop", "a backend of plain"),
-    ("\"10.2.0.1\"", "\"10.0.0.2\"", "pool[0].backend[0].address", "10.0.0.2 is the address of node 2"),
+    ("\"10.2.0.1\"", "\"10.0.0.2\"", "pool[0].backend[0].address", "remove its [[pool.backend.path]]"),
     ("mode = \"l2\"", "mode = \"l2\"\nbackup = \"sorry\"", "pool[0].backup", "there is no [[pool]] \"sorry\""),
     ("mode = \"l2\"", "mode = \"l2\"\nbackup = \"plain\"", "pool[0].backup", "has a backup itself"),
     ("mode = \"l2\"", "mode = \"l2\"\none_active = true\nbackup = \"tunnel\"", "pool[0].backup", "beside the active"),
