@@ -200,12 +200,22 @@ fn closed_and_fenced_backends_reject_clients() {
     use Reason::{IcmpUnreachableSent, Served, TcpResetSent};
     let https6 = |client: u16| tcp(&format!("[2001:db8:7::7]:{client}"), "[2001:db8:100::1]:443");
     let sip6 = |client: u16| udp(&format!("[2001:db8:7::7]:{client}"), "[2001:db8:100::1]:5060");
-    for (state, of_connection) in [(BackendState::Closed, Served), (BackendState::Fenced, TcpResetSent)] {
+    for (state, of_connection) in [
+        (BackendState::Closed, Served),
+        (BackendState::Fenced, TcpResetSent),
+        (BackendState::Paused, Reason::NoBackend),
+    ] {
         let mut tables = owner("l2/a", "l2/a");
         for packet in [https(1).syn(), https(1), sip(1), https6(1).syn(), https6(1), sip6(1)] {
             assert_eq!(send(&tables, &packet.bytes()).verdict.reason, Served);
         }
         tables.desired.backend_states = tables.desired.backends.keys().map(|id| (*id, state)).collect();
+        if state == BackendState::Paused {
+            for packet in [https(1), https(3).syn(), sip(1), http(1)] {
+                assert_eq!(send(&tables, &packet.bytes()).verdict.reason, Reason::ForwardedFinal);
+            }
+            tables.desired.alive.set(2, false);
+        }
         for (label, packet, expected) in [
             ("tracked connection", https(1), of_connection),
             ("tracked connection, IPv6", https6(1), of_connection),

@@ -1,6 +1,7 @@
 //! Detour, after the choice of a path. A node that cannot reach a backend forwards its packets to another node.
 //!
 //! The cluster takes a backend out only if a majority cannot reach it. Until then, the fault may be this node's own.
+//! The same holds for a backend that this node has paused.
 //! The packet goes to another owner of its slot, which has a copy of the flow. It is final, so it cannot circle.
 //!
 //! A final packet takes a detour in one case: the slot's previous owner has just recorded its flow. The packet returns to
@@ -19,13 +20,15 @@ pub fn find_detour<T: Tables>(tables: &T, context: &PacketContext) -> u8 {
 
 #[inline(always)]
 fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
-    if tables.path_alive(context.path) == alive::ON {
-        return None;
-    }
     let backend = tables.backend(context.backend)?;
-    // In both cases, most other nodes have the same trouble.
-    if backend.state > BackendState::Draining as u32 || tables.pool(backend.pool)?.is_panic_mode != 0 {
-        return None;
+    if backend.state != BackendState::Paused as u32 {
+        if tables.path_alive(context.path) == alive::ON {
+            return None;
+        }
+        // In both cases, most other nodes have the same trouble.
+        if backend.state > BackendState::Draining as u32 || tables.pool(backend.pool)?.is_panic_mode != 0 {
+            return None;
+        }
     }
     let forwarded_by = context.forwarded_by(tables);
     let (node, alive) = (tables.node()?, tables.alive()?);

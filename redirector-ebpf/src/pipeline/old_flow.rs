@@ -6,11 +6,11 @@
 //! | active | stays | stays | stays | stays |
 //! | draining, removed | moves after 3 s of silence | stays | stays | stays |
 //! | down, unwell | moves after 3 s of silence | stays | stays | moves |
-//! | down, refusing; closed | moves | stays | moves | moves |
+//! | down, refusing; closed, paused | moves | stays | moves | moves |
 //! | down, silent; fenced | moves | reset | moves | moves |
 //! | down, rehashed | moves | moves | moves | moves |
 //!
-//! A flow may move to a backend that is closed or fenced too. Then its client is rejected.
+//! A flow may move to a backend that is closed, paused or fenced too. Then its client is rejected.
 //!
 //! "Not tracked" is about flows that may be older than the pool's last change. Later unknown flows are new.
 //!
@@ -68,13 +68,13 @@ impl PacketOf {
 /// `None` if the flow table does not have the flow.
 #[inline(always)]
 pub const fn rule(state: BackendState, packet: PacketOf, silence: Option<u64>) -> OldFlow {
-    use BackendState::{Active, Closed, Draining, Fenced, Refusing, Rehashed, Silent, Unwell};
+    use BackendState::{Active, Closed, Draining, Fenced, Paused, Refusing, Rehashed, Silent, Unwell};
     let is_in_use = matches!(silence, Some(seconds) if seconds < SILENCE_S);
     match (packet, state) {
         (_, Active) | (PacketOf::Error, _) => OldFlow::Stays,
         (PacketOf::Syn, Draining | Unwell) if is_in_use => OldFlow::Stays,
         (PacketOf::Syn, _) => OldFlow::Moves,
-        (PacketOf::Tcp, Draining | Unwell | Refusing | Closed) => OldFlow::Stays,
+        (PacketOf::Tcp, Draining | Unwell | Refusing | Closed | Paused) => OldFlow::Stays,
         (PacketOf::Tcp, Silent | Fenced) => OldFlow::Reset,
         (PacketOf::Datagram, Draining) => OldFlow::Stays,
         (PacketOf::Datagram, Unwell) if silence.is_some() => OldFlow::Stays,

@@ -15,7 +15,7 @@ use crate::forward_header;
 use crate::packet::{Frame, Packet, PacketKind, protocol};
 use crate::reason::{Reason, StageResult, Verdict};
 use crate::tables::path::kind;
-use crate::tables::{DenyReason, ForwardedBy, LocalNode, Service, Vip, XdpInterface, service_cache};
+use crate::tables::{BackendState, DenyReason, ForwardedBy, LocalNode, Service, Vip, XdpInterface, service_cache};
 use crate::verifier::barrier_ref;
 
 /// Decides where a packet goes, and sends it there. Counts the verdict, and stores the details in `context`.
@@ -226,7 +226,7 @@ fn serve<T: Subprograms>(
     let destination = select_path(tables, context, service, backend)?;
     let via = tables.find_detour(context);
     if via == 0 {
-        return Ok(destination);
+        return unless_paused(tables, context, destination);
     }
     // The other node chooses by the Maglev entry. An earlier SYN may have been redispatched while paths failed.
     if context.is_new_flow && context.backend != lookup.maglev_entry.backend() {
@@ -234,6 +234,20 @@ fn serve<T: Subprograms>(
     }
     (context.owner, context.backend) = (via, 0);
     Ok(Destination::Node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal))
+}
+
+/// Drops a packet of a TCP connection whose backend is paused, instead of resetting the connection.
+#[inline(always)]
+fn unless_paused<T: Subprograms>(
+    tables: &T,
+    context: &PacketContext,
+    destination: Destination,
+) -> StageResult<Destination> {
+    let is_reset = matches!(destination, Destination::Reply(Reply::FlowReset)) && !context.packet.is_syn();
+    if is_reset && tables.backend(context.backend).is_some_and(|backend| backend.state == BackendState::Paused as u32) {
+        return Err(Reason::NoBackend);
+    }
+    Ok(destination)
 }
 
 /// Admits a packet, and [relays](super::relay) it to another node.

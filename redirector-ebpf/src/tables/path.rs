@@ -94,6 +94,9 @@ pub enum BackendState {
     Closed = 6,
     /// It gets no packet. Clients whose Maglev entry names it are rejected.
     Fenced = 7,
+    /// This node does not know whether it is fenced, so its packets take a detour. Without another node, packets of TCP
+    /// connections are dropped, and other clients are rejected.
+    Paused = 8,
 }
 
 impl BackendState {
@@ -114,6 +117,7 @@ impl BackendState {
             5 => Self::Rehashed,
             6 => Self::Closed,
             7 => Self::Fenced,
+            8 => Self::Paused,
             _ => Self::Active,
         }
     }

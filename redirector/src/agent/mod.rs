@@ -145,7 +145,8 @@ impl Agent {
         let Cluster { liveness, messaging, .. } = cluster;
         let mut condition = host.measure(&config.in_force, data_plane, messaging.as_ref(), || liveness.heard_first());
         // Requests can take a detour, but replies cannot: another node must become the backends' gateway.
-        if data_plane.desired.node.has_nat != 0 && backends.is_cut_off(&liveness.paths) {
+        let is_useless_gateway = data_plane.desired.node.has_nat != 0 && backends.is_cut_off(&liveness.paths);
+        if is_useless_gateway || backends.must_pause() {
             (condition.health, condition.share) = (0, 0);
         }
         liveness.controller.set_condition(condition);

@@ -58,13 +58,13 @@ pub(crate) fn set(desired: &mut DesiredTables, state: &ClusterState, verdicts: &
     (desired.backend_states, desired.drained) = (states, drained);
 }
 
-/// Sets the states of the backends of pools with `one_active`. `backends` says which ones get packets.
-pub(super) fn fence(desired: &mut DesiredTables, backends: &[(u16, bool)]) {
-    for &(id, gets_packets) in backends {
-        if gets_packets {
+/// Sets the states of the backends of pools with `one_active`.
+pub(super) fn fence(desired: &mut DesiredTables, backends: &[(u16, BackendState)]) {
+    for &(id, state) in backends {
+        if state == BackendState::Active {
             desired.backend_states.remove(&id);
         } else {
-            desired.backend_states.insert(id, BackendState::Fenced);
+            desired.backend_states.insert(id, state);
         }
     }
 }

@@ -34,7 +34,7 @@ pub(super) enum Trust {
     Unknown,
     /// The others cannot switch without its knowledge.
     Full,
-    /// They can, so all backends are fenced.
+    /// They can, so all backends are paused. Connections are not reset: the others may not have switched.
     Lost,
 }
 
@@ -113,20 +113,27 @@ pub(super) struct Roles {
 }
 
 impl BackendTracker {
-    /// Returns the backends of pools with `one_active`, and whether each gets packets.
-    pub(super) fn choose_active(&self, desired: &DesiredTables, state: &ClusterState) -> Vec<(u16, bool)> {
-        let gets_packets = |id: u16| {
+    /// Returns the backends of pools with `one_active`, each with its state.
+    pub(super) fn choose_active(&self, desired: &DesiredTables, state: &ClusterState) -> Vec<(u16, BackendState)> {
+        let state_of = |id: u16| {
             let (pool, backend) = name(desired, id).split_once('/').unwrap_or_default();
             let is_committed = state.pools.get(pool).and_then(|pool| pool.active()).is_some_and(|it| it == backend);
-            let was_active = !desired.backend_states.contains_key(&id);
-            match self.findings.trust {
-                Trust::Lost => false,
-                _ if !self.findings.is_current => was_active,
-                Trust::Unknown => was_active && is_committed,
-                Trust::Full => is_committed,
+            let before = desired.backend_states.get(&id).copied().unwrap_or(BackendState::Active);
+            match (self.findings.trust, before) {
+                (Trust::Lost, _) => BackendState::Paused,
+                (_, BackendState::Active | BackendState::Paused) if !self.findings.is_current => before,
+                (Trust::Unknown, BackendState::Active) if is_committed => BackendState::Active,
+                (Trust::Full, _) if is_committed && self.findings.is_current => BackendState::Active,
+                _ => BackendState::Fenced,
             }
         };
-        backends(desired).into_iter().map(|id| (id, gets_packets(id))).collect()
+        backends(desired).into_iter().map(|id| (id, state_of(id))).collect()
+    }
+
+    /// Returns whether this node has a pool with `one_active` that it cannot serve, now or within a second.
+    pub(crate) fn must_pause(&self) -> bool {
+        let is_in_doubt = self.contact.trust == Trust::Lost || matches!(self.contact.is_cut_off, Some((true, _)));
+        is_in_doubt && !(self.roles.active.is_empty() && self.roles.standby.is_empty())
     }
 
     /// Finds the active backends and the standbys in the desired tables, and logs switches. Adds the other fenced backends
@@ -149,9 +156,9 @@ impl BackendTracker {
                 verdicts.out.entry(pool.to_owned()).or_default().insert(backend.to_owned());
             }
         }
-        let why = if self.findings.trust == Trust::Lost { ", since this node has no majority" } else { "" };
+        let why = if self.findings.trust == Trust::Lost { "this node has no majority" } else { "its connections end" };
         let stopped = self.roles.active.difference(&roles.active).filter(|name| is_fenced(desired, name));
-        let stopped = stopped.map(|name| format!("{name} is no longer active{why}: its connections end"));
+        let stopped = stopped.map(|name| format!("{name} is no longer active: {why}"));
         let started = roles.active.difference(&self.roles.active).map(|name| format!("{name} is the active backend"));
         for what in stopped.chain(started) {
             tracing::warn!("{what}");
@@ -177,10 +184,11 @@ impl BackendTracker {
     }
 }
 
-/// Returns whether a backend such as `db/b2` is fenced.
+/// Returns whether a backend such as `db/b2` is fenced or paused.
 fn is_fenced(desired: &DesiredTables, name: &str) -> bool {
     let id = desired.registry.id(kind::BACKEND, name);
-    id.is_some_and(|id| desired.backend_states.get(&(id as u16)) == Some(&BackendState::Fenced))
+    let state = id.and_then(|id| desired.backend_states.get(&(id as u16)));
+    matches!(state, Some(BackendState::Fenced | BackendState::Paused))
 }
 
 #[cfg(test)]
