@@ -10,7 +10,7 @@ use suite::node::{self, Family};
 use suite::packet::{tcp, udp};
 use suite::random::Random;
 
-const SEEDS: u64 = 24;
+const SEEDS: u64 = 36;
 const PACKETS: usize = 3_000;
 
 /// Random tables. The same seed gives the same tables.
