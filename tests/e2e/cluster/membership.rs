@@ -20,7 +20,7 @@ fn members_with(weights: &[u32]) -> BTreeMap<u8, u32> {
     (1..).zip(weights.iter().copied()).collect()
 }
 
-/// Bootstraps a cluster of the initial members, with the commands of the README.
+/// Bootstraps a cluster of the initial members, with the commands of `clusters.md`.
 fn bootstrap(cluster: &Cluster) -> Result<()> {
     INITIAL.iter().try_for_each(|node| cluster.lab.start_agent(node).map(drop))?;
     cluster.run_ok("n1", &["bootstrap"])?;

@@ -70,7 +70,7 @@ pub(crate) fn start_bird_with_file(cluster: &Cluster, role: Role, text: &str) ->
     Ok(())
 }
 
-/// Returns the BIRD configuration of a node, as in the README: it learns routes from the agent's table and announces
+/// Returns the BIRD configuration of a node, as in `vips.md`: it learns routes from the agent's table and announces
 /// them.
 pub(crate) fn node_bird_config(node: Role) -> String {
     let protocols =
