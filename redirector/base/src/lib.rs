@@ -23,6 +23,7 @@ pub mod process;
 pub mod real_time;
 #[cfg(feature = "tokio")]
 pub mod signals;
+pub mod systemd;
 pub mod waker;
 
 /// Returns the error of a call to the C library that has returned a negative number.

@@ -7,10 +7,29 @@ use std::process::Command;
 use std::{io, ptr};
 
 use rustix::process::{Signal, geteuid, set_parent_process_death_signal};
+use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities};
 
 /// Returns whether this process runs as root.
 pub fn is_root() -> bool {
     geteuid().is_root()
+}
+
+/// Returns whether this thread has all these capabilities.
+pub fn has_capabilities(wanted: CapabilitySet) -> bool {
+    capabilities(None).is_ok_and(|sets| sets.effective.contains(wanted))
+}
+
+/// Makes a command run as a user. Only root keeps this process's capabilities.
+///
+/// The kernel drops capabilities only when a process stops being root. An agent that is not root would pass them on.
+pub fn run_as(command: &mut Command, user: u32, group: u32) {
+    command.uid(user).gid(group);
+    if user != 0 {
+        let none = CapabilitySet::empty();
+        let sets = CapabilitySets { effective: none, permitted: none, inheritable: none };
+        // SAFETY: between fork and exec, the closure makes one system call and allocates nothing.
+        unsafe { command.pre_exec(move || Ok(set_capabilities(None, sets)?)) };
+    }
 }
 
 /// Returns the ids of a user and of its group. It may block for long, since the list of users may be on a server.
