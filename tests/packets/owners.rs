@@ -214,6 +214,10 @@ fn closed_and_fenced_backends_reject_clients() {
             for packet in [https(1), https(3).syn(), sip(1), http(1)] {
                 assert_eq!(send(&tables, &packet.bytes()).verdict.reason, Reason::ForwardedFinal);
             }
+            // Node 2 has taken the slot over, and asks about a flow that it does not know.
+            for expected in [Reason::ForwardedFinal, Reason::ReplyViaKernel] {
+                assert_eq!(send(&tables, &sip(3).from(node::final_mac(2, 0)).bytes()).verdict.reason, expected);
+            }
             tables.desired.alive.set(2, false);
         }
         for (label, packet, expected) in [

@@ -5,7 +5,8 @@
 //! The packet goes to another owner of its slot, which has a copy of the flow. It is final, so it cannot circle.
 //!
 //! A final packet takes a detour in one case: the slot's previous owner has just recorded its flow. The packet returns to
-//! the owner that asked. That cannot circle either, since a node records a flow once.
+//! the owner that asked. That cannot circle either, since a node records a flow once. A node that pauses has an old slot
+//! table, so it cannot know whether it is the previous owner. It assumes so.
 
 use super::context::PacketContext;
 use crate::abi::RANKS;
@@ -21,7 +22,8 @@ pub fn find_detour<T: Tables>(tables: &T, context: &PacketContext) -> u8 {
 #[inline(always)]
 fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
     let backend = tables.backend(context.backend)?;
-    if backend.state != BackendState::Paused as u32 {
+    let is_paused = backend.state == BackendState::Paused as u32;
+    if !is_paused {
         if tables.path_alive(context.path) == alive::ON {
             return None;
         }
@@ -34,7 +36,8 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
     let (node, alive) = (tables.node()?, tables.alive()?);
     let slot = tables.slot(context.hash.slot(node.slot_mask))?;
     if forwarded_by.is_final() {
-        return (slot.previous == node.id && context.has_new_entry).then_some(forwarded_by.sender());
+        let is_previous_owner = is_paused || slot.previous == node.id;
+        return (is_previous_owner && context.has_new_entry).then_some(forwarded_by.sender());
     }
     Some(other_owner(slot, alive, node.id, forwarded_by.sender()))
 }
