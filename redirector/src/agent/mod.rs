@@ -143,13 +143,8 @@ impl Agent {
     fn measure_host(&mut self) {
         let Self { config, data_plane, host, cluster, backends, .. } = self;
         let Cluster { liveness, messaging, .. } = cluster;
-        let mut condition = host.measure(&config.in_force, data_plane, messaging.as_ref(), || liveness.heard_first());
-        // Requests can take a detour, but replies cannot: another node must become the backends' gateway.
-        let is_useless_gateway = data_plane.desired.node.has_nat != 0 && backends.is_cut_off(&liveness.paths);
-        if is_useless_gateway || backends.must_pause() {
-            (condition.health, condition.share) = (0, 0);
-        }
-        liveness.controller.set_condition(condition);
+        let of_host = host.measure(&config.in_force, data_plane, messaging.as_ref(), || liveness.heard_first());
+        liveness.controller.set_condition(backends.lower_report(of_host, &data_plane.desired, &liveness.paths));
     }
 
     /// Checks the backends, and applies their states.
@@ -183,7 +178,7 @@ impl Agent {
     /// Describes what works only by a detour or a stand-in. The cluster is not redundant then.
     fn half_failures(&self) -> Vec<String> {
         let mut failures = self.floating_half_failures();
-        let unreached = self.backends.unreached();
+        let unreached = Vec::from_iter(self.backends.unreached());
         if !unreached.is_empty() {
             failures.push(format!("does not reach {}", summary(&unreached)));
         }

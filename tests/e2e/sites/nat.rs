@@ -110,13 +110,15 @@ fn run(cluster: &Cluster) -> Result<()> {
     let mut open = Idle::open(cluster, &web, 60)?;
     open.ensure_on(&BOTH)?;
     wait_until_redundant(cluster)?;
-    lab.partition(&[&lab.holder(gateways()[0])?], &BOTH, Cut::BothWays)?;
-    wait_for_hosts(lab, &web, &BOTH, Instant::now())?;
-    open.ensure_on(&BOTH)?;
-    lab.heal()?;
-    wait_until_redundant(cluster)?;
-    // The VIPs return to their planned holders.
-    wait_until("`status` names no problem after the partition", || Ok(problems(cluster)?.is_empty()))?;
+    for lost in [&BOTH[..1], &BOTH] {
+        lab.partition(&[&lab.holder(gateways()[0])?], lost, Cut::BothWays)?;
+        wait_for_hosts(lab, &web, &BOTH, Instant::now())?;
+        open.ensure_on(&BOTH)?;
+        lab.heal()?;
+        wait_until_redundant(cluster)?;
+        // The VIPs return to their planned holders.
+        wait_until("`status` names no problem after the partition", || Ok(problems(cluster)?.is_empty()))?;
+    }
     let died = lab.kill(&lab.holder(gateways()[0])?)?;
     wait_for_hosts(lab, &web, &BOTH, died)?;
     open.ensure_on(&BOTH)?;

@@ -38,6 +38,7 @@ pub(super) enum Kind {
     PartitionOneWay,
     PartitionHeartbeats,
     PartitionFromBackends,
+    PartitionFromOneBackend,
     Drain,
     Restart,
     KillWitness,
@@ -57,6 +58,7 @@ impl Kind {
     fn fits(self, shape: Shape) -> bool {
         match self {
             Self::KillWitness => shape.has_witness,
+            Self::PartitionFromOneBackend => shape.layout == Layout::Nat,
             Self::MoveService => shape.layout == Layout::Tier,
             Self::DrainBackend | Self::Weight => shape.layout != Layout::Floating,
             Self::DeadBackend | Self::ShortCutBackend | Self::ClosedPort | Self::AddBackend => {
@@ -154,6 +156,7 @@ impl Fault {
             Kind::PartitionOneWay => partition(&others, Cut::OneWay),
             Kind::PartitionHeartbeats => partition(&others, Cut::Heartbeats),
             Kind::PartitionFromBackends => partition(&lab.backends(), Cut::BothWays),
+            Kind::PartitionFromOneBackend => partition(&lab.backends()[..1], Cut::BothWays),
             Kind::Drain => site.operate(&["drain", target]),
             Kind::Restart => restart(lab, target),
             Kind::ClosedPort => lab.refuse(target, "tcp dport 80 tcp flags syn reject with tcp reset"),

@@ -5,6 +5,7 @@ pub(crate) mod diversions;
 pub(crate) mod drain;
 pub(crate) mod drain_counts;
 mod drain_estimate;
+mod handover;
 mod map_state;
 pub(crate) mod one_active;
 mod panic_mode;
@@ -159,17 +160,12 @@ impl BackendTracker {
     }
 
     /// Returns the names of the backends that this node does not reach, although the cluster considers them healthy.
-    pub(super) fn unreached(&self) -> Vec<String> {
+    pub(super) fn unreached(&self) -> BTreeSet<String> {
         let mut found = self.found.clone();
         found.retain(|pool, _| !self.panics.contains_key(pool));
         let (out, removed) = (names(&self.out), names(&self.removed));
         let is_used = |name: &String| !out.contains(name) && !removed.contains(name) && !self.is_standby(name);
         names(&found).into_iter().filter(is_used).collect()
-    }
-
-    /// Returns whether this node reaches no backend at all, although the cluster considers some healthy.
-    pub(super) fn is_cut_off(&self, paths: &Paths) -> bool {
-        !self.silent_since.is_empty() && !paths.reach_any() && !self.unreached().is_empty()
     }
 
     /// Returns the number of changes of paths that [`BackendTracker::report`] knows.

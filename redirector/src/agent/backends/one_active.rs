@@ -131,7 +131,7 @@ impl BackendTracker {
     }
 
     /// Returns whether this node has a pool with `one_active` that it cannot serve, now or within a second.
-    pub(crate) fn must_pause(&self) -> bool {
+    pub(super) fn must_pause(&self) -> bool {
         let is_in_doubt = self.contact.trust == Trust::Lost || matches!(self.contact.is_cut_off, Some((true, _)));
         is_in_doubt && !(self.roles.active.is_empty() && self.roles.standby.is_empty())
     }
