@@ -94,7 +94,7 @@ pub(super) fn remove_member(node: &Node, id: NodeId) -> Result<()> {
 pub(super) fn edit(Edit { force, node }: Edit) -> Result<()> {
     let agent = node.agent()?;
     let (version, text) = agent.configuration()?;
-    // The version protects the kept text: `apply` would refuse to undo what somebody else has changed.
+    // The text names its version. So a later `apply` of this file cannot undo what somebody else has changed.
     let text = text::with_version(&text, version);
     let prefix = format!("redirector-{version}-");
     let (mut file, path) = tempfile::Builder::new().prefix(&prefix).suffix(".toml").tempfile()?.keep()?;

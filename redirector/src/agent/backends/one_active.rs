@@ -21,7 +21,7 @@ use crate::health::backend::checker::Paths;
 use crate::health::backend::down_cause::DownCause;
 
 /// A node must be cut off, or no longer, for this long before its trust changes. An election must not end connections.
-const DWELL: Duration = Duration::from_secs(1);
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// A new agent has this long to connect to the majority.
 const START_TIME: Duration = Duration::from_secs(5);
@@ -74,10 +74,10 @@ impl Contact {
         let is_cut_off = !has_majority && (silent_are_majority || is_any_ahead);
         let since = self.is_cut_off.filter(|(before, _)| *before == is_cut_off).map_or(now, |(_, since)| since);
         self.is_cut_off = Some((is_cut_off, since));
-        let patience = if self.trust == Trust::Unknown { START_TIME } else { DWELL };
+        let patience = if self.trust == Trust::Unknown { START_TIME } else { SETTLE_TIME };
         if is_cut_off && now - since >= patience {
             self.trust = Trust::Lost;
-        } else if !is_cut_off && !is_any_ahead && now - since >= DWELL {
+        } else if !is_cut_off && !is_any_ahead && now - since >= SETTLE_TIME {
             self.trust = Trust::Full;
         }
     }

@@ -13,8 +13,8 @@ impl Row for Vip {
         let held = if self.is_held { "here" } else { holder.unwrap_or("-") };
         let services = if self.floating.is_some() { "(floating)".to_owned() } else { list(&self.services) };
         let obstacles = self.floating.iter().flat_map(|floating| &floating.obstacles);
-        let reason = list(&obstacles.map(|(node, why)| format!("{node}: {why}")).collect::<Vec<_>>());
+        let obstacles = list(&obstacles.map(|(node, why)| format!("{node}: {why}")).collect::<Vec<_>>());
         let (action, echo) = (self.default_action.clone(), self.icmp_echo.clone());
-        vec![self.address.clone(), action, echo, held.to_owned(), list(&self.holders), services, reason]
+        vec![self.address.clone(), action, echo, held.to_owned(), list(&self.holders), services, obstacles]
     }
 }

@@ -7,7 +7,7 @@ use std::{fs, io};
 
 pub(super) struct DrainMarker {
     path: PathBuf,
-    is_there: AtomicBool,
+    exists: AtomicBool,
     /// Whether the last attempt to create it failed. Only the first failure is logged.
     has_failed: AtomicBool,
 }
@@ -15,23 +15,23 @@ pub(super) struct DrainMarker {
 impl DrainMarker {
     /// Uses the file at this path, which may exist already.
     pub(super) fn at(path: PathBuf) -> Self {
-        Self { is_there: AtomicBool::new(path.exists()), path, has_failed: AtomicBool::new(false) }
+        Self { exists: AtomicBool::new(path.exists()), path, has_failed: AtomicBool::new(false) }
     }
 
     /// Whether the file exists, as far as this process knows.
-    pub(super) fn is_there(&self) -> bool {
-        self.is_there.load(Relaxed)
+    pub(super) fn exists(&self) -> bool {
+        self.exists.load(Relaxed)
     }
 
     /// Creates the file unless it exists. Call it repeatedly, since it may fail.
     pub(super) fn set(&self) {
-        if self.is_there() {
+        if self.exists() {
             return;
         }
-        let made = fs::write(&self.path, "");
-        self.is_there.store(made.is_ok(), Relaxed);
-        let had_failed = self.has_failed.swap(made.is_err(), Relaxed);
-        if let (Err(error), false) = (made, had_failed) {
+        let written = fs::write(&self.path, "");
+        self.exists.store(written.is_ok(), Relaxed);
+        let had_failed = self.has_failed.swap(written.is_err(), Relaxed);
+        if let (Err(error), false) = (written, had_failed) {
             let file = self.path.display();
             tracing::error!(
                 %error,
@@ -42,7 +42,7 @@ impl DrainMarker {
     }
 
     pub(super) fn clear(&self) {
-        self.is_there.store(false, Relaxed);
+        self.exists.store(false, Relaxed);
         match fs::remove_file(&self.path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 let file = self.path.display();
@@ -66,16 +66,16 @@ mod tests {
         let scratch = tempfile::tempdir().unwrap();
         let directory = scratch.path().join("directory");
         let path = directory.join("drains");
-        let mark = DrainMarker::at(path.clone());
-        (0..5).for_each(|_| mark.set());
-        assert!(!mark.is_there());
+        let marker = DrainMarker::at(path.clone());
+        (0..5).for_each(|_| marker.set());
+        assert!(!marker.exists());
         fs::create_dir_all(&directory).unwrap();
-        mark.set();
-        assert!(path.exists() && mark.is_there() && DrainMarker::at(path.clone()).is_there());
+        marker.set();
+        assert!(path.exists() && marker.exists() && DrainMarker::at(path.clone()).exists());
         fs::write(&path, "unchanged").unwrap();
-        (0..5).for_each(|_| mark.set());
+        (0..5).for_each(|_| marker.set());
         assert_eq!(fs::read_to_string(&path).unwrap(), "unchanged", "the file is written only once");
-        mark.clear();
-        assert!(!path.exists() && !mark.is_there());
+        marker.clear();
+        assert!(!path.exists() && !marker.exists());
     }
 }

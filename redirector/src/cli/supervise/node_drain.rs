@@ -142,7 +142,7 @@ impl NodeDrain {
 
     fn at(name: &str, node: NodeId, data: &Path, socket: PathBuf) -> Self {
         let marker = Arc::new(DrainMarker::at(data.join(format!("supervisor-{name}.drains"))));
-        let may_be_ours = marker.is_there();
+        let may_be_ours = marker.exists();
         Self {
             drain_reason: may_be_ours.then(|| "it did so before the supervisor started".to_owned()),
             may_be_ours,

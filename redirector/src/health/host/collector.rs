@@ -81,7 +81,7 @@ impl HostCollector {
 
     /// Why the data directory fails; `None` if it works.
     pub fn storage_failure(&self) -> Option<String> {
-        self.storage.found().failure
+        self.storage.status().failure
     }
 
     fn cpu(&mut self, host: &Host, now: Time, collected: &mut Collected<'_>) {
@@ -127,7 +127,7 @@ impl HostCollector {
     }
 
     fn storage(&self, collected: &mut Collected<'_>) {
-        let found = self.storage.found();
+        let found = self.storage.status();
         collected.add(Metric::FSYNC, found.fsync.map_or(f64::INFINITY, |time| time.as_secs_f64() * 1000.0));
         collected.add(Metric::SPACE, found.free);
     }

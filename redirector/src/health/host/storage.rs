@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ const POLICY: Policy =
 #[derive(Clone, Debug, Default)]
 struct LastCheck {
     /// Start of the current check, if one is running.
-    trying: Option<Time>,
+    started: Option<Time>,
     /// Duration of the last check; `None` if it failed.
     duration: Option<Duration>,
     failure: Option<String>,
@@ -30,7 +30,7 @@ struct LastCheck {
 /// The health of the data directory.
 #[derive(Clone, Debug)]
 pub(crate) struct Storage {
-    seen: Arc<Mutex<LastCheck>>,
+    last_check: Arc<Mutex<LastCheck>>,
 }
 
 /// The result of the latest check.
@@ -45,46 +45,49 @@ pub(super) struct StorageStatus {
 impl Storage {
     /// Starts the checks. The thread ends soon after the last clone is dropped, unless the disk blocks it.
     pub(super) fn start(data: &Path, breakers: &Breakers) -> io::Result<Self> {
-        let seen =
+        let last_check =
             Arc::new(Mutex::new(LastCheck { duration: Some(Duration::ZERO), free: 100.0, ..LastCheck::default() }));
-        let (weak, data) = (Arc::downgrade(&seen), data.to_owned());
+        let (weak, data) = (Arc::downgrade(&last_check), data.to_owned());
         let breaker = breakers.breaker("storage probe", POLICY);
         std::thread::Builder::new().name("storage".into()).spawn(move || {
-            while let Some(seen) = weak.upgrade() {
+            while let Some(last_check) = weak.upgrade() {
                 if let Ok(permit) = breaker.acquire() {
-                    let begun = Time::now();
-                    lock(&seen).trying = Some(begun);
-                    let tried = check(&data);
-                    permit.report_result(&tried);
-                    let mut seen = lock(&seen);
-                    seen.trying = None;
-                    match tried {
-                        Ok(free) => (seen.duration, seen.failure, seen.free) = (Some(begun.elapsed()), None, free),
-                        Err(error) => (seen.duration, seen.failure) = (None, Some(error.to_string())),
+                    let start = Time::now();
+                    lock(&last_check).started = Some(start);
+                    let result = check(&data);
+                    permit.report_result(&result);
+                    let mut last_check = lock(&last_check);
+                    last_check.started = None;
+                    match result {
+                        Ok(free) => {
+                            (last_check.duration, last_check.failure, last_check.free) =
+                                (Some(start.elapsed()), None, free)
+                        }
+                        Err(error) => (last_check.duration, last_check.failure) = (None, Some(error.to_string())),
                     }
                 }
-                drop(seen);
+                drop(last_check);
                 std::thread::sleep(INTERVAL);
             }
         })?;
-        Ok(Self { seen })
+        Ok(Self { last_check })
     }
 
-    pub(super) fn found(&self) -> StorageStatus {
-        let LastCheck { trying, duration, failure, free } = lock(&self.seen).clone();
-        let waited = trying.map_or(Duration::ZERO, |since| since.elapsed());
+    pub(super) fn status(&self) -> StorageStatus {
+        let LastCheck { started, duration, failure, free } = lock(&self.last_check).clone();
+        let waited = started.map_or(Duration::ZERO, |since| since.elapsed());
         StorageStatus { fsync: duration.map(|duration| duration.max(waited)), free, failure }
     }
 }
 
-fn lock(seen: &Mutex<LastCheck>) -> std::sync::MutexGuard<'_, LastCheck> {
-    seen.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(last_check: &Mutex<LastCheck>) -> std::sync::MutexGuard<'_, LastCheck> {
+    last_check.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Writes a small file durably and returns the free space in per cent. It writes a new file before it replaces the old
 /// one: overwriting would succeed even on a full file system.
 fn check(data: &Path) -> io::Result<f64> {
-    let (last, next): (PathBuf, PathBuf) = (data.join("health-probe"), data.join("health-probe.next"));
+    let (last, next) = (data.join("health-probe"), data.join("health-probe.next"));
     let free = free(data)?;
     let written = File::create(&next).and_then(|mut file| {
         file.write_all(&[0x5a; 4096])?;
@@ -120,12 +123,12 @@ mod tests {
         let breakers = Breakers::default();
         let storage = Storage::start(&data, &breakers).unwrap();
         let deadline = Time::now() + Duration::from_secs(30);
-        while storage.found().fsync == Some(Duration::ZERO) {
+        while storage.status().fsync == Some(Duration::ZERO) {
             assert!(Time::now() < deadline, "no check has finished");
             std::thread::sleep(Duration::from_millis(10));
         }
         fs::remove_dir_all(&data).unwrap();
-        while storage.found().failure.is_none() {
+        while storage.status().failure.is_none() {
             assert!(Time::now() < deadline, "the missing directory is not noticed");
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -135,7 +138,7 @@ mod tests {
             std::thread::sleep(Duration::from_millis(10));
         }
         fs::create_dir_all(&data).unwrap();
-        while storage.found().failure.is_some() || state() != Some(BreakerState::Closed) {
+        while storage.status().failure.is_some() || state() != Some(BreakerState::Closed) {
             assert!(Time::now() < deadline, "the restored directory is not noticed");
             std::thread::sleep(Duration::from_millis(10));
         }
