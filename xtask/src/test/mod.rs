@@ -29,8 +29,18 @@ const SHORT_TESTS: &str = "not (binary(e2e) or package(simulation))";
 const CLUSTER_TESTS: &str = "binary(e2e) - test(/^alone::/)";
 const ALONE_TESTS: &str = "binary(e2e) & test(/^alone::/)";
 const SIMULATION_TESTS: &str = "package(simulation)";
-/// Tests that take minutes. The first checks the simulation itself, and the second measures a table for the guide.
-const LONG_TESTS: &str = "test(=known_bugs_are_found) | test(=backends::failover_table::failover_table)";
+/// Tests that take minutes, or build the product again. Most are in a module named `long`.
+const LONG_TESTS: &str =
+    "test(/(^|::)long::/) | test(=known_bugs_are_found) | test(=backends::failover_table::failover_table)";
+/// Slow tests of rare cases. A shorter test of the same mechanism is in every run.
+const RARE_CASES: [&str; 6] = [
+    "agents::clock::jumps_of_the_wall_clock_affect_nothing",
+    "checks::paths::corrupt_heartbeats_fail_a_path_but_rare_losses_do_not",
+    "checks::paths::fallback_path_is_used_if_no_path_is_alive",
+    "checks::paths::restarted_agent_uses_no_dead_path",
+    "connections::replicated::unreplicated_flows_break",
+    "nodes::links::node_is_suspected_only_if_both_links_fail",
+];
 
 /// What to check.
 #[derive(ClapArgs, Debug)]
@@ -79,7 +89,11 @@ impl Args {
 
     /// Returns the filterset for the tests of a step.
     fn filter(&self, tests: &str) -> String {
-        if self.is_full_length() { tests.to_owned() } else { format!("({tests}) - ({LONG_TESTS})") }
+        if self.is_full_length() {
+            return tests.to_owned();
+        }
+        let rare_cases = RARE_CASES.map(|name| format!("test(={name})")).join(" | ");
+        format!("({tests}) - ({LONG_TESTS}) - ({rare_cases})")
     }
 
     fn selects(&self, step: Step) -> bool {
@@ -121,7 +135,9 @@ fn test_on_host(args: &Args, built: &Built, runner: &Runner<'_>, report: &mut Re
         report.step("test", &args.names.join(", "), || runner.run(&filters.join(" | ")));
     }
     if args.selects(Step::Test) {
-        report.step("test", "unit, packet, property, differential and namespace tests", || runner.run(SHORT_TESTS));
+        report.step("test", "unit, packet, property, differential and namespace tests", || {
+            runner.run(&args.filter(SHORT_TESTS))
+        });
     }
     thread::scope(|scope| {
         // The simulation only computes, and clusters mostly wait.
@@ -136,7 +152,7 @@ fn test_on_host(args: &Args, built: &Built, runner: &Runner<'_>, report: &mut Re
         }
     });
     if args.selects(Step::Alone) {
-        report.step("alone", "whole clusters, one at a time", || runner.run(ALONE_TESTS));
+        report.step("alone", "whole clusters, one at a time", || runner.run(&args.filter(ALONE_TESTS)));
     }
 }
 
