@@ -18,7 +18,7 @@ use super::member::connections::PeerMessaging;
 use super::peer_status::{self, StatusPeers};
 use super::reconcile::{Node as _, Part, reconcile};
 use super::request::{Handle, Snapshot};
-use super::{Agent, data_dir, handle};
+use super::{Agent, data_dir, handle, renewal};
 use crate::cluster::transport::Incoming;
 use crate::config::{Config, ConfigFiles, XdpMode};
 use crate::vip::Vips;
@@ -39,7 +39,16 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval for refreshing next hops that the kernel does not refresh itself.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Runs the agent until it receives SIGINT or SIGTERM. `mode` overrides the XDP mode in the configuration file.
+/// Why the agent has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Exit {
+    /// It has received SIGINT or SIGTERM.
+    Stop,
+    /// A client has asked it to start again, since its own tables have changed.
+    Restart,
+}
+
+/// Runs the agent until it is asked to end. `mode` overrides the XDP mode in the configuration file.
 /// `serve` gets the agent's handle as soon as it takes requests. Its result is dropped when the agent has stopped.
 ///
 /// # Errors
@@ -48,7 +57,7 @@ pub async fn run<S>(
     path: &Path,
     mode: Option<XdpMode>,
     serve: impl FnOnce(&Config, Handle) -> Result<S>,
-) -> Result<()> {
+) -> Result<Exit> {
     let mut signals = ProcessSignals::listen()?;
     data_dir::create_private_files();
     tracing::info!(config = %path.display(), "agent starting");
@@ -74,13 +83,14 @@ pub async fn run<S>(
     let cluster = node.config.in_force.cluster.id;
     let transport = node.cluster.messaging.as_ref().map(|messaging| messaging.transport().clone());
     let requests = requests.with_peers(transport.map(|transport| StatusPeers { transport, cluster }));
+    node.start_signing(&requests);
     let _server = serve(&node.config.in_force, requests.clone())?;
     let [mut tick, mut checks, mut repair, mut refresh] =
         [TICK_INTERVAL, CHECK_INTERVAL, REPAIR_INTERVAL, REFRESH_INTERVAL].map(timer);
     tracing::info!(node = node.config.in_force.node.name, version = %node.config.saved.version, "agent started");
     node.events.event_log.note(Kind::Agent, None, "the agent has started");
 
-    loop {
+    while !node.must_restart {
         // Requests stay in their queues while a change is prepared. Their answers would be outdated at once.
         let is_settled = !node.is_waiting();
         tokio::select! {
@@ -97,7 +107,9 @@ pub async fn run<S>(
                 node.parts.mark(Part::Vips);
             }
             Some(question) = next_question(&mut questions), if is_settled => {
-                if let Some(question) = peer_status::answer(&requests, cluster, question) {
+                if let Some(question) = peer_status::answer(&requests, cluster, question)
+                    && let Some(question) = renewal::answer(&node.config.in_force.cluster, question)
+                {
                     node.answer_peer(question).await;
                 }
             }
@@ -136,7 +148,7 @@ pub async fn run<S>(
     node.observer.end();
     node.events.event_log.flush();
     tracing::info!("agent stopped; the data plane keeps forwarding");
-    Ok(())
+    Ok(if node.must_restart { Exit::Restart } else { Exit::Stop })
 }
 
 /// Waits for a question of another agent. A node without peers gets none.

@@ -143,6 +143,10 @@ pub(crate) async fn answer(node: &mut Agent, query: Query) {
         Request::RotateHeartbeatKey => {
             return answer_when_committed(node, node.rotate_heartbeat_key(), Warnings::default(), by, answer);
         }
+        Request::Restart => {
+            node.must_restart = true;
+            done(node, version, Vec::new())
+        }
         Request::Bootstrap => match node.bootstrap() {
             Ok(bootstrap) => {
                 let mut done = done(node, version, Vec::new());

@@ -20,11 +20,13 @@ mod handle;
 pub mod history;
 pub mod hooks;
 mod host;
+mod join;
 pub(crate) mod logging;
 pub mod member;
 mod peer_status;
 pub mod rates;
 pub mod reconcile;
+mod renewal;
 pub(crate) mod request;
 mod start;
 pub(crate) mod witness;
@@ -42,7 +44,7 @@ use change::preflight::ConfigAnswer;
 pub use change::preflight::LaggingNode;
 use diagnosis::{DropWatch, ReplyWatch};
 use dns::DnsWatch;
-pub use event_loop::run;
+pub use event_loop::{Exit, run};
 use events::EventRecorder;
 use history::{Observer, services_of_node};
 pub use host::HealthStatus;
@@ -104,6 +106,8 @@ struct Agent {
     unchecked_since: Option<ConfigVersion>,
     /// Whether the disk lacks a change of the heartbeat keys, or of the file's digest.
     is_unsaved: bool,
+    /// Whether a client has asked the agent to start again.
+    must_restart: bool,
 }
 
 impl Agent {

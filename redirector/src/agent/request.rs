@@ -84,6 +84,8 @@ pub enum Request {
         /// Version in force that the client expects.
         expect: Option<ConfigVersion>,
     },
+    /// Starts the agent again in the same process, so that it reads all its files.
+    Restart,
     /// Creates a cluster.
     Bootstrap,
     /// Creates a cluster from a backup.

@@ -5,11 +5,10 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use redirector_base::breaker::{Breaker, Breakers};
-use redirector_base::event_log::EventLog;
+use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::netlink;
 use tokio::task::JoinSet;
 
-use super::Agent;
 use super::backends::BackendTracker;
 use super::backends::drain::BackendDrains;
 use super::change::active::ActiveConfig;
@@ -23,6 +22,7 @@ use super::host::HostHealth;
 use super::member::{Cluster, connections};
 use super::reconcile::installer::DataPlane;
 use super::reconcile::{Part, Parts};
+use super::{Agent, Handle, join, renewal};
 use crate::config::{ConfigFiles, XdpMode};
 use crate::dataplane::desired::host_addresses;
 use crate::health::doctor::latency_check;
@@ -61,7 +61,23 @@ impl Agent {
             prepared: None,
             unchecked_since: None,
             is_unsaved: false,
+            must_restart: false,
         })
+    }
+
+    /// Starts to renew this node's certificate, and to answer hosts that join, if its configuration asks for that.
+    pub(super) fn start_signing(&self, requests: &Handle) {
+        let Some(messaging) = &self.cluster.messaging else { return };
+        let (config, transport, event_log) = (&self.config.in_force, messaging.transport(), &self.events.event_log);
+        renewal::start(&config.cluster, transport, event_log);
+        if config.accepts_joins()
+            && let Err(error) = join::start(config, transport, requests, event_log)
+        {
+            // Forwarding does not depend on it.
+            let what = format!("no host can join through this node: {error:#}");
+            tracing::error!("{what}");
+            event_log.note(Kind::Agent, None, what);
+        }
     }
 }
 

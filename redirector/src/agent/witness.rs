@@ -23,8 +23,8 @@ use super::events::EventRecorder;
 use super::member::commands;
 use super::member::connections::members;
 use super::member::status::ConsensusStatus;
-use super::peer_status;
 use super::request::{self, Answer, Reply, Request, Snapshot, Status, rejected};
+use super::{peer_status, renewal};
 use crate::cluster::raft::driver;
 use crate::cluster::raft::driver::{ConsensusSettings, Handle};
 use crate::cluster::state::backup::Backup;
@@ -63,7 +63,7 @@ pub(crate) async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Han
     let Some(identity) = Identity::load(&config.cluster)? else {
         bail!(
             "{name}: a witness needs `ca`, `certificate` and `private_key` in [cluster]: create them with \
-             `redirector pki issue --node {id}`"
+             `redirector join --witness`, or `redirector pki issue --node {id}`"
         );
     };
     let data = &config.node.data_dir;
@@ -73,6 +73,7 @@ pub(crate) async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Han
     let breakers = Breakers::default();
     let mut recorder = EventRecorder::new(EventLog::start(&config.node.data_dir, breakers.breaker("event log", DISK)));
     let (mut witness, mut questions) = Witness::start(config, identity, breakers)?;
+    renewal::start(&witness.config.cluster, &witness.transport, &recorder.event_log);
     let mut events = witness.handle.events();
     let mut decisions = witness.handle.state();
     let mut checks = interval(CHECK_INTERVAL);

@@ -90,6 +90,7 @@ impl Call {
             Request::Confirm { expect } => {
                 Self::new(Method::POST, "/v1/config/confirm").json(&Confirmation { expect })?
             }
+            Request::Restart => Self::new(Method::POST, "/internal/restart"),
             Request::Bootstrap => Self::new(Method::POST, "/v1/cluster"),
             Request::Restore { backup } => {
                 Self { body: backup.seal()?, ..Self::new(Method::POST, "/v1/cluster/restore") }

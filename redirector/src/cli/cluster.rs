@@ -1,4 +1,4 @@
-//! `bootstrap`, `join`, `leave`, `drain`, `undrain`, `witness`, `unsafe-recover`: the members of the cluster.
+//! `leave`, `drain`, `undrain`, `witness`, `unsafe-recover`: the members of the cluster.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -14,9 +14,9 @@ use super::set;
 use super::target::Node;
 use crate::agent::{self, MemberStatus, logging};
 use crate::api;
-use crate::api::{Changed, Request};
+use crate::api::Request;
 
-/// How often `join` and `drain` ask for the current state.
+/// How often commands ask for the current state.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long the agent may be silent while a command waits. It may be restarting.
@@ -24,15 +24,6 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a removed node may stay a member.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
-
-pub(super) fn bootstrap(node: &Node) -> Result<()> {
-    let Changed { node, version, warnings, .. } = node.agent()?.change(&Request::Bootstrap)?;
-    warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-    println!(
-        "created a cluster with {node} and its configuration, version {version}; other members join by themselves"
-    );
-    Ok(())
-}
 
 pub(super) fn witness(node: &Node) -> Result<()> {
     let _log = logging::start(node.log_format());
@@ -83,40 +74,6 @@ impl UnsafeRecover {
              their [[member]] or [[witness]]"
         );
         Ok(())
-    }
-}
-
-#[derive(Debug, clap::Args)]
-pub(super) struct Join {
-    #[command(flatten)]
-    node: Node,
-    /// Longest time to wait, in seconds.
-    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
-    wait: u64,
-}
-
-impl Join {
-    pub(super) fn run(self) -> Result<()> {
-        let agent = self.node.agent()?;
-        let (own, until) = (&agent.0, Time::now() + Duration::from_secs(self.wait));
-        loop {
-            let consensus = agent.consensus()?;
-            let is_in_touch = consensus.quorum && consensus.refused_by.is_empty();
-            if let Some(MemberStatus { state, raft_role: Some(role), .. }) = member(&consensus.members, own.id)
-                && is_in_touch
-            {
-                println!("{} is a {role} of the cluster, and {state}", own.name);
-                return Ok(());
-            }
-            if Time::now() > until {
-                bail!(
-                    "{} is not a member yet: `redirector get nodes` says why. A new cluster needs `redirector bootstrap` on \
-                     one node, and its configuration a [[member]] for this node",
-                    own.name
-                );
-            }
-            thread::sleep(POLL_INTERVAL);
-        }
     }
 }
 

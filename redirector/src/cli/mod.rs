@@ -23,6 +23,7 @@ mod output;
 mod pki;
 mod run;
 mod set;
+mod setup;
 mod status;
 mod supervise;
 mod target;
@@ -76,8 +77,13 @@ enum Command {
     History(history::History),
     /// Return to an earlier version of the configuration, as a new version.
     Rollback(history::Rollback),
-    /// Create a cluster with this node. Run this once, on one node: the other members join by themselves.
-    Bootstrap(target::Node),
+    /// Create a cluster on its first node, and print the command by which other hosts join. A node that serves alone keeps
+    /// its connections. If the node's file names a certificate already, no file changes.
+    Init(setup::Init),
+    /// Make this host a node or witness of a cluster, with a token of `init` or `token`. It is safe to repeat.
+    Join(setup::Join),
+    /// Print the command by which a host joins, with a new token.
+    Token(setup::NewToken),
     /// Run a witness: a voter without a data plane, for clusters of two nodes. Its configuration is that of the nodes, but
     /// [node] has the id of a [[witness]].
     Witness(target::Node),
@@ -87,8 +93,6 @@ enum Command {
     Restore(backup::Restore),
     /// DANGER: make this node the only voter, because a majority is lost for good.
     UnsafeRecover(cluster::UnsafeRecover),
-    /// Wait until this node is a member of its cluster.
-    Join(cluster::Join),
     /// Remove a node from the cluster and from its configuration.
     Leave(cluster::Member),
     /// Move all slots and VIPs off a node, and wait until it is safe to stop.
@@ -125,7 +129,7 @@ enum Command {
     Decap(decap::Decap),
     /// Run an application and restart it if it fails. If it keeps failing, take its node or backend out of service.
     Supervise(command::Supervise),
-    /// Create and show the certificates by which agents identify each other.
+    /// Create and show certificates, for files that are written by hand.
     #[command(subcommand)]
     Pki(pki::Pki),
 }
@@ -140,7 +144,8 @@ pub fn main(arguments: Arguments) -> ExitCode {
         Command::Convert(command) => command.run(),
         Command::Apply(command) => command.run(),
         Command::Diff(command) => command.run(),
-        Command::Bootstrap(node) => cluster::bootstrap(&node),
+        Command::Init(command) => command.run(),
+        Command::Token(command) => command.run(),
         Command::Confirm(node) => config::confirm(&node),
         Command::Set(command) => command.run(),
         Command::Add(command) => command.run(),

@@ -1,10 +1,14 @@
 //! `run`, `load`, `unload`: start and remove the data plane.
 
+use std::env;
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+
 use anyhow::{Context as _, Result, bail};
 use redirector_base::netlink;
 
 use super::target::{Node, Target, interface_pins, require_root};
-use crate::agent::logging;
+use crate::agent::{Exit, logging};
 use crate::config::XdpMode;
 use crate::dataplane::bpf::pin_lock;
 use crate::dataplane::program::offloads::Restored;
@@ -28,11 +32,26 @@ pub(super) struct Run {
 impl Run {
     pub(super) fn run(self) -> Result<()> {
         require_root()?;
-        let _log = logging::start(self.node.log_format());
-        runtime()?.block_on(agent::run(self.node.path(), self.mode, |config, agent| {
+        let log = logging::start(self.node.log_format());
+        let exit = runtime()?.block_on(agent::run(self.node.path(), self.mode, |config, agent| {
             api::listen(self.node.path(), config, agent)
-        }))
+        }))?;
+        // Writes the last lines.
+        drop(log);
+        match exit {
+            Exit::Stop => Ok(()),
+            Exit::Restart => restart(),
+        }
     }
+}
+
+/// Runs this program again. It keeps its pid, so a process manager notices nothing.
+fn restart() -> Result<()> {
+    // The link also works if a package has replaced the file, but the process is called `exe` then.
+    let program = env::current_exe().ok().filter(|path| path.exists()).unwrap_or_else(|| "/proc/self/exe".into());
+    let mut arguments = env::args_os();
+    let error = Command::new(program).arg0(arguments.next().unwrap_or_default()).args(arguments).exec();
+    Err(error).context("cannot start the agent again: run `redirector run`")
 }
 
 #[derive(Debug, clap::Args)]

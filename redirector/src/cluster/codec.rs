@@ -54,6 +54,10 @@ pub enum Kind {
     StatusAnswer = 17,
     /// Objects and text of the configuration in force.
     Content = 18,
+    /// A member's request for a new certificate.
+    SigningRequest = 24,
+    /// The certificate, or why there is none.
+    SigningAnswer = 25,
 }
 
 impl Kind {
@@ -69,6 +73,8 @@ impl Kind {
             | Self::Tally
             | Self::ConfigRequest
             | Self::ConfigAnswer
+            | Self::SigningRequest
+            | Self::SigningAnswer
             | Self::StatusRequest
             | Self::StatusAnswer => true,
             Self::Identity

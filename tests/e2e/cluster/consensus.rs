@@ -49,7 +49,7 @@ fn config_change_reaches_all_nodes_and_migrations_end() -> Result<()> {
     let mut cluster = start_cluster("committed")?;
     let web = targets(&cluster.config, HTTP_PORT);
     set_weight(&mut cluster, 3)?;
-    let error = cluster.run_err("n2", &["bootstrap"])?;
+    let error = cluster.run_err("n2", &["init"])?;
     ensure!(error.contains("a cluster begins once") && error.contains("redirector unload"), "{error}");
     let output = apply_on(&cluster, "n2")?;
     ensure!(output.contains("durable on 2 of 3") || output.contains("durable on 3 of 3"), "{output}");
@@ -210,7 +210,7 @@ fn bootstrap_of_a_serving_cluster_moves_no_slot() -> Result<()> {
     let before = ranks("n1")?;
     let traffic = Traffic::start(&cluster)?;
     wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
-    cluster.run_ok("n1", &["bootstrap"])?;
+    cluster.run_ok("n1", &["init"])?;
     cluster.lab.wait_for_voters()?;
     wait_until("all nodes have the same slot table", || slot_tables_match(&cluster))?;
     for node in &names {

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use redirector_ebpf::tables::ForwardedBy;
 use xtask::lab::{Json, Topology, VIPS4, VIPS6};
 
-use crate::harness::consensus::{have_applied_config, nodes, slot_tables_match_on};
+use crate::harness::consensus::{have_applied_config, nodes, slot_tables_match_on, wait_until_member};
 use crate::harness::traffic::{Traffic, ensure_unbroken};
 use crate::harness::{Cluster, all_service_kinds, wait_until};
 
@@ -23,10 +23,9 @@ fn members_with(weights: &[u32]) -> BTreeMap<u8, u32> {
 /// Bootstraps a cluster of the initial members, with the commands of `clusters.md`.
 fn bootstrap(cluster: &Cluster) -> Result<()> {
     INITIAL.iter().try_for_each(|node| cluster.lab.start_agent(node).map(drop))?;
-    cluster.run_ok("n1", &["bootstrap"])?;
+    cluster.run_ok("n1", &["init"])?;
     for node in &INITIAL[1..] {
-        let output = cluster.run_ok(node, &["join"])?;
-        ensure!(output.starts_with(&format!("{node} is a ")), "{output}");
+        wait_until_member(cluster, node)?;
     }
     Ok(())
 }
@@ -107,8 +106,7 @@ fn node_joins_changes_weight_and_leaves_without_loss() -> Result<()> {
 
     apply_weights(&mut cluster, "n2", &[1, 1, 1, 1])?;
     cluster.lab.start_agent("n4")?;
-    let output = cluster.run_ok("n4", &["join"])?;
-    ensure!(output.starts_with("n4 is a "), "{output}");
+    wait_until_member(&cluster, "n4")?;
     wait_for_members(&cluster, &[1, 1, 1, 1])?;
     steer_vips_to(&cluster, &["n1", "n2", "n3", "n4"])?;
     wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
@@ -151,7 +149,7 @@ fn node_joins_changes_weight_and_leaves_without_loss() -> Result<()> {
     // The node still has its old log.
     apply_weights(&mut cluster, "n2", &[1, 1, 1, 1])?;
     cluster.lab.start_agent("n4")?;
-    cluster.run_ok("n4", &["join"])?;
+    wait_until_member(&cluster, "n4")?;
     wait_for_members(&cluster, &[1, 1, 1, 1])
 }
 
@@ -172,8 +170,7 @@ fn single_node_becomes_a_cluster_of_two_without_loss() -> Result<()> {
     agent.stop()?;
     cluster.lab.start_agent("n1")?;
     cluster.lab.start_agent("n2")?;
-    let output = cluster.run_ok("n2", &["join"])?;
-    ensure!(output.starts_with("n2 is a "), "{output}");
+    wait_until_member(&cluster, "n2")?;
     wait_for_members(&cluster, &[1, 1])?;
     steer_vips_to(&cluster, &["n1", "n2"])?;
     wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;

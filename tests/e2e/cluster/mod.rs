@@ -2,6 +2,7 @@
 
 mod consensus;
 mod disk;
+mod join;
 mod membership;
 mod recovery;
 mod removed_member;

@@ -6,7 +6,7 @@ use std::{fs, thread};
 use anyhow::{Context as _, Result, ensure};
 use xtask::lab::{Config, Cut, Topology};
 
-use crate::harness::consensus::nodes;
+use crate::harness::consensus::{nodes, wait_until_member};
 use crate::harness::{Cluster, output_text, wait_until};
 
 /// A router that nobody has.
@@ -72,7 +72,7 @@ fn removed_node_forms_no_second_cluster_and_can_return() -> Result<()> {
     })?;
     let file = cluster.lab.config_file("n3");
     is_refused(&["apply", &file.display().to_string()], "not a member of the cluster any more")?;
-    is_refused(&["bootstrap"], "a cluster")?;
+    is_refused(&["init"], "a cluster")?;
     is_refused(&["unsafe-recover", "--remove", "1", "--remove", "2", "--yes"], "not a member of the cluster any more")?;
 
     // The operator starts it again, with its old file.
@@ -80,12 +80,11 @@ fn removed_node_forms_no_second_cluster_and_can_return() -> Result<()> {
     cluster.run_ok("n3", &["unload"])?;
     fs::remove_dir_all(file.with_file_name("data"))?;
     cluster.lab.start_agent("n3")?;
-    is_refused(&["bootstrap"], "add this node there by `redirector add member`")?;
+    is_refused(&["init"], "add this node there by `redirector add member`")?;
 
     let member = ["address=10.77.1.3", "interface=eth0", "next_hop=10.77.1.3", "forward=l2"];
     cluster.run_ok("n2", &[&["add", "member", "3"], &member[..]].concat())?;
-    let output = cluster.run_ok("n3", &["join"])?;
-    ensure!(output.starts_with("n3 is a "), "{output}");
+    wait_until_member(&cluster, "n3")?;
     cluster.lab.wait_until_healthy()?;
 
     // Without n3, a dead voter would be half of the voters.
@@ -197,7 +196,7 @@ fn node_that_cannot_join_serves_nothing() -> Result<()> {
     wait_until("n3 says why it cannot join", || {
         Ok(cluster.run_ok("n3", &["get", "nodes"])?.contains("n1 tries to connect, but has no [[member]] here"))
     })?;
-    let output = cluster.run_err("n3", &["bootstrap"])?;
+    let output = cluster.run_err("n3", &["init"])?;
     ensure!(output.contains("tries to connect, but has no [[member]]"), "{output}");
 
     cluster.lab.kill_agent("n3")?;
@@ -297,9 +296,9 @@ fn cluster_begins_again_after_all_raft_logs_are_lost() -> Result<()> {
     wait_until("n1 knows that there is no cluster", || {
         Ok(nodes_text(&cluster, "n1")?.contains("there is no cluster yet"))
     })?;
-    let output = cluster.run_err("n3", &["bootstrap"])?;
+    let output = cluster.run_err("n3", &["init"])?;
     ensure!(output.contains("and this node only version"), "{output}");
-    cluster.run_ok("n1", &["bootstrap"])?;
+    cluster.run_ok("n1", &["init"])?;
     cluster.lab.wait_until_healthy()?;
     wait_until("n3 has the newest configuration", || {
         Ok(cluster.run_ok("n3", &["get", "config"])?.contains("weight = 7"))

@@ -8,7 +8,7 @@ use redirector_ebpf::tables::Slot;
 use xtask::lab::Json;
 
 use crate::harness::views::holds_on_all;
-use crate::harness::{Cluster, wait_until};
+use crate::harness::{Cluster, WAIT_TIMEOUT, wait_at_most, wait_until};
 
 /// Returns `get nodes` of a node as JSON.
 pub(crate) fn nodes(cluster: &Cluster, by: &str) -> Result<Vec<Json>> {
@@ -71,6 +71,17 @@ pub(crate) fn consensus_status(cluster: &Cluster, node: &str) -> Result<Json> {
     let nodes: Vec<Json> = cluster.lab.ask(node, &["get", "nodes"])?;
     let own = nodes.into_iter().find(|one| one["self"] == true).context("the node lists itself")?;
     Ok(own["consensus"].clone())
+}
+
+/// Waits until a node is a voter or learner, and reaches a majority.
+pub(crate) fn wait_until_member(cluster: &Cluster, node: &str) -> Result<()> {
+    wait_at_most(2 * WAIT_TIMEOUT, &format!("{node} is a member"), || {
+        let status = consensus_status(cluster, node)?;
+        let mut members = status["members"].as_array().unwrap_or_default().iter();
+        let is_accepted = status["refused_by"].as_array().is_some_and(<[Json]>::is_empty);
+        let has_role = members.any(|member| member["name"] == node && !member["raft_role"].is_null());
+        Ok(has_role && is_accepted && status["quorum"] == true)
+    })
 }
 
 pub(crate) fn wait_until_redundant(cluster: &Cluster) -> Result<()> {

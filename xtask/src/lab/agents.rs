@@ -135,7 +135,7 @@ impl Lab {
 
     /// Bootstraps the cluster on this node, unless that was done before.
     fn bootstrap(&self, node: &str) -> Result<()> {
-        let output = self.redirector(node, &["bootstrap"])?.output().context("cannot run `redirector bootstrap`")?;
+        let output = self.redirector(node, &["init"])?.output().context("cannot run `redirector init`")?;
         let stderr = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success() || stderr.contains("a cluster begins once"), "{node}: {stderr}");
         Ok(())

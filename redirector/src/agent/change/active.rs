@@ -1,7 +1,8 @@
 //! The configuration of this node: the one in force, its copy on disk, and the file that may replace it.
 //!
 //! In a cluster of one, the file counts as soon as it is edited. In a larger cluster, `apply` alone changes the
-//! configuration, and the file is only compared.
+//! configuration, and the file is only compared. If hosts can join, the file gets each version: an `apply` of an old file
+//! would remove them.
 
 use std::borrow::Cow;
 use std::path::PathBuf;
@@ -297,7 +298,8 @@ impl ActiveConfig {
     /// Returns the digest of the configuration file if it can be replaced: it was not edited since it was last read, or has
     /// the same content as the configuration in force, or as `next`, whose text is `shared`.
     pub(crate) fn digest_of_known_file(&self, next: &Config, shared: &str) -> Option<u64> {
-        let text = self.file_text().filter(|_| is_alone(next))?;
+        let is_kept_current = next.accepts_joins() || is_alone(&self.in_force) && is_alone(next);
+        let text = is_kept_current.then(|| std::fs::read_to_string(&self.file))?.ok()?;
         let digest = digest(&text);
         let has_known_content = || {
             let content = self.content(&text)?;
@@ -334,10 +336,10 @@ impl ActiveConfig {
         })
     }
 
-    /// Returns how a new version changes the file of a node without peers. Otherwise the next edit of that file would undo
-    /// the version. A file that was edited since it was last read stays as it is.
+    /// Returns how a new version changes the file of a node that has no peers, or accepts joins. Otherwise the next edit of
+    /// that file would undo the version. A file that was edited since it was last read stays as it is.
     pub(crate) fn file_update(&self, next: &Config, saved: &SavedConfig) -> Option<FileUpdate> {
-        let old = is_alone(next).then(|| std::fs::read_to_string(&self.file))?.ok()?;
+        let old = (is_alone(next) || next.accepts_joins()).then(|| std::fs::read_to_string(&self.file))?.ok()?;
         if digest(&old) != saved.file {
             return None;
         }

@@ -227,7 +227,7 @@ pub enum ApplyError {
     Consensus(#[from] ProposeError),
     /// Nobody can commit the change.
     #[error(
-        "this node is not in a cluster yet: run `redirector bootstrap` on one of its nodes. If there is a cluster, the \
+        "this node is not in a cluster yet: run `redirector init` on one of its nodes. If there is a cluster, the \
          agent's log says why this node cannot join"
     )]
     NoCluster,

@@ -290,7 +290,7 @@ pub(crate) fn next_incarnation(data: &Path, event_log: &EventLog) -> io::Result<
 ///
 /// # Errors
 /// Fails if the disk fails or the stored key is damaged.
-pub(super) fn own_key(data: &Path) -> io::Result<[u8; 16]> {
+pub(crate) fn own_key(data: &Path) -> io::Result<[u8; 16]> {
     let path = data.join("key");
     match fs::read(&path) {
         Ok(bytes) => content(&bytes).and_then(|key| key.try_into().ok()).ok_or_else(|| {

@@ -64,9 +64,13 @@ impl Findings {
 fn certificate_problem(me: &str, transport: &Transport) -> Option<ClusterProblem> {
     let validity = transport.validity();
     let [from, until] = [validity.0, validity.1].map(humantime::format_rfc3339_seconds);
-    let renew =
-        format!("redirector pki issue --dir /root/pki --node {}   # copy to {me}, then SIGHUP", transport.own_id());
-    let (kind, cause, next) = match CertificateState::now(validity) {
+    let renew = match transport.is_renewed_by_agent() {
+        true => format!("redirector events   # on {me}: says why the renewal fails"),
+        false => {
+            format!("redirector pki issue --dir /root/pki --node {}   # copy to {me}, then SIGHUP", transport.own_id())
+        }
+    };
+    let (kind, cause, next) = match transport.certificate_state() {
         CertificateState::Valid => return None,
         CertificateState::Expiring => {
             (ProblemKind::CertificateExpiring, format!("its certificate expires at {until}"), renew)
@@ -93,7 +97,7 @@ impl Agent {
         let of_cluster = |kind, cause: String, next: &str| ClusterProblem::new(kind, "cluster", cause, next);
         if status.version == ConfigVersion::NONE {
             let cause = "there is no cluster yet, so no change is possible".to_owned();
-            return vec![of_cluster(ProblemKind::NoCluster, cause, "redirector bootstrap   # on one node")];
+            return vec![of_cluster(ProblemKind::NoCluster, cause, "redirector init   # on one node")];
         }
         let mut problems = Vec::new();
         if let Some(problem) = own.problem {

@@ -2,7 +2,7 @@
 //! cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -32,9 +32,10 @@ fn weight(config: &Config) -> u32 {
     weights(config).get(&config.node.id).copied().unwrap_or(1)
 }
 
+/// Returns the address of this agent. Without a `[[member]]`, only its port is known.
 fn address(config: &Config) -> String {
     let own = config.voters().find(|(id, _)| *id == config.node.id);
-    own.map(|(_, own)| SocketAddr::new(own, config.cluster.agent_port).to_string()).unwrap_or_default()
+    SocketAddr::new(own.map_or(Ipv4Addr::UNSPECIFIED.into(), |(_, own)| own), config.cluster.agent_port).to_string()
 }
 
 /// Returns the other nodes and witnesses in the configuration.

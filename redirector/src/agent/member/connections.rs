@@ -74,19 +74,19 @@ pub(crate) async fn wait_for_place(config: &Config) -> Result<()> {
 }
 
 impl PeerMessaging {
-    /// Starts the transport and flow replication. Returns `None` without peers.
+    /// Starts the transport and flow replication. Returns `None` without peers, unless hosts can join.
     ///
     /// # Errors
     /// The certificate cannot be used, or the agent's port. Forwarding does not depend on it.
     pub(crate) fn start(config: &Config, directory: &Path) -> Result<Option<Self>> {
         let is_member = config.voters().any(|(id, _)| id == config.node.id);
-        if !is_member || config.voters().count() < 2 {
+        if !is_member || config.voters().count() < 2 && !config.accepts_joins() {
             return Ok(None);
         }
         let identity = Identity::load(&config.cluster)?.context("no certificate is configured")?;
         let (transport, inboxes) =
             transport::start(identity, config.node.id, config.cluster.agent_port, members(config, None))?;
-        let is_alone = config.members.len() < 2;
+        let is_alone = config.members.len() < 2 && !config.accepts_joins();
         let replication = ReplicationSettings::of(config).filter(|_| !is_alone).and_then(|settings| {
             match flow_sync::start(settings, directory, transport.clone(), inboxes.flows) {
                 Ok(replication) => Some(replication),

@@ -168,10 +168,11 @@ impl ConsensusClient {
     pub(crate) fn notice_loss(&mut self) -> bool {
         let overview = self.handle.overview();
         let ConsensusOverview { status, counters, .. } = &*overview.borrow();
+        let is_alone = self.transport.as_ref().is_none_or(|transport| !transport.has_peers());
         let (is_lost, lacks_config) = match self.state() {
             None => (self.reconciler.followed().is_some() || counters.given_up > 0, false),
             // While its disk fails, a node without peers commits changes that its next start does not find.
-            Some(state) if self.transport.is_none() && status.role == Role::Leader && status.applied == status.last => {
+            Some(state) if is_alone && status.role == Role::Leader && status.applied == status.last => {
                 let lacks_config = state.config.version < self.reconciler.in_force();
                 (lacks_config || status.applied < self.reconciler.installed(), lacks_config)
             }

@@ -161,9 +161,7 @@ impl ConsensusStatus {
                 "two clusters: on the nodes of the wrong one, stop the agent, run `redirector unload`, remove the data \
              directory, and start the agent"
             }
-            Self { version: ConfigVersion::NONE, .. } => {
-                "there is no cluster yet: run `redirector bootstrap` on one node"
-            }
+            Self { version: ConfigVersion::NONE, .. } => "there is no cluster yet: run `redirector init` on one node",
             Self { quorum: false, .. } => "no majority: forwarding continues, but no change is possible",
             Self { members, .. } if members.len() == 1 => "not redundant: this is the only node",
             Self { redundant: true, has_spare_voter: true, .. } => "redundant: any one node may fail",

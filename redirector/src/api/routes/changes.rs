@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::extract::{self, Path, Query};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::get;
+use axum::routing::{get, post};
 use axum::{Extension, Json};
 use redirector_base::node::NodeId;
 use utoipa_axum::routes;
@@ -49,6 +49,7 @@ pub(super) fn restricted() -> Routes {
         .routes(routes!(drain, undrain))
         .routes(routes!(move_vip))
         .routes(routes!(reload_capacity))
+        .route("/internal/restart", post(restart))
         .route("/internal/status/{part}", get(status))
         .route("/internal/peers/{part}", get(peer_statuses))
 }
@@ -60,6 +61,11 @@ async fn change(node: Node, user: User, request: Request) -> Outcome {
         }
         other => Err(other.into()),
     }
+}
+
+/// Starts the agent again, after `init` has given it a certificate.
+async fn restart(node: Node, user: User) -> Outcome {
+    change(node, user, Request::Restart).await
 }
 
 /// Returns a part of the state of all other agents, as [`status`] does for this one.

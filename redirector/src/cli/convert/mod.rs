@@ -111,7 +111,7 @@ fn next_steps(converted: &Converted, directory: &Path) -> String {
             "Copy to /etc/redirector/ on each node: its file as node.toml, cluster.toml, ca.crt, and its node-ID.crt and \
              node-ID.key. Keep ca.key secret.",
         );
-        text + &step("Stop keepalived and start `redirector run` on each node. Then run `redirector bootstrap` on one.")
+        text + &step("Stop keepalived and start `redirector run` on each node. Then run `redirector init` on one.")
     } else {
         text + &step("Copy both files to /etc/redirector/. Stop keepalived, and start `redirector run`.")
     }

@@ -106,7 +106,7 @@ fn time(seconds: i64) -> SystemTime {
 }
 
 /// SHA-256 from the cipher suite that every TLS 1.3 implementation must have (RFC 8446, section 9.1).
-pub(super) fn sha256(bytes: &[u8]) -> [u8; 32] {
+pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
     let suite = rustls::crypto::ring::cipher_suite::TLS13_AES_128_GCM_SHA256;
     let mut digest = [0; 32];
     if let Some(suite) = suite.tls13() {

@@ -2,28 +2,34 @@
 //! and reads them.
 //!
 //! ```text
-//! DIR/ca.crt  DIR/ca.key          the authority; its key stays on the host that issues certificates
-//! node-ID.crt node-ID.key ca.crt  the files for each node
+//! ca.crt  ca.key                  the authority
+//! node.crt  node.key  ca.crt      the files of a member that made its own key, by `init` or `join`
+//! node-ID.crt node-ID.key ca.crt  the files that `pki issue` makes for a member
 //! ```
 //!
 //! A node's certificate contains only the names of the node and its cluster ([`NodeName`]), so addresses can change
 //! without a new one. The authority may sign only names of its own cluster. All files are PEM (RFC 7468), and keys are
 //! ECDSA P-256.
 
+mod authority;
 mod certificate;
 pub mod issue;
 mod name;
 #[cfg(test)]
 mod tests;
+mod token;
 
 use std::io;
 use std::path::PathBuf;
 
+pub(crate) use authority::CLOCKS_APART;
+pub use authority::{Authority, create_key, is_renewal_due, signing_request};
 pub use certificate::Certificate;
-pub(crate) use certificate::pem;
-pub(crate) use issue::CLOCKS_APART;
+pub(crate) use certificate::{pem, sha256};
 pub use issue::{Issued, init, issue};
 pub use name::NodeName;
+pub(crate) use name::join_server_name;
+pub use token::{MemberRole, Token, TokenError, revoke_tokens};
 
 /// Why a certificate cannot be created or read.
 #[derive(Debug, thiserror::Error)]
@@ -75,6 +81,12 @@ pub enum Error {
         /// What is wrong.
         what: String,
     },
+    /// The authority is not valid by this host's clock.
+    #[error("the CA is not valid now: check this host's clock, and the CA by `redirector pki show`")]
+    AuthorityNotValid,
+    /// The kernel has no random numbers.
+    #[error("cannot get random bytes from the kernel: {0}")]
+    Random(#[from] getrandom::Error),
     /// The cryptographic library returned an error.
     #[error("cannot create the certificate: {0}")]
     Make(#[from] rcgen::Error),

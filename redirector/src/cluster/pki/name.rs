@@ -20,6 +20,12 @@ pub(super) fn domain(cluster: u32) -> String {
     format!("cluster-{cluster}.redirector")
 }
 
+/// Returns the name under which nodes answer hosts that join. No member's certificate has it. So only a holder of the CA's
+/// key can use it, and a witness cannot collect tokens.
+pub(crate) fn join_server_name(cluster: u32) -> String {
+    format!("join.{}", domain(cluster))
+}
+
 /// Returns the cluster of a domain, or `None` if the domain belongs to no cluster.
 pub(super) fn cluster_of(domain_name: &str) -> Option<u32> {
     let cluster = domain_name.strip_prefix("cluster-")?.strip_suffix(".redirector")?.parse().ok()?;

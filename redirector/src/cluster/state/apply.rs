@@ -1,7 +1,7 @@
 //! The effect of each command on the state.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use redirector_base::node::NodeId;
@@ -160,7 +160,20 @@ fn configure(state: &mut ClusterState, index: LogIndex, change: &ConfigChange) -
         state.config.content = content;
     }
     follow_one_active(state, index);
+    complete_addresses(state);
     Ok(())
+}
+
+/// Gives a node that began without a `[[member]]` its address. Its peers need that to reach it while it leaves.
+fn complete_addresses(state: &mut ClusterState) {
+    for config in state.config.content.objects.members() {
+        if let Some(member) = state.members.get_mut(&config.id)
+            && let Ok(known) = member.address.parse::<SocketAddr>()
+            && known.ip().is_unspecified()
+        {
+            member.address = SocketAddr::new(config.address, known.port()).to_string();
+        }
+    }
 }
 
 /// Gives the pools the backends of a configuration, and those from DNS. `answers` replace the last ones of their pools.

@@ -19,7 +19,9 @@ use super::log_limiter::LogLimiter;
 use super::peer::Peer;
 use super::queue::{REQUESTS_MAX, SendQueue};
 use super::shared::Shared;
-use super::{Channel, Counters, Identity, Inboxes, RequestError, StartError, accept, code, dial, send, tls};
+use super::{
+    CertificateState, Channel, Counters, Identity, Inboxes, RequestError, StartError, accept, code, dial, send, tls,
+};
 use crate::cluster::version::SupportedVersions;
 use crate::config::ClusterConfig;
 
@@ -92,6 +94,7 @@ pub fn start(
         port,
         client: RwLock::new(configs.client),
         validity: Mutex::new(identity.validity()),
+        lifetime: identity.lifetime,
         peers: RwLock::default(),
         connection_changes: Arc::default(),
         inboxes: [consensus.0, flows.0, control.0],
@@ -244,6 +247,21 @@ impl Transport {
     /// Returns start and end of the validity of the certificate that new connections use.
     pub fn validity(&self) -> (SystemTime, SystemTime) {
         *self.shared.validity.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether that certificate is valid now.
+    pub fn certificate_state(&self) -> CertificateState {
+        CertificateState::now(self.validity(), self.shared.lifetime)
+    }
+
+    /// Returns whether the agent renews that certificate.
+    pub fn is_renewed_by_agent(&self) -> bool {
+        self.shared.lifetime.is_some()
+    }
+
+    /// Returns whether the cluster has other members, connected or not.
+    pub fn has_peers(&self) -> bool {
+        !self.shared.peers.read().unwrap_or_else(PoisonError::into_inner).is_empty()
     }
 
     /// Returns this node's id.

@@ -25,7 +25,7 @@ const RENEW: Duration = Duration::from_secs(30 * 24 * 3600);
 pub enum CertificateState {
     /// Its validity has not begun.
     NotYetValid,
-    /// It is valid for 30 more days at least.
+    /// It is valid, and needs no attention.
     Valid,
     /// It is valid, but must be renewed.
     Expiring,
@@ -34,12 +34,14 @@ pub enum CertificateState {
 }
 
 impl CertificateState {
-    /// Compares start and end of a validity with this host's wall clock.
-    pub fn now((from, until): (SystemTime, SystemTime)) -> Self {
+    /// Compares start and end of a validity with this host's wall clock. `lifetime` is that of a certificate that the
+    /// agent renews. Such a certificate needs attention only if its renewal is overdue.
+    pub(super) fn now((from, until): (SystemTime, SystemTime), lifetime: Option<Duration>) -> Self {
+        let warning = lifetime.map_or(RENEW, |lifetime| RENEW.min(lifetime / 4));
         match SystemTime::now() {
             now if now < from => Self::NotYetValid,
             now if now > until => Self::Expired,
-            now if now + RENEW > until => Self::Expiring,
+            now if now + warning > until => Self::Expiring,
             _ => Self::Valid,
         }
     }
@@ -51,6 +53,8 @@ pub struct Identity {
     pub(super) name: NodeName,
     pub(super) roots: Arc<RootCertStore>,
     pub(super) key: Arc<CertifiedKey>,
+    /// The configured lifetime, if the agent renews the certificate.
+    pub(super) lifetime: Option<Duration>,
     not_before: SystemTime,
     not_after: SystemTime,
 }
@@ -88,7 +92,7 @@ impl Identity {
             let (path, theirs) = (files.certificate.clone(), identity.name.cluster);
             return Err(IdentityError::Cluster { path, theirs, ours: cluster.id });
         }
-        Ok(Some(identity))
+        Ok(Some(Self { lifetime: cluster.certificate_lifetime, ..identity }))
     }
 
     /// Reads an identity of any cluster.
@@ -108,7 +112,7 @@ impl Identity {
         let foreign = |source| IdentityError::Foreign { certificate: certificate.clone(), ca: ca.clone(), source };
         verify_issuer(&roots, &key.cert, name, &leaf).map_err(foreign)?;
         let (not_before, not_after) = (leaf.not_before, leaf.not_after);
-        Ok(Self { name, roots, key: Arc::new(key), not_before, not_after })
+        Ok(Self { name, roots, key: Arc::new(key), lifetime: None, not_before, not_after })
     }
 
     /// Returns the node and the cluster that the certificate names.
@@ -124,14 +128,14 @@ impl Identity {
     /// Logs a warning if peers reject the certificate because of its validity, or soon will.
     pub(super) fn log_validity(&self) {
         let [from, until] = [self.not_before, self.not_after].map(humantime::format_rfc3339_seconds);
-        match CertificateState::now(self.validity()) {
+        match CertificateState::now(self.validity(), self.lifetime) {
             CertificateState::NotYetValid | CertificateState::Expired => {
                 tracing::error!(%from, %until, "peers reject this node's certificate now: check the clock, or renew it");
             }
-            CertificateState::Expiring => {
+            CertificateState::Expiring if self.lifetime.is_none() => {
                 tracing::warn!(%until, "this node's certificate expires soon: renew it with `redirector pki issue`");
             }
-            CertificateState::Valid => {}
+            CertificateState::Expiring | CertificateState::Valid => {}
         }
     }
 }

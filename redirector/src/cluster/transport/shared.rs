@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::Duration;
 
 use quinn::{ClientConfig, Endpoint};
 use redirector_base::clock::Time;
@@ -25,6 +26,8 @@ pub(super) struct Shared {
     pub(super) client: RwLock<ClientConfig>,
     /// Validity of the certificate that new connections use.
     pub(super) validity: Mutex<Validity>,
+    /// The configured lifetime of that certificate, if the agent renews it.
+    pub(super) lifetime: Option<Duration>,
     pub(super) peers: RwLock<BTreeMap<NodeId, Arc<Peer>>>,
     /// How often a connection for sending has changed.
     pub(super) connection_changes: Arc<AtomicU64>,

@@ -125,7 +125,12 @@ pub struct ClusterConfig {
     /// Certificate files of this node's agent. Without them, agents do not connect to each other.
     #[serde(flatten)]
     pub identity: Option<IdentityFiles>,
-    /// UDP port of the agents, the same on every node.
+    /// File with the CA's key. With it, the agent signs certificates, and lets hosts with a token join.
+    pub ca_key: Option<PathBuf>,
+    /// Validity of new certificates. The agent renews its own after half of this time. `None`: the operator renews it.
+    #[serde(with = "text_form::optional_duration")]
+    pub certificate_lifetime: Option<Duration>,
+    /// Port of the agents, the same on every node. They talk by UDP, and hosts join by TCP.
     pub agent_port: u16,
 }
 
@@ -415,6 +420,11 @@ impl Config {
     /// Returns whether this is the configuration of a witness.
     pub fn is_witness(&self) -> bool {
         self.witnesses.iter().any(|witness| witness.id == self.node.id)
+    }
+
+    /// Returns whether hosts can join through this node. Peers may then appear at any time, also while it is alone.
+    pub fn accepts_joins(&self) -> bool {
+        self.cluster.ca_key.is_some() && self.members.iter().any(|member| member.id == self.node.id)
     }
 
     /// Returns the name of the interface that VIPs and paths use unless they name another.

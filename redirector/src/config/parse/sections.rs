@@ -41,6 +41,12 @@ const DOWN_AFTER: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::
 /// than a second puts too many flows at risk.
 const FLUSH: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(1);
 
+/// Validity of certificates. They count whole seconds, and are renewed after half of it. The CA is valid for ten years.
+const LIFETIME: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(3650 * 24 * 3600);
+
+/// Default validity of certificates. A witness that is off for half of it must join again.
+const DEFAULT_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
+
 /// Reads the whole file. Relative paths start at the directory `beside`.
 pub(crate) fn config(root: &mut Reader<'_>, beside: Option<&Path>) -> Config {
     let interfaces: Vec<InterfaceConfig> = root.tables("interface").into_iter().map(interface).collect();
@@ -158,6 +164,8 @@ fn cluster_of_one() -> ClusterConfig {
         skip_latency_check: false,
         path_heartbeat_key: None,
         identity: None,
+        ca_key: None,
+        certificate_lifetime: None,
         agent_port: 4201,
     }
 }
@@ -188,9 +196,33 @@ fn cluster(mut r: Reader<'_>, beside: Option<&Path>) -> ClusterConfig {
     let skip_latency_check = r.flag("skip_latency_check").unwrap_or(default.skip_latency_check);
     let path_heartbeat_key = r.parsed("path_heartbeat_key", values::key);
     let identity = identity(&mut r, beside);
+    let (ca_key, certificate_lifetime) = renewal(&mut r, beside);
     let agent_port = r.number("agent_port", 1..=u16::MAX).unwrap_or(default.agent_port);
     r.done();
-    ClusterConfig { id, key: key.or(key_of_file), slots, skip_latency_check, path_heartbeat_key, identity, agent_port }
+    ClusterConfig {
+        id,
+        key: key.or(key_of_file),
+        slots,
+        skip_latency_check,
+        path_heartbeat_key,
+        identity,
+        ca_key,
+        certificate_lifetime,
+        agent_port,
+    }
+}
+
+/// Reads the path of the CA's key, and the lifetime of certificates.
+fn renewal(r: &mut Reader<'_>, beside: Option<&Path>) -> (Option<PathBuf>, Option<Duration>) {
+    let ca_key = r.parsed("ca_key", values::file).map(|path| beside.unwrap_or(Path::new("")).join(path));
+    let lifetime = r.duration("certificate_lifetime", LIFETIME).or(ca_key.as_ref().map(|_| DEFAULT_LIFETIME));
+    for name in ["ca_key", "certificate_lifetime"].into_iter().filter(|name| r.has(name) && !r.has("certificate")) {
+        r.wrong(name, InvalidValue::new("this node has no certificate", "remove it, and run `redirector init`"));
+    }
+    if ca_key.is_some() && r.has("certificate") && !r.has("key") && !r.has("key_file") {
+        r.wrong("ca_key", InvalidValue::new("nodes that join need the cluster's key", "add `key` or `key_file`"));
+    }
+    (ca_key, lifetime)
 }
 
 fn liveness(mut r: Reader<'_>) -> LivenessConfig {

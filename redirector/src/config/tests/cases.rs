@@ -310,6 +310,7 @@ pub(super) const CASES: &[(&str, &str, &str, &str)] = &[
     ("[[vip]]", "[replication]\nflush_interval = \"2s\"\n[[vip]]", "replication.flush_interval", "1ms to 1s"),
     ("[[vip]]", "[replication]\nresync_rate = 10\n[[vip]]", "replication.resync_rate", "1000 to 10000000"),
     ("[[vip]]", "[flow_timeouts]\nudp_stream = \"1ms\"\n[[vip]]", "flow_timeouts.udp_stream", "1s to 2h"),
+    ("[cluster]", "[cluster]\ncertificate_lifetime = \"1s\"", "cluster.certificate_lifetime", "not within 10s"),
     ("[cluster]", "[cluster]\nagent_port = 0", "cluster.agent_port", "1 to 65535"),
     ("source =", "mtu = 100\nsource =", "pool[1].backend[0].path[0].mtu", "576 to 65535"),
     // BFD.

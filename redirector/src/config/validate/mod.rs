@@ -194,10 +194,11 @@ fn members(config: &Config, notes: &DiagnosticCollector) {
         notes.report("witness[0].id", format!("witness {} has no nodes to vote for", first.id), fix);
     }
     if config.voters().count() > 1 && config.cluster.identity.is_none() && !notes.is_wrong("cluster.certificate") {
-        let fix = "add `ca`, `certificate` and `private_key` to [cluster]; `redirector pki` creates them";
+        let fix = "run `redirector init`, or add `ca`, `certificate` and `private_key` to [cluster]; `redirector pki` creates them";
         notes.report("cluster.certificate", "the nodes of a cluster need certificates to trust each other", fix);
     }
-    if members.len() > 1 && config.cluster.key.is_none() && !notes.is_wrong("cluster.key_file") {
+    let needs_key = members.len() > 1 && !config.is_witness();
+    if needs_key && config.cluster.key.is_none() && !notes.is_wrong("cluster.key_file") {
         let fix = "add [cluster] key = \"...\", the same on every node, made by `openssl rand -hex 16`";
         notes.report("cluster.key", "a cluster of several nodes needs a key", fix);
     }

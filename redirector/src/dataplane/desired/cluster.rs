@@ -48,7 +48,9 @@ impl DesiredTables {
             min_shed_level: limits.min_shed_level,
             prefixes: u8::from(config.vips.iter().any(|vip| !vip.address.is_single())),
             reply_to_denied: u8::from(matches!(config.shedding.deny_action, DenyAction::Reject)),
-            emit_flow_events: u8::from(config.replication.enabled && config.members.len() > 1),
+            emit_flow_events: u8::from(
+                config.replication.enabled && (config.members.len() > 1 || config.accepts_joins()),
+            ),
             ..LocalNode::default()
         };
     }

@@ -88,9 +88,7 @@ pub enum ProposalError {
          good, see `redirector unsafe-recover --help`"
     )]
     NoQuorum,
-    #[error(
-        "this node is not in a cluster: create one by `redirector bootstrap`, or add it to the configuration of one"
-    )]
+    #[error("this node is not in a cluster: create one by `redirector init`, or add it to the configuration of one")]
     NotJoined,
     #[error("writes to this node's disk fail")]
     Disk,
@@ -175,7 +173,7 @@ pub enum BootstrapError {
     Begun,
     #[error(
         "{} is already in a cluster, and a cluster begins once. This node joins it automatically if its active \
-         configuration lists this node; `redirector join` waits for that",
+         configuration lists this node",
         name(*.0)
     )]
     Elsewhere(NodeId),
@@ -203,9 +201,7 @@ pub enum BootstrapError {
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages say it")]
 pub enum RecoverError {
-    #[error(
-        "this node is not in a cluster: `redirector bootstrap` creates one, `redirector restore` does so from a backup"
-    )]
+    #[error("this node is not in a cluster: `redirector init` creates one, `redirector restore` does so from a backup")]
     NotBegun,
     #[error(
         "nothing was changed: a majority of the voters answers ({}), so no recovery is needed; `redirector leave` \

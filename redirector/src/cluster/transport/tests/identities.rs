@@ -139,6 +139,8 @@ fn each_invalid_identity_file_has_its_own_error() {
         slots: 256,
         skip_latency_check: false,
         identity: None,
+        ca_key: None,
+        certificate_lifetime: None,
         agent_port: 4201,
     };
     assert!(Identity::load(&cluster).unwrap().is_none());

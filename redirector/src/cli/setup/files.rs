@@ -1,0 +1,154 @@
+//! The files that `init` and `join` write. They keep the operator's own settings and comments.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use anyhow::{Context as _, Result};
+use redirector_base::file::{self, PUBLIC, SECRET};
+use toml_edit::{ArrayOfTables, DocumentMut, Item, Table, Value};
+
+use crate::config::{self, CLUSTER_FILE, Config, NodeConfig, text};
+
+/// Names of the files beside the node file.
+pub(super) const CA: &str = "ca.crt";
+pub(super) const CA_KEY: &str = "ca.key";
+pub(super) const CERTIFICATE: &str = "node.crt";
+pub(super) const PRIVATE_KEY: &str = "node.key";
+const CLUSTER_KEY: &str = "cluster.key";
+
+/// A node file while it is changed. It need not exist.
+pub(super) struct NodeFiles {
+    path: PathBuf,
+    /// Its text on disk.
+    text: String,
+    /// Its tables of a single node.
+    own: DocumentMut,
+}
+
+impl NodeFiles {
+    pub(super) fn read(path: &Path) -> Result<Self> {
+        let text = read_if_any(path)?.unwrap_or_default();
+        let own = text::with_shared(&text, "").and_then(|own| own.trim_end().parse());
+        let own =
+            own.with_context(|| format!("{} is not TOML: `redirector check` shows all errors", path.display()))?;
+        Ok(Self { path: path.to_owned(), text, own })
+    }
+
+    /// Returns the path of a file in the same directory.
+    pub(super) fn beside(&self, name: &str) -> PathBuf {
+        self.path.with_file_name(name)
+    }
+
+    pub(super) fn create_directory(&self) -> Result<()> {
+        let directory = self.path.parent().unwrap_or(Path::new(""));
+        fs::create_dir_all(directory).with_context(|| format!("cannot create {}: try `sudo`", directory.display()))
+    }
+
+    /// Returns the text of the file that has the shared tables.
+    pub(super) fn shared_file(&self) -> Result<String> {
+        let cluster = if text::is_of_node(&self.text) { read_if_any(&self.beside(CLUSTER_FILE))? } else { None };
+        Ok(cluster.unwrap_or_else(|| self.text.clone()))
+    }
+
+    /// Returns `[node]` with its defaults. The other tables may be incomplete.
+    pub(super) fn node(&self) -> Result<NodeConfig> {
+        let mut own = self.own.clone();
+        own.retain(|name, _| name == "node");
+        Ok(config::parse(&self.path.display().to_string(), &format!("{own}\n[[interface]]\nname = \"any\"\n"))?.node)
+    }
+
+    /// Returns whether `[cluster]` has a key.
+    pub(super) fn cluster_has(&self, key: &str) -> bool {
+        self.own.get("cluster").and_then(|cluster| cluster.get(key)).is_some()
+    }
+
+    /// Returns the names of all `[[interface]]`.
+    pub(super) fn interfaces(&self) -> Vec<String> {
+        let list = self.own.get("interface");
+        (0..).map_while(|index: usize| Some(list?.get(index)?.get("name")?.as_str()?.to_owned())).collect()
+    }
+
+    /// Adds these interfaces, unless the file has some.
+    pub(super) fn default_interfaces(&mut self, names: &[String]) {
+        let tables: ArrayOfTables = names.iter().map(|name| Table::from_iter([("name", name.as_str())])).collect();
+        self.own.entry("interface").or_insert(Item::ArrayOfTables(tables));
+    }
+
+    pub(super) fn set(&mut self, table: &str, key: &str, value: impl Into<Value>) -> Result<()> {
+        let fields = self.own.entry(table).or_insert_with(toml_edit::table).as_table_like_mut();
+        fields.with_context(|| format!("`{table}` must be a table"))?.insert(key, toml_edit::value(value));
+        Ok(())
+    }
+
+    /// Removes keys from `[cluster]`.
+    pub(super) fn remove(&mut self, keys: &[&str]) {
+        if let Some(cluster) = self.own.get_mut("cluster").and_then(Item::as_table_like_mut) {
+            keys.iter().for_each(|key| drop(cluster.remove(key)));
+        }
+    }
+
+    /// Names the files by which the agent identifies itself.
+    pub(super) fn set_identity(&mut self) -> Result<()> {
+        let files = [("ca", CA), ("certificate", CERTIFICATE), ("private_key", PRIVATE_KEY)];
+        files.into_iter().try_for_each(|(key, file)| self.set("cluster", key, file))
+    }
+
+    /// Writes the cluster's key, and names its file.
+    pub(super) fn set_cluster_key(&mut self, key: [u8; 16]) -> Result<()> {
+        self.write_secret(CLUSTER_KEY, &format!("{}\n", hex(key)))?;
+        self.set("cluster", "key_file", CLUSTER_KEY)
+    }
+
+    /// Returns the configuration of a node with these shared tables.
+    pub(super) fn check(&self, shared: &str) -> Result<Config> {
+        let own = config::parse(&self.path.display().to_string(), &self.own.to_string())?;
+        Ok(config::merge(&self.beside(CLUSTER_FILE).display().to_string(), shared, &own)?)
+    }
+
+    pub(super) fn write_certificate(&self, certificate: &str) -> Result<()> {
+        write(&self.beside(CERTIFICATE), certificate, PUBLIC)
+    }
+
+    /// Writes a file that all users may read.
+    pub(super) fn write_public(&self, name: &str, text: &str) -> Result<()> {
+        replace(&self.beside(name), text, PUBLIC)
+    }
+
+    /// Writes a file that only its owner may read.
+    pub(super) fn write_secret(&self, name: &str, text: &str) -> Result<()> {
+        replace(&self.beside(name), text, SECRET)
+    }
+
+    /// Writes the node file, with these shared tables if it has no cluster file. It comes last: until then, an interrupted
+    /// command starts over.
+    pub(super) fn write(&self, shared: &str) -> Result<()> {
+        let text = format!("{}\n\n{shared}", self.own.to_string().trim());
+        replace(&self.path, &format!("{}\n", text.trim_end()), SECRET)?;
+        println!("wrote {}, and the files beside it", self.path.display());
+        Ok(())
+    }
+}
+
+/// Returns a key as a configuration has it.
+pub(super) fn hex(key: [u8; 16]) -> String {
+    format!("{:032x}", u128::from_be_bytes(key))
+}
+
+fn read_if_any(path: &Path) -> Result<Option<String>> {
+    match fs::read_to_string(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        text => text.map(Some).with_context(|| format!("cannot read {}: try `sudo`", path.display())),
+    }
+}
+
+/// Writes a file. Another content stays in `FILE.old`: it may be the only copy of a key or a configuration.
+fn replace(path: &Path, text: &str, mode: u32) -> Result<()> {
+    if let Some(old) = read_if_any(path)?.filter(|old| old != text) {
+        write(&path.with_added_extension("old"), &old, SECRET)?;
+    }
+    write(path, text, mode)
+}
+
+fn write(path: &Path, text: &str, mode: u32) -> Result<()> {
+    file::replace(path, text.as_bytes(), mode).with_context(|| format!("cannot write {}", path.display()))
+}

@@ -1,0 +1,175 @@
+//! `init`: creates a cluster on its first node.
+
+use std::net::IpAddr;
+
+use anyhow::{Context as _, Result, bail};
+use redirector_base::netlink::{self, Interface};
+use toml_edit::DocumentMut;
+
+use super::files::{CA, CA_KEY, NodeFiles, PRIVATE_KEY};
+use super::network::Network;
+use super::service;
+use super::token::{self, Validity};
+use crate::agent::change::store;
+use crate::agent::member::commands::is_alone;
+use crate::api::{Answer, Changed, ClientError, Request, Status};
+use crate::cli::connect::NodeAgent;
+use crate::cli::run::runtime;
+use crate::cli::target::Node;
+use crate::cluster::pki::{self, Authority, MemberRole, NodeName};
+use crate::config::{CLUSTER_FILE, Config, ConfigVersion, EditAction, NodeConfig, ObjectEdit, ObjectKind, text};
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct Init {
+    #[command(flatten)]
+    network: Network,
+    /// How long certificates are valid. Members renew them after half of this time [default: 365d].
+    #[arg(long, value_name = "TIME")]
+    certificate_lifetime: Option<String>,
+    #[command(flatten)]
+    validity: Validity,
+    #[command(flatten)]
+    node: Node,
+}
+
+impl Init {
+    pub(in crate::cli) fn run(self) -> Result<()> {
+        let files = NodeFiles::read(self.node.path())?;
+        if !files.cluster_has("certificate") {
+            self.write_files(files)?;
+        } else if !files.cluster_has("ca_key") {
+            // The operator has written the files of all members.
+            service::start(&self.node, MemberRole::Node)?;
+            return bootstrap(&self.node.agent()?);
+        }
+        let config = self.node.config()?;
+        self.start(&config)?;
+        token::print_commands(&config, self.validity)
+    }
+
+    fn write_files(&self, mut files: NodeFiles) -> Result<()> {
+        let node = files.node()?;
+        let shared = self.add_member(&mut files, &node)?;
+        files.create_directory()?;
+        if !files.cluster_has("key") && !files.cluster_has("key_file") {
+            // The flow hash derives from this key. With another one, open connections would get other backends.
+            let key = store::own_key(&node.data_dir);
+            files.set_cluster_key(key.with_context(|| format!("cannot keep a key in {}", node.data_dir.display()))?)?;
+        }
+        files.set_identity()?;
+        files.set("cluster", "ca_key", CA_KEY)?;
+        if let Some(lifetime) = &self.certificate_lifetime {
+            files.set("cluster", "certificate_lifetime", lifetime.as_str())?;
+        }
+        create_certificates(&files, &files.check(&shared)?)?;
+        files.write_secret(CLUSTER_FILE, &shared)?;
+        files.write("")
+    }
+
+    /// Gives the node its id and interface. Returns the shared tables, which list it.
+    fn add_member(&self, files: &mut NodeFiles, node: &NodeConfig) -> Result<String> {
+        let shared = shared_tables(files, node)?;
+        let runtime = runtime()?;
+        let interfaces = runtime.block_on(netlink::interfaces())?;
+        let listed = listed_member(&shared, &interfaces)?;
+        let network = match (listed, files.interfaces().into_iter().next()) {
+            (Some((_, address)), _) => Network { interface: None, address: Some(address) },
+            (None, Some(first)) => self.network.clone().or(Network { interface: Some(first), address: None }),
+            (None, None) => {
+                let routes = runtime.block_on(netlink::routes())?.default;
+                let index = routes.iter().min_by_key(|route| route.v6).map(|route| route.interface);
+                let interface = interfaces.iter().find(|interface| Some(interface.index) == index);
+                self.network.clone().or(Network { interface: interface.map(|one| one.name.clone()), address: None })
+            }
+        };
+        let (interface, address) = network.find(&interfaces, false)?;
+        files.set("node", "id", listed.map_or(node.id.0.into(), |(id, _)| id))?;
+        files.default_interfaces(std::slice::from_ref(&interface));
+        println!("{} uses {address} on {interface}", node.name);
+        if listed.is_some() {
+            return Ok(shared);
+        }
+        let action = EditAction::Add(vec![format!("address=\"{address}\""), format!("interface={interface:?}")]);
+        Ok(ObjectEdit { kind: ObjectKind::Member, name: node.id.to_string(), action }.apply(&shared)?)
+    }
+
+    /// Lets the agent use the files, and waits until it can commit changes.
+    fn start(&self, config: &Config) -> Result<()> {
+        let agent = self.node.agent()?;
+        let is_running = service::start(&self.node, MemberRole::Node)?;
+        if !is_running {
+            if !is_alone(config) {
+                println!("then run `redirector init` again, which creates the cluster");
+            }
+            return Ok(());
+        }
+        if !service::wait("the agent does not answer", || has_certificate(&agent))? {
+            println!("restarting the agent; forwarding continues");
+            match agent.client().ask::<Changed>(&Request::Restart) {
+                // The agent may be faster than its answer.
+                Ok(_) | Err(ClientError::Silent(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
+            service::wait("the agent does not use its certificate", || has_certificate(&agent)?.then_some(()))?;
+        }
+        // A node without peers does this by itself.
+        if !is_alone(config) && agent.consensus()?.version == ConfigVersion::NONE {
+            bootstrap(&agent)?;
+        }
+        service::wait("the cluster cannot commit changes", || {
+            let (in_force, consensus) = (agent.configuration().ok()?.0, agent.consensus().ok()?);
+            (consensus.quorum && consensus.version >= in_force).then_some(())
+        })?;
+        println!("{} is ready", config.node.name);
+        Ok(())
+    }
+}
+
+/// Returns whether the agent uses a certificate. `None` if it does not answer.
+fn has_certificate(agent: &NodeAgent) -> Option<bool> {
+    let Answer::Findings { findings } = agent.status_soon(Status::Findings)? else { return None };
+    Some(findings.certificate_expires_at_s.is_some())
+}
+
+/// Creates the cluster of the members that the files list.
+fn bootstrap(agent: &NodeAgent) -> Result<()> {
+    let Changed { node, version, warnings, .. } = agent.change(&Request::Bootstrap)?;
+    warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    println!("created a cluster with {node} and its configuration, version {version}");
+    Ok(())
+}
+
+/// Returns the shared tables with which the agent would start now. A file that was not edited may lack what `apply` did.
+fn shared_tables(files: &NodeFiles, node: &NodeConfig) -> Result<String> {
+    let file = files.shared_file()?;
+    match store::peek(&node.data_dir) {
+        Ok(saved) if saved.is_committed && saved.file == store::digest(&file) => Ok(saved.content.text.to_string()),
+        _ => text::shared(&file).context("the configuration is not TOML: `redirector check` shows all errors"),
+    }
+}
+
+/// Returns id and address of the `[[member]]` that has an address of this host. `None` if there are no members.
+fn listed_member(shared: &str, interfaces: &[Interface]) -> Result<Option<(i64, IpAddr)>> {
+    let shared: DocumentMut = shared.parse().context("the configuration is not TOML")?;
+    let Some(members) = shared.get("member") else { return Ok(None) };
+    let is_own = |address| interfaces.iter().flat_map(|interface| &interface.addresses).any(|(own, _)| *own == address);
+    let own = (0..).map_while(|index: usize| members.get(index)).find_map(|member| {
+        let address: IpAddr = member.get("address")?.as_str()?.parse().ok()?;
+        is_own(address).then_some((member.get("id")?.as_integer()?, address))
+    });
+    own.map(Some).context("no [[member]] has an address of this host: add one, or remove them all")
+}
+
+/// Creates the CA unless its files exist, and this node's key and certificate.
+fn create_certificates(files: &NodeFiles, config: &Config) -> Result<()> {
+    let (ca, ca_key, key) = (files.beside(CA), files.beside(CA_KEY), files.beside(PRIVATE_KEY));
+    match (ca.exists(), ca_key.exists()) {
+        (false, false) => drop(pki::init(&files.beside("."), config.cluster.id, false)?),
+        (true, true) => println!("using the CA in {}", ca.display()),
+        _ => bail!("only one of {} and {} exists: add the other one, or remove it", ca.display(), ca_key.display()),
+    }
+    pki::create_key(&key)?;
+    let name = NodeName { node: config.node.id, cluster: config.cluster.id };
+    let lifetime = config.cluster.certificate_lifetime.context("[cluster] has no `ca_key`")?;
+    files.write_certificate(&Authority::read(&ca, &ca_key)?.sign(&pki::signing_request(&key)?, name, lifetime)?)
+}

@@ -1,0 +1,157 @@
+//! `join`: makes this host a member of a cluster.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
+
+use anyhow::{Context as _, Result, ensure};
+use redirector_base::netlink::{self, Destination};
+use redirector_base::node::NodeId;
+
+use super::files::{CA, CA_KEY, NodeFiles, PRIVATE_KEY, hex};
+use super::network::Network;
+use super::service;
+use crate::cli::connect::NodeAgent;
+use crate::cli::run::runtime;
+use crate::cli::target::Node;
+use crate::cluster::join::{self, JoinRequest, Welcome};
+use crate::cluster::pki::{self, Certificate, MemberRole, Token};
+use crate::config::CLUSTER_FILE;
+
+/// The default of `agent_port`.
+pub(super) const DEFAULT_PORT: u16 = 4201;
+
+const DAY_S: u64 = 24 * 3600;
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct Join {
+    /// Address or name of the node that has made the token, with `:PORT` if that is not 4201.
+    #[arg(value_name = "NODE")]
+    server: String,
+    /// The token. With `-`, it is read from standard input, so that other users do not see it.
+    #[arg(long)]
+    token: String,
+    /// Join as a witness: a voter without a data plane.
+    #[arg(long)]
+    witness: bool,
+    #[command(flatten)]
+    network: Network,
+    #[command(flatten)]
+    node: Node,
+}
+
+impl Join {
+    pub(in crate::cli) fn run(self) -> Result<()> {
+        let token: Token = match self.token.as_str() {
+            "-" => io::read_to_string(io::stdin()).context("cannot read the token")?.parse()?,
+            text => text.parse()?,
+        };
+        let server = resolve(&self.server)?;
+        let mut files = NodeFiles::read(self.node.path())?;
+        let id = own_id(&files, &token)?;
+        files.create_directory()?;
+        pki::create_key(&files.beside(PRIVATE_KEY))?;
+        let welcome = runtime()?.block_on(self.ask(server, &token, &files, id))?;
+        println!("this host is {} {} of the cluster", self.role(), welcome.id);
+        match id {
+            // Its other files are complete, and the operator may have changed them.
+            Some(_) => files.write_certificate(&welcome.certificate)?,
+            None => write_files(&mut files, &welcome, token.cluster, server.port())?,
+        }
+        if service::start(&self.node, self.role())? {
+            wait_until_member(&self.node.agent()?)?;
+        }
+        Ok(())
+    }
+
+    fn role(&self) -> MemberRole {
+        if self.witness { MemberRole::Witness } else { MemberRole::Node }
+    }
+
+    async fn ask(&self, server: SocketAddr, token: &Token, files: &NodeFiles, id: Option<NodeId>) -> Result<Welcome> {
+        let all = netlink::interfaces().await?;
+        let route = netlink::look_up_routes(&[Destination { address: server.ip(), interface: None }]).await?;
+        let route = route.into_iter().flatten().next();
+        let route = route.with_context(|| format!("no route leads to {}, or it is this host", server.ip()))?;
+        let network = self.network.clone().or(Network { interface: None, address: route.source });
+        let (interface, address) = network.find(&all, server.is_ipv6())?;
+        let mut interfaces = files.interfaces();
+        if interfaces.is_empty() {
+            interfaces = all.into_iter().map(|interface| interface.name).collect();
+        }
+        let request = JoinRequest {
+            token: token.to_string(),
+            role: self.role(),
+            signing_request: pki::signing_request(&files.beside(PRIVATE_KEY))?,
+            id,
+            interface,
+            interfaces,
+            is_routed: route.gateway.is_some(),
+        };
+        Ok(join::ask(address, server, token, &request).await?)
+    }
+}
+
+fn resolve(server: &str) -> Result<SocketAddr> {
+    let found = match server.contains(':') && server.parse::<IpAddr>().is_err() {
+        true => server.to_socket_addrs(),
+        false => (server, DEFAULT_PORT).to_socket_addrs(),
+    };
+    found.ok().and_then(|mut found| found.next()).with_context(|| format!("cannot find the address of {server}"))
+}
+
+/// Returns this host's id, if an agent of the token's cluster has run here. Fails if another agent has: its data plane and
+/// its log would form a second cluster.
+fn own_id(files: &NodeFiles, token: &Token) -> Result<Option<NodeId>> {
+    let node = files.node()?;
+    if !["committed.json", "raft.redb"].iter().any(|file| node.data_dir.join(file).exists()) {
+        return Ok(None);
+    }
+    let trusted = Certificate::read(&files.beside(CA)).unwrap_or_default();
+    ensure!(
+        files.cluster_has("certificate") && trusted.iter().any(|ca| ca.fingerprint == token.ca),
+        "this host has served alone, or in another cluster. To give that up: stop its agent, run `redirector unload`, \
+         remove {}, and join again",
+        node.data_dir.display()
+    );
+    Ok(Some(node.id))
+}
+
+fn write_files(files: &mut NodeFiles, welcome: &Welcome, cluster: u32, port: u16) -> Result<()> {
+    let Welcome { id, ca, certificate, certificate_lifetime_s, slots, shared, node } = welcome;
+    files.write_public(CA, ca)?;
+    files.write_certificate(certificate)?;
+    files.remove(&["key", "key_file", "path_heartbeat_key", "ca_key"]);
+    files.set("node", "id", i64::from(id.0))?;
+    for (key, number) in [("id", cluster), ("slots", *slots), ("agent_port", port.into())] {
+        files.set("cluster", key, i64::from(number))?;
+    }
+    files.set_identity()?;
+    let lifetime = match certificate_lifetime_s % DAY_S {
+        0 => format!("{}d", certificate_lifetime_s / DAY_S),
+        _ => format!("{certificate_lifetime_s}s"),
+    };
+    files.set("cluster", "certificate_lifetime", lifetime)?;
+    // A node file without the shared tables would need an interface, which a witness does not have.
+    let Some(node) = node else { return files.write(shared) };
+    files.write_secret(CA_KEY, &node.ca_key)?;
+    files.set("cluster", "ca_key", CA_KEY)?;
+    files.set_cluster_key(node.key)?;
+    if let Some(key) = node.path_heartbeat_key {
+        files.set("cluster", "path_heartbeat_key", hex(key))?;
+    }
+    files.default_interfaces(&node.interfaces);
+    files.check(shared).context("the cluster's configuration does not fit this host: correct that, and join again")?;
+    files.write_secret(CLUSTER_FILE, shared)?;
+    files.write("")
+}
+
+fn wait_until_member(agent: &NodeAgent) -> Result<()> {
+    let own = &agent.0;
+    service::wait(&format!("{} takes no part in the cluster", own.name), || {
+        let consensus = agent.consensus().ok().filter(|consensus| consensus.quorum)?;
+        let member = consensus.members.into_iter().find(|member| member.node == own.id)?;
+        member.raft_role.filter(|_| !["syncing", "down"].contains(&member.state.as_str()))
+    })?;
+    println!("{} is ready; `redirector status` on a node shows when the cluster is redundant", own.name);
+    Ok(())
+}

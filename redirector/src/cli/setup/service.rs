@@ -1,0 +1,67 @@
+//! Starts the agent or witness by systemd, and waits for it.
+
+use std::path::Path;
+use std::process::Command;
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use redirector_base::clock::Time;
+
+use crate::api::Status;
+use crate::cli::connect::NodeAgent;
+use crate::cli::target::{CONFIG, Node};
+use crate::cluster::pki::MemberRole;
+
+/// How long an agent may take to start and join. A slow host needs half a minute to verify the BPF programs.
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Returns whether an agent answers.
+pub(super) fn is_running(agent: &NodeAgent) -> bool {
+    agent.status_soon(Status::Version).is_some()
+}
+
+/// Enables the unit, and starts it unless an agent runs. Without a unit, prints what to type. Returns whether an agent runs.
+pub(super) fn start(node: &Node, role: MemberRole) -> Result<bool> {
+    let (unit, command) = match role {
+        MemberRole::Node => ("redirector.service", "run"),
+        MemberRole::Witness => ("redirector-witness.service", "witness"),
+    };
+    let (was_running, is_default) = (is_running(&node.agent()?), node.path() == Path::new(CONFIG));
+    // sd_booted(3) looks for this directory too.
+    let has_unit = is_default && Path::new("/run/systemd/system").is_dir() && systemctl("cat", unit).is_ok();
+    if has_unit {
+        systemctl("enable", unit)?;
+    }
+    if has_unit && !was_running {
+        systemctl("start", unit).with_context(|| format!("{unit} does not start: `journalctl -u {unit}` says why"))?;
+        println!("started {unit}");
+    } else if !was_running {
+        let config = if is_default { String::new() } else { format!(" --config {}", node.path().display()) };
+        println!("start the agent:\n  redirector {command}{config}");
+    }
+    Ok(has_unit || was_running)
+}
+
+fn systemctl(action: &str, unit: &str) -> Result<()> {
+    let output = Command::new("systemctl").args([action, unit]).output().context("cannot run `systemctl`")?;
+    ensure!(output.status.success(), "`systemctl {action} {unit}`: {}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(())
+}
+
+/// Waits until `poll` returns a value. `what` says what is wrong until then.
+pub(super) fn wait<T>(what: &str, poll: impl Fn() -> Option<T>) -> Result<T> {
+    let deadline = Time::now() + READY_TIMEOUT;
+    loop {
+        if let Some(value) = poll() {
+            return Ok(value);
+        }
+        ensure!(
+            Time::now() < deadline,
+            "{what} after {READY_TIMEOUT:?}: `redirector status` and the agent's log say why"
+        );
+        thread::sleep(POLL_INTERVAL);
+    }
+}

@@ -1,0 +1,87 @@
+//! `token`: prints the command by which a host joins.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Result, bail, ensure};
+
+use super::join::DEFAULT_PORT;
+use crate::cli::output;
+use crate::cli::target::Node;
+use crate::cluster::pki::{self, Authority, MemberRole, Token};
+use crate::config::Config;
+
+/// Longest validity of a token. A token for a node gives all keys of the cluster.
+const VALIDITY_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// The flag of commands that make tokens.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(super) struct Validity {
+    /// How long a token is valid, at most 30d.
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = validity)]
+    valid_for: Duration,
+}
+
+fn validity(text: &str) -> Result<Duration> {
+    let time = humantime::parse_duration(text)?;
+    ensure!(time <= VALIDITY_MAX, "write at most 30d");
+    Ok(time)
+}
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct NewToken {
+    /// Make a token with which a host can only become a witness.
+    #[arg(long)]
+    witness: bool,
+    #[command(flatten)]
+    validity: Validity,
+    /// Make no token, and revoke all that this node has made.
+    #[arg(long, conflicts_with_all = ["witness", "valid_for"])]
+    revoke: bool,
+    #[command(flatten)]
+    node: Node,
+}
+
+impl NewToken {
+    pub(in crate::cli) fn run(self) -> Result<()> {
+        let config = self.node.config()?;
+        if self.revoke {
+            pki::revoke_tokens(&config.node.data_dir)?;
+            return output::print(format!("all tokens of {} are revoked\n", config.node.name));
+        }
+        let role = if self.witness { MemberRole::Witness } else { MemberRole::Node };
+        output::print(format!("{}\n", join_command(&config, role, self.validity)?))
+    }
+}
+
+/// Returns the command by which a host joins through this node, with a new token.
+pub(super) fn join_command(config: &Config, role: MemberRole, validity: Validity) -> Result<String> {
+    let cluster = &config.cluster;
+    let own = config.members.iter().find(|member| member.id == config.node.id);
+    let (Some(own), Some(files), Some(ca_key)) = (own, &cluster.identity, &cluster.ca_key) else {
+        bail!(
+            "{} cannot make tokens, since it has no `ca_key` or no [[member]]: use a node that `redirector init` or \
+             `redirector join` has set up",
+            config.node.name
+        );
+    };
+    let ca = Authority::read(&files.ca, ca_key)?.fingerprint();
+    let token = Token::new(&config.node.data_dir, role, cluster.id, ca, validity.valid_for)?;
+    let address = match cluster.agent_port {
+        DEFAULT_PORT => own.address.to_string(),
+        port => SocketAddr::new(own.address, port).to_string(),
+    };
+    let flag = if role == MemberRole::Witness { " --witness" } else { "" };
+    Ok(format!("redirector join {address}{flag} --token {token}"))
+}
+
+/// Prints the commands for both roles.
+pub(super) fn print_commands(config: &Config, validity: Validity) -> Result<()> {
+    let node = join_command(config, MemberRole::Node, validity)?;
+    let witness = join_command(config, MemberRole::Witness, validity)?;
+    output::print(format!(
+        "\nto add a node, run on its host:\n  {node}\nto add a witness:\n  {witness}\n\
+         keep the tokens secret. They expire in {}; `redirector token` makes a new one\n",
+        humantime::format_duration(validity.valid_for)
+    ))
+}
