@@ -41,7 +41,7 @@ fn node_of_a_lab_passes_all_checks() -> Result<()> {
         ensure!(only_interface(&after)?.programs.is_empty(), "the test program is still attached: {after:?}");
     }
     let host = &facts.host;
-    ensure!(host.root && host.cpus > 0 && host.memlock.is_none_or(|bytes| bytes > 0), "{host:?}");
+    ensure!(host.can_load && host.cpus > 0 && host.memlock.is_none_or(|bytes| bytes > 0), "{host:?}");
     let wakeups = host.wakeups.context("the wakeup latency was not measured")?;
     ensure!(wakeups.p50_us <= wakeups.p99_us && wakeups.p99_us <= wakeups.max_us && wakeups.max_us > 0, "{wakeups:?}");
     let findings = doctor::judge(&facts);

@@ -8,9 +8,9 @@ use std::time::Duration;
 use anyhow::Result;
 use redirector_base::clock::Time;
 use redirector_base::event_log::Kind;
-use redirector_base::netlink;
 use redirector_base::netlink::Event;
 use redirector_base::signals::{ProcessSignal, ProcessSignals};
+use redirector_base::{netlink, systemd};
 use tokio::sync::mpsc;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
@@ -89,6 +89,7 @@ pub async fn run<S>(
         [TICK_INTERVAL, CHECK_INTERVAL, REPAIR_INTERVAL, REFRESH_INTERVAL].map(timer);
     tracing::info!(node = node.config.in_force.node.name, version = %node.config.saved.version, "agent started");
     node.events.event_log.note(Kind::Agent, None, "the agent has started");
+    systemd::ready();
 
     while !node.must_restart {
         // Requests stay in their queues while a change is prepared. Their answers would be outdated at once.
@@ -133,8 +134,11 @@ pub async fn run<S>(
             }
             _ = refresh.tick() => node.data_plane.refresh_next_hops().await,
             signal = signals.next(), if is_settled => match signal {
-                ProcessSignal::Stop => break,
-                ProcessSignal::Reload => reload(&mut node, path).await,
+                ProcessSignal::Stop => {
+                    systemd::stopping();
+                    break;
+                }
+                ProcessSignal::Reload => reload(&mut node).await,
             },
         }
         reconcile(&mut node).await;
@@ -177,6 +181,7 @@ async fn settle(node: &mut Agent) {
 
 /// Runs what is due once per [`CHECK_INTERVAL`].
 async fn run_checks(node: &mut Agent) {
+    systemd::watchdog();
     node.host.breakers.look();
     // During a change, the maps may have a newer configuration than the state that they are compared with.
     if !node.is_waiting() {
@@ -223,14 +228,9 @@ async fn handle_netlink_event(node: &mut Agent, event: Event) {
     }
 }
 
-/// Handles `SIGHUP`: reads the certificates again, and the configuration file.
-async fn reload(node: &mut Agent, path: &Path) {
-    node.cluster.renew_certificate(&node.config.in_force);
-    let change = match ConfigFiles::read(path) {
-        Ok(files) => node.reload_files(&files).await,
-        Err(error) => Err(error.into()),
-    };
-    match change {
+/// Handles `SIGHUP`. Only the log gets the result.
+async fn reload(node: &mut Agent) {
+    match node.reload().await {
         Ok(change) => drop(tokio::spawn(change.log("configuration reloaded"))),
         Err(error) => {
             let error = anyhow::Error::new(error);

@@ -116,6 +116,10 @@ pub(crate) async fn answer(node: &mut Agent, query: Query) {
             let change = node.edit(&edits, expect, force, &by).await;
             return answer_change(node, change, by, answer);
         }
+        Request::Reload => {
+            let change = node.reload().await;
+            return answer_change(node, change.map(|change| (change, Warnings::default())), by, answer);
+        }
         Request::Rollback { version, expect, force } => {
             let change = node.roll_back(version, expect, force, &by).await;
             return answer_change(node, change, by, answer);

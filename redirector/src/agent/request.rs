@@ -70,6 +70,8 @@ pub enum Request {
         /// Allow them to remove all services, or some that have traffic.
         force: bool,
     },
+    /// Reads the certificates and the configuration files again.
+    Reload,
     /// Applies an earlier version again.
     Rollback {
         /// Which one. `None`: the last one that differs from the version in force.

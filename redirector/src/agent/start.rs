@@ -109,7 +109,7 @@ async fn load(
     let on_disk = store::read(&data, &event_log)
         .with_context(|| format!("cannot read what is committed in {}", data.display()))?;
     let was_committed = on_disk.as_ref().is_some_and(|on_disk| on_disk.is_committed);
-    let config = ActiveConfig::start(parsed, files.shared(), on_disk.clone(), mode, disk.clone())?;
+    let config = ActiveConfig::start(parsed, files, on_disk.clone(), mode, disk.clone())?;
     if was_committed {
         connections::wait_for_place(&config.in_force).await?;
     } else {

@@ -12,8 +12,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use redirector_base::breaker::Breakers;
 use redirector_base::event_log::{EventLog, Kind};
-use redirector_base::node;
 use redirector_base::signals::{ProcessSignal, ProcessSignals};
+use redirector_base::{node, systemd};
 use tokio::sync::mpsc;
 use tokio::time::interval;
 
@@ -79,6 +79,7 @@ pub(crate) async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Han
     let mut checks = interval(CHECK_INTERVAL);
     tracing::info!(witness = witness.config.node.name, "voting");
     recorder.event_log.note(Kind::Agent, None, "the witness votes");
+    systemd::ready();
     loop {
         tokio::select! {
             Some(query) = queries.recv() => witness.handle_request(query.request, query.answer),
@@ -86,12 +87,16 @@ pub(crate) async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Han
             Ok(()) = decisions.changed() => witness.apply_members(),
             Ok(event) = events.recv() => recorder.consensus_event(&event),
             _ = checks.tick() => {
+                systemd::watchdog();
                 witness.breakers.look();
                 recorder.consensus(&witness.handle.overview().borrow());
                 recorder.transport(&witness.transport.counters());
             }
             signal = signals.next() => match signal {
-                ProcessSignal::Stop => break,
+                ProcessSignal::Stop => {
+                    systemd::stopping();
+                    break;
+                }
                 ProcessSignal::Reload => witness.transport.renew(&witness.config.cluster),
             },
         }
@@ -161,8 +166,11 @@ impl Witness {
 
     fn handle_request(&self, request: Request, answer: Reply) {
         let name = self.config.node.name.clone();
+        if matches!(request, Request::Reload) {
+            self.transport.renew(&self.config.cluster);
+        }
         let now = match request {
-            Request::Get { status: Status::Version } => Answer::Done {
+            Request::Get { status: Status::Version } | Request::Reload => Answer::Done {
                 node: name,
                 version: self.version,
                 changes: Vec::new(),

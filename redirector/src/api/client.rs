@@ -84,6 +84,7 @@ impl Call {
             Request::Edit { edits, expect, force } => {
                 Self::new(Method::PATCH, "/v1/config").json(&Edits { edits, expect, force })?
             }
+            Request::Reload => Self::new(Method::POST, "/v1/config/reload"),
             Request::Rollback { version, expect, force } => {
                 Self::new(Method::POST, "/v1/config/rollback").json(&Rollback { version, expect, force })?
             }

@@ -7,12 +7,12 @@ use anyhow::{Context as _, Result};
 use aya::maps::{Array, LpmTrie};
 use redirector_base::boot::boot_id;
 use redirector_base::bpf::link::Mode;
-use redirector_base::netlink;
 use redirector_base::signals::ProcessSignals;
+use redirector_base::{netlink, systemd};
 use redirector_ebpf::decap::DecapParams as Own;
 
 use super::run::runtime;
-use super::target::{CONFIG, interface_pins, require_root};
+use super::target::{CONFIG, interface_pins, require_capabilities};
 use crate::agent::logging;
 use crate::config::{self, DecapConfig as Settings, LogFormat, Prefix, XdpMode};
 use crate::dataplane::bpf::pin_lock;
@@ -38,7 +38,7 @@ pub(super) struct Decap {
 
 impl Decap {
     pub(super) fn run(self) -> Result<()> {
-        require_root()?;
+        require_capabilities()?;
         let settings = config::load_decap(&self.config)?;
         if self.check {
             return super::doctor::check_backend(&settings);
@@ -69,7 +69,9 @@ async fn serve(settings: &Settings, mode: XdpMode) -> Result<()> {
         }
     }
     if result.is_ok() {
+        systemd::ready();
         signals.stop().await;
+        systemd::stopping();
     }
     for pins in pin_dirs {
         attach::unload(&pins)?;

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, bail};
 
 use super::output::{Format, Output};
-use super::target::{Node, require_root};
+use super::target::{Node, require_capabilities};
 use crate::config::{Config, DecapConfig};
 use crate::health::doctor;
 use crate::health::doctor::{Finding, Level, TestMode, backend};
@@ -24,7 +24,7 @@ pub(super) struct Doctor {
 
 impl Doctor {
     pub(super) fn run(self) -> Result<()> {
-        require_root()?;
+        require_capabilities()?;
         let mode = if self.attach { TestMode::Try } else { TestMode::Look };
         let config = self.node.config_if_any()?;
         let facts = doctor::gather(self.interface.as_deref(), mode)?;

@@ -10,7 +10,7 @@ use redirector_ebpf::reason::Reason;
 
 use super::connect::NodeAgent;
 use super::output::{Output, text_pairs};
-use super::target::{Node, require_root};
+use super::target::{Node, require_capabilities};
 use crate::api::Request;
 use crate::config::Config;
 use crate::dataplane::maps::Maps;
@@ -36,7 +36,7 @@ pub(super) struct Learn {
 
 impl Learn {
     pub(super) fn run(self) -> Result<()> {
-        require_root()?;
+        require_capabilities()?;
         if !(MIN_DURATION..=Duration::from_secs(3600)).contains(&self.time) {
             bail!("a duration of {:?} is not within 1s to 1h", self.time);
         }

@@ -51,6 +51,8 @@ pub struct Arguments {
 enum Command {
     /// Run the agent in the foreground. It loads the data plane, or takes over a loaded one.
     Run(run::Run),
+    /// Make the agent read its files again, and wait for the result.
+    Reload(target::Node),
     /// Load and attach the data plane without an agent.
     Load(run::Load),
     /// Detach the data plane and remove its BPF maps.
@@ -138,6 +140,7 @@ enum Command {
 pub fn main(arguments: Arguments) -> ExitCode {
     let result = match arguments.command {
         Command::Run(command) => command.run(),
+        Command::Reload(node) => run::reload(&node),
         Command::Load(command) => command.run(),
         Command::Unload(target) => run::unload(&target),
         Command::Check(command) => command.run(),

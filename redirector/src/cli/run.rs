@@ -1,4 +1,4 @@
-//! `run`, `load`, `unload`: start and remove the data plane.
+//! `run`, `reload`, `load`, `unload`: start and remove the data plane.
 
 use std::env;
 use std::os::unix::process::CommandExt as _;
@@ -7,8 +7,10 @@ use std::process::Command;
 use anyhow::{Context as _, Result, bail};
 use redirector_base::netlink;
 
-use super::target::{Node, Target, interface_pins, require_root};
+use super::target::{Node, Target, interface_pins, require_capabilities};
 use crate::agent::{Exit, logging};
+use crate::api::Request;
+use crate::cluster::transport::Identity;
 use crate::config::XdpMode;
 use crate::dataplane::bpf::pin_lock;
 use crate::dataplane::program::offloads::Restored;
@@ -31,7 +33,7 @@ pub(super) struct Run {
 
 impl Run {
     pub(super) fn run(self) -> Result<()> {
-        require_root()?;
+        require_capabilities()?;
         let log = logging::start(self.node.log_format());
         let exit = runtime()?.block_on(agent::run(self.node.path(), self.mode, |config, agent| {
             api::listen(self.node.path(), config, agent)
@@ -54,6 +56,18 @@ fn restart() -> Result<()> {
     Err(error).context("cannot start the agent again: run `redirector run`")
 }
 
+/// Does what `SIGHUP` does, and fails if a file cannot be used.
+pub(super) fn reload(node: &Node) -> Result<()> {
+    // The agent only logs an error in a certificate, and a witness does not read the other files.
+    Identity::load(&node.config()?.cluster)?;
+    let done = node.agent()?.change(&Request::Reload)?;
+    if !done.changes.is_empty() {
+        return done.print();
+    }
+    println!("reloaded: version {} stays in force; in a cluster, only `redirector apply` changes it", done.version);
+    Ok(())
+}
+
 #[derive(Debug, clap::Args)]
 pub(super) struct Load {
     #[command(flatten)]
@@ -69,7 +83,7 @@ pub(super) struct Load {
 
 impl Load {
     pub(super) fn run(self) -> Result<()> {
-        require_root()?;
+        require_capabilities()?;
         let _log = logging::start(self.node.log_format());
         match self.pass {
             Some(interface) => attach_pass(&interface, self.mode.unwrap_or(XdpMode::Auto)),
@@ -93,7 +107,7 @@ fn attach_pass(interface: &str, mode: XdpMode) -> Result<()> {
 }
 
 pub(super) fn unload(target: &Target) -> Result<()> {
-    require_root()?;
+    require_capabilities()?;
     let pins = target.pins()?;
     let directory = load::directory(&pins);
     // A running agent would keep the maps open.

@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 use clap::builder::styling::{AnsiColor, Style};
 
 use super::output::{LINE_MAX, Output, wrap};
-use super::target::{Node, Target, require_root};
+use super::target::{Node, Target, require_capabilities};
 use crate::agent::diagnosis::PROBLEMS_PER_KIND;
 use crate::agent::logging::wants_colour;
 use crate::api::ClientError;
@@ -53,7 +53,7 @@ impl Status {
 /// Asks the agent. If it does not answer, root reads the maps.
 fn read(node: Node) -> Result<Summary> {
     match node.client()?.within(ANSWER_TIMEOUT).get("/v1/status") {
-        Err(ClientError::NoAgent(..) | ClientError::Silent(_)) if require_root().is_ok() => {}
+        Err(ClientError::NoAgent(..) | ClientError::Silent(_)) if require_capabilities().is_ok() => {}
         answer => return Ok(answer?),
     }
     let settings = node.agent()?.0;

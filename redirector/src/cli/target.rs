@@ -139,7 +139,7 @@ impl Target {
 
     /// Returns a client of the API, if this process cannot open the maps.
     pub(super) fn client_without_root(&self) -> Result<Option<Client>> {
-        if self.pins.is_some() || require_root().is_ok() { Ok(None) } else { self.node.client().map(Some) }
+        if self.pins.is_some() || require_capabilities().is_ok() { Ok(None) } else { self.node.client().map(Some) }
     }
 
     /// Returns the directory of its pinned maps.
@@ -152,7 +152,7 @@ impl Target {
 
     /// Opens its pinned maps.
     pub(super) fn maps(&self) -> Result<Maps> {
-        require_root()?;
+        require_capabilities()?;
         Ok(Maps::open(&load::directory(&self.pins()?))?)
     }
 }
@@ -193,10 +193,10 @@ pub(super) fn interface_pins(program: &str, interface: &str) -> Result<PathBuf> 
     Ok(PathBuf::from(format!("/sys/fs/bpf/redirector-{program}-{namespace}-{interface}")))
 }
 
-/// Fails if the process is not root. Otherwise a later error would not name the cause.
-pub(super) fn require_root() -> Result<()> {
-    if !redirector_base::process::is_root() {
-        bail!("this needs root, for BPF maps and programs: try `sudo redirector …`");
+/// Fails if the process lacks root's capabilities for BPF. Otherwise a later error would not name the cause.
+pub(super) fn require_capabilities() -> Result<()> {
+    if !load::is_permitted() {
+        bail!("this needs root, or {}, for BPF maps and programs: try `sudo redirector …`", load::CAPABILITIES);
     }
     Ok(())
 }

@@ -42,6 +42,8 @@ pub(crate) struct ActiveConfig {
     pub(crate) writer: ConfigWriter,
     pub(crate) confirmation: Confirmation,
     pub(super) traffic: TrafficSamples,
+    /// Path of the node file.
+    pub(super) node_file: PathBuf,
     /// Path of the configuration file with the shared tables.
     pub(crate) file: PathBuf,
     /// Content of that file, if it was edited and is not yet committed. Also a text that the Raft log has lost.
@@ -68,18 +70,18 @@ struct LastDiff {
 }
 
 impl ActiveConfig {
-    /// Selects the configuration with which a node starts. `parsed` is the one in its files, and `shared` the text with
-    /// the shared tables. `on_disk` was in force before.
+    /// Selects the configuration with which a node starts. `parsed` is the one in its `files`. `on_disk` was in force before.
     ///
     /// # Errors
     /// The files have no cluster key, and none can be kept in the data directory.
     pub(crate) fn start(
         parsed: Config,
-        shared: &NamedText,
+        files: &ConfigFiles,
         on_disk: Option<SavedConfig>,
         mode: Option<XdpMode>,
         disk: Arc<Breaker>,
     ) -> Result<Self> {
+        let shared = files.shared();
         let was_committed = on_disk.as_ref().is_some_and(|on_disk| on_disk.is_committed);
         let resolved = on_disk.as_ref().map(|on_disk| on_disk.resolved.clone()).unwrap_or_default();
         let (mut in_force, saved) = at_start(parsed, shared, on_disk);
@@ -95,6 +97,7 @@ impl ActiveConfig {
             writer: ConfigWriter::new(&in_force.node.data_dir, disk),
             confirmation: Confirmation::resume(saved.version, proposed_at.elapsed().ok()),
             traffic: TrafficSamples::default(),
+            node_file: PathBuf::from(files.node_file()),
             file: PathBuf::from(&shared.name),
             // Only a node that was alone uses its file instead of what is committed.
             edited: (was_committed && !saved.is_committed).then(|| shared.text.clone()),

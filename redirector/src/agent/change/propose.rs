@@ -76,12 +76,22 @@ impl Agent {
         Ok((self.apply(NAME, &text, Some(version), None, force, by).await?, warnings))
     }
 
+    /// Reads the certificates and the configuration files again.
+    ///
+    /// # Errors
+    /// [`ApplyError`]. The configuration in force stays.
+    pub(crate) async fn reload(&mut self) -> Result<Change, ApplyError> {
+        self.cluster.renew_certificate(&self.config.in_force);
+        let files = ConfigFiles::read(&self.config.node_file)?;
+        self.reload_files(&files).await
+    }
+
     /// Applies the shared tables in the files of a node without peers, if they were edited since they were last read. In
     /// a larger cluster, a node's files may be older than the configuration in force, so they are only compared.
     ///
     /// # Errors
     /// [`ApplyError`]. The configuration in force stays.
-    pub(crate) async fn reload_files(&mut self, files: &ConfigFiles) -> Result<Change, ApplyError> {
+    async fn reload_files(&mut self, files: &ConfigFiles) -> Result<Change, ApplyError> {
         self.config.check_own_files(files)?;
         let NamedText { name, text } = files.shared();
         self.config.file = PathBuf::from(name);

@@ -11,6 +11,8 @@ use hyper::client::conn::http1;
 use hyper::header::{CONTENT_TYPE, HOST, USER_AGENT};
 use hyper::{Request, Uri};
 use hyper_util::rt::TokioIo;
+use redirector_base::process::{has_capabilities, is_root, run_as};
+use rustix::thread::CapabilitySet;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
@@ -38,7 +40,12 @@ pub(super) async fn once(hook: &HookConfig, notice: &Notice) -> Result<()> {
 /// Runs a program with the notice in its environment and on its standard input. Its processes are killed at the end.
 async fn run(command: &[String], notice: &Notice, json: &str) -> Result<()> {
     let (program, arguments) = command.split_first().context("no command is configured")?;
-    let mut child = tokio::process::Command::new(program)
+    let mut process = tokio::process::Command::new(program);
+    // Hooks run as root, also if the agent has only capabilities: `systemctl` and `runuser` ask for the user.
+    if !is_root() && has_capabilities(CapabilitySet::SETUID | CapabilitySet::SETGID) {
+        run_as(process.as_std_mut(), 0, 0);
+    }
+    let mut child = process
         .args(arguments)
         .env_clear()
         .env("PATH", "/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin")

@@ -37,6 +37,7 @@ pub(super) fn restricted() -> Routes {
     Routes::new()
         .routes(routes!(configuration, replace, edit))
         .routes(routes!(diff))
+        .routes(routes!(reload))
         .routes(routes!(history))
         .routes(routes!(earlier_configuration))
         .routes(routes!(roll_back))
@@ -130,6 +131,12 @@ async fn edit(node: Node, user: User, JsonBody(Edits { edits, expect, force }): 
 #[utoipa::path(post, path = "/v1/config/diff", tag = "admin", request_body = Draft, responses((status = OK, body = Changed)))]
 async fn diff(node: Node, user: User, JsonBody(Draft { text, name }): JsonBody<Draft>) -> Outcome {
     change(node, user, Request::Diff { name, text }).await
+}
+
+/// Read the node's certificates and configuration files again, as after `SIGHUP`.
+#[utoipa::path(post, path = "/v1/config/reload", tag = "admin", responses((status = OK, body = Changed)))]
+async fn reload(node: Node, user: User) -> Outcome {
+    change(node, user, Request::Reload).await
 }
 
 /// Show the versions of the configuration. The oldest is first.

@@ -183,7 +183,7 @@ impl AttachFailure<'_> {
                  xdp off`"
                     .to_owned()
             }
-            (Some(libc::EPERM), _, _) => "run as root".to_owned(),
+            (Some(libc::EPERM), _, _) => "run as root, or with CAP_NET_ADMIN".to_owned(),
             (_, Mode::Native, Some(running)) => format!(
                 "{running} uses native mode, and all interfaces need the same: run `redirector unload`, then start \
                  with mode = \"generic\""

@@ -114,7 +114,7 @@ pub enum LoadError {
 
 fn hint(source: &io::Error) -> &'static str {
     match source.kind() {
-        io::ErrorKind::PermissionDenied => ": run as root",
+        io::ErrorKind::PermissionDenied => ": run as root, or with CAP_DAC_OVERRIDE",
         io::ErrorKind::NotFound => ": is bpffs mounted? `mount -t bpf bpf /sys/fs/bpf`",
         _ => "",
     }

@@ -10,8 +10,10 @@ use aya::maps::{MapInfo, ProgramArray};
 use aya::programs::{ProgramError, ProgramFd, TestRun as _, TestRunOptions, Xdp};
 use aya::{Ebpf, EbpfLoader, VerifierLogLevel};
 use redirector_base::bpf::link::Mode;
+use redirector_base::process::has_capabilities;
 use redirector_ebpf::abi::{ABI_VERSION, EVERY_INTERFACE, program as place};
 use redirector_ebpf::tables::flow::{WAYS, all_buckets, main_buckets};
+use rustix::thread::CapabilitySet;
 
 pub use super::error::LoadError;
 use crate::config::Config;
@@ -93,6 +95,16 @@ const PINNED_DECAP: &[&str] = &["DECAP_CONFIG", "DECAP_SOURCES", "DECAP_VIPS", "
 /// Returns the directory of this version's pins.
 pub fn directory(pins: &Path) -> PathBuf {
     pins.join(format!("v{ABI_VERSION}"))
+}
+
+/// The capabilities that [`is_permitted`] asks for.
+pub const CAPABILITIES: &str = "CAP_BPF, CAP_PERFMON and CAP_NET_ADMIN";
+
+/// Returns whether this process may load and attach programs. Its user does not matter.
+pub fn is_permitted() -> bool {
+    let may_load = has_capabilities(CapabilitySet::BPF | CapabilitySet::PERFMON);
+    // The kernel accepts CAP_SYS_ADMIN for both.
+    has_capabilities(CapabilitySet::NET_ADMIN) && (may_load || has_capabilities(CapabilitySet::SYS_ADMIN))
 }
 
 /// Creates the directory of pins. Fails if another version's pins exist.

@@ -3,19 +3,21 @@
 use std::{fs, thread};
 
 use redirector_base::proc::bpf_mounts;
-use redirector_base::process::is_root;
+use redirector_base::process::has_capabilities;
 use rustix::process::{Resource, getrlimit};
+use rustix::thread::CapabilitySet;
 use serde::Serialize;
 
 use super::WakeupLatency;
+use crate::dataplane::program::load;
 
 /// Facts about the host as a whole.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Host {
     /// The kernel's release: `6.18.44-arch1`.
     pub kernel: String,
-    /// Whether this process runs as root.
-    pub root: bool,
+    /// Whether this process may load and attach programs.
+    pub can_load: bool,
     /// CPUs that this process may run on.
     pub cpus: usize,
     /// `net.core.bpf_jit_enable`; only the first network namespace shows it.
@@ -35,11 +37,11 @@ pub struct Host {
 pub(super) fn gather() -> Host {
     Host {
         kernel: fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim().to_owned(),
-        root: is_root(),
+        can_load: load::is_permitted(),
         cpus: thread::available_parallelism().map_or(1, usize::from),
         jit: super::net_setting("core/bpf_jit_enable"),
         bpffs: bpf_mounts().unwrap_or_default(),
-        memlock: getrlimit(Resource::Memlock).current,
+        memlock: getrlimit(Resource::Memlock).current.filter(|_| !has_capabilities(CapabilitySet::IPC_LOCK)),
         realtime_us: number("/proc/sys/kernel/sched_rt_runtime_us"),
         wakeups: measure(),
     }

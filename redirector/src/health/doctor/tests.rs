@@ -10,7 +10,7 @@ use crate::config::DecapConfig;
 fn good_host() -> Host {
     Host {
         kernel: "6.12.3-amd64".into(),
-        root: true,
+        can_load: true,
         cpus: 4,
         jit: Some(1),
         bpffs: vec!["/sys/fs/bpf".into()],
@@ -79,15 +79,15 @@ fn each_host_fault_is_found() {
     let slow = WakeupLatency { p50_us: 60, p99_us: 40_000, max_us: 90_000, realtime: true, steal_percent: 0.1 };
     type Fault = fn(&mut Host);
     let cases: [(Fault, Level, &str); 17] = [
-        (|host| host.root = false, Error, "not root"),
+        (|host| host.can_load = false, Error, "without CAP_BPF"),
         (|host| host.kernel = "5.10.0-28".into(), Error, "timers in BPF"),
         (|host| host.kernel = "6.0.9".into(), Error, "6.0.9 is too old"),
         (|host| host.kernel = "6.1.0-18-amd64".into(), Ok, "supported, but"),
         (|host| host.kernel = "mainline".into(), Note, "unknown version format"),
         (|host| host.jit = Some(0), Warning, "interpreted"),
         (|host| host.bpffs.clear(), Error, "not mounted"),
-        (|host| (host.root, host.memlock) = (false, Some(8 << 20)), Warning, "only 8192 KiB"),
-        (|host| host.memlock = Some(8 << 20), Ok, "sufficient"),
+        (|host| host.memlock = Some(8 << 20), Warning, "only 8192 KiB"),
+        (|host| host.memlock = None, Ok, "sufficient"),
         (|host| host.realtime_us = Some(0), Warning, "real-time priority is not permitted"),
         (|host| host.wakeups.as_mut().unwrap().realtime = false, Warning, "real-time priority is not permitted"),
         (|host| host.wakeups = None, Note, "could not be tested"),

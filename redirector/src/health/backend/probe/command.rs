@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use redirector_base::process::user_ids;
+use redirector_base::process::{run_as, user_ids};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::connect::Deadline;
@@ -34,9 +34,9 @@ async fn find_user(name: &str, deadline: Deadline) -> Result<(u32, u32), CheckFa
 pub(super) async fn ask(target: &Target, command: &[String], deadline: Deadline) -> Result<(), CheckFailure> {
     let [program, arguments @ ..] = command else { return Err(CheckFailure::unwell("no command is configured")) };
     let (user, group) = find_user(&target.check_user, deadline).await?;
-    let mut child = tokio::process::Command::new(program)
-        .uid(user)
-        .gid(group)
+    let mut process = tokio::process::Command::new(program);
+    run_as(process.as_std_mut(), user, group);
+    let mut child = process
         .args(arguments)
         .env_clear()
         .env("PATH", "/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin")

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::dataplane::program::load::CAPABILITIES;
 use crate::health::doctor::{Finding, Host, WakeupLatency};
 
 /// The oldest supported kernel.
@@ -30,16 +31,14 @@ const PROFILES: [(&str, Duration, u32); 3] = [
 /// Judges the host.
 pub(crate) fn host(host: &Host) -> Vec<Finding> {
     let mut findings = Vec::new();
-    if !host.root {
-        findings.push(
-            Finding::error("privileges", "not root: XDP programs cannot be loaded, and some facts are unreadable")
-                .fix("sudo redirector doctor"),
-        );
+    if !host.can_load {
+        let message = format!("XDP programs cannot be loaded without {CAPABILITIES}, and some facts are unreadable");
+        findings.push(Finding::error("privileges", message).fix("sudo redirector doctor"));
     }
     findings.push(kernel(&host.kernel));
     findings.extend(jit(host.jit));
     findings.push(bpffs(&host.bpffs));
-    findings.push(memlock(host.memlock, host.root));
+    findings.push(memlock(host.memlock));
     findings.push(realtime(host.realtime_us, host.wakeups.as_ref()));
     findings.extend(host.wakeups.as_ref().map(wakeups));
     findings.push(Finding::note(
@@ -86,13 +85,13 @@ fn bpffs(mounts: &[String]) -> Finding {
     }
 }
 
-fn memlock(limit: Option<u64>, root: bool) -> Finding {
+fn memlock(limit: Option<u64>) -> Finding {
     match limit {
-        Some(bytes) if !root => {
+        Some(bytes) => {
             let message = format!("only {} KiB can be locked: page faults may delay heartbeats", bytes >> 10);
             Finding::warning("locked memory", message).fix("ulimit -l unlimited, or LimitMEMLOCK=infinity in the unit")
         }
-        _ => Finding::ok("locked memory", "sufficient"),
+        None => Finding::ok("locked memory", "sufficient"),
     }
 }
 
