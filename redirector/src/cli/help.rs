@@ -13,7 +13,7 @@ const GROUPS: [(&str, &str); 7] = [
     ("Run a node", "run reload load unload measure-capacity"),
     ("Create and change a cluster", "init join token leave drain undrain move witness rotate-heartbeat-key pki"),
     ("Recover a cluster", "backup restore unsafe-recover"),
-    ("Run on a backend", "decap supervise"),
+    ("Run on a backend", "prepare-backend decap supervise"),
 ];
 
 /// Returns the template of the help. A command without a group comes last.

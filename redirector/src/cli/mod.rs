@@ -21,6 +21,7 @@ mod measure_capacity;
 mod move_vip;
 mod output;
 mod pki;
+mod prepare_backend;
 mod run;
 mod set;
 mod setup;
@@ -127,6 +128,8 @@ enum Command {
     MeasureCapacity(measure_capacity::Learn),
     /// Check this host for settings that break or slow down XDP forwarding.
     Doctor(doctor::Doctor),
+    /// Put VIPs on this backend's lo without answering ARP for them, now and at each boot.
+    PrepareBackend(prepare_backend::PrepareBackend),
     /// Remove tunnel headers on a backend.
     Decap(decap::Decap),
     /// Run an application and restart it if it fails. If it keeps failing, take its node or backend out of service.
@@ -176,6 +179,7 @@ pub fn main(arguments: Arguments) -> ExitCode {
         Command::Trace(command) => command.run(),
         Command::MeasureCapacity(command) => command.run(),
         Command::Doctor(command) => command.run(),
+        Command::PrepareBackend(command) => command.run(),
         Command::Decap(command) => command.run(),
         Command::Supervise(command) => command.run(),
         Command::Pki(command) => command.run(),

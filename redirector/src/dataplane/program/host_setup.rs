@@ -2,8 +2,10 @@
 //!
 //! Addresses and routes carry a protocol number, so those of the operator stay as they are. A pinned map records the
 //! former value of each setting. Both outlive the agent, and `unload` undoes both. All functions block.
+//!
+//! A backend is prepared in the same way. It need not have BPF, so its caller keeps the former values.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::{fs, io};
@@ -20,6 +22,8 @@ use crate::config::Prefix;
 const LOCAL: u8 = 202;
 /// Protocol number of floating VIPs that this node holds.
 const FLOATING: u8 = 203;
+/// Protocol number of VIPs of `prepare-backend`. They outlive `unload`.
+const BACKEND: u8 = 204;
 
 /// A setting below `/proc/sys/net/ipv4/conf`. IPv6 needs none: it answers only for the addresses of an interface.
 struct Setting {
@@ -50,6 +54,9 @@ const IS_CHANGED: u32 = u32::MAX;
 /// The VIP thread and the agent must not interleave when a VIP changes from one kind to the other.
 static CHANGING: Mutex<()> = Mutex::new(());
 
+/// The values that the settings of a backend had, by their names.
+pub type FormerSettings = BTreeMap<String, u32>;
+
 /// The host cannot be prepared for a VIP.
 #[derive(Debug, thiserror::Error)]
 pub enum HostSetupError {
@@ -67,6 +74,9 @@ pub enum HostSetupError {
         #[source]
         source: io::Error,
     },
+    /// A VIP of a backend is one that this host's agent has added.
+    #[error("the agent of this node manages {0} on lo: a backend on a node needs no preparation")]
+    OfAgent(Prefix),
     /// The pinned map cannot be used.
     #[error("cannot record the former settings of this host")]
     Record(#[from] MapError),
@@ -82,7 +92,7 @@ pub fn keep_local_vips(directory: &Path, vips: &BTreeSet<Prefix>) -> Result<(), 
     }
     let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
     prepare(directory, vips, &SETTINGS)?;
-    keep(LOCAL, vips, [loopback::addresses()?, loopback::routes()?].concat())
+    keep(LOCAL, vips, present()?)
 }
 
 /// Lets the kernel accept the floating VIPs that this node holds, and no others. `all` are the configured ones.
@@ -102,6 +112,55 @@ pub fn keep_floating_vips(
     keep(FLOATING, held, loopback::addresses()?)
 }
 
+/// Adds the settings to `former` that [`add_backend_vips`] will change. Changes nothing on the host.
+///
+/// # Errors
+/// [`HostSetupError`].
+pub fn note_backend_settings(vips: &BTreeSet<Prefix>, former: &mut FormerSettings) -> Result<(), HostSetupError> {
+    let of_agent = present()?.into_iter().filter(is_ours).map(|entry| prefix_of(&entry)).find(|vip| vips.contains(vip));
+    if let Some(vip) = of_agent {
+        return Err(HostSetupError::OfAgent(vip));
+    }
+    for (setting, value) in unfit_settings(vips, &SETTINGS[..2])? {
+        former.insert(setting.name.to_owned(), value);
+    }
+    Ok(())
+}
+
+/// Lets the kernel of a backend accept these VIPs, without answering ARP for them.
+///
+/// # Errors
+/// [`HostSetupError`].
+pub fn add_backend_vips(vips: &BTreeSet<Prefix>) -> Result<(), HostSetupError> {
+    for (setting, _) in unfit_settings(vips, &SETTINGS[..2])? {
+        setting.write(setting.values[0])?;
+    }
+    keep(BACKEND, vips, present()?)
+}
+
+/// Removes VIPs of a backend. Restores the settings if neither the `remaining` VIPs nor those of an agent need them.
+///
+/// # Errors
+/// [`HostSetupError`].
+pub fn remove_backend_vips(
+    removed: &BTreeSet<Prefix>,
+    remaining: &BTreeSet<Prefix>,
+    former: &mut FormerSettings,
+) -> Result<(), HostSetupError> {
+    // A backend's kernel may be older than Linux 5.18. Its addresses have no protocol number then.
+    let (of_agent, others): (Vec<_>, Vec<_>) = present()?.into_iter().partition(is_ours);
+    others.iter().filter(|entry| removed.contains(&prefix_of(entry))).try_for_each(LocalPrefix::remove)?;
+    if has_ipv4(remaining) || !of_agent.is_empty() {
+        return Ok(());
+    }
+    for setting in &SETTINGS {
+        if let Some(value) = former.remove(setting.name) {
+            setting.restore(value)?;
+        }
+    }
+    Ok(())
+}
+
 /// Removes the VIPs that agents have added, and restores the settings that nobody has changed since.
 pub(super) fn undo(directory: &Path) -> Result<(), HostSetupError> {
     if !directory.join(PIN).exists() {
@@ -111,13 +170,10 @@ pub(super) fn undo(directory: &Path) -> Result<(), HostSetupError> {
     if former.get(&[IS_CHANGED, namespace], 0).is_err() {
         return Ok(());
     }
-    let present = [loopback::addresses()?, loopback::routes()?].concat();
-    present.iter().filter(|prefix| is_ours(prefix)).try_for_each(LocalPrefix::remove)?;
+    present()?.iter().filter(|prefix| is_ours(prefix)).try_for_each(LocalPrefix::remove)?;
     for (position, setting) in (0..).zip(&SETTINGS) {
-        if let Ok(value) = former.get(&[position, namespace], 0)
-            && setting.read()? == setting.values[0]
-        {
-            setting.write(value)?;
+        if let Ok(value) = former.get(&[position, namespace], 0) {
+            setting.restore(value)?;
         }
     }
     Ok(())
@@ -127,7 +183,7 @@ pub(super) fn undo(directory: &Path) -> Result<(), HostSetupError> {
 fn prepare(directory: &Path, vips: &BTreeSet<Prefix>, settings: &[Setting]) -> Result<(), HostSetupError> {
     let (mut former, namespace) = (record(directory)?, namespace());
     former.insert([IS_CHANGED, namespace], 1, 0)?;
-    if !vips.iter().any(|vip| vip.address().is_ipv4()) {
+    if !has_ipv4(vips) {
         return Ok(());
     }
     for (position, setting) in (0..).zip(settings) {
@@ -145,11 +201,41 @@ fn prepare(directory: &Path, vips: &BTreeSet<Prefix>, settings: &[Setting]) -> R
     Ok(())
 }
 
+/// Returns the settings that must change for these VIPs, with their present values.
+fn unfit_settings<'a>(
+    vips: &BTreeSet<Prefix>,
+    settings: &'a [Setting],
+) -> Result<Vec<(&'a Setting, u32)>, HostSetupError> {
+    let mut unfit = Vec::new();
+    if has_ipv4(vips) {
+        for setting in settings {
+            let value = setting.read()?;
+            if !setting.values.contains(&value) {
+                unfit.push((setting, value));
+            }
+        }
+    }
+    Ok(unfit)
+}
+
+fn has_ipv4(vips: &BTreeSet<Prefix>) -> bool {
+    vips.iter().any(|vip| vip.address().is_ipv4())
+}
+
+/// Returns the addresses on `lo`, and the local routes.
+fn present() -> Result<Vec<LocalPrefix>, HostSetupError> {
+    Ok([loopback::addresses()?, loopback::routes()?].concat())
+}
+
+fn prefix_of(entry: &LocalPrefix) -> Prefix {
+    Prefix::around(entry.address, entry.length)
+}
+
 /// Adds and removes prefixes, until those of a protocol are the wanted ones.
 fn keep(protocol: u8, wanted: &BTreeSet<Prefix>, present: Vec<LocalPrefix>) -> Result<(), HostSetupError> {
     let mut kept = BTreeSet::new();
     for entry in present {
-        let prefix = Prefix::around(entry.address, entry.length);
+        let prefix = prefix_of(&entry);
         let is_unwanted = match wanted.contains(&prefix) {
             // Linux 6.1 cannot change the protocol of an address.
             true => is_ours(&entry) && entry.protocol != protocol,
@@ -191,6 +277,11 @@ impl Setting {
     fn read(&self) -> Result<u32, HostSetupError> {
         let value = fs::read_to_string(self.path()).and_then(|text| text.trim().parse().map_err(io::Error::other));
         value.map_err(|source| HostSetupError::Setting { path: self.path(), value: self.values[0], source })
+    }
+
+    /// Writes a former value, unless an operator has changed the setting since.
+    fn restore(&self, former: u32) -> Result<(), HostSetupError> {
+        if self.read()? == self.values[0] { self.write(former) } else { Ok(()) }
     }
 
     fn write(&self, value: u32) -> Result<(), HostSetupError> {

@@ -1,0 +1,118 @@
+//! `prepare-backend`: puts VIPs on a backend's `lo`, now and at each boot.
+//!
+//! A file lists the VIPs, and a unit applies it before the network starts. So no network manager has to know them.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::{fs, io};
+
+use anyhow::{Context as _, Result, ensure};
+use redirector_base::file;
+use redirector_base::process::has_capabilities;
+use rustix::thread::CapabilitySet;
+use serde::{Deserialize, Serialize};
+
+use crate::config::Prefix;
+use crate::dataplane::program::host_setup::{self, FormerSettings};
+
+/// The file that the unit reads.
+const FILE: &str = "/etc/redirector/backend.json";
+const UNIT: &str = "redirector-backend.service";
+
+#[derive(Debug, clap::Args)]
+pub(super) struct PrepareBackend {
+    /// Addresses or prefixes, IPv4 or IPv6. They join those of earlier calls. Without any, the saved ones are applied
+    /// again, as at boot.
+    #[arg(value_name = "VIP")]
+    vips: Vec<Prefix>,
+    /// Remove these VIPs, or all. The ARP settings return to their former values with the last IPv4 VIP.
+    #[arg(long)]
+    undo: bool,
+    /// Where the VIPs are saved. Only the default file is applied at boot.
+    #[arg(long, value_name = "FILE", default_value = FILE)]
+    file: PathBuf,
+}
+
+/// The content of the file.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Saved {
+    vips: BTreeSet<Prefix>,
+    former_settings: FormerSettings,
+}
+
+impl PrepareBackend {
+    pub(super) fn run(self) -> Result<()> {
+        ensure!(
+            has_capabilities(CapabilitySet::NET_ADMIN),
+            "this needs root or CAP_NET_ADMIN: try `sudo redirector …`"
+        );
+        let saved = self.read()?;
+        if self.undo { self.remove(saved) } else { self.add(saved) }
+    }
+
+    fn add(&self, mut saved: Saved) -> Result<()> {
+        saved.vips.extend(&self.vips);
+        ensure!(!saved.vips.is_empty(), "no VIP is saved: write `redirector prepare-backend VIP`");
+        let is_new = !self.vips.is_empty();
+        if is_new {
+            // The file comes first, so that `--undo` also works after a failure.
+            host_setup::note_backend_settings(&saved.vips, &mut saved.former_settings)?;
+            self.write(&saved)?;
+        }
+        host_setup::add_backend_vips(&saved.vips)?;
+        saved.vips.iter().for_each(|vip| println!("{vip} is on lo, and this host answers no ARP or ND for it"));
+        if is_new {
+            match self.switch_unit("enable") {
+                Ok(()) => println!("{UNIT} repeats this at each boot; `redirector prepare-backend --undo` ends it"),
+                Err(error) => eprintln!(
+                    "warning: {error:#}. Run `redirector prepare-backend --file {}` at each boot",
+                    self.file.display()
+                ),
+            }
+        }
+        Ok(())
+    }
+
+    fn remove(&self, mut saved: Saved) -> Result<()> {
+        let name = self.file.display();
+        ensure!(!saved.vips.is_empty(), "there is nothing to undo: {name} lists no VIP");
+        let removed = if self.vips.is_empty() { saved.vips.clone() } else { self.vips.iter().copied().collect() };
+        for vip in &removed {
+            ensure!(saved.vips.remove(vip), "nothing was changed: {name} does not list {vip}");
+        }
+        host_setup::remove_backend_vips(&removed, &saved.vips, &mut saved.former_settings)?;
+        removed.iter().for_each(|vip| println!("{vip} is removed from lo"));
+        if !saved.vips.is_empty() {
+            return self.write(&saved);
+        }
+        // If this fails, the unit was not enabled either.
+        let _ = self.switch_unit("disable");
+        fs::remove_file(&self.file).with_context(|| format!("cannot remove {name}"))
+    }
+
+    fn read(&self) -> Result<Saved> {
+        let saved = match fs::read(&self.file) {
+            Ok(bytes) => serde_json::from_slice(&bytes).map_err(io::Error::other),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Saved::default()),
+            Err(error) => Err(error),
+        };
+        saved.with_context(|| format!("cannot read {}", self.file.display()))
+    }
+
+    fn write(&self, saved: &Saved) -> Result<()> {
+        let text = serde_json::to_string_pretty(saved)? + "\n";
+        fs::create_dir_all(self.file.parent().unwrap_or(Path::new(".")))
+            .and_then(|()| file::replace(&self.file, text.as_bytes(), file::PUBLIC))
+            .with_context(|| format!("cannot write {}", self.file.display()))
+    }
+
+    /// Enables or disables the unit.
+    fn switch_unit(&self, verb: &str) -> Result<()> {
+        ensure!(self.file == Path::new(FILE), "{UNIT} reads only {FILE}");
+        let output = Command::new("systemctl").args([verb, UNIT]).output().context("cannot run systemctl")?;
+        let error = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "cannot {verb} {UNIT}: {}", error.trim().trim_end_matches('.'));
+        Ok(())
+    }
+}
