@@ -14,6 +14,7 @@ mod harness;
 mod history;
 mod monitoring;
 mod nodes;
+mod packages;
 mod sites;
 mod traffic;
 mod vips;

@@ -9,6 +9,7 @@ pub mod demo;
 pub mod ebpf;
 pub mod kernel;
 pub mod lab;
+pub mod package;
 pub mod setup;
 pub mod sim;
 pub mod step;

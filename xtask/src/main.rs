@@ -4,7 +4,7 @@
 use std::process::ExitCode;
 
 use clap::Parser;
-use xtask::{bench, chaos, demo, lab, setup, sim, test, traffic};
+use xtask::{bench, chaos, demo, lab, package, setup, sim, test, traffic};
 
 /// Development of Redirector.
 #[derive(Parser)]
@@ -18,6 +18,8 @@ enum Command {
     },
     /// Build only the BPF object, and print its path.
     BuildEbpf,
+    /// Build a .deb, an .rpm and a tarball. They get the binary in REDIRECTOR_BIN, or else a release build.
+    Package(package::Args),
     /// Run all checks. Installs missing tools first.
     Test(test::Args),
     /// Measure the packet path, replication, agents and failover, and compare them with alternatives.
@@ -39,6 +41,7 @@ fn main() -> ExitCode {
     let result = match Command::parse() {
         Command::Setup { purpose } => setup::command(purpose),
         Command::BuildEbpf => test::build_ebpf(),
+        Command::Package(args) => package::command(&args),
         Command::Test(args) => test::command(&args),
         Command::Bench(args) => bench::command(args),
         Command::Sim(args) => sim::command(&args),

@@ -26,6 +26,8 @@ pub enum Purpose {
     Build,
     /// Build, and run the lab and the demo.
     Demo,
+    /// Build, and run `cargo xtask package`.
+    Package,
     /// Run `cargo xtask test`.
     Test,
     /// Run the demo and `cargo xtask bench`.
@@ -36,7 +38,8 @@ impl Purpose {
     /// Returns whether this purpose needs all tools of the other.
     fn includes(self, other: Self) -> bool {
         match self {
-            Self::Bench => other != Self::Test,
+            Self::Bench => !matches!(other, Self::Package | Self::Test),
+            Self::Package => matches!(other, Self::Build | Self::Package),
             _ => other <= self,
         }
     }
@@ -58,6 +61,11 @@ const PROGRAMS: &[Program] = &[
     program("ip", "iproute2", Purpose::Demo, "creates the lab's network namespaces"),
     program("ethtool", "ethtool", Purpose::Demo, "disables offloads that change packets before XDP sees them"),
     program("nft", "nftables", Purpose::Demo, "partitions the lab's hosts"),
+    program("strip", "binutils", Purpose::Package, "removes the symbols from the packaged binary"),
+    program("dpkg-deb", "dpkg", Purpose::Package, "builds the .deb"),
+    program("rpmbuild", "rpm", Purpose::Package, "builds the .rpm"),
+    program("debootstrap", "debootstrap", Purpose::Test, "installs a clean Debian for the test of the package"),
+    program("systemd-nspawn", "systemd-container", Purpose::Test, "boots it"),
     program("keepalived", "keepalived", Purpose::Bench, "is the reference in failover measurements"),
     program("haproxy", "haproxy", Purpose::Bench, "is a balancer to compare with"),
     program("ipvsadm", "ipvsadm", Purpose::Bench, "configures IPVS, a balancer to compare with"),
@@ -88,17 +96,7 @@ const PROGRAMS: &[Program] = &[
 
 /// Installs what `purpose` needs.
 pub fn command(purpose: Purpose) -> Result<()> {
-    let mut is_complete = true;
-    let missing: Vec<_> =
-        PROGRAMS.iter().filter(|program| purpose.includes(program.purpose) && !is_installed(program.name)).collect();
-    if !missing.is_empty() {
-        is_complete = false;
-        for program in &missing {
-            println!("setup: {} is missing; it {}", program.name, program.why);
-        }
-        apt_install(missing.iter().map(|program| program.package))?;
-        missing.iter().try_for_each(|program| disable_service(program.name))?;
-    }
+    let mut is_complete = install_programs(purpose)? == 0;
     if let Err(why) = Toolchain::find() {
         is_complete = false;
         println!("setup: {}", why.to_string().lines().next().unwrap_or_default());
@@ -116,6 +114,20 @@ pub fn command(purpose: Purpose) -> Result<()> {
         println!("setup: nothing to do (eBPF with the compiler in {root} and {})", linker.display());
     }
     Ok(())
+}
+
+/// Installs the Debian packages that `purpose` needs. Returns the number of programs that were missing.
+pub(crate) fn install_programs(purpose: Purpose) -> Result<usize> {
+    let missing: Vec<_> =
+        PROGRAMS.iter().filter(|program| purpose.includes(program.purpose) && !is_installed(program.name)).collect();
+    if !missing.is_empty() {
+        for program in &missing {
+            println!("setup: {} is missing; it {}", program.name, program.why);
+        }
+        apt_install(missing.iter().map(|program| program.package))?;
+        missing.iter().try_for_each(|program| disable_service(program.name))?;
+    }
+    Ok(missing.len())
 }
 
 /// Stops and disables the service of a program that was just installed. Debian starts servers on the host's addresses.

@@ -12,6 +12,7 @@ mod convert;
 mod decap;
 mod doctor;
 mod events;
+mod generate;
 mod get;
 mod help;
 mod history;
@@ -34,7 +35,7 @@ mod why;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
 use supervise::command;
 
 /// Exit status if a committed change is not in force on all live nodes.
@@ -58,6 +59,9 @@ enum Command {
     Load(run::Load),
     /// Detach the data plane and remove its BPF maps.
     Unload(target::Target),
+    /// Generate man pages, or completions for a shell.
+    #[command(subcommand)]
+    Generate(generate::Generate),
     /// Check a configuration file and report all errors.
     Check(config::Check),
     /// Convert the configuration of keepalived. Each line that is not carried over is named.
@@ -146,6 +150,7 @@ pub fn main(arguments: Arguments) -> ExitCode {
         Command::Reload(node) => run::reload(&node),
         Command::Load(command) => command.run(),
         Command::Unload(target) => run::unload(&target),
+        Command::Generate(command) => command.run(Arguments::command()),
         Command::Check(command) => command.run(),
         Command::Convert(command) => command.run(),
         Command::Apply(command) => command.run(),

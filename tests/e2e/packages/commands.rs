@@ -1,0 +1,69 @@
+//! `prepare-backend` and `reload`, without systemd.
+
+use std::fs;
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use xtask::lab::{Topology, binary};
+use xtask::step;
+
+use crate::harness::{Cluster, all_service_kinds, output_text};
+
+#[test]
+fn backend_is_prepared_and_reload_reports_its_result() -> Result<()> {
+    let topology = Topology { nodes: 1, backends: 1, ..Topology::for_test("prepare") };
+    let cluster = Cluster::up(&topology, all_service_kinds(&topology, &["l2"]))?;
+    backend_is_prepared_and_restored(&cluster)?;
+    reload_reports_its_result(&cluster)
+}
+
+fn backend_is_prepared_and_restored(cluster: &Cluster) -> Result<()> {
+    // The lab has prepared its backends, but not its client.
+    let (host, file) = (cluster.lab.client(), cluster.lab.directory().join("backend.json"));
+    let shell = |line: &str| step::read(host.command("sh").args(["-ec", line]));
+    let prepare = |args: &str| -> Result<Command> {
+        let mut command = host.command(binary()?);
+        command.arg("prepare-backend").args(args.split_whitespace()).arg("--file").arg(&file);
+        Ok(command)
+    };
+    let state = || -> Result<String> {
+        let routes = "for family in 4 6; do ip -$family route show table local type local dev lo; done";
+        let vips = shell(&format!("{routes} | grep -oE '(192.0.2|2001:db8)[^ ]*' | LC_ALL=C sort -u"))?;
+        let settings = shell("cd /proc/sys/net/ipv4/conf/all; cat arp_ignore arp_announce")?;
+        Ok((vips + &settings).trim().replace('\n', " "))
+    };
+    shell("cd /proc/sys/net/ipv4/conf/all; echo 0 > arp_ignore; echo 1 > arp_announce")?;
+    shell("ip address add 192.0.2.99 dev lo")?;
+    for (args, expected) in [
+        ("2001:db8::10", "192.0.2.99 2001:db8::10 0 1"),
+        ("192.0.2.10 192.0.2.16/28", "192.0.2.10 192.0.2.16/28 192.0.2.99 2001:db8::10 1 2"),
+        ("192.0.2.10", "192.0.2.10 192.0.2.16/28 192.0.2.99 2001:db8::10 1 2"),
+        ("--undo 192.0.2.10", "192.0.2.16/28 192.0.2.99 2001:db8::10 1 2"),
+        ("", "192.0.2.16/28 192.0.2.99 2001:db8::10 1 2"),
+        ("--undo", "192.0.2.99 0 1"),
+    ] {
+        step::read(&mut prepare(args)?)?;
+        ensure!(state()? == expected, "after `prepare-backend {args}`: {}", state()?);
+    }
+    let again = prepare("--undo")?.output()?;
+    ensure!(!again.status.success() && output_text(&again).contains("nothing to undo"), "{again:?}");
+    Ok(())
+}
+
+fn reload_reports_its_result(cluster: &Cluster) -> Result<()> {
+    let file = cluster.lab.config_file("n1");
+    let good = fs::read_to_string(&file)?;
+    ensure!(cluster.run_ok("n1", &["reload"])?.contains("stays in force"));
+    fs::write(&file, format!("{good}\n[[pool"))?;
+    cluster.run_err("n1", &["reload"])?;
+    // Only the agent knows that this valid file must not be applied.
+    let mut without_services: toml::Table = good.parse()?;
+    without_services.remove("service");
+    fs::write(&file, toml::to_string(&without_services)?)?;
+    let error = cluster.run_err("n1", &["reload"])?;
+    ensure!(error.contains("removes all services"), "{error}");
+    fs::write(&file, format!("{good}\n[[vip]]\naddress = \"192.0.2.10\"\n"))?;
+    let printed = cluster.run_ok("n1", &["reload"])?;
+    ensure!(printed.contains("192.0.2.10") && printed.contains("committed: 1 change"), "{printed}");
+    Ok(())
+}

@@ -1,0 +1,105 @@
+//! The `.deb` on clean roots, under a real systemd.
+
+mod units;
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use std::{fs, panic, thread};
+
+use anyhow::{Context as _, Result};
+use tempfile::TempDir;
+use xtask::lab::{Container, Lab, Topology, VIPS4, binary, vip4, vip6};
+use xtask::package;
+use xtask::traffic::{HTTP_PORT, Load, LongConnections, fetch};
+
+use crate::harness::traffic::ensure_unbroken;
+use crate::harness::{WAIT_TIMEOUT, ensure_all_ok, output_text, wait_until};
+
+const INSTALL: &str = "apt-get install -y /mnt/redirector.deb";
+
+/// A lab whose nodes and backends have no Redirector yet.
+struct Site {
+    lab: Lab,
+    /// All containers see it as `/mnt`.
+    shared: TempDir,
+}
+
+impl Site {
+    fn up(topology: &Topology) -> Result<Self> {
+        let shared = tempfile::tempdir()?;
+        fs::rename(package::deb(&binary()?, shared.path())?, shared.path().join("redirector.deb"))?;
+        let mut lab = Lab::up(topology)?;
+        lab.serve()?;
+        // The client asks for the IPv4 VIP by ARP. Its routes spread the IPv6 VIP over all nodes.
+        lab.client().ip(&[format!("route replace {VIPS4} dev eth0")])?;
+        let site = Self { lab, shared };
+        site.lab.backends().iter().try_for_each(|backend| site.reset_network(backend))?;
+        Ok(site)
+    }
+
+    /// Gives a host the `lo` and the ARP settings that it has after a boot.
+    fn reset_network(&self, host: &str) -> Result<()> {
+        let host = self.lab.host(host)?;
+        host.ip(&["address flush dev lo scope global"])?;
+        let reset = |name: &str| fs::write(format!("/proc/sys/net/ipv4/conf/all/{name}"), "0");
+        Ok(host.run(|| reset("arp_ignore").and(reset("arp_announce")))??)
+    }
+
+    fn boot(&self, host: &str) -> Result<Container> {
+        Container::boot(&self.lab, host, self.shared.path())
+    }
+
+    fn share(&self, name: &str, text: &str) -> Result<()> {
+        Ok(fs::write(self.shared.path().join(name), text)?)
+    }
+
+    fn wait_until_it_serves(&self) -> Result<()> {
+        let answers = |vip: &SocketAddr| fetch(*vip, "/", None, Duration::from_secs(1)).is_ok();
+        wait_until("both VIPs answer", || self.lab.client().run(|| vips().iter().all(answers)))
+    }
+
+    /// Runs `work` under requests and open connections. None of them may fail.
+    fn without_loss(&self, work: impl FnOnce() -> Result<()>) -> Result<()> {
+        let client = self.lab.client();
+        let long = client.run(|| LongConnections::open(&vips(), 32, Duration::from_millis(150), WAIT_TIMEOUT))??;
+        let (load, stop) = (Load::new(vips().into(), 50, 20 * WAIT_TIMEOUT), AtomicBool::new(false));
+        let requests = thread::scope(|scope| {
+            let requests = scope.spawn(|| client.run(|| load.run_until(&stop, |_, _| ())));
+            let done = work();
+            stop.store(true, Ordering::Relaxed);
+            done.and(requests.join().unwrap_or_else(|payload| panic::resume_unwind(payload)))
+        })?;
+        let long = long.finish();
+        println!("{} of {} requests failed", requests.failed, requests.sent);
+        println!("{} of {} connections broke", long.broken, long.opened);
+        ensure_all_ok(&requests)?;
+        ensure_unbroken(&long)
+    }
+}
+
+fn vips() -> [SocketAddr; 2] {
+    [(vip4(1), HTTP_PORT).into(), (vip6(1), HTTP_PORT).into()]
+}
+
+fn prepare_backend() -> String {
+    format!("redirector prepare-backend {} {}", vip4(1), vip6(1))
+}
+
+/// Returns a property of a unit, such as `MainPID`.
+fn property(host: &Container, unit: &str, name: &str) -> Result<String> {
+    host.run(&format!("systemctl show --value --property={name} {unit}"))
+}
+
+fn wait_for_success(host: &Container, line: &str) -> Result<()> {
+    wait_until(&format!("`{line}` succeeds on {}", host.name()), || Ok(host.try_run(line)?.status.success()))
+}
+
+/// Adds the status and the end of the journal of each host to an error.
+fn with_journals(result: Result<()>, hosts: &[&Container]) -> Result<()> {
+    let journal = |host: &&Container| {
+        let line = "redirector status || true; journalctl --no-pager --lines=40 --unit='redirector*'";
+        format!("--- {}\n{}\n", host.name(), host.try_run(line).map(|output| output_text(&output)).unwrap_or_default())
+    };
+    result.with_context(|| hosts.iter().map(journal).collect::<String>())
+}

@@ -1,0 +1,5 @@
+//! The packages, and the commands that their units run.
+
+mod commands;
+mod contents;
+mod long;

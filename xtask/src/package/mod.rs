@@ -1,0 +1,152 @@
+//! Builds the packages: a `.deb` with dpkg-deb, an `.rpm` with rpmbuild, and a tarball.
+//!
+//! All three have the same [files](tree). Their descriptions and scripts are in `redirector/packaging/package/`.
+
+mod tree;
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::{env, fs};
+
+use anyhow::{Context as _, Result, bail};
+use tree::{Tree, copy, write};
+
+use crate::setup::{self, Purpose};
+use crate::{step, user};
+
+/// The version of the workspace.
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// Options of `cargo xtask package`.
+#[derive(clap::Args, Debug)]
+pub struct Args {
+    /// Where the packages go [default: target/package].
+    #[arg(long, value_name = "DIR")]
+    output: Option<PathBuf>,
+}
+
+/// Builds all packages, and prints their paths and sizes.
+pub fn command(args: &Args) -> Result<()> {
+    setup::install_programs(Purpose::Package)?;
+    let binary = match env::var_os("REDIRECTOR_BIN") {
+        Some(binary) => binary.into(),
+        None => {
+            setup::command(Purpose::Build)?;
+            step::run(step::cargo().args(["build", "--release", "--locked", "--package", "redirector"]))?;
+            step::target().join("release/redirector")
+        }
+    };
+    let (scratch, output) = (tempfile::tempdir()?, args.output.clone());
+    let output = output.unwrap_or_else(|| step::target().join("package"));
+    user::with_file_rights(|| fs::create_dir_all(&output)).with_context(|| format!("create {}", output.display()))?;
+    for build in [deb, rpm, tarball] {
+        let built = build(&binary, scratch.path())?;
+        let (file, bytes) = (output.join(built.file_name().context("a package has a name")?), fs::read(&built)?);
+        user::with_file_rights(|| fs::write(&file, &bytes)).with_context(|| format!("write {}", file.display()))?;
+        println!("{:>5.1} MB  {}", bytes.len() as f64 / 1e6, file.display());
+    }
+    Ok(())
+}
+
+/// Builds the package for Debian and Ubuntu in the directory `output`. Returns its path.
+pub fn deb(binary: &Path, output: &Path) -> Result<PathBuf> {
+    let tree = Tree::stage(binary, "usr")?;
+    tree.add_config_directory()?;
+    // Debian's zsh does not look in the usual directory.
+    fs::rename(tree.prefix.join("share/zsh/site-functions"), tree.prefix.join("share/zsh/vendor-completions"))?;
+    let architecture = match env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => bail!("Debian's name of the architecture {other} is unknown: add it to xtask/src/package/mod.rs"),
+    };
+    let size = step::read(Command::new("du").args(["-sk", "--apparent-size"]).arg(tree.root()))?;
+    let control = fs::read_to_string(sources().join("control"))?
+        .replace("@VERSION@", &package_version())
+        .replace("@ARCHITECTURE@", architecture)
+        .replace("@SIZE_KIB@", size.split_whitespace().next().unwrap_or_default())
+        .replace("@GLIBC@", &glibc_version(binary)?);
+    let debian = tree.root().join("DEBIAN");
+    write(&debian.join("control"), control)?;
+    for (script, name) in [("after-install", "postinst"), ("before-remove", "prerm"), ("after-remove", "postrm")] {
+        copy(&sources().join(script), &debian.join(name))?;
+    }
+    tree.set_modes()?;
+    let file = output.join(format!("redirector_{}-1_{architecture}.deb", package_version()));
+    let mut build = Command::new("dpkg-deb");
+    step::read(build.args(["--root-owner-group", "-Zgzip", "-z6", "--build"]).arg(tree.root()).arg(&file))?;
+    Ok(file)
+}
+
+/// Builds the package for Fedora and its relatives in the directory `output`. Returns its path.
+pub fn rpm(binary: &Path, output: &Path) -> Result<PathBuf> {
+    let (tree, work) = (Tree::stage(binary, "usr")?, tempfile::tempdir()?);
+    tree.add_config_directory()?;
+    tree.set_modes()?;
+    let name = format!("redirector-{}-1.{}.rpm", package_version(), env::consts::ARCH);
+    let macros = [
+        format!("release_version {}", package_version()),
+        format!("tree {}", tree.root().display()),
+        format!("scripts {}", sources().display()),
+        format!("_topdir {}", work.path().display()),
+        format!("_dbpath {}/database", work.path().display()),
+        format!("_rpmdir {}", output.display()),
+        format!("_rpmfilename {name}"),
+        "_binary_payload w6.gzdio".to_owned(),
+    ];
+    let mut build = Command::new("rpmbuild");
+    build.args(macros.iter().flat_map(|definition| ["--define", definition.as_str()]));
+    step::read(build.arg("-bb").arg(sources().join("redirector.spec")))?;
+    Ok(output.join(name))
+}
+
+/// Builds the tarball for `/usr/local` in the directory `output`. Returns its path.
+pub fn tarball(binary: &Path, output: &Path) -> Result<PathBuf> {
+    let tree = Tree::stage(binary, "usr/local")?;
+    tree.set_modes()?;
+    let name = format!("redirector-{VERSION}-linux-{}", env::consts::ARCH);
+    fs::rename(&tree.prefix, tree.root().join(&name))?;
+    let file = output.join(format!("{name}.tar.gz"));
+    let mut tar = Command::new("tar");
+    tar.args(["--create", "--gzip", "--sort=name", "--owner=0", "--group=0", "--file"]).arg(&file);
+    step::read(tar.arg("--directory").arg(tree.root()).arg(name))?;
+    Ok(file)
+}
+
+fn sources() -> PathBuf {
+    step::workspace().join("redirector/packaging/package")
+}
+
+/// Returns the version for dpkg and rpm. They sort `1.0.0~rc.1` before `1.0.0`.
+fn package_version() -> String {
+    VERSION.replace('-', "~")
+}
+
+/// Returns the oldest version of the C library with which a binary runs.
+fn glibc_version(binary: &Path) -> Result<String> {
+    let versions = step::read(Command::new("readelf").arg("--version-info").arg(binary))?;
+    newest_glibc(&versions).with_context(|| format!("{} does not use the GNU C library", binary.display()))
+}
+
+fn newest_glibc(versions: &str) -> Option<String> {
+    let numbers = |version: &str| version.split('.').map(|number| number.parse().ok()).collect::<Option<Vec<u32>>>();
+    let named = versions.split_whitespace().filter_map(|word| word.strip_prefix("GLIBC_"));
+    named.filter_map(|version| Some((numbers(version)?, version))).max().map(|(_, version)| version.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn versions_of_the_c_library_are_compared_as_numbers() {
+        let versions = "Name: GLIBC_2.9  Flags: none\nName: GLIBC_2.34\nName: GLIBC_2.2.5\nName: GLIBC_PRIVATE GCC_4.2";
+        assert_eq!(newest_glibc(versions).as_deref(), Some("2.34"));
+        assert_eq!(newest_glibc("Name: GCC_4.2"), None);
+    }
+
+    #[test]
+    fn changelog_has_this_version() {
+        let changelog = fs::read_to_string(step::workspace().join("CHANGELOG.md")).unwrap();
+        assert!(changelog.contains(&format!("\n## {VERSION} ")), "add a section for {VERSION} to CHANGELOG.md");
+    }
+}
