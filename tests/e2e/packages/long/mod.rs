@@ -1,5 +1,6 @@
 //! The `.deb` on clean roots, under a real systemd.
 
+mod cluster;
 mod units;
 
 use std::net::SocketAddr;
