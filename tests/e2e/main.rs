@@ -17,4 +17,5 @@ mod nodes;
 mod packages;
 mod sites;
 mod traffic;
+mod upgrades;
 mod vips;

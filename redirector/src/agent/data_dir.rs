@@ -21,8 +21,8 @@ pub(super) const DISK: Policy = Policy {
 const OTHERS: u32 = 0o077;
 
 /// Names with which the agent's files and directories start.
-const FILES: [&str; 9] =
-    ["availability", "committed", "events", "incarnation", "key", "raft", "capacity", "health", "token"];
+const FILES: [&str; 10] =
+    ["availability", "committed", "events", "incarnation", "key", "raft", "capacity", "health", "token", "upgrade"];
 
 /// Makes all files private that this process creates from now on.
 pub(super) fn create_private_files() {

@@ -18,6 +18,7 @@ use super::member::connections::PeerMessaging;
 use super::peer_status::{self, StatusPeers};
 use super::reconcile::{Node as _, Part, reconcile};
 use super::request::{Handle, Snapshot};
+use super::upgrade::Ending;
 use super::{Agent, data_dir, handle, renewal};
 use crate::cluster::transport::Incoming;
 use crate::config::{Config, ConfigFiles, XdpMode};
@@ -39,16 +40,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval for refreshing next hops that the kernel does not refresh itself.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Why the agent has ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Exit {
-    /// It has received SIGINT or SIGTERM.
-    Stop,
-    /// A client has asked it to start again, since its own tables have changed.
-    Restart,
-}
-
-/// Runs the agent until it is asked to end. `mode` overrides the XDP mode in the configuration file.
+/// Runs the agent until it is asked to end, or an upgrade replaces it. `mode` overrides the configured XDP mode.
 /// `serve` gets the agent's handle as soon as it takes requests. Its result is dropped when the agent has stopped.
 ///
 /// # Errors
@@ -57,7 +49,7 @@ pub async fn run<S>(
     path: &Path,
     mode: Option<XdpMode>,
     serve: impl FnOnce(&Config, Handle) -> Result<S>,
-) -> Result<Exit> {
+) -> Result<Ending> {
     let mut signals = ProcessSignals::listen()?;
     data_dir::create_private_files();
     tracing::info!(config = %path.display(), "agent starting");
@@ -91,7 +83,10 @@ pub async fn run<S>(
     node.events.event_log.note(Kind::Agent, None, "the agent has started");
     systemd::ready();
 
-    while !node.must_restart {
+    let ending = loop {
+        if node.must_restart {
+            break Ending::restart();
+        }
         // Requests stay in their queues while a change is prepared. Their answers would be outdated at once.
         let is_settled = !node.is_waiting();
         tokio::select! {
@@ -122,7 +117,12 @@ pub async fn run<S>(
                 true => node.run_quiet_tick(),
                 false => node.parts.mark(Part::Peers),
             },
-            _ = checks.tick() => run_checks(&mut node).await,
+            _ = checks.tick() => {
+                run_checks(&mut node).await;
+                if let Some(guard) = node.upgrade.restart().filter(|_| is_settled) {
+                    break guard;
+                }
+            }
             _ = repair.tick(), if is_settled => {
                 node.parts.mark_for_repair();
                 if node.is_unsaved {
@@ -136,13 +136,13 @@ pub async fn run<S>(
             signal = signals.next(), if is_settled => match signal {
                 ProcessSignal::Stop => {
                     systemd::stopping();
-                    break;
+                    break Ending::Exit;
                 }
                 ProcessSignal::Reload => reload(&mut node).await,
             },
         }
         reconcile(&mut node).await;
-    }
+    };
     if let Some(vips) = node.vips.take() {
         vips.end().await;
     }
@@ -152,7 +152,7 @@ pub async fn run<S>(
     node.observer.end();
     node.events.event_log.flush();
     tracing::info!("agent stopped; the data plane keeps forwarding");
-    Ok(if node.must_restart { Exit::Restart } else { Exit::Stop })
+    Ok(ending)
 }
 
 /// Waits for a question of another agent. A node without peers gets none.
@@ -198,6 +198,7 @@ async fn run_checks(node: &mut Agent) {
     node.replies.update(&node.data_plane.desired, &node.data_plane.maps);
     node.update_flow_scan();
     node.check_programs().await;
+    node.update_upgrade();
     node.cluster.update_membership();
     node.cluster.update_peer_versions(&node.config.in_force, &node.events.event_log);
     node.log_events(true);

@@ -141,6 +141,12 @@ pub(crate) async fn answer(node: &mut Agent, query: Query) {
         Request::Undrain { node: id } => {
             return answer_when_committed(node, cluster.drain(id, false), Warnings::default(), by, answer);
         }
+        Request::Upgrade { request } => {
+            return answer_when_committed(node, node.request_upgrade(request), Warnings::default(), by, answer);
+        }
+        Request::FinishUpgrade => {
+            return answer_when_committed(node, node.finish_upgrade(), Warnings::default(), by, answer);
+        }
         Request::MoveVip { vip, node: id } => {
             return answer_when_committed(node, node.move_vip(vip, id), Warnings::default(), by, answer);
         }

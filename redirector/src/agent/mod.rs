@@ -29,6 +29,7 @@ pub mod reconcile;
 mod renewal;
 pub(crate) mod request;
 mod start;
+pub mod upgrade;
 pub(crate) mod witness;
 
 use std::time::Duration;
@@ -44,7 +45,7 @@ use change::preflight::ConfigAnswer;
 pub use change::preflight::LaggingNode;
 use diagnosis::{DropWatch, ReplyWatch};
 use dns::DnsWatch;
-pub use event_loop::{Exit, run};
+pub use event_loop::run;
 use events::EventRecorder;
 use history::{Observer, services_of_node};
 pub use host::HealthStatus;
@@ -65,6 +66,7 @@ use redirector_ebpf::tables::AliveNodes;
 pub use request::{Answer, Handle, Request, Status};
 pub use start::load_alone;
 use tokio::task::JoinSet;
+use upgrade::Upgrade;
 
 use crate::cluster::peers::ClusterLiveness;
 use crate::cluster::planner::NodeReport;
@@ -92,6 +94,7 @@ struct Agent {
     replies: ReplyWatch,
     events: EventRecorder,
     observer: Observer,
+    upgrade: Upgrade,
     /// When the peers were last checked, and how many changes of paths the leader knew then. `None`: the next tick
     /// checks the peers.
     quiet_since: Option<(Time, Option<u64>)>,
@@ -115,7 +118,7 @@ impl Agent {
     /// and checks the backends. `announces` says whether this node may still announce routes to VIPs.
     fn run_tick(&mut self, announces: bool) {
         self.measure_host();
-        let Self { data_plane, cluster, backends, .. } = self;
+        let Self { data_plane, cluster, backends, upgrade, .. } = self;
         let Cluster { liveness, messaging, consensus, .. } = cluster;
         // If the maps cannot be read, a VIP may still be there.
         let holds_none = || vip::held(&data_plane.maps).is_ok_and(|held| held.is_empty());
@@ -125,7 +128,8 @@ impl Agent {
         let (mut is_quiet, reported) = (liveness.controller.all_serve(), backends.checked());
         if let (Some(consensus), Some(report)) = (consensus, report) {
             is_quiet &= report.resynced == report.installed;
-            is_quiet &= !consensus.report(backends.report(&data_plane.desired, NodeReport { has_withdrawn, ..report }));
+            let report = NodeReport { has_withdrawn, turn: upgrade.report(), ..report };
+            is_quiet &= !consensus.report(backends.report(&data_plane.desired, report));
         }
         self.quiet_since = is_quiet.then(|| (Time::now(), reported));
         self.update_backends();

@@ -19,6 +19,7 @@ use super::member::status::ConsensusStatus;
 use super::peer_status::{PeerAnswer, StatusPeers};
 use super::rates::{RateMeter, RateSample, ServedRates};
 use super::{BackendStatus, HealthStatus, LaggingNode, LivenessStatus, PathStatus};
+use crate::cluster::state::RolloutRequest;
 use crate::cluster::state::backup::Backup;
 use crate::config::{ConfigVersion, ObjectEdit};
 use crate::dataplane::flows::scan_thread::LastScan;
@@ -121,6 +122,13 @@ pub enum Request {
         /// The node.
         node: NodeId,
     },
+    /// Starts, resumes or aborts a rolling upgrade.
+    Upgrade {
+        /// Which of them.
+        request: RolloutRequest,
+    },
+    /// Raises the cluster version.
+    FinishUpgrade,
     /// Moves a floating VIP with its group.
     MoveVip {
         /// The VIP.

@@ -22,6 +22,7 @@ use super::host::HostHealth;
 use super::member::{Cluster, connections};
 use super::reconcile::installer::DataPlane;
 use super::reconcile::{Part, Parts};
+use super::upgrade::Upgrade;
 use super::{Agent, Handle, join, renewal};
 use crate::config::{ConfigFiles, XdpMode};
 use crate::dataplane::desired::host_addresses;
@@ -42,6 +43,7 @@ impl Agent {
         let mut parts = Parts::default();
         parts.record(Part::Checks, cluster.liveness.start_error.take().map_or(Ok(()), Err));
         let observer = Observer::start(&config.in_force, &host.breakers, &event_log)?;
+        let upgrade = Upgrade::start(Path::new(files.node_file()), &config.in_force.node, &event_log);
         Ok(Self {
             config,
             data_plane,
@@ -54,6 +56,7 @@ impl Agent {
             replies: ReplyWatch::default(),
             events: EventRecorder::new(event_log),
             observer,
+            upgrade,
             quiet_since: None,
             vips: None,
             parts,

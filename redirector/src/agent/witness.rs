@@ -24,7 +24,9 @@ use super::member::commands;
 use super::member::connections::members;
 use super::member::status::ConsensusStatus;
 use super::request::{self, Answer, Reply, Request, Snapshot, Status, rejected};
+use super::upgrade::{Condition, Ending, Upgrade};
 use super::{peer_status, renewal};
+use crate::cluster::planner::NodeReport;
 use crate::cluster::raft::driver;
 use crate::cluster::raft::driver::{ConsensusSettings, Handle};
 use crate::cluster::state::backup::Backup;
@@ -52,7 +54,7 @@ struct Witness {
 ///
 /// # Errors
 /// Fails if the witness cannot start. Later errors are only logged.
-pub(crate) async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Handle) -> Result<S>) -> Result<()> {
+pub(crate) async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Handle) -> Result<S>) -> Result<Ending> {
     let mut signals = ProcessSignals::listen()?;
     data_dir::create_private_files();
     let config = config::load(path)?;
@@ -72,6 +74,7 @@ pub(crate) async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Han
     let _server = serve(&config, handle.clone())?;
     let breakers = Breakers::default();
     let mut recorder = EventRecorder::new(EventLog::start(&config.node.data_dir, breakers.breaker("event log", DISK)));
+    let mut upgrade = Upgrade::start(path, &config.node, &recorder.event_log);
     let (mut witness, mut questions) = Witness::start(config, identity, breakers)?;
     renewal::start(&witness.config.cluster, &witness.transport, &recorder.event_log);
     let mut events = witness.handle.events();
@@ -80,7 +83,7 @@ pub(crate) async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Han
     tracing::info!(witness = witness.config.node.name, "voting");
     recorder.event_log.note(Kind::Agent, None, "the witness votes");
     systemd::ready();
-    loop {
+    let ending = loop {
         tokio::select! {
             Some(query) = queries.recv() => witness.handle_request(query.request, query.answer),
             Some(question) = questions.recv() => drop(peer_status::answer(&handle, witness.config.cluster.id, question)),
@@ -91,22 +94,26 @@ pub(crate) async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Han
                 witness.breakers.look();
                 recorder.consensus(&witness.handle.overview().borrow());
                 recorder.transport(&witness.transport.counters());
+                witness.update_upgrade(&mut upgrade);
+                if let Some(guard) = upgrade.restart() {
+                    break guard;
+                }
             }
             signal = signals.next() => match signal {
                 ProcessSignal::Stop => {
                     systemd::stopping();
-                    break;
+                    break Ending::Exit;
                 }
                 ProcessSignal::Reload => witness.transport.renew(&witness.config.cluster),
             },
         }
-    }
+    };
     // If this takes too long, peers detect the end of the connection themselves.
     let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, witness.end()).await;
     recorder.event_log.note(Kind::Agent, None, "the witness stops");
     recorder.event_log.flush();
     tracing::info!("witness stopped");
-    Ok(())
+    Ok(ending)
 }
 
 impl Witness {
@@ -153,6 +160,17 @@ impl Witness {
             }
         }
         self.transport.set_members(members(&self.config, Some(&state)));
+    }
+
+    /// Takes the next step of a rolling upgrade, and reports it to the leader.
+    fn update_upgrade(&self, upgrade: &mut Upgrade) {
+        let state = self.state();
+        if upgrade.is_due(&state) {
+            let has_majority = self.handle.overview().borrow().status.has_quorum;
+            upgrade.update(&state, Condition::of_witness(has_majority));
+            // If the queue is full, the next call repeats the report.
+            self.handle.report(NodeReport { turn: upgrade.report(), ..NodeReport::default() });
+        }
     }
 
     fn state(&self) -> Arc<ClusterState> {

@@ -16,9 +16,10 @@ use tokio::net::UnixStream;
 use tokio::runtime::Runtime;
 
 use super::access::GROUP;
-use super::types::{Confirmation, Draft, Edits, MovedVip, Recovery, Replacement, Rollback};
+use super::types::{Confirmation, Draft, Edits, MovedVip, Recovery, Replacement, Rollback, UpgradeOptions};
 use super::{AGE_HEADER, Answer, Problem, Request, Status};
 use crate::agent::PeerAnswer;
+use crate::cluster::state::{RolloutOptions, RolloutRequest};
 
 /// How long a client waits for the answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -105,6 +106,13 @@ impl Call {
             }
             Request::Draining { node } => Self::new(Method::GET, format!("/v1/nodes/{node}/drain")),
             Request::Undrain { node } => Self::new(Method::DELETE, format!("/v1/nodes/{node}/drain")),
+            Request::Upgrade { request: RolloutRequest::Start(RolloutOptions { binary, watch, timeout, force }) } => {
+                let [watch, timeout] = [watch, timeout].map(|time| Some(humantime::format_duration(time).to_string()));
+                Self::new(Method::POST, "/v1/upgrade/start").json(&UpgradeOptions { binary, watch, timeout, force })?
+            }
+            Request::Upgrade { request: RolloutRequest::Resume } => Self::new(Method::POST, "/v1/upgrade/resume"),
+            Request::Upgrade { request: RolloutRequest::Abort } => Self::new(Method::POST, "/v1/upgrade/abort"),
+            Request::FinishUpgrade => Self::new(Method::POST, "/v1/upgrade/finish"),
             Request::MoveVip { vip, node } => {
                 Self::new(Method::POST, format!("/v1/nodes/{node}/vips")).json(&MovedVip { address: vip })?
             }

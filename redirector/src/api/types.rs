@@ -65,6 +65,21 @@ pub(super) struct MovedVip {
     pub(super) address: IpAddr,
 }
 
+/// The settings of a rolling upgrade.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct UpgradeOptions {
+    /// Absolute path of the new binary on each host. Default: the path from which the host's agent was started.
+    pub(super) binary: Option<String>,
+    /// How long each node is watched with a small share, and then in full service. Default: `30s`.
+    pub(super) watch: Option<String>,
+    /// How long the new binary may be silent, or fail to serve. Default: `60s`.
+    pub(super) timeout: Option<String>,
+    /// Go on also where connections break.
+    #[serde(default)]
+    pub(super) force: bool,
+}
+
 /// A configuration to compare with the one in force.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

@@ -9,10 +9,10 @@ use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 
 use super::connect::NodeAgent;
-use super::run::runtime;
+use super::run::run_member;
 use super::set;
 use super::target::Node;
-use crate::agent::{self, MemberStatus, logging};
+use crate::agent::{self, MemberStatus};
 use crate::api;
 use crate::api::Request;
 
@@ -26,8 +26,7 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn witness(node: &Node) -> Result<()> {
-    let _log = logging::start(node.log_format());
-    runtime()?.block_on(agent::witness::run(node.path(), |config, agent| api::listen(node.path(), config, agent)))
+    run_member(node, agent::witness::run(node.path(), |config, agent| api::listen(node.path(), config, agent)))
 }
 
 #[derive(Debug, clap::Args)]

@@ -30,6 +30,7 @@ mod status;
 mod supervise;
 mod target;
 mod trace;
+mod upgrade;
 mod why;
 
 use std::io::{self, Write as _};
@@ -106,6 +107,8 @@ enum Command {
     Drain(cluster::Drain),
     /// Give slots and VIPs to a drained node again.
     Undrain(cluster::Member),
+    /// Upgrade all members, one at a time, to the binary that is installed on their hosts.
+    Upgrade(upgrade::Upgrade),
     /// Move a floating VIP to another node. Its group moves too, and their connections break.
     Move(move_vip::Move),
     /// Replace the key of heartbeats between nodes, without an interruption.
@@ -172,6 +175,7 @@ pub fn main(arguments: Arguments) -> ExitCode {
         Command::Leave(member) => member.leave(),
         Command::Drain(command) => command.run(),
         Command::Undrain(member) => member.undrain(),
+        Command::Upgrade(command) => command.run(),
         Command::Move(command) => command.run(),
         Command::RotateHeartbeatKey(command) => command.run(),
         Command::Status(command) => command.run(),

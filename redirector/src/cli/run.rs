@@ -1,14 +1,13 @@
 //! `run`, `reload`, `load`, `unload`: start and remove the data plane.
 
-use std::env;
 use std::os::unix::process::CommandExt as _;
-use std::process::Command;
 
 use anyhow::{Context as _, Result, bail};
 use redirector_base::netlink;
 
 use super::target::{Node, Target, interface_pins, require_capabilities};
-use crate::agent::{Exit, logging};
+use crate::agent::logging;
+use crate::agent::upgrade::{self, Ending};
 use crate::api::Request;
 use crate::cluster::transport::Identity;
 use crate::config::XdpMode;
@@ -20,6 +19,19 @@ use crate::{agent, api};
 /// Creates a single-threaded runtime, because the commands mostly wait.
 pub(super) fn runtime() -> Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the runtime")
+}
+
+/// Runs an agent or a witness. During an upgrade, another binary takes this process over.
+pub(super) fn run_member(node: &Node, member: impl Future<Output = Result<Ending>>) -> Result<()> {
+    let log = logging::start(node.log_format());
+    let ending = runtime()?.block_on(upgrade::launch(node.path(), Box::pin(member)))?;
+    drop(log);
+    match ending {
+        Ending::Exit => Ok(()),
+        Ending::Replace(mut next) => {
+            Err(next.exec()).with_context(|| format!("cannot run {}", next.get_program().display()))
+        }
+    }
 }
 
 #[derive(Debug, clap::Args)]
@@ -34,26 +46,9 @@ pub(super) struct Run {
 impl Run {
     pub(super) fn run(self) -> Result<()> {
         require_capabilities()?;
-        let log = logging::start(self.node.log_format());
-        let exit = runtime()?.block_on(agent::run(self.node.path(), self.mode, |config, agent| {
-            api::listen(self.node.path(), config, agent)
-        }))?;
-        // Writes the last lines.
-        drop(log);
-        match exit {
-            Exit::Stop => Ok(()),
-            Exit::Restart => restart(),
-        }
+        let path = self.node.path();
+        run_member(&self.node, agent::run(path, self.mode, |config, agent| api::listen(path, config, agent)))
     }
-}
-
-/// Runs this program again. It keeps its pid, so a process manager notices nothing.
-fn restart() -> Result<()> {
-    // The link also works if a package has replaced the file, but the process is called `exe` then.
-    let program = env::current_exe().ok().filter(|path| path.exists()).unwrap_or_else(|| "/proc/self/exe".into());
-    let mut arguments = env::args_os();
-    let error = Command::new(program).arg0(arguments.next().unwrap_or_default()).args(arguments).exec();
-    Err(error).context("cannot start the agent again: run `redirector run`")
 }
 
 /// Does what `SIGHUP` does, and fails if a file cannot be used.

@@ -8,6 +8,7 @@ use clap::builder::styling::{AnsiColor, Style};
 
 use super::output::{LINE_MAX, Output, wrap};
 use super::target::{Node, Target, require_capabilities};
+use super::upgrade;
 use crate::agent::diagnosis::PROBLEMS_PER_KIND;
 use crate::agent::logging::wants_colour;
 use crate::api::ClientError;
@@ -87,10 +88,13 @@ impl Screen {
         for (label, counts) in [("services", services), ("VIPs", vips), ("nodes", nodes), ("backends", backends)] {
             text += &format!("{label:LABEL$}{}\n", self.counts(counts));
         }
+        if let Some(line) = upgrade::status_line(&summary.upgrade) {
+            text += &wrap(&format!("{:LABEL$}", "upgrade"), &" ".repeat(LABEL), &line);
+        }
         if problems.is_empty() {
             return format!("{text}\n{}\n", self.paint(GOOD, "all is well"));
         }
-        let room = SCREEN_LINES - text.lines().count();
+        let room = SCREEN_LINES.saturating_sub(text.lines().count());
         let each: String = problems.chunks(1).map(|one| self.block(one)).collect();
         text + &if self.is_wide || each.lines().count() <= room { each } else { self.by_kind(problems, room) }
     }

@@ -108,9 +108,23 @@ impl Lab {
         self.directory.join(host).join("config.toml")
     }
 
+    /// Gives a host another `redirector`, as a package manager would. Running programs are not restarted.
+    pub fn install(&self, host: &str, program: &Path) -> Result<()> {
+        let (link, next) = (self.installed(host), self.installed(host).with_extension("next"));
+        std::os::unix::fs::symlink(program, &next)
+            .and_then(|()| fs::rename(&next, &link))
+            .with_context(|| format!("cannot make {}", link.display()))
+    }
+
+    /// Returns the path of the program of [`Lab::install`].
+    fn installed(&self, host: &str) -> PathBuf {
+        self.directory.join(host).join("redirector")
+    }
+
     /// Returns the command `redirector ARGS --config FILE` on a node or backend.
     pub fn redirector(&self, host: &str, args: &[impl AsRef<str>]) -> Result<Command> {
-        let mut command = self.host(host)?.command(binary()?);
+        let installed = self.installed(host);
+        let mut command = self.host(host)?.command(if installed.exists() { installed } else { binary()? });
         command.args(args.iter().map(AsRef::as_ref)).arg("--config").arg(self.config_file(host));
         Ok(command)
     }

@@ -108,6 +108,10 @@ impl Agent {
             let cause = format!("version {} is undone in {seconds} s", status.version);
             problems.push(of_cluster(ProblemKind::ChangeUnconfirmed, cause, "redirector confirm"));
         }
+        if let (Some(member), Some(failure)) = (&status.upgrade.stopped_at, &status.upgrade.failure) {
+            let next = "redirector upgrade resume   # or: redirector upgrade abort";
+            problems.push(ClusterProblem::new(ProblemKind::UpgradeStopped, member, failure, next));
+        }
         if !status.quorum {
             let cause = "it reaches no majority of the voters: forwarding continues, but no change is possible";
             problems.push(self.own_problem(ProblemKind::NoMajority, cause, "redirector get nodes"));

@@ -53,6 +53,7 @@ kinds! {
     NoMajority "no-majority" "A node reaches no majority of the voters.";
     ConfigNotApplied "config-not-applied" "A node cannot use the newest configuration, or could not store the next one.";
     ChangeUnconfirmed "change-unconfirmed" "A change is undone unless an operator confirms it.";
+    UpgradeStopped "upgrade-stopped" "A rolling upgrade has failed at a member.";
     NodeUnhealthy "node-unhealthy" "A node gives slots away because of its health score.";
     NodeOverloaded "node-overloaded" "A node denies new flows because of its load.";
     CertificateExpiring "certificate-expiring" "A certificate expires within 30 days.";

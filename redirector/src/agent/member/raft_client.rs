@@ -251,7 +251,8 @@ impl ConsensusClient {
         self.proposal(None)
     }
 
-    fn proposal(&self, command: Option<Command>) -> Proposal {
+    /// Proposes a command. Without one, it only waits for the configuration in force.
+    pub(crate) fn proposal(&self, command: Option<Command>) -> Proposal {
         let (handle, version) = (self.handle.clone(), self.reconciler.in_force());
         Proposal { handle, command, version, progress: self.progress.subscribe(), apply_timeout: APPLY_TIMEOUT }
     }

@@ -6,6 +6,7 @@ use redirector_base::node::{NodeId, name};
 use serde::{Deserialize, Serialize};
 
 use super::invalid_input::InvalidInputStats;
+use crate::agent::upgrade::UpgradeStatus;
 use crate::cluster::raft::driver::ConsensusOverview;
 use crate::cluster::raft::node::Role;
 use crate::cluster::state::{ClusterState, LogIndex, Member, MemberState};
@@ -69,6 +70,9 @@ pub struct ConsensusStatus {
     pub version: ConfigVersion,
     /// Version of the formats that the members send and store. `None` outside a cluster.
     pub cluster_version: Option<u8>,
+    /// The last rolling upgrade.
+    #[serde(default)]
+    pub upgrade: UpgradeStatus,
     /// Seconds that are left to confirm that version. `None`: it needs no confirmation.
     #[serde(default)]
     pub unconfirmed_s: Option<u64>,
@@ -247,6 +251,7 @@ impl ConsensusStatus {
             version: state.config.version,
             unconfirmed_s: None,
             cluster_version: (!state.members.is_empty()).then_some(state.cluster_version.0),
+            upgrade: UpgradeStatus::of(state),
             quorum: status.has_quorum,
             redundant: status.is_redundant
                 && state.has_two_owners_of(is_alive)

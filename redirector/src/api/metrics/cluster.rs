@@ -5,6 +5,7 @@ use std::fmt;
 use super::Views;
 use super::encoder::{Encoder, Histogram, from_ms, from_percent, from_us, word};
 use crate::agent::ConsensusStatus;
+use crate::agent::upgrade::UpgradeStatus;
 use crate::api::view::{FailoverTimes, Node, Owner, ProblemKind, Summary, TimeHistogram};
 use crate::health::heartbeat::LatencySummary;
 
@@ -133,6 +134,14 @@ fn faults(status: &ConsensusStatus) -> [(&'static str, usize); 9] {
         ("disk", status.disk_problem.iter().len()),
         ("stopped", status.stopped.iter().len()),
     ]
+}
+
+pub(super) fn upgrade(out: &mut Encoder, status: Option<&UpgradeStatus>) -> fmt::Result {
+    out.single(status)
+        .state("upgrade_state", "State of the last rolling upgrade.", |status| Some(word(status.state)))?;
+    let members = status.into_iter().flat_map(|status| &status.members);
+    let mut t = out.table(members, ["node"], |member| [member.name.clone()]);
+    t.state("upgrade_member_state", "What a member does in that upgrade.", |member| Some(word(member.step)))
 }
 
 pub(super) fn replication(out: &mut Encoder, views: &Views) -> fmt::Result {

@@ -115,6 +115,7 @@ impl Collector for Views {
         cluster::heartbeats(out, self)?;
         cluster::slots(out, &self.owners)?;
         cluster::consensus(out, self.own().and_then(|own| own.consensus.as_deref()))?;
+        cluster::upgrade(out, self.own().and_then(|own| own.consensus.as_deref()).map(|status| &status.upgrade))?;
         cluster::replication(out, self)?;
         cluster::failovers(out, self.failovers.as_ref())?;
         traffic::packets(out, self.stats.as_ref())?;

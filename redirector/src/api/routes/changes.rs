@@ -24,8 +24,8 @@ use crate::api::view::{History, Revision};
 use crate::cluster::state::backup::Backup;
 use crate::config::{CONFIRMATION, ConfigVersion};
 
-type User = Extension<Caller>;
-type Outcome = Result<Json<Changed>, Problem>;
+pub(super) type User = Extension<Caller>;
+pub(super) type Outcome = Result<Json<Changed>, Problem>;
 
 /// Returns the routes for all clients.
 pub(super) fn readable() -> Routes {
@@ -55,7 +55,7 @@ pub(super) fn restricted() -> Routes {
         .route("/internal/peers/{part}", get(peer_statuses))
 }
 
-async fn change(node: Node, user: User, request: Request) -> Outcome {
+pub(super) async fn change(node: Node, user: User, request: Request) -> Outcome {
     match node.agent.ask(request, user.name()).await {
         Answer::Done { node, version, changes, warnings, durable, lagging } => {
             Ok(Json(Changed { node, version, changes, warnings, durable, lagging }))

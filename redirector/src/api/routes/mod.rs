@@ -3,6 +3,7 @@
 mod changes;
 mod monitoring;
 mod source;
+mod upgrade;
 mod views;
 
 use std::path::{Path, PathBuf};
@@ -95,6 +96,8 @@ pub(super) fn router(served: Served) -> Router {
     let (routes, mut description) = Routes::with_openapi(<Description as utoipa::OpenApi>::openapi())
         .merge(views::readable())
         .merge(views::private())
+        .merge(upgrade::readable())
+        .merge(upgrade::restricted().route_layer(middleware::from_fn(require_admin)))
         .merge(changes::readable())
         .merge(changes::restricted().route_layer(middleware::from_fn(require_admin)))
         .split_for_parts();

@@ -43,7 +43,7 @@ fn content(comment: &str, backends: &[(&str, u32)]) -> Content {
     Content::of(&config, &text)
 }
 
-fn genesis() -> ClusterState {
+pub(super) fn genesis() -> ClusterState {
     let member = Member {
         address: "10.0.0.1:4201".to_owned(),
         weight: 1,
@@ -174,7 +174,7 @@ fn objects_keep_their_format() {
 
 #[test]
 fn each_command_has_a_sample() {
-    let samples = serde_json::to_string(&(commands(), active_commands())).unwrap();
+    let samples = serde_json::to_string(&(commands(), super::rollout::commands(), active_commands())).unwrap();
     // The error lists all variants in backticks.
     let error = serde_json::from_str::<Command>("\"\"").unwrap_err().to_string();
     let variants: Vec<&str> = error.split('`').skip(3).step_by(2).collect();
@@ -213,6 +213,7 @@ fn report_keeps_its_format() {
         has_withdrawn: true,
         name: "left".to_owned(),
         versions: SupportedVersions::new(1, 2),
+        turn: None,
         refusing: backend("b"),
         unreachable: backend("c"),
         verified: backend("d"),

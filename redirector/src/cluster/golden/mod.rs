@@ -3,6 +3,7 @@
 mod consensus;
 mod files;
 mod packets;
+mod rollout;
 
 use std::fmt::{Debug, Display, Write as _};
 use std::fs;

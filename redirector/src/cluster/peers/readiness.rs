@@ -107,6 +107,11 @@ impl LivenessController {
         self.readiness.outdated_peers.iter().filter(move |(_, (_, since))| is_old(*since)).map(|(&node, _)| node)
     }
 
+    /// Returns the loads of the peers that serve, in per cent.
+    pub fn serving_loads(&self, maps: &impl LivenessTables) -> Vec<u8> {
+        self.serving(maps).filter_map(|(node, _)| Some(self.node_status.get(&node)?.load)).collect()
+    }
+
     /// Returns whether the maps are new and peers had no time to reply yet.
     fn is_starting(&mut self, time: Time) -> bool {
         let timeout = self.timeout;

@@ -26,6 +26,7 @@
 //! | a voter has failed for a while, and a learner can replace it | make it a learner |
 //! | every node has installed a step of the heartbeat key's rotation | take the next step |
 //! | a node reports another name, or supports other cluster versions | set them |
+//! | a member has done a step of a rolling upgrade, or has failed in it | take the next step, or stop |
 //!
 //! Witnesses do not report on other nodes, and no node reports on them. So they do not count as "other nodes" here.
 //! They only add a vote: if one of two nodes fails, the other node and the witness are a majority and can commit that
@@ -40,6 +41,7 @@ mod members;
 mod one_active;
 mod pools;
 mod report;
+mod rollout;
 mod slots;
 #[cfg(test)]
 mod tests;
@@ -51,7 +53,7 @@ use std::time::Duration;
 
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
-pub(crate) use report::NodeReport;
+pub(crate) use report::{NodeReport, TurnOutcome, TurnReport};
 
 use super::raft::node::{JoinCandidate, RaftStatus, Role};
 use super::state::{ClusterState, Command, Member, PoolWeights, ServingState};
@@ -142,11 +144,13 @@ pub(crate) enum ProposalKind {
     Names,
     /// Cluster versions that members support.
     Versions,
+    /// Steps of a rolling upgrade.
+    Rollout,
 }
 
 impl ProposalKind {
     /// All kinds, in the order in which they are planned.
-    const ALL: [Self; 16] = [
+    const ALL: [Self; 17] = [
         Self::ServingState,
         Self::Slots,
         Self::Forwarding,
@@ -163,6 +167,7 @@ impl ProposalKind {
         Self::HeartbeatKey,
         Self::Names,
         Self::Versions,
+        Self::Rollout,
     ];
 }
 
@@ -213,6 +218,8 @@ pub(crate) struct Planner {
     idle_since: BTreeMap<NodeId, Time>,
     incomplete_since: Option<Time>,
     removed_since: BTreeMap<NodeId, Time>,
+    /// Since when members do not serve or report, during a rolling upgrade.
+    absent_since: BTreeMap<NodeId, Time>,
     under_way: BTreeSet<ProposalKind>,
     target: slots::Target,
     forwarding: slots::Forwarding,
@@ -260,6 +267,7 @@ impl Planner {
             idle_since: BTreeMap::new(),
             incomplete_since: None,
             removed_since: BTreeMap::new(),
+            absent_since: BTreeMap::new(),
             under_way: BTreeSet::new(),
             target: slots::Target::default(),
             forwarding: slots::Forwarding::default(),
@@ -314,6 +322,7 @@ impl Planner {
             // The other leader counts the drain time now.
             self.drained_since.clear();
             self.voters.clear();
+            self.absent_since.clear();
             return Vec::new();
         }
         let mut plans = Vec::new();
@@ -343,6 +352,7 @@ impl Planner {
                 ProposalKind::HeartbeatKey => self.heartbeat_key(view.state, now),
                 ProposalKind::Names => self.names(view.state, now),
                 ProposalKind::Versions => self.supported_versions(view.state, now),
+                ProposalKind::Rollout => self.rollout(view, now),
             };
             if let Some(command) = command {
                 self.under_way.insert(concern);
@@ -440,7 +450,8 @@ impl Planner {
     /// Finds a node that has completed its drain.
     fn draining(&mut self, state: &ClusterState, now: Time) -> Option<Command> {
         for (&id, member) in &state.members {
-            let is_idle = member.draining && !member.drained && state.owns_nothing(id);
+            let is_idle =
+                member.draining && !member.drained && state.watched_node() != Some(id) && state.owns_nothing(id);
             note(&mut self.idle_since, id, is_idle, now);
         }
         self.idle_since.retain(|id, _| state.members.contains_key(id));

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::codec;
 use crate::cluster::codec::{FrameError, Kind};
-use crate::cluster::state::{EntrySet, LogIndex};
+use crate::cluster::state::{EntrySet, LogIndex, Step};
 use crate::cluster::version::SupportedVersions;
 use crate::health::host::FULL_SHARE;
 
@@ -42,6 +42,9 @@ pub struct NodeReport {
     pub name: String,
     /// The cluster versions that it supports.
     pub versions: SupportedVersions,
+    /// How far it is, if it has the turn in a rolling upgrade.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub turn: Option<TurnReport>,
     /// The backends in `dead` whose hosts refuse connections.
     pub refusing: BTreeMap<String, BTreeSet<String>>,
     /// The backends in `dead` whose hosts answer nothing.
@@ -52,6 +55,36 @@ pub struct NodeReport {
     pub diverted: BTreeMap<String, bool>,
     /// Removed backends that may still have flows on this node, by pool.
     pub removed: BTreeMap<String, BTreeSet<String>>,
+}
+
+/// What a member says about a step of its turn in a rolling upgrade.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TurnReport {
+    /// Id of the turn.
+    pub turn: LogIndex,
+    /// The step.
+    pub step: Step,
+    /// How far it is.
+    pub outcome: TurnOutcome,
+}
+
+/// How far a step of a turn is.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TurnOutcome {
+    /// It takes its time.
+    Working,
+    /// It cannot end now, for this reason.
+    Waiting(String),
+    /// The new binary has passed its check, and the member can restart.
+    Ready { release: String, needs_drain: bool },
+    /// The member runs the new binary already.
+    Unchanged { release: String },
+    /// The step is done.
+    Done,
+    /// The new binary cannot stay, for this reason.
+    Failed(String),
+    /// The member runs its old binary again, for this reason.
+    RolledBack(String),
 }
 
 impl Default for NodeReport {
@@ -69,6 +102,7 @@ impl Default for NodeReport {
             has_withdrawn: false,
             name: String::new(),
             versions: SupportedVersions::OWN,
+            turn: None,
             refusing: BTreeMap::new(),
             unreachable: BTreeMap::new(),
             verified: BTreeMap::new(),

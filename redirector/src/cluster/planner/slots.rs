@@ -9,7 +9,7 @@ use std::time::Duration;
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 
-use super::{NodeReport, Planner};
+use super::{NodeReport, Planner, rollout};
 use crate::cluster::state::{ClusterState, Command, LogIndex, ServingState, Slot};
 use crate::dataplane::slots;
 use crate::dataplane::slots::Ranks;
@@ -71,6 +71,7 @@ impl Planner {
             weights.iter_mut().zip(shares).for_each(|((_, weight), share)| *weight *= u32::from(share));
             weights.retain(|&(_, weight)| weight != 0);
         }
+        rollout::add_small_share(state, &mut weights);
         if (&self.target.weights, self.target.ranks.len()) != (&weights, state.slots.len()) {
             self.target.ranks = slots::target(&weights, state.slots.len(), ALGORITHM).unwrap_or_default();
             self.target.weights = weights;

@@ -18,7 +18,12 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, command: &Command
     change(state, index, command)?;
     if matches!(
         command,
-        Command::Apply(_) | Command::Resolve { .. } | Command::Drain(_) | Command::Undrain(_) | Command::Leave(_)
+        Command::Apply(_)
+            | Command::Resolve { .. }
+            | Command::Drain(_)
+            | Command::Undrain(_)
+            | Command::Leave(_)
+            | Command::RolloutStep { .. }
     ) {
         rest_backends(state, index);
     }
@@ -37,6 +42,7 @@ fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Resul
         Command::NodeDown { id, incarnation } => down(state, index, *id, *incarnation),
         Command::NodeReturning { id, incarnation } => returning(state, index, *id, *incarnation),
         Command::NodeUp { id, incarnation } => up(state, *id, *incarnation),
+        Command::Drain(id) | Command::Undrain(id) if state.is_drained_by_rollout(*id) => Err(CommandError::InTurn(*id)),
         Command::Drain(id) => drain(state, *id),
         Command::Undrain(id) => member(state, *id).map(|member| (member.draining, member.drained) = (false, false)),
         Command::SetWeights(weights) => set_weights(state, weights),
@@ -103,6 +109,8 @@ fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Resul
             Ok(())
         }
         Command::RaiseClusterVersion(version) => state.raise_cluster_version(*version),
+        Command::Rollout(request) => state.request_rollout(index, request),
+        Command::RolloutStep { since, progress } => state.step_rollout(index, *since, progress),
         Command::SetNames(names) => {
             state.names.clone_from(names);
             Ok(())

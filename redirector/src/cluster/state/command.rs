@@ -7,7 +7,7 @@ use redirector_base::node::{NodeId, name};
 use serde::{Deserialize, Serialize};
 
 use super::pool::{EntrySelection, OneActive};
-use super::{ContentChange, Origin};
+use super::{ContentChange, Origin, RolloutProgress, RolloutRequest};
 use crate::cluster::codec;
 use crate::cluster::codec::{FrameError, Kind};
 use crate::cluster::state::LogIndex;
@@ -77,6 +77,10 @@ pub enum Command {
     SetSupportedVersions(BTreeMap<NodeId, SupportedVersions>),
     /// Raises the cluster version. Fails unless all members support the new one, also those that are down.
     RaiseClusterVersion(ClusterVersion),
+    /// Starts, resumes or aborts a rolling upgrade.
+    Rollout(RolloutRequest),
+    /// Moves a rolling upgrade on, if its last change was at log index `since`.
+    RolloutStep { since: LogIndex, progress: RolloutProgress },
     /// Sets the names of nodes and witnesses.
     SetNames(BTreeMap<NodeId, String>),
     /// Takes the migrations of several pools one step further. A pool that has changed since is skipped.
@@ -187,6 +191,12 @@ pub enum CommandError {
     Witness(NodeId),
     #[error("the heartbeat key is being rotated already: all nodes that are up must take each step")]
     KeyIsChanging,
+    #[error("an upgrade is running: `redirector upgrade follow` shows it, and `redirector upgrade abort` ends it")]
+    Upgrading,
+    #[error("there is no unfinished upgrade: `redirector upgrade` starts one")]
+    NoUpgrade,
+    #[error("{} is being upgraded, and that decides when it drains: wait, or run `redirector upgrade abort`", name(*.0))]
+    InTurn(NodeId),
     #[error("{} supports only {supported}, not cluster version {version}: upgrade it first", name(*node))]
     UnsupportedVersion { node: NodeId, supported: SupportedVersions, version: ClusterVersion },
 }
@@ -225,6 +235,9 @@ impl Command {
 
     /// Returns whether an operator can ask for it. All others are the leader's own.
     pub fn is_of_operator(&self) -> bool {
+        if let Self::Rollout(_) = self {
+            return true;
+        }
         use Command::{Apply, Drain, MoveVip, RaiseClusterVersion, RotateHeartbeatKey, Undrain};
         matches!(
             self,

@@ -14,6 +14,7 @@ mod heartbeat_keys;
 mod history;
 mod log_index;
 mod pool;
+mod rollout;
 mod slots;
 #[cfg(test)]
 mod tests;
@@ -34,6 +35,7 @@ pub use pool::{
     DRAIN_PARTS, EntrySelection, EntrySet, MigrationPhase, OneActive, Pool, PoolChange, PoolWeights, WARMTH,
 };
 use redirector_base::node::NodeId;
+pub use rollout::{Rollout, RolloutOptions, RolloutProgress, RolloutRequest, RolloutState, Step, Turn};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher24;
 pub use slots::Slot;
@@ -54,6 +56,9 @@ pub struct ClusterState {
     pub cluster_version: ClusterVersion,
     /// The members that have reported other versions than just that one.
     pub supported_versions: BTreeMap<NodeId, SupportedVersions>,
+    /// The last rolling upgrade.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollout: Option<Rollout>,
     /// The members of the cluster, by id.
     pub members: BTreeMap<NodeId, Member>,
     /// The shared configuration.

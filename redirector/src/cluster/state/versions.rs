@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use redirector_base::node::NodeId;
 
-use super::{ClusterState, CommandError};
+use super::{ClusterState, CommandError, Rollout};
 use crate::cluster::version::{ClusterVersion, SupportedVersions};
 
 impl ClusterState {
@@ -21,6 +21,10 @@ impl ClusterState {
 
     /// Raises the cluster version. It never falls, since the state may use what the present version has added.
     pub(super) fn raise_cluster_version(&mut self, version: ClusterVersion) -> Result<(), CommandError> {
+        // A member that returns to its old binary must find a version that it supports.
+        if self.rollout.as_ref().is_some_and(Rollout::is_active) {
+            return Err(CommandError::Upgrading);
+        }
         if version <= self.cluster_version {
             return Ok(());
         }

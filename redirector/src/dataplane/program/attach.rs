@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use aya::programs::{ProgramFd, ProgramInfo, Xdp, loaded_programs};
+use aya_obj::programs::XdpAttachType;
 use redirector_base::bpf::link::{Link, Mode, passing_program};
 use redirector_base::netlink;
 use redirector_base::netlink::AttachedMode;
@@ -288,6 +289,15 @@ pub fn attach(
 pub fn run_count(directory: &Path, interface: &netlink::Interface) -> Option<u64> {
     let link = Link::open(&link_pin(directory, &interface.name)).ok()?;
     program(&link).map(|program| program.run_count())
+}
+
+/// Returns the program that is attached to an interface, so that test packets can pass it.
+///
+/// # Errors
+/// The interface has no program of the data plane.
+pub fn attached_program(directory: &Path, interface: &str) -> io::Result<Xdp> {
+    let info = program(&Link::open(&link_pin(directory, interface))?).ok_or(io::ErrorKind::NotFound)?;
+    Xdp::from_program_info(info, "redirector".into(), XdpAttachType::Interface).map_err(io::Error::other)
 }
 
 /// Returns the program of a link.

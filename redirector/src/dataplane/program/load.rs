@@ -377,6 +377,25 @@ pub fn single(object: &[u8], directory: &Path, config: &Config) -> Result<Ebpf, 
     Ok(ebpf)
 }
 
+/// Lets the kernel verify all programs of a node. They get maps of their own for that time, and are not attached.
+///
+/// # Errors
+/// [`LoadError`].
+pub fn verify(config: &Config) -> Result<(), LoadError> {
+    /// Flow tables of the configured size could take as much memory as the running ones.
+    const FLOWS: u32 = 1 << 12;
+    let mut config = config.clone();
+    (config.map_sizes.flows4, config.map_sizes.flows6) = (FLOWS, FLOWS);
+    let mut pins = config.node.pin_dir.components().collect::<PathBuf>().into_os_string();
+    pins.push("-check");
+    // A killed check may have left its pins.
+    let _ = fs::remove_dir_all(&pins);
+    let loaded = single(crate::OBJECT, &prepare(Path::new(&pins))?, &config)
+        .and_then(|mut ebpf| program(&mut ebpf, "redirector_timer").map(drop));
+    let removed = fs::remove_dir_all(&pins);
+    loaded.and(removed.map_err(|source| LoadError::Directory { doing: "removing", path: pins.into(), source }))
+}
+
 /// Starts the kernel timer that writes the alive bits. A timer that is running already continues with this object's
 /// program.
 ///

@@ -19,3 +19,4 @@ pub(crate) mod probe;
 mod results;
 mod rise_fall;
 pub(crate) mod service_check;
+pub(crate) mod test_packets;

@@ -16,6 +16,7 @@ use utoipa::ToSchema;
 use super::{Backend, Node, Service, Source, Vip, backends, nodes, services, vips, while_asking};
 use crate::agent::PeerAnswer;
 use crate::agent::diagnosis::{ClusterProblem, Findings, Heard, PeerFault, ProblemKind, keep_first};
+use crate::agent::upgrade::UpgradeStatus;
 use crate::api::{Answer, Problem, Status};
 use crate::cluster::transport::DialFailure;
 use crate::config::ConfigVersion;
@@ -37,6 +38,9 @@ pub struct Summary {
     pub leader: Option<String>,
     /// Whether any one node may fail, without an outage and without the loss of the majority.
     pub is_redundant: bool,
+    /// The last rolling upgrade.
+    #[serde(default)]
+    pub upgrade: UpgradeStatus,
     /// End of the validity of this node's certificate, in seconds since 1970. `None` if the agent uses none.
     pub certificate_expires_at_s: Option<u64>,
     /// Services: `up`, `degraded` or `down`; `unknown` without the agent.
@@ -126,6 +130,7 @@ pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
         version: consensus.map(|consensus| consensus.version).filter(|version| *version != ConfigVersion::NONE),
         leader: nodes.iter().find(|node| node.is_leader).map(|node| node.name.clone()),
         is_redundant: consensus.is_some_and(|consensus| consensus.redundant && consensus.has_spare_voter),
+        upgrade: consensus.map(|consensus| consensus.upgrade.clone()).unwrap_or_default(),
         certificate_expires_at_s,
         // A service has a row for each VIP and protocol.
         services: count(

@@ -1,5 +1,6 @@
 mod backends;
 mod one_active;
+mod rollout;
 mod witness;
 
 use redirector_base::clock::Time;

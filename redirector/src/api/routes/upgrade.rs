@@ -1,0 +1,85 @@
+//! Routes of a rolling upgrade.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use utoipa_axum::routes;
+
+use super::changes::{Outcome, User, change};
+use super::{JsonBody, Node, Routes};
+use crate::agent::upgrade::UpgradeStatus;
+use crate::agent::{Answer, Request, Status};
+use crate::api::Problem;
+use crate::api::types::{Changed, UpgradeOptions};
+use crate::cluster::state::{RolloutOptions, RolloutRequest};
+
+/// Limits of the times of an upgrade.
+const WATCH: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_secs(86_400);
+const TIMEOUT: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(3600);
+
+/// Returns the routes for all clients.
+pub(super) fn readable() -> Routes {
+    Routes::new().routes(routes!(upgrade_status))
+}
+
+/// Returns the routes that change something.
+pub(super) fn restricted() -> Routes {
+    Routes::new()
+        .routes(routes!(start_upgrade))
+        .routes(routes!(resume_upgrade))
+        .routes(routes!(abort_upgrade))
+        .routes(routes!(finish_upgrade))
+}
+
+/// Show the progress of the last rolling upgrade.
+#[utoipa::path(get, path = "/v1/upgrade", tag = "read", responses((status = OK, body = UpgradeStatus)))]
+async fn upgrade_status(node: Node) -> Result<Json<UpgradeStatus>, Problem> {
+    let (answer, _) = node.agent.status(Status::Nodes).await;
+    match Arc::unwrap_or_clone(answer) {
+        Answer::Nodes { consensus, .. } => Ok(Json(consensus.map(|status| status.upgrade).unwrap_or_default())),
+        other => Err(other.into()),
+    }
+}
+
+/// Start a rolling upgrade.
+#[utoipa::path(
+    post, path = "/v1/upgrade/start", tag = "admin",
+    request_body = UpgradeOptions, responses((status = OK, body = Changed))
+)]
+async fn start_upgrade(node: Node, user: User, JsonBody(body): JsonBody<UpgradeOptions>) -> Outcome {
+    let (UpgradeOptions { binary, watch, timeout, force }, usual) = (body, RolloutOptions::default());
+    if let Some(path) = binary.as_ref().filter(|path| !path.starts_with('/')) {
+        return Err(Problem::bad_request(format!("`binary` is {path:?}: write an absolute path")));
+    }
+    let watch = watch.map_or(Ok(usual.watch), |text| time("watch", &text, &WATCH))?;
+    let timeout = timeout.map_or(Ok(usual.timeout), |text| time("timeout", &text, &TIMEOUT))?;
+    let request = RolloutRequest::Start(RolloutOptions { binary, watch, timeout, force });
+    change(node, user, Request::Upgrade { request }).await
+}
+
+fn time(field: &str, text: &str, range: &RangeInclusive<Duration>) -> Result<Duration, Problem> {
+    humantime::parse_duration(text).ok().filter(|time| range.contains(time)).ok_or_else(|| {
+        let [least, most] = [range.start(), range.end()].map(|time| humantime::format_duration(*time));
+        Problem::bad_request(format!("`{field}` is {text:?}: write a time from {least} to {most}"))
+    })
+}
+
+/// Start a stopped or aborted upgrade again.
+#[utoipa::path(post, path = "/v1/upgrade/resume", tag = "admin", responses((status = OK, body = Changed)))]
+async fn resume_upgrade(node: Node, user: User) -> Outcome {
+    change(node, user, Request::Upgrade { request: RolloutRequest::Resume }).await
+}
+
+/// End the upgrade. The member whose turn it is returns to its old binary.
+#[utoipa::path(post, path = "/v1/upgrade/abort", tag = "admin", responses((status = OK, body = Changed)))]
+async fn abort_upgrade(node: Node, user: User) -> Outcome {
+    change(node, user, Request::Upgrade { request: RolloutRequest::Abort }).await
+}
+
+/// Raise the cluster version, if all members support the next one.
+#[utoipa::path(post, path = "/v1/upgrade/finish", tag = "admin", responses((status = OK, body = Changed)))]
+async fn finish_upgrade(node: Node, user: User) -> Outcome {
+    change(node, user, Request::FinishUpgrade).await
+}

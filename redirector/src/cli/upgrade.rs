@@ -1,0 +1,195 @@
+//! `upgrade`: starts and follows a rolling upgrade. The cluster does the work, so this command may end at any time.
+
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use redirector_base::clock::Time;
+
+use super::connect::NodeAgent;
+use super::output::{self, wrap};
+use super::target::Node;
+use crate::agent::upgrade::{MemberStep, UpgradeState, UpgradeStatus, check_own_binary};
+use crate::api::Request;
+use crate::cluster::state::{LogIndex, RolloutOptions, RolloutRequest};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Shorter waits are not shown. Each turn has some.
+const SHORT_WAIT: Duration = Duration::from_secs(3);
+
+/// Time limit for one answer. A hanging agent must not keep the command from its successor.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long this node's agent may be away. It restarts twice in its turn.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(300);
+
+#[derive(Debug, clap::Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub(super) struct Upgrade {
+    #[command(subcommand)]
+    action: Option<Action>,
+    /// Absolute path of the new binary on each host [default: the path from which its agent was started].
+    #[arg(long, value_name = "FILE")]
+    binary: Option<String>,
+    /// How long each node is watched with a small share, and then in full service [default: 30s].
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    watch: Option<Duration>,
+    /// How long the new binary may be silent, or fail to serve [default: 60s].
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    timeout: Option<Duration>,
+    /// Go on also where connections break. That happens only if the new binary has another map layout.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    node: Node,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Action {
+    /// Show the progress of the upgrade until it ends.
+    Follow(Node),
+    /// Start a stopped or aborted upgrade again. Members that run the new binary are not restarted.
+    Resume(Node),
+    /// End the upgrade. The member whose turn it is returns to its old binary, and the others stay as they are.
+    Abort(Node),
+    /// Raise the cluster version. Afterwards, releases that do not support it cannot return.
+    Finish(Node),
+    /// Check that this binary can run this member, and print its versions. It changes nothing.
+    Check(Node),
+}
+
+impl Upgrade {
+    pub(super) fn run(self) -> Result<()> {
+        let Self { action, binary, watch, timeout, force, node } = self;
+        match action {
+            None => {
+                let usual = RolloutOptions::default();
+                let (watch, timeout) = (watch.unwrap_or(usual.watch), timeout.unwrap_or(usual.timeout));
+                start(&node.agent()?, RolloutRequest::Start(RolloutOptions { binary, watch, timeout, force }))
+            }
+            Some(Action::Resume(node)) => start(&node.agent()?, RolloutRequest::Resume),
+            Some(Action::Follow(node)) => {
+                let agent = node.agent()?;
+                let first = read(&agent)?;
+                conclude(&follow(&agent, |status| status.since >= first.since)?)
+            }
+            Some(Action::Abort(node)) => abort(&node.agent()?),
+            Some(Action::Finish(node)) => {
+                let changed = node.agent()?.change(&Request::FinishUpgrade)?;
+                output::print(format!("{}\n", changed.changes.join("\n")))
+            }
+            Some(Action::Check(node)) => {
+                output::print(format!("{}\n", serde_json::to_string(&check_own_binary(node.path())?)?))
+            }
+        }
+    }
+}
+
+fn read(agent: &NodeAgent) -> Result<UpgradeStatus> {
+    Ok(agent.client().within(ANSWER_TIMEOUT).get("/v1/upgrade")?)
+}
+
+fn start(agent: &NodeAgent, request: RolloutRequest) -> Result<()> {
+    let before = read(agent)?;
+    agent.change(&Request::Upgrade { request })?;
+    output::print("the upgrade has started, and goes on without this command\n")?;
+    conclude(&follow(agent, |status| status.id > before.id)?)
+}
+
+fn abort(agent: &NodeAgent) -> Result<()> {
+    let before = read(agent)?;
+    agent.change(&Request::Upgrade { request: RolloutRequest::Abort })?;
+    let last = follow(agent, |status| status.since > before.since)?;
+    output::print(format!("the upgrade is aborted: {}\n", count(&last)))
+}
+
+/// Prints each change until the upgrade has ended. `is_current` skips what the agent knew before the request.
+fn follow(agent: &NodeAgent, is_current: impl Fn(&UpgradeStatus) -> bool) -> Result<UpgradeStatus> {
+    let (started, mut answered_at, mut last) = (Time::now(), Time::now(), UpgradeStatus::default());
+    let mut changed = (LogIndex::NONE, started);
+    loop {
+        match read(agent) {
+            // A new agent first sees older states.
+            Ok(mut status) if is_current(&status) && status.since >= last.since => {
+                answered_at = Time::now();
+                if changed.0 != status.since {
+                    changed = (status.since, answered_at);
+                }
+                status.waits_for.take_if(|_| answered_at - changed.1 < SHORT_WAIT);
+                for line in news(&last, &status) {
+                    output::print(wrap(&format!("{:>4} s  ", started.elapsed().as_secs()), &" ".repeat(10), &line))?;
+                }
+                if !status.is_active {
+                    return Ok(status);
+                }
+                last = status;
+            }
+            answer if answered_at.elapsed() > AGENT_TIMEOUT => {
+                answer.context("lost this node's agent: run `redirector upgrade follow` on another node")?;
+                bail!("this node does not get the cluster's state: run `redirector upgrade follow` on another node");
+            }
+            _ => {}
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Returns a line for each change. The member whose turn it is comes last.
+fn news(before: &UpgradeStatus, now: &UpgradeStatus) -> Vec<String> {
+    let was_in_turn = |name: &str| before.in_turn().is_some_and(|member| member.name == name);
+    let mut changed: Vec<_> = now.members.iter().filter(|member| !before.members.contains(member)).collect();
+    changed.retain(|member| member.step != MemberStep::Pending || was_in_turn(&member.name));
+    changed.sort_by_key(|member| Some(*member) == now.in_turn());
+    let mut lines: Vec<_> =
+        changed.iter().map(|member| format!("{} {}", member.name, member.step.describe())).collect();
+    if let (Some(member), Some(reason)) = (now.in_turn(), &now.waits_for)
+        && now.waits_for != before.waits_for
+    {
+        lines.push(format!("{} waits: {reason}", member.name));
+    }
+    lines
+}
+
+fn count(status: &UpgradeStatus) -> String {
+    format!("{} of {} members run the new binary", status.done(), status.members.len())
+}
+
+/// Prints how an upgrade has ended, and what comes next.
+fn conclude(status: &UpgradeStatus) -> Result<()> {
+    let text = |text: &Option<String>| text.clone().unwrap_or_default();
+    match status.state {
+        UpgradeState::None => output::print("there was no upgrade\n"),
+        UpgradeState::Stopped => bail!(
+            "the upgrade has stopped at {}: {}\n{}. Correct the cause, and run `redirector upgrade resume`.\n\
+             Or install the old binary on all hosts, and run `redirector upgrade`.",
+            text(&status.stopped_at),
+            text(&status.failure),
+            count(status)
+        ),
+        UpgradeState::Aborted => bail!("the upgrade was aborted: {}", count(status)),
+        UpgradeState::Running | UpgradeState::Complete => {
+            let finish = status.next_cluster_version.map(|next| {
+                format!(
+                    "`redirector upgrade finish` raises the cluster version to {next}. Until then, you can go back.\n"
+                )
+            });
+            output::print(format!("all members run release {}\n{}", text(&status.release), text(&finish)))
+        }
+    }
+}
+
+/// Returns the line of `status`, if an upgrade needs attention.
+pub(super) fn status_line(status: &UpgradeStatus) -> Option<String> {
+    let progress = format!("{} of {} done", status.done(), status.members.len());
+    match (status.in_turn(), status.state, status.next_cluster_version) {
+        (Some(member), ..) => {
+            let waits = status.waits_for.as_ref().map(|reason| format!(", and waits: {reason}")).unwrap_or_default();
+            Some(format!("{progress}; {} {}{waits}", member.name, member.step.describe()))
+        }
+        (None, UpgradeState::Running, _) => Some(progress),
+        (None, UpgradeState::Stopped, _) => Some(format!("{progress}; stopped")),
+        (None, _, Some(next)) => Some(format!("`redirector upgrade finish` raises the cluster version to {next}")),
+        (None, _, None) => None,
+    }
+}

@@ -1,0 +1,71 @@
+//! Rolling upgrades under busy and idle connections. The tests here need no second build: their new binary is a copy of
+//! the old one, or a script that fails after its check.
+
+mod long;
+mod site;
+
+use anyhow::{Result, ensure};
+use redirector::agent::upgrade::{MemberStep, UpgradeState};
+use site::{CRASH, Clients, HANG, Site, upgrade_with};
+use xtask::lab::{Config, Topology};
+
+use crate::harness::examples::with_logs;
+use crate::harness::{all_service_kinds, output_text, wait_until};
+
+#[test]
+fn two_nodes_and_a_witness_are_upgraded_without_a_broken_connection() -> Result<()> {
+    let topology = Topology { nodes: 2, ..Topology::for_test("upgrade") };
+    let site = Site::up(&topology, Config { has_witness: true, ..all_service_kinds(&topology, &["l2"]) })?;
+    let run = || {
+        let (clients, new) = (Clients::start(&site.cluster)?, site.copy_of_old()?);
+        site.install(&new)?;
+        let output = site.upgrade("n1", &[])?;
+        ensure!(output.contains("small share") && output.matches("is upgraded").count() == 3, "{output}");
+        site.ensure_all_run(&new)?;
+        let output = site.cluster.run_ok("n2", &["upgrade", "finish"])?;
+        ensure!(output.contains("the cluster version stays"), "{output}");
+        clients.ensure_unbroken()
+    };
+    with_logs(&site.cluster.lab, run())
+}
+
+#[test]
+fn single_node_returns_to_its_old_binary_and_keeps_its_connections() -> Result<()> {
+    let topology = Topology { nodes: 1, ..Topology::for_test("goback") };
+    let site = Site::up(&topology, all_service_kinds(&topology, &["ipip"]))?;
+    let run = || {
+        let clients = Clients::start(&site.cluster)?;
+        site.ensure_caught(&site.script("crashes", &site.old, CRASH)?, &[], "has crashed")?;
+        let status = output_text(&site.cluster.run("n1", &["status"])?);
+        ensure!(status.contains("upgrade-stopped: n1") && status.contains("0 of 1 done; stopped"), "{status}");
+        site.ensure_caught(&site.script("hangs", &site.old, HANG)?, &["--timeout", "1s"], "hangs")?;
+        guard_is_killed(&site)?;
+        upgrade_is_resumed_and_aborted(&site)?;
+        clients.ensure_unbroken()
+    };
+    with_logs(&site.cluster.lab, run())
+}
+
+/// The process manager then starts the installed binary, which was not kept.
+fn guard_is_killed(site: &Site) -> Result<()> {
+    site.install(&site.copy_of_old()?)?;
+    site.start("n1", &upgrade_with(&["--watch", "1h"]))?;
+    site.wait_for_step("n1", MemberStep::Serving)?;
+    site.cluster.lab.kill_agent("n1")?;
+    wait_until("the agent on trial has ended with its guard", || Ok(site.status("n1").is_err()))?;
+    site.cluster.lab.heal()?;
+    let status = site.wait_for_end("n1")?;
+    ensure!(status.failure.as_ref().is_some_and(|failure| failure.contains("was restarted")), "{status:?}");
+    site.ensure_runs("n1", &site.old)
+}
+
+fn upgrade_is_resumed_and_aborted(site: &Site) -> Result<()> {
+    site.start("n1", &["upgrade", "resume"])?;
+    site.wait_for_step("n1", MemberStep::Serving)?;
+    let refusal = site.cluster.run_err("n1", &["upgrade", "finish"])?;
+    ensure!(refusal.contains("an upgrade is running"), "{refusal}");
+    let output = site.cluster.run_ok("n1", &["upgrade", "abort"])?;
+    ensure!(output.contains("aborted: 0 of 1"), "{output}");
+    site.wait_for("n1", "the status has the abort", |status| status.state == UpgradeState::Aborted)?;
+    site.ensure_runs("n1", &site.old)
+}
