@@ -243,7 +243,8 @@ pub fn divert_randomly(tables: &mut MemoryTables, random: &mut Random) {
             home_pool: random.pick(&[own, other]),
             backup_pool: random.pick(&[0, other]),
             substitutes: std::array::from_fn(|_| random.pick(&backends)),
-            pad: 0,
+            canary_pool: random.pick(&[0, other]),
+            canary_share: random.pick(&[0, 5000, 10_000]),
         };
         diversions.extend(random.once_in(3).then_some((service, diversion)));
     }

@@ -130,7 +130,7 @@ pub(crate) static SERVICES: HashMap<ServiceKey, Service, 16384, NO_PREALLOC> = H
 #[btf_map]
 pub(crate) static PORT_RANGES: LpmTrie<[u32; 2], Service, 65536> = LpmTrie::new();
 
-/// Allowed clients: the service's id, followed by a prefix. The value is 1 for IPv6. Written by the agent.
+/// Clients of services and canaries: the list's number, followed by a prefix. The value is 1 for IPv6. Written by the agent.
 #[btf_map]
 pub(crate) static CLIENTS: LpmTrie<[u32; 5], u8, CLIENT_PREFIXES> = LpmTrie::new();
 

@@ -4,7 +4,7 @@ use aya_ebpf::programs::XdpContext;
 use redirector_ebpf::abi::program;
 use redirector_ebpf::packet::Frame;
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
-use redirector_ebpf::pipeline::{PacketContext, admission, detour, neighbour, path, redispatch, relay};
+use redirector_ebpf::pipeline::{PacketContext, admission, canary, detour, neighbour, path, redispatch, relay};
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::trace::switch;
 use redirector_ebpf::tables::{Tables, XdpInterface};
@@ -33,6 +33,13 @@ fn find_redispatch(ctx: &XdpContext) -> u64 {
     let Some(context) = maps::PACKET_CONTEXT.get_ptr(0) else { return 0 };
     // SAFETY: a per-CPU value that no other program uses.
     redispatch::find_redispatch(&MapTables::new(ctx), unsafe { &*context }).word()
+}
+
+/// Finds the pool for the current packet's flow. Not inlined, since it needs stack.
+#[inline(never)]
+fn find_pool(ctx: &XdpContext) -> u32 {
+    let Some(context) = maps::PACKET_CONTEXT.get(0) else { return 0 };
+    canary::find_pool(&MapTables::new(ctx), context).into()
 }
 
 /// Finds the node for a detour of the current packet. Not inlined, since it needs stack.
@@ -116,6 +123,11 @@ impl Subprograms for MapTables<'_> {
     #[inline(always)]
     fn find_redispatch(&self, _: &PacketContext) -> u64 {
         find_redispatch(self.ctx)
+    }
+
+    #[inline(always)]
+    fn find_pool(&self, _: &PacketContext) -> u16 {
+        find_pool(self.ctx) as u16
     }
 
     #[inline(always)]

@@ -117,9 +117,9 @@ impl Tables for MapTables<'_> {
     }
 
     #[inline(always)]
-    fn lists_client(&self, service: u16, client: &Address) -> bool {
+    fn lists_client(&self, list: u32, client: &Address) -> bool {
         let [a, b, c, d] = client.words;
-        maps::CLIENTS.get(&Key::new(160, [service.into(), a, b, c, d])).is_some()
+        maps::CLIENTS.get(&Key::new(160, [list, a, b, c, d])).is_some()
     }
 
     #[inline(always)]

@@ -32,16 +32,17 @@ pub fn entry_hash(service: &Service, key: &HashKey, tuple: &Tuple, v6: bool, has
     if service.hash_by == hash_by::FLOW { hash } else { FlowHash::of_parts(key, tuple, v6, service.hash_by) }
 }
 
-/// As [`find`], but the previous backend of a diverted service is that of its home pool.
+/// As [`find`], in the pool for new flows: the service's or its canary's. The previous backend of a diverted service is
+/// that of its home pool.
 ///
 /// # Errors
 /// [`Reason::TablesMissing`].
 #[inline(always)]
-pub fn find_with_home<T: Tables>(tables: &T, service: &Service, hash: FlowHash) -> StageResult<MaglevLookup> {
-    let mut lookup = find(tables, service, hash)?;
+pub fn find_with_home<T: Tables>(tables: &T, service: &Service, pool: u16, hash: FlowHash) -> StageResult<MaglevLookup> {
+    let mut lookup = find(tables, &Service { pool, ..*service }, hash)?;
     if service.is_diverted()
         && let Some(diversion) = tables.diversion(service.id)
-        && diversion.home_pool != service.pool
+        && diversion.home_pool != pool
         && let Ok(home) = find(tables, &Service { pool: diversion.home_pool, ..*service }, hash)
     {
         let previous = home.maglev_entry.previous_backend();

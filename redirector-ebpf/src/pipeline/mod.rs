@@ -4,6 +4,7 @@
 //! read a packet, and share everything behind that.
 
 pub mod admission;
+pub mod canary;
 mod context;
 mod decide;
 mod destination;

@@ -176,9 +176,10 @@ fn serve<T: Subprograms>(
     if target != 0 {
         return relay_packet(tables, node, service, context, target);
     }
+    let pool = tables.find_pool(context);
     let packet = &context.packet;
     let entry_hash = maglev::entry_hash(service, &node.hash_key, &packet.tuple, packet.v6, context.hash);
-    let lookup = maglev::find_with_home(tables, service, entry_hash)?;
+    let lookup = maglev::find_with_home(tables, service, pool, entry_hash)?;
     if lookup.needs_owner {
         context.slot = context.hash.slot(node.slot_mask);
         context.version = tables.slot(context.slot).ok_or(Reason::TablesMissing)?.version;

@@ -23,6 +23,8 @@ pub trait Subprograms: Tables {
     fn fallback_path(&self, paths: u64) -> u8;
     /// [`find_redispatch`](super::redispatch::find_redispatch), as a word.
     fn find_redispatch(&self, context: &PacketContext) -> u64;
+    /// [`find_pool`](super::canary::find_pool).
+    fn find_pool(&self, context: &PacketContext) -> u16;
     /// [`find_detour`](super::detour::find_detour).
     fn find_detour(&self, context: &PacketContext) -> u8;
     /// [`find_relay_target`](super::relay::find_relay_target).

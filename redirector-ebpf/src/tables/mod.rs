@@ -55,8 +55,9 @@ pub trait Tables {
     fn service(&self, key: &ServiceKey) -> Option<Service>;
     /// The service with the narrowest port range that contains `key.port`.
     fn service_range(&self, key: &ServiceKey) -> Option<Service>;
-    /// Whether a service lists a prefix with this client's address.
-    fn lists_client(&self, service: u16, client: &Address) -> bool;
+    /// Whether a list has a prefix with this client's address. `list` is a service's id, perhaps with
+    /// [`service::CANARY_CLIENTS`].
+    fn lists_client(&self, list: u32, client: &Address) -> bool;
     /// The source for replies from this port of a backend.
     fn nat_source(&self, key: &NatKey) -> Option<&NatSource>;
     /// The diversion of a service. It is valid if [`Service::is_diverted`].

@@ -119,8 +119,14 @@ impl Service {
 /// Number of a diversion's substitutes. A power of two.
 pub const SUBSTITUTES: usize = 16;
 
-/// A service whose flows are not all where its pool's Maglev table puts them. It has moved to another pool, its backup
-/// serves, or it avoids backends that the table still has. All its flows are tracked then.
+/// The share of a canary that gets all new flows.
+pub const WHOLE_SHARE: u16 = 10_000;
+
+/// Added to a service's id, it names the list of clients that its canary gets.
+pub const CANARY_CLIENTS: u32 = 1 << 16;
+
+/// A service whose flows are not all where its pool's Maglev table puts them. It has moved to another pool, has a canary,
+/// its backup serves, or it avoids backends that the table still has. All its flows are tracked then.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Diversion {
@@ -130,8 +136,10 @@ pub struct Diversion {
     pub home_pool: u16,
     /// Its backup; 0: none. Only TCP flows stay there when the backup stops serving.
     pub backup_pool: u16,
-    /// Zero.
-    pub pad: u32,
+    /// The pool of its [canary](crate::pipeline::canary); 0: none. It stays after the canary's end, for the open flows.
+    pub canary_pool: u16,
+    /// The share of new flows for that pool, of [`WHOLE_SHARE`].
+    pub canary_share: u16,
     /// Backends for a redispatch that finds none in the Maglev table; 0: none.
     pub substitutes: [u16; SUBSTITUTES],
 }

@@ -187,6 +187,7 @@ async fn run_checks(node: &mut Agent) {
     if !node.is_waiting() {
         node.audit();
         node.check_confirmation().await;
+        node.check_canaries().await;
         node.update_dns().await;
         if node.data_plane.check_routes().await {
             node.parts.mark(Part::Interfaces);

@@ -40,6 +40,7 @@ use backends::drain::BackendDrains;
 pub use backends::drain::DrainStatus;
 use backends::one_active::Voters;
 use change::active::ActiveConfig;
+use change::canary::LastAbort;
 pub use change::outcome::{Applied, ApplyError, summary};
 use change::preflight::ConfigAnswer;
 pub use change::preflight::LaggingNode;
@@ -89,6 +90,7 @@ struct Agent {
     cluster: Cluster,
     backends: BackendTracker,
     drains: BackendDrains,
+    last_abort: LastAbort,
     drops: DropWatch,
     dns: DnsWatch,
     replies: ReplyWatch,

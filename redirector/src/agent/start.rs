@@ -51,6 +51,7 @@ impl Agent {
             cluster,
             backends: BackendTracker::default(),
             drains: BackendDrains::default(),
+            last_abort: None,
             drops: DropWatch::default(),
             dns: DnsWatch::default(),
             replies: ReplyWatch::default(),

@@ -5,6 +5,7 @@
 
 mod availability;
 mod backup;
+mod canary;
 mod cluster;
 mod config;
 mod connect;
@@ -81,6 +82,9 @@ enum Command {
     Remove(set::Remove),
     /// Change the configuration in force in an editor.
     Edit(set::Edit),
+    /// Try another pool with some new flows of a service.
+    #[command(subcommand)]
+    Canary(canary::Canary),
     /// Show earlier versions of the configuration.
     History(history::History),
     /// Return to an earlier version of the configuration, as a new version.
@@ -165,6 +169,7 @@ pub fn main(arguments: Arguments) -> ExitCode {
         Command::Add(command) => command.run(),
         Command::Remove(command) => command.run(),
         Command::Edit(command) => set::edit(command),
+        Command::Canary(command) => command.run(),
         Command::History(command) => command.run(),
         Command::Rollback(command) => command.run(),
         Command::Witness(node) => cluster::witness(&node),

@@ -12,7 +12,7 @@ use super::upgrade;
 use crate::agent::diagnosis::PROBLEMS_PER_KIND;
 use crate::agent::logging::wants_colour;
 use crate::api::ClientError;
-use crate::api::view::{self, ClusterProblem, ProblemKind, StateCount, Summary};
+use crate::api::view::{self, Canary, CanarySide, ClusterProblem, ProblemKind, StateCount, Summary};
 use crate::dataplane::program::load;
 
 /// Lines of a small terminal, without those for the verdict and the prompt.
@@ -23,6 +23,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Width of the labels of the first lines.
 const LABEL: usize = 10;
+
+/// Most lines about canaries.
+const CANARIES_MAX: usize = 3;
 
 /// States that need no second look.
 const USUAL_STATES: [&str; 7] = ["up", "alive", "active", "standby", "held", "routed", "reached"];
@@ -91,12 +94,28 @@ impl Screen {
         if let Some(line) = upgrade::status_line(&summary.upgrade) {
             text += &wrap(&format!("{:LABEL$}", "upgrade"), &" ".repeat(LABEL), &line);
         }
+        text += &self.canaries(&summary.canaries);
         if problems.is_empty() {
             return format!("{text}\n{}\n", self.paint(GOOD, "all is well"));
         }
         let room = SCREEN_LINES.saturating_sub(text.lines().count());
         let each: String = problems.chunks(1).map(|one| self.block(one)).collect();
         text + &if self.is_wide || each.lines().count() <= room { each } else { self.by_kind(problems, room) }
+    }
+
+    /// Formats both sides of the first canaries, and counts the others.
+    fn canaries(self, canaries: &[Canary]) -> String {
+        let side = |CanarySide { pool, share, backends, healthy_backends, .. }: &CanarySide| {
+            format!("{share}% to {pool} ({healthy_backends}/{backends} healthy)")
+        };
+        let line = |text: &str| wrap(&format!("{:LABEL$}", "canary"), &" ".repeat(LABEL), text);
+        let shown = if self.is_wide || canaries.len() <= CANARIES_MAX { canaries.len() } else { CANARIES_MAX - 1 };
+        let lines = canaries[..shown].iter().map(|Canary { service, clients, stable, canary }| {
+            let clients = if clients.is_empty() { clients.concat() } else { format!("{} and ", list(clients, 1, clients.len())) };
+            line(&format!("{service}: {}, {clients}{}", side(stable), side(canary)))
+        });
+        let more = canaries.len() - shown;
+        lines.chain((more > 0).then(|| line(&format!("{more} more: see `redirector get canaries`")))).collect()
     }
 
     /// Formats the counts of one line, with as many names as fit. Objects in a usual state lose their names first.

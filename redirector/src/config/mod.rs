@@ -33,6 +33,7 @@ pub use diff::{Change, Kind, What, diff};
 pub use edit::{EditAction, EditError, ObjectEdit, ObjectKind};
 pub use known_pools::read_changes;
 pub use model::bfd::{BfdAuthKind, BfdConfig, BfdKey, KEY_MAX};
+pub use model::canary::{CanaryConfig, CanaryShare};
 pub use model::checks::{DownAction, PassiveCheckMode, PoolHealthConfig, ServiceCheckTiming};
 use model::decap;
 pub use model::decap::DecapConfig;

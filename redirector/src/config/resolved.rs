@@ -9,7 +9,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::parse::values;
-use super::{BackendConfig, BackendState, Config, Mode, PathConfig, PoolConfig, checked, validate};
+use super::{BackendConfig, BackendState, Config, Mode, PathConfig, PoolConfig, ServiceConfig, checked, validate};
 
 /// A host in a DNS answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -89,7 +89,11 @@ pub fn backends_of_records(
     records: &[DnsRecord],
 ) -> (Vec<BackendConfig>, Vec<String>) {
     // The other pools would only make each check slow.
-    let services = config.services.iter().filter(|service| service.pool == pool.name).cloned().collect();
+    let uses_pool = |service: &&ServiceConfig| {
+        service.pool == pool.name || service.canary.as_ref().is_some_and(|canary| canary.pool == pool.name)
+    };
+    let alone = |service: &ServiceConfig| ServiceConfig { pool: pool.name.clone(), canary: None, ..service.clone() };
+    let services = config.services.iter().filter(uses_pool).map(alone).collect();
     let mut site = Config { services, ..config.clone() };
     let (mut backends, mut rejections) = (BTreeMap::new(), Vec::new());
     for backend in records.iter().map(|record| record.backend(pool.mode)) {

@@ -3,6 +3,7 @@
 //! | cause | new flows go to |
 //! |---|---|
 //! | the service has got another pool | that pool |
+//! | it has a canary | the canary's pool, for some of them |
 //! | no backend of its pool serves it | the backup |
 //! | it is closed on some backends, while other services work there | the other backends |
 //! | a backend on another node is silent | the other backends |
@@ -79,7 +80,7 @@ impl Diversions {
             let home = committed.and_then(|home| desired.registry.id(kind::POOL, &home.pool)).map(|id| id as u16);
             let home_pool = home.filter(|home| desired.pools.contains_key(home)).unwrap_or(own);
             let choice = choose(desired, state, verdicts, closed, service, own);
-            let has_cause = choice.is_on_backup || !choice.substitutes.is_empty();
+            let has_cause = choice.is_on_backup || !choice.substitutes.is_empty() || desired.canaries.contains_key(&service);
             let is_committed = committed.is_some_and(|home| home.is_diverted);
             let (known, mut progress) = (desired.diversions.get(&service), before.remove(&service).unwrap_or_default());
             let awaits_commit = known.is_some() && !progress.is_committed;
@@ -189,18 +190,23 @@ pub(crate) fn read_present(maps: &Maps) -> Result<(DesiredTables, BTreeSet<u16>)
     Ok((present, on_backup))
 }
 
-/// Keeps the diversions of the tables `before` in new tables, and diverts the services that have another pool there.
+/// Keeps the diversions of the tables `before` in new tables, and diverts the services that have another pool there,
+/// or a canary.
 pub(crate) fn carry_over(desired: &mut DesiredTables, before: &DesiredTables, on_backup: &BTreeSet<u16>, now_ns: u64) {
     let mut diversions = BTreeMap::new();
     for (&service, &own) in &desired.service_pools {
         let home_pool = before.home_pool(service).filter(|home| desired.pools.contains_key(home)).unwrap_or(own);
         let known = before.diversions.get(&service).copied();
         let mut diversion = Diversion { home_pool, ..known.unwrap_or_default() };
-        if home_pool != own && before.service_pools.get(&service) == Some(&home_pool) {
+        let canary = desired.canaries.get(&service).copied();
+        let is_new_canary = canary.is_some_and(|(pool, _)| pool != diversion.canary_pool);
+        let former = Some(diversion.canary_pool).filter(|pool| *pool != own && desired.pools.contains_key(pool));
+        (diversion.canary_pool, diversion.canary_share) = canary.unwrap_or((former.unwrap_or(0), 0));
+        if is_new_canary || home_pool != own && before.service_pools.get(&service) == Some(&home_pool) {
             let time = desired.pools.get(&home_pool).map_or(Duration::ZERO, |home| home.udp_settle);
             diversion.migrating_until = now_ns + time.as_nanos() as u64;
         }
-        if known.is_some() || home_pool != own {
+        if known.is_some() || home_pool != own || canary.is_some() {
             diversions.insert(service, diversion);
         }
     }

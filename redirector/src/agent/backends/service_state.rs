@@ -29,6 +29,21 @@ impl BackendTracker {
         self.revision += 1;
     }
 
+    /// Returns the name of a service whose canary fails its checks, and of the backend or pool that does.
+    pub(crate) fn failed_canary<'a>(&self, desired: &'a DesiredTables) -> Option<(&'a str, &'a str)> {
+        desired.canaries.iter().find_map(|(&service, &(pool, _))| {
+            let name = desired.registry.name(kind::POOL, pool.into())?;
+            let failed = desired.pools.get(&pool)?.members.iter().find_map(|member| {
+                let backend = desired.registry.name(kind::BACKEND, member.id.into())?;
+                let (_, short) = backend.split_once('/')?;
+                let is_out = self.out.get(name).is_some_and(|out| out.contains(short));
+                (is_out || self.findings.closed.contains(&(service, member.id))).then_some(backend)
+            });
+            let failed = failed.or(self.panics.contains_key(name).then_some(name))?;
+            Some((desired.registry.name(kind::SERVICE, service.into())?, failed))
+        })
+    }
+
     fn is_served(&self, desired: &DesiredTables, service: u16, pool: u16) -> bool {
         // No packet takes a detour in panic mode, or before there is a cluster.
         let has_detours = || {

@@ -1,6 +1,7 @@
 //! Changes of the configuration: from the operator's request to the version in force.
 
 pub(crate) mod active;
+pub(super) mod canary;
 pub(crate) mod confirm;
 #[cfg(test)]
 mod golden;

@@ -90,8 +90,8 @@ pub(super) fn removals(now: &Config, next: &Config) -> Vec<String> {
 pub(super) fn lost_pools(now: &DesiredTables, next: &Config) -> Vec<String> {
     let pools: HashSet<&str> = next.pools.iter().map(|pool| pool.name.as_str()).collect();
     let warning = |service: &String| {
-        let home = now.home_pool(now.registry.id(kind::SERVICE, service)? as u16)?;
-        let pool = now.registry.name(kind::POOL, home.into()).filter(|pool| !pools.contains(pool))?;
+        let used = now.pools_with_flows(now.registry.id(kind::SERVICE, service)? as u16);
+        let pool = used.filter_map(|pool| now.registry.name(kind::POOL, pool.into())).find(|it| !pools.contains(it))?;
         Some(format!(
             "open connections of service {service} in pool {pool} may end: keep the pool until they are closed"
         ))

@@ -373,6 +373,8 @@ pub(in crate::agent) fn services_of_node(config: &Config, cluster: &Cluster, nod
 /// Returns the services whose pools have one of these backends.
 fn services_of_backends(config: &Config, backends: &[String]) -> Vec<String> {
     let pools: HashSet<&str> = backends.iter().filter_map(|backend| Some(backend.split_once('/')?.0)).collect();
-    let touched = config.services.iter().filter(|service| pools.contains(service.pool.as_str()));
+    let touched = config.services.iter().filter(|service| {
+        pools.contains(service.pool.as_str()) || service.canary.as_ref().is_some_and(|it| pools.contains(&*it.pool))
+    });
     touched.map(|service| service.name.clone()).collect()
 }

@@ -120,6 +120,7 @@ impl Collector for Views {
         cluster::failovers(out, self.failovers.as_ref())?;
         traffic::packets(out, self.stats.as_ref())?;
         traffic::services(out, &self.services)?;
+        traffic::canaries(out, self.summary.as_ref().map_or(&[], |summary| &summary.canaries))?;
         traffic::vips(out, &self.vips)?;
         traffic::pools(out, &self.backends)?;
         if self.options.omit != Some(Omit::Backends) {

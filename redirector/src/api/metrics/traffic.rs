@@ -6,7 +6,7 @@ use std::fmt;
 use redirector_ebpf::reason::{Reason, XdpAction};
 
 use super::encoder::{Encoder, from_ms, from_percent, from_us, word};
-use crate::api::view::{Backend, Path, Service, Stats, Vip};
+use crate::api::view::{Backend, Canary, Path, Service, Stats, Vip};
 use crate::dataplane::maps::is_loss;
 
 pub(super) fn packets(out: &mut Encoder, stats: Option<&Stats>) -> fmt::Result {
@@ -53,6 +53,18 @@ pub(super) fn services(out: &mut Encoder, services: &[Service]) -> fmt::Result {
     t.gauge("service_diverted", "Whether its flows are tracked for now.", |row| row.is_diverted)?;
     t.counter("service_packets", "Packets of a service.", |row| row.packets)?;
     t.counter("service_bytes", "Bytes of a service.", |row| row.bytes)
+}
+
+pub(super) fn canaries(out: &mut Encoder, canaries: &[Canary]) -> fmt::Result {
+    let sides = canaries.iter().flat_map(|one| one.sides().map(|(name, side)| (&one.service, name, side)));
+    let mut t = out.table(sides, ["service", "side", "pool"], |(service, name, side)| {
+        [service.clone(), name.to_owned(), side.pool.clone()]
+    });
+    t.gauge("canary_share_ratio", "A side's configured share of new flows.", |(.., side)| from_percent(side.share))?;
+    t.gauge("canary_healthy_backends", "Its backends that pass their checks.", |(.., side)| side.healthy_backends)?;
+    t.gauge("canary_flows", "Tracked flows of its pool at the last scan.", |(.., side)| side.flows)?;
+    t.counter("canary_packets", "Packets sent to its pool.", |(.., side)| side.packets)?;
+    t.counter("canary_bytes", "Bytes sent to its pool.", |(.., side)| side.bytes)
 }
 
 pub(super) fn vips(out: &mut Encoder, vips: &[Vip]) -> fmt::Result {

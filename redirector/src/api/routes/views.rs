@@ -27,6 +27,7 @@ pub(super) fn readable() -> Routes {
         .routes(routes!(nodes))
         .routes(routes!(services))
         .routes(routes!(backends))
+        .routes(routes!(canaries))
         .routes(routes!(drains))
         .routes(routes!(paths))
         .routes(routes!(owners))
@@ -79,6 +80,12 @@ async fn services(node: Node) -> Outcome {
 #[utoipa::path(get, path = "/v1/backends", tag = "read", responses((status = OK, body = Vec<view::Backend>)))]
 async fn backends(node: Node) -> Outcome {
     serve(node, view::backends).await
+}
+
+/// Show both sides of each canary.
+#[utoipa::path(get, path = "/v1/canaries", tag = "read", responses((status = OK, body = Vec<view::Canary>)))]
+async fn canaries(node: Node) -> Outcome {
+    serve(node, view::canaries).await
 }
 
 /// Show draining backends.

@@ -3,6 +3,7 @@
 
 mod availability;
 mod backends;
+mod canaries;
 mod drains;
 mod events;
 mod floating;
@@ -30,6 +31,8 @@ use aya::maps::MapError;
 pub use backends::Backend;
 pub(super) use backends::backend_statuses;
 pub(crate) use backends::backends;
+pub(crate) use canaries::canaries;
+pub use canaries::{Canary, CanaryRule, CanarySide};
 pub use drains::Drain;
 pub(crate) use drains::drains;
 pub use events::Event;

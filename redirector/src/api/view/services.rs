@@ -6,6 +6,7 @@ use redirector_ebpf::tables::{Service as MapService, ServiceKey};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::canaries::{self, CanaryRule};
 use super::names::{class, protocol};
 use super::{LocalMaps, Source, all, sum};
 use crate::api::{Answer, Problem, Status};
@@ -25,6 +26,8 @@ pub struct Service {
     pub priority: String,
     pub stateful: bool,
     pub pool: String,
+    /// Which of its new flows go to another pool.
+    pub canary: Option<CanaryRule>,
     /// Whether the pool is in panic mode: too few of its backends are healthy, so all are used.
     pub is_panic_mode: bool,
     /// Whether its flows are tracked for now, since some are not where the pool's table puts them.
@@ -66,6 +69,7 @@ pub(crate) fn services(source: &dyn Source) -> Result<Vec<Service>, Problem> {
             stateful: service.is_stateful(),
             is_diverted: service.is_diverted(),
             pool: local.names.pool(service.pool),
+            canary: canaries::rule(&local, &service)?,
             is_panic_mode: pool.is_panic_mode != 0,
             packets: traffic.packets,
             bytes: traffic.bytes,

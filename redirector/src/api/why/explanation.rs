@@ -10,11 +10,11 @@ use redirector_ebpf::packet::protocol;
 use redirector_ebpf::pipeline::admission::{self, is_shed};
 use redirector_ebpf::pipeline::old_flow::{self, OldFlow, PacketOf};
 use redirector_ebpf::pipeline::path::SelectedPath;
-use redirector_ebpf::pipeline::{self, PacketContext, maglev, owner, path};
+use redirector_ebpf::pipeline::{self, PacketContext, canary, maglev, owner, path};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::kind as carriage;
-use redirector_ebpf::tables::service::option;
+use redirector_ebpf::tables::service::{CANARY_CLIENTS, option};
 use redirector_ebpf::tables::{Backend, BackendState, DenyReason, Path, Slot, Tables};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -23,6 +23,7 @@ use super::query::Query;
 use crate::agent::{BackendStatus, PathStatus};
 use crate::api::view::DeniedPackets;
 use crate::api::view::names::{self, Names, class, mac, mode, state};
+use crate::config::CanaryShare;
 use crate::dataplane::maps::address::ip;
 use crate::dataplane::maps::in_memory::MemoryTables;
 use crate::health::backend::path_state::PathState as Health;
@@ -48,6 +49,7 @@ pub struct Explanation {
     /// The packet's DSCP.
     pub dscp: u8,
     pub stateful: Option<bool>,
+    /// The pool that gets the flow if it is new: the service's, or its canary's.
     pub pool: Option<String>,
     pub maglev_entry: Option<MaglevRow>,
     pub slot: u32,
@@ -139,8 +141,9 @@ impl Explanation {
         let service = context.service;
         let entry_hash = service
             .map_or(hash, |service| maglev::entry_hash(&service, &node.hash_key, &query.tuple(), query.v6(), hash));
-        let lookup = service.and_then(|service| maglev::find_with_home(tables, &service, entry_hash).ok());
-        let rows = service.and_then(|service| tables.pool(service.pool)).map_or(0, |pool| pool.maglev_entries);
+        let pool = canary::find_pool(tables, &context);
+        let lookup = service.and_then(|service| maglev::find_with_home(tables, &service, pool, entry_hash).ok());
+        let rows = tables.pool(pool).map_or(0, |pool| pool.maglev_entries);
         let is_forwarded = matches!(verdict.reason, Reason::Forwarded | Reason::ForwardedFinal)
             || context.owner != 0 && context.owner != node.id;
         let backend = match (context.backend, lookup) {
@@ -176,7 +179,7 @@ impl Explanation {
             service_priority: service.map(|service| class(service.class).to_owned()),
             dscp: query.dscp,
             stateful: service.map(|service| service.is_stateful()),
-            pool: service.map(|service| names.pool(service.pool)),
+            pool: service.map(|_| names.pool(pool)),
             maglev_entry: lookup.map(|lookup| MaglevRow {
                 index: entry_hash.maglev_index(rows),
                 backend: names.backend_if(lookup.maglev_entry.backend()),
@@ -214,6 +217,7 @@ impl Explanation {
             notes: Vec::new(),
         };
         explanation.notes = notes(tables, &explanation, is_forwarded);
+        explanation.notes.extend(canary_note(tables, names, &context, pool));
         if let Some(path) = path.filter(|path| path.kind == carriage::NAT) {
             let port = if path.remote_port == 0 { query.destination.port() } else { u16::from_be(path.remote_port) };
             let backend = SocketAddr::new(ip(&path.remote, path.outer_v6 != 0), port);
@@ -263,6 +267,20 @@ impl Explanation {
         }
         self.notes.append(&mut notes);
     }
+}
+
+/// Says on which side of its service's canary a new flow is. `pool` gets it.
+fn canary_note(tables: &MemoryTables, names: &Names, context: &PacketContext, pool: u16) -> Option<String> {
+    let service = context.service.filter(|service| service.is_diverted())?;
+    let diversion = tables.diversion(service.id)?;
+    let (canary, share) = (names.pool(diversion.canary_pool), CanaryShare(diversion.canary_share));
+    if pool == service.pool {
+        return (share.0 != 0).then(|| format!("the canary {canary} gets {share} of the new flows, but not this one"));
+    }
+    Some(match tables.lists_client(u32::from(service.id) | CANARY_CLIENTS, &context.packet.tuple.src) {
+        true => format!("the canary {canary} gets all new flows of this client"),
+        false => format!("the canary {canary} gets {share} of the new flows, and this is one of them"),
+    })
 }
 
 /// Returns whether an unknown TCP flow that is older than the pool's last change is reset.

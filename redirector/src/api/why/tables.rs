@@ -34,14 +34,15 @@ pub(super) fn read(maps: &Maps, names: &Names, query: &Query) -> Result<MemoryTa
     let packet = Packet { v6: query.v6(), tuple: query.tuple(), ..Packet::default() };
     let vip = service::find_vip(&tables, &packet).ok();
     let Some(service) = vip.and_then(|vip| service::find(&tables, &vip, &packet)) else { return Ok(tables) };
-    if service.has(option::RESTRICTED) {
+    let diversion = maps.diversions.get(&u32::from(service.id), 0).map_err(reading("DIVERSIONS"))?;
+    if service.has(option::RESTRICTED) || diversion.canary_pool != 0 {
         let clients = maps.clients.iter().map(|entry| entry.map(|(key, v6)| ((key.prefix_len(), key.data()), v6)));
         tables.desired.clients = clients.collect::<Result<_, _>>().map_err(reading("CLIENTS"))?;
     }
-    let diversion = maps.diversions.get(&u32::from(service.id), 0).map_err(reading("DIVERSIONS"))?;
     tables.desired.diversions.insert(service.id, diversion);
-    let pools = [service.pool, diversion.home_pool];
-    for id in pools {
+    let mut pools = vec![service.pool, diversion.home_pool];
+    pools.extend((diversion.canary_pool != 0).then_some(diversion.canary_pool));
+    for &id in &pools {
         let pool = maps.pools.get(&u32::from(id), 0).map_err(reading("POOLS"))?;
         tables.tables.insert(pool.table, maps.maglev_entries(&pool)?);
         tables.pools.insert(id, pool);

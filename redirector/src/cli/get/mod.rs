@@ -3,6 +3,7 @@
 mod backends;
 mod bfd;
 mod breakers;
+mod canaries;
 mod drains;
 mod flows;
 mod health;
@@ -39,6 +40,8 @@ pub(super) enum Get {
     Services(Plain),
     /// Show backends, their share of new flows and their state.
     Backends(Plain),
+    /// Show both sides of each canary: pool, share, health and traffic.
+    Canaries(Plain),
     /// Show draining backends: how many flows are left, and for how long.
     Drains(Plain),
     /// Show paths to backends, in order of rank.
@@ -78,6 +81,7 @@ impl Get {
             Self::Nodes(Plain { target, output }) => nodes::show(&target, output),
             Self::Services(Plain { target, output }) => output.list(target.view("/v1/services", view::services)?),
             Self::Backends(Plain { target, output }) => output.list(target.view("/v1/backends", view::backends)?),
+            Self::Canaries(Plain { target, output }) => canaries::show(&target, output),
             Self::Drains(Plain { target, output }) => output.list(target.view("/v1/drains", view::drains)?),
             Self::Paths(Plain { target, output }) => output.list(target.view("/v1/paths", view::paths)?),
             Self::Vips(Plain { target, output }) => output.list(target.view("/v1/vips", view::vips)?),

@@ -15,6 +15,7 @@ use redirector_ebpf::tables::flow::WAYS;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::alive;
 use redirector_ebpf::tables::service_cache::ServiceCacheEntry;
+use redirector_ebpf::tables::service::CANARY_CLIENTS;
 use redirector_ebpf::tables::{
     AliveNodes, Backend, BackendState, Diversion, ForwardedBy, FragmentKey, LocalNode, MaglevEntry, NeighbourKey, Path,
     Pool, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
@@ -26,6 +27,7 @@ use super::{liveness, paths};
 use crate::api::view::names::{Names, class, echo, mac, mode, protocol, state, unmatched};
 use crate::api::view::{ranges, vip_lines};
 use crate::cli::target::Target;
+use crate::config::CanaryShare;
 use crate::dataplane::bpf::batch::read_array;
 use crate::dataplane::desired::ids::word;
 use crate::dataplane::flows::Flow;
@@ -106,9 +108,10 @@ impl Decoder {
                     .map(|(key, bits, line)| entry(self.service_key(&key, bits), self.service(&line))),
             ),
             "CLIENTS" => hash("CLIENTS", maps.clients.iter(), |key, v6| {
-                let ([service, words @ ..], length) = (key.data(), key.prefix_len().saturating_sub(u32::BITS));
+                let ([list, words @ ..], length) = (key.data(), key.prefix_len().saturating_sub(u32::BITS));
                 let prefix = format!("{}/{length}", ip(&Address { words }, v6 != 0));
-                entry(prefix, json!({"service": names.service(service as u16)}))
+                let field = if list & CANARY_CLIENTS == 0 { "service" } else { "canary_of" };
+                entry(prefix, json!({field: names.service(list as u16)}))
             })?,
             "NAT_SOURCES" => hash("NAT_SOURCES", maps.nat_sources.iter(), |key, source| {
                 let socket = |address, port| SocketAddr::new(ip(address, key.v6 != 0), u16::from_be(port));
@@ -119,7 +122,12 @@ impl Decoder {
             "DIVERSIONS" => array("DIVERSIONS", maps.diversions.iter(), |index, row: Diversion| {
                 let substitutes: Vec<_> = row.substitutes.into_iter().filter_map(|id| names.backend_if(id)).collect();
                 let (service, home) = (names.service(index as u16), names.pool(row.home_pool));
-                (row.home_pool != 0).then(|| json!({"service": service, "home_pool": home, "substitutes": substitutes}))
+                let canary = (row.canary_pool != 0).then(|| names.pool(row.canary_pool));
+                let row_json = json!({
+                    "service": service, "home_pool": home, "substitutes": substitutes,
+                    "canary_pool": canary, "canary_share": CanaryShare(row.canary_share),
+                });
+                (row.home_pool != 0).then_some(row_json)
             })?,
             "POOLS" => array("POOLS", maps.pools.iter(), |index, pool: Pool| {
                 let name = names.pool(index as u16);

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::text_form;
 use crate::config::parse::values;
-use crate::config::{Config, PoolHealthConfig, Prefix, ProbeConfig};
+use crate::config::{CanaryConfig, Config, PoolHealthConfig, Prefix, ProbeConfig};
 
 /// A virtual address, or a prefix of virtual addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -117,6 +117,9 @@ pub struct ServiceConfig {
     pub clients: Vec<Prefix>,
     /// Name of the pool.
     pub pool: String,
+    /// Another pool that gets some of its new flows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub canary: Option<CanaryConfig>,
 }
 
 /// The parts of a flow by which a service chooses a backend. Flows that are equal in these parts reach the same one, also

@@ -13,7 +13,7 @@ use redirector_ebpf::abi::BACKENDS_MAX;
 use super::reader::{Item, Reader};
 use super::values::InvalidValue;
 use super::{listener, values, vips};
-use crate::config::model::{bfd, checks, decap, hook, host, probe};
+use crate::config::model::{bfd, canary, checks, decap, hook, host, probe};
 use crate::config::*;
 
 /// Placeholder for an address that could not be read.
@@ -385,6 +385,7 @@ fn service(mut r: Reader<'_>) -> ServiceConfig {
         client_prefix: client_prefix.unwrap_or(*CLIENT_PREFIXES.end()),
         clients: clients(&mut r),
         pool: r.must("pool", pool, String::new(), "add the name of a [[pool]]"),
+        canary: r.table("canary").map(canary::canary),
     };
     r.done();
     service

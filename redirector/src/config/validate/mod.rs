@@ -1,6 +1,7 @@
 //! Checks that concern more than one table.
 
 mod addresses;
+mod canary;
 pub(crate) mod detection_time;
 mod floating;
 mod nat;
@@ -37,6 +38,7 @@ pub(super) fn check(config: &Config, notes: &DiagnosticCollector) {
     ingress(config, notes);
     floating::check(config, notes);
     services(config, notes);
+    canary::check(config, notes);
     nat::check(config, notes);
     let backups: HashMap<&str, bool> =
         config.pools.iter().map(|pool| (pool.name.as_str(), pool.backup.is_some())).collect();

@@ -26,7 +26,8 @@ pub(super) fn check(config: &Config, notes: &DiagnosticCollector) {
     for (index, service) in config.services.iter().enumerate() {
         let Some(&own) = pools.get(service.pool.as_str()) else { continue };
         let backup = own.backup.as_deref().and_then(|name| pools.get(name)).copied();
-        let mut translated = [own].into_iter().chain(backup).filter(|pool| pool.mode == Mode::Nat);
+        let canary = service.canary.as_ref().and_then(|canary| pools.get(canary.pool.as_str())).copied();
+        let mut translated = [own].into_iter().chain(backup).chain(canary).filter(|pool| pool.mode == Mode::Nat);
         if let Some((message, fix)) = translated.find_map(|pool| problem(service, pool, &mut used)) {
             notes.report(&format!("service[{index}].pool"), message, fix);
         }

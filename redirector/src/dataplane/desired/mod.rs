@@ -151,10 +151,12 @@ pub struct DesiredTables {
     pub service_pools: HashMap<u16, u16>,
     /// By service id.
     pub diversions: BTreeMap<u16, Diversion>,
+    /// Pool and share of each configured canary, by service id.
+    pub canaries: BTreeMap<u16, (u16, u16)>,
     pub services: HashMap<ServiceKey, Service>,
     /// By key and prefix length, of 64 bits.
     pub ranges: HashMap<(ServiceKey, u32), Service>,
-    /// By prefix length, and the service's id with the address. The value is 1 for IPv6.
+    /// By prefix length, and the list's number with the address. The value is 1 for IPv6.
     pub clients: HashMap<(u32, [u32; 5]), u8>,
     pub nat_sources: HashMap<NatKey, NatSource>,
     pub pools: DesiredPools,

@@ -54,7 +54,9 @@ impl DesiredTables {
             let Some(id) = registry.id(named::SERVICE, &service.name).map(|id| id as u16) else { continue };
             let own = self.service_pools.get(&id).copied();
             let backup = own.and_then(|own| self.backups.get(&own).copied());
-            if [own, backup, before.home_pool(id)].iter().flatten().any(|pool| pools.contains(pool))
+            let canary = self.canaries.get(&id).map(|(pool, _)| *pool);
+            let mut used = [own, backup, canary].into_iter().flatten().chain(before.pools_with_flows(id));
+            if used.any(|pool| pools.contains(&pool))
                 && let Some(vip) = self.vips.get_mut(&service.vip)
             {
                 vip.is_local = 1;

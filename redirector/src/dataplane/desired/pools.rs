@@ -140,8 +140,8 @@ impl DesiredTables {
         for service in &config.services {
             let id = self.registry.assign(named::SERVICE, &service.name, config.map_sizes.services)? as u16;
             // A pool that the service has left still has its flows, and needs some service for its checks.
-            if let Some(home) = before.home_pool(id).and_then(|home| before.registry.name(named::POOL, home.into())) {
-                services.entry(home).or_insert_with(|| vec![service]);
+            for pool in before.pools_with_flows(id).filter_map(|pool| before.registry.name(named::POOL, pool.into())) {
+                services.entry(pool).or_insert_with(|| vec![service]);
             }
         }
         let (mut pools, mut computed) = (BTreeMap::new(), HashMap::new());

@@ -11,7 +11,7 @@ use crate::config::{Config, PoolConfig, ProbeTarget, Protocol, ServiceConfig};
 use crate::dataplane::desired::checks::{ProbedVip, Target, VipPath};
 use crate::dataplane::maps::address::ip;
 
-/// The services that the backends of each pool must serve, also as a backup, by the pool's name.
+/// The services that the backends of each pool must serve, also as a backup or a canary, by the pool's name.
 pub(super) type PoolServices<'a> = HashMap<&'a str, Vec<&'a ServiceConfig>>;
 
 /// Returns the services of all pools.
@@ -23,6 +23,9 @@ pub(super) fn services_by_pool(config: &Config) -> PoolServices<'_> {
         services.entry(&service.pool).or_default().push(service);
         if let Some(backup) = backups.get(service.pool.as_str()) {
             services.entry(backup).or_default().push(service);
+        }
+        if let Some(canary) = &service.canary {
+            services.entry(&canary.pool).or_default().push(service);
         }
     }
     services

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use redirector_ebpf::flow_hash::hash_by;
 use redirector_ebpf::tables::names::kind as named;
-use redirector_ebpf::tables::service::{echo, option, tracking, unmatched};
+use redirector_ebpf::tables::service::{CANARY_CLIENTS, echo, option, tracking, unmatched};
 use redirector_ebpf::tables::{Diversion, Service, ServiceKey, Vip};
 
 use super::{CompileError, DesiredTables, Links, protocol_number};
@@ -45,6 +45,12 @@ impl DesiredTables {
             Some(diversion) => Some(diversion.home_pool),
             None => self.service_pools.get(&service).copied(),
         }
+    }
+
+    /// Returns the pools that may have open flows of a service: its home pool, and that of its last canary.
+    pub fn pools_with_flows(&self, service: u16) -> impl Iterator<Item = u16> {
+        let canary = self.diversions.get(&service).map(|diversion| diversion.canary_pool).filter(|pool| *pool != 0);
+        self.home_pool(service).into_iter().chain(canary)
     }
 
     /// Returns by which parts of a flow each service chooses backends, if not by all.
@@ -107,13 +113,13 @@ impl DesiredTables {
                 pad: 0,
                 port: port.to_be(),
             };
-            self.clients.extend(service.clients.iter().map(|prefix| {
-                let [a, b, c, d] = address(prefix.address()).words;
-                (
-                    (u32::BITS + u32::from(prefix.length()), [id.into(), a, b, c, d]),
-                    u8::from(prefix.address().is_ipv6()),
-                )
-            }));
+            self.list_clients(id.into(), &service.clients);
+            if let Some(canary) = &service.canary
+                && let Some(pool) = self.registry.id(named::POOL, &canary.pool)
+            {
+                self.canaries.insert(id, (pool as u16, canary.share.0));
+                self.list_clients(u32::from(id) | CANARY_CLIENTS, &canary.clients);
+            }
             self.service_pools.insert(id, service_entry.pool);
             if matches!(service.protocol, Protocol::Icmp) {
                 self.services.insert(key(0), service_entry);
@@ -130,6 +136,13 @@ impl DesiredTables {
             }
         }
         Ok(())
+    }
+
+    fn list_clients(&mut self, list: u32, clients: &[Prefix]) {
+        self.clients.extend(clients.iter().map(|prefix| {
+            let [a, b, c, d] = address(prefix.address()).words;
+            ((u32::BITS + u32::from(prefix.length()), [list, a, b, c, d]), u8::from(prefix.address().is_ipv6()))
+        }));
     }
 }
 

@@ -13,7 +13,7 @@ use peers::Reports;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Backend, Node, Service, Source, Vip, backends, nodes, services, vips, while_asking};
+use super::{Backend, Canary, Node, Service, Source, Vip, backends, canaries, nodes, services, vips, while_asking};
 use crate::agent::PeerAnswer;
 use crate::agent::diagnosis::{ClusterProblem, Findings, Heard, PeerFault, ProblemKind, keep_first};
 use crate::agent::upgrade::UpgradeStatus;
@@ -51,6 +51,8 @@ pub struct Summary {
     pub nodes: Vec<StateCount>,
     /// Backends, by the states of `get backends`.
     pub backends: Vec<StateCount>,
+    /// The services that have a canary.
+    pub canaries: Vec<Canary>,
     /// The problems that any node sees, causes before their effects. At most 100 of each kind.
     pub problems: Vec<ClusterProblem>,
 }
@@ -139,6 +141,7 @@ pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
         vips: count(vips.iter().map(|vip| vip_state(vip, &holders))),
         nodes: count(nodes.iter().map(|node| (node_state(node), node.name.clone()))),
         backends: count(backends.iter().map(|one| (backend_state(one), format!("{}/{}", one.pool, one.name)))),
+        canaries: canaries::join(&services, &backends),
         problems: join(&reports, unanswered, effects),
     };
     Ok(Survey { summary, nodes, services, vips, backends })

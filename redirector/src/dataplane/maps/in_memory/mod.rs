@@ -15,7 +15,7 @@ use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::packet::{Address, Frame, Packet, Tuple};
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
 use redirector_ebpf::pipeline::{
-    PacketContext, admission, detour, nat, neighbour, path, redispatch, relay, transmit_packet,
+    PacketContext, admission, canary, detour, nat, neighbour, path, redispatch, relay, transmit_packet,
 };
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, WAYS};
@@ -206,10 +206,10 @@ impl Tables for MemoryTables {
         (48..=64).rev().find_map(|bits| self.desired.ranges.get(&(masked(bits), bits)).copied())
     }
 
-    fn lists_client(&self, service: u16, client: &Address) -> bool {
+    fn lists_client(&self, list: u32, client: &Address) -> bool {
         let bits = |words: &[u32]| words.iter().fold(0, |bits, word| bits << 32 | u128::from(u32::from_be(*word)));
         self.desired.clients.keys().any(|(length, [id, prefix @ ..])| {
-            *id == u32::from(service) && (bits(prefix) ^ bits(&client.words)).leading_zeros() + u32::BITS >= *length
+            *id == list && (bits(prefix) ^ bits(&client.words)).leading_zeros() + u32::BITS >= *length
         })
     }
 
@@ -395,6 +395,10 @@ impl Subprograms for MemoryTables {
 
     fn find_relay_target(&self, context: &PacketContext) -> u32 {
         relay::find_relay_target(self, context)
+    }
+
+    fn find_pool(&self, context: &PacketContext) -> u16 {
+        canary::find_pool(self, context)
     }
 
     fn find_detour(&self, context: &PacketContext) -> u8 {

@@ -1,0 +1,33 @@
+//! Canaries: some new flows of a diverted service go to another pool.
+//!
+//! The hash that selects the Maglev entry also selects the side, by bits of its own. So all nodes agree, a client that
+//! sticks to a backend sticks to a side, and a greater share keeps the flows of a smaller one.
+
+use super::context::PacketContext;
+use super::maglev;
+use crate::tables::service::{CANARY_CLIENTS, WHOLE_SHARE};
+use crate::tables::{BackendState, Service, Tables};
+
+/// Returns the pool that gets the packet's flow if it is new.
+#[inline(always)]
+pub fn find_pool<T: Tables>(tables: &T, context: &PacketContext) -> u16 {
+    match &context.service {
+        Some(service) if service.is_diverted() => canary_pool(tables, service, context).unwrap_or(service.pool),
+        Some(service) => service.pool,
+        None => 0,
+    }
+}
+
+#[inline(always)]
+fn canary_pool<T: Tables>(tables: &T, service: &Service, context: &PacketContext) -> Option<u16> {
+    let diversion = tables.diversion(service.id).filter(|diversion| diversion.canary_pool != 0)?;
+    let (pool, packet) = (diversion.canary_pool, &context.packet);
+    let hash = maglev::entry_hash(service, &tables.node()?.hash_key, &packet.tuple, packet.v6, context.hash);
+    let is_in_share = (u32::from(hash.entropy()) * u32::from(WHOLE_SHARE)) >> 16 < u32::from(diversion.canary_share);
+    if !is_in_share && !tables.lists_client(u32::from(service.id) | CANARY_CLIENTS, &packet.tuple.src) {
+        return None;
+    }
+    // Until a failed canary is aborted, the service's own pool serves instead.
+    let id = maglev::find(tables, &Service { pool, ..*service }, hash).ok()?.maglev_entry.backend();
+    (id != 0 && tables.backend(id)?.state == BackendState::Active as u32).then_some(pool)
+}

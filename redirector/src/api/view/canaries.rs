@@ -1,0 +1,119 @@
+//! Canaries, each with both its sides.
+
+use redirector_ebpf::packet::Address;
+use redirector_ebpf::tables::Service as MapService;
+use redirector_ebpf::tables::service::{CANARY_CLIENTS, WHOLE_SHARE};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::{Backend, LocalMaps, Service, Source, all, backends, services};
+use crate::api::Problem;
+use crate::config::{CanaryShare, Prefix};
+use crate::dataplane::maps::address::ip;
+use crate::dataplane::maps::{MapsError, read};
+
+/// The states in which a backend passes its checks, and gets new flows.
+const HEALTHY_STATES: [&str; 3] = ["alive", "slow-start", "unwatched"];
+
+/// Which new flows of a service go to another pool.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct CanaryRule {
+    /// Name of that pool.
+    pub pool: String,
+    /// Its share of the new flows, in hundredths of a per cent.
+    pub share_parts: u16,
+    /// Prefixes of the clients whose new flows it gets besides that share.
+    pub clients: Vec<String>,
+}
+
+/// A service with a canary.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Canary {
+    /// Name of the service.
+    pub service: String,
+    /// Prefixes of the clients whose new flows all go to the canary.
+    pub clients: Vec<String>,
+    /// The service's own pool.
+    pub stable: CanarySide,
+    /// The pool on trial.
+    pub canary: CanarySide,
+}
+
+/// One of the two pools. Its counts are this node's, and include the other services of the pool.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct CanarySide {
+    pub pool: String,
+    /// Its configured share of the new flows, in per cent.
+    pub share: f64,
+    pub backends: usize,
+    /// Those of them that pass their checks, and get new flows.
+    pub healthy_backends: usize,
+    /// Flows that this node tracks.
+    pub flows: usize,
+    pub packets: u64,
+    pub bytes: u64,
+}
+
+impl Canary {
+    /// Returns both sides with their names.
+    pub fn sides(&self) -> [(&'static str, &CanarySide); 2] {
+        [("stable", &self.stable), ("canary", &self.canary)]
+    }
+}
+
+/// Returns all canaries.
+pub(crate) fn canaries(source: &dyn Source) -> Result<Vec<Canary>, Problem> {
+    Ok(join(&services(source)?, &backends(source)?))
+}
+
+/// Returns the canaries of these services.
+pub(super) fn join(services: &[Service], backends: &[Backend]) -> Vec<Canary> {
+    let canary = |service: &Service| {
+        let CanaryRule { pool, share_parts, clients } = service.canary.clone()?;
+        Some(Canary {
+            service: service.name.clone(),
+            clients,
+            stable: side(&service.pool, WHOLE_SHARE.saturating_sub(share_parts), backends),
+            canary: side(&pool, share_parts, backends),
+        })
+    };
+    services.iter().filter_map(canary).collect()
+}
+
+fn side(pool: &str, share_parts: u16, backends: &[Backend]) -> CanarySide {
+    let mut side = CanarySide { pool: pool.to_owned(), share: CanaryShare(share_parts).percent(), ..Default::default() };
+    for backend in backends.iter().filter(|backend| backend.pool == pool) {
+        let state = backend.health.as_ref().map(|health| health.state.as_str());
+        side.backends += usize::from(state != Some("removed"));
+        side.healthy_backends += usize::from(state.map_or(backend.paths_alive > 0, |it| HEALTHY_STATES.contains(&it)));
+        side.flows += backend.flows;
+        side.packets += backend.packets;
+        side.bytes += backend.bytes;
+    }
+    side
+}
+
+/// Reads the canary of a service from the maps.
+pub(super) fn rule(local: &LocalMaps, service: &MapService) -> Result<Option<CanaryRule>, MapsError> {
+    if !service.is_diverted() {
+        return Ok(None);
+    }
+    let diversion = local.maps.diversions.get(&service.id.into(), 0).map_err(read("DIVERSIONS"))?;
+    if diversion.canary_pool == 0 {
+        return Ok(None);
+    }
+    let listed = all(local.maps.clients.iter(), "CLIENTS")?.into_iter().filter_map(|(key, v6)| {
+        let ([list, words @ ..], length) = (key.data(), key.prefix_len().saturating_sub(u32::BITS));
+        let is_listed = list == u32::from(service.id) | CANARY_CLIENTS;
+        is_listed.then(|| Prefix::around(ip(&Address { words }, v6 != 0), length as u8))
+    });
+    let mut clients: Vec<Prefix> = listed.collect();
+    clients.sort_unstable();
+    // After its end, the diversion still names its pool.
+    Ok((diversion.canary_share != 0 || !clients.is_empty()).then(|| CanaryRule {
+        pool: local.names.pool(diversion.canary_pool),
+        share_parts: diversion.canary_share,
+        clients: clients.iter().map(Prefix::to_string).collect(),
+    }))
+}

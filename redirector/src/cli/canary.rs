@@ -1,0 +1,89 @@
+//! `canary`: tries another pool with some new flows of a service. Each step is a change of the configuration.
+
+use anyhow::{Context as _, Result};
+use clap::ArgGroup;
+
+use super::connect::NodeAgent;
+use super::target::Node;
+use crate::api::view::Service;
+use crate::api::{Request, Version};
+use crate::config::{CanaryShare, EditAction, ObjectEdit, ObjectKind, Prefix};
+
+#[derive(Debug, clap::Subcommand)]
+pub(super) enum Canary {
+    /// Send some new flows of a service to another pool. Run it again to change which.
+    Start(Start),
+    /// Make the canary's pool the service's pool. Open connections stay where they are.
+    Promote(Named),
+    /// Send all new flows to the service's own pool again. Open connections stay where they are.
+    Abort(Named),
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Named {
+    /// Name of the service.
+    service: String,
+    #[command(flatten)]
+    node: Node,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(group = ArgGroup::new("flows").required(true).multiple(true))]
+pub(super) struct Start {
+    /// The pool to try.
+    #[arg(long)]
+    pool: String,
+    /// Its share of the new flows, such as 5%.
+    #[arg(long, group = "flows")]
+    share: Option<CanaryShare>,
+    /// It gets all new flows of these clients.
+    #[arg(long, group = "flows", value_name = "PREFIX", value_delimiter = ',')]
+    clients: Vec<Prefix>,
+    #[command(flatten)]
+    named: Named,
+}
+
+impl Canary {
+    pub(super) fn run(self) -> Result<()> {
+        match self {
+            Self::Start(start) => start.named.node.agent()?.edit(start.named.edits(vec![start.field()]), false),
+            Self::Promote(named) => named.end(|pool| vec![format!("pool={pool:?}")]),
+            Self::Abort(named) => named.end(|_| Vec::new()),
+        }
+    }
+}
+
+impl Start {
+    /// Returns the canary as a field of its service.
+    fn field(&self) -> String {
+        let mut fields = vec![format!("pool = {:?}", self.pool)];
+        fields.extend(self.share.map(|share| format!("share = \"{share}\"")));
+        let clients: Vec<String> = self.clients.iter().map(Prefix::to_string).collect();
+        fields.extend((!clients.is_empty()).then(|| format!("clients = {clients:?}")));
+        format!("canary={{ {} }}", fields.join(", "))
+    }
+}
+
+impl Named {
+    fn edits(&self, fields: Vec<String>) -> Vec<ObjectEdit> {
+        vec![ObjectEdit { kind: ObjectKind::Service, name: self.service.clone(), action: EditAction::Set(fields) }]
+    }
+
+    /// Removes the canary, and sets the fields that `fields_for` returns for its pool.
+    fn end(&self, fields_for: impl FnOnce(&str) -> Vec<String>) -> Result<()> {
+        let agent = self.node.agent()?;
+        // A canary that the leader aborts in between must not be promoted.
+        let Version { version, .. } = agent.client().get("/v1/version")?;
+        let mut fields = fields_for(&self.canary_pool(&agent)?);
+        fields.push("canary=".to_owned());
+        agent.change(&Request::Edit { edits: self.edits(fields), expect: Some(version), force: false })?.print()
+    }
+
+    fn canary_pool(&self, agent: &NodeAgent) -> Result<String> {
+        let (services, name): (Vec<Service>, _) = (agent.client().get("/v1/services")?, &self.service);
+        let service = services.into_iter().find(|service| service.name == *name);
+        let service = service.with_context(|| format!("there is no service {name}: see `redirector get services`"))?;
+        let canary = service.canary.map(|canary| canary.pool);
+        canary.with_context(|| format!("{name} has no canary: `redirector history` shows whether one was aborted"))
+    }
+}
