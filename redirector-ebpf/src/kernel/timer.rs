@@ -155,7 +155,7 @@ fn round(now: u64) -> Option<()> {
     Some(())
 }
 
-/// Lowers the shed level if the agent has stopped, and begins or ends a relay.
+/// Lowers the shed level if the agent has stopped, and begins or ends a relay and the silence of a drill.
 #[inline(always)]
 fn update_local_node(now: u64) -> Option<()> {
     let node = maps::LOCAL_NODE.get_ptr_mut(0)?;
@@ -165,6 +165,11 @@ fn update_local_node(now: u64) -> Option<()> {
         let target = &raw mut (*node).shed_level;
         if target.read_volatile() != level {
             target.write_volatile(level);
+        }
+        let is_silent = u8::from(MapLiveness.local_status()?.is_silent(now));
+        let target = &raw mut (*node).is_silent;
+        if target.read_volatile() != is_silent {
+            target.write_volatile(is_silent);
         }
         let is_relay = u8::from(peer_liveness::update_relay(&MapLiveness)?);
         let target = &raw mut (*node).is_relay;

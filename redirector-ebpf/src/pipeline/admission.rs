@@ -62,7 +62,9 @@ pub fn class(service: &Service, packet: &Packet) -> u8 {
 #[inline(always)]
 pub fn is_client_allowed<T: Tables>(tables: &T, context: &PacketContext) -> bool {
     match &context.service {
-        Some(service) if service.has(option::RESTRICTED) => tables.lists_client(service.id.into(), &context.packet.tuple.src),
+        Some(service) if service.has(option::RESTRICTED) => {
+            tables.lists_client(service.id.into(), &context.packet.tuple.src)
+        }
         _ => true,
     }
 }

@@ -78,6 +78,9 @@ fn try_process<T: Tables>(tables: &T, heartbeat: &mut Heartbeat) -> Result<Reaso
         return super::path_heartbeat::receive(tables, heartbeat);
     }
     let node = tables.node().ok_or(Reason::TablesMissing)?;
+    if node.is_silent != 0 {
+        return Err(Reason::Drill);
+    }
     let config = tables.heartbeat_config().ok_or(Reason::TablesMissing)?;
     let (ingress, _) = tables.ingress().ok_or(Reason::TablesMissing)?;
     let link = link(heartbeat.source(), ingress);

@@ -38,7 +38,12 @@ pub fn entry_hash(service: &Service, key: &HashKey, tuple: &Tuple, v6: bool, has
 /// # Errors
 /// [`Reason::TablesMissing`].
 #[inline(always)]
-pub fn find_with_home<T: Tables>(tables: &T, service: &Service, pool: u16, hash: FlowHash) -> StageResult<MaglevLookup> {
+pub fn find_with_home<T: Tables>(
+    tables: &T,
+    service: &Service,
+    pool: u16,
+    hash: FlowHash,
+) -> StageResult<MaglevLookup> {
     let mut lookup = find(tables, &Service { pool, ..*service }, hash)?;
     if service.is_diverted()
         && let Some(diversion) = tables.diversion(service.id)

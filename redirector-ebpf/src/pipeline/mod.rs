@@ -9,6 +9,7 @@ mod context;
 mod decide;
 mod destination;
 pub mod detour;
+pub mod drill;
 pub mod fast_path;
 pub mod flow;
 pub mod fragment;

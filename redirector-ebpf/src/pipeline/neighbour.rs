@@ -10,6 +10,7 @@ mod vip_reply;
 
 use messages::{ARP_REPLY, ARP_REQUEST, Advertisement, Arp, TARGET_ADDRESS, join};
 
+use super::drill;
 use super::subprograms::{NeighbourRequest, Subprograms};
 use crate::packet::headers::icmpv6::ADVERTISEMENT;
 use crate::packet::headers::{Ethernet, Mac, ethertype};
@@ -73,6 +74,7 @@ pub fn respond<F: Frame, T: Subprograms>(
 ) -> Reason {
     match tables.handle_neighbour_frame(frame, interface) {
         NeighbourRequest::Nothing => reason,
+        _ if drill::is_silent(tables) => Reason::Drill,
         NeighbourRequest::Request => Reason::ArpReplySent,
         NeighbourRequest::Solicitation if tables.advertise(frame, interface) => Reason::NdReplySent,
         NeighbourRequest::Solicitation => Reason::ResizeFailed,

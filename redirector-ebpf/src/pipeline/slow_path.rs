@@ -9,7 +9,7 @@ use super::decide::{Decision, backend_without_entry, commit, decide, follow_back
 use super::destination::{Destination, select_path};
 use super::reply::{self, Reply};
 use super::subprograms::Subprograms;
-use super::{admission, flow, fragment, heartbeat, maglev, neighbour, parse, path, relay, service, transmit};
+use super::{admission, drill, flow, fragment, heartbeat, maglev, neighbour, parse, path, relay, service, transmit};
 use crate::flow_hash::{DestinationHash, FlowHash};
 use crate::forward_header;
 use crate::packet::{Frame, Packet, PacketKind, protocol};
@@ -79,6 +79,11 @@ fn choose_destination<F: Frame, T: Subprograms>(
     let vip = find_vip(frame, tables, node, interface, context)?;
     parse::transport(frame, &mut context.packet)?;
     let context = barrier_ref(context);
+    if node.is_silent != 0 {
+        // Other nodes keep checking a backend on this one.
+        let may_be_check = context.forwarded_by(tables).is_delivered();
+        return Err(if may_be_check { Reason::Drill } else { drill::lose_packet(tables) });
+    }
 
     if context.packet.is_fragment() {
         context.hash = FlowHash::of_fragment(&node.hash_key, &context.packet.tuple, context.packet.v6);
@@ -133,6 +138,9 @@ fn find_vip<F: Frame, T: Subprograms>(
     if !forward_header::is_forwarded(frame, &context.packet, node) {
         if heartbeat::is_heartbeat(frame, &context.packet) {
             return Err(heartbeat::receive(frame, tables, &context.packet, &mut context.heartbeat));
+        }
+        if node.is_silent != 0 && drill::is_bfd(frame, &context.packet) {
+            return Err(Reason::Drill);
         }
         neighbour::advertisement(frame, tables, interface, &context.packet);
         return Err(reason);

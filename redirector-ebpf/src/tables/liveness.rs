@@ -68,6 +68,18 @@ pub struct LocalStatus {
     pub agent: SharedU64,
     /// Time of the last request sent, monotonic nanoseconds.
     pub sender: SharedU64,
+    /// End of a [drill](crate::pipeline::drill), monotonic nanoseconds; 0: none, or the agent has logged its end.
+    pub silent_until: SharedU64,
+    /// When the drill last dropped a client's packet, monotonic nanoseconds. XDP writes it.
+    pub last_loss: SharedU64,
+}
+
+impl LocalStatus {
+    /// Whether a drill keeps the node silent at this time.
+    #[inline(always)]
+    pub fn is_silent(&self, now: u64) -> bool {
+        now < self.silent_until.load()
+    }
 }
 
 /// What a node reports about itself, in the lower half of a word. In [`LinkRx`] the upper half holds the agent's age.
@@ -350,7 +362,7 @@ macro_rules! words {
 }
 
 words! {
-    LocalStatus = 6, LinkTx = 4 + REMEMBERED, LinkRx = 16 + REMEMBERED, TrackedPeerCell = 2, SuspectLatch = 3,
+    LocalStatus = 8, LinkTx = 4 + REMEMBERED, LinkRx = 16 + REMEMBERED, TrackedPeerCell = 2, SuspectLatch = 3,
     TimerState = 32,
 }
 super::no_padding! { HeartbeatConfig = 32 + 24 + 4 + 4 + 2 + 2 + 4 }

@@ -257,8 +257,10 @@ pub struct LocalNode {
     pub is_relay: u8,
     /// 1: packets that are for no VIP may be replies to [translate](crate::pipeline::nat).
     pub has_nat: u8,
+    /// 1: the node is silent for a [drill](crate::pipeline::drill). The timer writes it in every round.
+    pub is_silent: u8,
     /// Zero.
-    pub pad: [u8; 7],
+    pub pad: [u8; 6],
 }
 
 impl LocalNode {

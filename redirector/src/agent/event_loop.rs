@@ -56,6 +56,7 @@ pub async fn run<S>(
     let files = ConfigFiles::read(path)?;
     let mut watch = netlink::watch()?;
     let mut node = Agent::start(&files, mode).await?;
+    node.update_drill();
     // Changes while no agent ran were not reported.
     node.read_interfaces().await;
     node.data_plane.read_next_hops().await;
@@ -105,6 +106,7 @@ pub async fn run<S>(
             Some(question) = next_question(&mut questions), if is_settled => {
                 if let Some(question) = peer_status::answer(&requests, cluster, question)
                     && let Some(question) = renewal::answer(&node.config.in_force.cluster, question)
+                    && let Some(question) = node.answer_drill_request(question)
                 {
                     node.answer_peer(question).await;
                 }
@@ -113,14 +115,17 @@ pub async fn run<S>(
             Ok(()) = decisions.changed() => node.parts.mark(Part::Configuration),
             Some(finished) = node.jobs.join_next() => node.finish_job(finished).await,
             Ok(()) = liveness_changes.changed() => node.parts.mark(Part::Peers),
-            _ = tick.tick() => match node.is_quiet() {
-                true => node.run_quiet_tick(),
-                false => node.parts.mark(Part::Peers),
-            },
             _ = checks.tick() => {
                 run_checks(&mut node).await;
                 if let Some(guard) = node.upgrade.restart().filter(|_| is_settled) {
                     break guard;
+                }
+            }
+            _ = tick.tick() => {
+                node.update_drill();
+                match node.is_quiet() {
+                    true => node.run_quiet_tick(),
+                    false => node.parts.mark(Part::Peers),
                 }
             }
             _ = repair.tick(), if is_settled => {

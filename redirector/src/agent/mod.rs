@@ -13,6 +13,7 @@ pub(crate) mod change;
 mod data_dir;
 pub mod diagnosis;
 mod dns;
+pub(crate) mod drill;
 mod event_loop;
 mod events;
 mod floating;
@@ -46,6 +47,8 @@ use change::preflight::ConfigAnswer;
 pub use change::preflight::LaggingNode;
 use diagnosis::{DropWatch, ReplyWatch};
 use dns::DnsWatch;
+pub use drill::DrillOptions;
+use drill::Drills;
 pub use event_loop::run;
 use events::EventRecorder;
 use history::{Observer, services_of_node};
@@ -91,6 +94,7 @@ struct Agent {
     backends: BackendTracker,
     drains: BackendDrains,
     last_abort: LastAbort,
+    drills: Drills,
     drops: DropWatch,
     dns: DnsWatch,
     replies: ReplyWatch,

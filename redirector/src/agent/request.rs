@@ -18,9 +18,9 @@ use super::member::raft_client::Durability;
 use super::member::status::ConsensusStatus;
 use super::peer_status::{PeerAnswer, StatusPeers};
 use super::rates::{RateMeter, RateSample, ServedRates};
-use super::{BackendStatus, HealthStatus, LaggingNode, LivenessStatus, PathStatus};
-use crate::cluster::state::RolloutRequest;
+use super::{BackendStatus, DrillOptions, HealthStatus, LaggingNode, LivenessStatus, PathStatus};
 use crate::cluster::state::backup::Backup;
+use crate::cluster::state::{DrillResult, RolloutRequest};
 use crate::config::{ConfigVersion, ObjectEdit};
 use crate::dataplane::flows::scan_thread::LastScan;
 use crate::health::bfd;
@@ -135,6 +135,20 @@ pub enum Request {
         vip: IpAddr,
         /// The node that should hold it.
         node: NodeId,
+    },
+    /// Makes a node fall silent for a while.
+    Drill {
+        /// The node.
+        node: NodeId,
+        /// For how long, and what is allowed.
+        options: DrillOptions,
+    },
+    /// Commits the result of the last drill. Only the route that has watched it asks for that.
+    ReportDrill {
+        /// The node that was silent.
+        node: NodeId,
+        /// What the drill has shown.
+        result: DrillResult,
     },
     /// Starts to rotate the heartbeat key.
     RotateHeartbeatKey,

@@ -16,6 +16,7 @@ use super::change::store;
 use super::data_dir::{self, DISK};
 use super::diagnosis::{DropWatch, ReplyWatch};
 use super::dns::DnsWatch;
+use super::drill::Drills;
 use super::events::EventRecorder;
 use super::history::Observer;
 use super::host::HostHealth;
@@ -52,6 +53,7 @@ impl Agent {
             backends: BackendTracker::default(),
             drains: BackendDrains::default(),
             last_abort: None,
+            drills: Drills::default(),
             drops: DropWatch::default(),
             dns: DnsWatch::default(),
             replies: ReplyWatch::default(),

@@ -116,6 +116,10 @@ impl Call {
             Request::MoveVip { vip, node } => {
                 Self::new(Method::POST, format!("/v1/nodes/{node}/vips")).json(&MovedVip { address: vip })?
             }
+            Request::Drill { node, options } => {
+                Self::new(Method::POST, format!("/v1/nodes/{node}/drill")).json(&options)?
+            }
+            Request::ReportDrill { .. } => return Err(Problem::bad_request("only an agent reports a drill").into()),
             Request::RotateHeartbeatKey => Self::new(Method::POST, "/v1/cluster/heartbeat-key"),
         })
     }

@@ -25,7 +25,7 @@ use std::path::PathBuf;
 pub use client::{Client, ClientError};
 pub use problem::Problem;
 pub(crate) use server::listen;
-pub use types::{Changed, Configuration, DrainState, Version};
+pub use types::{Changed, Configuration, DrainState, DrillReport, Version};
 
 pub use crate::agent::{Answer, Request, Status};
 use crate::config::NodeConfig;

@@ -5,13 +5,16 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::net::IpAddr;
 use std::str::FromStr;
+use std::time::Duration;
 
 use redirector_base::node::NodeId;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use super::view::Incident;
 use crate::agent::{Durability, LaggingNode};
+use crate::cluster::state::DrillResult;
 use crate::config::{ConfigVersion, ObjectEdit};
 
 /// A node and its configuration version.
@@ -54,6 +57,24 @@ pub struct Changed {
 pub struct DrainState {
     /// Whether the node is draining or drained.
     pub drains: bool,
+}
+
+/// What a drill has shown.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct DrillReport {
+    /// Name of the node that was silent.
+    pub node: String,
+    /// What clients notice besides the usual gap.
+    pub warnings: Vec<String>,
+    /// Its figures. `None` if it was only checked.
+    pub result: Option<DrillResult>,
+    /// Its timeline, and what moved.
+    pub incident: Option<Incident>,
+}
+
+impl DrillReport {
+    /// How long after the silence the report waits for the cluster to be redundant again.
+    pub const RETURN_TIMEOUT: Duration = Duration::from_secs(120);
 }
 
 /// A floating VIP that a node should hold.

@@ -8,7 +8,7 @@ use super::output::wrap;
 /// Each task with its commands.
 const GROUPS: [(&str, &str); 7] = [
     ("Watch the cluster", "status get events incidents availability"),
-    ("Find a fault", "doctor why trace maps"),
+    ("Find a fault", "doctor why trace maps drill"),
     ("Change the configuration", "check diff apply confirm set add remove edit canary history rollback convert"),
     ("Run a node", "run reload load unload measure-capacity upgrade"),
     ("Create and change a cluster", "init join token leave drain undrain move witness rotate-heartbeat-key pki"),

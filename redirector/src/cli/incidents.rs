@@ -112,14 +112,16 @@ impl Incident {
     fn facts(&self) -> Vec<(&'static str, String)> {
         let after = |ms: u64| format!("after {}", duration(ms));
         let list = |names: &[String]| if names.is_empty() { "-".to_owned() } else { names.join(", ") };
-        vec![
+        let mut facts = vec![
             ("failed", list(&self.subjects)),
             ("start", time(self.started_at_ms)),
             ("detected", cell(self.detect_ms.map(after))),
             ("recovered", self.recover_ms.map_or_else(|| "not yet".to_owned(), after)),
             ("ended", self.lasted().map_or_else(|| "not yet".to_owned(), |lasted| format!("after {lasted}"))),
             ("services", list(&self.services)),
-        ]
+        ];
+        facts.extend(self.moved.iter().map(|what| ("moved", what.clone())));
+        facts
     }
 
     /// Returns the time since the start, the stage, the nodes and the message.

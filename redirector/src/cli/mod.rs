@@ -12,6 +12,7 @@ mod connect;
 mod convert;
 mod decap;
 mod doctor;
+mod drill;
 mod events;
 mod generate;
 mod get;
@@ -113,6 +114,8 @@ enum Command {
     Undrain(cluster::Member),
     /// Upgrade all members, one at a time, to the binary that is installed on their hosts.
     Upgrade(upgrade::Upgrade),
+    /// Make a node fall silent for some seconds, and report how the others took over.
+    Drill(drill::Drill),
     /// Move a floating VIP to another node. Its group moves too, and their connections break.
     Move(move_vip::Move),
     /// Replace the key of heartbeats between nodes, without an interruption.
@@ -181,6 +184,7 @@ pub fn main(arguments: Arguments) -> ExitCode {
         Command::Drain(command) => command.run(),
         Command::Undrain(member) => member.undrain(),
         Command::Upgrade(command) => command.run(),
+        Command::Drill(command) => command.run(),
         Command::Move(command) => command.run(),
         Command::RotateHeartbeatKey(command) => command.run(),
         Command::Status(command) => command.run(),

@@ -6,13 +6,16 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use clap::builder::styling::{AnsiColor, Style};
 
+use super::events::time;
+use super::incidents::duration;
 use super::output::{LINE_MAX, Output, wrap};
 use super::target::{Node, Target, require_capabilities};
 use super::upgrade;
 use crate::agent::diagnosis::PROBLEMS_PER_KIND;
 use crate::agent::logging::wants_colour;
 use crate::api::ClientError;
-use crate::api::view::{self, Canary, CanarySide, ClusterProblem, ProblemKind, StateCount, Summary};
+use crate::api::view::{self, Canary, CanarySide, ClusterProblem, LastDrill, ProblemKind, StateCount, Summary};
+use crate::cluster::state::DrillResult;
 use crate::dataplane::program::load;
 
 /// Lines of a small terminal, without those for the verdict and the prompt.
@@ -94,13 +97,18 @@ impl Screen {
         if let Some(line) = upgrade::status_line(&summary.upgrade) {
             text += &wrap(&format!("{:LABEL$}", "upgrade"), &" ".repeat(LABEL), &line);
         }
-        text += &self.canaries(&summary.canaries);
+        let trials = self.canaries(&summary.canaries) + &summary.last_drill.as_ref().map(drill).unwrap_or_default();
         if problems.is_empty() {
-            return format!("{text}\n{}\n", self.paint(GOOD, "all is well"));
+            return format!("{text}{trials}\n{}\n", self.paint(GOOD, "all is well"));
         }
-        let room = SCREEN_LINES.saturating_sub(text.lines().count());
+        let room = SCREEN_LINES - text.lines().count();
         let each: String = problems.chunks(1).map(|one| self.block(one)).collect();
-        text + &if self.is_wide || each.lines().count() <= room { each } else { self.by_kind(problems, room) }
+        // Problems need the screen more than canaries and the last drill do.
+        text + &match each.lines().count() {
+            lines if self.is_wide || lines + trials.lines().count() <= room => trials + &each,
+            lines if lines <= room => each,
+            _ => self.by_kind(problems, room),
+        }
     }
 
     /// Formats both sides of the first canaries, and counts the others.
@@ -111,7 +119,8 @@ impl Screen {
         let line = |text: &str| wrap(&format!("{:LABEL$}", "canary"), &" ".repeat(LABEL), text);
         let shown = if self.is_wide || canaries.len() <= CANARIES_MAX { canaries.len() } else { CANARIES_MAX - 1 };
         let lines = canaries[..shown].iter().map(|Canary { service, clients, stable, canary }| {
-            let clients = if clients.is_empty() { clients.concat() } else { format!("{} and ", list(clients, 1, clients.len())) };
+            let clients =
+                if clients.is_empty() { clients.concat() } else { format!("{} and ", list(clients, 1, clients.len())) };
             line(&format!("{service}: {}, {clients}{}", side(stable), side(canary)))
         });
         let more = canaries.len() - shown;
@@ -177,6 +186,19 @@ fn cluster(Summary { node, version, leader, is_redundant, .. }: &Summary) -> Str
     format!("version {version}, {leader}, {}", if *is_redundant { "redundant" } else { "not redundant" })
 }
 
+fn drill(LastDrill { node, started_at_ms, result }: &LastDrill) -> String {
+    let outcome = match *result {
+        None => "no result so far, see `redirector incidents`".to_owned(),
+        Some(DrillResult { detect_ms: Some(detect_ms), gap_ms: Some(gap_ms), is_redundant_again }) => {
+            let end = if is_redundant_again { "" } else { ", NOT redundant afterwards" };
+            format!("detected after {}, gap {}{end}", duration(detect_ms), duration(gap_ms))
+        }
+        Some(_) => "NOT detected".to_owned(),
+    };
+    let text = format!("{node} at {}Z: {outcome}", &time(*started_at_ms)[..19]);
+    wrap(&format!("{:LABEL$}", "drill"), &" ".repeat(LABEL), &text)
+}
+
 /// Returns the number of problems of one kind. The list has only the first ones.
 fn number(problems: &[ClusterProblem]) -> String {
     format!("{}{}", problems.len(), if problems.len() >= PROBLEMS_PER_KIND { "+" } else { "" })
@@ -215,6 +237,8 @@ mod tests {
                 "redirector get paths",
             )
         };
+        let side = CanarySide { pool: "web-new".to_owned(), share: 50.0, ..CanarySide::default() };
+        let canary = Canary { service: "web".to_owned(), clients: Vec::new(), stable: side.clone(), canary: side };
         Summary {
             version: Some(ConfigVersion(7)),
             services: counts("service-with-a-long-name", &[("up", 1_700), ("down", 300)]),
@@ -224,6 +248,8 @@ mod tests {
                 "pool/backend",
                 &[("alive", 30_000), ("down", 2_000), ("slow-start", 40), ("draining", 2)],
             ),
+            canaries: vec![canary; 40],
+            last_drill: Some(LastDrill { node: "balancer-1".to_owned(), started_at_ms: 0, result: None }),
             problems: kinds.iter().flat_map(|kind| (0..each).map(|number| problem(*kind, number))).collect(),
             ..Summary::default()
         }

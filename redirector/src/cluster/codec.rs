@@ -58,6 +58,8 @@ pub enum Kind {
     SigningRequest = 24,
     /// The certificate, or why there is none.
     SigningAnswer = 25,
+    /// A request to another node to fall silent. The answer is a [`Kind::StatusAnswer`].
+    DrillRequest = 26,
 }
 
 impl Kind {
@@ -75,6 +77,7 @@ impl Kind {
             | Self::ConfigAnswer
             | Self::SigningRequest
             | Self::SigningAnswer
+            | Self::DrillRequest
             | Self::StatusRequest
             | Self::StatusAnswer => true,
             Self::Identity

@@ -27,9 +27,10 @@ use super::election::{Timing, VipAction, VipStateMachine};
 use super::floating::{FloatingHolder, FloatingSettings};
 use super::plan::{self, HolderPlan};
 use super::watch::HolderWatch;
-use crate::cluster::peers::ClusterLiveness;
+use crate::cluster::peers::{ClusterLiveness, Eligibility};
 use crate::config::Config;
 use crate::dataplane::maps::address::{address, ip, mac_bytes};
+use crate::dataplane::maps::peers::LivenessTables as _;
 use crate::dataplane::maps::{Maps, MapsError, read, written};
 use crate::dataplane::program::load;
 
@@ -163,6 +164,9 @@ struct VipThread {
     watch: HolderWatch,
     /// Interfaces on which the last frame could not be sent, and when their sockets may be opened again.
     failing: BTreeMap<String, Time>,
+    /// The last view, and whether a drill keeps this node silent.
+    view: Option<ClusterLiveness>,
+    is_silent: bool,
     event_log: EventLog,
     changes: crossbeam::channel::Sender<HolderChange>,
 }
@@ -189,6 +193,8 @@ impl VipThread {
             announcements,
             watch: HolderWatch::new(Time::now()),
             failing: BTreeMap::new(),
+            view: None,
+            is_silent: false,
             event_log,
             changes,
         };
@@ -206,13 +212,16 @@ impl VipThread {
             tracing::warn!(%error, "VIP thread has no real-time priority: takeovers may take longer");
         }
         loop {
+            let is_silent = self.maps.liveness.condition().is_silent(Time::now().as_nanos());
+            if std::mem::replace(&mut self.is_silent, is_silent) != is_silent {
+                self.follow_view(Time::now());
+            }
             loop {
                 let now = Time::now();
                 match inputs.try_recv() {
                     Ok(Input::View(view)) => {
-                        self.floating.handle_view(&view, now);
-                        let actions = self.machine.handle_view(view, now);
-                        self.act(actions);
+                        self.view = Some(view);
+                        self.follow_view(now);
                     }
                     Ok(Input::Settings(settings, floating)) => self.change(settings, floating, now),
                     Err(TryRecvError::Empty) => break,
@@ -230,6 +239,17 @@ impl VipThread {
             self.announce();
             self.sleep(wake);
         }
+    }
+
+    fn follow_view(&mut self, now: Time) {
+        let Some(mut view) = self.view.clone() else { return };
+        // A silent node hears no peer. It would take all VIPs, and claim them at the end of the drill.
+        if self.is_silent {
+            view.eligibility = Eligibility::Draining;
+        }
+        self.floating.handle_view(&view, now);
+        let actions = self.machine.handle_view(view, now);
+        self.act(actions);
     }
 
     fn change(&mut self, settings: VipSettings, floating: FloatingSettings, now: Time) {
@@ -345,9 +365,10 @@ impl VipThread {
         }
     }
 
-    /// Does something on the segment of a VIP. After an error, the segment's sockets are opened again.
+    /// Does something on the segment of a VIP. After an error, the segment's sockets are opened again. A silent node
+    /// does nothing.
     fn on_segment(&mut self, what: &str, vip: IpAddr, act: impl FnOnce(&mut Segment) -> io::Result<()>) {
-        let Some(name) = self.settings.interfaces.get(&vip).cloned() else { return };
+        let Some(name) = self.settings.interfaces.get(&vip).filter(|_| !self.is_silent).cloned() else { return };
         let result = match self.segments.contains_key(&name) {
             true => Ok(()),
             false => self.open_segment(&name),

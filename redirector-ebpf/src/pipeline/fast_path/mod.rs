@@ -1,5 +1,5 @@
 //! The fast path, for most packets: unfragmented TCP and UDP without VLAN tags, IP options or extension headers. They
-//! go to a service on one port of one address, over a path that is alive, without `trace` or a relay.
+//! go to a service on one port of one address, over a path that is alive, without `trace`, a relay or a drill.
 //!
 //! Decides and sends as the [slow path](super::slow_path). It needs no [`super::PacketContext`], and reads the
 //! [`crate::tables::service_cache`] instead of several tables. If it cannot handle a packet, it returns `None` before
@@ -25,7 +25,7 @@ use crate::tables::{DeniedKey, ForwardedBy, LocalNode, Path, Service, Tables, se
 pub fn run<F: Frame, T: Subprograms>(frame: &mut F, tables: &T) -> Option<Verdict> {
     let node = tables.node()?;
     let (ingress, interface) = tables.ingress()?;
-    if node.trace | node.is_relay != 0 {
+    if node.trace | node.is_relay | node.is_silent != 0 {
         return None;
     }
     match parse::family(frame, interface.mac)? {

@@ -9,7 +9,7 @@ use crate::packet::headers::DONT_FRAGMENT;
 use crate::packet::{Frame, Packet, PacketKind};
 use crate::pipeline::context::PacketContext;
 use crate::pipeline::transmit::{self, Link};
-use crate::pipeline::{fragment, parse};
+use crate::pipeline::{drill, fragment, parse};
 use crate::reason::{Reason, Verdict};
 use crate::tables::nat::REPLY_COUNTER;
 use crate::tables::path::RESOLVED;
@@ -27,6 +27,10 @@ pub fn run<F: Frame, T: Tables>(frame: &mut F, tables: &T, context: &mut PacketC
     parse::transport(frame, &mut barrier_ref(context).packet).ok()?;
     let source = find_source(tables, barrier_ref(context))?;
     context.destination = route(frame, tables, &barrier_ref(context).packet)?;
+    if drill::is_silent(tables) {
+        tables.count(Reason::Drill);
+        return Some(Verdict { reason: drill::lose_packet(tables), interface: 0 });
+    }
     let verdict = send(frame, tables, barrier_ref(context), source);
     let verdict = verdict.unwrap_or(Verdict { reason: Reason::MalformedTransport, interface: 0 });
     tables.count(verdict.reason);

@@ -56,4 +56,10 @@ pub enum FactKind {
     MajorityBack,
     /// Any one node may fail again.
     Redundant,
+    /// This node falls silent for a drill.
+    DrillStarted,
+    /// It has dropped the last packet of a client in that drill.
+    DrillLoss,
+    /// Its silence is over.
+    DrillEnded,
 }

@@ -80,7 +80,8 @@ impl Diversions {
             let home = committed.and_then(|home| desired.registry.id(kind::POOL, &home.pool)).map(|id| id as u16);
             let home_pool = home.filter(|home| desired.pools.contains_key(home)).unwrap_or(own);
             let choice = choose(desired, state, verdicts, closed, service, own);
-            let has_cause = choice.is_on_backup || !choice.substitutes.is_empty() || desired.canaries.contains_key(&service);
+            let has_cause =
+                choice.is_on_backup || !choice.substitutes.is_empty() || desired.canaries.contains_key(&service);
             let is_committed = committed.is_some_and(|home| home.is_diverted);
             let (known, mut progress) = (desired.diversions.get(&service), before.remove(&service).unwrap_or_default());
             let awaits_commit = known.is_some() && !progress.is_committed;

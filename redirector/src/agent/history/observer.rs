@@ -121,6 +121,10 @@ impl Agent {
     /// Records what has changed since the last call. `all` includes what needs no check in each tick.
     pub(in crate::agent) fn observe(&mut self, all: bool) {
         let now = Moment::now();
+        // A node in a drill sees faults that do not exist. They must run no hooks, and count as no downtime.
+        if self.drills.is_away() {
+            return self.observe_vips(now);
+        }
         self.observe_time(now);
         self.observe_version(now);
         self.observe_nodes(now);
@@ -147,7 +151,8 @@ impl Agent {
         let observer = &self.observer;
         let silent =
             self.cluster.liveness.controller.peers_in(&[PeerState::Suspect, PeerState::Syncing, PeerState::Unknown]);
-        let nodes = silent.chain(observer.down_nodes.iter().copied()).map(name);
+        let own = self.drills.is_away().then_some(self.config.in_force.node.id);
+        let nodes = silent.chain(observer.down_nodes.iter().copied()).chain(own).map(name);
         let stood_in = observer.takeovers.stood_in.iter().map(IpAddr::to_string);
         NodeHistory {
             node: name(self.config.in_force.node.id),

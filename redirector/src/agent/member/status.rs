@@ -9,7 +9,7 @@ use super::invalid_input::InvalidInputStats;
 use crate::agent::upgrade::UpgradeStatus;
 use crate::cluster::raft::driver::ConsensusOverview;
 use crate::cluster::raft::node::Role;
-use crate::cluster::state::{ClusterState, LogIndex, Member, MemberState};
+use crate::cluster::state::{ClusterState, Drill, LogIndex, Member, MemberState};
 use crate::cluster::transport::Counters;
 use crate::config::ConfigVersion;
 
@@ -121,6 +121,9 @@ pub struct ConsensusStatus {
     /// Whether the heartbeat key is being rotated.
     #[serde(default)]
     pub rotates_heartbeat_key: bool,
+    /// The last drill.
+    #[serde(default)]
+    pub last_drill: Option<Drill>,
     /// All members.
     pub members: Vec<MemberStatus>,
     /// Nodes that should hold each VIP, in order of preference.
@@ -279,6 +282,7 @@ impl ConsensusStatus {
             },
             invalid_input: InvalidInputStats::of(transport, &counters),
             rotates_heartbeat_key: state.heartbeat_keys.is_changing(),
+            last_drill: state.drill,
             members: state.members.iter().map(member).collect(),
             vips: state.vips.clone(),
         }

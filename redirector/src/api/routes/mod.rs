@@ -1,6 +1,7 @@
 //! The routes, who may use which, and their OpenAPI description. One list makes both the router and the description.
 
 mod changes;
+mod drill;
 mod monitoring;
 mod source;
 mod upgrade;
@@ -99,7 +100,7 @@ pub(super) fn router(served: Served) -> Router {
         .merge(upgrade::readable())
         .merge(upgrade::restricted().route_layer(middleware::from_fn(require_admin)))
         .merge(changes::readable())
-        .merge(changes::restricted().route_layer(middleware::from_fn(require_admin)))
+        .merge(changes::restricted().merge(drill::restricted()).route_layer(middleware::from_fn(require_admin)))
         .split_for_parts();
     describe_problems(&mut description);
     let description = Arc::new(description);

@@ -123,7 +123,15 @@ pub(super) async fn on_worker<T: Send + 'static>(
 
 /// Lets a worker make an answer from views.
 pub(super) async fn respond(node: Node, answer: impl FnOnce(&Inside) -> Outcome + Send + 'static) -> Outcome {
+    with_source(&node, |source| Ok(with_age(answer(source)?, source.age()))).await
+}
+
+/// Lets a worker make views.
+pub(super) async fn with_source<T: Send + 'static>(
+    node: &Node,
+    work: impl FnOnce(&Inside) -> Result<T, Problem> + Send + 'static,
+) -> Result<T, Problem> {
     let runtime = tokio::runtime::Handle::current();
     let source = Inside { node: node.0.clone(), runtime, age: OnceLock::new(), local: OnceLock::new() };
-    on_worker(&node, move || Ok(with_age(answer(&source)?, source.age()))).await
+    on_worker(node, move || work(&source)).await
 }

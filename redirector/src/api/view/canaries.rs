@@ -82,7 +82,8 @@ pub(super) fn join(services: &[Service], backends: &[Backend]) -> Vec<Canary> {
 }
 
 fn side(pool: &str, share_parts: u16, backends: &[Backend]) -> CanarySide {
-    let mut side = CanarySide { pool: pool.to_owned(), share: CanaryShare(share_parts).percent(), ..Default::default() };
+    let mut side =
+        CanarySide { pool: pool.to_owned(), share: CanaryShare(share_parts).percent(), ..Default::default() };
     for backend in backends.iter().filter(|backend| backend.pool == pool) {
         let state = backend.health.as_ref().map(|health| health.state.as_str());
         side.backends += usize::from(state != Some("removed"));

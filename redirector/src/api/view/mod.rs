@@ -64,7 +64,7 @@ pub(crate) use slots::{owners, slots};
 pub(super) use stats::denied;
 pub(crate) use stats::stats;
 pub use stats::{DeniedPackets, Fill, FlowTables, Stats};
-pub use summary::{StateCount, Summary};
+pub use summary::{LastDrill, StateCount, Summary};
 pub(crate) use summary::{Survey, summary, survey};
 pub use vips::Vip;
 pub(crate) use vips::{vip_lines, vips};

@@ -14,8 +14,8 @@ use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::WAYS;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::alive;
-use redirector_ebpf::tables::service_cache::ServiceCacheEntry;
 use redirector_ebpf::tables::service::CANARY_CLIENTS;
+use redirector_ebpf::tables::service_cache::ServiceCacheEntry;
 use redirector_ebpf::tables::{
     AliveNodes, Backend, BackendState, Diversion, ForwardedBy, FragmentKey, LocalNode, MaglevEntry, NeighbourKey, Path,
     Pool, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
@@ -296,6 +296,7 @@ impl Decoder {
             "hop4": some_address(&node.hop4, false), "hop6": some_address(&node.hop6, true),
             "new_flows": limit(node.new_flows), "new_flows_per_source": limit(node.new_flows_per_source),
             "inserts": limit(node.flow_inserts_per_s), "replies": node.replies, "idle_s": node.idle,
+            "is_silent": node.is_silent != 0,
             // The keys are secret.
             "keys": "hidden",
         })

@@ -15,8 +15,9 @@ use crate::cluster::raft::message::{Body, Entry, Envelope, RaftMessage, Snapshot
 use crate::cluster::raft::node::{CommitResult, ProposalError, ProposeError};
 use crate::cluster::state::backup::Backup;
 use crate::cluster::state::{
-    ActiveStep, ClusterState, Command, CommandError, ConfigChange, Content, ContentChange, EntrySelection, LogIndex,
-    Member, MigrationStep, NextHome, OneActive, Origin, PoolStep, RaftMembership, ServingState,
+    ActiveStep, ClusterState, Command, CommandError, ConfigChange, Content, ContentChange, Drill, DrillResult,
+    EntrySelection, LogIndex, Member, MigrationStep, NextHome, OneActive, Origin, PoolStep, RaftMembership,
+    ServingState,
 };
 use crate::cluster::version::{ClusterVersion, SupportedVersions};
 use crate::config::{self, ConfigVersion, Objects};
@@ -163,6 +164,25 @@ fn active_backends_keep_their_format() {
     golden.check("one-active.txt");
 }
 
+fn drill_commands() -> [Command; 2] {
+    let (node, index) = (NodeId(1), LogIndex::NONE);
+    let drill = Drill { node, index, started_at_ms: 1_800_000_000_000, duration_ms: 5000, result: None };
+    let result = DrillResult { detect_ms: Some(300), gap_ms: Some(320), is_redundant_again: true };
+    [Command::StartDrill(drill), Command::ReportDrill { node, result }]
+}
+
+#[test]
+fn drills_keep_their_format_and_exclude_each_other() {
+    let (mut state, mut golden) = (genesis(), Golden::default());
+    for command in drill_commands() {
+        golden.frame("Command", &command.seal());
+        assert_eq!(state.apply(state.index.next(), &command), Ok(()));
+        golden.message(Kind::Snapshot, &state.drill);
+        assert_eq!(state.apply(state.index.next(), &command), Err(CommandError::OtherDrill));
+    }
+    golden.check("drills.txt");
+}
+
 /// The example has every field.
 #[test]
 fn objects_keep_their_format() {
@@ -174,7 +194,8 @@ fn objects_keep_their_format() {
 
 #[test]
 fn each_command_has_a_sample() {
-    let samples = serde_json::to_string(&(commands(), super::rollout::commands(), active_commands())).unwrap();
+    let samples =
+        serde_json::to_string(&(commands(), super::rollout::commands(), active_commands(), drill_commands())).unwrap();
     // The error lists all variants in backticks.
     let error = serde_json::from_str::<Command>("\"\"").unwrap_err().to_string();
     let variants: Vec<&str> = error.split('`').skip(3).step_by(2).collect();

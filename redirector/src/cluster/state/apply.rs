@@ -39,6 +39,8 @@ fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Resul
             state.vip_moves.insert(*vip, VipMove { node: *node, index });
             Ok(())
         }
+        Command::StartDrill(drill) => state.start_drill(*drill, index),
+        Command::ReportDrill { node, result } => state.report_drill(*node, *result),
         Command::NodeDown { id, incarnation } => down(state, index, *id, *incarnation),
         Command::NodeReturning { id, incarnation } => returning(state, index, *id, *incarnation),
         Command::NodeUp { id, incarnation } => up(state, *id, *incarnation),

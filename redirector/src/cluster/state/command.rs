@@ -7,7 +7,7 @@ use redirector_base::node::{NodeId, name};
 use serde::{Deserialize, Serialize};
 
 use super::pool::{EntrySelection, OneActive};
-use super::{ContentChange, Origin, RolloutProgress, RolloutRequest};
+use super::{ContentChange, Drill, DrillResult, Origin, RolloutProgress, RolloutRequest};
 use crate::cluster::codec;
 use crate::cluster::codec::{FrameError, Kind};
 use crate::cluster::state::LogIndex;
@@ -26,6 +26,10 @@ pub enum Command {
     PlanVips(BTreeMap<String, Vec<NodeId>>),
     /// Moves the group of floating VIPs with this first one to a node.
     MoveVip { vip: IpAddr, node: NodeId },
+    /// Lets a node begin a drill, unless another one has begun since the proposal.
+    StartDrill(Drill),
+    /// Records the result of the last drill, which is of this node.
+    ReportDrill { node: NodeId, result: DrillResult },
     /// Marks a node down. In its slots the nodes behind it move up.
     NodeDown { id: NodeId, incarnation: u64 },
     /// Marks a node as syncing: it is back, or has lost its maps. It owns nothing until it has its flows.
@@ -197,6 +201,8 @@ pub enum CommandError {
     NoUpgrade,
     #[error("{} is being upgraded, and that decides when it drains: wait, or run `redirector upgrade abort`", name(*.0))]
     InTurn(NodeId),
+    #[error("another drill has just begun: `redirector status` shows it")]
+    OtherDrill,
     #[error("{} supports only {supported}, not cluster version {version}: upgrade it first", name(*node))]
     UnsupportedVersion { node: NodeId, supported: SupportedVersions, version: ClusterVersion },
 }
@@ -242,7 +248,7 @@ impl Command {
         matches!(
             self,
             Apply(_) | Drain(_) | Undrain(_) | MoveVip { .. } | RotateHeartbeatKey { .. } | RaiseClusterVersion(_)
-        )
+        ) || matches!(self, Self::StartDrill(_) | Self::ReportDrill { .. })
     }
 
     /// Returns whether it changes voters or learners.

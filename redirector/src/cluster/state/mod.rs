@@ -10,6 +10,7 @@ mod apply;
 pub(crate) mod backup;
 mod command;
 mod content;
+mod drill;
 mod heartbeat_keys;
 mod history;
 mod log_index;
@@ -28,6 +29,7 @@ use std::sync::Arc;
 
 pub use command::{ActiveStep, Command, CommandError, ConfigChange, MigrationStep, NextHome, PoolStep};
 pub use content::{Content, ContentChange};
+pub use drill::{Drill, DrillResult};
 pub use heartbeat_keys::HeartbeatKeys;
 pub use history::{History, Origin};
 pub use log_index::LogIndex;
@@ -78,6 +80,9 @@ pub struct ClusterState {
     /// The last move of each group of floating VIPs, by its first VIP. It does not say where the group is now.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub vip_moves: BTreeMap<IpAddr, VipMove>,
+    /// The last drill.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drill: Option<Drill>,
     /// UUIDs of the disks that an operator has removed. Their nodes must join with a new log.
     pub given_up: BTreeSet<u128>,
     /// Backends in slow start, by pool, and how many of [`WARMTH`] steps of their weight they have.

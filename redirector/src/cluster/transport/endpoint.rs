@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, SystemTime};
 use std::{fmt, io, thread};
 
-use quinn::{Endpoint, EndpointConfig, TokioRuntime};
+use quinn::{Endpoint, EndpointConfig, Runtime as _, TokioRuntime};
 use redirector_base::node::{NodeId, name};
 use socket2::{Domain, Socket, Type};
 use tokio::runtime::{Builder, Handle};
@@ -19,6 +19,7 @@ use super::log_limiter::LogLimiter;
 use super::peer::Peer;
 use super::queue::{REQUESTS_MAX, SendQueue};
 use super::shared::Shared;
+use super::socket::SilenceableSocket;
 use super::{
     CertificateState, Channel, Counters, Identity, Inboxes, RequestError, StartError, accept, code, dial, send, tls,
 };
@@ -85,11 +86,15 @@ pub fn start(
     // The endpoint starts its tasks in the current runtime.
     let entered = handle.enter();
     let quic = EndpointConfig::default();
-    let endpoint = Endpoint::new(quic, Some(configs.server), socket, Arc::new(TokioRuntime)).map_err(failed)?;
+    let socket = Arc::new(SilenceableSocket::new(TokioRuntime.wrap_udp_socket(socket).map_err(failed)?));
+    let endpoint =
+        Endpoint::new_with_abstract_socket(quic, Some(configs.server), socket.clone(), Arc::new(TokioRuntime))
+            .map_err(failed)?;
     let (consensus, flows, control) = (mpsc::channel(INBOX), mpsc::channel(INBOX), mpsc::channel(INBOX));
     let shared = Arc::new(Shared {
         own: identity.name,
         endpoint,
+        socket,
         runtime: handle.clone(),
         port,
         client: RwLock::new(configs.client),
@@ -141,6 +146,11 @@ impl Transport {
     /// Returns the runtime of the transport's thread, for short tasks that handle messages.
     pub fn runtime(&self) -> &Handle {
         &self.shared.runtime
+    }
+
+    /// Loses all datagrams until this monotonic time, for a drill.
+    pub fn set_silent_until(&self, time_ns: u64) {
+        self.shared.socket.set_silent_until(time_ns);
     }
 
     /// Sends a one-way message. It is dropped and counted if the peer is disconnected or the queue is full. Order is

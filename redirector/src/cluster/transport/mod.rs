@@ -36,6 +36,7 @@ mod queue;
 mod receive;
 mod send;
 mod shared;
+mod socket;
 mod stream;
 #[cfg(test)]
 mod tests;

@@ -14,12 +14,14 @@ use tokio::sync::mpsc;
 use super::clock::Validity;
 use super::log_limiter::LogLimiter;
 use super::peer::Peer;
+use super::socket::SilenceableSocket;
 use super::{Channel, Incoming, code};
 use crate::cluster::pki::NodeName;
 
 pub(super) struct Shared {
     pub(super) own: NodeName,
     pub(super) endpoint: Endpoint,
+    pub(super) socket: Arc<SilenceableSocket>,
     pub(super) runtime: Handle,
     /// Local port of the socket.
     pub(super) port: u16,

@@ -312,7 +312,10 @@ impl Work {
                 link.sent += u64::from(measures_round_trip(heartbeat.sequence()));
             }
         });
-        self.send_frames();
+        // In a drill, the requests count as lost. So this node finds itself cut off.
+        if !self.maps.condition().is_silent(time) {
+            self.send_frames();
+        }
     }
 
     /// Returns whether alive bits changed. Calls the watcher and wakes the agent also if only a peer's report changed.

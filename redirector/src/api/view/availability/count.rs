@@ -123,7 +123,7 @@ fn outage(service: &str, time: Range<u64>, records: &[NodeRecords<'_>], incident
             && incident.ended_at_ms.is_none_or(|end| time.start <= end + SLACK_MS)
             && incident.services.iter().any(|touched| touched == service)
     };
-    let down_ms = time.end - time.start;
+    let (down_ms, incident) = (time.end - time.start, incidents.iter().rfind(is_its_incident));
     Outage {
         started_at_ms: time.start,
         down_ms,
@@ -131,9 +131,12 @@ fn outage(service: &str, time: Range<u64>, records: &[NodeRecords<'_>], incident
         is_open: reports.iter().any(|(other, outage)| outage.is_open && other.end <= time.end),
         cause: match cause {
             OutageCause::NoBackend => "no backend passed its checks".to_owned(),
+            OutageCause::NoHolder if incident.is_some_and(|incident| incident.is_drill) => {
+                "a drill silenced the holder of its VIP".to_owned()
+            }
             OutageCause::NoHolder => "the holder of its VIP had failed".to_owned(),
         },
-        incident: incidents.iter().rfind(is_its_incident).map(|incident| incident.number),
+        incident: incident.map(|incident| incident.number),
     }
 }
 

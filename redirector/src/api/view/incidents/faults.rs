@@ -33,6 +33,8 @@ pub(super) type SeenFact<'a> = (Seen<'a>, &'a Fact);
 /// A fault and its events.
 pub(super) struct Fault<'a> {
     noticed_at_ms: u64,
+    /// When and where the silence began, if this is a drill.
+    pub(super) drill: Option<Seen<'a>>,
     pub(super) facts: Vec<SeenFact<'a>>,
     pub(super) services: BTreeSet<&'a str>,
     subjects: BTreeMap<(FaultKind, &'a str), Subject<'a>>,
@@ -49,8 +51,8 @@ struct Subject<'a> {
 /// Returns what a fact says has failed or is back, and whether it is back.
 fn subjects(fact: &Fact) -> Option<(Vec<(FaultKind, &str)>, bool)> {
     let (kind, is_back) = match fact.kind {
-        FactKind::NodeSuspected | FactKind::NodeDown => (FaultKind::Node, false),
-        FactKind::NodeBack => (FaultKind::Node, true),
+        FactKind::NodeSuspected | FactKind::NodeDown | FactKind::DrillStarted => (FaultKind::Node, false),
+        FactKind::NodeBack | FactKind::DrillLoss | FactKind::DrillEnded => (FaultKind::Node, true),
         FactKind::BackendSuspected | FactKind::BackendDown => (FaultKind::Backend, false),
         FactKind::BackendBack => (FaultKind::Backend, true),
         FactKind::ServiceDown => (FaultKind::Service, false),
@@ -70,11 +72,30 @@ impl<'a> Fault<'a> {
         self.subjects.keys().next().map_or(FaultKind::Majority, |(kind, _)| *kind)
     }
 
+    /// Returns the first event with a fact of this kind.
+    pub(super) fn first(&self, kind: FactKind) -> Option<Seen<'a>> {
+        self.facts.iter().find(|(_, fact)| fact.kind == kind).map(|(seen, _)| *seen)
+    }
+
+    /// Adds a later fact of a drill. A drill that no other node has noticed ends with its silence.
+    fn continue_drill(&mut self, (seen, fact): SeenFact<'a>) {
+        let subject = self.subjects.get_mut(&(FaultKind::Node, seen.node));
+        if let Some(subject) = subject.filter(|it| fact.kind == FactKind::DrillEnded && it.witnesses.len() == 1) {
+            subject.back_at_ms = Some(seen.at_ms);
+        }
+        self.facts.push((seen, fact));
+    }
+
     /// Returns what has failed. Both sides of a partition suspect each other: the side that more nodes suspect has failed.
+    /// In a drill, the suspicions of the silent node do not count.
     fn failed(&self) -> impl Iterator<Item = (&(FaultKind, &'a str), &Subject<'a>)> {
         let witnesses = self.subjects.values().map(|subject| subject.witnesses.len());
         let least = if self.kind() == FaultKind::Node { witnesses.max().unwrap_or(0) } else { 0 };
-        self.subjects.iter().filter(move |(_, subject)| subject.witnesses.len() >= least)
+        let drill = self.drill.map(|seen| seen.node);
+        self.subjects.iter().filter(move |((_, name), subject)| match drill {
+            Some(node) => subject.witnesses.iter().any(|witness| *witness != node) || *name == node,
+            None => subject.witnesses.len() >= least,
+        })
     }
 
     /// Returns the names of what has failed, without the services that went down because of that.
@@ -102,6 +123,12 @@ impl<'a> Fault<'a> {
 
     /// Returns whether a further failure is part of this fault.
     fn includes(&self, (seen, fact): SeenFact<'a>, failed: &[(FaultKind, &'a str)]) -> bool {
+        if fact.kind == FactKind::DrillStarted {
+            return false;
+        }
+        if self.drill.is_some_and(|drill| drill.node == seen.node) && self.ended_at_ms().is_none() {
+            return true;
+        }
         // A commit may arrive just after the return.
         let is_commit = matches!(fact.kind, FactKind::NodeDown | FactKind::BackendDown);
         let is_recent = |back_at_ms: u64| is_commit && seen.at_ms <= back_at_ms + TOGETHER_MS;
@@ -159,6 +186,13 @@ fn group<'a>(facts: impl Iterator<Item = SeenFact<'a>>) -> Vec<Fault<'a>> {
     let mut last: BTreeMap<(FaultKind, &str), usize> = BTreeMap::new();
     for (seen, fact) in facts {
         let Some((subjects, is_back)) = subjects(fact) else { continue };
+        if matches!(fact.kind, FactKind::DrillLoss | FactKind::DrillEnded) {
+            let is_silent = |fault: &&mut Fault<'a>| {
+                fault.drill.is_some_and(|drill| drill.node == seen.node) && fault.first(FactKind::DrillEnded).is_none()
+            };
+            faults.iter_mut().rfind(is_silent).into_iter().for_each(|fault| fault.continue_drill((seen, fact)));
+            continue;
+        }
         if is_back {
             let mut ended = BTreeSet::new();
             for (key, &index) in subjects.iter().filter_map(|key| last.get_key_value(key)) {
@@ -170,7 +204,8 @@ fn group<'a>(facts: impl Iterator<Item = SeenFact<'a>>) -> Vec<Fault<'a>> {
         }
         let index = faults.iter().rposition(|fault| fault.includes((seen, fact), &subjects)).unwrap_or_else(|| {
             let (facts, services, subjects) = Default::default();
-            faults.push(Fault { noticed_at_ms: seen.at_ms, facts, services, subjects });
+            let drill = (fact.kind == FactKind::DrillStarted).then_some(seen);
+            faults.push(Fault { noticed_at_ms: seen.at_ms, drill, facts, services, subjects });
             faults.len() - 1
         });
         for key in subjects {

@@ -33,7 +33,9 @@ pub struct Incident {
     pub subjects: Vec<String>,
     /// The same in a few words, such as `node n2 failed`.
     pub title: String,
-    /// The last sign of life.
+    /// Whether an operator has made the node fall silent.
+    pub is_drill: bool,
+    /// The last sign of life, or the start of a drill's silence.
     pub started_at_ms: u64,
     /// When all that has failed was back, or removed. `None`: the incident is open.
     pub ended_at_ms: Option<u64>,
@@ -43,6 +45,8 @@ pub struct Incident {
     pub recover_ms: Option<u64>,
     /// The services that it touched.
     pub services: Vec<String>,
+    /// What other nodes took over in a drill, such as `192.0.2.1 to n1`.
+    pub moved: Vec<String>,
     /// What happened, in order.
     pub timeline: Vec<TimelineEntry>,
 }

@@ -125,3 +125,40 @@ fn incident_without_its_last_event_does_not_stay_open() {
     let expected = [("the majority was lost", 10_000, Some(10_000)), ("service web went down", 20_000, Some(20_000))];
     assert_eq!(outline(&incidents), expected);
 }
+
+#[test]
+fn drill_counts_from_its_silence_until_the_last_lost_packet() {
+    let incidents = incidents_of(
+        &[
+            (10_000, &[3], DrillStarted, "n3"),
+            (10_250, &[1, 2], NodeSuspected, "n3"),
+            (10_270, &[1], VipAcquired, "192.0.2.1"),
+            (10_400, &[3], DrillLoss, "n3"),
+            (13_000, &[3], NodeSuspected, "n1"),
+            (13_000, &[3], NodeSuspected, "n2"),
+            (15_000, &[3], DrillEnded, "n3"),
+            (16_000, &[1, 2], NodeBack, "n3"),
+            (16_000, &[3], NodeBack, "n1 n2"),
+            (18_000, &[3], VipAcquired, "192.0.2.1"),
+        ],
+        "",
+    );
+    assert_eq!(outline(&incidents), [("drill of node n3", 10_000, Some(16_000))]);
+    assert_eq!((incidents[0].detect_ms, incidents[0].recover_ms), (Some(250), Some(400)));
+    assert_eq!(incidents[0].moved, ["192.0.2.1 to n1", "slots to n1, n2"]);
+}
+
+#[test]
+fn unnoticed_drill_does_not_hide_a_later_failure() {
+    let incidents = incidents_of(
+        &[
+            (10_000, &[3], DrillStarted, "n3"),
+            (10_300, &[3], NodeSuspected, "n1"),
+            (15_000, &[3], DrillEnded, "n3"),
+            (50_000, &[1, 2], NodeSuspected, "n3"),
+        ],
+        "n3",
+    );
+    assert_eq!(outline(&incidents), [("drill of node n3", 10_000, Some(15_000)), ("node n3 failed", 49_700, None)]);
+    assert_eq!((incidents[0].detect_ms, incidents[1].is_drill), (None, false));
+}

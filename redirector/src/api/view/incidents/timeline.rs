@@ -1,6 +1,6 @@
 //! Turns the events of a fault into an incident.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use redirector_base::event_log::{FactKind, Kind};
 
@@ -36,9 +36,17 @@ pub(super) fn incident(fault: &Fault<'_>, others: &[Seen<'_>]) -> Incident {
     // If two nodes suspect each other, nobody has a better view.
     let is_failed = |seen: &Seen<'_>| kind == FaultKind::Node && names.contains(seen.node);
     let has_outside = fault.facts.iter().any(|(seen, fact)| !is_failed(seen) && fact.kind == FactKind::NodeSuspected);
-    let is_inside = |seen: &Seen<'_>| has_outside && is_failed(seen);
+    let is_inside = |seen: &Seen<'_>| (has_outside || fault.drill.is_some()) && is_failed(seen);
     let outside: Vec<SeenFact<'_>> = fault.facts.iter().copied().filter(|(seen, _)| !is_inside(seen)).collect();
-    let (started_at_ms, detect_ms, sign_of_life) = start(&outside);
+    let (started_at_ms, detect_ms, sign_of_life) = match fault.drill {
+        Some(drill) => {
+            let suspicion = outside.iter().find(|(_, fact)| fact.kind == FactKind::NodeSuspected);
+            (drill.at_ms, suspicion.map(|(seen, _)| seen.at_ms.saturating_sub(drill.at_ms)), None)
+        }
+        None => start(&outside),
+    };
+    // Clients may send to a silent node for longer than the other nodes know.
+    let last_loss_ms = fault.first(FactKind::DrillLoss).map(|seen| seen.at_ms);
     let steps = steps(&fault.facts, is_inside);
     let mut timeline: Vec<TimelineEntry> =
         sign_of_life.into_iter().chain(steps.iter().flat_map(Step::entries)).collect();
@@ -48,15 +56,30 @@ pub(super) fn incident(fault: &Fault<'_>, others: &[Seen<'_>]) -> Incident {
     Incident {
         number: 0,
         kind,
-        title: title(kind, &names),
+        title: fault.drill.map_or_else(|| title(kind, &names), |drill| format!("drill of node {}", drill.node)),
+        is_drill: fault.drill.is_some(),
         subjects: names.iter().map(|name| (*name).to_owned()).collect(),
         started_at_ms,
         ended_at_ms: fault.ended_at_ms(),
         detect_ms,
-        recover_ms: recovered_at_ms(fault, &steps).map(|at_ms| at_ms.saturating_sub(started_at_ms)),
+        recover_ms: recovered_at_ms(fault, &steps).max(last_loss_ms).map(|at_ms| at_ms.saturating_sub(started_at_ms)),
         services: services.collect::<BTreeSet<_>>().into_iter().collect(),
+        moved: if fault.drill.is_some() { moved(&outside) } else { Vec::new() },
         timeline,
     }
+}
+
+/// Returns what other nodes took over before the failed one was back.
+fn moved(outside: &[SeenFact<'_>]) -> Vec<String> {
+    let mut moves: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for (seen, fact) in outside.iter().take_while(|(_, fact)| fact.kind != FactKind::NodeBack) {
+        match (fact.kind, fact.subjects.first()) {
+            (FactKind::NodeSuspected, _) => drop(moves.entry("slots").or_default().insert(seen.node)),
+            (FactKind::VipAcquired, Some(vip)) => drop(moves.entry(vip).or_default().insert(seen.node)),
+            _ => {}
+        }
+    }
+    moves.into_iter().map(|(what, nodes)| format!("{what} to {}", list(&nodes))).collect()
 }
 
 /// Returns the start of a fault, the time until a node noticed it, and the line about the last sign of life.
@@ -135,9 +158,12 @@ impl Step<'_> {
             FactKind::MajorityLost => (Stage::Down, "no majority: no changes are possible".to_owned()),
             FactKind::MajorityBack => (Stage::Back, "a majority is reached again".to_owned()),
             FactKind::Redundant => (Stage::Redundant, "each slot and VIP has a second node again".to_owned()),
+            FactKind::DrillStarted => (Stage::LastSignOfLife, "falls silent for a drill".to_owned()),
+            FactKind::DrillLoss => (Stage::Switched, "drops the last packet of a client".to_owned()),
+            FactKind::DrillEnded => (Stage::Back, "answers again".to_owned()),
         };
         let entry = |at_ms, stage, message| TimelineEntry { at_ms, stage, nodes: self.nodes.clone(), message };
-        if self.is_inside {
+        if self.is_inside && !matches!(self.kind, FactKind::DrillStarted | FactKind::DrillLoss) {
             return vec![entry(self.first_at_ms, None, message)];
         }
         let switch = match self.kind {

@@ -14,10 +14,11 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{Backend, Canary, Node, Service, Source, Vip, backends, canaries, nodes, services, vips, while_asking};
-use crate::agent::PeerAnswer;
 use crate::agent::diagnosis::{ClusterProblem, Findings, Heard, PeerFault, ProblemKind, keep_first};
 use crate::agent::upgrade::UpgradeStatus;
+use crate::agent::{ConsensusStatus, PeerAnswer};
 use crate::api::{Answer, Problem, Status};
+use crate::cluster::state::{Drill, DrillResult};
 use crate::cluster::transport::DialFailure;
 use crate::config::ConfigVersion;
 
@@ -53,8 +54,29 @@ pub struct Summary {
     pub backends: Vec<StateCount>,
     /// The services that have a canary.
     pub canaries: Vec<Canary>,
+    /// The last drill.
+    pub last_drill: Option<LastDrill>,
     /// The problems that any node sees, causes before their effects. At most 100 of each kind.
     pub problems: Vec<ClusterProblem>,
+}
+
+/// The last drill of the cluster.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct LastDrill {
+    /// Name of the node that was silent.
+    pub node: String,
+    /// When it was asked for, in ms since 1970.
+    pub started_at_ms: u64,
+    /// `None` while it runs, or if the agent that watched it has ended.
+    pub result: Option<DrillResult>,
+}
+
+impl LastDrill {
+    fn of(consensus: &ConsensusStatus) -> Option<Self> {
+        let Drill { node, started_at_ms, result, .. } = consensus.last_drill?;
+        let member = consensus.members.iter().find(|member| member.node == node);
+        Some(Self { node: member.map_or_else(|| format!("n{node}"), |it| it.name.clone()), started_at_ms, result })
+    }
 }
 
 /// The objects that are in one state.
@@ -142,6 +164,7 @@ pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
         nodes: count(nodes.iter().map(|node| (node_state(node), node.name.clone()))),
         backends: count(backends.iter().map(|one| (backend_state(one), format!("{}/{}", one.pool, one.name)))),
         canaries: canaries::join(&services, &backends),
+        last_drill: consensus.and_then(LastDrill::of),
         problems: join(&reports, unanswered, effects),
     };
     Ok(Survey { summary, nodes, services, vips, backends })

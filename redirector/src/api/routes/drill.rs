@@ -1,0 +1,90 @@
+//! The route of drills. It begins one, watches it until the node is back, and commits its result.
+
+use std::time::Duration;
+
+use axum::extract::Path;
+use axum::{Extension, Json};
+use redirector_base::clock::Time;
+use redirector_base::moment::Moment;
+use redirector_base::node::NodeId;
+use tokio::time::sleep;
+use utoipa_axum::routes;
+
+use super::source::with_source;
+use super::{JsonBody, Node, Routes};
+use crate::agent::drill::{LEAD_TIME, obstacle};
+use crate::agent::{Answer, DrillOptions, Request, Status};
+use crate::api::Problem;
+use crate::api::access::Caller;
+use crate::api::types::DrillReport;
+use crate::api::view::{self, FaultKind, Incident};
+use crate::cluster::state::DrillResult;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Returns the route. Only root may use it.
+pub(super) fn restricted() -> Routes {
+    Routes::new().routes(routes!(drill))
+}
+
+/// Make a node fall silent for some seconds. The answer comes when it is back.
+#[utoipa::path(
+    post, path = "/v1/nodes/{id}/drill", tag = "admin",
+    params(("id" = NodeId, Path)), request_body = DrillOptions, responses((status = OK, body = DrillReport))
+)]
+async fn drill(
+    node: Node,
+    Extension(caller): Extension<Caller>,
+    Path(id): Path<NodeId>,
+    JsonBody(options): JsonBody<DrillOptions>,
+) -> Result<Json<DrillReport>, Problem> {
+    // The task goes on if the client disconnects.
+    tokio::spawn(run(node, caller.name(), id, options)).await.map_err(anyhow::Error::new)?.map(Json)
+}
+
+async fn run(node: Node, user: String, id: NodeId, options: DrillOptions) -> Result<DrillReport, Problem> {
+    let asked_at_ms = Moment::now().at_ms;
+    let mut report = match node.agent.ask(Request::Drill { node: id, options }, user.clone()).await {
+        Answer::Done { node, warnings, .. } => DrillReport { node, warnings, result: None, incident: None },
+        other => return Err(other.into()),
+    };
+    if options.only_check {
+        return Ok(report);
+    }
+    sleep(LEAD_TIME + Duration::from_millis(options.duration_ms)).await;
+    let (deadline, mut is_redundant_again) = (Time::now() + DrillReport::RETURN_TIMEOUT, false);
+    let mut is_complete = false;
+    while !is_complete {
+        sleep(POLL_INTERVAL).await;
+        is_redundant_again = is_redundant(&node).await;
+        is_complete = Time::now() >= deadline;
+        if is_redundant_again || is_complete {
+            let all = with_source(&node, |source| view::incidents(source)).await?;
+            report.incident = all.incidents.into_iter().rfind(|one| is_of(one, &report.node, asked_at_ms));
+            let has_ended = report.incident.as_ref().is_some_and(|incident| incident.ended_at_ms.is_some());
+            is_complete |= all.unanswered.is_empty() && (has_ended || report.incident.is_none());
+        }
+    }
+    let (detect_ms, gap_ms) = report.incident.as_ref().map_or((None, None), |one| (one.detect_ms, one.recover_ms));
+    let result = DrillResult { detect_ms, gap_ms, is_redundant_again };
+    report.result = Some(result);
+    if let Answer::Rejected { reason, .. } = node.agent.ask(Request::ReportDrill { node: id, result }, user).await {
+        report.warnings.push(format!("`redirector status` will not show this result: {reason}"));
+    }
+    Ok(report)
+}
+
+async fn is_redundant(node: &Node) -> bool {
+    match node.agent.ask(Request::Get { status: Status::Nodes }, String::new()).await {
+        Answer::Nodes { liveness: Some(liveness), consensus: Some(consensus) } => {
+            obstacle(&consensus, &liveness).is_none()
+        }
+        _ => false,
+    }
+}
+
+/// Returns whether an incident is the drill of a node. Without that node's events, it looks like any failure.
+fn is_of(incident: &Incident, node: &str, asked_at_ms: u64) -> bool {
+    let has_node = incident.subjects.iter().any(|subject| subject == node);
+    incident.kind == FaultKind::Node && has_node && incident.started_at_ms >= asked_at_ms
+}

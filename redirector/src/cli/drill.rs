@@ -1,0 +1,149 @@
+//! `drill`: makes a node fall silent, and reports how the others took over.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use redirector_base::moment::Moment;
+use redirector_base::node::NodeId;
+
+use super::cluster::find_member;
+use super::connect::NodeAgent;
+use super::incidents::duration;
+use super::output::{Output, cell, text_pairs, yes};
+use super::target::Node;
+use crate::agent::DrillOptions;
+use crate::api::{ClientError, DrillReport, Request};
+use crate::cluster::state::DrillResult;
+
+/// How much longer than the agent the command waits.
+const SLACK: Duration = Duration::from_secs(60);
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Drill {
+    /// Name or id of the node.
+    #[arg(value_name = "NODE", required_unless_present = "next")]
+    which: Option<String>,
+    /// Take the node after that of the last drill. Nodes whose drill is refused are skipped.
+    #[arg(long, conflicts_with = "which")]
+    next: bool,
+    /// How long the node is silent, 2s to 60s.
+    #[arg(long = "for", value_name = "TIME", default_value = "5s", value_parser = humantime::parse_duration)]
+    duration: Duration,
+    /// Do nothing if the cluster had a drill within this time, such as 20d.
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    unless_within: Option<Duration>,
+    /// Allow it to break the connections of the node's floating VIPs, and of backends on the node.
+    #[arg(long)]
+    force: bool,
+    /// Only say whether the drill is possible.
+    #[arg(long)]
+    check: bool,
+    #[command(flatten)]
+    node: Node,
+    #[command(flatten)]
+    output: Output,
+}
+
+impl Drill {
+    pub(super) fn run(self) -> Result<()> {
+        let agent = self.node.agent()?;
+        if self.has_recent_drill(&agent)? {
+            return Ok(());
+        }
+        match self.ask(&agent) {
+            Ok(report) => self.print(&report),
+            // The timer of another node may have been faster.
+            Err(error) if is_refusal(&error) && self.has_recent_drill(&agent)? => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns whether `--unless-within` applies, and says so.
+    fn has_recent_drill(&self, agent: &NodeAgent) -> Result<bool> {
+        let Some(within) = self.unless_within else { return Ok(false) };
+        let age_ms = agent.consensus()?.last_drill.map(|last| Moment::now().at_ms.saturating_sub(last.started_at_ms));
+        let recent_ms = age_ms.filter(|age_ms| Duration::from_millis(*age_ms) < within);
+        Ok(recent_ms.inspect(|ms| eprintln!("nothing to do: the last drill began {} ago", duration(*ms))).is_some())
+    }
+
+    fn ask(&self, agent: &NodeAgent) -> Result<DrillReport> {
+        let client = agent.client().within(self.duration.saturating_add(DrillReport::RETURN_TIMEOUT + SLACK));
+        let ask = |node, only_check| {
+            let options = DrillOptions { duration_ms: self.duration.as_millis() as u64, force: self.force, only_check };
+            client.ask::<DrillReport>(&Request::Drill { node, options })
+        };
+        let mut refusal = None;
+        for node in self.candidates(agent)? {
+            let checked = match ask(node, true) {
+                Ok(checked) => checked,
+                Err(error) => {
+                    refusal.get_or_insert(error);
+                    continue;
+                }
+            };
+            checked.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+            if self.check {
+                return Ok(checked);
+            }
+            eprintln!("{} falls silent for {}", checked.node, humantime::format_duration(self.duration));
+            let report = ask(node, false)?;
+            let further = report.warnings.iter().filter(|warning| !checked.warnings.contains(warning));
+            further.for_each(|warning| eprintln!("warning: {warning}"));
+            return Ok(report);
+        }
+        Err(refusal.context("no drill: no node serves. `redirector status` says more")?.into())
+    }
+
+    /// Returns the nodes to try, in their order.
+    fn candidates(&self, agent: &NodeAgent) -> Result<Vec<NodeId>> {
+        let consensus = agent.consensus()?;
+        if let Some(which) = &self.which {
+            return Ok(vec![find_member(&consensus.members, which)?.node]);
+        }
+        let serving = consensus.members.iter().filter(|member| member.state == "up");
+        let mut nodes: Vec<NodeId> = serving.map(|member| member.node).collect();
+        let last = consensus.last_drill.map(|last| last.node);
+        nodes.sort_by_key(|node| (Some(*node) <= last, *node));
+        Ok(nodes)
+    }
+
+    fn print(&self, report: &DrillReport) -> Result<()> {
+        let DrillReport { node, result, incident, .. } = report;
+        let Some(DrillResult { detect_ms, gap_ms, is_redundant_again }) = *result else {
+            return self.output.one(report, || format!("a drill of {node} is possible\n"));
+        };
+        self.output.one(report, || {
+            let mut facts = vec![
+                ("detected", cell(detect_ms.map(|ms| format!("after {}", duration(ms))))),
+                ("gap", cell(gap_ms.map(duration))),
+            ];
+            facts.extend(incident.iter().flat_map(|incident| &incident.moved).map(|what| ("moved", what.clone())));
+            facts.push(("redundant again", yes(is_redundant_again)));
+            facts.extend(incident.iter().map(|one| ("timeline", format!("redirector incidents show {}", one.number))));
+            format!("drill of node {node}\n{}", text_pairs(facts))
+        })?;
+        if detect_ms.is_none() {
+            bail!("no other node has noticed the silence of {node}: check `redirector get nodes` on the others");
+        }
+        ensure!(is_redundant_again, "the cluster is not redundant again: `redirector status` says why");
+        Ok(())
+    }
+}
+
+fn is_refusal(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(ClientError::Rejected(problem)) if problem.error.starts_with("no drill"))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use crate::cli::Arguments;
+
+    #[test]
+    fn timer_runs_a_valid_command() {
+        let unit = include_str!("../../packaging/systemd/redirector-drill.service");
+        let command = unit.lines().find_map(|line| line.strip_prefix("ExecStart=")).unwrap();
+        Arguments::try_parse_from(command.split(' ')).unwrap();
+    }
+}
