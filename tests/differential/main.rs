@@ -149,6 +149,7 @@ fn compare(seed: u64, reached: &mut HashSet<&'static str>) -> usize {
     (config.map_sizes.flows4, config.map_sizes.flows6) = (1 << 18, 1 << 18);
     let mut host = node::tables_of(node::desired(&config), &config);
     randomize(&mut host, &mut Random::new(seed));
+    host.desired.node.is_silent = u8::from(seed == 6);
     host.monitor_rules.sampling = 1 + seed as u8 % 2;
     let kernel = Kernel::load(&config, &host);
     let mut source = Source::new(seed, family, me);

@@ -1,7 +1,9 @@
 //! Packet tests: an input frame, the node's tables, and the expected result. An independent decoder reads the output.
 
 mod admission;
+mod canaries;
 mod decapsulation;
+mod drills;
 mod fragments;
 mod heartbeats;
 mod icmp;

@@ -25,10 +25,11 @@ const GROUP: u32 = 61_234;
 const NOBODY: u32 = 65_534;
 
 /// Paths below `/v1` that need no parameter, and that a node without peers answers.
-const VIEWS: [&str; 17] = [
+const VIEWS: [&str; 18] = [
     "nodes",
     "services",
     "backends",
+    "canaries",
     "drains",
     "paths",
     "owners",

@@ -1,5 +1,6 @@
 //! Open connections stay on their backends.
 
+mod canary;
 mod idle;
 mod pool_changes;
 mod replicated;

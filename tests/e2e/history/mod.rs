@@ -1,6 +1,7 @@
 //! What a cluster says about its faults: incidents, downtime and hooks.
 
 mod dns;
+mod drills;
 mod hooks;
 mod incidents;
 
