@@ -5,6 +5,7 @@ pub mod bench;
 pub mod budget;
 pub mod cards;
 pub mod chaos;
+pub mod cli;
 pub mod demo;
 pub mod ebpf;
 pub mod kernel;

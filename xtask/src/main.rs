@@ -3,39 +3,9 @@
 
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::Parser as _;
+use xtask::cli::Command;
 use xtask::{bench, chaos, demo, lab, package, setup, sim, test, traffic};
-
-/// Development of Redirector.
-#[derive(Parser)]
-#[command(name = "cargo xtask", bin_name = "cargo xtask")]
-enum Command {
-    /// Install missing tools, and print what each is for.
-    Setup {
-        /// What to prepare this machine for.
-        #[arg(long = "for", value_enum, default_value_t = setup::Purpose::Test)]
-        purpose: setup::Purpose,
-    },
-    /// Build only the BPF object, and print its path.
-    BuildEbpf,
-    /// Build a .deb, an .rpm and a tarball. They get the binary in REDIRECTOR_BIN, or else a release build.
-    Package(package::Args),
-    /// Run all checks. Installs missing tools first.
-    Test(test::Args),
-    /// Measure the packet path, replication, agents and failover, and compare them with alternatives.
-    Bench(bench::Args),
-    /// Simulate five nodes with virtual time and random faults. Prints how to replay a failed seed.
-    Sim(sim::Args),
-    /// Inject random faults into real clusters, and check what clients see. Prints how to replay a failure.
-    Chaos(chaos::Args),
-    /// Run a cluster in network namespaces: up, down, exec, status, console, fault, heal.
-    Lab(lab::Args),
-    /// Start a cluster, send requests, and show their routes. Installs tools and builds first.
-    Demo(demo::Args),
-    /// Run the server of a lab's backend.
-    #[command(hide = true)]
-    Serve(traffic::ServeArgs),
-}
 
 fn main() -> ExitCode {
     let result = match Command::parse() {
