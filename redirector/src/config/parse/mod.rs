@@ -4,6 +4,8 @@ pub(crate) mod diagnostic;
 pub(crate) mod files;
 mod listener;
 pub(crate) mod reader;
+#[cfg(test)]
+pub(crate) mod recorder;
 pub(crate) mod sections;
 pub(crate) mod values;
 mod vips;

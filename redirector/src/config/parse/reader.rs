@@ -1,7 +1,7 @@
 //! Typed reading of TOML. Reports errors and reads on.
 //!
 //! A [`Reader`] reads one table. Each getter also records the name of its field, so [`Reader::done`] knows which fields
-//! are unknown without a second list of names.
+//! are unknown without a second list of names. In tests the getters also record their types, for the guide.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -14,6 +14,8 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::diagnostic::DiagnosticCollector;
+#[cfg(test)]
+use super::recorder::{self, ValueKind};
 use super::values::{self, InvalidValue};
 
 /// One table being read.
@@ -50,8 +52,15 @@ impl<'a> Reader<'a> {
         self.table.get(name).is_some()
     }
 
+    #[cfg(test)]
+    fn record(&self, name: &'static str, kind: Option<ValueKind>) {
+        recorder::note(|| header(&self.path), name, kind, self.has(name));
+    }
+
     /// Returns a field, if it exists.
     pub(crate) fn item(&mut self, name: &'static str) -> Option<Item<'a>> {
+        #[cfg(test)]
+        self.record(name, None);
         self.known.push(name);
         let value = self.table.get(name)?.get_ref();
         Some(Item { value, table: self.path.clone(), name, index: None, notes: self.notes })
@@ -59,12 +68,16 @@ impl<'a> Reader<'a> {
 
     /// Returns a table, if it exists.
     pub(crate) fn table(&mut self, name: &'static str) -> Option<Self> {
+        #[cfg(test)]
+        self.record(name, Some(ValueKind::Table));
         let item = self.item(name)?;
         item.table(|| format!("write [{}] on a line of its own", item.header()))
     }
 
     /// Returns a list of tables. It is empty if the field does not exist.
     pub(crate) fn tables(&mut self, name: &'static str) -> Vec<Self> {
+        #[cfg(test)]
+        self.record(name, Some(ValueKind::Tables));
         let Some(item) = self.item(name) else { return Vec::new() };
         let fix = || format!("write [[{}]] above each one", item.header());
         let Some(array) = item.value.as_array() else { return item.not_a("a list", &fix()).unwrap_or_default() };
@@ -76,6 +89,8 @@ impl<'a> Reader<'a> {
         name: &'static str,
         read: impl Fn(&str) -> Result<T, InvalidValue>,
     ) -> Option<T> {
+        #[cfg(test)]
+        self.record(name, Some(ValueKind::text::<T>()));
         self.item(name)?.parsed(read)
     }
 
@@ -83,6 +98,8 @@ impl<'a> Reader<'a> {
     where
         T: TryFrom<i128> + PartialOrd + Display,
     {
+        #[cfg(test)]
+        self.record(name, Some(ValueKind::range("number", &range)));
         self.item(name)?.number(range)
     }
 
@@ -92,15 +109,21 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn choice<T: ValueEnum>(&mut self, name: &'static str) -> Option<T> {
+        #[cfg(test)]
+        self.record(name, Some(ValueKind::choice::<T>()));
         self.item(name)?.choice()
     }
 
     pub(crate) fn flag(&mut self, name: &'static str) -> Option<bool> {
+        #[cfg(test)]
+        self.record(name, Some(ValueKind::Plain("boolean".to_owned())));
         let item = self.item(name)?;
         item.value.as_bool().or_else(|| item.not_a("true or false", "write true or false, without quotes"))
     }
 
     pub(crate) fn duration(&mut self, name: &'static str, range: RangeInclusive<Duration>) -> Option<Duration> {
+        #[cfg(test)]
+        self.record(name, Some(ValueKind::duration(&range)));
         self.item(name)?.parsed(|text| match values::duration(text)? {
             duration if range.contains(&duration) => Ok(duration),
             _ => {

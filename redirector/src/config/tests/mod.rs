@@ -1,6 +1,7 @@
 mod cases;
 mod conflicts;
 mod liveness;
+mod reference;
 
 use std::fs;
 
