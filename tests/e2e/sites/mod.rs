@@ -3,5 +3,6 @@
 mod convert;
 mod database;
 mod floating;
+mod getting_started;
 mod nat;
 mod two_servers;
