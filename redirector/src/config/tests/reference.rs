@@ -55,6 +55,8 @@ vip = "192.0.2.10"
 protocol = "tcp"
 ports = 80
 pool = "web"
+[service.canary]
+pool = "new"
 [decap]
 interface = "eth0"
 sources = ["192.0.2.1"]
