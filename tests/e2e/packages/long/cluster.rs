@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use xtask::lab::{Container, Role, Topology, vip4, vip6};
 
 use super::{INSTALL, Site, prepare_backend, property, wait_for_success, with_journals};
@@ -34,8 +34,10 @@ fn three_clean_roots_become_a_redundant_cluster() -> Result<()> {
                 node.run(&format!("systemctl restart redirector; redirector set backend web/b1 weight={weight}"))?;
                 wait_for_success(node, IS_REDUNDANT)?;
             }
-            witness_joins(&witness, &printed)
-        })
+            witness_joins(&witness, &printed)?;
+            upgrade_keeps_the_processes(nodes, &witness)
+        })?;
+        nodes[0].run("systemctl start redirector-drill.service").map(drop)
     };
     with_journals(live(), &[nodes[0], nodes[1], nodes[2], &witness])
 }
@@ -80,4 +82,23 @@ fn witness_joins(witness: &Container, printed: &str) -> Result<()> {
     let first = fed_at()?;
     wait_until("the witness sends keepalives", || Ok(fed_at()? != first))?;
     witness.run("systemctl is-enabled redirector-witness").map(drop)
+}
+
+/// The units let `upgrade` copy and run binaries, and systemd sees no restart.
+fn upgrade_keeps_the_processes(nodes: [&Container; 3], witness: &Container) -> Result<()> {
+    let members: Vec<_> =
+        nodes.map(|node| (node, "redirector")).into_iter().chain([(witness, "redirector-witness")]).collect();
+    let pids = || members.iter().map(|(host, unit)| property(host, unit, "MainPID")).collect::<Result<Vec<_>>>();
+    let before = pids()?;
+    for (host, _) in &members {
+        // A further byte makes it another binary.
+        host.run("cd /usr/bin; cp redirector new; echo >> new; mv new redirector")?;
+    }
+    wait_for_success(nodes[0], IS_REDUNDANT)?;
+    println!("{}", nodes[0].run("redirector upgrade --watch 1s")?);
+    ensure!(pids()? == before, "systemd has restarted a member");
+    for ((host, unit), pid) in members.iter().zip(before) {
+        wait_for_success(host, &format!("cmp /proc/{pid}/exe /usr/bin/redirector; systemctl is-active {unit}"))?;
+    }
+    wait_for_success(nodes[0], IS_REDUNDANT)
 }
