@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn changelog_has_this_version() {
-        let changelog = fs::read_to_string(step::workspace().join("CHANGELOG.md")).unwrap();
+        let changelog = fs::read_to_string(step::workspace().join("redirector/CHANGELOG.md")).unwrap();
         assert!(changelog.contains(&format!("\n## {VERSION} ")), "add a section for {VERSION} to CHANGELOG.md");
     }
 }

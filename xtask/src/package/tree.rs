@@ -11,7 +11,7 @@ use crate::step;
 
 /// Files and folders of the workspace, with their place in the documentation. The links between them keep working.
 const DOCUMENTS: [(&str, &str); 8] = [
-    ("CHANGELOG.md", "CHANGELOG.md"),
+    ("redirector/CHANGELOG.md", "CHANGELOG.md"),
     ("LICENSE", "copyright"),
     ("redirector/docs", "docs"),
     ("redirector/example.toml", "example.toml"),
