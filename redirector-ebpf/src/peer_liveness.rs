@@ -42,6 +42,9 @@ pub const AGENT_TIMEOUT: u64 = 5_000_000_000;
 /// A peer gets relayed packets only while its agent's last update is younger than this, milliseconds.
 const RELAY_AGENT_AGE_MS: u32 = 500;
 
+/// Time for the last relayed flows to end their handshakes and to be copied, nanoseconds. It is the default of `tcp_syn`.
+pub const AFTER_RELAY: u64 = 60_000_000_000;
+
 /// The tables that the check reads and writes.
 pub trait PeerLivenessTables {
     /// Configuration of the heartbeats.
@@ -183,14 +186,22 @@ fn collect_relay_request<W: PeerLivenessTables>(tables: &W, node: u8) -> Option<
 ///
 /// A relay begins without an agent. It lasts while a peer asks for it, since a new agent lacks the relayed flows. It
 /// begins only after all peers have noticed that the agent is gone, so two nodes never relay to each other.
+///
+/// Relayed flows may be missing for [`AFTER_RELAY`] more. That time starts again while an agent is missing, since only
+/// agents copy flows.
 #[inline(always)]
-pub fn update_relay<W: PeerLivenessTables>(tables: &W) -> Option<bool> {
+pub fn update_relay<W: PeerLivenessTables>(tables: &W) -> Option<()> {
     let (config, timer, status) = (tables.heartbeat_config()?, tables.timer_state()?, tables.local_status()?);
     let noticed_ns = u64::from(RELAY_AGENT_AGE_MS) * 1_000_000 + 2 * u64::from(config.multiplier) * config.interval;
-    let may_relay = timer.is_relay.load() != 0 || timer.now.load().saturating_sub(status.agent.load()) > noticed_ns;
-    let is_relay = may_relay && timer.is_relay_asked.load() != 0 && timer.is_agent_missing.load() == 0;
+    let is_agent_away = timer.now.load().saturating_sub(status.agent.load()) > noticed_ns;
+    let is_agent_missing = timer.is_agent_missing.load() != 0;
+    let may_relay = timer.is_relay.load() != 0 || is_agent_away;
+    let is_relay = may_relay && timer.is_relay_asked.load() != 0 && !is_agent_missing;
     timer.is_relay.store(u64::from(is_relay));
-    Some(is_relay)
+    if is_relay || timer.has_relayed() && (is_agent_away || is_agent_missing) {
+        timer.relayed_until.store(timer.now.load() + AFTER_RELAY);
+    }
+    Some(())
 }
 
 /// Returns whether more than the timeout of heartbeats has passed since `last`.

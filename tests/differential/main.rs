@@ -55,6 +55,7 @@ fn randomize(tables: &mut MemoryTables, random: &mut Random) {
     }
     tables.desired.node.shed_level = random.pick(&[0, 0, 1, 2, 3]);
     tables.desired.node.is_relay = u8::from(random.once_in(5));
+    tables.desired.node.has_relayed = u8::from(random.once_in(3));
     tables.desired.node.reply_to_denied = random.pick(&[0, 1]);
     // Sort by key: the order in a hash map would make a seed unrepeatable.
     let mut services: Vec<_> = tables.desired.services.iter_mut().collect();

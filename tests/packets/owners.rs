@@ -425,3 +425,17 @@ fn relay_serves_only_connections_that_it_knows() {
     tables.desired.alive.set(2, false);
     served(&tables, "no other owner is alive", &http(1), "l2/a", false, &[]);
 }
+
+#[test]
+fn owner_forwards_only_unknown_connections_after_a_relay() {
+    let mut tables = owner("l2/a", "l2/a");
+    tables.desired.node.has_relayed = 1;
+    let done = send(&tables, &https(1).bytes());
+    assert_eq!((done.verdict.reason, done.context.owner), (Reason::ForwardedFinal, 2));
+    served(&tables, "SYN", &https(2).syn(), "l2/a", false, RECORDED);
+    served(&tables, "known connection", &https(2), "l2/a", true, &[]);
+    served(&tables, "stateless service", &http(1), "l2/a", false, &[]);
+    served(&tables, "datagram", &sip(1), "l2/a", false, RECORDED);
+    tables.desired.alive.set(2, false);
+    served(&tables, "no other owner is alive", &https(1), "l2/a", false, RECORDED);
+}

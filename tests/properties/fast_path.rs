@@ -30,6 +30,7 @@ fn tables(seed: u64, family: Family, me: u8) -> MemoryTables {
         tables.desired.node.prefixes = 0;
     }
     tables.desired.node.reply_to_denied = random.pick(&[0, 0, 1]);
+    tables.desired.node.has_relayed = u8::from(seed.is_multiple_of(5));
     for slot in &mut tables.desired.slots {
         slot.ranks = [0; 4].map(|_: u8| random.pick(&[0, 1, 2, 3, 4, me, me, me]));
         slot.previous = random.pick(&[0, 0, 0, 1, 2, 3, 4]);

@@ -207,3 +207,40 @@ fn new_flows_keep_backend_if_one_node_suspects_their_owner() {
         }
     }
 }
+
+/// The last relayed connections have no copies yet when a relay ends, and must still keep their backend.
+#[test]
+fn new_connections_keep_backend_when_a_relay_ends() {
+    for mode in [ForwardMode::Mac, ForwardMode::Udp] {
+        for count in 2..=5 {
+            let mut cluster = Cluster::new(count, mode);
+            let [new, old] = ["pool/a", "pool/b"].map(|name| node::backend(&cluster.nodes[0], name));
+            for tables in &mut cluster.nodes {
+                node::set_maglev_entries(tables, "pool", MaglevEntry::new(new, old, true));
+            }
+            let send_all = |cluster: &Cluster, clients: std::ops::Range<u16>, is_syn: bool, backend: u16| {
+                for client in clients {
+                    let flow = tcp(
+                        &format!("192.0.2.1:{client}"),
+                        &format!("198.51.100.1:{}", [80, 443][usize::from(client % 7 % 2)]),
+                    );
+                    let packet = if is_syn { flow.syn() } else { flow };
+                    let route = cluster.send(1 + client as u8 % count, &packet.bytes());
+                    assert_eq!(route.done.context.backend, backend, "{mode:?}, {count} nodes: {:?}", route.visited);
+                    assert!(route.visited.len() <= 3, "{mode:?}, {count} nodes: {:?}", route.visited);
+                }
+            };
+            cluster.nodes[0].desired.node.is_relay = 1;
+            cluster.nodes[0].desired.node.has_relayed = 1;
+            send_all(&cluster, 2_000..2_200, true, new);
+            cluster.nodes[0].desired.node.is_relay = 0;
+            send_all(&cluster, 2_000..2_200, false, new);
+            // Packets do not circle if all nodes have relayed. Later and older connections keep their backends too.
+            cluster.nodes.iter_mut().for_each(|tables| tables.desired.node.has_relayed = 1);
+            send_all(&cluster, 3_000..3_200, true, new);
+            send_all(&cluster, 2_000..2_200, false, new);
+            send_all(&cluster, 3_000..3_200, false, new);
+            send_all(&cluster, 4_000..4_200, false, old);
+        }
+    }
+}

@@ -467,17 +467,22 @@ proptest! {
 fn relay_begins_without_an_agent_and_lasts_while_it_is_asked_for() {
     let mut node = MonitoringNode::new(2, 3);
     node.now += 10_000 * MS;
-    // Age of this node's agent, whether peer 2 asks, age of the agent of peer 3, and the result.
-    for (label, own_age_ms, is_asked, peer_age_ms, is_relay) in [
-        ("the agent runs", 0, true, 0, false),
-        ("peers may not know yet that the agent is gone", 520, true, 0, false),
-        ("no peer asks", 2_000, false, 0, false),
-        ("a peer has no agent either", 2_000, true, 2_000, false),
-        ("a peer asks", 2_000, true, 0, true),
-        ("the agent is back", 0, true, 0, true),
-        ("it has caught up", 0, false, 0, false),
-        ("a peer asks another node", 0, true, 0, false),
+    // Seconds since the last row, age of this node's agent, whether peer 2 asks, age of the agent of peer 3, and results.
+    for (label, wait_s, own_age_ms, is_asked, peer_age_ms, is_relay, has_relayed) in [
+        ("the agent runs", 0, 0, true, 0, false, false),
+        ("peers may not know yet that the agent is gone", 0, 520, true, 0, false, false),
+        ("no peer asks", 0, 2_000, false, 0, false, false),
+        ("a peer has no agent either", 0, 2_000, true, 2_000, false, false),
+        ("a peer asks", 0, 2_000, true, 0, true, true),
+        ("the agent is back", 0, 0, true, 0, true, true),
+        ("it has caught up", 0, 0, false, 0, false, true),
+        ("a peer asks another node", 0, 0, true, 0, false, true),
+        ("a peer cannot send the last flows", 50, 0, false, 2_000, false, true),
+        ("this node cannot receive them", 50, 2_000, false, 0, false, true),
+        ("all agents run again", 50, 0, false, 0, false, true),
+        ("they have run for a minute", 11, 0, false, 0, false, false),
     ] {
+        node.now += wait_s * 1_000 * MS;
         node.maps.status.agent.store(node.now - own_age_ms * MS);
         for (peer, asks_for_relay, agent_age) in [(2, is_asked, 0), (3, false, peer_age_ms)] {
             let rx = node.rx((peer, FIRST));
@@ -485,6 +490,7 @@ fn relay_begins_without_an_agent_and_lasts_while_it_is_asked_for() {
             rx.node_status.store(NodeStatus { asks_for_relay, agent_age, ..NodeStatus::default() }.word());
         }
         node.advance(ROUND);
-        assert_eq!(node.maps.timer_state().unwrap().is_relay.load() == 1, is_relay, "{label}");
+        let timer = node.maps.timer_state().unwrap();
+        assert_eq!((timer.is_relay.load() == 1, timer.has_relayed()), (is_relay, has_relayed), "{label}");
     }
 }

@@ -184,8 +184,10 @@ impl Plane {
         self.tables.memory.watch = watch;
         let before = self.board.alive.get();
         let Some(words) = round(&Timer(&self.board, watch), now) else { return Vec::new() };
-        let is_relay = Timer(&self.board, watch).timer_state().map_or(0, |timer| timer.is_relay.load());
-        self.tables.memory.desired.node.is_relay = is_relay as u8;
+        if let Some(timer) = Timer(&self.board, watch).timer_state() {
+            let node = &mut self.tables.memory.desired.node;
+            (node.is_relay, node.has_relayed) = (timer.is_relay.load() as u8, timer.has_relayed().into());
+        }
         let mut alive = AliveNodes { words };
         alive.set(self.me.0, true);
         if alive == before {

@@ -111,8 +111,9 @@ impl World {
             self.checks.mix(u64::from(node.0) << 24 | connection as u64);
         }
         let mut planes = visited.iter().filter_map(|node| self.hosts[usize::from(*node) - 1].plane.as_ref());
-        let has_detour = planes
-            .any(|plane| !plane.tables.memory.paths_off.is_empty() || plane.tables.memory.desired.node.is_relay != 0);
+        let has_detour = planes.any(|plane| {
+            !plane.tables.memory.paths_off.is_empty() || plane.tables.memory.desired.node.has_relayed != 0
+        });
         if visited.len() > 3 + usize::from(has_detour) || visits_node_twice && !has_detour {
             self.checks.fail(format_args!("a packet took the route {visited:?}"));
         }

@@ -11,12 +11,15 @@
 //! | is final | the backend of its flow entry; without one, back to its sender |
 //!
 //! A packet cannot circle, since [only one node relays](crate::peer_liveness::update_relay).
+//!
+//! When a relay ends, the node lacks the newest relayed flows: their copies are on the way, or their handshakes have not
+//! ended. So for a while, the owner forwards packets of unknown TCP connections as the relay did, but always as final.
 
 use super::context::PacketContext;
 use super::detour::other_owner;
 use super::flow;
-use crate::packet::protocol;
-use crate::tables::Tables;
+use crate::packet::{Packet, protocol};
+use crate::tables::{AliveNodes, ForwardedBy, Slot, Tables};
 
 /// Bit beside the id of a relay's target: the packet came from another node, so it leaves as final.
 pub const FINAL: u32 = 1 << 8;
@@ -44,4 +47,21 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u32> {
     };
     let flags = if forwarded_by.is_none() { 0 } else { FINAL };
     alive.is_alive(to).then_some(u32::from(to) | flags)
+}
+
+/// Returns the node that may have got a connection from this node's relay. The owner calls it for a packet that does not
+/// open its unknown flow. Other protocols need none: each of their unknown flows is chosen as the peer chose it.
+#[inline(always)]
+pub(super) fn find_former_target(
+    slot: &Slot,
+    alive: &AliveNodes,
+    me: u8,
+    packet: &Packet,
+    forwarded_by: ForwardedBy,
+) -> Option<u8> {
+    if packet.tuple.protocol != protocol::TCP || forwarded_by.is_final() {
+        return None;
+    }
+    let to = other_owner(slot, alive, me, forwarded_by.sender());
+    (to != 0 && alive.is_alive(to)).then_some(to)
 }

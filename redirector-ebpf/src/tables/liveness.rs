@@ -335,6 +335,8 @@ pub struct TimerState {
     pub is_agent_missing: SharedU64,
     /// 1 while this node [relays](crate::pipeline::relay).
     pub is_relay: SharedU64,
+    /// Until this time, a peer may have relayed flows that this node lacks.
+    pub relayed_until: SharedU64,
 }
 
 impl TimerState {
@@ -345,6 +347,12 @@ impl TimerState {
         self.now.store(now);
         self.milliseconds.store(milliseconds);
         self.seconds.store(seconds);
+    }
+
+    /// Whether a peer may have relayed flows that this node lacks.
+    #[inline(always)]
+    pub fn has_relayed(&self) -> bool {
+        self.now.load() < self.relayed_until.load()
     }
 
     /// The time of the last round; None before the first round.
@@ -363,6 +371,6 @@ macro_rules! words {
 
 words! {
     LocalStatus = 8, LinkTx = 4 + REMEMBERED, LinkRx = 16 + REMEMBERED, TrackedPeerCell = 2, SuspectLatch = 3,
-    TimerState = 32,
+    TimerState = 33,
 }
 super::no_padding! { HeartbeatConfig = 32 + 24 + 4 + 4 + 2 + 2 + 4 }

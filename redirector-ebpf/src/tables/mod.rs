@@ -259,8 +259,10 @@ pub struct LocalNode {
     pub has_nat: u8,
     /// 1: the node is silent for a [drill](crate::pipeline::drill). The timer writes it in every round.
     pub is_silent: u8,
+    /// 1: a peer may have [relayed](crate::pipeline::relay) flows that this node lacks. The timer writes it in every round.
+    pub has_relayed: u8,
     /// Zero.
-    pub pad: [u8; 6],
+    pub pad: [u8; 5],
 }
 
 impl LocalNode {

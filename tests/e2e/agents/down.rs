@@ -98,6 +98,8 @@ fn ensure_new_flows_leave_dead_backend(name: &str, nodes: u8) -> Result<()> {
     let mut relayed = Idle::open(&cluster, &cluster.config.targets(HTTP_PORT), 200)?;
     cluster.lab.resume(VICTIM)?;
     wait_until("the relay ends", || Ok(!is_relay()?))?;
+    let has_relayed = cluster.maps(VICTIM)?.node.get(&0, 0)?.has_relayed != 0;
+    ensure!(has_relayed, "{VICTIM} does not forward the last relayed connections");
     relayed.ensure_on(&["b2", "b3"])?;
     cluster.lab.heal()?;
     cluster.lab.wait_until_healthy()

@@ -310,6 +310,10 @@ fn owner_why(tables: &MemoryTables, slot: &Slot, context: &PacketContext, lookup
     if context.owner == 0 {
         return format!("{needed}, but an earlier stage has handled the packet");
     }
+    let has_relayed = tables.desired.node.has_relayed != 0;
+    if context.verdict.reason == Reason::ForwardedFinal && has_relayed && context.owner != slot.previous {
+        return format!("{needed}; this node has relayed to it, so it may track the flow");
+    }
     if context.verdict.reason == Reason::ForwardedFinal {
         return format!("{needed}; it is the slot's previous owner, which may track the flow");
     }

@@ -292,6 +292,7 @@ impl Decoder {
         json!({
             "id": node.id, "name": self.names.node(NodeId(node.id)), "cluster": node.cluster, "slots": node.slot_mask + 1,
             "shed_level": node.shed_level, "min_shed_level": node.min_shed_level, "is_relay": node.is_relay != 0,
+            "has_relayed": node.has_relayed != 0,
             "replies_to_denied": node.reply_to_denied != 0, "trace": node.trace != 0, "prefixes": node.prefixes != 0,
             "hop4": some_address(&node.hop4, false), "hop6": some_address(&node.hop6, true),
             "new_flows": limit(node.new_flows), "new_flows_per_source": limit(node.new_flows_per_source),

@@ -45,8 +45,10 @@ pub fn install_after(maps: &mut Maps, desired: &DesiredTables, before: &DesiredT
     interfaces(maps, desired)?;
     peer_paths(maps, desired)?;
     // The timer would restore its flags only after a millisecond of packets.
-    let LocalNode { is_relay, is_silent, .. } = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
-    maps.node.set(0, LocalNode { is_relay, is_silent, ..desired.node }, 0).map_err(written("LOCAL_NODE"))?;
+    let LocalNode { is_relay, has_relayed, is_silent, .. } = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
+    maps.node
+        .set(0, LocalNode { is_relay, has_relayed, is_silent, ..desired.node }, 0)
+        .map_err(written("LOCAL_NODE"))?;
     alive(maps, desired)?;
     committed::slots(maps, desired)?;
     if desired.nat_sources != before.nat_sources {
