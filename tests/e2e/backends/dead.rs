@@ -1,6 +1,6 @@
 //! What clients notice when a backend fails, with the default settings for its flows.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -231,6 +231,25 @@ fn backup_pools_serve_while_agents_restart() -> Result<()> {
     // The services still follow the pools' health.
     endpoints[..2].iter().for_each(|at| at.is_unwell.store(false, Ordering::Relaxed));
     wait_until("b1 and b2 get the new flows", || Ok(answering(&cluster)?.iter().eq(["b1", "b2"])))
+}
+
+/// `load` takes the first step of a starting agent, and ends there.
+#[test]
+fn backend_stays_down_while_an_agent_starts() -> Result<()> {
+    let (cluster, endpoints) = start_cluster("staysdown")?;
+    let states = || -> Result<BTreeMap<u16, u32>> {
+        Ok(cluster.maps("n1")?.registry()?.backends.iter().map(|(id, backend)| (*id, backend.state)).collect())
+    };
+    endpoints[0].is_unwell.store(true, Ordering::Relaxed);
+    wait_until("b1 is down in all pools", || {
+        Ok(states()?.values().filter(|state| **state != 0).count() >= cluster.config.pool.len())
+    })?;
+    cluster.lab.process("n1-agent")?.kill()?;
+    let before = states()?;
+    cluster.run_ok("n1", &["load"])?;
+    let after = states()?;
+    ensure!(after == before, "the states of backends were {before:?}, and are {after:?}");
+    Ok(())
 }
 
 /// Its pools use no tunnels, so their packets do not need the decapsulator. But it answers the heartbeats.

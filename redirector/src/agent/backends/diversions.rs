@@ -19,7 +19,7 @@ use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::service::SUBSTITUTES;
-use redirector_ebpf::tables::{Backend, Diversion};
+use redirector_ebpf::tables::{Backend, BackendState, Diversion};
 
 use super::verdicts::Verdicts;
 use crate::cluster::state::{ClusterState, Member};
@@ -167,8 +167,8 @@ fn choose(
     Choice { is_on_backup: backup.is_some(), closed, substitutes }
 }
 
-/// Reads the services and their diversions from the maps, as an earlier agent has left them. Also returns the services
-/// whose backups serve.
+/// Reads the services, their diversions and the states of backends from the maps, as an earlier agent has left them.
+/// Also returns the services whose backups serve.
 ///
 /// # Errors
 /// [`MapsError::Use`].
@@ -188,6 +188,8 @@ pub(crate) fn read_present(maps: &Maps) -> Result<(DesiredTables, BTreeSet<u16>)
     present.nat_sources = maps.nat_sources.iter().collect::<Result<_, _>>().map_err(read("NAT_SOURCES"))?;
     let closed = present.registry.backends.iter().map(|(id, backend)| (*id, backend.closed_services));
     present.closed_services = closed.filter(|(_, services)| *services != 0).collect();
+    let states = present.registry.backends.iter().map(|(id, backend)| (*id, BackendState::from_number(backend.state)));
+    present.backend_states = states.filter(|(_, state)| *state != BackendState::Active).collect();
     Ok((present, on_backup))
 }
 

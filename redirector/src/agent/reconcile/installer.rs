@@ -98,8 +98,8 @@ pub(crate) fn links(interfaces: Vec<netlink::Interface>) -> Links {
 }
 
 impl DataPlane {
-    /// Loads or adopts the data plane, and attaches it. With `committed` state, slots and Maglev entries in the maps
-    /// stay until this node learns the current state.
+    /// Loads or adopts the data plane, and attaches it. With `committed` state, slots, Maglev entries and the states of
+    /// backends in the maps stay until this node learns the current state.
     ///
     /// # Errors
     /// Fails if another agent manages the data plane, or if it cannot be loaded.
@@ -157,8 +157,9 @@ impl DataPlane {
         }
         tables::adopt(committed, &mut desired, maps.slots()?, &mut maps.liveness)?;
         diversions::carry_over(&mut desired, &present, &on_backup, now());
-        // Only committed state can have made a backend the active one.
+        // Only committed state can have taken a backend out, or made it the active one.
         let adopted = if desired.committed_entries.is_some() { &present } else { &DesiredTables::default() };
+        desired.backend_states.clone_from(&adopted.backend_states);
         one_active::carry_over(&mut desired, adopted);
         let refreshed_by_agent = next_hops::resolve(&next_hops::added(&BTreeMap::new(), &desired.neighbours)).await;
         next_hops::learn(&mut maps, &desired, &BTreeMap::new()).await;
