@@ -123,6 +123,10 @@ impl Agent {
     /// Runs one agent tick: measures this host, sends the keepalive to XDP, updates the alive bits, reports to the leader,
     /// and checks the backends. `announces` says whether this node may still announce routes to VIPs.
     fn run_tick(&mut self, announces: bool) {
+        // Else the first report of an agent would say that all backends are healthy.
+        if self.backends.checked().is_none() {
+            self.update_backends();
+        }
         self.measure_host();
         let Self { data_plane, cluster, backends, upgrade, .. } = self;
         let Cluster { liveness, messaging, consensus, .. } = cluster;
