@@ -3,6 +3,7 @@
 pub(crate) mod diagnostic;
 pub(crate) mod files;
 mod listener;
+mod pools;
 pub(crate) mod reader;
 #[cfg(test)]
 pub(crate) mod recorder;

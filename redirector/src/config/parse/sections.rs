@@ -1,7 +1,6 @@
 //! Converts TOML to [`Config`]: types, ranges, defaults, required fields. `rules` checks what concerns several tables.
 
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,28 +9,19 @@ use std::time::Duration;
 use redirector_base::node::NodeId;
 use redirector_ebpf::abi::BACKENDS_MAX;
 
+use super::pools::{pool, weight};
 use super::reader::{Item, Reader};
-use super::values::InvalidValue;
+use super::values::{InvalidValue, NOWHERE, VLANS};
 use super::{listener, values, vips};
-use crate::config::model::{bfd, canary, checks, decap, hook, host, probe};
+use crate::config::model::{bfd, canary, decap, hook, host};
 use crate::config::*;
 
-/// Placeholder for an address that could not be read.
-const NOWHERE: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 /// Node ids. 0 means none, and 255 is reserved for the wire format.
 const NODES: RangeInclusive<u8> = 1..=254;
 /// Bits of an IPv6 address that stand for a client. A host may use many addresses of its /64.
 const CLIENT_PREFIXES: RangeInclusive<u8> = 1..=64;
-/// Weights of nodes and backends. IPVS and SRV records have the same limit.
-const WEIGHTS: RangeInclusive<u32> = 1..=65_535;
-/// VLAN ids. 0 is untagged, and 4095 is reserved.
-const VLANS: RangeInclusive<u16> = 0..=4094;
 /// Range of idle times. The agent expires flows at most once a second. The stamp of a flow entry wraps after 8,192 s.
 const IDLE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(130 * 60);
-/// Range of the shortest migration time. All nodes apply a change within a second. Nobody waits longer than a day.
-const SETTLE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(24 * 3600);
-/// Range of the time for which unknown UDP flows count as old. Zero: old flows of stateless services move at once.
-const UDP_SETTLE: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_secs(24 * 3600);
 
 /// How long a node is suspect before it is down. Within a second it may come back by itself. More than an hour is too
 /// long for a cluster that one more fault could break.
@@ -425,72 +415,4 @@ fn ports_of(r: &mut Reader<'_>, protocol: Option<Protocol>) -> Vec<PortRange> {
         r.wrong("ports", InvalidValue::new(message, "list each port once"));
     }
     ports
-}
-
-fn pool(mut r: Reader<'_>) -> PoolConfig {
-    let name = r.parsed("name", values::name);
-    let name = r.must("name", name, String::new(), "add a name, unique among the pools");
-    let mode = r.choice("mode").unwrap_or(Mode::L2);
-    let min_migration_time = r.duration("min_migration_time", SETTLE);
-    let udp_migration_time = r.duration("udp_migration_time", UDP_SETTLE).unwrap_or(Duration::from_secs(10));
-    let health = r.table("health").map_or_else(PoolHealthConfig::default, checks::health);
-    let probe = r.table("probe").and_then(probe::probe);
-    let backup = r.parsed("backup", values::name);
-    let one_active = r.flag("one_active").unwrap_or(false);
-    let dns = r.parsed("dns", values::dns_name);
-    let backends = r.tables("backend").into_iter().map(|r| backend(r, mode)).collect();
-    r.done();
-    PoolConfig { name, mode, min_migration_time, udp_migration_time, health, probe, backup, one_active, dns, backends }
-}
-
-fn backend(mut r: Reader<'_>, mode: Mode) -> BackendConfig {
-    let name = r.parsed("name", values::name);
-    let address = r.parsed("address", values::address);
-    let address = r.must("address", address, NOWHERE, "add the backend's own address");
-    let mut paths: Vec<PathConfig> = r.tables("path").into_iter().map(|r| path(r, mode, address)).collect();
-    if paths.is_empty() {
-        paths.push(PathConfig::direct(address));
-    }
-    let port = r.number("port", 1..=u16::MAX);
-    if port.is_some() && mode != Mode::Nat {
-        let fix = "set mode = \"nat\" in the pool, or let the backend listen at the service's port";
-        r.wrong("port", InvalidValue::new("only mode \"nat\" can change the port", fix));
-    }
-    let backend = BackendConfig {
-        name: r.must("name", name, String::new(), "add a name, unique in the pool"),
-        address,
-        port,
-        weight: weight(&mut r, "write 1 to 65535, or use state = \"draining\""),
-        state: r.choice("state").unwrap_or(BackendState::Active),
-        paths,
-    };
-    r.done();
-    backend
-}
-
-/// Reads a weight. Zero has an error of its own: it is usually an attempt to take something out of service.
-fn weight(r: &mut Reader<'_>, fix: &str) -> u32 {
-    if r.item("weight").is_some_and(|weight| weight.is_zero()) {
-        r.wrong("weight", InvalidValue::new("the weight must not be 0", fix));
-        return 1;
-    }
-    r.number("weight", WEIGHTS).unwrap_or(1)
-}
-
-fn path(mut r: Reader<'_>, mode: Mode, backend: IpAddr) -> PathConfig {
-    let remote = r.parsed("remote", values::address).unwrap_or(backend);
-    let path = PathConfig {
-        interface: r.parsed("interface", values::interface),
-        next_hop: r.parsed("next_hop", values::address),
-        vlan: r.number("vlan", VLANS).unwrap_or(0),
-        remote,
-        source: r.parsed("source", values::vip),
-        mtu: r.number("mtu", 576..=65_535),
-    };
-    for name in ["remote", "source"].into_iter().filter(|name| !mode.is_tunnel() && r.has(name)) {
-        let message = format!("{name:?} has no effect in this mode: there is no tunnel");
-        r.wrong(name, InvalidValue::new(message, "remove it, or set the pool's mode to \"ipip\" or \"gue\""));
-    }
-    r.done();
-    path
 }

@@ -1,6 +1,7 @@
 //! Parsers for values: addresses, durations, ports, keys and names.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -8,6 +9,11 @@ use redirector_ebpf::tables::liveness::MULTIPLIER_MAX;
 
 use crate::config::model::prefix::PrefixError;
 use crate::config::{HeartbeatTiming, Key, PortRange, Prefix};
+
+/// Placeholder for an address that could not be read.
+pub(super) const NOWHERE: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+/// VLAN ids. 0 is untagged, and 4095 is reserved.
+pub(super) const VLANS: RangeInclusive<u16> = 0..=4094;
 
 /// Why a value is not valid, and what to write instead.
 #[derive(Debug)]
