@@ -12,6 +12,7 @@ pub mod breaker;
 pub mod clock;
 pub mod event_log;
 pub mod file;
+pub mod kill_timer;
 pub mod moment;
 pub mod namespace;
 pub mod net;
@@ -21,6 +22,7 @@ pub mod node;
 pub mod proc;
 pub mod process;
 pub mod real_time;
+pub mod sandbox;
 #[cfg(feature = "tokio")]
 pub mod signals;
 pub mod systemd;

@@ -15,6 +15,11 @@ pub fn create_mounts() -> io::Result<()> {
     unshare(UnshareFlags::NEWNS)
 }
 
+/// Puts the next children of this thread into a new PID namespace. The first one is its init process.
+pub fn create_processes() -> io::Result<()> {
+    unshare(UnshareFlags::NEWPID)
+}
+
 /// Moves this thread into the network namespace that a file stands for.
 pub fn enter_network(namespace: impl AsFd) -> io::Result<()> {
     Ok(move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?)

@@ -1,0 +1,82 @@
+//! A PID namespace for an application. One signal ends all its processes, also those that have left their group.
+//!
+//! The namespace's init process is `cat`, which waits for the end of a pipe. So the application is an ordinary process: it
+//! is a child of the caller, and signals have their usual effect on it. This needs `CAP_SYS_ADMIN`.
+
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::{io, thread};
+
+use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
+
+use crate::namespace;
+use crate::process::kill_with_parent;
+
+/// A PID namespace with its own `/proc`. The kernel kills its processes when this is dropped, or this process ends.
+#[derive(Debug)]
+pub struct Sandbox {
+    init: Child,
+    commands: Sender<Command>,
+    children: Receiver<io::Result<Child>>,
+}
+
+impl Sandbox {
+    /// Creates an empty one.
+    pub fn new() -> io::Result<Self> {
+        let ((commands, waiting), (started, children)) = (channel::<Command>(), channel());
+        // Namespaces belong to a thread, so one thread starts all processes.
+        thread::Builder::new().name("sandbox".to_owned()).spawn(move || {
+            // The sandbox may have been dropped.
+            let _ = started.send(start_init());
+            for mut command in waiting {
+                let _ = started.send(command.spawn());
+            }
+        })?;
+        let init = children.recv().map_err(io::Error::other)??;
+        Ok(Self { init, commands, children })
+    }
+
+    /// Starts a command in it. The caller must wait for the child.
+    pub fn spawn(&self, command: Command) -> io::Result<Child> {
+        self.commands.send(command).map_err(|_| io::Error::other("the thread of the sandbox has ended"))?;
+        self.children.recv().map_err(io::Error::other)?
+    }
+
+    /// Kills all its processes.
+    pub fn kill(&mut self) {
+        // It may have ended already.
+        let _ = self.init.kill();
+    }
+
+    /// Ends one that has no processes.
+    pub fn close(mut self) {
+        self.kill();
+        let _ = self.init.wait();
+    }
+
+    /// Returns whether all its processes have ended, and the caller has waited for its children.
+    pub fn has_ended(&mut self) -> bool {
+        !matches!(self.init.try_wait(), Ok(None))
+    }
+}
+
+fn start_init() -> io::Result<Child> {
+    namespace::create_mounts()?;
+    // Mounts of the host still arrive here, and the new /proc does not reach the host.
+    mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
+    namespace::create_processes()?;
+    let mut init = Command::new("cat");
+    init.stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0);
+    // The pipe stays open while a thread of the killed parent waits for a dead disk.
+    kill_with_parent(&mut init);
+    // SAFETY: between fork and exec, the closure makes two system calls and allocates nothing.
+    unsafe {
+        init.pre_exec(|| {
+            // The kernel then reaps the orphans that it adopts.
+            libc::signal(libc::SIGCHLD, libc::SIG_IGN);
+            Ok(mount(c"proc", c"/proc", c"proc", MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC, None)?)
+        })
+    };
+    init.spawn()
+}
