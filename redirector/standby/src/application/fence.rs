@@ -1,0 +1,71 @@
+//! The fence hook: a command that stops hosts which have lost the lease without a word, before the next promotion.
+
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+
+use super::processes::TOKEN_VARIABLE;
+use crate::lease::Token;
+
+/// The variable with the names of those nodes.
+const NODES_VARIABLE: &str = "REDIRECTOR_FENCE";
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+const PAUSE: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(crate) struct Fence {
+    script: Option<String>,
+    /// The running hook, its token, and its start.
+    running: Option<(Child, Token, Time)>,
+    /// The last token for which it has succeeded.
+    done: Token,
+    /// Why it has failed, and when.
+    failure: Option<(String, Time)>,
+}
+
+impl Fence {
+    pub(crate) fn new(script: Option<String>) -> Self {
+        Self { script, ..Self::default() }
+    }
+
+    /// Returns whether these nodes are fenced for a token. Runs the hook again and again until they are.
+    pub(crate) fn is_done(&mut self, token: Token, nodes: &[&str], now: Time) -> bool {
+        self.look(now);
+        let Some(script) = self.script.as_ref().filter(|_| !nodes.is_empty() && self.done != token) else {
+            return true;
+        };
+        if self.running.is_none() && self.failure.as_ref().is_none_or(|(_, at)| now - *at >= PAUSE) {
+            let mut shell = Command::new("sh");
+            shell.args(["-c", script]).stdin(Stdio::null());
+            match shell.env(NODES_VARIABLE, nodes.join(" ")).env(TOKEN_VARIABLE, token.0.to_string()).spawn() {
+                Ok(child) => self.running = Some((child, token, now)),
+                Err(error) => self.failure = Some((format!("cannot start the hook --fence: {error}"), now)),
+            }
+        }
+        false
+    }
+
+    /// Returns why the hook has just failed.
+    pub(crate) fn failure(&self, now: Time) -> Option<&String> {
+        self.failure.as_ref().filter(|(_, at)| self.running.is_some() || now - *at < 2 * PAUSE).map(|(why, _)| why)
+    }
+
+    /// Takes the result of a hook that has ended.
+    pub(crate) fn look(&mut self, now: Time) {
+        let Some((child, token, started_at)) = &mut self.running else { return };
+        match child.try_wait() {
+            Ok(Some(status)) if status.success() => (self.done, self.failure) = (*token, None),
+            Ok(Some(status)) => self.failure = Some((format!("the hook --fence has failed ({status})"), now)),
+            Ok(None) | Err(_) => {
+                if now - *started_at >= TIMEOUT {
+                    // It may have ended just now.
+                    let _ = child.kill();
+                }
+                return;
+            }
+        }
+        self.running = None;
+    }
+}

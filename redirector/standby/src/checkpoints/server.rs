@@ -1,0 +1,156 @@
+//! The application's socket. It speaks HTTP, so that `curl` is a client too.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, Bytes};
+use axum::extract::{DefaultBodyLimit, Path, Query, State};
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use futures_util::stream;
+use hyper::server::conn::http1;
+use hyper_util::rt::TokioIo;
+use hyper_util::service::TowerToHyperService;
+use redirector_client::{CHECKSUM_HEADER, Change, Event, Mode};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use tokio::net::UnixListener;
+use tokio::sync::Semaphore;
+
+use super::{CheckpointError, Checkpoints, present};
+use crate::lease::Token;
+
+/// Longest body of a request, and so of a commit.
+const BODY_MAX: usize = 16 << 20;
+
+/// Further clients wait, so that they cannot use up the supervisor's file descriptors.
+const CONNECTIONS_MAX: usize = 256;
+
+type Shared = State<Arc<Checkpoints>>;
+
+/// A status with its reason.
+struct Refused(StatusCode, String);
+
+type Outcome<T = StatusCode> = Result<T, Refused>;
+
+impl From<CheckpointError> for Refused {
+    fn from(error: CheckpointError) -> Self {
+        let status = match error {
+            CheckpointError::Name(_) | CheckpointError::Checksum(_) | CheckpointError::Disabled => {
+                StatusCode::BAD_REQUEST
+            }
+            CheckpointError::NotActive => StatusCode::CONFLICT,
+            CheckpointError::SectionSize(..) | CheckpointError::TotalSize(_) => StatusCode::PAYLOAD_TOO_LARGE,
+            CheckpointError::Damaged(_) => StatusCode::INTERNAL_SERVER_ERROR,
+            CheckpointError::Unsure => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        Self(status, error.to_string())
+    }
+}
+
+impl IntoResponse for Refused {
+    fn into_response(self) -> Response {
+        (self.0, self.1 + "\n").into_response()
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Options {
+    #[serde(default)]
+    mode: Mode,
+}
+
+/// Answers clients, without an end.
+pub(crate) async fn serve(listener: UnixListener, checkpoints: Arc<Checkpoints>) {
+    let router = Router::new()
+        .route("/sections", get(all))
+        .route("/sections/{*name}", get(one).put(put).delete(delete))
+        .route("/commit", post(commit))
+        .route("/watch", get(watch))
+        .route("/confirm", post(confirm))
+        .fallback(async || (StatusCode::NOT_FOUND, "use /sections, /sections/NAME, /commit, /watch or /confirm\n"))
+        .layer(DefaultBodyLimit::max(BODY_MAX))
+        .with_state(checkpoints);
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    while let Ok(permit) = permits.clone().acquire_owned().await {
+        match listener.accept().await {
+            Ok((stream, _)) => {
+                let service = TowerToHyperService::new(router.clone());
+                tokio::spawn(async move {
+                    // A client may end at any time.
+                    let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
+                    drop(permit);
+                });
+            }
+            Err(error) => {
+                tracing::warn!(%error, "cannot accept a connection of the application");
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        }
+    }
+}
+
+async fn all(State(checkpoints): Shared) -> Json<Vec<Change>> {
+    let sections = checkpoints.with_all(|sections| sections);
+    Json(sections.into_iter().map(|(name, section)| present(name, Some(&section))).collect())
+}
+
+async fn one(State(checkpoints): Shared, Path(name): Path<String>) -> Outcome<Response> {
+    match checkpoints.get(&name)? {
+        Some(section) => Ok(([(CHECKSUM_HEADER, section.checksum.to_string())], section.data.clone()).into_response()),
+        None => Err(Refused(StatusCode::NOT_FOUND, format!("there is no section {name:?}"))),
+    }
+}
+
+async fn put(
+    shared: Shared,
+    Path(name): Path<String>,
+    options: Query<Options>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Outcome {
+    let crc32c = headers.get(CHECKSUM_HEADER).map(|value| parse(value.as_bytes())).transpose()?;
+    apply(shared, vec![Change { name, data: Some(body.into()), crc32c }], options).await
+}
+
+async fn delete(shared: Shared, Path(name): Path<String>, options: Query<Options>) -> Outcome {
+    apply(shared, vec![Change::delete(&name)], options).await
+}
+
+async fn commit(shared: Shared, options: Query<Options>, body: Bytes) -> Outcome {
+    apply(shared, parse(&body)?, options).await
+}
+
+async fn apply(State(checkpoints): Shared, changes: Vec<Change>, Query(options): Query<Options>) -> Outcome {
+    checkpoints.commit(changes, options.mode).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn watch(State(checkpoints): Shared) -> Response {
+    let watcher = checkpoints.watch();
+    let lines = stream::try_unfold((checkpoints, watcher), async |(checkpoints, mut watcher)| {
+        let mut line = serde_json::to_vec(&checkpoints.next_event(&mut watcher).await)?;
+        line.push(b'\n');
+        io::Result::Ok(Some((line, (checkpoints, watcher))))
+    });
+    ([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response()
+}
+
+async fn confirm(State(checkpoints): Shared, body: Bytes) -> Outcome {
+    match parse(&body)? {
+        Event::Promote { token } => checkpoints.confirm(Some(Token(token))),
+        Event::Demote => checkpoints.confirm(None),
+        _ => return Err(Refused(StatusCode::BAD_REQUEST, "only `promote` and `demote` are confirmed".to_owned())),
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Reads JSON. The content type does not matter, so that `curl -d` works.
+fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Outcome<T> {
+    serde_json::from_slice(bytes)
+        .map_err(|error| Refused(StatusCode::BAD_REQUEST, format!("cannot read the request: {error}")))
+}

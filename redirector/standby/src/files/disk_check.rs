@@ -1,0 +1,78 @@
+//! Finds a dead disk: a thread writes and syncs one block each second.
+
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use redirector_base::clock::Time;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// A disk that takes longer for one block counts as dead.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A disk with less free space counts as full.
+const FULL_BELOW: u64 = 1 << 20;
+
+/// The results of the checks. They end when this is dropped.
+pub(crate) struct DiskCheck {
+    directory: PathBuf,
+    last: Arc<Mutex<Last>>,
+}
+
+#[derive(Default)]
+struct Last {
+    /// Set while a check runs.
+    started_at: Option<Time>,
+    error: Option<String>,
+    is_full: bool,
+}
+
+impl DiskCheck {
+    /// Starts to check the disk of a directory, by writing to `file`.
+    pub(crate) fn start(directory: &Path, file: File) -> io::Result<Self> {
+        let last = Arc::<Mutex<Last>>::default();
+        let results = Arc::downgrade(&last);
+        thread::Builder::new().name("disk check".to_owned()).spawn(move || {
+            while let Some(last) = results.upgrade() {
+                last.lock().started_at = Some(Time::now());
+                let result = check(&file);
+                *last.lock() = result;
+                drop(last);
+                thread::sleep(INTERVAL);
+            }
+        })?;
+        Ok(Self { directory: directory.to_owned(), last })
+    }
+
+    /// Returns why the disk is dead, if it is.
+    pub(crate) fn failure(&self) -> Option<String> {
+        let (last, directory) = (self.last.lock(), self.directory.display());
+        if last.started_at.is_some_and(|at| at.elapsed() >= TIMEOUT) {
+            return Some(format!("the disk of {directory} has not answered for {TIMEOUT:?}"));
+        }
+        last.error.as_ref().map(|error| format!("the disk of {directory} fails: {error}"))
+    }
+
+    /// Returns a warning if the disk is full.
+    pub(crate) fn warning(&self) -> Option<String> {
+        self.last.lock().is_full.then(|| format!("the disk of {} is full", self.directory.display()))
+    }
+}
+
+fn check(file: &File) -> Last {
+    let space = rustix::fs::fstatvfs(file);
+    let is_full = space.is_ok_and(|space| space.f_bavail.saturating_mul(space.f_frsize) < FULL_BELOW);
+    match file.write_all_at(&[0; 512], 0).and_then(|()| file.sync_data()) {
+        Ok(()) => Last { is_full, ..Last::default() },
+        Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+            Last { is_full: true, ..Last::default() }
+        }
+        Err(error) => Last { error: Some(error.to_string()), ..Last::default() },
+    }
+}

@@ -1,0 +1,355 @@
+//! An instance's part: it claims the lease, renews it, and gives it up.
+//!
+//! ```text
+//! standby ─ its claim is committed ─► acquiring ─ a majority grants ─► active ─ hands over ─► leaving
+//!    ▲                                    │ no grants                    │ no renewal            │ stopped and flushed
+//!    └────────────────────────────────────┴──────────────────────────────┴───────────────────────┘
+//! ```
+//!
+//! Call [`Instance::handle_answer`] for each answer. Then call [`Instance::update`], follow [`Instance::duty`], and send
+//! the result of [`Instance::poll`] to all voters.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+
+use super::LEASE_MAX;
+use super::message::{Answer, Renewal, View};
+use super::record::{Change, CopyId, Holder, Step, Successor, Token};
+
+/// Time between requests while a decision is due, and the longest one otherwise.
+const HURRY: Duration = Duration::from_millis(10);
+const INTERVAL_MAX: Duration = Duration::from_millis(100);
+
+/// A claim that gets no majority for this long is given up.
+const ACQUIRE_TIMEOUT: Duration = LEASE_MAX.saturating_mul(3);
+
+/// A view that no voter confirms for this long yields to an older one. The cluster may have been restored from a backup.
+const FORGET_AFTER: Duration = Duration::from_secs(10);
+
+/// What the application does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Activity {
+    /// It does not run, or it stands by.
+    #[default]
+    Idle,
+    /// It is being promoted or stopped.
+    Changing,
+    /// It serves.
+    Serving,
+}
+
+/// A standby that has all changes, and whose acknowledgements the holder waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Follower {
+    /// Its copy.
+    pub copy: CopyId,
+    /// Whether its application could be promoted.
+    pub is_fit: bool,
+}
+
+/// What the supervisor knows about its own host.
+#[derive(Clone, Debug, Default)]
+pub struct Local {
+    /// Its copy.
+    pub copy: CopyId,
+    /// Whether that copy has been part of a group. A new record cannot tell whether it is the newest.
+    pub is_used: bool,
+    /// Whether its disk and its application work.
+    pub is_fit: bool,
+    /// Whether the supervisor is about to end.
+    pub is_ending: bool,
+    /// What its application does.
+    pub activity: Activity,
+    /// On the holder: its followers.
+    pub followers: BTreeMap<NodeId, Follower>,
+    /// On the holder, while it leaves: whether they have acknowledged its last change.
+    pub is_flushed: bool,
+}
+
+/// What the supervisor must do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Duty {
+    /// Stand by. An application that is still active must stop by the [`Deadlines`].
+    StandBy,
+    /// Be active.
+    Serve(Token),
+    /// Stop the application, and flush its changes. The lease goes on.
+    Leave(Token),
+}
+
+/// When a lease ends without a further renewal. They count from the sending of the last one that a majority has granted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Deadlines {
+    /// After 65 % of the lease, writes fail and the application is asked to stop.
+    pub stop: Time,
+    /// After 80 %, it is killed.
+    pub kill: Time,
+    /// After 90 %, the kernel kills a supervisor that has not done that.
+    pub end: Time,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    /// With the time since which the lease has been free.
+    Standby(Option<Time>),
+    /// With the time of its start.
+    Acquiring(Time),
+    Active,
+    /// With the successor.
+    Leaving(Option<NodeId>),
+}
+
+/// The state of one instance.
+#[derive(Debug)]
+pub struct Instance {
+    me: Holder,
+    phase: Phase,
+    /// The newest view, its log index, and when a voter last had it.
+    view: Option<View>,
+    seen: (u64, Time),
+    /// By voter: when it last answered, and the token whose holder was silent for it.
+    answers: BTreeMap<NodeId, (Time, Option<Token>)>,
+    /// The last grant of each voter, for the present claim.
+    grants: BTreeMap<NodeId, Renewal>,
+    deadlines: Deadlines,
+    /// The claim that it has last given up, and its successor.
+    retired: Option<(Holder, Option<NodeId>)>,
+    /// The copies that it has proposed as in sync, and at which revision. They may still be committed.
+    proposed: (u64, BTreeSet<NodeId>),
+    /// When it last sent a request, and the change in it.
+    sent: (Time, Option<Change>),
+}
+
+impl Instance {
+    /// Creates the instance of a node. `random` must differ with each start.
+    pub fn new(node: NodeId, random: u64) -> Self {
+        Self {
+            me: Holder { node, claim: random },
+            phase: Phase::Standby(None),
+            view: None,
+            seen: Default::default(),
+            answers: BTreeMap::new(),
+            grants: BTreeMap::new(),
+            deadlines: Deadlines::default(),
+            retired: None,
+            proposed: Default::default(),
+            sent: Default::default(),
+        }
+    }
+
+    /// Returns the newest view of its group.
+    pub fn view(&self) -> Option<&View> {
+        self.view.as_ref()
+    }
+
+    /// Returns what the supervisor must do.
+    pub fn duty(&self) -> Duty {
+        match (self.phase, self.held_view()) {
+            (Phase::Active, Some(view)) => Duty::Serve(view.record.token),
+            (Phase::Leaving(_), Some(view)) => Duty::Leave(view.record.token),
+            _ => Duty::StandBy,
+        }
+    }
+
+    /// Returns whether the record names it as the holder, also by a claim that it has given up.
+    pub fn is_named(&self) -> bool {
+        let holder = self.view.as_ref().and_then(|view| view.record.holder);
+        holder.is_some_and(|holder| holder == self.me || self.retired.is_some_and(|(retired, _)| holder == retired))
+    }
+
+    /// Returns when its present or last lease ends.
+    pub fn deadlines(&self) -> Deadlines {
+        self.deadlines
+    }
+
+    /// Returns whether the committed record names a node as in sync, or still might. The holder must wait for it then.
+    pub fn may_be_in_sync(&self, node: NodeId) -> bool {
+        let Some(View { record, .. }) = &self.view else { return true };
+        record.in_sync.contains_key(&node) || self.proposed.0 == record.revision && self.proposed.1.contains(&node)
+    }
+
+    /// Returns whether a majority of the voters answers.
+    pub fn has_majority(&self, now: Time) -> bool {
+        self.is_majority(now, |_| true)
+    }
+
+    /// Returns when the next request is due.
+    pub fn next_request_at(&self) -> Time {
+        let is_waiting = self.sent.1.is_some() || matches!(self.phase, Phase::Acquiring(_));
+        let interval = self.view.as_ref().map_or(INTERVAL_MAX, |view| INTERVAL_MAX.min(view.lease / 10));
+        self.sent.0 + if is_waiting { HURRY } else { interval }
+    }
+
+    /// Takes a voter's answer.
+    pub fn handle_answer(&mut self, from: NodeId, answer: Answer, now: Time) {
+        let Answer { index, view, grant, is_holder_silent } = answer;
+        let silent = view.as_ref().filter(|_| is_holder_silent).map(|view| view.record.token);
+        self.answers.insert(from, (now, silent));
+        let voters = view.as_ref().map(|view| view.voters.clone());
+        if index >= self.seen.0 || matches!(self.phase, Phase::Standby(_)) && now - self.seen.1 >= FORGET_AFTER {
+            (self.view, self.seen) = (view, (index, now));
+        }
+        let Some((grant, view)) = grant.zip(self.held_view()) else { return };
+        // A voter delays first grants after a change of the voters. That helps only if it knows of the change.
+        let counts = grant.is_established || voters.is_some_and(|voters| voters.keys().eq(view.voters.keys()));
+        let is_newer = self.grants.get(&from).is_none_or(|last| last.sent_at_ns < grant.sent_at_ns);
+        if grant.token == view.record.token && counts && is_newer {
+            self.grants.insert(from, grant);
+        }
+    }
+
+    /// Changes its phase, by the answers so far.
+    pub fn update(&mut self, local: &Local, now: Time) {
+        let is_holder = self.held_view().is_some();
+        let is_established = matches!(self.phase, Phase::Active | Phase::Leaving(_));
+        // A lease that has ended stays so, whatever arrives later.
+        if is_established && (!is_holder || now >= self.deadlines.stop) {
+            return self.retire(None);
+        }
+        self.extend_deadlines();
+        match self.phase {
+            Phase::Standby(_) if is_holder => self.phase = Phase::Acquiring(now),
+            Phase::Standby(since) => self.phase = Phase::Standby(self.is_free(now).then(|| since.unwrap_or(now))),
+            Phase::Acquiring(since) => {
+                if !is_holder || !local.is_fit || local.is_ending || now - since >= ACQUIRE_TIMEOUT {
+                    self.retire(None);
+                } else if self.granted_until(65) > now {
+                    self.phase = Phase::Active;
+                }
+            }
+            Phase::Active => self.phase = self.handover(local).map_or(Phase::Active, Phase::Leaving),
+            Phase::Leaving(successor) if local.activity == Activity::Idle && local.is_flushed => self.retire(successor),
+            Phase::Leaving(_) => {}
+        }
+    }
+
+    /// Returns the renewal and the change of the next request, if one is due.
+    pub fn poll(&mut self, local: &Local, now: Time) -> Option<(Option<Renewal>, Option<Change>)> {
+        // An isolated node must not make its agent start elections.
+        let view = self.view.as_ref().filter(|_| self.has_majority(now));
+        let change =
+            view.and_then(|view| Some(Change { revision: view.record.revision, step: self.step(view, local, now)? }));
+        if now < self.next_request_at() && change == self.sent.1 {
+            return None;
+        }
+        if let Some(Change { revision, step: Step::Update { in_sync, .. } }) = &change {
+            if self.proposed.0 != *revision {
+                self.proposed = (*revision, BTreeSet::new());
+            }
+            self.proposed.1.extend(in_sync.keys());
+        }
+        self.sent = (now, change.clone());
+        let is_established = self.duty() != Duty::StandBy;
+        let renewal = self.held_view().map(|view| {
+            let (token, lease) = (view.record.token, view.lease);
+            Renewal { token, lease, sent_at_ns: now.as_nanos(), is_established }
+        });
+        Some((renewal, change))
+    }
+
+    /// Returns the view if it names this instance's present claim.
+    fn held_view(&self) -> Option<&View> {
+        self.view.as_ref().filter(|view| view.record.holder == Some(self.me) && view.hosts.contains_key(&self.me.node))
+    }
+
+    fn retire(&mut self, successor: Option<NodeId>) {
+        self.retired = Some((self.me, successor));
+        self.me.claim = self.me.claim.wrapping_add(1);
+        self.phase = Phase::Standby(None);
+        self.grants.clear();
+    }
+
+    /// Returns until when a majority has granted this share of the lease.
+    fn granted_until(&self, percent: u32) -> Time {
+        let Some(View { voters, .. }) = &self.view else { return Time::ZERO };
+        let grants = voters.keys().filter_map(|voter| self.grants.get(voter));
+        let mut times: Vec<Time> =
+            grants.map(|it| Time::from_nanos(it.sent_at_ns) + it.lease * percent / 100).collect();
+        times.sort_unstable();
+        times.into_iter().nth_back(voters.len() / 2).unwrap_or_default()
+    }
+
+    fn extend_deadlines(&mut self) {
+        let Deadlines { stop, kill, end } = self.deadlines;
+        let [stop, kill, end] =
+            [(stop, 65), (kill, 80), (end, 90)].map(|(at, share)| at.max(self.granted_until(share)));
+        self.deadlines = Deadlines { stop, kill, end };
+    }
+
+    /// Returns whether a majority of the voters has just answered, each naming a silent token for which `says` holds.
+    fn is_majority(&self, now: Time, says: impl Fn(Option<Token>) -> bool) -> bool {
+        let Some(View { voters, lease, .. }) = &self.view else { return false };
+        let answers = voters.keys().filter_map(|voter| self.answers.get(voter));
+        answers.filter(|(at, silent)| now - *at < *lease / 2 && says(*silent)).count() * 2 > voters.len()
+    }
+
+    fn is_free(&self, now: Time) -> bool {
+        let Some(View { record, .. }) = &self.view else { return false };
+        record.holder.is_none() || self.is_majority(now, |silent| silent == Some(record.token))
+    }
+
+    /// Returns the successor, perhaps none, if the holder should leave.
+    fn handover(&self, local: &Local) -> Option<Option<NodeId>> {
+        let View { record, hosts, .. } = self.view.as_ref()?;
+        let can_serve = |node: &NodeId| {
+            local.followers.get(node).is_some_and(|it| it.is_fit && record.in_sync.get(node) == Some(&it.copy))
+        };
+        let best = hosts.iter().filter(|(node, _)| can_serve(node)).min_by_key(|(_, host)| host.is_resting);
+        let is_resting = hosts.get(&self.me.node).is_none_or(|host| host.is_resting);
+        match (record.successor, best) {
+            (Some(Successor { node, is_forced }), _) if node != self.me.node && (is_forced || can_serve(&node)) => {
+                Some(Some(node))
+            }
+            (_, Some((node, host))) if !local.is_fit || local.is_ending || is_resting && !host.is_resting => {
+                Some(Some(*node))
+            }
+            _ => local.is_ending.then_some(None),
+        }
+    }
+
+    fn step(&self, view: &View, local: &Local, now: Time) -> Option<Step> {
+        match self.phase {
+            Phase::Standby(_) if local.activity != Activity::Idle => None,
+            Phase::Standby(free_since) => match self.retired {
+                Some((retired, successor)) if view.record.holder == Some(retired) => Some(Step::Release { successor }),
+                _ => match (now - free_since?, self.claim_delay(view, local)) {
+                    (free, Some(delay)) => {
+                        (free >= delay).then_some(Step::Claim { claim: self.me.claim, copy: local.copy })
+                    }
+                    (free, None) => (view.record.holder.is_some() && free >= view.lease).then_some(Step::Expire),
+                },
+            },
+            Phase::Acquiring(_) => None,
+            Phase::Active if view.record.successor.is_some() && self.handover(local).is_none() => Some(Step::Decline),
+            Phase::Active => self.update_step(view, local, local.activity == Activity::Serving),
+            Phase::Leaving(_) => self.update_step(view, local, view.record.is_serving),
+        }
+    }
+
+    /// Returns how long a free lease is left to better instances. `None` if this one must not claim it.
+    fn claim_delay(&self, view: &View, local: &Local) -> Option<Duration> {
+        let (View { record, hosts, lease, .. }, me) = (view, self.me.node);
+        let is_unknown = record.in_sync.is_empty() && local.is_used && local.copy != CopyId::NONE;
+        let has_data = record.is_in_sync(me, local.copy) && !is_unknown || record.is_forced(me);
+        let host = hosts.get(&me).filter(|_| has_data && local.is_fit && !local.is_ending)?;
+        if record.successor.is_some_and(|successor| successor.node == me) {
+            return Some(Duration::ZERO);
+        }
+        // Instances claim one after the other. Their agents would otherwise split the votes of an election.
+        let is_rival = |node: &NodeId| record.in_sync.contains_key(node) && record.holder_node() != Some(*node);
+        let rank = hosts.range(..me).filter(|(node, host)| is_rival(node) && !host.is_resting).count() as u32;
+        Some(*lease * rank / 2 + *lease * (u32::from(record.successor.is_some()) + 2 * u32::from(host.is_resting)))
+    }
+
+    fn update_step(&self, view: &View, local: &Local, is_serving: bool) -> Option<Step> {
+        let followers = local.followers.iter().map(|(node, follower)| (*node, follower.copy));
+        let in_sync: BTreeMap<NodeId, CopyId> = followers.chain([(self.me.node, local.copy)]).collect();
+        // Only a new revision shows that an earlier proposal will not be committed any more.
+        let is_settled = self.proposed.0 != view.record.revision || self.proposed.1.iter().eq(in_sync.keys());
+        let is_committed = is_serving == view.record.is_serving && in_sync == view.record.in_sync;
+        (!is_committed || !is_settled).then_some(Step::Update { is_serving, in_sync })
+    }
+}

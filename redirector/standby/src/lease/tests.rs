@@ -1,0 +1,100 @@
+//! Single rules of record and voter. `tests/simulation/standby/` runs all parts together.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv6Addr, SocketAddr};
+
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+
+use super::*;
+
+const N1: NodeId = NodeId(1);
+const N2: NodeId = NodeId(2);
+const LEASE: Duration = Duration::from_millis(500);
+
+fn take(record: &mut GroupRecord, node: NodeId, step: Step) -> Result<(), Refusal> {
+    record.apply(record.revision + 1, node, &Change { revision: record.revision, step })
+}
+
+fn claim(copy: u64) -> Step {
+    Step::Claim { claim: 0, copy: CopyId(copy) }
+}
+
+fn view(record: &GroupRecord) -> View {
+    View { record: record.clone(), lease: LEASE, port: 1, voters: BTreeMap::new(), hosts: BTreeMap::new() }
+}
+
+#[test]
+fn only_copies_in_sync_are_promoted_unless_forced() {
+    let mut record = GroupRecord::default();
+    assert_eq!(take(&mut record, N1, claim(1)), Ok(()), "the first claim");
+    assert_eq!(take(&mut record, N2, claim(2)), Err(Refusal::Stale(N2)));
+    assert_eq!(take(&mut record, N2, claim(0)), Err(Refusal::Stale(N2)), "it was started without its state");
+    assert_eq!(take(&mut record, N1, claim(3)), Err(Refusal::Stale(N1)), "its copy was lost");
+    let update = Step::Update { is_serving: true, in_sync: [(N1, CopyId(1)), (N2, CopyId(2))].into() };
+    assert_eq!(take(&mut record, N2, update.clone()), Err(Refusal::Outdated), "it is not the holder");
+    assert_eq!(take(&mut record, N1, update), Ok(()));
+    assert_eq!(record.apply(9, N2, &Change { revision: 1, step: claim(2) }), Err(Refusal::Outdated));
+    assert_eq!(take(&mut record, N2, claim(2)), Ok(()));
+    assert_eq!((record.token, record.is_serving, &record.unfenced), (Token(3), false, &[N1].into()));
+    assert_eq!(record.switch_over(4, Successor { node: NodeId(3), is_forced: false }), Err(Refusal::Stale(NodeId(3))));
+    assert_eq!(record.switch_over(4, Successor { node: NodeId(3), is_forced: true }), Ok(()));
+    assert_eq!(take(&mut record, NodeId(3), claim(4)), Ok(()));
+    assert_eq!((record.in_sync, record.successor), ([(NodeId(3), CopyId(4))].into(), None));
+}
+
+#[test]
+fn instances_without_state_are_never_stale() {
+    let mut record = GroupRecord::default();
+    assert_eq!((take(&mut record, N1, claim(0)), take(&mut record, N2, claim(0))), (Ok(()), Ok(())));
+}
+
+#[test]
+fn voter_grants_a_new_token_only_after_the_last_grant() {
+    let (mut record, mut voter) = (GroupRecord::default(), Voter::new(Time::ZERO));
+    let mut grants = |record: &GroupRecord, node, token, is_established, at_ms| {
+        let renewal = Renewal { token: Token(token), lease: LEASE, sent_at_ns: 0, is_established };
+        voter.grants("g", &view(record), node, renewal, Time::from_millis(at_ms))
+    };
+    take(&mut record, N1, claim(0)).unwrap();
+    assert!(!grants(&record, N1, 1, false, 2_999), "it may have granted another token before its start");
+    assert!(grants(&record, N1, 1, true, 2_999), "a restart must not end a lease");
+    assert!(!grants(&record, N2, 1, true, 3_000), "another node");
+    take(&mut record, N2, claim(0)).unwrap();
+    assert!(!grants(&record, N1, 1, true, 3_001), "an old token");
+    assert!(!grants(&record, N2, 2, false, 3_498) && grants(&record, N2, 2, false, 3_499));
+    take(&mut record, N2, Step::Release { successor: None }).unwrap();
+    take(&mut record, N1, claim(0)).unwrap();
+    assert!(grants(&record, N1, 4, false, 3_500), "the last holder has stopped");
+}
+
+#[test]
+fn largest_messages_fit_into_a_datagram() {
+    /// What QUIC leaves of its smallest packet.
+    const DATAGRAM_MAX: usize = 1_150;
+    let (nodes, address) = ((250..255).map(NodeId), Ipv6Addr::from_bits(u128::MAX));
+    let in_sync: BTreeMap<_, _> = nodes.clone().map(|node| (node, CopyId(u64::MAX))).collect();
+    let renewal =
+        Some(Renewal { token: Token(u64::MAX), lease: LEASE_MAX, sent_at_ns: u64::MAX, is_established: true });
+    let progress = Progress { lag_bytes: !0, lag_ms: !0, total_bytes: !0, compared_bytes: !0, copied_bytes: !0 };
+    let report = Report {
+        copy: CopyId(u64::MAX),
+        problem: Some("x".repeat(Report::PROBLEM_BYTES_MAX)),
+        checkpoint_bytes: u64::MAX,
+        standbys: nodes.clone().map(|node| (node, progress)).collect(),
+    };
+    let change = Some(Change { revision: u64::MAX, step: Step::Update { is_serving: true, in_sync: in_sync.clone() } });
+    assert!(Request { group: "x".repeat(63), renewal, change, report }.encode().len() <= DATAGRAM_MAX);
+    let view = View {
+        voters: NodeId::up_to(12).map(|node| (node, SocketAddr::from((address, u16::MAX)))).collect(),
+        hosts: nodes
+            .clone()
+            .map(|node| (node, Host { name: "x".repeat(63), address: address.into(), is_resting: true }))
+            .collect(),
+        ..view(&GroupRecord { in_sync, unfenced: nodes.collect(), ..GroupRecord::default() })
+    };
+    assert!(
+        Answer { index: u64::MAX, view: Some(view), grant: renewal, is_holder_silent: true }.encode().len()
+            <= DATAGRAM_MAX - 50
+    );
+}

@@ -1,0 +1,141 @@
+//! QUIC for a supervisor: its certificates, and its connections to the voters.
+//!
+//! Lease messages are datagrams (RFC 9221). A lost one is not repeated, so it cannot delay the next.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{SocketAddr, UdpSocket};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quinn::{Connection, Endpoint, EndpointConfig, TokioRuntime, TransportConfig};
+use redirector_base::node::{NodeId, name};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::lease::{Answer, Request};
+
+/// Time limit for a handshake.
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A voter that is silent for this long is dialled again. Its agent may have been restarted.
+const SILENCE: Duration = Duration::from_secs(1);
+
+const REDIAL_PAUSE: Duration = Duration::from_millis(100);
+
+/// Assumed round-trip time before the first measurement. Nodes are near each other.
+const INITIAL_RTT: Duration = Duration::from_millis(20);
+
+/// Bytes of requests that may wait for a voter. Older ones are dropped.
+const SEND_BUFFER: usize = 4096;
+
+/// The node's certificate, and the cluster's rules for its use.
+pub trait Credentials: Send + Sync {
+    /// Opens a socket at all addresses of the host. With port 0, the kernel chooses a port.
+    fn bind(&self, port: u16) -> io::Result<UdpSocket>;
+
+    /// Returns the settings for a connection to a node, and the name in that node's certificate.
+    fn client(&self, node: NodeId) -> (quinn::ClientConfig, String);
+
+    /// Returns the settings for a connection from a node.
+    fn server(&self) -> quinn::ServerConfig;
+
+    /// Returns the node of this cluster at the other end of a connection.
+    fn peer(&self, connection: &Connection) -> Option<NodeId>;
+}
+
+pub(crate) fn endpoint(credentials: &dyn Credentials, port: u16) -> io::Result<Endpoint> {
+    let server = (port != 0).then(|| credentials.server());
+    Endpoint::new(EndpointConfig::default(), server, credentials.bind(port)?, Arc::new(TokioRuntime))
+}
+
+pub(crate) async fn dial(
+    endpoint: &Endpoint,
+    credentials: &dyn Credentials,
+    (node, address): (NodeId, SocketAddr),
+    mut transport: TransportConfig,
+) -> io::Result<Connection> {
+    let (mut config, name) = credentials.client(node);
+    transport.initial_rtt(INITIAL_RTT);
+    config.transport_config(Arc::new(transport));
+    let connecting = endpoint.connect_with(config, address, &name).map_err(io::Error::other)?;
+    Ok(timeout(HANDSHAKE_TIMEOUT, connecting).await??)
+}
+
+/// The connections to the voters.
+pub(crate) struct Voters {
+    endpoint: Endpoint,
+    credentials: Arc<dyn Credentials>,
+    answers: mpsc::Sender<(NodeId, Answer)>,
+    links: BTreeMap<NodeId, VoterLink>,
+}
+
+struct VoterLink {
+    address: SocketAddr,
+    connection: Arc<Mutex<Option<Connection>>>,
+    /// Dropping it ends the task.
+    _task: JoinSet<()>,
+}
+
+impl Voters {
+    pub(crate) fn new(credentials: Arc<dyn Credentials>, answers: mpsc::Sender<(NodeId, Answer)>) -> io::Result<Self> {
+        Ok(Self { endpoint: endpoint(&*credentials, 0)?, credentials, answers, links: BTreeMap::new() })
+    }
+
+    /// Connects to exactly these agents.
+    pub(crate) fn set(&mut self, agents: &BTreeMap<NodeId, SocketAddr>) {
+        self.links.retain(|node, link| agents.get(node) == Some(&link.address));
+        for (&node, &address) in agents {
+            self.links.entry(node).or_insert_with(|| {
+                let (connection, mut task) = (Arc::<Mutex<_>>::default(), JoinSet::new());
+                let (endpoint, credentials, answers) =
+                    (self.endpoint.clone(), self.credentials.clone(), self.answers.clone());
+                task.spawn(keep_connected(endpoint, credentials, (node, address), connection.clone(), answers));
+                VoterLink { address, connection, _task: task }
+            });
+        }
+    }
+
+    pub(crate) fn send(&self, request: &Request) {
+        let bytes = request.encode();
+        for connection in self.links.values().filter_map(|link| link.connection.lock().clone()) {
+            // The task of a closed connection dials again.
+            let _ = connection.send_datagram(bytes.clone().into());
+        }
+    }
+}
+
+async fn keep_connected(
+    endpoint: Endpoint,
+    credentials: Arc<dyn Credentials>,
+    voter: (NodeId, SocketAddr),
+    current: Arc<Mutex<Option<Connection>>>,
+    answers: mpsc::Sender<(NodeId, Answer)>,
+) {
+    let mut last_error = String::new();
+    loop {
+        let mut transport = TransportConfig::default();
+        transport.datagram_send_buffer_size(SEND_BUFFER);
+        match dial(&endpoint, &*credentials, voter, transport).await {
+            Ok(connection) => {
+                *current.lock() = Some(connection.clone());
+                while let Ok(Ok(datagram)) = timeout(SILENCE, connection.read_datagram()).await {
+                    last_error.clear();
+                    if let Some(answer) = Answer::decode(&datagram) {
+                        // The next answer replaces one that is dropped.
+                        let _ = answers.try_send((voter.0, answer));
+                    }
+                }
+                *current.lock() = None;
+            }
+            Err(error) if error.to_string() != last_error => {
+                tracing::warn!(voter = name(voter.0), address = %voter.1, %error, "cannot reach a voter");
+                last_error = error.to_string();
+            }
+            Err(_) => {}
+        }
+        sleep(REDIAL_PAUSE).await;
+    }
+}

@@ -1,0 +1,151 @@
+//! The active instance's end of a connection.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::io;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use quinn::{Endpoint, RecvStream, SendStream};
+use redirector_base::node::{NodeId, name};
+use tokio::sync::watch;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::timeout;
+
+use super::{Hello, KEEPALIVE, Replica, Reply, Welcome, transport};
+use crate::files::resync::Unchecked;
+use crate::lease::{CopyId, View};
+use crate::network::HANDSHAKE_TIMEOUT;
+use crate::stream::frame::Frame;
+use crate::stream::operation::Operation;
+use crate::stream::source::{Link, Queue, Source};
+
+/// Most connections at a time. A group has at most four standbys.
+const CONNECTIONS_MAX: usize = 32;
+
+/// Serves the standbys that connect, whenever this instance is active.
+pub(crate) async fn listen(endpoint: Endpoint, replica: Arc<Replica>, view: watch::Receiver<Option<View>>) {
+    let mut connections = JoinSet::new();
+    while let Some(incoming) = endpoint.accept().await {
+        while connections.try_join_next().is_some() {}
+        if connections.len() >= CONNECTIONS_MAX / 2 && !incoming.remote_address_validated() {
+            // It fails only for validated addresses.
+            let _ = incoming.retry();
+        } else if connections.len() < CONNECTIONS_MAX {
+            connections.spawn(serve(incoming, replica.clone(), view.clone()));
+        }
+    }
+}
+
+/// A standby that has accepted the welcome.
+struct Standby {
+    node: NodeId,
+    copy: CopyId,
+    source: Arc<Source>,
+    streams: (SendStream, RecvStream),
+    /// How long it may be silent.
+    patience: Duration,
+}
+
+async fn serve(incoming: quinn::Incoming, replica: Arc<Replica>, view: watch::Receiver<Option<View>>) {
+    let address = incoming.remote_address();
+    let standby = match timeout(2 * HANDSHAKE_TIMEOUT, greet(incoming, &replica, &view)).await {
+        Ok(Ok(standby)) => standby,
+        // The standby logs the reason.
+        Ok(Err(error)) => return tracing::debug!(%address, %error, "a connection is not taken"),
+        Err(_) => return,
+    };
+    let node = name(standby.node);
+    tracing::info!(node, "a standby has connected");
+    let Err(error) = replicate(standby, &replica).await;
+    tracing::warn!(node, %error, "replication to a standby has ended");
+    replica.news.notify_one();
+}
+
+async fn greet(
+    incoming: quinn::Incoming,
+    replica: &Replica,
+    view: &watch::Receiver<Option<View>>,
+) -> io::Result<Standby> {
+    let mut config = replica.credentials.server();
+    config.transport_config(Arc::new(transport()));
+    let connection = incoming.accept_with(Arc::new(config))?.await?;
+    let (node, view) = (replica.credentials.peer(&connection), view.borrow().clone());
+    let known = node.zip(view).filter(|(node, view)| view.hosts.contains_key(node));
+    let (node, view) = known.ok_or_else(|| io::Error::other("it is not in this group"))?;
+    let (mut send, mut receive) = connection.accept_bi().await?;
+    let Hello { token, copy } = Frame::read(&mut receive).await?.1.decode()?;
+    let source = replica.writer.source().ok().filter(|source| source.token == token);
+    let source = source.ok_or_else(|| io::Error::other("it wants another holder"))?;
+    let lineage = replica.directory.as_ref().map(|directory| directory.identity.lock().lineage);
+    Frame::encode(&Welcome { contents: replica.contents(), lineage }).write(0, &mut send).await?;
+    Frame::read(&mut receive).await?;
+    Ok(Standby { node, copy, source, streams: (send, receive), patience: view.lease.max(5 * KEEPALIVE) })
+}
+
+/// Closes a link when it is dropped.
+struct Open(Link);
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        self.0.close();
+    }
+}
+
+async fn replicate(standby: Standby, replica: &Arc<Replica>) -> io::Result<Infallible> {
+    let Standby { node, copy, source, streams: (mut send, mut receive), patience } = standby;
+    source.release(node).await.map_err(io::Error::other)?;
+    let shared = replica.clone();
+    let begun = spawn_blocking(move || begin(&shared, &source, node, copy)).await?;
+    *replica.problem.lock() = begun.as_ref().err().map(|error| format!("cannot replicate: {error}"));
+    let (open, mut queue, unchecked) = begun?;
+    let (link, (differences, answers)) = (&open.0, mpsc::channel());
+    let write = async {
+        while let Some((number, frame)) = queue.recv().await {
+            frame.write(number, &mut send).await?;
+        }
+        Err(io::Error::other("the connection was replaced, or the lease has ended"))
+    };
+    let read = async {
+        loop {
+            let silent = |_| io::Error::other(format!("it has been silent for {patience:?}"));
+            let (number, frame) = timeout(patience, Frame::read(&mut receive)).await.map_err(silent)??;
+            match frame.decode()? {
+                Reply::Acknowledge { is_fit } if link.acknowledge(number, is_fit)? => replica.news.notify_one(),
+                Reply::Acknowledge { .. } => {}
+                Reply::Differences(blocks) => differences.send(blocks).map_err(io::Error::other)?,
+            }
+        }
+    };
+    let sync = async {
+        if let Some(directory) = &replica.directory {
+            let (files, link) = (directory.files.clone(), link.clone());
+            spawn_blocking(move || files.resync(&link, &unchecked, &answers)).await??;
+        }
+        // The first sync of the disk may take long, so the application does not wait for it.
+        link.acknowledged(link.send(&Operation::SyncAll)?).await?;
+        link.complete()?;
+        pending().await
+    };
+    tokio::select! {
+        ended = write => ended,
+        ended = read => ended,
+        ended = sync => ended,
+    }
+}
+
+/// Opens the link, and queues the present state.
+fn begin(replica: &Replica, source: &Arc<Source>, node: NodeId, copy: CopyId) -> io::Result<(Open, Queue, Unchecked)> {
+    let open = || {
+        replica.checkpoints.with_all(|sections| {
+            let (link, queue) = Link::open(source, node, copy)?;
+            link.send(&Operation::Sections(sections))?;
+            Ok((link, queue))
+        })
+    };
+    let (link, queue, unchecked) = match &replica.directory {
+        Some(directory) => directory.files.begin_resync(open)?,
+        None => open().map(|(link, queue)| (link, queue, Vec::new()))?,
+    };
+    Ok((Open(link), queue, unchecked))
+}

@@ -1,0 +1,43 @@
+//! The changes of the active instance: one numbered stream for checkpoints and files.
+//!
+//! A change counts as replicated when every copy that might be promoted has it. So the holder goes on without a standby
+//! only after the cluster has committed that this standby is stale.
+
+mod acks;
+pub(crate) mod frame;
+pub(crate) mod operation;
+pub(crate) mod source;
+
+use std::sync::Arc;
+
+pub use acks::Acks;
+use parking_lot::Mutex;
+use source::{NoLease, Source};
+
+/// Who may change the state of this host: its application, or the replication from another instance.
+#[derive(Default)]
+pub(crate) struct Writer(Mutex<(Epoch, Option<Arc<Source>>)>);
+
+/// Counts the changes of the [`Writer`]. Work of an earlier epoch must change nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Epoch(u64);
+
+impl Writer {
+    /// Starts a new epoch. With a source, the application writes in it.
+    pub(crate) fn replace(&self, source: Option<Arc<Source>>) -> Epoch {
+        let mut writer = self.0.lock();
+        *writer = (Epoch(writer.0.0 + 1), source);
+        writer.0
+    }
+
+    pub(crate) fn epoch(&self) -> Epoch {
+        self.0.lock().0
+    }
+
+    /// Returns the source, if this instance has the lease.
+    pub(crate) fn source(&self) -> Result<Arc<Source>, NoLease> {
+        let source = self.0.lock().1.clone().ok_or(NoLease)?;
+        source.check_lease()?;
+        Ok(source)
+    }
+}

@@ -1,0 +1,264 @@
+//! The active instance's end of the stream: it numbers changes, queues them for each standby, and counts acknowledgements.
+//!
+//! Its lock is never held during I/O, so a dead disk cannot stop the renewal of the lease.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+use tokio::sync::{Notify, mpsc};
+
+use super::acks::Acks;
+use super::frame::Frame;
+use super::operation::Operation;
+use crate::lease::{CopyId, Follower, Progress, Token};
+
+/// Writers wait while a standby has not acknowledged this many bytes.
+const BACKLOG_MAX: usize = 32 << 20;
+
+/// What a change costs in a queue besides its payload, in bytes.
+const OVERHEAD: usize = 128;
+
+/// A standby that holds up the application, and applies nothing for this long, is dropped.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// This instance has no lease, or has lost it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("this instance is not active")]
+pub(crate) struct NoLease;
+
+/// The changes that wait for one standby, with their numbers.
+pub(crate) type Queue = mpsc::UnboundedReceiver<(u64, Arc<Frame>)>;
+
+/// The stream of one token.
+pub(crate) struct Source {
+    pub(crate) token: Token,
+    state: Mutex<State>,
+    /// Wakes the writers that wait.
+    changed: Notify,
+}
+
+struct State {
+    valid_until: Time,
+    /// Number of the last change, and of the last link.
+    last: u64,
+    last_link: u64,
+    acks: Acks,
+    links: BTreeMap<NodeId, LinkState>,
+}
+
+struct LinkState {
+    id: u64,
+    queue: mpsc::UnboundedSender<(u64, Arc<Frame>)>,
+    /// Number, size and time of each change that it has not acknowledged, and the sum of their sizes.
+    pending: VecDeque<(u64, usize, Time)>,
+    pending_bytes: usize,
+    /// The last change that it has acknowledged, and when.
+    acknowledged: (u64, Time),
+    follower: Follower,
+    /// It is a follower when it has acknowledged this change.
+    complete_at: Option<u64>,
+    progress: Progress,
+}
+
+impl LinkState {
+    fn push(&mut self, number: u64, frame: &Arc<Frame>, now: Time) {
+        self.pending.push_back((number, frame.size() + OVERHEAD, now));
+        self.pending_bytes += frame.size() + OVERHEAD;
+        // If its connection has ended, the link is about to be closed.
+        let _ = self.queue.send((number, frame.clone()));
+    }
+}
+
+impl Source {
+    /// Begins a stream. `in_sync` are the other copies in the record.
+    pub(crate) fn new(token: Token, valid_until: Time, in_sync: impl IntoIterator<Item = NodeId>) -> Arc<Self> {
+        let state = State { valid_until, last: 0, last_link: 0, acks: Acks::new(in_sync), links: BTreeMap::new() };
+        Arc::new(Self { token, state: Mutex::new(state), changed: Notify::new() })
+    }
+
+    pub(crate) fn check_lease(&self) -> Result<(), NoLease> {
+        if Time::now() < self.state.lock().valid_until { Ok(()) } else { Err(NoLease) }
+    }
+
+    /// Extends the lease, and stops waiting for stale copies.
+    pub(crate) fn renew(&self, valid_until: Time, may_be_in_sync: impl Fn(NodeId) -> bool) {
+        let mut state = self.state.lock();
+        // Writers may have seen the lease run out.
+        let has_lapsed = Time::now() >= std::mem::replace(&mut state.valid_until, valid_until);
+        if state.acks.drop_stale(may_be_in_sync) || has_lapsed {
+            self.changed.notify_waiters();
+        }
+    }
+
+    /// Ends the lease and all links. Writers that wait get an error.
+    pub(crate) fn end(&self) {
+        let mut state = self.state.lock();
+        state.valid_until = Time::ZERO;
+        state.links.clear();
+        self.changed.notify_waiters();
+    }
+
+    /// Queues a change that this host has made for all standbys, and returns its number.
+    pub(crate) fn send(&self, operation: &Operation) -> u64 {
+        let (frame, now) = (Arc::new(Frame::encode(operation)), Time::now());
+        let state = &mut *self.state.lock();
+        state.last += 1;
+        state.links.values_mut().for_each(|link| link.push(state.last, &frame, now));
+        state.last
+    }
+
+    pub(crate) fn is_replicated(&self, number: u64) -> bool {
+        self.state.lock().acks.is_replicated(number)
+    }
+
+    /// Waits until a change is replicated.
+    pub(crate) async fn replicated(&self, number: u64) -> Result<(), NoLease> {
+        self.wait(|state| state.acks.is_replicated(number)).await
+    }
+
+    /// Waits until no queue is full.
+    pub(crate) async fn room(&self) -> Result<(), NoLease> {
+        self.wait(|state| state.links.values().all(|link| link.pending_bytes < BACKLOG_MAX)).await
+    }
+
+    /// Ends a node's link, and waits until its copy may be synced again.
+    pub(crate) async fn release(&self, node: NodeId) -> Result<(), NoLease> {
+        self.close(node, |_| true);
+        self.wait(|state| !state.acks.awaits(node)).await
+    }
+
+    async fn wait(&self, holds: impl Fn(&State) -> bool) -> Result<(), NoLease> {
+        loop {
+            let changed = self.changed.notified();
+            let is_done = holds(&self.state.lock());
+            self.check_lease()?;
+            if is_done {
+                return Ok(());
+            }
+            changed.await;
+        }
+    }
+
+    /// Returns the standbys that have all changes.
+    pub(crate) fn followers(&self) -> BTreeMap<NodeId, Follower> {
+        let is_complete = |link: &LinkState| link.complete_at.is_some_and(|at| link.acknowledged.0 >= at);
+        let state = self.state.lock();
+        state.links.iter().filter(|(_, link)| is_complete(link)).map(|(node, link)| (*node, link.follower)).collect()
+    }
+
+    /// Returns how far each connected standby is.
+    pub(crate) fn progress(&self) -> BTreeMap<NodeId, Progress> {
+        let progress = |link: &LinkState| Progress {
+            lag_bytes: link.pending_bytes as u64,
+            lag_ms: link.pending.front().map_or(0, |(_, _, at)| at.elapsed().as_millis() as u64),
+            ..link.progress
+        };
+        self.state.lock().links.iter().map(|(node, link)| (*node, progress(link))).collect()
+    }
+
+    fn close(&self, node: NodeId, is_it: impl Fn(&LinkState) -> bool) {
+        let mut state = self.state.lock();
+        if state.links.get(&node).is_some_and(is_it) {
+            state.links.remove(&node);
+            state.acks.disconnect(node);
+            self.changed.notify_waiters();
+        }
+    }
+}
+
+/// The connection to one standby. All its methods fail after it is closed or replaced.
+#[derive(Clone)]
+pub(crate) struct Link {
+    source: Arc<Source>,
+    node: NodeId,
+    id: u64,
+}
+
+impl Link {
+    /// Sends all later changes to a standby. The caller keeps writers out until it has queued the present state.
+    pub(crate) fn open(source: &Arc<Source>, node: NodeId, copy: CopyId) -> io::Result<(Self, Queue)> {
+        source.check_lease().map_err(io::Error::other)?;
+        let mut state = source.state.lock();
+        if state.acks.awaits(node) || state.links.contains_key(&node) {
+            return Err(io::Error::other("it has another connection"));
+        }
+        state.last_link += 1;
+        let (id, (queue, waiting)) = (state.last_link, mpsc::unbounded_channel());
+        let link = LinkState {
+            id,
+            queue,
+            pending: VecDeque::new(),
+            pending_bytes: 0,
+            acknowledged: (0, Time::now()),
+            follower: Follower { copy, is_fit: false },
+            complete_at: None,
+            progress: Progress::default(),
+        };
+        state.links.insert(node, link);
+        Ok((Self { source: source.clone(), node, id }, waiting))
+    }
+
+    pub(crate) fn close(&self) {
+        self.source.close(self.node, |link| link.id == self.id);
+    }
+
+    fn with<T>(&self, work: impl FnOnce(&mut LinkState, &mut u64, &mut Acks) -> T) -> io::Result<T> {
+        let State { links, last, acks, .. } = &mut *self.source.state.lock();
+        let link = links.get_mut(&self.node).filter(|link| link.id == self.id);
+        link.map(|link| work(link, last, acks)).ok_or_else(|| io::Error::other("the connection has ended"))
+    }
+
+    /// Queues a change for this standby only, and returns its number.
+    pub(crate) fn send(&self, operation: &Operation) -> io::Result<u64> {
+        let frame = Arc::new(Frame::encode(operation));
+        self.with(|link, last, _| {
+            *last += 1;
+            link.push(*last, &frame, Time::now());
+            *last
+        })
+    }
+
+    /// Waits until this standby has acknowledged a change, or the link is closed.
+    pub(crate) async fn acknowledged(&self, number: u64) -> io::Result<()> {
+        let is_open = |link: &LinkState| link.id == self.id && link.acknowledged.0 < number;
+        self.source.wait(|state| !state.links.get(&self.node).is_some_and(is_open)).await.map_err(io::Error::other)
+    }
+
+    /// Makes writers wait for this standby. It is a follower when its disk has all earlier changes.
+    pub(crate) fn complete(&self) -> io::Result<()> {
+        self.with(|link, _, acks| acks.add(self.node, link.acknowledged.0))?;
+        let number = self.send(&Operation::SyncAll)?;
+        self.with(|link, _, _| link.complete_at = Some(number))
+    }
+
+    pub(crate) fn count(&self, update: impl FnOnce(&mut Progress)) -> io::Result<()> {
+        self.with(|link, _, _| update(&mut link.progress))
+    }
+
+    /// Takes an acknowledgement. Returns whether the standby has become a follower, or has another fitness.
+    pub(crate) fn acknowledge(&self, number: u64, is_fit: bool) -> io::Result<bool> {
+        let now = Time::now();
+        let (is_news, is_stalled) = self.with(|link, _, acks| {
+            let is_complete = link.complete_at.is_some_and(|at| link.acknowledged.0 < at && at <= number);
+            while let Some((_, size, _)) = link.pending.pop_front_if(|(pending, _, _)| *pending <= number) {
+                link.pending_bytes -= size;
+                link.acknowledged = (number, now);
+            }
+            acks.acknowledge(self.node, link.acknowledged.0);
+            let holds_up = acks.awaits(self.node) || link.pending_bytes >= BACKLOG_MAX;
+            let since = link.pending.front().map_or(now, |(_, _, at)| link.acknowledged.1.max(*at));
+            let was_fit = std::mem::replace(&mut link.follower.is_fit, is_fit);
+            (is_complete || was_fit != is_fit, holds_up && now - since >= STALL_TIMEOUT)
+        })?;
+        self.source.changed.notify_waiters();
+        if is_stalled {
+            return Err(io::Error::other(format!("it has applied no change for {STALL_TIMEOUT:?}")));
+        }
+        Ok(is_news)
+    }
+}

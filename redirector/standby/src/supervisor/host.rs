@@ -1,0 +1,182 @@
+//! What a supervisor sets up on its host: locks, the socket, the mount, and the thread that moves the application's data.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, Permissions};
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, chown};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use redirector_base::node::NodeId;
+use tokio::net::UnixListener;
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::Notify;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use crate::application::Program;
+use crate::checkpoints::{self, Checkpoints, TIMED_INTERVAL};
+use crate::error::Error;
+use crate::files::Files;
+use crate::files::disk_check::DiskCheck;
+use crate::files::fuse::Mount;
+use crate::files::identity::{Identity, files_in};
+use crate::lease::CopyId;
+use crate::network::Credentials;
+use crate::replication::{Directory, Replica};
+use crate::stream::Writer;
+
+/// Time between two checks of all sections against their checksums.
+const SCRUB_INTERVAL: Duration = Duration::from_secs(5);
+
+/// What a supervisor needs to know.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// Name of the group.
+    pub group: String,
+    /// This node.
+    pub node: NodeId,
+    /// The agents to ask first. They name the voters. This node's own agent is always asked.
+    pub agents: BTreeMap<NodeId, SocketAddr>,
+    /// The application.
+    pub program: Program,
+    /// The shell command that stops hosts which have lost the lease.
+    pub fence: Option<String>,
+    /// Whether the application may commit checkpoints.
+    pub has_checkpoints: bool,
+    /// Where the replicated directory is mounted.
+    pub directory: Option<PathBuf>,
+    /// The directory for the plain files, and for the check of the disk.
+    pub storage: PathBuf,
+    /// Path of the application's socket.
+    pub socket: PathBuf,
+}
+
+pub(super) struct Host {
+    pub(super) replica: Arc<Replica>,
+    pub(super) disk: DiskCheck,
+    /// The name of a damaged section, by the last check.
+    pub(super) damage: Arc<Mutex<Option<String>>>,
+    /// Whether it had files of a group at its start.
+    pub(super) had_files: bool,
+    /// The runtime of the replication and the socket.
+    pub(super) data: Handle,
+    _mount: Option<Mount>,
+    _runtime: Background,
+}
+
+/// A runtime that is dropped without waiting. One of its threads may wait for a dead disk.
+struct Background(Option<Runtime>);
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+impl Host {
+    pub(super) fn set_up(settings: &Settings, credentials: Arc<dyn Credentials>) -> Result<Self, Error> {
+        let Settings { storage, has_checkpoints, .. } = settings;
+        let disk = DiskCheck::start(storage, lock(storage)?).map_err(Error::system("start a thread"))?;
+        let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("replication").enable_all().build();
+        let runtime = runtime.map_err(Error::system("start a thread"))?;
+        let (data, runtime) = (runtime.handle().clone(), Background(Some(runtime)));
+        let writer = Arc::<Writer>::default();
+        let mounted = settings.directory.as_ref().map(|path| mount(settings, path, &writer, &data)).transpose()?;
+        let (directory, mount, had_files) = mounted.map_or((None, None, false), |it| (Some(it.0), Some(it.1), it.2));
+        let copy = match &directory {
+            _ if *has_checkpoints => CopyId(random()? | 1),
+            Some(directory) => directory.identity.lock().copy,
+            None => CopyId::NONE,
+        };
+        let checkpoints = Arc::new(Checkpoints::new(*has_checkpoints, writer.clone()));
+        let listener = listen(&settings.socket, settings.program.user, &data).map_err(Error::file(&settings.socket))?;
+        let damage = Arc::<Mutex<_>>::default();
+        data.spawn(checkpoints::server::serve(listener, checkpoints.clone()));
+        if *has_checkpoints {
+            data.spawn(ship_timed(checkpoints.clone()));
+            data.spawn(scrub(checkpoints.clone(), damage.clone()));
+        }
+        let (is_fit, problem, news) = (AtomicBool::new(false), Mutex::default(), Notify::new());
+        let replica = Arc::new(Replica { copy, writer, checkpoints, directory, credentials, is_fit, problem, news });
+        Ok(Self { replica, disk, damage, had_files, data, _mount: mount, _runtime: runtime })
+    }
+}
+
+pub(super) fn random() -> Result<u64, Error> {
+    getrandom::u64().map_err(io::Error::from).map_err(Error::system("get random bytes"))
+}
+
+/// Creates the storage directory, and locks it. Returns the file for the check of its disk.
+fn lock(storage: &Path) -> Result<File, Error> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(storage).map_err(Error::file(storage))?;
+    let path = storage.join("lock");
+    let file = File::options().create(true).write(true).truncate(false).open(&path).map_err(Error::file(&path))?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(fs::TryLockError::WouldBlock) => Err(Error::InUse(storage.to_owned())),
+        Err(fs::TryLockError::Error(source)) => Err(Error::File { path, source }),
+    }
+}
+
+/// Mounts the replicated directory. The last value says whether it had files of a group.
+fn mount(
+    settings: &Settings,
+    path: &Path,
+    writer: &Arc<Writer>,
+    data: &Handle,
+) -> Result<(Directory, Mount, bool), Error> {
+    Mount::remove_stale(path);
+    let path = fs::create_dir_all(path).and_then(|()| path.canonicalize()).map_err(Error::file(path))?;
+    let storage = settings.storage.canonicalize().map_err(Error::file(&settings.storage))?;
+    if path.starts_with(&storage) || storage.starts_with(&path) {
+        return Err(Error::Nested { mount: path, storage });
+    }
+    let (plain, is_new) = (files_in(&storage), !files_in(&storage).exists());
+    let (identity, is_known) = Identity::load(&storage).map_err(Error::file(&storage))?;
+    if let Some((user, group)) = settings.program.user.filter(|_| is_new) {
+        chown(&plain, Some(user), Some(group)).map_err(Error::file(&plain))?;
+    }
+    if fs::read_dir(&path).map_err(Error::file(&path))?.next().is_some() {
+        return Err(Error::NotEmpty { mount: path, files: plain });
+    }
+    let files = Arc::new(Files::open(&plain, writer.clone(), data.clone()).map_err(Error::file(&plain))?);
+    let had_files = is_known && !files.is_empty().map_err(Error::file(&plain))?;
+    let mount = Mount::new(&path, files.clone()).map_err(|source| Error::Mount { path, source })?;
+    Ok((Directory { files, storage, identity: Mutex::new(identity) }, mount, had_files))
+}
+
+/// Opens the application's socket, for its user only.
+fn listen(path: &Path, user: Option<(u32, u32)>, data: &Handle) -> io::Result<UnixListener> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let _runtime = data.enter();
+    let listener = UnixListener::bind(path)?;
+    fs::set_permissions(path, Permissions::from_mode(0o600))?;
+    chown(path, user.map(|(user, _)| user), None)?;
+    Ok(listener)
+}
+
+async fn ship_timed(checkpoints: Arc<Checkpoints>) {
+    loop {
+        sleep(TIMED_INTERVAL).await;
+        checkpoints.ship_timed();
+    }
+}
+
+async fn scrub(checkpoints: Arc<Checkpoints>, damage: Arc<Mutex<Option<String>>>) {
+    loop {
+        sleep(SCRUB_INTERVAL).await;
+        let checkpoints = checkpoints.clone();
+        let found = spawn_blocking(move || checkpoints.find_damage()).await;
+        *damage.lock() = found.unwrap_or_default();
+    }
+}

@@ -1,0 +1,239 @@
+//! The supervisor's loop: it renews the lease, and makes application and replication follow it.
+//!
+//! The loop waits for no disk and no peer. If it stalls all the same, a kernel timer kills the supervisor before the lease
+//! ends, and the application with it.
+
+mod host;
+mod role;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+pub use host::Settings;
+use host::{Host, random};
+use redirector_base::clock::Time;
+use redirector_base::kill_timer::KillTimer;
+use redirector_base::node::{self, NodeId};
+use redirector_base::signals::ProcessSignals;
+use redirector_client::SOCKET_VARIABLE;
+use role::Role;
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+use crate::application::fence::Fence;
+use crate::application::{Application, Goal, SignOfLife};
+use crate::error::Error;
+use crate::lease::{Activity, Answer, Duty, Instance, Local, Report, Request};
+use crate::network::{Credentials, Voters};
+
+/// Time between two looks at the application while its role changes.
+const HURRY: Duration = Duration::from_millis(2);
+
+/// How long an ending supervisor tries to release the lease, after its application has stopped.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The voters have this long to answer after the start. Then their silence is a problem.
+const START_TIME: Duration = Duration::from_secs(3);
+
+const ANSWERS_MAX: usize = 256;
+
+struct Supervisor {
+    settings: Settings,
+    instance: Instance,
+    voters: Voters,
+    application: Application,
+    fence: Fence,
+    role: Role,
+    timer: KillTimer,
+    /// The problem that was last logged.
+    problem: Option<String>,
+    /// Whether a voter has ever known this node's group.
+    is_known: bool,
+    started_at: Time,
+    is_ending: bool,
+    /// While it ends: since when its application has been off.
+    off_since: Option<Time>,
+    host: Host,
+}
+
+/// Runs an instance of a group until SIGTERM or SIGINT. Then an active one hands over.
+///
+/// # Errors
+/// The host cannot be set up, or the cluster has no such group.
+pub async fn run(
+    settings: Settings,
+    credentials: Arc<dyn Credentials>,
+    sign: Box<dyn SignOfLife>,
+) -> Result<(), Error> {
+    let mut signals = ProcessSignals::listen().map_err(Error::system("listen for signals"))?;
+    let (sender, mut answers) = mpsc::channel(ANSWERS_MAX);
+    let mut supervisor = Supervisor::new(settings, credentials, sign, sender)?;
+    let replica = supervisor.host.replica.clone();
+    loop {
+        while let Ok((voter, answer)) = answers.try_recv() {
+            supervisor.handle_answer(voter, answer)?;
+        }
+        supervisor.step(Time::now())?;
+        if supervisor.has_ended(Time::now()) {
+            return Ok(());
+        }
+        tokio::select! {
+            Some((voter, answer)) = answers.recv() => supervisor.handle_answer(voter, answer)?,
+            () = replica.news.notified() => {}
+            () = sleep(supervisor.pause(Time::now())) => {}
+            () = signals.stop() => supervisor.is_ending = true,
+        }
+    }
+}
+
+impl Supervisor {
+    fn new(
+        settings: Settings,
+        credentials: Arc<dyn Credentials>,
+        sign: Box<dyn SignOfLife>,
+        answers: mpsc::Sender<(NodeId, Answer)>,
+    ) -> Result<Self, Error> {
+        let host = Host::set_up(&settings, credentials.clone())?;
+        let mut voters = Voters::new(credentials, answers).map_err(Error::system("open a UDP socket"))?;
+        voters.set(&settings.agents);
+        let mut program = settings.program.clone();
+        program.environment.push((SOCKET_VARIABLE, settings.socket.clone().into()));
+        Ok(Self {
+            instance: Instance::new(settings.node, random()?),
+            voters,
+            application: Application::new(program, sign, host.replica.checkpoints.clone()),
+            fence: Fence::new(settings.fence.clone()),
+            role: Role::default(),
+            timer: KillTimer::new().map_err(Error::system("create a timer"))?,
+            problem: None,
+            is_known: false,
+            started_at: Time::now(),
+            is_ending: false,
+            off_since: None,
+            host,
+            settings,
+        })
+    }
+
+    fn handle_answer(&mut self, voter: NodeId, answer: Answer) -> Result<(), Error> {
+        let (Settings { group, node: me, agents, .. }, now) = (&self.settings, Time::now());
+        self.instance.handle_answer(voter, answer, now);
+        let Some(view) = self.instance.view().filter(|view| view.hosts.contains_key(me)) else {
+            // The first voter that answers may lack the last change.
+            return match self.instance.view() {
+                _ if self.is_known || now - self.started_at < START_TIME => Ok(()),
+                Some(_) => Err(Error::NotInGroup(group.clone())),
+                None => Err(Error::NoGroup(group.clone())),
+            };
+        };
+        self.is_known = true;
+        node::set_names(&view.hosts.iter().map(|(id, host)| (*id, host.name.clone())).collect());
+        let mut voters = view.voters.clone();
+        voters.extend(agents.get_key_value(me));
+        self.voters.set(&voters);
+        Ok(())
+    }
+
+    fn step(&mut self, now: Time) -> Result<(), Error> {
+        let local = self.local(now);
+        self.instance.update(&local, now);
+        let (duty, deadlines) = (self.instance.duty(), self.instance.deadlines());
+        let may_follow = self.host.disk.failure().is_none() && local.activity == Activity::Idle && !self.is_ending;
+        self.role.update(&self.host, &self.instance, self.settings.node, may_follow);
+        let goal = self.goal(duty, now);
+        if matches!(goal, Goal::Active(_)) || self.application.may_act() {
+            self.timer.set(Some(deadlines.end)).map_err(Error::system("set a timer"))?;
+        }
+        self.application.step(goal, deadlines.kill, now);
+        if !self.application.may_act() {
+            self.timer.set(None).map_err(Error::system("set a timer"))?;
+        }
+        // Starting a process takes time, and a renewal counts from now.
+        let now = Time::now();
+        let local = self.local(now);
+        self.host.replica.is_fit.store(local.is_fit && !self.is_ending, Relaxed);
+        if let Some((renewal, change)) = self.instance.poll(&local, now) {
+            let report = self.report(now);
+            self.voters.send(&Request { group: self.settings.group.clone(), renewal, change, report });
+        }
+        Ok(())
+    }
+
+    fn goal(&mut self, duty: Duty, now: Time) -> Goal {
+        self.fence.look(now);
+        let (Duty::Serve(token), Some(view)) = (duty, self.instance.view()) else {
+            return if self.is_ending { Goal::Off } else { Goal::Standby };
+        };
+        // An earlier supervisor on this host has ended, and its application with it.
+        let others = view.record.unfenced.iter().filter(|node| **node != self.settings.node);
+        let names: Vec<&str> = others.filter_map(|node| Some(&*view.hosts.get(node)?.name)).collect();
+        if self.fence.is_done(token, &names, now) { Goal::Active(token) } else { Goal::Standby }
+    }
+
+    fn local(&mut self, now: Time) -> Local {
+        let activity = self.application.activity();
+        Local {
+            copy: self.host.replica.copy,
+            is_used: self.host.had_files || self.role.is_used,
+            is_fit: self.application.is_fit(now) && self.host_failure().is_none(),
+            is_ending: self.is_ending,
+            activity,
+            followers: self.role.source.as_ref().map(|source| source.followers()).unwrap_or_default(),
+            is_flushed: self.role.is_flushed(&self.host, self.instance.duty(), activity),
+        }
+    }
+
+    /// Returns why this host should not be active.
+    fn host_failure(&self) -> Option<String> {
+        let damage = self.host.damage.lock().clone();
+        let damage = damage.map(|name| format!("section {name:?} is damaged in this host's memory"));
+        self.host.disk.failure().or(damage).or_else(|| self.role.failure.clone())
+    }
+
+    fn report(&mut self, now: Time) -> Report {
+        let is_alone = now - self.started_at >= START_TIME && !self.instance.has_majority(now);
+        let problems = [
+            self.host_failure(),
+            self.application.failure(now).or(self.fence.failure(now)).cloned(),
+            self.host.disk.warning().filter(|_| self.host.replica.directory.is_some()),
+            self.host.replica.problem.lock().clone(),
+            is_alone.then(|| "it reaches no majority of the voters".to_owned()),
+        ];
+        let mut problem = problems.into_iter().flatten().next();
+        if problem != self.problem {
+            match &problem {
+                Some(problem) => tracing::error!("{problem}"),
+                None => tracing::info!("this instance has no problem any more"),
+            }
+            self.problem.clone_from(&problem);
+        }
+        problem.iter_mut().for_each(|text| text.truncate(text.floor_char_boundary(Report::PROBLEM_BYTES_MAX)));
+        let standbys = self.role.source.as_ref().map(|source| source.progress()).unwrap_or_default();
+        Report {
+            copy: self.host.replica.copy,
+            problem,
+            checkpoint_bytes: self.host.replica.checkpoints.bytes(),
+            standbys,
+        }
+    }
+
+    /// Returns how long the loop may sleep.
+    fn pause(&self, now: Time) -> Duration {
+        let (activity, duty) = (self.application.activity(), self.instance.duty());
+        if self.is_ending || activity == Activity::Changing || matches!(duty, Duty::Leave(_)) {
+            return HURRY;
+        }
+        let until_stop = (duty != Duty::StandBy).then(|| self.instance.deadlines().stop - now);
+        until_stop.unwrap_or(Duration::MAX).min(self.instance.next_request_at() - now)
+    }
+
+    /// Returns whether a supervisor that must end has stopped its application and released the lease.
+    fn has_ended(&mut self, now: Time) -> bool {
+        if !self.is_ending || !self.application.is_off() {
+            return false;
+        }
+        let is_late = now - *self.off_since.get_or_insert(now) >= RELEASE_TIMEOUT;
+        is_late || !self.instance.is_named() || !self.instance.has_majority(now)
+    }
+}

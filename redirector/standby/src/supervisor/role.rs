@@ -1,0 +1,118 @@
+//! The direction of replication: this host sends its changes, follows another one, or does neither.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use redirector_base::node::NodeId;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::host::Host;
+use crate::lease::{Activity, Duty, Instance, View};
+use crate::network;
+use crate::replication::follow::{Upstream, follow};
+use crate::replication::serve::listen;
+use crate::stream::source::Source;
+
+/// Dropping a [`JoinSet`] ends its task.
+#[derive(Default)]
+pub(super) struct Role {
+    pub(super) source: Option<Arc<Source>>,
+    /// The number of the source's last change, while it leaves.
+    flushed_at: Option<u64>,
+    following: Option<(Upstream, JoinSet<()>)>,
+    /// Whether it has connected again because of a damaged section.
+    is_repairing: bool,
+    /// The port, and the task that listens at it.
+    listener: Option<(u16, JoinSet<()>)>,
+    /// Why it cannot listen.
+    pub(super) failure: Option<String>,
+    view: watch::Sender<Option<View>>,
+    /// Whether this host's copy has been part of a group since the start.
+    pub(super) is_used: bool,
+}
+
+impl Role {
+    /// Follows the instance's duty. `may_follow` is false while this host cannot take changes.
+    pub(super) fn update(&mut self, host: &Host, instance: &Instance, me: NodeId, may_follow: bool) {
+        if self.view.borrow().as_ref() != instance.view() {
+            self.view.send_replace(instance.view().cloned());
+        }
+        match (instance.duty(), instance.view()) {
+            (Duty::Serve(_) | Duty::Leave(_), Some(view)) => self.be_source(host, instance, view, me),
+            (_, view) => self.follow(host, view.filter(|_| may_follow).and_then(|view| upstream(view, me))),
+        }
+        if let Some(view) = instance.view() {
+            self.listen(host, view.port);
+        }
+    }
+
+    fn be_source(&mut self, host: &Host, instance: &Instance, view: &View, me: NodeId) {
+        let valid_until = instance.deadlines().stop;
+        let source = self.source.get_or_insert_with(|| {
+            tracing::info!(token = view.record.token.0, "this instance has the lease");
+            let others = view.record.in_sync.keys().copied().filter(|node| *node != me);
+            let source = Source::new(view.record.token, valid_until, others);
+            host.replica.writer.replace(Some(source.clone()));
+            *host.replica.problem.lock() = None;
+            source
+        });
+        source.renew(valid_until, |node| instance.may_be_in_sync(node));
+        (self.following, self.is_used) = (None, true);
+    }
+
+    fn follow(&mut self, host: &Host, upstream: Option<Upstream>) {
+        // A new connection replaces all sections.
+        let is_damaged = host.damage.lock().is_some();
+        let must_repair = is_damaged && !std::mem::replace(&mut self.is_repairing, true);
+        self.is_repairing &= is_damaged;
+        if self.source.is_none() && self.following.as_ref().map(|(known, _)| *known) == upstream && !must_repair {
+            return;
+        }
+        if let Some(source) = self.source.take() {
+            match self.flushed_at.take().is_some_and(|number| source.is_replicated(number)) {
+                true => tracing::info!(token = source.token.0, "this instance has handed over"),
+                false => tracing::error!(token = source.token.0, "this instance has lost the lease"),
+            }
+            source.end();
+        }
+        let epoch = host.replica.writer.replace(None);
+        *host.replica.problem.lock() = None;
+        self.is_used |= upstream.is_some();
+        self.following = upstream.map(|upstream| {
+            let mut task = JoinSet::new();
+            task.spawn_on(follow(host.replica.clone(), upstream, epoch), &host.data);
+            (upstream, task)
+        });
+    }
+
+    fn listen(&mut self, host: &Host, port: u16) {
+        if self.listener.as_ref().is_some_and(|(known, _)| *known == port) {
+            return;
+        }
+        let _runtime = host.data.enter();
+        match network::endpoint(&*host.replica.credentials, port) {
+            Ok(endpoint) => {
+                let mut task = JoinSet::new();
+                task.spawn(listen(endpoint, host.replica.clone(), self.view.subscribe()));
+                (self.listener, self.failure) = (Some((port, task)), None);
+            }
+            Err(error) => self.failure = Some(format!("cannot listen on UDP port {port}: {error}")),
+        }
+    }
+
+    /// Returns whether the standbys have all changes of an application that has stopped.
+    pub(super) fn is_flushed(&mut self, host: &Host, duty: Duty, activity: Activity) -> bool {
+        let (Some(source), Duty::Leave(_), Activity::Idle) = (&self.source, duty, activity) else { return false };
+        source.is_replicated(*self.flushed_at.get_or_insert_with(|| host.replica.checkpoints.flush(source)))
+    }
+}
+
+fn upstream(view: &View, me: NodeId) -> Option<Upstream> {
+    let node = view.record.holder_node().filter(|node| *node != me)?;
+    Some(Upstream {
+        token: view.record.token,
+        node,
+        address: SocketAddr::new(view.hosts.get(&node)?.address, view.port),
+    })
+}
