@@ -21,8 +21,19 @@ pub(super) const DISK: Policy = Policy {
 const OTHERS: u32 = 0o077;
 
 /// Names with which the agent's files and directories start.
-const FILES: [&str; 10] =
-    ["availability", "committed", "events", "incarnation", "key", "raft", "capacity", "health", "token", "upgrade"];
+const FILES: [&str; 11] = [
+    "availability",
+    "committed",
+    "events",
+    "groups",
+    "incarnation",
+    "key",
+    "raft",
+    "capacity",
+    "health",
+    "token",
+    "upgrade",
+];
 
 /// Makes all files private that this process creates from now on.
 pub(super) fn create_private_files() {

@@ -14,7 +14,6 @@ use redirector_base::clock::Time;
 use redirector_base::event_log::{Fact, FactKind, Kind};
 use redirector_base::moment::Moment;
 use redirector_base::node::{NodeId, name};
-use redirector_ebpf::tables::path::kind;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
@@ -224,7 +223,13 @@ impl Agent {
         if !held.is_empty() {
             warnings.push(format!("{me} holds the floating VIP {}, whose connections break", summary(&held)));
         }
-        if self.data_plane.desired.paths.values().any(|path| path.kind == kind::LOCAL) {
+        let state = self.cluster.state().unwrap_or_default();
+        for (group, _) in state.groups_held_by(self.config.in_force.node.id) {
+            warnings.push(format!(
+                "{group} is active on {me}, and gets no traffic: run `redirector switchover {group}` first"
+            ));
+        }
+        if self.data_plane.desired.local_pools().any(|pool| !state.groups.contains_key(pool)) {
             warnings.push(format!("a backend runs on {me}, and its connections stall or break"));
         }
         if !force && !warnings.is_empty() {

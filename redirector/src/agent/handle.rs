@@ -150,6 +150,9 @@ pub(crate) async fn answer(node: &mut Agent, query: Query) {
         Request::MoveVip { vip, node: id } => {
             return answer_when_committed(node, node.move_vip(vip, id), Warnings::default(), by, answer);
         }
+        Request::Switchover { group, node: id, force } => {
+            return answer_when_committed(node, cluster.switch_over(group, id, force), Warnings::default(), by, answer);
+        }
         Request::Drill { node: id, options } => return node.start_drill(id, options, by, answer),
         Request::ReportDrill { node: id, result } => {
             return answer_when_committed(node, node.report_drill(id, result), Warnings::default(), by, answer);

@@ -136,6 +136,15 @@ pub enum Request {
         /// The node that should hold it.
         node: NodeId,
     },
+    /// Makes another instance of a group active.
+    Switchover {
+        /// Name of the group.
+        group: String,
+        /// The node of that instance.
+        node: NodeId,
+        /// Accept that it has missed changes.
+        force: bool,
+    },
     /// Makes a node fall silent for a while.
     Drill {
         /// The node.

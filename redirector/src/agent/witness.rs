@@ -26,6 +26,7 @@ use super::member::status::ConsensusStatus;
 use super::request::{self, Answer, Reply, Request, Snapshot, Status, rejected};
 use super::upgrade::{Condition, Ending, Upgrade};
 use super::{peer_status, renewal};
+use crate::cluster::groups::Groups;
 use crate::cluster::planner::NodeReport;
 use crate::cluster::raft::driver;
 use crate::cluster::raft::driver::{ConsensusSettings, Handle};
@@ -45,6 +46,7 @@ struct Witness {
     config: Config,
     handle: Handle,
     transport: Transport,
+    groups: Groups,
     breakers: Breakers,
     /// Version of the configuration in use.
     version: ConfigVersion,
@@ -133,7 +135,8 @@ impl Witness {
             planner: commands::planner(&config, ConfigVersion::NONE),
         };
         let handle = driver::start(settings, Some((transport.clone(), inboxes.consensus)))?;
-        let mut witness = Self { config, handle, transport, breakers, version: ConfigVersion::NONE };
+        let groups = Groups::start(&transport, handle.clone());
+        let mut witness = Self { config, handle, transport, groups, breakers, version: ConfigVersion::NONE };
         witness.apply_members();
         Ok((witness, inboxes.control))
     }
@@ -200,7 +203,10 @@ impl Witness {
                 Answer::Nodes { liveness: None, consensus: Some(Box::new(self.status())) }
             }
             Request::Get { status: Status::Findings } => Answer::Findings {
-                findings: Box::new(Findings::of_transport(&name, &self.transport, &BTreeMap::new())),
+                findings: Box::new(Findings {
+                    groups: self.groups.status(),
+                    ..Findings::of_transport(&name, &self.transport, &BTreeMap::new())
+                }),
             },
             Request::Get { status: Status::Breakers } => Answer::Breakers { breakers: self.breakers.statuses() },
             Request::Backup if self.version == ConfigVersion::NONE => {

@@ -16,7 +16,7 @@ use tokio::net::UnixStream;
 use tokio::runtime::Runtime;
 
 use super::access::GROUP;
-use super::types::{Confirmation, Draft, Edits, MovedVip, Recovery, Replacement, Rollback, UpgradeOptions};
+use super::types::{Confirmation, Draft, Edits, MovedVip, Recovery, Replacement, Rollback, Switchover, UpgradeOptions};
 use super::{AGE_HEADER, Answer, Problem, Request, Status};
 use crate::agent::PeerAnswer;
 use crate::cluster::state::{RolloutOptions, RolloutRequest};
@@ -115,6 +115,9 @@ impl Call {
             Request::FinishUpgrade => Self::new(Method::POST, "/v1/upgrade/finish"),
             Request::MoveVip { vip, node } => {
                 Self::new(Method::POST, format!("/v1/nodes/{node}/vips")).json(&MovedVip { address: vip })?
+            }
+            Request::Switchover { group, node, force } => {
+                Self::new(Method::POST, format!("/v1/nodes/{node}/groups")).json(&Switchover { group, force })?
             }
             Request::Drill { node, options } => {
                 Self::new(Method::POST, format!("/v1/nodes/{node}/drill")).json(&options)?

@@ -86,6 +86,17 @@ pub(super) struct MovedVip {
     pub(super) address: IpAddr,
 }
 
+/// The instance of a group that should be active.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Switchover {
+    /// Name of the group.
+    pub(super) group: String,
+    /// Accept that the instance has missed changes. They are lost then.
+    #[serde(default)]
+    pub(super) force: bool,
+}
+
 /// The settings of a rolling upgrade.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

@@ -182,7 +182,8 @@ impl Drain {
         }
         if self.wait > 0 {
             bail!(
-                "{name} is not drained after {} s, and continues: `redirector get nodes` shows the progress",
+                "{name} is not drained after {} s, and continues: `redirector get nodes` shows the progress. The active \
+                 instance of a group waits for a standby",
                 self.wait
             );
         }

@@ -6,14 +6,15 @@ use super::Command;
 use super::output::wrap;
 
 /// Each task with its commands.
-const GROUPS: [(&str, &str); 7] = [
+const GROUPS: [(&str, &str); 8] = [
     ("Watch the cluster", "status get events incidents availability"),
     ("Find a fault", "doctor why trace maps drill"),
     ("Change the configuration", "check diff apply confirm set add remove edit canary history rollback convert"),
     ("Run a node", "run reload load unload measure-capacity upgrade"),
     ("Create and change a cluster", "init join token leave drain undrain move witness rotate-heartbeat-key pki"),
     ("Recover a cluster", "backup restore unsafe-recover"),
-    ("Run on a backend", "prepare-backend decap supervise"),
+    ("Run on a backend", "prepare-backend decap"),
+    ("Keep an application running", "supervise switchover"),
 ];
 
 /// Returns the template of the help. A command without a group comes last.

@@ -30,6 +30,7 @@ mod set;
 mod setup;
 mod status;
 mod supervise;
+mod switchover;
 mod target;
 mod trace;
 mod upgrade;
@@ -118,6 +119,8 @@ enum Command {
     Drill(drill::Drill),
     /// Move a floating VIP to another node. Its group moves too, and their connections break.
     Move(move_vip::Move),
+    /// Make a standby of a group active. No acknowledged or timed change is lost.
+    Switchover(switchover::Switchover),
     /// Replace the key of heartbeats between nodes, without an interruption.
     RotateHeartbeatKey(cluster::RotateHeartbeatKey),
     /// Show the whole cluster and its problems. The exit status is 0 only if all is well.
@@ -146,7 +149,8 @@ enum Command {
     PrepareBackend(prepare_backend::PrepareBackend),
     /// Remove tunnel headers on a backend.
     Decap(decap::Decap),
-    /// Run an application and restart it if it fails. If it keeps failing, take its node or backend out of service.
+    /// Run an application and restart it if it fails. If it keeps failing, take its node or backend out of service. With
+    /// --group, one of several hosts runs it at a time.
     Supervise(command::Supervise),
     /// Create and show certificates, for files that are written by hand.
     #[command(subcommand)]
@@ -186,6 +190,7 @@ pub fn main(arguments: Arguments) -> ExitCode {
         Command::Upgrade(command) => command.run(),
         Command::Drill(command) => command.run(),
         Command::Move(command) => command.run(),
+        Command::Switchover(command) => command.run(),
         Command::RotateHeartbeatKey(command) => command.run(),
         Command::Status(command) => command.run(),
         Command::Get(command) => command.run(),

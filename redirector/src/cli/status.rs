@@ -14,7 +14,9 @@ use super::upgrade;
 use crate::agent::diagnosis::PROBLEMS_PER_KIND;
 use crate::agent::logging::wants_colour;
 use crate::api::ClientError;
-use crate::api::view::{self, Canary, CanarySide, ClusterProblem, LastDrill, ProblemKind, StateCount, Summary};
+use crate::api::view::{
+    self, Canary, CanarySide, ClusterProblem, GroupStatus, InstanceStatus, LastDrill, ProblemKind, StateCount, Summary,
+};
 use crate::cluster::state::DrillResult;
 use crate::dataplane::program::load;
 
@@ -26,6 +28,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Width of the labels of the first lines.
 const LABEL: usize = 10;
+
+/// Most groups in the first lines.
+const GROUPS_MAX: usize = 3;
 
 /// Most lines about canaries.
 const CANARIES_MAX: usize = 3;
@@ -94,6 +99,7 @@ impl Screen {
         for (label, counts) in [("services", services), ("VIPs", vips), ("nodes", nodes), ("backends", backends)] {
             text += &format!("{label:LABEL$}{}\n", self.counts(counts));
         }
+        text += &self.groups(&summary.groups);
         if let Some(line) = upgrade::status_line(&summary.upgrade) {
             text += &wrap(&format!("{:LABEL$}", "upgrade"), &" ".repeat(LABEL), &line);
         }
@@ -109,6 +115,24 @@ impl Screen {
             lines if lines <= room => each,
             _ => self.by_kind(problems, room),
         }
+    }
+
+    /// Formats the roles and the lag of the first groups, and counts the others.
+    fn groups(self, groups: &[GroupStatus]) -> String {
+        let instance =
+            |InstanceStatus { node, role, lag_ms, synced_percent, .. }: &InstanceStatus| match (synced_percent, lag_ms)
+            {
+                (Some(percent), _) => format!("{node} {} ({percent}%)", role.name()),
+                (None, Some(lag)) => format!("{node} {} (lag {lag} ms)", role.name()),
+                (None, None) => format!("{node} {}", role.name()),
+            };
+        let line = |text: &str| wrap(&format!("{:LABEL$}", "group"), &" ".repeat(LABEL), text);
+        let shown = if self.is_wide || groups.len() <= GROUPS_MAX { groups.len() } else { GROUPS_MAX - 1 };
+        let lines = groups[..shown].iter().map(|GroupStatus { name, instances, .. }| {
+            line(&format!("{name}: {}", instances.iter().map(instance).collect::<Vec<_>>().join(", ")))
+        });
+        let more = groups.len() - shown;
+        lines.chain((more > 0).then(|| line(&format!("{more} more: see `redirector get groups`")))).collect()
     }
 
     /// Formats both sides of the first canaries, and counts the others.

@@ -32,6 +32,7 @@ pub mod codec;
 pub mod flow_sync;
 #[cfg(test)]
 pub(crate) mod golden;
+pub mod groups;
 pub(crate) mod join;
 pub mod peers;
 pub mod pki;

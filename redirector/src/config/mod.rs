@@ -37,6 +37,7 @@ pub use model::canary::{CanaryConfig, CanaryShare};
 pub use model::checks::{DownAction, PassiveCheckMode, PoolHealthConfig, ServiceCheckTiming};
 use model::decap;
 pub use model::decap::DecapConfig;
+pub use model::group::GroupConfig;
 pub use model::hook::{HookAction, HookConfig, HookEvent};
 pub use model::host::{DenyAction, HealthConfig, SheddingConfig};
 pub use model::node::*;

@@ -4,7 +4,9 @@
 //! also if their releases have other defaults.
 
 use std::collections::{HashMap, HashSet};
+use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use foldhash::fast::RandomState;
 use redirector_base::node::NodeId;
@@ -79,6 +81,18 @@ impl Objects {
     /// Returns the pools.
     pub fn pools(&self) -> &[Arc<PoolConfig>] {
         &self.pools
+    }
+
+    /// Returns the address of a node or witness.
+    pub fn address_of(&self, id: NodeId) -> Option<IpAddr> {
+        let Settings { members, witnesses, .. } = &self.settings;
+        let member = members.iter().find(|member| member.id == id).map(|member| member.address);
+        member.or_else(|| witnesses.iter().find(|witness| witness.id == id).map(|witness| witness.address))
+    }
+
+    /// Returns how long a node may be silent before it is suspect.
+    pub fn heartbeat_timeout(&self) -> Duration {
+        self.settings.liveness.heartbeat.timeout()
     }
 
     /// Returns whether a node or witness is listed. Objects that list none are those of a single node.

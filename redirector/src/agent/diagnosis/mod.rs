@@ -17,6 +17,7 @@ pub(super) use replies::ReplyWatch;
 use serde::{Deserialize, Serialize};
 
 use super::{Agent, dns};
+use crate::cluster::groups::{GroupStatus, Groups};
 use crate::health::bfd::BfdState;
 use crate::health::host::{FULL_SHARE, Severity};
 use crate::vip;
@@ -36,6 +37,9 @@ pub struct Findings {
     /// The backends in mode `nat` with recent traffic, and whether it has translated replies of each.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub nat_replies: BTreeMap<String, bool>,
+    /// The groups, with what their instances have reported to it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub groups: Vec<GroupStatus>,
     /// End of the validity of its certificate, in seconds since 1970.
     pub certificate_expires_at_s: Option<u64>,
 }
@@ -53,6 +57,8 @@ impl Agent {
         findings.has_wrong_heartbeats = self.drops.has_wrong_heartbeats();
         findings.held_vips = vip::held(&self.data_plane.maps).unwrap_or_default();
         findings.nat_replies = self.replies.findings(&self.data_plane.desired);
+        let groups = self.cluster.consensus.as_ref().and_then(|consensus| consensus.groups.as_ref());
+        findings.groups = groups.map(Groups::status).unwrap_or_default();
         let problems = &mut findings.problems;
         problems.extend(self.consensus_problems());
         problems.extend(self.interface_problems());
@@ -142,6 +148,7 @@ mod tests {
             has_wrong_heartbeats: true,
             held_vips: [IpAddr::from([192, 0, 2, 1])].into(),
             nat_replies: BTreeMap::new(),
+            groups: Vec::new(),
             certificate_expires_at_s: Some(1_800_000_000),
         };
         let mut golden = Golden::default();

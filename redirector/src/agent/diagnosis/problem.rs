@@ -43,6 +43,8 @@ kinds! {
     BackendDown "backend-down" "A backend fails its checks for another reason.";
     PathDown "path-down" "A path to a backend fails, and another one serves.";
     DnsFailed "dns-failed" "The DNS name of a pool has no usable answer.";
+    GroupDown "group-down" "No instance of a group serves.";
+    GroupDegraded "group-degraded" "An instance of a group has a problem, or could not be promoted.";
     ServiceDown "service-down" "A service has no healthy backend.";
     ServiceDegraded "service-degraded" "A service runs in panic mode.";
     LocalCheckFails "local-check-fails" "A node cannot hold a floating VIP, since its local check fails.";

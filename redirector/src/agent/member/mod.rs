@@ -21,6 +21,7 @@ use heartbeats::Liveness;
 use raft_client::ConsensusClient;
 use redirector_base::event_log::EventLog;
 use redirector_base::node::{NodeId, name};
+use redirector_standby::lease::Successor;
 use status::ConsensusStatus;
 use tokio::sync::watch;
 
@@ -33,7 +34,7 @@ use super::host::HostHealth;
 use super::reconcile::installer::DataPlane;
 use crate::cluster::flow_sync::targets::FlowSync as _;
 use crate::cluster::peers::ClusterLiveness;
-use crate::cluster::state::{ClusterState, LogIndex, MemberState};
+use crate::cluster::state::{ClusterState, Command, LogIndex, MemberState};
 use crate::config::{Config, ConfigVersion};
 use crate::dataplane::desired::DesiredTables;
 use crate::dataplane::maps::peers::LivenessTables as _;
@@ -245,6 +246,19 @@ impl Cluster {
     pub(super) fn move_vip(&self, vip: IpAddr, node: NodeId) -> Result<PendingChange, ApplyError> {
         self.check_membership()?;
         Ok(PendingChange::of(self.consensus()?.move_vip(vip, node), format!("{vip} moves to {}", name(node))))
+    }
+
+    /// Proposes to make the instance of a group on a node active.
+    pub(super) fn switch_over(
+        &self,
+        group: String,
+        node: NodeId,
+        is_forced: bool,
+    ) -> Result<PendingChange, ApplyError> {
+        self.check_membership()?;
+        let change = format!("{group} switches over to {}{}", name(node), if is_forced { ", by force" } else { "" });
+        let command = Command::Switchover { group, successor: Successor { node, is_forced } };
+        Ok(PendingChange::of(self.consensus()?.proposal(Some(command)), change))
     }
 
     /// Returns the other members of a configuration that have joined the cluster. `None` without messaging.

@@ -24,6 +24,7 @@ use crate::agent::change::confirm::limit_wait;
 use crate::agent::change::store::SavedConfig;
 use crate::agent::reconcile::tables::Reconciler;
 use crate::cluster::flow_sync::targets::FlowSyncStatus;
+use crate::cluster::groups::Groups;
 use crate::cluster::planner::NodeReport;
 use crate::cluster::raft::driver::{ConsensusOverview, ConsensusSettings, Handle, ProposeError};
 use crate::cluster::raft::node::Role;
@@ -59,6 +60,7 @@ pub(crate) struct ConsensusClient {
     handle: Handle,
     /// `None` on a node without peers.
     transport: Option<Transport>,
+    pub(crate) groups: Option<Groups>,
     state: watch::Receiver<Arc<ClusterState>>,
     pub(crate) reconciler: Reconciler,
     progress: watch::Sender<Progress>,
@@ -114,7 +116,17 @@ impl ConsensusClient {
         let known = Some(state.borrow().clone()).filter(|_| handle.overview().borrow().status.role != Role::Unread);
         let reconciler = Reconciler::new(config.node.id, incarnation, known.as_deref(), liveness.applied(), in_force);
         let events = handle.events();
-        Ok(Self { handle, transport, state, reconciler, progress: watch::Sender::default(), events, reported: None })
+        let groups = transport.as_ref().map(|transport| Groups::start(transport, handle.clone()));
+        Ok(Self {
+            handle,
+            transport,
+            groups,
+            state,
+            reconciler,
+            progress: watch::Sender::default(),
+            events,
+            reported: None,
+        })
     }
 
     /// Returns the events since the last call.

@@ -61,7 +61,7 @@ impl Agent {
         Condition {
             flaw: self.flaw(state),
             shortage: self.shortage(state),
-            drain_harm: if can_drain { self.drain_harm() } else { Some("this is the only node".to_owned()) },
+            drain_harm: if can_drain { self.drain_harm(state) } else { Some("this is the only node".to_owned()) },
             unload_harm: unrouted.map(|vip| format!("a drain does not stop the routes to {}", vip.address)),
             can_drain,
             has_data_plane: true,
@@ -119,16 +119,19 @@ impl Agent {
         if config.replication.enabled && !is_redundant {
             return Some("the cluster is not redundant".to_owned());
         }
+        if let Some((group, _)) = state.groups_held_by(config.node.id).find(|(_, record)| record.in_sync.len() < 2) {
+            return Some(format!("the group {group} has no standby"));
+        }
         let loads = liveness.controller.serving_loads(&liveness.maps);
         let has_room = can_carry(&loads, self.host.load_shedder.load(), config.shedding.levels[0]);
         (!has_room).then(|| "the other nodes cannot carry its load without shedding".to_owned())
     }
 
-    /// Returns why a drain of this node would break connections.
-    fn drain_harm(&self) -> Option<String> {
+    /// Returns why a drain of this node would break connections. The instance of a group switches over first.
+    fn drain_harm(&self, state: &ClusterState) -> Option<String> {
         if let Some(held) = self.floating_status().iter().find(|status| status.is_held) {
             Some(format!("this node holds the floating VIP {}", held.group.vips[0]))
-        } else if !self.data_plane.desired.local_vips().is_empty() {
+        } else if self.data_plane.desired.local_pools().any(|pool| !state.groups.contains_key(pool)) {
             Some("a backend runs on this node".to_owned())
         } else {
             (!self.config.in_force.replication.enabled).then(|| "flows are not replicated".to_owned())

@@ -6,7 +6,7 @@ use super::Views;
 use super::encoder::{Encoder, Histogram, from_ms, from_percent, from_us, word};
 use crate::agent::ConsensusStatus;
 use crate::agent::upgrade::UpgradeStatus;
-use crate::api::view::{FailoverTimes, Node, Owner, ProblemKind, Summary, TimeHistogram};
+use crate::api::view::{FailoverTimes, GroupStatus, Node, Owner, ProblemKind, Summary, TimeHistogram};
 use crate::health::heartbeat::LatencySummary;
 
 pub(super) fn summary(out: &mut Encoder, summary: Option<&Summary>) -> fmt::Result {
@@ -176,6 +176,22 @@ pub(super) fn replication(out: &mut Encoder, views: &Views) -> fmt::Result {
     t.histogram("replication_lag_seconds", "Time from a flow's change to the peer's acknowledgement.", |(_, peer)| {
         Histogram::of(&peer.lag.buckets)
     })
+}
+
+pub(super) fn groups(out: &mut Encoder, groups: &[GroupStatus]) -> fmt::Result {
+    let mut t = out.table(groups, ["group"], |group| [group.name.clone()]);
+    t.gauge("group_token", "Fencing token of the last active instance.", |group| group.token)?;
+    t.gauge("group_lease_seconds", "Length of the lease.", |group| from_ms(group.lease_ms))?;
+    let instances = groups.iter().flat_map(|group| group.instances.iter().map(move |one| (&group.name, one)));
+    let mut t = out.table(instances, ["group", "node"], |(group, one)| [group.clone(), one.node.clone()]);
+    t.state("group_role", "Role of an instance.", |(_, one)| Some(one.role.name()))?;
+    t.gauge("group_lag_bytes", "Changes that a standby has not acknowledged.", |(_, one)| one.lag_bytes)?;
+    t.gauge("group_lag_seconds", "Age of the oldest of them.", |(_, one)| from_ms(one.lag_ms))?;
+    t.gauge("group_synced_ratio", "Share of the files that it has compared.", |(_, one)| {
+        from_percent(one.synced_percent)
+    })?;
+    t.gauge("group_copied_bytes", "Files that were copied when it connected.", |(_, one)| one.copied_bytes)?;
+    t.gauge("group_checkpoint_bytes", "Size of its checkpoints.", |(_, one)| one.checkpoint_bytes)
 }
 
 pub(super) fn failovers(out: &mut Encoder, times: Option<&FailoverTimes>) -> fmt::Result {

@@ -118,6 +118,7 @@ impl Collector for Views {
         cluster::upgrade(out, self.own().and_then(|own| own.consensus.as_deref()).map(|status| &status.upgrade))?;
         cluster::replication(out, self)?;
         cluster::failovers(out, self.failovers.as_ref())?;
+        cluster::groups(out, self.summary.as_ref().map_or(&[], |summary| &summary.groups))?;
         traffic::packets(out, self.stats.as_ref())?;
         traffic::services(out, &self.services)?;
         traffic::canaries(out, self.summary.as_ref().map_or(&[], |summary| &summary.canaries))?;

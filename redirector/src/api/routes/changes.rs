@@ -18,7 +18,7 @@ use crate::api::Problem;
 use crate::api::access::Caller;
 use crate::api::types::{
     Changed, Configuration, Confirmation, Draft, DrainOptions, DrainState, Edits, MovedVip, Recovery, Replacement,
-    Rollback, Version,
+    Rollback, Switchover, Version,
 };
 use crate::api::view::{History, Revision};
 use crate::cluster::state::backup::Backup;
@@ -49,6 +49,7 @@ pub(super) fn restricted() -> Routes {
         .routes(routes!(rotate_heartbeat_key))
         .routes(routes!(drain, undrain))
         .routes(routes!(move_vip))
+        .routes(routes!(switch_over))
         .routes(routes!(reload_capacity))
         .route("/internal/restart", post(restart))
         .route("/internal/status/{part}", get(status))
@@ -263,6 +264,15 @@ async fn undrain(node: Node, user: User, Path(id): Path<NodeId>) -> Outcome {
 )]
 async fn move_vip(node: Node, user: User, Path(id): Path<NodeId>, JsonBody(vip): JsonBody<MovedVip>) -> Outcome {
     change(node, user, Request::MoveVip { vip: vip.address, node: id }).await
+}
+
+/// Start to make the instance of a group on this node the active one.
+#[utoipa::path(
+    post, path = "/v1/nodes/{id}/groups", tag = "admin",
+    params(("id" = NodeId, Path)), request_body = Switchover, responses((status = OK, body = Changed))
+)]
+async fn switch_over(node: Node, user: User, Path(id): Path<NodeId>, JsonBody(body): JsonBody<Switchover>) -> Outcome {
+    change(node, user, Request::Switchover { group: body.group, node: id, force: body.force }).await
 }
 
 /// Read the capacity again that `redirector measure-capacity` has saved.

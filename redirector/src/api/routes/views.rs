@@ -28,6 +28,7 @@ pub(super) fn readable() -> Routes {
         .routes(routes!(services))
         .routes(routes!(backends))
         .routes(routes!(canaries))
+        .routes(routes!(groups))
         .routes(routes!(drains))
         .routes(routes!(paths))
         .routes(routes!(owners))
@@ -86,6 +87,12 @@ async fn backends(node: Node) -> Outcome {
 #[utoipa::path(get, path = "/v1/canaries", tag = "read", responses((status = OK, body = Vec<view::Canary>)))]
 async fn canaries(node: Node) -> Outcome {
     serve(node, view::canaries).await
+}
+
+/// Show groups, and the role and the lag of each instance.
+#[utoipa::path(get, path = "/v1/groups", tag = "read", responses((status = OK, body = Vec<view::GroupStatus>)))]
+async fn groups(node: Node) -> Outcome {
+    serve(node, view::groups).await
 }
 
 /// Show draining backends.

@@ -6,6 +6,7 @@ mod breakers;
 mod canaries;
 mod drains;
 mod flows;
+mod groups;
 mod health;
 mod nodes;
 mod paths;
@@ -42,6 +43,8 @@ pub(super) enum Get {
     Backends(Plain),
     /// Show both sides of each canary: pool, share, health and traffic.
     Canaries(Plain),
+    /// Show groups, and the role and the lag of each instance.
+    Groups(Plain),
     /// Show draining backends: how many flows are left, and for how long.
     Drains(Plain),
     /// Show paths to backends, in order of rank.
@@ -82,6 +85,7 @@ impl Get {
             Self::Services(Plain { target, output }) => output.list(target.view("/v1/services", view::services)?),
             Self::Backends(Plain { target, output }) => output.list(target.view("/v1/backends", view::backends)?),
             Self::Canaries(Plain { target, output }) => canaries::show(&target, output),
+            Self::Groups(Plain { target, output }) => groups::show(&target, output),
             Self::Drains(Plain { target, output }) => output.list(target.view("/v1/drains", view::drains)?),
             Self::Paths(Plain { target, output }) => output.list(target.view("/v1/paths", view::paths)?),
             Self::Vips(Plain { target, output }) => output.list(target.view("/v1/vips", view::vips)?),

@@ -12,6 +12,7 @@ use redirector_base::clock::Time;
 use redirector_base::signals::ProcessSignals;
 use rustix::process::{Signal, getpid, set_child_subreaper};
 
+use super::group::GroupOptions;
 use super::sign_of_life::SignOfLife;
 use super::{
     HealthEndpoint, KeepaliveListener, NodeDrain, Policy, SupervisedProcess, SupervisorAction, SupervisorStateMachine,
@@ -56,6 +57,8 @@ pub(crate) struct Supervise {
     /// KEEPALIVE_SOCKET.
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
+    #[command(flatten)]
+    standby: GroupOptions,
 }
 
 fn name(text: &str) -> Result<String, String> {
@@ -134,6 +137,10 @@ impl Supervise {
         let _log = logging::start(self.log_format);
         if let Some(timeout) = self.timeout.filter(|timeout| *timeout < Duration::from_millis(100)) {
             bail!("--timeout {timeout:?} is less than 100ms: a busy host is slower than that");
+        }
+        if let Some(group) = &self.standby.group {
+            let sign = SignOfLife::of(self.timeout, self.probe.as_deref())?;
+            return self.standby.run(group, &self.node.config()?, &self.command, sign);
         }
         let name = &self.name()?;
         runtime()?.block_on(async {

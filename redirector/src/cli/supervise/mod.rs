@@ -2,10 +2,12 @@
 //! backend out of service after repeated failures.
 //!
 //! [`SupervisorStateMachine`] makes the decisions, without processes, sockets and clock. `redirector supervise` carries
-//! them out. For a backend, the nodes' probes see the result at a health endpoint.
+//! them out. For a backend, the nodes' probes see the result at a health endpoint. With `--group`, the crate
+//! `redirector_standby` does all that.
 
 pub(crate) mod command;
 mod drain_marker;
+mod group;
 mod health_endpoint;
 mod keepalive;
 mod node_drain;

@@ -194,8 +194,14 @@ fn objects_keep_their_format() {
 
 #[test]
 fn each_command_has_a_sample() {
-    let samples =
-        serde_json::to_string(&(commands(), super::rollout::commands(), active_commands(), drill_commands())).unwrap();
+    let samples = serde_json::to_string(&(
+        commands(),
+        super::rollout::commands(),
+        active_commands(),
+        drill_commands(),
+        super::groups::commands(),
+    ))
+    .unwrap();
     // The error lists all variants in backticks.
     let error = serde_json::from_str::<Command>("\"\"").unwrap_err().to_string();
     let variants: Vec<&str> = error.split('`').skip(3).step_by(2).collect();

@@ -2,6 +2,7 @@
 
 mod consensus;
 mod files;
+mod groups;
 mod packets;
 mod rollout;
 

@@ -9,7 +9,7 @@
 //! | the same, and its tables may still use a failed backend | move its slots away soon |
 //! | a slot's ranks differ from the target | add the new owners as further ranks; reorder when they have the flows |
 //! | packets have been forwarded to a slot's previous owner for long enough | clear the previous owner |
-//! | a draining node has owned nothing for long enough, and holds no VIP | mark it drained |
+//! | a draining node has owned nothing for long enough, and holds no VIP and no lease | mark it drained |
 //! | a majority has found a backend down for a while, or no longer does | take it out of the pool, or put it back |
 //! | half of the nodes have found an added backend healthy | give it its share |
 //! | the active backend of a pool is down on a majority; no node uses it any more | stop the pool; start the next backend |
@@ -457,7 +457,8 @@ impl Planner {
         self.idle_since.retain(|id, _| state.members.contains_key(id));
         let is_done = |(&id, &since): (&NodeId, &Time)| {
             let has_withdrawn = self.report(id, now).is_some_and(|report| report.has_withdrawn);
-            (has_withdrawn && now - since >= self.timeouts.draining).then_some(Command::Relieve(id))
+            let is_free = has_withdrawn && state.groups_held_by(id).next().is_none();
+            (is_free && now - since >= self.timeouts.draining).then_some(Command::Relieve(id))
         };
         self.idle_since.iter().find_map(is_done)
     }

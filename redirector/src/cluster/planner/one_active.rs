@@ -4,7 +4,8 @@
 //! serving A ─ A is down on a majority, or drained ─► stopped ─ no node sends to A, B is healthy ─► serving B
 //! ```
 //!
-//! A switch takes two commits, so that no two nodes serve different backends at the same time.
+//! A switch takes two commits, so that no two nodes serve different backends at the same time. The pool of a group follows
+//! its lease instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -39,7 +40,8 @@ impl OneActivePools {
         let objects = &state.config.content.objects;
         if !Arc::ptr_eq(&self.objects, objects) {
             self.objects = objects.clone();
-            self.pools = objects.pools().iter().filter(|pool| pool.one_active).cloned().collect();
+            self.pools =
+                objects.pools().iter().filter(|pool| pool.one_active && pool.group.is_none()).cloned().collect();
             self.stepped_at.retain(|name, _| state.pools.contains_key(name));
         }
         let mut all = Vec::new();

@@ -39,6 +39,8 @@ fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Resul
             state.vip_moves.insert(*vip, VipMove { node: *node, index });
             Ok(())
         }
+        Command::ChangeGroup { group, node, change } => state.change_group(index, group, *node, change),
+        Command::Switchover { group, successor } => state.switch_over(index, group, *successor),
         Command::StartDrill(drill) => state.start_drill(*drill, index),
         Command::ReportDrill { node, result } => state.report_drill(*node, *result),
         Command::NodeDown { id, incarnation } => down(state, index, *id, *incarnation),
@@ -208,10 +210,11 @@ pub(super) fn follow_one_active(state: &mut ClusterState, index: LogIndex) {
             Arc::make_mut(pool).set_one_active(next, warming(&state.warming, &config.name), index);
         }
     }
+    state.follow_groups(index);
 }
 
 fn set_active(state: &mut ClusterState, index: LogIndex, step: &ActiveStep) {
-    let pool = state.pools.get_mut(&step.pool);
+    let pool = state.pools.get_mut(&step.pool).filter(|_| !state.groups.contains_key(&step.pool));
     if let Some(pool) = pool.filter(|pool| pool.since == step.since && pool.one_active.is_some()) {
         Arc::make_mut(pool).set_one_active(Some(step.next.clone()), warming(&state.warming, &step.pool), index);
     }

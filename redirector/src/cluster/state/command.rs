@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use redirector_base::node::{NodeId, name};
+use redirector_standby::lease::{Change, Refusal, Successor};
 use serde::{Deserialize, Serialize};
 
 use super::pool::{EntrySelection, OneActive};
@@ -105,6 +106,10 @@ pub enum Command {
     Resolve { version: ConfigVersion, pools: BTreeMap<String, Vec<BackendConfig>> },
     /// Starts or stops the active backends of pools with `one_active`. A pool that has changed since is skipped.
     SetActive(Vec<ActiveStep>),
+    /// Changes the record of a group, as the instance on a node has asked.
+    ChangeGroup { group: String, node: NodeId, change: Change },
+    /// Asks the active instance of a group to hand over.
+    Switchover { group: String, successor: Successor },
 }
 
 /// A step of one pool in [`Command::SetActive`].
@@ -203,6 +208,12 @@ pub enum CommandError {
     InTurn(NodeId),
     #[error("another drill has just begun: `redirector status` shows it")]
     OtherDrill,
+    #[error("there is no group {0:?}: `redirector get groups` lists them")]
+    NoGroup(String),
+    #[error("the group {group:?} has no instance on {node}", group = .0, node = name(*.1))]
+    NoInstance(String, NodeId),
+    #[error(transparent)]
+    Group(#[from] Refusal),
     #[error("{} supports only {supported}, not cluster version {version}: upgrade it first", name(*node))]
     UnsupportedVersion { node: NodeId, supported: SupportedVersions, version: ClusterVersion },
 }
@@ -248,7 +259,7 @@ impl Command {
         matches!(
             self,
             Apply(_) | Drain(_) | Undrain(_) | MoveVip { .. } | RotateHeartbeatKey { .. } | RaiseClusterVersion(_)
-        ) || matches!(self, Self::StartDrill(_) | Self::ReportDrill { .. })
+        ) || matches!(self, Self::StartDrill(_) | Self::ReportDrill { .. } | Self::Switchover { .. })
     }
 
     /// Returns whether it changes voters or learners.

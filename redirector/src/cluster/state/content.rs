@@ -93,6 +93,7 @@ impl Content {
             probe: None,
             backup: None,
             one_active: false,
+            group: None,
             dns: None,
             backends: weights.0.into_iter().map(backend).collect(),
         };

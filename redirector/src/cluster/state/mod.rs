@@ -11,6 +11,7 @@ pub(crate) mod backup;
 mod command;
 mod content;
 mod drill;
+mod groups;
 mod heartbeat_keys;
 mod history;
 mod log_index;
@@ -37,6 +38,7 @@ pub use pool::{
     DRAIN_PARTS, EntrySelection, EntrySet, MigrationPhase, OneActive, Pool, PoolChange, PoolWeights, WARMTH,
 };
 use redirector_base::node::NodeId;
+use redirector_standby::lease::GroupRecord;
 pub use rollout::{Rollout, RolloutOptions, RolloutProgress, RolloutRequest, RolloutState, Step, Turn};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher24;
@@ -80,6 +82,9 @@ pub struct ClusterState {
     /// The last move of each group of floating VIPs, by its first VIP. It does not say where the group is now.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub vip_moves: BTreeMap<IpAddr, VipMove>,
+    /// Who holds the lease of each group, by the name of its pool.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub groups: BTreeMap<String, GroupRecord>,
     /// The last drill.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drill: Option<Drill>,

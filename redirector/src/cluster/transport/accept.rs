@@ -5,6 +5,7 @@ use std::sync::{Arc, PoisonError};
 
 use quinn::{Connection, ConnectionError};
 use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -14,7 +15,7 @@ use super::log_limiter::is_rejection;
 use super::peer::Peer;
 use super::shared::Shared;
 use super::stream::FrameStream;
-use super::{Channel, code, receive};
+use super::{Channel, code, receive, tls};
 use crate::cluster::pki::{Certificate, NodeName};
 
 /// Most handshakes at a time. A member needs only one, and each costs CPU time.
@@ -48,7 +49,9 @@ async fn handle_incoming(shared: Arc<Shared>, incoming: quinn::Incoming, permit:
     let accepted = tokio::time::timeout(HANDSHAKE, accept_peer(&shared, incoming)).await;
     drop(permit);
     match accepted {
-        Ok(Ok((peer, connection))) => receive::read_connection(shared, peer, connection).await,
+        Ok(Ok((Caller::Agent(peer), connection))) => receive::read_connection(shared, peer, connection).await,
+        // The supervisor dials again if its connection is dropped.
+        Ok(Ok((Caller::Supervisor(node), connection))) => drop(shared.supervisors.send((node, connection))),
         Ok(Err(AcceptError::Rejected(why))) => {
             shared.strangers.fetch_add(1, Relaxed);
             if let Some(suppressed) = shared.pace.due() {
@@ -58,6 +61,12 @@ async fn handle_incoming(shared: Arc<Shared>, incoming: quinn::Incoming, permit:
         Ok(Err(AcceptError::Failed(error))) => tracing::debug!(%address, %error, "incoming connection failed"),
         Err(_) => tracing::debug!(%address, "handshake timed out"),
     }
+}
+
+/// Who has made a connection.
+enum Caller {
+    Agent(Arc<Peer>),
+    Supervisor(NodeId),
 }
 
 enum AcceptError {
@@ -73,7 +82,7 @@ impl From<ConnectionError> for AcceptError {
     }
 }
 
-async fn accept_peer(shared: &Shared, incoming: quinn::Incoming) -> Result<(Arc<Peer>, Connection), AcceptError> {
+async fn accept_peer(shared: &Shared, incoming: quinn::Incoming) -> Result<(Caller, Connection), AcceptError> {
     let connection = incoming.accept()?.await?;
     let reject = |why: String| {
         connection.close(code::NOT_A_MEMBER, why.as_bytes());
@@ -82,6 +91,12 @@ async fn accept_peer(shared: &Shared, incoming: quinn::Incoming) -> Result<(Arc<
     let name = certificate_name(&connection).map_err(reject)?;
     if name.cluster != shared.own.cluster {
         return Err(reject(format!("{name} is in another cluster than {}", shared.own)));
+    }
+    if tls::is_of_supervisor(&connection) {
+        return match name.node == shared.own.node || shared.peer(name.node).is_some() {
+            true => Ok((Caller::Supervisor(name.node), connection)),
+            false => Err(reject(format!("{name} is not a member"))),
+        };
     }
     let Some(peer) = shared.peer(name.node) else {
         if name.node == shared.own.node {
@@ -98,11 +113,11 @@ async fn accept_peer(shared: &Shared, incoming: quinn::Incoming) -> Result<(Arc<
     let mut stream = FrameStream::new(connection.open_uni().await?);
     // If the write fails, the connection has failed, and its reader notices that.
     let _ = stream.write(Channel::Control, Kind::Accepted, &[]).await;
-    Ok((peer, connection))
+    Ok((Caller::Agent(peer), connection))
 }
 
 /// Returns the node that the certificate names. TLS has already verified the signature.
-fn certificate_name(connection: &Connection) -> Result<NodeName, String> {
+pub(super) fn certificate_name(connection: &Connection) -> Result<NodeName, String> {
     let chain = connection.peer_identity().and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
     let leaf = chain.as_ref().and_then(|chain| chain.first()).ok_or("no certificate")?;
     let certificate = Certificate::from_der(leaf)?;

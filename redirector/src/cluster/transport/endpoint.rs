@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, SystemTime};
 use std::{fmt, io, thread};
 
-use quinn::{Endpoint, EndpointConfig, Runtime as _, TokioRuntime};
+use quinn::{Connection, Endpoint, EndpointConfig, Runtime as _, TokioRuntime};
 use redirector_base::node::{NodeId, name};
 use socket2::{Domain, Socket, Type};
 use tokio::runtime::{Builder, Handle};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{broadcast, mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::log_limiter::LogLimiter;
@@ -103,6 +103,7 @@ pub fn start(
         peers: RwLock::default(),
         connection_changes: Arc::default(),
         inboxes: [consensus.0, flows.0, control.0],
+        supervisors: broadcast::Sender::new(INBOX),
         strangers: AtomicU64::new(0),
         crowded: AtomicU64::new(0),
         unlisted: Mutex::default(),
@@ -127,7 +128,7 @@ pub fn start(
 
 /// Opens a socket that listens at all addresses of the host. Its addresses may change, also while the agent is away: then
 /// its peers reach it at the new one and tell it the change.
-fn bind(port: u16) -> io::Result<UdpSocket> {
+pub(super) fn bind(port: u16) -> io::Result<UdpSocket> {
     match Socket::new(Domain::IPV6, Type::DGRAM, None) {
         Ok(socket) => {
             socket.set_only_v6(false)?;
@@ -146,6 +147,11 @@ impl Transport {
     /// Returns the runtime of the transport's thread, for short tasks that handle messages.
     pub fn runtime(&self) -> &Handle {
         &self.shared.runtime
+    }
+
+    /// Returns the connections that supervisors on members make from now on.
+    pub fn supervisors(&self) -> broadcast::Receiver<(NodeId, Connection)> {
+        self.shared.supervisors.subscribe()
     }
 
     /// Loses all datagrams until this monotonic time, for a drill.

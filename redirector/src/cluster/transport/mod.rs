@@ -38,6 +38,7 @@ mod send;
 mod shared;
 mod socket;
 mod stream;
+mod supervisor;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -48,6 +49,7 @@ pub use error::{RequestError, StartError};
 pub use frame::{FrameError, PAYLOAD_MAX};
 pub use identity::{CertificateState, Identity, IdentityError};
 use redirector_base::node::NodeId;
+pub use supervisor::SupervisorCredentials;
 use tokio::sync::{mpsc, oneshot};
 
 /// Topic of a message. Each channel has its own queues, streams and inbox.

@@ -5,11 +5,11 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
-use quinn::{ClientConfig, Endpoint};
+use quinn::{ClientConfig, Connection, Endpoint};
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::sync::{broadcast, mpsc};
 
 use super::clock::Validity;
 use super::log_limiter::LogLimiter;
@@ -34,6 +34,8 @@ pub(super) struct Shared {
     /// How often a connection for sending has changed.
     pub(super) connection_changes: Arc<AtomicU64>,
     pub(super) inboxes: [mpsc::Sender<Incoming>; 3],
+    /// New connections of supervisors.
+    pub(super) supervisors: broadcast::Sender<(NodeId, Connection)>,
     pub(super) strangers: AtomicU64,
     pub(super) crowded: AtomicU64,
     /// Nodes of this cluster that are not members here, and when they last tried to connect.

@@ -16,6 +16,8 @@ use crate::cluster::version::{ClusterVersion, SupportedVersions};
 
 /// Protocol name for ALPN (RFC 7301), before the version.
 const PROTOCOL: &str = "redirector/";
+/// The same for the connections of a supervisor, to an agent or to another supervisor.
+const SUPERVISOR_PROTOCOL: &str = "redirector-supervisor/";
 
 /// Interval of keepalives on a connection without other traffic. The node that dialled sends them.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
@@ -35,6 +37,9 @@ const STREAM_WINDOW: u32 = 1 << 20;
 /// Most unacknowledged bytes to a peer.
 const SEND_WINDOW: u64 = 8 << 20;
 
+/// Most bytes of datagrams that wait in each direction. Only supervisors use them.
+const DATAGRAM_BUFFER: usize = 16 << 10;
+
 pub(super) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
@@ -45,8 +50,25 @@ pub(super) struct Configs {
     pub(super) client: quinn::ClientConfig,
 }
 
-/// Creates both configurations. TLS session resumption is off, so each connection checks the current certificates.
+/// Creates both configurations of an agent.
 pub(super) fn configs(identity: &Identity, requests: u32, versions: SupportedVersions) -> Result<Configs, StartError> {
+    let own = protocols(PROTOCOL, versions);
+    build(identity, requests, [own.clone(), protocols(SUPERVISOR_PROTOCOL, versions)].concat(), own)
+}
+
+/// Creates both configurations of a supervisor.
+pub(super) fn supervisor_configs(identity: &Identity) -> Result<Configs, StartError> {
+    let own = protocols(SUPERVISOR_PROTOCOL, SupportedVersions::OWN);
+    build(identity, 0, own.clone(), own)
+}
+
+/// TLS session resumption is off, so each connection checks the current certificates.
+fn build(
+    identity: &Identity,
+    requests: u32,
+    accepted: Vec<Vec<u8>>,
+    offered: Vec<Vec<u8>>,
+) -> Result<Configs, StartError> {
     let tls = |error: &dyn std::fmt::Display| StartError::Tls(error.to_string());
     let shown = Arc::new(SingleCertAndKey::from(identity.key.clone()));
     let clock = Arc::new(Clock::new(identity.validity()));
@@ -59,7 +81,7 @@ pub(super) fn configs(identity: &Identity, requests: u32, versions: SupportedVer
         .map_err(|error| tls(&error))?
         .with_client_cert_verifier(verifier)
         .with_cert_resolver(shown.clone());
-    server.alpn_protocols = protocols(versions);
+    server.alpn_protocols = accepted;
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
 
@@ -68,7 +90,7 @@ pub(super) fn configs(identity: &Identity, requests: u32, versions: SupportedVer
         .map_err(|error| tls(&error))?
         .with_root_certificates(identity.roots.clone())
         .with_client_cert_resolver(shown);
-    client.alpn_protocols = protocols(versions);
+    client.alpn_protocols = offered;
     client.resumption = Resumption::disabled();
 
     let server = QuicServerConfig::try_from(server).map_err(|error| tls(&error))?;
@@ -84,14 +106,22 @@ pub(super) fn configs(identity: &Identity, requests: u32, versions: SupportedVer
 }
 
 /// Returns the names for ALPN, the newest first. So TLS chooses the newest version that both nodes support.
-fn protocols(versions: SupportedVersions) -> Vec<Vec<u8>> {
-    versions.numbers().rev().map(|version| format!("{PROTOCOL}{version}").into_bytes()).collect()
+fn protocols(name: &str, versions: SupportedVersions) -> Vec<Vec<u8>> {
+    versions.numbers().rev().map(|version| format!("{name}{version}").into_bytes()).collect()
 }
 
-/// Returns the version that both ends of a connection have agreed on.
+fn negotiated_protocol(connection: &Connection) -> Option<String> {
+    String::from_utf8(connection.handshake_data()?.downcast::<HandshakeData>().ok()?.protocol?).ok()
+}
+
+/// Returns the version that two agents have agreed on.
 pub(super) fn negotiated_version(connection: &Connection) -> Option<ClusterVersion> {
-    let protocol = connection.handshake_data()?.downcast::<HandshakeData>().ok()?.protocol?;
-    std::str::from_utf8(&protocol).ok()?.strip_prefix(PROTOCOL)?.parse().ok().map(ClusterVersion)
+    negotiated_protocol(connection)?.strip_prefix(PROTOCOL)?.parse().ok().map(ClusterVersion)
+}
+
+/// Returns whether a supervisor has made a connection.
+pub(super) fn is_of_supervisor(connection: &Connection) -> bool {
+    negotiated_protocol(connection).is_some_and(|protocol| protocol.starts_with(SUPERVISOR_PROTOCOL))
 }
 
 fn transport(requests: u32) -> TransportConfig {
@@ -104,6 +134,7 @@ fn transport(requests: u32) -> TransportConfig {
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))
         .receive_window(VarInt::MAX)
         .send_window(SEND_WINDOW)
-        .datagram_receive_buffer_size(None);
+        .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER))
+        .datagram_send_buffer_size(DATAGRAM_BUFFER);
     transport
 }

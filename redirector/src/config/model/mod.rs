@@ -4,6 +4,7 @@ pub(crate) mod bfd;
 pub(crate) mod canary;
 pub(crate) mod checks;
 pub(crate) mod decap;
+pub(crate) mod group;
 pub(crate) mod hook;
 pub(crate) mod host;
 pub(crate) mod node;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::text_form;
 use crate::config::parse::values;
-use crate::config::{CanaryConfig, Config, PoolHealthConfig, Prefix, ProbeConfig};
+use crate::config::{CanaryConfig, Config, GroupConfig, PoolHealthConfig, Prefix, ProbeConfig};
 
 /// A virtual address, or a prefix of virtual addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -213,6 +213,9 @@ pub struct PoolConfig {
     /// Whether only one of its backends gets packets at a time.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub one_active: bool,
+    /// Set if supervisors decide which backend that is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<GroupConfig>,
     /// DNS name of further backends. A name that starts with `_` has SRV records, any other one A and AAAA records.
     pub dns: Option<String>,
     /// Its configured backends. At least one is active, unless it has a DNS name.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::reader::Reader;
 use super::values::{self, InvalidValue, NOWHERE, VLANS};
-use crate::config::model::{checks, probe};
+use crate::config::model::{checks, group, probe};
 use crate::config::*;
 
 /// Weights of nodes and backends. IPVS and SRV records have the same limit.
@@ -22,10 +22,15 @@ pub(super) fn pool(mut r: Reader<'_>) -> PoolConfig {
     let mode = r.choice("mode").unwrap_or(Mode::L2);
     let min_migration_time = r.duration("min_migration_time", SETTLE);
     let udp_migration_time = r.duration("udp_migration_time", UDP_SETTLE).unwrap_or(Duration::from_secs(10));
-    let health = r.table("health").map_or_else(PoolHealthConfig::default, checks::health);
+    let group = r.table("group").map(group::group);
+    let mut health = r.table("health").map_or_else(PoolHealthConfig::default, checks::health);
+    if group.is_some() {
+        // The supervisor checks its application. A standby would fail these checks, and still do so when it is promoted.
+        (health.service_check, health.passive_check) = (None, PassiveCheckMode::Off);
+    }
     let probe = r.table("probe").and_then(probe::probe);
     let backup = r.parsed("backup", values::name);
-    let one_active = r.flag("one_active").unwrap_or(false);
+    let one_active = r.flag("one_active").unwrap_or(false) || group.is_some();
     let dns = r.parsed("dns", values::dns_name);
     let backends = r.tables("backend").into_iter().map(|r| backend(r, mode)).collect();
     r.done();
@@ -38,6 +43,7 @@ pub(super) fn pool(mut r: Reader<'_>) -> PoolConfig {
         probe,
         backup,
         one_active,
+        group,
         dns,
         backends,
     }

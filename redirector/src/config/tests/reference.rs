@@ -68,6 +68,9 @@ name = "web"
 name = "b1"
 address = "192.0.2.21"
 [[pool.backend.path]]
+[[pool]]
+name = "calls"
+[pool.group]
 "#;
 
 /// What each kind of probe requires, if anything.

@@ -13,7 +13,12 @@ pub fn detection_times(config: &Config) -> Vec<String> {
     let least = ServiceCheckTiming::least_interval(backends.map(|backend| backend.paths.len()).sum());
     let mut lines: Vec<(String, Vec<&str>)> = Vec::new();
     for pool in &config.pools {
-        let line = detection_time(pool, least);
+        let line = match pool.group {
+            Some(group) => {
+                format!("a dead instance is replaced after {:?}", group.lease(config.liveness.heartbeat.timeout()))
+            }
+            None => detection_time(pool, least),
+        };
         match lines.iter_mut().find(|(known, _)| *known == line) {
             Some((_, pools)) => pools.push(&pool.name),
             None => lines.push((line, vec![&pool.name])),

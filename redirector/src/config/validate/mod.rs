@@ -4,6 +4,7 @@ mod addresses;
 mod canary;
 pub(crate) mod detection_time;
 mod floating;
+mod group;
 mod nat;
 pub(crate) mod warnings;
 
@@ -40,6 +41,7 @@ pub(super) fn check(config: &Config, notes: &DiagnosticCollector) {
     services(config, notes);
     canary::check(config, notes);
     nat::check(config, notes);
+    group::check(config, notes);
     let backups: HashMap<&str, bool> =
         config.pools.iter().map(|pool| (pool.name.as_str(), pool.backup.is_some())).collect();
     for (index, pool) in config.pools.iter().enumerate() {

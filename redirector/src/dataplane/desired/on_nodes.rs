@@ -72,6 +72,14 @@ impl DesiredTables {
         self.service_pools.iter().filter(|(_, pool)| **pool == backend.pool).map(|(service, _)| *service).collect()
     }
 
+    /// Returns the names of the pools with a backend on this node, also a removed one.
+    pub fn local_pools(&self) -> impl Iterator<Item = &str> {
+        let is_local =
+            |backend: &&Backend| self.registry.paths.get(&backend.paths[0]).is_some_and(|it| it.kind == kind::LOCAL);
+        let local = self.registry.backends.values().filter(is_local);
+        local.map(|backend| self.registry.name(named::POOL, backend.pool.into()).unwrap_or_default())
+    }
+
     /// Returns the VIPs whose packets the kernel must accept.
     pub fn local_vips(&self) -> BTreeSet<Prefix> {
         self.vips.iter().filter(|(_, vip)| vip.is_local != 0).map(|(address, _)| *address).collect()

@@ -13,11 +13,14 @@ use peers::Reports;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Backend, Canary, Node, Service, Source, Vip, backends, canaries, nodes, services, vips, while_asking};
+use super::{
+    Backend, Canary, Node, Service, Source, Vip, backends, canaries, groups, nodes, services, vips, while_asking,
+};
 use crate::agent::diagnosis::{ClusterProblem, Findings, Heard, PeerFault, ProblemKind, keep_first};
 use crate::agent::upgrade::UpgradeStatus;
 use crate::agent::{ConsensusStatus, PeerAnswer};
 use crate::api::{Answer, Problem, Status};
+use crate::cluster::groups::GroupStatus;
 use crate::cluster::state::{Drill, DrillResult};
 use crate::cluster::transport::DialFailure;
 use crate::config::ConfigVersion;
@@ -52,6 +55,8 @@ pub struct Summary {
     pub nodes: Vec<StateCount>,
     /// Backends, by the states of `get backends`.
     pub backends: Vec<StateCount>,
+    /// The groups, with the roles of their instances.
+    pub groups: Vec<GroupStatus>,
     /// The services that have a canary.
     pub canaries: Vec<Canary>,
     /// The last drill.
@@ -144,6 +149,8 @@ pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
     reports.insert(me.clone(), own);
     let holders = holders(&vips, &nodes, &reports);
     let mut effects: Vec<_> = degraded_services(&services).chain(unheld_vips(&vips, &holders)).collect();
+    let groups = groups::join(reports.values());
+    effects.extend(groups.iter().filter_map(groups::problem));
     // A node that does not answer may be the gateway.
     if unanswered.is_empty() {
         effects.extend(bypassing_backends(&backends, &reports));
@@ -163,6 +170,7 @@ pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
         vips: count(vips.iter().map(|vip| vip_state(vip, &holders))),
         nodes: count(nodes.iter().map(|node| (node_state(node), node.name.clone()))),
         backends: count(backends.iter().map(|one| (backend_state(one), format!("{}/{}", one.pool, one.name)))),
+        groups,
         canaries: canaries::join(&services, &backends),
         last_drill: consensus.and_then(LastDrill::of),
         problems: join(&reports, unanswered, effects),

@@ -1,6 +1,7 @@
 // The console: feeds.js polls the views, model.js joins them, and each other file shows one part of the page.
 
 import { feeds } from "./feeds.js";
+import { showGroups } from "./groups.js";
 import { showIncidents } from "./incidents.js";
 import { build, filter, recordHistories } from "./model.js";
 import { showPicture } from "./picture.js";
@@ -23,6 +24,7 @@ function render() {
   const isWitness = model.nodes.some((node) => node.self && node.isWitness);
   document.body.classList.toggle("is-witness", isWitness);
   showStatus(choice.opened);
+  showGroups();
   showPicture(rows);
   showPlots(choice.pointer);
   showStates(rows, isWitness ? { ...choice, tab: "nodes" } : choice);

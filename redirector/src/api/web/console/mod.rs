@@ -9,11 +9,12 @@ const CSS: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// Path, content type and text.
-const FILES: [(&str, &str, &str); 12] = [
+const FILES: [(&str, &str, &str); 13] = [
     ("/", HTML, include_str!("index.html")),
     ("/console/style.css", CSS, include_str!("style.css")),
     ("/console/dom.js", SCRIPT, include_str!("dom.js")),
     ("/console/feeds.js", SCRIPT, include_str!("feeds.js")),
+    ("/console/groups.js", SCRIPT, include_str!("groups.js")),
     ("/console/incidents.js", SCRIPT, include_str!("incidents.js")),
     ("/console/main.js", SCRIPT, include_str!("main.js")),
     ("/console/model.js", SCRIPT, include_str!("model.js")),

@@ -226,7 +226,8 @@ impl Handle {
         }
     }
 
-    async fn propose_here(&self, command: Command) -> Result<CommitResult, ProposeError> {
+    /// Proposes a change if this node leads.
+    pub async fn propose_here(&self, command: Command) -> Result<CommitResult, ProposeError> {
         let (answer, answered) = oneshot::channel();
         match self.calls.try_send(Box::new(move |thread| thread.coordinator.propose(&command, answer))) {
             Ok(()) => answered.await.unwrap_or(Err(ProposeError::Unknown)),
@@ -327,6 +328,12 @@ impl Handle {
     pub fn resign(&self, leaving: BTreeSet<NodeId>) {
         // If the queue is full, the others elect a leader after their timeout.
         self.call(move |thread| thread.coordinator.with_node(|node| node.resign(&leaving)));
+    }
+
+    /// See [`RaftNode::replace_late_leader`].
+    pub fn replace_late_leader(&self, ticks: usize) {
+        // If the queue is full, the election timeout still runs.
+        self.call(move |thread| thread.coordinator.with_node(|node| node.replace_late_leader(ticks)));
     }
 
     /// Stops the consensus thread and closes the log.

@@ -331,6 +331,14 @@ impl<D: Disk> RaftNode<D> {
         }
     }
 
+    /// Starts an election if the leader has been silent for this many ticks. The caller must know that a majority is
+    /// reachable from this host: an isolated node would depose a healthy leader when it returns.
+    pub fn replace_late_leader(&mut self, ticks: usize) {
+        if let Phase::Running(running) = &mut self.phase {
+            running.replace_late_leader(&mut self.own, ticks);
+        }
+    }
+
     /// Advances time by one tick.
     pub fn tick(&mut self) {
         self.own.tick += 1;

@@ -21,6 +21,9 @@ use crate::cluster::version::ClusterVersion;
 
 const MESSAGE_BYTES: u64 = 1 << 20;
 
+/// Ticks after which the leader is late with a Raft heartbeat.
+const LATE: usize = HEARTBEAT + 3;
+
 /// Ticks after which an unacknowledged snapshot is sent again.
 const SNAPSHOT_AGAIN: u64 = 4 * AGAIN;
 
@@ -245,6 +248,26 @@ impl<D: Disk> Running<D> {
             self.raw.transfer_leader(successor);
             self.pump(own);
         }
+    }
+
+    /// Starts an election if the leader is silent for `ticks`, and late with a Raft heartbeat. Like one after a
+    /// resignation, it has no pre-vote, and the other voters do not wait for their own timeouts.
+    pub(super) fn replace_late_leader(&mut self, own: &mut NodeCommon, ticks: usize) {
+        let raft = self.raft();
+        if self.role() != Role::Follower
+            || raft.leader_id == 0
+            || raft.election_elapsed < ticks.max(LATE)
+            || self.held.is_some()
+        {
+            return;
+        }
+        let mut message = eraftpb::Message::default();
+        (message.msg_type, message.from, message.to, message.term) =
+            (MessageType::MsgTimeoutNow, raft.leader_id, raft.id, raft.term);
+        // If this fails, the election timeout still runs.
+        let _ = self.raw.step(message);
+        self.set_election_timeout(own);
+        self.pump(own);
     }
 
     /// raft-rs draws election timeouts from its own random source. This replaces them after each step, so that they

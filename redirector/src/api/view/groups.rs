@@ -1,0 +1,64 @@
+//! Groups, their instances, and what is wrong with them.
+
+use std::collections::BTreeMap;
+
+use super::Source;
+use crate::agent::diagnosis::{ClusterProblem, Findings, ProblemKind};
+use crate::api::{Answer, Problem, Status};
+use crate::cluster::groups::{GroupStatus, InstanceRole, InstanceStatus};
+
+/// Returns all groups. It needs the agent.
+pub(crate) fn groups(source: &dyn Source) -> Result<Vec<GroupStatus>, Problem> {
+    let own = match source.status(Status::Findings)? {
+        Answer::Findings { findings } => findings,
+        other => return Err(other.into()),
+    };
+    if own.groups.iter().all(|group| absent(group) == 0) {
+        return Ok(own.groups);
+    }
+    let peers = source.ask_peers(Status::Findings)?;
+    let peers = peers.iter().filter_map(|peer| match &peer.answer {
+        Ok(Answer::Findings { findings }) => Some(&**findings),
+        _ => None,
+    });
+    Ok(join([&*own].into_iter().chain(peers)))
+}
+
+fn absent(group: &GroupStatus) -> usize {
+    group.instances.iter().filter(|instance| instance.role == InstanceRole::Absent).count()
+}
+
+/// Returns each group as the member sees it that knows its newest token and hears most instances. They report to voters.
+pub(super) fn join<'a>(findings: impl Iterator<Item = &'a Findings>) -> Vec<GroupStatus> {
+    let mut best: BTreeMap<&str, &GroupStatus> = BTreeMap::new();
+    for group in findings.flat_map(|findings| &findings.groups) {
+        let known = best.entry(&group.name).or_insert(group);
+        if (group.token, absent(known)) > (known.token, absent(group)) {
+            *known = group;
+        }
+    }
+    best.into_values().cloned().collect()
+}
+
+/// Returns the problem of a group, if it has one.
+pub(super) fn problem(group: &GroupStatus) -> Option<ClusterProblem> {
+    let reasons: Vec<String> = group.instances.iter().filter_map(reason).collect();
+    let (name, reasons, next) = (&group.name, reasons.join("; "), "redirector get groups");
+    if group.active().is_some() {
+        return (!reasons.is_empty()).then(|| ClusterProblem::new(ProblemKind::GroupDegraded, name, reasons, next));
+    }
+    let cause = format!("no instance serves{}{reasons}", if reasons.is_empty() { "" } else { ": " });
+    Some(ClusterProblem::new(ProblemKind::GroupDown, name, cause, next))
+}
+
+fn reason(instance: &InstanceStatus) -> Option<String> {
+    let InstanceStatus { node, role, problem, synced_percent, .. } = instance;
+    Some(match (problem, role) {
+        (Some(problem), _) => format!("on {node}, {problem}"),
+        (None, InstanceRole::Active | InstanceRole::Standby) => return None,
+        (None, InstanceRole::Starting) => format!("the application on {node} is starting"),
+        (None, InstanceRole::Syncing) => format!("{node} has synced {} %", synced_percent.unwrap_or(0)),
+        (None, InstanceRole::Stale) => format!("{node} may have missed changes"),
+        (None, InstanceRole::Absent) => format!("no supervisor answers on {node}"),
+    })
+}

@@ -1,0 +1,91 @@
+//! `switchover`: makes another instance of a group active.
+
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use redirector_base::clock::Time;
+
+use super::cluster::find_member;
+use super::connect::NodeAgent;
+use super::target::Node;
+use crate::api::Request;
+use crate::api::view::{GroupStatus, InstanceRole, InstanceStatus};
+
+/// One application may take 30 s to stop, and the other one as long to be promoted.
+const TIMEOUT: Duration = Duration::from_secs(70);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Switchover {
+    /// Name of the group.
+    group: String,
+    /// Name or id of the node whose instance should be active [default: a standby].
+    #[arg(long, value_name = "NODE")]
+    to: Option<String>,
+    /// DANGER: promote that instance even if it has missed changes. They are lost then.
+    #[arg(long, requires = "to")]
+    force: bool,
+    #[command(flatten)]
+    node: Node,
+}
+
+impl Switchover {
+    pub(super) fn run(self) -> Result<()> {
+        let (agent, name) = (self.node.agent()?, &self.group);
+        let (members, before) = (agent.consensus()?.members, look_up(&agent, name)?);
+        let target = match &self.to {
+            Some(node) => find_member(&members, node)?,
+            None => find_member(&members, &best_standby(&before)?.node)?,
+        };
+        let node = &target.name;
+        let instance = before.instances.iter().find(|instance| instance.node == *node);
+        match instance.with_context(|| format!("{name} has no instance on {node}"))? {
+            InstanceStatus { role: InstanceRole::Active, .. } => {
+                println!("{name} is active on {node} already");
+                return Ok(());
+            }
+            InstanceStatus { role: InstanceRole::Absent, .. } => {
+                bail!("nothing was changed: no supervisor answers on {node}")
+            }
+            InstanceStatus { is_resting: true, .. } if before.active().is_some() => {
+                bail!("nothing was changed: {node} drains or does not serve, so it would hand over again")
+            }
+            InstanceStatus { problem: Some(problem), .. } if !self.force => {
+                bail!("nothing was changed: on {node}, {problem}")
+            }
+            InstanceStatus { role: InstanceRole::Stale | InstanceRole::Syncing, .. } if !self.force => bail!(
+                "nothing was changed: {node} may have missed changes. Wait until it is a standby, or accept their loss with --force"
+            ),
+            _ => {}
+        }
+        agent.change(&Request::Switchover { group: name.clone(), node: target.node, force: self.force })?;
+        let until = Time::now() + TIMEOUT;
+        loop {
+            let group = look_up(&agent, name)?;
+            if let Some(active) = group.active().filter(|_| group.token > before.token) {
+                ensure!(active.node == *node, "{node} has not taken over: {name} is active on {}", active.node);
+                println!("{name} is active on {node}, with token {}", group.token);
+                return Ok(());
+            }
+            ensure!(Time::now() < until, "{node} has not taken over: `redirector get groups` shows why");
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+}
+
+fn look_up(agent: &NodeAgent, name: &str) -> Result<GroupStatus> {
+    let groups: Vec<GroupStatus> = agent.client().get("/v1/groups")?;
+    let group = groups.into_iter().find(|group| group.name == name);
+    group.with_context(|| format!("there is no group {name:?}: `redirector get groups` lists them"))
+}
+
+fn best_standby(group: &GroupStatus) -> Result<&InstanceStatus> {
+    let standbys =
+        group.instances.iter().filter(|instance| instance.role == InstanceRole::Standby && !instance.is_resting);
+    let best = standbys.min_by_key(|instance| instance.problem.is_some());
+    best.with_context(|| {
+        format!("{} has no standby on a node that serves: `redirector get groups` shows why", group.name)
+    })
+}

@@ -1,0 +1,91 @@
+//! Answers supervisors from the committed state, without I/O. The simulation runs the same code.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+use redirector_standby::lease::{Answer, Report, Request, View, Voter};
+
+use super::status::GroupStatus;
+use crate::cluster::raft::driver::TICK;
+use crate::cluster::raft::node::{RaftStatus, Role};
+use crate::cluster::state::{ClusterState, Command};
+
+/// What a request needs from consensus.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ConsensusTask {
+    /// Propose this command.
+    Propose(Command),
+    /// This node's own instance waits for a change, and reaches a majority. So it is safe to replace a leader that has
+    /// been silent for this many ticks.
+    ReplaceLateLeader(usize),
+}
+
+/// One member's part in all groups.
+pub struct GroupVoter {
+    me: NodeId,
+    voter: Voter,
+    state: Arc<ClusterState>,
+    views: BTreeMap<String, View>,
+    role: Role,
+    /// Whether it has caught up since it became a voter. Before that, its state may be older than one that it has acted on.
+    is_current: bool,
+    /// The last report of each instance by group, and its time.
+    reports: BTreeMap<String, BTreeMap<NodeId, (Report, Time)>>,
+}
+
+impl GroupVoter {
+    /// Creates the part of a member that has just started.
+    pub fn new(me: NodeId, now: Time) -> Self {
+        let (state, views, reports) = Default::default();
+        Self { me, voter: Voter::new(now), state, views, role: Role::Unread, is_current: false, reports }
+    }
+
+    /// Takes the status of Raft, and a committed state that is at least as new.
+    pub fn follow(&mut self, status: &RaftStatus, state: &Arc<ClusterState>, now: Time) {
+        if !Arc::ptr_eq(&self.state, state) {
+            (self.state, self.views) = (state.clone(), state.group_views());
+            self.voter.set_voters(state.voters().collect(), now);
+            self.reports.retain(|group, _| self.views.contains_key(group));
+        }
+        let votes = matches!(status.role, Role::Follower | Role::Candidate | Role::Leader);
+        self.is_current = votes && (self.is_current || status.has_quorum && status.applied >= status.last);
+        self.role = status.role;
+    }
+
+    /// Answers the supervisor on a node. Without a state that could have its group, there is no answer.
+    pub fn handle(&mut self, from: NodeId, request: Request, now: Time) -> Option<(Answer, Option<ConsensusTask>)> {
+        let Request { group, renewal, change, report } = request;
+        let mut answer = Answer { index: self.state.index.0, view: None, grant: None, is_holder_silent: false };
+        let Some(view) = self.views.get(&group) else { return self.is_current.then_some((answer, None)) };
+        answer.view = Some(view.clone());
+        if !view.hosts.contains_key(&from) {
+            return Some((answer, None));
+        }
+        if self.is_current {
+            answer.grant = renewal.filter(|renewal| self.voter.grants(&group, view, from, *renewal, now));
+            answer.is_holder_silent = self.voter.is_holder_silent(&group, view, now);
+        }
+        self.reports.entry(group.clone()).or_default().insert(from, (report, now));
+        // An instance repeats its request until it sees the result.
+        let task = match change.filter(|change| view.record.clone().apply(0, from, change).is_ok()) {
+            Some(change) if self.role == Role::Leader => {
+                Some(ConsensusTask::Propose(Command::ChangeGroup { group, node: from, change }))
+            }
+            // A leader that has died with the holder has been silent for most of a lease.
+            Some(_) if from == self.me => {
+                Some(ConsensusTask::ReplaceLateLeader((view.lease * 2 / 3).div_duration_f32(TICK) as usize))
+            }
+            _ => None,
+        };
+        Some((answer, task))
+    }
+
+    /// Returns all groups, with what their instances have reported to this member.
+    pub fn status(&self, now: Time) -> Vec<GroupStatus> {
+        let none = BTreeMap::new();
+        let status = |(name, view)| GroupStatus::of(name, view, self.reports.get(name).unwrap_or(&none), now);
+        self.views.iter().map(|(name, view)| status((name.as_str(), view))).collect()
+    }
+}
