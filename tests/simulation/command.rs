@@ -1,12 +1,14 @@
 //! Runs seeds on all cores. Exits with status 1 if one fails.
 
 use std::process::ExitCode;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Instant;
 
 use clap::Parser;
 use simulation::injected_bugs::InjectedBug;
+use simulation::standby::{self, Flaw};
 use simulation::{replay, run};
 
 /// Simulate five nodes under virtual time with random faults.
@@ -21,10 +23,16 @@ struct Args {
     /// Number of fault episodes in each run.
     #[arg(long, default_value_t = 3)]
     episodes: usize,
+    /// Simulate a group with hot standby instead.
+    #[arg(long)]
+    standby: bool,
 }
 
 fn main() -> ExitCode {
-    let Args { seeds, first, episodes } = Args::parse();
+    let Args { seeds, first, episodes, standby } = Args::parse();
+    if standby {
+        return run_standby(first, seeds);
+    }
     let began = Instant::now();
     let (next, failed, seconds, suspicions, packets) =
         (AtomicU64::new(first), AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
@@ -56,6 +64,36 @@ fn main() -> ExitCode {
         seconds.into_inner(),
         suspicions.into_inner(),
         packets.into_inner(),
+        began.elapsed().as_secs_f64()
+    );
+    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn run_standby(first: u64, seeds: u64) -> ExitCode {
+    let (began, next, results) = (Instant::now(), AtomicU64::new(first), Mutex::new(Vec::new()));
+    let work = || loop {
+        let seed = next.fetch_add(1, Ordering::Relaxed);
+        if seed >= first + seeds {
+            return;
+        }
+        let result = standby::run(seed, Flaw::None);
+        if let Err(failure) = &result {
+            println!("seed {seed} fails:\n{failure}\nreplay it with: {} --standby\n", replay(seed));
+        }
+        results.lock().expect("no thread panics").push(result.ok());
+    };
+    let cores = thread::available_parallelism().map_or(1, usize::from);
+    thread::scope(|scope| (0..cores).for_each(|_| drop(scope.spawn(work))));
+    let passed: Vec<_> = results.into_inner().expect("no thread panics").into_iter().flatten().collect();
+    let sum = |of: fn(&standby::Summary) -> usize| passed.iter().map(of).sum::<usize>();
+    let failed = seeds as usize - passed.len();
+    println!(
+        "standby: {seeds} seeds from {first}, {failed} failed; {} faults, {} promotions, {} acknowledged commits; {} runs lost \
+         all copies in sync, and stayed down; in {:.1} s",
+        sum(|run| run.faults),
+        sum(|run| run.promotions),
+        sum(|run| run.commits),
+        sum(|run| usize::from(run.has_lost_all_copies)),
         began.elapsed().as_secs_f64()
     );
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }

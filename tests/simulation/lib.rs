@@ -23,6 +23,7 @@ pub mod injected_bugs;
 pub mod network;
 mod segment;
 mod split_brain;
+pub mod standby;
 mod traffic;
 mod workload;
 mod world;

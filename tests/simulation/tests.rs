@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
 use simulation::injected_bugs::InjectedBug;
+use simulation::standby::{self, Flaw};
 use simulation::{replay, run};
 
 /// Number of fault episodes in each run.
@@ -57,4 +58,14 @@ fn known_bugs_are_found() {
         threads.into_iter().flat_map(|thread| thread.join().expect("the thread does not panic")).collect()
     });
     assert!(missed.is_empty(), "bugs that {MAX_SEEDS} seeds did not find: {missed:?}");
+}
+
+#[test]
+fn standby_simulation_finds_broken_assumptions() {
+    for (flaw, symptom) in
+        [(Flaw::SlowClock, "two valid leases"), (Flaw::ActiveGoesOnAlone, "lacks the acknowledged commit")]
+    {
+        let failure = (1..=MAX_SEEDS).find_map(|seed| standby::run(seed, flaw).err());
+        assert!(failure.as_ref().is_some_and(|failure| failure.what.contains(symptom)), "{flaw:?}: {failure:?}");
+    }
 }

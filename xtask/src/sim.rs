@@ -17,6 +17,9 @@ pub struct Args {
     /// First seed.
     #[arg(long = "seed", value_name = "FIRST", default_value_t = 1)]
     first: u64,
+    /// Simulate a group with hot standby instead: leases, tokens and commits.
+    #[arg(long)]
+    standby: bool,
 }
 
 /// Runs five nodes under virtual time and faults, once for each seed.
@@ -25,10 +28,18 @@ pub struct Args {
 /// If a seed fails. The simulation prints the violated property and the command that replays the seed.
 pub fn command(args: &Args) -> Result<()> {
     step::run(step::cargo().args(["build", "--release", "--package", "simulation", "--bin", "sim"]))?;
-    run(&step::target().join("release/sim"), args.first, args.seeds)
+    let mut sim = seeds(&step::target().join("release/sim"), args.first, args.seeds);
+    step::run(sim.args(args.standby.then_some("--standby")))
 }
 
-/// Runs the simulation's program with `seeds` seeds, starting at `first`.
-pub(crate) fn run(program: &Path, first: u64, seeds: u64) -> Result<()> {
-    step::run(Command::new(program).args(["--seeds", &seeds.to_string(), "--seed", &first.to_string()]))
+/// Runs both simulations with `count` seeds, starting at `first`.
+pub(crate) fn run(program: &Path, first: u64, count: u64) -> Result<()> {
+    step::run(&mut seeds(program, first, count))?;
+    step::run(seeds(program, first, count).arg("--standby"))
+}
+
+fn seeds(program: &Path, first: u64, count: u64) -> Command {
+    let mut sim = Command::new(program);
+    sim.args(["--seeds", &count.to_string(), "--seed", &first.to_string()]);
+    sim
 }

@@ -1,0 +1,268 @@
+//! A simulated host: its clock, its disk, its agent and its supervisor.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use redirector::agent::member::commands;
+use redirector::cluster::groups::{ConsensusTask, GroupVoter};
+use redirector::cluster::raft::driver::coordinator::{Coordinator, Effect};
+use redirector::cluster::raft::driver::{ROUND, TICK};
+use redirector::cluster::raft::node::RaftNode;
+use redirector::config::{self, Config, ConfigVersion};
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+use redirector_standby::lease::{Activity, Answer, CopyId, Duty, GroupRecord, Instance, Local, Report, Request, Token};
+use suite::random::Random;
+
+use super::Flaw;
+use super::replication::Source;
+use crate::disk::SimulatedDisk;
+
+pub(super) const GROUP: &str = "app";
+
+pub(super) enum Message {
+    Raft(Vec<u8>),
+    Request(Request),
+    Answer(Answer),
+}
+
+pub(super) struct Agent {
+    pub(super) coordinator: Coordinator<SimulatedDisk, ()>,
+    voter: GroupVoter,
+    next_tick: Time,
+    next_round: Time,
+    pub(super) is_paused: bool,
+}
+
+pub(super) struct Supervisor {
+    instance: Instance,
+    pub(super) copy: CopyId,
+    is_used: bool,
+    /// Whether the application acts as the active one.
+    is_promoted: bool,
+    pub(super) source: Option<Source>,
+    /// The token of the holder that it follows, and a number that changes with it.
+    pub(super) following: (Option<Token>, u64),
+    pub(super) is_fit: bool,
+    pub(super) is_paused: bool,
+}
+
+pub(super) struct Host {
+    pub(super) id: NodeId,
+    config: Config,
+    /// Rate of its clock, in thousandths.
+    rate: u64,
+    pub(super) disk: SimulatedDisk,
+    /// The commits in its copy, and the id of a copy that is on disk.
+    pub(super) data: BTreeSet<u64>,
+    pub(super) copy_on_disk: Option<CopyId>,
+    pub(super) agent: Option<Agent>,
+    pub(super) supervisor: Option<Supervisor>,
+    pub(super) inbox: Vec<(NodeId, Message)>,
+    pub(super) outbox: Vec<(NodeId, Message)>,
+}
+
+fn text(id: u8, has_witness: bool, lease_ms: u32) -> String {
+    let nodes = 1..=if has_witness { 2 } else { 3 };
+    let members: String = nodes
+        .clone()
+        .map(|id| format!("[[member]]\nid = {id}\naddress = '10.0.0.{id}'\ninterface = 'eth0'\n"))
+        .collect();
+    let backends: String =
+        nodes.map(|id| format!("[[pool.backend]]\nname = 'n{id}'\naddress = '10.0.0.{id}'\n")).collect();
+    let witness = if has_witness { "[[witness]]\nid = 3\naddress = '10.0.0.3'\n" } else { "" };
+    format!(
+        "[node]\nid = {id}\n[cluster]\nkey = '000102030405060708090a0b0c0d0e0f'\nca = 'ca'\ncertificate = 'crt'\nprivate_key = 'key'\n\
+         [[interface]]\nname = 'eth0'\n{members}{witness}[[pool]]\nname = '{GROUP}'\ngroup = {{ lease = '{lease_ms}ms' }}\n{backends}"
+    )
+}
+
+impl Host {
+    /// Starts three hosts. The first one creates the cluster.
+    pub(super) fn cluster(random: &mut Random, flaw: Flaw) -> Vec<Self> {
+        let (has_witness, is_on_disk, lease_ms) =
+            (!random.once_in(3), !random.once_in(3), random.pick(&[200, 500, 1500]));
+        let host = |id: u8| {
+            let mut config =
+                config::parse("file", &text(id, has_witness, lease_ms)).unwrap_or_else(|wrong| panic!("{wrong}"));
+            config.cluster.slots = 16;
+            let mut host = Self {
+                id: NodeId(id),
+                config,
+                // Two rates differ by up to 9 %.
+                rate: if flaw == Flaw::SlowClock && id == 1 { 500 } else { 955 + random.number() % 86 },
+                disk: SimulatedDisk::default(),
+                data: BTreeSet::new(),
+                copy_on_disk: is_on_disk.then(|| CopyId(random.number() | 1)),
+                agent: None,
+                supervisor: None,
+                inbox: Vec::new(),
+                outbox: Vec::new(),
+            };
+            host.start(0, random);
+            host
+        };
+        let mut hosts: Vec<Self> = (1..=3).map(host).collect();
+        let Self { config, agent: Some(agent), .. } = &mut hosts[0] else { unreachable!("it has just been started") };
+        let first = commands::genesis(config, &text(1, has_witness, lease_ms), ConfigVersion::FIRST, [].into(), 1);
+        let peers: Vec<_> = config.members[1..].iter().map(|member| (member.id, 1)).collect();
+        let genesis = commands::genesis_of(first, config, &peers, &[]);
+        agent.coordinator.with_node(|node| node.bootstrap(genesis)).expect("its disk is empty");
+        hosts
+    }
+
+    /// Returns what its clock shows.
+    pub(super) fn time(&self, now: u64) -> Time {
+        Time::from_secs(100 * u64::from(self.id.0)) + Duration::from_nanos(now * self.rate / 1000)
+    }
+
+    /// Starts the agent and the supervisor, unless they run.
+    pub(super) fn start(&mut self, now: u64, random: &mut Random) {
+        let (config, time) = (&self.config, self.time(now));
+        if self.agent.is_none() {
+            let seed = u128::from(random.number()) << 64 | u128::from(random.number());
+            let node = RaftNode::new(commands::machine(config, 1, seed), self.disk.clone()).expect("the disk works");
+            let coordinator =
+                Coordinator::new(node, commands::timeouts(config), commands::planner(config, ConfigVersion::FIRST));
+            let voter = GroupVoter::new(self.id, time);
+            self.agent = Some(Agent { coordinator, voter, next_tick: time, next_round: time, is_paused: false });
+        }
+        if self.supervisor.is_none() && !config.is_witness() {
+            if self.copy_on_disk.is_none() {
+                self.data.clear();
+            }
+            self.supervisor = Some(Supervisor {
+                instance: Instance::new(self.id, random.number()),
+                copy: self.copy_on_disk.unwrap_or(CopyId(random.number() | 1)),
+                is_used: !self.data.is_empty(),
+                is_promoted: false,
+                source: None,
+                following: (None, random.number()),
+                is_fit: true,
+                is_paused: false,
+            });
+        }
+    }
+
+    /// Returns the group's record, as its agent knows it.
+    pub(super) fn record(&self) -> Option<&GroupRecord> {
+        self.agent.as_ref()?.coordinator.state().groups.get(GROUP)
+    }
+
+    /// Returns whether its application acts as the active one. Only the kernel's timer stops a paused supervisor.
+    pub(super) fn may_act(&self, now: u64) -> bool {
+        self.supervisor.as_ref().is_some_and(|it| it.is_promoted && self.time(now) < it.instance.deadlines().end)
+    }
+
+    /// Returns whether its supervisor runs, and may take changes of its application.
+    pub(super) fn may_write(&self, now: u64) -> bool {
+        self.supervisor.as_ref().is_some_and(|it| !it.is_paused && self.time(now) < it.instance.deadlines().stop)
+    }
+
+    /// Runs agent and supervisor once. Returns the token of a promotion.
+    pub(super) fn step(&mut self, now: u64, random: &mut Random, flaw: Flaw) -> Option<Token> {
+        let time = self.time(now);
+        if self.supervisor.as_ref().is_some_and(|it| it.is_promoted) && !self.may_act(now) {
+            // The kernel's timer has killed it, and the process manager starts it again.
+            self.supervisor = None;
+            self.start(now, random);
+        }
+        if let Some(Agent { coordinator, voter, is_paused: false, .. }) = &mut self.agent {
+            voter.follow(&coordinator.overview().status, coordinator.state(), time);
+        }
+        for (from, message) in std::mem::take(&mut self.inbox) {
+            match (message, &mut self.agent, &mut self.supervisor) {
+                (message @ Message::Answer(_), _, Some(Supervisor { is_paused: true, .. }))
+                | (message @ (Message::Raft(_) | Message::Request(_)), Some(Agent { is_paused: true, .. }), _) => {
+                    self.inbox.push((from, message));
+                }
+                (Message::Answer(answer), _, Some(supervisor)) => supervisor.instance.handle_answer(from, answer, time),
+                (Message::Raft(bytes), Some(agent), _) => agent.coordinator.handle_message(from, &bytes, time),
+                (Message::Request(request), Some(agent), _) => self.outbox.extend(agent.answer(from, request, time)),
+                _ => {}
+            }
+        }
+        if let Some(agent) = self.agent.as_mut().filter(|agent| !agent.is_paused) {
+            agent.step(time, &mut self.outbox);
+        }
+        let supervisor = self.supervisor.as_mut().filter(|supervisor| !supervisor.is_paused)?;
+        let promoted = supervisor.update(self.id, time, random, flaw);
+        if let Some((renewal, change)) = supervisor.instance.poll(&supervisor.local(), time) {
+            let request = Request { group: GROUP.to_owned(), renewal, change, report: Report::default() };
+            self.outbox.extend(NodeId::up_to(3).map(|voter| (voter, Message::Request(request.clone()))));
+        }
+        promoted
+    }
+}
+
+impl Agent {
+    fn answer(&mut self, from: NodeId, request: Request, time: Time) -> Option<(NodeId, Message)> {
+        let (answer, task) = self.voter.handle(from, request, time)?;
+        match task {
+            Some(ConsensusTask::Propose(command)) => self.coordinator.propose(&command, ()),
+            Some(ConsensusTask::ReplaceLateLeader(ticks)) => {
+                self.coordinator.with_node(|node| node.replace_late_leader(ticks))
+            }
+            None => {}
+        }
+        Some((from, Message::Answer(answer)))
+    }
+
+    fn step(&mut self, time: Time, outbox: &mut Vec<(NodeId, Message)>) {
+        if time >= self.next_tick {
+            self.next_tick = self.next_tick.max(time - TICK) + TICK;
+            self.coordinator.tick();
+        }
+        if time >= self.next_round {
+            self.next_round = time + ROUND;
+            self.coordinator.round(time);
+        }
+        while let Some(effect) = self.coordinator.poll() {
+            if let Effect::Send { to, bytes } = effect {
+                outbox.push((to, Message::Raft(bytes)));
+            }
+        }
+    }
+}
+
+impl Supervisor {
+    fn local(&self) -> Local {
+        Local {
+            copy: self.copy,
+            is_used: self.is_used,
+            is_fit: self.is_fit,
+            is_ending: false,
+            activity: if self.is_promoted { Activity::Serving } else { Activity::Idle },
+            followers: self.source.as_ref().map(Source::followers).unwrap_or_default(),
+            is_flushed: self.source.as_ref().is_some_and(Source::is_flushed),
+        }
+    }
+
+    /// Follows the instance's duty, in the order of the real supervisor. Returns the token of a promotion.
+    fn update(&mut self, me: NodeId, time: Time, random: &mut Random, flaw: Flaw) -> Option<Token> {
+        self.instance.update(&self.local(), time);
+        let (duty, record) = (self.instance.duty(), &self.instance.view()?.record);
+        let upstream = record.holder_node().filter(|node| *node != me && !self.is_promoted).map(|_| record.token);
+        if upstream != self.following.0 {
+            self.following = (upstream, self.following.1.wrapping_add(1));
+        }
+        let mut promoted = None;
+        match duty {
+            Duty::Serve(token) if self.source.is_none() => {
+                self.source = Some(Source::new(token, record.in_sync.keys().copied().filter(|node| *node != me)));
+                (self.is_promoted, self.is_used, promoted) = (true, true, Some(token));
+            }
+            Duty::Serve(_) => {}
+            Duty::Leave(_) => self.is_promoted &= !random.once_in(10),
+            Duty::StandBy => {
+                self.source = None;
+                self.is_promoted &= time < self.instance.deadlines().kill;
+            }
+        }
+        if let Some(source) = &mut self.source {
+            source.is_serving = self.is_promoted;
+            source.acks.drop_stale(|node| flaw != Flaw::ActiveGoesOnAlone && self.instance.may_be_in_sync(node));
+        }
+        promoted
+    }
+}
