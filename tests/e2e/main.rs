@@ -16,6 +16,7 @@ mod monitoring;
 mod nodes;
 mod packages;
 mod sites;
+mod standby;
 mod traffic;
 mod upgrades;
 mod vips;

@@ -18,6 +18,7 @@ pub const WHY_ROOT: &str = "install missing packages, load BPF programs and crea
 const BPF_LINKER: &str = "bpf-linker@0.13.0";
 const NGINX_STREAM: &str = "nginx/modules/ngx_stream_module.so";
 const NEXTEST: &str = "cargo-nextest@0.9.143";
+const FSX: &str = "fsx@0.3.2";
 
 /// What to prepare the machine for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -61,6 +62,7 @@ const PROGRAMS: &[Program] = &[
     program("ip", "iproute2", Purpose::Demo, "creates the lab's network namespaces"),
     program("ethtool", "ethtool", Purpose::Demo, "disables offloads that change packets before XDP sees them"),
     program("nft", "nftables", Purpose::Demo, "partitions the lab's hosts"),
+    program("sipp", "sip-tester", Purpose::Demo, "makes the calls in the demo of hot standby"),
     program("strip", "binutils", Purpose::Package, "removes the symbols from the packaged binary"),
     program("dpkg-deb", "dpkg", Purpose::Package, "builds the .deb"),
     program("rpmbuild", "rpm", Purpose::Package, "builds the .rpm"),
@@ -90,6 +92,7 @@ const PROGRAMS: &[Program] = &[
     program("redis-server", "redis-server", Purpose::Test, "is the database in the test of one active backend"),
     program("nsupdate", "bind9-dnsutils", Purpose::Test, "changes its records; `dig` reads them"),
     program("openssl", "openssl", Purpose::Test, "makes and serves old certificates"),
+    program("sqlite3", "sqlite3", Purpose::Test, "is a database in the replicated directory"),
     program("cpio", "cpio", Purpose::Test, "packs their initramfs"),
     program("xz", "xz-utils", Purpose::Test, "decompresses their modules"),
 ];
@@ -107,6 +110,11 @@ pub fn command(purpose: Purpose) -> Result<()> {
         println!("setup: installing {NEXTEST}, which runs the tests; some minutes");
         // It only starts processes, so an optimised build is not worth its time.
         step::run(step::cargo().args(["install", "--locked", "--debug", "--no-default-features", NEXTEST]))?;
+    }
+    if purpose == Purpose::Test && !is_installed("fsx") {
+        is_complete = false;
+        println!("setup: installing {FSX}, which exercises the replicated directory; about a minute");
+        step::run(step::cargo().args(["install", "--locked", "--debug", FSX]))?;
     }
     let Toolchain { compiler, linker } = Toolchain::find()?;
     if is_complete {
@@ -201,7 +209,7 @@ fn is_installed(program: &str) -> bool {
 }
 
 /// Returns the path of an installed program, or of a module below the directory of libraries.
-pub(crate) fn find(program: &str) -> Option<PathBuf> {
+pub fn find(program: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     let others = ["/usr/sbin", "/sbin", "/usr/lib", "/usr/lib64"].map(PathBuf::from);
     let others = others.into_iter().chain([ebpf::cargo_home().join("bin")]);

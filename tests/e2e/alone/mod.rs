@@ -8,3 +8,4 @@ mod floods;
 mod million;
 mod mysql;
 mod shedding;
+mod standby;

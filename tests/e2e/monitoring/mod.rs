@@ -2,6 +2,7 @@
 
 mod browser;
 mod console;
+mod groups;
 mod listener;
 mod prometheus;
 

@@ -7,6 +7,7 @@ pub mod machine;
 pub mod percentiles;
 mod report;
 pub mod rows;
+mod standby;
 mod suite;
 
 use std::env;
@@ -74,6 +75,8 @@ enum Name {
     Compare,
     /// Gap and broken connections when the active host dies, compared with keepalived and HAProxy.
     HostDeath,
+    /// Hot standby: time from a host's death to the first answer, and the cost of checkpoints and of file writes.
+    Standby,
 }
 
 impl Name {
@@ -82,7 +85,7 @@ impl Name {
         match self {
             Self::Packet | Self::Forward | Self::Rewrite | Self::Scale => Some("packet"),
             Self::Replicate | Self::Sites | Self::Cpu => Some("agents"),
-            Self::Failover | Self::Compare | Self::HostDeath => None,
+            Self::Failover | Self::Compare | Self::HostDeath | Self::Standby => None,
         }
     }
 
@@ -103,6 +106,7 @@ impl Name {
             return match self {
                 Self::Compare => compare::run(short, &mut rows),
                 Self::HostDeath => failover::host_death::run(failover, short, &mut rows),
+                Self::Standby => standby::run(short, &mut rows),
                 _ => failover::run(failover, short, &mut rows),
             };
         };

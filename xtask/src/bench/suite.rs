@@ -27,6 +27,7 @@ impl Suite {
         let mut cargo = step::cargo();
         cargo.args(["build", "--release", "--message-format=json-render-diagnostics"]);
         cargo.args(["--package", "redirector", "--package", "suite", "--bin", "redirector"]);
+        cargo.args(["--package", "redirector-client", "--bin", "call-server"]);
         cargo.args(["--bench", "packet", "--bench", "agents"]);
         let messages = step::read(cargo.stderr(Stdio::inherit()))?;
         let executable = |line: &str| {

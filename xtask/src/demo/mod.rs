@@ -13,6 +13,7 @@ mod diagram;
 mod failover;
 mod flow_routes;
 mod maps;
+pub mod standby;
 
 use std::io::{IsTerminal, Write, stdout};
 use std::path::PathBuf;
@@ -44,16 +45,26 @@ const FIRST_RUN: [(&str, &str); 2] =
     [("install the BPF toolchain and missing packages", "3 minutes"), ("build Redirector", "4 minutes")];
 /// Step of every run, with its time on that machine.
 const EVERY_RUN: (&str, &str) = ("send requests through a cluster of 3 nodes, and kill one of them", "30 seconds");
+const STANDBY_RUN: (&str, &str) = ("make 100 calls and kill their server, twice", "40 seconds");
 
 /// Options of `cargo xtask demo`.
 #[derive(Debug, clap::Args)]
+#[command(args_conflicts_with_subcommands = true)]
 pub struct Args {
+    #[command(subcommand)]
+    other: Option<Other>,
     /// Leave the lab up, and print the address of its console
     #[arg(long)]
     keep: bool,
     /// Write the result to this file
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Other {
+    /// Kill the host of a call server under 100 calls: once with checkpoints, and once without
+    Standby,
 }
 
 #[derive(Debug, Serialize)]
@@ -72,9 +83,13 @@ struct Outcome<'a> {
 pub fn command(args: Args) -> Result<()> {
     user::become_root(setup::WHY_ROOT)?;
     let started = Instant::now();
-    announce();
+    announce(if args.other.is_some() { &STANDBY_RUN } else { &EVERY_RUN });
     run_step("installing tools for the build and the lab", || setup::command(Purpose::Demo))?;
-    run_step("building redirector", || step::run(step::cargo().args(["build", "--package", "redirector"])))?;
+    let packages = ["--package", "redirector", "--package", "redirector-client"];
+    run_step("building redirector", || step::run(step::cargo().arg("build").args(packages)))?;
+    if let Some(Other::Standby) = args.other {
+        return run_step("two call servers and a witness in network namespaces", standby::run);
+    }
     let topology = Topology::new(LAB);
     let heartbeat = Some(HEARTBEATS.to_owned());
     let config = Config { heartbeat, ..Config::standard(&topology).with_echo().with_holders() };
@@ -127,10 +142,10 @@ pub fn command(args: Args) -> Result<()> {
 }
 
 /// Prints the steps of this run, and their usual times.
-fn announce() {
+fn announce(last: &(&str, &str)) {
     let is_first = !step::target().join("debug/redirector").exists();
     println!("The demo runs in network namespaces on this machine. Usual times on 2 cores:");
-    for (what, time) in FIRST_RUN.iter().filter(|_| is_first).chain([&EVERY_RUN]) {
+    for (what, time) in FIRST_RUN.iter().filter(|_| is_first).chain([last]) {
         println!("   {time:>10}  {what}");
     }
     println!();

@@ -146,6 +146,25 @@ pub(super) const ALL: &[Shape] = &[
         target: 2,
     },
     Shape {
+        name: "standby",
+        title: "Hot standby",
+        how: "Runs the example call server on two nodes, with a witness. Gap: from the silent death of the active host to \
+              the first answer of the other one. A commit has 256 bytes, and its floor is a UDP round trip between the \
+              nodes. The floor of file writes is the same disk without replication. Both copies share that disk and \
+              this machine's CPUs.",
+        keys: &["cell"],
+        figures: &[
+            less("gap_ms.p50", "gap ms p50", 0.25, 20.0),
+            shown("gap_ms.max", "max"),
+            more("per_second", "per second", 0.25, 10.0),
+            shown("latency_us", "latency µs"),
+            less("round_trips", "in round trips", 0.25, 0.5),
+            shown("floor_per_second", "floor per second"),
+            more("ratio_median", "of the floor", 0.25, 0.05),
+        ],
+        target: 0,
+    },
+    Shape {
         name: "replicate",
         title: "Flow replication",
         how: "Runs two real agents on one machine, with QUIC over veth. The loaded program inserts the flows with \

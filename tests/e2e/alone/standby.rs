@@ -1,0 +1,6 @@
+//! Hot standby with the default lease, which a busy machine would end.
+
+#[test]
+fn calls_survive_their_server_only_with_checkpoints() -> anyhow::Result<()> {
+    xtask::demo::standby::run()
+}

@@ -1,0 +1,161 @@
+//! What leads to a failover of an unmodified program, and what does not.
+
+use std::fs;
+use std::time::Instant;
+
+use anyhow::{Context as _, Result, ensure};
+use rustix::process::{Pid, Signal, kill_process};
+use xtask::lab::{Cut, GROUP, GroupOptions, GroupSite, Lab};
+use xtask::traffic::HTTP_PORT;
+
+use super::{BOTH, heal, run, run_ok, wait_for_problem, with_site};
+use crate::harness::examples::{nginx, wait_for_hosts};
+use crate::harness::{output_text, wait_until};
+
+const OPTIONS: GroupOptions = GroupOptions { tcp_port: Some(HTTP_PORT), heartbeat: None, lease: None, has_disks: true };
+
+/// Starts nginx. A process that has left its group appends the token to a file of the lab, all the time.
+fn start(site: &GroupSite, node: &str) -> Result<()> {
+    let (log, nginx) = (site.lab.directory().join("tokens"), nginx(&site.lab, node, HTTP_PORT)?);
+    let config = nginx.get_args().last().context("nginx has no file")?.display();
+    let script = format!(
+        "setsid sh -c 'trap \"\" TERM; while echo $REDIRECTOR_TOKEN >>{}; do sleep 0.1; done' & \
+         exec nginx -e stderr -g 'master_process off;' -c {config}",
+        log.display()
+    );
+    let probe = "{ kind = 'http', port = 80, interval = '200ms' }";
+    site.supervise(node, &["--probe", probe], &["sh", "-c", &script]).map(drop)
+}
+
+/// Checks that no old instance has written after a newer one.
+fn ensure_no_overlap(site: &GroupSite, promotions: usize) -> Result<()> {
+    let text = fs::read_to_string(site.lab.directory().join("tokens"))?;
+    let mut tokens = text.lines().map(str::parse).collect::<Result<Vec<u64>, _>>()?;
+    tokens.dedup();
+    ensure!(tokens.is_sorted() && tokens.len() == promotions, "the instances have written {tokens:?}");
+    Ok(())
+}
+
+fn signal_application(site: &GroupSite, node: &str, signal: Signal) -> Result<()> {
+    let pid = fs::read_dir("/proc")?.flatten().find_map(|entry| {
+        let stat = fs::read_to_string(entry.path().join("stat")).ok()?;
+        let (pid, rest) = stat.split_once(" (nginx) ")?;
+        (rest.split(' ').nth(1)?.parse() == Ok(site.supervisor(node).ok()?.pid))
+            .then(|| Pid::from_raw(pid.parse().ok()?))?
+    });
+    Ok(kill_process(pid.context("the supervisor has no nginx")?, signal)?)
+}
+
+type Fault<'a> = (&'a str, &'a dyn Fn(&str) -> Result<()>);
+
+/// Harms the active host in each way. The other one must take over with its traffic, and keep it when the first is back.
+fn ensure_failovers(site: &GroupSite, faults: &[Fault<'_>]) -> Result<()> {
+    let (mut active, mut token) = heal(site, |node| start(site, node))?;
+    for (name, fault) in faults {
+        let (standby, began) = (GroupSite::other(&active), Instant::now());
+        fault(&active).context(name.to_string())?;
+        token = site.wait_until_active(standby, token).context(name.to_string())?;
+        print!("{name}: ");
+        wait_for_hosts(&site.lab, &[site.target], &[standby], began).context(name.to_string())?;
+        let after = heal(site, |node| start(site, node))?;
+        ensure!(after == (standby.to_owned(), token), "{name}: {after:?} has preempted {standby} with token {token}");
+        active = after.0;
+    }
+    ensure_no_overlap(site, faults.len() + 1)
+}
+
+#[test]
+fn failures_of_application_and_disk_lead_to_a_failover() -> Result<()> {
+    with_site("appfaults", OPTIONS, |site| {
+        ensure_failovers(
+            site,
+            &[
+                ("a crash", &|node| signal_application(site, node, Signal::KILL)),
+                ("a hang", &|node| signal_application(site, node, Signal::STOP)),
+                ("a dead disk", &|node| site.lab.freeze(node)),
+            ],
+        )
+    })
+}
+
+#[test]
+fn failures_of_host_and_supervisor_lead_to_a_failover() -> Result<()> {
+    with_site("hostfaults", OPTIONS, |site| {
+        let stop = |node: &str| {
+            let supervisor = site.supervisor(node)?;
+            supervisor.signal(libc::SIGSTOP);
+            wait_until("the kernel has killed the supervisor", || Ok(!supervisor.alive()))
+        };
+        let isolate =
+            |node: &str| site.lab.partition(&[node], &[GroupSite::other(node), Lab::WITNESS_HOST], Cut::BothWays);
+        let kill = |node: &str| site.lab.kill(node).map(drop);
+        ensure_failovers(site, &[("a stopped supervisor", &stop), ("a partition", &isolate), ("a dead host", &kill)])
+    })
+}
+
+#[test]
+fn agents_come_and_go_and_only_an_operator_moves_the_instance() -> Result<()> {
+    with_site("planned", GroupOptions { has_disks: false, ..OPTIONS }, |site| {
+        let lab = &site.lab;
+        wait_for_problem(site, "n1", &["group-down: app", "no supervisor answers on n2"])?;
+        let before = heal(site, |node| start(site, node))?;
+        let second =
+            output_text(&lab.redirector("n1", &["supervise", "--group", GROUP])?.args(["--", "true"]).output()?);
+        ensure!(second.contains("another supervisor"), "{second}");
+        // One of them is the leader.
+        for node in BOTH {
+            lab.kill_agent(node)?;
+            let others = GroupSite::other(node);
+            wait_until("the other node leads", || Ok(lab.leader().is_ok_and(|leader| leader == others)))?;
+            lab.start_agent(node)?;
+            ensure!(site.wait_until_redundant()? == before, "the restart of {node} has caused a failover");
+            wait_until("all is well", || Ok(run(site, node, &["status"])?.status.success()))?;
+        }
+
+        let (first, other) = (&*before.0, GroupSite::other(&before.0));
+        let refusal = output_text(&run(site, other, &["drill", first, "--check"])?);
+        ensure!(refusal.contains("no drill"), "{refusal}");
+        let output = run_ok(site, first, &["switchover", GROUP])?;
+        ensure!(output.contains(&format!("app is active on {other}")), "{output}");
+        wait_for_hosts(lab, &[site.target], &[other], Instant::now())?;
+        let (_, token) = site.wait_until_redundant()?;
+        lab.drain(other)?;
+        let (moved, instances) = site.group(first)?;
+        ensure!(moved > token, "the drain has ended before the switchover: {instances:?}");
+        wait_for_hosts(lab, &[site.target], &[first], Instant::now())?;
+        run_ok(site, first, &["undrain", other])?;
+        let (active, token) = site.wait_until_redundant()?;
+        ensure!(active == first, "{active} has preempted");
+        site.supervisor(first)?.signal(libc::SIGTERM);
+        site.wait_until_active(other, token)?;
+        wait_for_hosts(lab, &[site.target], &[other], Instant::now())?;
+        wait_for_problem(site, other, &["group-degraded: app", &format!("no supervisor answers on {first}")])?;
+        ensure_no_overlap(site, 4)
+    })
+}
+
+mod long {
+    use std::process::Command;
+
+    use xtask::lab::binary;
+    use xtask::step;
+
+    use super::*;
+
+    #[test]
+    fn upgrade_switches_over_before_it_restarts_a_node() -> Result<()> {
+        with_site("upgraded", GroupOptions { has_disks: false, ..OPTIONS }, |site| {
+            heal(site, |node| start(site, node))?;
+            let new = site.lab.directory().join("redirector-new");
+            step::run(Command::new("strip").arg("-o").arg(&new).arg(binary()?))?;
+            let output = run_ok(site, "n1", &["upgrade", "--watch", "1s", "--binary", &new.display().to_string()])?;
+            ensure!(output.matches("is upgraded").count() == 3, "{output}");
+            let (active, _) = site.wait_until_redundant()?;
+            wait_for_hosts(&site.lab, &[site.target], &[&active], Instant::now())?;
+            let logs = site.output("n1")? + &site.output("n2")?;
+            let handovers = logs.matches("has handed over").count();
+            ensure!((1..=2).contains(&handovers) && !logs.contains("has lost the lease"), "{handovers} handovers");
+            ensure_no_overlap(site, handovers + 1)
+        })
+    }
+}

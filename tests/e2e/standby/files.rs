@@ -1,0 +1,137 @@
+//! The replicated directory, with real mounts on small disks.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+use xtask::lab::{GROUP, GroupOptions, GroupSite};
+use xtask::{setup, step};
+
+use super::{heal, run_ok, wait_for_problem, with_site};
+
+/// Operations of `fsx` that the directory supports, with their weights.
+const FSX: &str = "flen = 1048576\n[weights]\nclose_open = 2\nread = 10\nwrite = 10\nmapread = 10\nmapwrite = 10\ninvalidate = 1\n\
+                   truncate = 2\nfsync = 1\nfdatasync = 1\nsendfile = 1\nposix_fadvise = 1\ncopy_file_range = 1\n";
+
+/// Uses each kind of entry and of change, with common programs.
+const SCRIPT: &str = "set -e; mkdir -p a/b/c empty; echo one >a/b/file; ln -s b/file a/link; chmod 640 a/b/file; chown 7:8 a/b/file
+    touch -d 2001-02-03 a/b/file; mv a z; cp -a z copy; echo two >z/new; mv z/new z/b/other; rm -r copy/b/c; rmdir empty
+    exec 3>gone; rm gone; echo unlinked >&3; printf x >\"$(printf 'not\\377utf8')\"; test \"$(cat z/link)\" = one; sync .";
+
+pub(super) fn mount(site: &GroupSite, node: &str) -> PathBuf {
+    site.path(node, "mount")
+}
+
+/// Returns the directory of a node's plain files.
+pub(super) fn plain(site: &GroupSite, node: &str) -> PathBuf {
+    site.path(node, "data/groups").join(GROUP).join("files")
+}
+
+fn start(site: &GroupSite, node: &str) -> Result<()> {
+    site.supervise(node, &["--directory", &mount(site, node).display().to_string()], &["sleep", "1000"]).map(drop)
+}
+
+fn shell(directory: &Path, script: &str) -> Result<String> {
+    step::read(Command::new("sh").args(["-c", script]).current_dir(directory))
+}
+
+/// Compares the plain files of both nodes: content, kind, mode and owner.
+pub(super) fn ensure_equal_copies(site: &GroupSite) -> Result<()> {
+    let list = "(find . -printf '%p %y %m %U %G %l\\n'; find . -type f -exec sha256sum {} +) | sort | cat -v";
+    let [one, other] = [shell(&plain(site, "n1"), list)?, shell(&plain(site, "n2"), list)?];
+    ensure!(one == other && one.lines().count() > 2, "the copies differ:\n{one}\n{other}");
+    Ok(())
+}
+
+fn fails_with<T>(result: io::Result<T>, code: i32) -> bool {
+    result.is_err_and(|error| error.raw_os_error() == Some(code))
+}
+
+fn write_synced(path: &Path, data: &[u8]) -> io::Result<()> {
+    let mut file = File::create(path)?;
+    file.write_all(data)?;
+    file.sync_all()
+}
+
+#[test]
+fn exerciser_passes_and_both_copies_are_equal() -> Result<()> {
+    with_site("fsx", GroupOptions::default(), |site| {
+        let (active, _) = heal(site, |node| start(site, node))?;
+        let (here, there) = (mount(site, &active), mount(site, GroupSite::other(&active)));
+        let mut fsx = Command::new(setup::find("fsx").context("fsx is missing: run `cargo xtask setup`")?);
+        fsx.args(["-N", "3000", "-S", "1", "-f"]).arg(site.lab.write_file("fsx.toml", FSX)?);
+        step::read(fsx.arg("-P").arg(site.lab.directory()).arg(here.join("fsx")))?;
+        shell(&here, SCRIPT)?;
+        ensure_equal_copies(site)?;
+        ensure!(shell(&there, "stat -c %y z/b/file; cat z/link")?.starts_with("2001-02-03"), "the standby cannot read");
+
+        ensure!(fails_with(fs::hard_link(here.join("fsx"), here.join("twin")), libc::EOPNOTSUPP));
+        ensure!(shell(&here, "mkfifo pipe").is_err() && shell(&here, "fallocate -l 1 fsx").is_err());
+        let flags = rustix::fs::XattrFlags::empty();
+        ensure!(fails_with(
+            rustix::fs::setxattr(here.join("fsx"), "user.a", b"b", flags).map_err(Into::into),
+            libc::EOPNOTSUPP
+        ));
+
+        ensure!(
+            fails_with(fs::write(there.join("new"), "x"), libc::EROFS)
+                && fails_with(fs::remove_file(there.join("fsx")), libc::EROFS)
+        );
+        let mut open = File::create(here.join("open"))?;
+        open.write_all(b"not synced")?;
+        run_ok(site, &active, &["switchover", GROUP])?;
+        ensure!(fails_with(open.write_all(b"late"), libc::EROFS), "a write without the lease");
+        ensure!(fs::read(there.join("open"))? == b"not synced", "the switchover has lost a write");
+        site.wait_until_redundant()?;
+        ensure_equal_copies(site)
+    })
+}
+
+#[test]
+fn returning_host_copies_what_differs_and_full_disks_lose_nothing() -> Result<()> {
+    with_site("resync", GroupOptions { has_disks: true, ..GroupOptions::default() }, |site| {
+        start(site, "n1")?;
+        let (token, here) = (site.wait_until_active("n1", 0)?, mount(site, "n1"));
+        write_synced(&here.join("large"), &(0..8 << 20).map(|at: u32| (at % 251) as u8).collect::<Vec<_>>())?;
+        write_synced(&here.join("old"), b"old")?;
+
+        fs::create_dir_all(plain(site, "n2"))?;
+        fs::write(plain(site, "n2").join("precious"), "of another application")?;
+        start(site, "n2")?;
+        wait_for_problem(site, "n1", &["group-degraded: app", "has other data, which is not overwritten"])?;
+        fs::remove_file(plain(site, "n2").join("precious"))?;
+        site.wait_until_redundant()?;
+
+        site.supervisor("n2")?.kill()?;
+        File::options().write(true).open(here.join("large"))?.write_all_at(b"changed", 5 << 20)?;
+        fs::rename(here.join("old"), here.join("new"))?;
+        heal(site, |node| start(site, node))?;
+        let copied = site.group("n1")?.1[1].copied_bytes;
+        ensure!(copied == Some((64 << 10) + 3), "{copied:?} bytes were copied");
+        ensure_equal_copies(site)?;
+
+        site.lab.fill("n2")?;
+        write_synced(&here.join("while the standby is full"), &[1; 1 << 20])?;
+        wait_for_problem(site, "n1", &["group-degraded: app", "on n2, the disk of", "is full"])?;
+        ensure!(site.group("n1")?.1[1].role != "standby", "a standby without space could be promoted");
+        heal(site, |node| start(site, node))?;
+        ensure_equal_copies(site)?;
+
+        site.lab.fill("n1")?;
+        ensure!(fails_with(write_synced(&here.join("too much"), &[2; 4 << 20]), libc::ENOSPC));
+        wait_for_problem(site, "n2", &["group-degraded: app", "on n1, the disk of", "is full"])?;
+        ensure!(heal(site, |node| start(site, node))? == ("n1".to_owned(), token));
+        File::open(&here)?.sync_all()?;
+        ensure_equal_copies(site)?;
+
+        // The files and their claim to be in sync outlive both supervisors.
+        ["n2", "n1"].iter().try_for_each(|node| site.supervisor(node)?.kill())?;
+        let (active, _) = heal(site, |node| start(site, node))?;
+        site.wait_until_active(&active, token)?;
+        ensure!(fs::read(mount(site, &active).join("new"))? == b"old");
+        Ok(())
+    })
+}
