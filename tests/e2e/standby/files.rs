@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
+use rustix::fs::{CWD, Mode, OFlags, RenameFlags, XattrFlags, open, renameat_with, setxattr};
+use rustix::io::Errno;
 use xtask::lab::{GROUP, GroupOptions, GroupSite};
 use xtask::{setup, step};
 
@@ -56,6 +58,17 @@ fn write_synced(path: &Path, data: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
+/// Tries what the guide lists as not supported. The directory has the file `fsx` and the directory `z`.
+fn ensure_unsupported_calls_fail(directory: &Path) -> Result<()> {
+    let file = directory.join("fsx");
+    ensure!(fails_with(fs::hard_link(&file, directory.join("twin")), libc::EOPNOTSUPP));
+    ensure!(shell(directory, "mkfifo pipe").is_err() && shell(directory, "fallocate -l 1 fsx").is_err());
+    ensure!(setxattr(&file, "user.a", b"b", XattrFlags::empty()) == Err(Errno::OPNOTSUPP));
+    ensure!(open(directory, OFlags::TMPFILE | OFlags::WRONLY, Mode::WUSR).err() == Some(Errno::OPNOTSUPP));
+    ensure!(renameat_with(CWD, &file, CWD, directory.join("z"), RenameFlags::EXCHANGE) == Err(Errno::INVAL));
+    Ok(())
+}
+
 #[test]
 fn exerciser_passes_and_both_copies_are_equal() -> Result<()> {
     with_site("fsx", GroupOptions::default(), |site| {
@@ -68,14 +81,7 @@ fn exerciser_passes_and_both_copies_are_equal() -> Result<()> {
         ensure_equal_copies(site)?;
         ensure!(shell(&there, "stat -c %y z/b/file; cat z/link")?.starts_with("2001-02-03"), "the standby cannot read");
 
-        ensure!(fails_with(fs::hard_link(here.join("fsx"), here.join("twin")), libc::EOPNOTSUPP));
-        ensure!(shell(&here, "mkfifo pipe").is_err() && shell(&here, "fallocate -l 1 fsx").is_err());
-        let flags = rustix::fs::XattrFlags::empty();
-        ensure!(fails_with(
-            rustix::fs::setxattr(here.join("fsx"), "user.a", b"b", flags).map_err(Into::into),
-            libc::EOPNOTSUPP
-        ));
-
+        ensure_unsupported_calls_fail(&here)?;
         ensure!(
             fails_with(fs::write(there.join("new"), "x"), libc::EROFS)
                 && fails_with(fs::remove_file(there.join("fsx")), libc::EROFS)

@@ -2,6 +2,7 @@
 
 mod checkpoints;
 mod databases;
+mod example;
 mod failures;
 mod files;
 
