@@ -29,7 +29,8 @@ pub(crate) fn start(format: LogFormat) -> WorkerGuard {
     let queue = NonBlockingBuilder::default().lossy(true).buffered_lines_limit(QUEUE_LINES).thread_name("log");
     let (queue, guard) = queue.finish(io::stderr());
     DROPPED.get_or_init(|| queue.error_counter());
-    let chosen = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
+    // fuser warns of each optional call that the kernel tries.
+    let chosen = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info,fuser=error"));
     let shed = dynamic_filter_fn(|line, _| *line.level() <= Level::WARN || work::is_due(Work::Logs));
     let is_journal = is_journal();
     let lines = tracing_subscriber::fmt::layer().with_writer(Log { queue, is_journal });
