@@ -12,7 +12,7 @@ use rustix::io::Errno;
 use xtask::lab::{GROUP, GroupOptions, GroupSite};
 use xtask::{setup, step};
 
-use super::{heal, run_ok, wait_for_problem, with_site};
+use super::{BOTH, heal, run_ok, wait_for_problem, with_site};
 
 /// Operations of `fsx` that the directory supports, with their weights.
 const FSX: &str = "flen = 1048576\n[weights]\nclose_open = 2\nread = 10\nwrite = 10\nmapread = 10\nmapwrite = 10\ninvalidate = 1\n\
@@ -135,8 +135,9 @@ fn returning_host_copies_what_differs_and_full_disks_lose_nothing() -> Result<()
 
         // The files and their claim to be in sync outlive both supervisors.
         ["n2", "n1"].iter().try_for_each(|node| site.supervisor(node)?.kill())?;
-        let (active, _) = heal(site, |node| start(site, node))?;
-        site.wait_until_active(&active, token)?;
+        BOTH.iter().try_for_each(|node| start(site, node))?;
+        site.wait_for("n1", token, |instance| instance.role == "active")?;
+        let (active, _) = site.wait_until_redundant()?;
         ensure!(fs::read(mount(site, &active).join("new"))? == b"old");
         Ok(())
     })

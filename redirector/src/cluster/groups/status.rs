@@ -80,12 +80,19 @@ impl InstanceRole {
     }
 }
 
+/// What the last request of an instance has said.
+pub(super) struct LastRequest {
+    pub(super) report: Report,
+    /// Whether it has renewed a lease. A restarted supervisor does not renew that of its predecessor.
+    pub(super) renews: bool,
+    pub(super) at: Time,
+}
+
 impl GroupStatus {
-    pub(super) fn of(name: &str, view: &View, reports: &BTreeMap<NodeId, (Report, Time)>, now: Time) -> Self {
+    pub(super) fn of(name: &str, view: &View, requests: &BTreeMap<NodeId, LastRequest>, now: Time) -> Self {
         let View { record, lease, hosts, .. } = view;
-        let report = |node: NodeId| {
-            reports.get(&node).filter(|(_, at)| now - *at < REPORT_TIMEOUT.max(*lease)).map(|(it, _)| it)
-        };
+        let request = |node: NodeId| requests.get(&node).filter(|it| now - it.at < REPORT_TIMEOUT.max(*lease));
+        let report = |node: NodeId| request(node).map(|request| &request.report);
         let of_holder = record.holder_node().and_then(report);
         let instances = hosts.iter().map(|(&node, host)| {
             let (report, progress) = (report(node), of_holder.and_then(|holder| holder.standbys.get(&node)));
@@ -96,8 +103,9 @@ impl GroupStatus {
                 }
                 Some(report) if record.in_sync.get(&node) != Some(&report.copy) => InstanceRole::Stale,
                 Some(_) if record.holder_node() != Some(node) => InstanceRole::Standby,
-                Some(_) if record.is_serving => InstanceRole::Active,
-                Some(_) => InstanceRole::Starting,
+                Some(_) if !record.is_serving => InstanceRole::Starting,
+                Some(_) if request(node).is_some_and(|request| request.renews) => InstanceRole::Active,
+                Some(_) => InstanceRole::Standby,
             };
             let syncing = progress.filter(|_| role == InstanceRole::Syncing);
             InstanceStatus {

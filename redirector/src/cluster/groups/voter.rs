@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
-use redirector_standby::lease::{Answer, Report, Request, View, Voter};
+use redirector_standby::lease::{Answer, Request, View, Voter};
 
-use super::status::GroupStatus;
+use super::status::{GroupStatus, LastRequest};
 use crate::cluster::raft::driver::TICK;
 use crate::cluster::raft::node::{RaftStatus, Role};
 use crate::cluster::state::{ClusterState, Command};
@@ -31,15 +31,15 @@ pub struct GroupVoter {
     role: Role,
     /// Whether it has caught up since it became a voter. Before that, its state may be older than one that it has acted on.
     is_current: bool,
-    /// The last report of each instance by group, and its time.
-    reports: BTreeMap<String, BTreeMap<NodeId, (Report, Time)>>,
+    /// The last request of each instance, by group.
+    requests: BTreeMap<String, BTreeMap<NodeId, LastRequest>>,
 }
 
 impl GroupVoter {
     /// Creates the part of a member that has just started.
     pub fn new(me: NodeId, now: Time) -> Self {
-        let (state, views, reports) = Default::default();
-        Self { me, voter: Voter::new(now), state, views, role: Role::Unread, is_current: false, reports }
+        let (state, views, requests) = Default::default();
+        Self { me, voter: Voter::new(now), state, views, role: Role::Unread, is_current: false, requests }
     }
 
     /// Takes the status of Raft, and a committed state that is at least as new.
@@ -47,7 +47,7 @@ impl GroupVoter {
         if !Arc::ptr_eq(&self.state, state) {
             (self.state, self.views) = (state.clone(), state.group_views());
             self.voter.set_voters(state.voters().collect(), now);
-            self.reports.retain(|group, _| self.views.contains_key(group));
+            self.requests.retain(|group, _| self.views.contains_key(group));
         }
         let votes = matches!(status.role, Role::Follower | Role::Candidate | Role::Leader);
         self.is_current = votes && (self.is_current || status.has_quorum && status.applied >= status.last);
@@ -67,7 +67,10 @@ impl GroupVoter {
             answer.grant = renewal.filter(|renewal| self.voter.grants(&group, view, from, *renewal, now));
             answer.is_holder_silent = self.voter.is_holder_silent(&group, view, now);
         }
-        self.reports.entry(group.clone()).or_default().insert(from, (report, now));
+        self.requests
+            .entry(group.clone())
+            .or_default()
+            .insert(from, LastRequest { report, renews: renewal.is_some(), at: now });
         // An instance repeats its request until it sees the result.
         let task = match change.filter(|change| view.record.clone().apply(0, from, change).is_ok()) {
             Some(change) if self.role == Role::Leader => {
@@ -85,7 +88,7 @@ impl GroupVoter {
     /// Returns all groups, with what their instances have reported to this member.
     pub fn status(&self, now: Time) -> Vec<GroupStatus> {
         let none = BTreeMap::new();
-        let status = |(name, view)| GroupStatus::of(name, view, self.reports.get(name).unwrap_or(&none), now);
+        let status = |(name, view)| GroupStatus::of(name, view, self.requests.get(name).unwrap_or(&none), now);
         self.views.iter().map(|(name, view)| status((name.as_str(), view))).collect()
     }
 }
