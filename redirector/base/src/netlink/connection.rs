@@ -41,6 +41,7 @@ impl Connection {
         request: Request,
         parse: impl Fn(Message<'_>) -> Option<T>,
     ) -> Result<Vec<T>, Error> {
+        set_filter(self.socket.get_ref(), &request)?;
         for _ in 0..DUMPS_MAX {
             if let Some(reply) = self.query_once(&request, &parse).await? {
                 return Ok(reply);
@@ -93,6 +94,11 @@ fn open_socket(protocol: isize) -> io::Result<Socket> {
     Ok(socket)
 }
 
+fn set_filter(socket: &Socket, request: &Request) -> Result<(), Error> {
+    let set = socket.set_netlink_get_strict_chk(request.is_filtered);
+    set.map_err(|source| Error::Socket { doing: "set the filter of a request", source })
+}
+
 /// The part of a reply that has arrived.
 struct Reply<T> {
     what: &'static str,
@@ -124,6 +130,7 @@ impl<T> Reply<T> {
 pub(super) fn query_blocking<T>(request: &Request, parse: impl Fn(Message<'_>) -> Option<T>) -> Result<Vec<T>, Error> {
     let failed = |doing| move |source| Error::Socket { doing, source };
     let socket = open_socket(NETLINK_ROUTE).map_err(failed("open a socket"))?;
+    set_filter(&socket, request)?;
     for sequence in 1..=DUMPS_MAX as u32 {
         socket.send_to(&request.encode(sequence), &SocketAddr::new(0, 0), 0).map_err(failed("send a request"))?;
         let mut reply = Reply::new(request, sequence);

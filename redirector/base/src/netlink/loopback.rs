@@ -11,7 +11,7 @@ use netlink_packet_route::address::{AddressAttribute, AddressHeader, AddressHead
 use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteScope, RouteType};
 
 use super::connection::query_blocking;
-use super::route::{destination, list_routes};
+use super::route::{destination, list_table, or_empty};
 use super::wire::{self, Message, Request};
 use super::{Error, interface};
 
@@ -97,12 +97,14 @@ pub fn addresses() -> Result<Vec<LocalPrefix>, Error> {
     })
 }
 
-/// Returns the local routes of more than one address. This reads all routes of the host.
+/// Returns the local routes of more than one address.
 pub fn routes() -> Result<Vec<LocalPrefix>, Error> {
-    query_blocking(&list_routes(), |message: Message<'_>| {
+    let local = |message: Message<'_>| {
         let (header, attributes) = message.split(RouteHeader::parse)?;
         let (length, protocol) = (header.destination_prefix_length, header.protocol.into());
         let route = LocalPrefix { address: destination(attributes)?, length, protocol };
         (header.kind == RouteType::Local && !route.is_single()).then_some(route)
-    })
+    };
+    let [v4, v6] = list_table(libc::RT_TABLE_LOCAL).map(|request| or_empty(query_blocking(&request, local)));
+    Ok([v4?, v6?].concat())
 }

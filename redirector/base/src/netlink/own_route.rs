@@ -9,7 +9,7 @@ use netlink_sys::protocols::NETLINK_ROUTE;
 
 use super::Error;
 use super::connection::{Connection, execute};
-use super::route::{destination, list_routes};
+use super::route::{destination, list_table, or_empty};
 use super::wire::{self, Message, Request};
 
 /// Adds a blackhole route for a prefix, with our protocol number. An existing one stays.
@@ -35,7 +35,11 @@ pub async fn drop_route(prefix: (IpAddr, u8), table: u8, protocol: u8) -> Result
 /// Returns the prefixes of a protocol's routes in a table.
 pub async fn owned_routes(table: u8, protocol: u8) -> Result<Vec<(IpAddr, u8)>, Error> {
     let mut connection = Connection::open(NETLINK_ROUTE, &[])?;
-    connection.query(list_routes(), |message| owned(message, table, protocol)).await
+    let mut routes = Vec::new();
+    for request in list_table(table) {
+        routes.extend(or_empty(connection.query(request, |message| owned(message, table, protocol)).await)?);
+    }
+    Ok(routes)
 }
 
 fn blackhole((address, length): (IpAddr, u8), table: u8, protocol: u8, scope: RouteScope) -> RouteMessage {

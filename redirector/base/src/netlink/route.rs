@@ -37,7 +37,7 @@ enum Route {
     Default(DefaultRoute),
 }
 
-/// Returns the routes of this network namespace.
+/// Returns the routes of this network namespace. This reads all routes, so the agent does not use it.
 pub async fn routes() -> Result<Routes, Error> {
     let mut connection = Connection::open(NETLINK_ROUTE, &[])?;
     let mut routes = Routes::default();
@@ -50,8 +50,31 @@ pub async fn routes() -> Result<Routes, Error> {
     Ok(routes)
 }
 
-pub(super) fn list_routes() -> Request {
+fn list_routes() -> Request {
     Request::dump("list routes", RouteNetlinkMessage::GetRoute(RouteMessage::default()))
+}
+
+/// Returns requests for the routes of one table. A host that speaks BGP may have a million others.
+///
+/// Each names its family, since the kernel's other families refuse the filter.
+pub(super) fn list_table(table: u8) -> [Request; 2] {
+    [AddressFamily::Inet, AddressFamily::Inet6].map(|address_family| {
+        let mut route = RouteMessage::default();
+        route.header = RouteHeader { address_family, table, ..RouteHeader::default() };
+        Request::filtered_dump("list routes", RouteNetlinkMessage::GetRoute(route))
+    })
+}
+
+/// Returns the reply to [`list_table`]. A table does not exist before its first route, and a kernel may lack IPv6.
+pub(super) fn or_empty<T>(reply: Result<Vec<T>, Error>) -> Result<Vec<T>, Error> {
+    match reply {
+        Err(Error::Rejected { source, .. })
+            if matches!(source.raw_os_error(), Some(libc::ENOENT | libc::EOPNOTSUPP)) =>
+        {
+            Ok(Vec::new())
+        }
+        other => other,
+    }
 }
 
 /// Returns the first address of a route's prefix. Default routes have none.

@@ -266,6 +266,24 @@ fn only_own_routes_are_added_and_deleted() {
 }
 
 #[test]
+fn kernel_sends_only_the_routes_of_one_table() {
+    with_veth(|_| async {
+        ip("link set lo up");
+        let count = |table| -> usize {
+            let messages = |request| route::or_empty(connection::query_blocking(request, |_| Some(()))).unwrap().len();
+            route::list_table(table).iter().map(messages).sum()
+        };
+        put_route((address("192.0.2.1"), 32), 201, 201).await.expect("the route is added");
+        for number in 1..=20 {
+            ip(&format!("route add 198.51.100.{number}/32 dev near"));
+            ip(&format!("route add 2001:db8::{number}/128 dev near"));
+        }
+        assert_eq!((count(201), count(202)), (1, 0));
+        assert!((1..20).contains(&count(libc::RT_TABLE_LOCAL)) && count(libc::RT_TABLE_MAIN) > 40);
+    });
+}
+
+#[test]
 fn received_and_dropped_packets_are_counted() {
     with_veth(|_| async {
         ip("link add here type veth peer name there");

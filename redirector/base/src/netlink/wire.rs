@@ -17,18 +17,25 @@ pub(super) struct Request {
     pub(super) what: &'static str,
     kind: u16,
     flags: u16,
+    /// Whether the kernel must apply the fields of a dump as a filter. It ignores them otherwise.
+    pub(super) is_filtered: bool,
     body: Vec<u8>,
 }
 
 impl Request {
     /// Creates a request about one entry.
     pub(super) fn new(what: &'static str, message: RouteNetlinkMessage) -> Self {
-        Self { what, kind: message.message_type(), flags: 0, body: encode(&message) }
+        Self { what, kind: message.message_type(), flags: 0, is_filtered: false, body: encode(&message) }
     }
 
     /// Creates a request for all entries.
     pub(super) fn dump(what: &'static str, message: RouteNetlinkMessage) -> Self {
         Self { flags: NLM_F_DUMP, ..Self::new(what, message) }
+    }
+
+    /// Creates a request for the entries that match the message.
+    pub(super) fn filtered_dump(what: &'static str, message: RouteNetlinkMessage) -> Self {
+        Self { is_filtered: true, ..Self::dump(what, message) }
     }
 
     /// Creates a request that adds an entry, or replaces it.
@@ -39,7 +46,8 @@ impl Request {
     /// Creates a request to a family of generic netlink.
     pub(super) fn generic(what: &'static str, family: u16, command: u8, attribute: &DefaultNla) -> Self {
         // struct genlmsghdr: the command, the version, padding.
-        Self { what, kind: family, flags: 0, body: [vec![command, 1, 0, 0], encode(attribute)].concat() }
+        let body = [vec![command, 1, 0, 0], encode(attribute)].concat();
+        Self { what, kind: family, flags: 0, is_filtered: false, body }
     }
 
     pub(super) fn encode(&self, sequence: u32) -> Vec<u8> {
