@@ -129,7 +129,7 @@ impl DataPlane {
             BpfLog::open(load::open(&directory, config, 0)?).context("cannot open the log of the BPF programs")?;
         let mut maps = Maps::open(&directory)?;
         let (present, on_backup) = diversions::read_present(&maps)?;
-        let all = netlink::interfaces().await?;
+        let all = routes::interfaces(config, &present).await?;
         let routed = RouteWatch::default().complete(config, &all, &present).await?;
         // A route may have changed since the configuration was committed. That must not stop this node.
         if !committed {
@@ -196,7 +196,7 @@ impl DataPlane {
     /// # Errors
     /// The configuration does not fit this host.
     pub(crate) async fn compile(&self, config: &Config, key: [u8; 16]) -> Result<DesiredTables, ApplyError> {
-        let interfaces = netlink::interfaces().await?;
+        let interfaces = routes::interfaces(config, &self.desired).await?;
         let Routed { config, routes, .. } = self.routes.complete(config, &interfaces, &self.desired).await?;
         let links = links(interfaces.clone());
         let is_same = |checked: &Checked| {
@@ -215,7 +215,7 @@ impl DataPlane {
     /// # Errors
     /// It does not fit.
     pub(crate) async fn check(&self, config: &Config, key: [u8; 16]) -> Result<(), ApplyError> {
-        let interfaces = netlink::interfaces().await?;
+        let interfaces = routes::interfaces(config, &self.desired).await?;
         let config = self.routes.complete(config, &interfaces, &self.desired).await?.config.into_owned();
         let (links, registry) = (links(interfaces), self.desired.registry.changes());
         let desired = compile(&config, key, &links, &self.desired)?;
@@ -229,7 +229,7 @@ impl DataPlane {
     /// # Errors
     /// The kernel cannot be asked.
     pub(crate) async fn unrouted_paths(&self, config: &Config) -> Result<Vec<RouteError>, netlink::Error> {
-        let interfaces = netlink::interfaces().await?;
+        let interfaces = routes::interfaces(config, &self.desired).await?;
         Ok(self.routes.complete(config, &interfaces, &self.desired).await?.errors)
     }
 
@@ -244,7 +244,7 @@ impl DataPlane {
     /// # Errors
     /// The kernel's list of interfaces cannot be read.
     pub(super) async fn changed_interfaces(&self, config: &Config) -> Result<Option<BTreeSet<Prefix>>, netlink::Error> {
-        let now = links(netlink::interfaces().await?);
+        let now = links(routes::interfaces(config, &self.desired).await?);
         let own = desired::own_addresses(config, &now);
         let known = self.desired.vips.iter().filter(|(_, vip)| vip.id == 0).map(|(address, _)| *address);
         // A new interface of the same name has another index, and no program.

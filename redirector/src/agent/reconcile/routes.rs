@@ -10,7 +10,7 @@ use redirector_base::netlink::{Destination, Interface};
 
 use crate::agent::change::outcome::ApplyError;
 use crate::config::Config;
-use crate::dataplane::desired::routes::{HostNetwork, Obstacle, RouteError, Routes};
+use crate::dataplane::desired::routes::{HostNetwork, Obstacle, RouteError, Routes, order_addresses};
 use crate::dataplane::desired::{CompileError, DesiredTables};
 
 /// Most routes that one check asks for. So a large site does not delay the agent's loop.
@@ -73,6 +73,16 @@ impl RouteWatch {
         let (config, errors) = network.complete(&routes, &before.registry);
         Ok(Routed { config, routes, errors })
     }
+}
+
+/// Returns this host's interfaces, with their addresses in the order of preference.
+///
+/// # Errors
+/// The kernel cannot be asked.
+pub(super) async fn interfaces(config: &Config, before: &DesiredTables) -> Result<Vec<Interface>, netlink::Error> {
+    let mut interfaces = netlink::interfaces().await?;
+    order_addresses(&mut interfaces, config, before);
+    Ok(interfaces)
 }
 
 /// Rejects a new path whose route cannot carry its packets. A path without any route is accepted, and `status` names it.

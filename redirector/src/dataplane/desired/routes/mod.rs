@@ -6,7 +6,10 @@
 //! | a `next_hop` | the interface that has the next hop's subnet |
 //! | a far end in a subnet of an `[[interface]]` | that interface, and its address in the subnet |
 //! | another far end | the kernel's route; if that is lost or unusable, what the path had before |
+//!
+//! A tunnel keeps its source while the host has that address, and the path keeps its interface and its far end.
 
+mod sources;
 #[cfg(test)]
 mod tests;
 
@@ -16,8 +19,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use redirector_base::netlink::{Destination, Interface, KernelRoute};
+use redirector_ebpf::tables::Path;
 use redirector_ebpf::tables::names::kind as named;
 use redirector_ebpf::tables::path::kind as carried;
+pub use sources::order_addresses;
 
 use super::ids::Registry;
 use super::probe_target::far_end;
@@ -117,13 +122,11 @@ impl<'a> HostNetwork<'a> {
         let (mut config, mut errors) = (Cow::Borrowed(self.config), Vec::new());
         for (pool_index, pool) in self.config.pools.iter().enumerate() {
             for (index, backend) in pool.backends.iter().enumerate() {
-                for (rank, path) in backend.paths.iter().enumerate().filter(|(_, path)| follows_host(path)) {
-                    let route = self.route(pool.mode, path, routes);
-                    match route.or_else(|obstacle| self.last_route(pool, backend, rank, registry).ok_or(obstacle)) {
-                        Ok(route) if self.is_default(path, &route) => {}
-                        Ok(route) => {
-                            let pool = Arc::make_mut(&mut config.to_mut().pools[pool_index]);
-                            pool.backends[index].paths[rank] = route.complete(path);
+                for (rank, path) in backend.paths.iter().enumerate() {
+                    match self.complete_path(pool, path, routes, || entry_in(registry, pool, backend, rank), registry) {
+                        Ok(None) => {}
+                        Ok(Some(complete)) => {
+                            Arc::make_mut(&mut config.to_mut().pools[pool_index]).backends[index].paths[rank] = complete;
                         }
                         Err(obstacle) => {
                             let (pool, backend) = (pool.name.clone(), backend.name.clone());
@@ -136,40 +139,83 @@ impl<'a> HostNetwork<'a> {
         (config, errors)
     }
 
+    /// Returns a complete path, or `None` if it needs nothing. `entry` returns what the maps have for it.
+    fn complete_path<'r>(
+        &self,
+        pool: &PoolConfig,
+        path: &PathConfig,
+        routes: &Routes,
+        entry: impl Fn() -> Option<&'r Path>,
+        registry: &Registry,
+    ) -> Result<Option<PathConfig>, Obstacle> {
+        let mut route = match follows_host(path) {
+            true => self
+                .route(pool.mode, path, routes)
+                .or_else(|obstacle| self.last_route(pool.mode, path, entry(), registry).ok_or(obstacle))?,
+            false => {
+                let Some(interface) = self.configured(path.interface_on(self.config)) else { return Ok(None) };
+                Route { interface, next_hop: path.next_hop(), source: self.source_in_subnet(path) }
+            }
+        };
+        if matches!(pool.mode, Mode::Ipip | Mode::Gue)
+            && path.source.is_none()
+            && let Some(kept) = entry().and_then(|entry| self.kept_source(path, route.interface, entry, registry))
+        {
+            let first = self.interface(route.interface).and_then(|interface| first_address(interface, kept));
+            route.source = Some(kept).filter(|_| first != Some(kept));
+        }
+        Ok((!self.is_default(path, &route)).then(|| route.complete(path)))
+    }
+
+    /// Returns the source that a tunnel has in the maps, if it can stay.
+    fn kept_source(&self, path: &PathConfig, interface: &str, entry: &Path, registry: &Registry) -> Option<IpAddr> {
+        let [source, remote] = [entry.local, entry.remote].map(|address| ip(&address, entry.outer_v6 != 0));
+        let (_, before) = registry.next_hop(entry.neighbour)?;
+        let is_same = entry.is_tunnel() && remote == path.remote && before == interface && entry.vlan == path.vlan;
+        let exists = self.interfaces.iter().any(|interface| has_address(interface, source));
+        (is_same && exists && entry.source_bits == 0 && !self.is_vip(source)).then_some(source)
+    }
+
+    /// Returns this host's address in the subnet of a path's next hop, unless that is the default.
+    fn source_in_subnet(&self, path: &PathConfig) -> Option<IpAddr> {
+        let source = self.subnet(path).filter(|_| path.vlan == 0)?.source?;
+        (source.is_ipv6() == path.remote.is_ipv6()).then_some(source)
+    }
+
+    /// Returns the member's address, if an interface has it and it can be the source of a path.
+    fn member_source(&self, interface: &Interface, path: &PathConfig) -> Option<IpAddr> {
+        let own = self.config.members.iter().find(|member| member.id == self.config.node.id)?.address;
+        (own.is_ipv6() == path.remote.is_ipv6() && has_address(interface, own)).then_some(own)
+    }
+
     fn route(&self, mode: Mode, path: &PathConfig, routes: &Routes) -> Result<Route<'a>, Obstacle> {
         let subnet = self.subnet(path);
         if let Some(next_hop) = path.next_hop {
             let interface = subnet.map_or(self.config.first_interface(), |subnet| subnet.interface);
-            return Ok(Route { interface, next_hop, source: None });
+            return Ok(Route { interface, next_hop, source: self.source_in_subnet(path) });
         }
         if let Some(&Subnet { interface, source, .. }) = subnet {
             return Ok(Route { interface, next_hop: path.remote, source });
         }
         let route = routes.get(&self.destination(path)).copied().flatten().ok_or(Obstacle::NoRoute)?;
         let interface = self.interfaces.iter().find(|interface| interface.index == route.interface);
-        let interface = interface.ok_or(Obstacle::NoRoute)?.name.as_str();
+        let interface = interface.ok_or(Obstacle::NoRoute)?;
+        let (member, interface) = (self.member_source(interface, path), interface.name.as_str());
         match route.gateway {
             _ if self.configured(interface).is_none() => Err(Obstacle::OtherInterface(interface.to_owned())),
             Some(router) if mode == Mode::L2 => Err(Obstacle::Router(router)),
             gateway => {
-                let source = route.source.filter(|source| !is_link_local(*source) && !self.is_vip(*source));
+                let source = member.or(route.source).filter(|source| !is_link_local(*source) && !self.is_vip(*source));
                 Ok(Route { interface, next_hop: gateway.unwrap_or(path.remote), source })
             }
         }
     }
 
     /// Returns the route that a path has in the maps, if it still has the same far end. The maps outlive the agent.
-    fn last_route(
-        &self,
-        pool: &PoolConfig,
-        backend: &BackendConfig,
-        rank: usize,
-        registry: &Registry,
-    ) -> Option<Route<'a>> {
-        let id = registry.id(named::PATH, &format!("{}/{}/{}", pool.name, backend.name, rank + 1))?;
-        let (path, entry) = (&backend.paths[rank], registry.paths.get(&(id as u16))?);
+    fn last_route(&self, mode: Mode, path: &PathConfig, entry: Option<&Path>, registry: &Registry) -> Option<Route<'a>> {
+        let entry = entry?;
         let (next_hop, interface) = registry.next_hop(entry.neighbour)?;
-        let end = if pool.mode == Mode::L2 { next_hop } else { far_end(entry, next_hop) };
+        let end = if mode == Mode::L2 { next_hop } else { far_end(entry, next_hop) };
         let is_same = end == path.remote && path.interface.as_ref().is_none_or(|name| name == interface);
         let is_tunnel = [carried::IPIP, carried::GUE].contains(&entry.kind);
         let source = is_tunnel.then(|| ip(&entry.local, entry.outer_v6 != 0));
@@ -215,6 +261,16 @@ impl Route<'_> {
             ..path.clone()
         }
     }
+}
+
+/// Returns a backend's path of this rank, as the maps have it.
+fn entry_in<'r>(registry: &'r Registry, pool: &PoolConfig, backend: &BackendConfig, rank: usize) -> Option<&'r Path> {
+    let id = registry.id(named::PATH, &format!("{}/{}/{}", pool.name, backend.name, rank + 1))?;
+    registry.paths.get(&(id as u16))
+}
+
+fn has_address(interface: &Interface, address: IpAddr) -> bool {
+    interface.addresses.iter().any(|(own, _)| *own == address)
 }
 
 /// Returns whether this host's subnets and routes can tell anything about a path. Every segment has the link-local subnet.

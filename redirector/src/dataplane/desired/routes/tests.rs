@@ -1,6 +1,6 @@
 use super::*;
 use crate::config;
-use crate::dataplane::desired::{HostInterface, Links, compile};
+use crate::dataplane::desired::{DesiredTables, HostInterface, compile};
 
 const FAR: &str = "address = \"203.0.113.5\"";
 
@@ -79,15 +79,50 @@ fn new_path_without_a_usable_route_is_named() {
     }
 }
 
-#[test]
-fn path_keeps_its_last_route_while_it_has_the_same_far_end() {
+fn tables(config: &Config, interfaces: Vec<Interface>) -> DesiredTables {
     let link = |Interface { name, index, mac, addresses, .. }| {
         let addresses = addresses.into_iter().map(|(address, _)| address).collect();
         (name, HostInterface { index, mac, mtu: 1500, addresses, is_reachable: true })
     };
-    let links: Links = interfaces().into_iter().map(link).collect();
+    compile(config, [0; 16], &interfaces.into_iter().map(link).collect(), Registry::default()).unwrap()
+}
+
+#[test]
+fn tunnel_keeps_its_source_while_the_host_has_it() {
+    // The kernel lists the new address first, and its route chooses it.
+    let source = |config: &Config, addresses: &[(&str, u8)], before: &DesiredTables| {
+        let mut interfaces = interfaces();
+        interfaces[0].addresses = addresses.iter().map(|(text, length)| (address(text), *length)).collect();
+        let route = via(1, "10.0.0.254").map(|route| KernelRoute { source: Some(address(addresses[0].0)), ..route });
+        order_addresses(&mut interfaces, config, before);
+        let network = HostNetwork::new(config, &interfaces);
+        let routes = network.destinations().into_iter().map(|destination| (destination, route)).collect();
+        let tables = tables(&network.complete(&routes, &before.registry).0, interfaces.clone());
+        (ip(&tables.paths.values().next().unwrap().local, false).to_string(), tables)
+    };
+    let (old, new) = (("10.0.0.1", 24), ("10.0.0.9", 28));
+    let by_hand = format!("{FAR}, path = [{{ interface = \"eth0\", next_hop = \"10.0.0.7\" }}]");
+    for backend in ["address = \"10.0.0.7\"", FAR, &by_hand] {
+        let config = site("gue", backend);
+        let (_, running) = source(&config, &[old], &DesiredTables::default());
+        let restarted = DesiredTables { registry: running.registry.clone(), ..DesiredTables::default() };
+        for before in [running, restarted] {
+            assert_eq!(source(&config, &[new, old], &before).0, old.0, "{backend}");
+            assert_eq!(source(&config, &[new], &before).0, new.0, "{backend}");
+        }
+    }
+    let text = format!(
+        "interface = [{{ name = \"eth0\" }}]\nmember = [{{ id = 1, address = \"10.0.0.1\" }}]\n\
+         [[pool]]\nname = \"p\"\nmode = \"gue\"\nbackend = [{{ name = \"b\", {FAR} }}]\n"
+    );
+    let member = config::parse("test", &text).unwrap();
+    assert_eq!(source(&member, &[new, old], &DesiredTables::default()).0, old.0, "the member's address");
+}
+
+#[test]
+fn path_keeps_its_last_route_while_it_has_the_same_far_end() {
     let (first, _) = complete(&site("gue", FAR), via(2, "10.1.0.254"), &Registry::default());
-    let registry = compile(&first, [0; 16], &links, Registry::default()).unwrap().registry;
+    let registry = tables(&first, interfaces()).registry;
     for lost in [None, via(3, "10.2.0.254")] {
         assert_eq!(complete(&site("gue", FAR), lost, &registry), (first.clone(), Vec::new()));
     }
