@@ -7,7 +7,7 @@ use etherparse::{ArpHardwareId, ArpOperation, ArpPacket, EtherType, Ethernet2Hea
 use redirector::dataplane::maps::address::mac_word;
 use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
-use redirector_ebpf::tables::path::RESOLVED;
+use redirector_ebpf::tables::path::{PERMANENT, RESOLVED};
 use suite::node::{self, mac, mac_of, send};
 use suite::packet::{Layer, Mac, Packet, raw};
 
@@ -71,6 +71,16 @@ fn mac_address_is_learnt_per_interface() {
             assert_eq!(send(&tables, &frame).verdict.reason, reason);
             assert_eq!(known(&tables, hop), expected, "{hop} on interface {interface}");
         }
+    }
+}
+
+#[test]
+fn reply_does_not_replace_a_permanent_entry() {
+    for hop in [IpAddr::from(HOP4), IpAddr::from(HOP6)] {
+        let tables = node_with_two_paths(hop);
+        tables.neighbours.borrow_mut().values_mut().for_each(|word| *word |= PERMANENT);
+        send(&tables, &reply_of(hop, 0).0);
+        assert_eq!(known(&tables, hop), [mac_word(mac_of(hop)) | PERMANENT; 2], "{hop}");
     }
 }
 

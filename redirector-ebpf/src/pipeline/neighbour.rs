@@ -16,7 +16,7 @@ use crate::packet::headers::icmpv6::ADVERTISEMENT;
 use crate::packet::headers::{Ethernet, Mac, ethertype};
 use crate::packet::{Address, Frame, Packet, protocol};
 use crate::reason::Reason;
-use crate::tables::path::RESOLVED;
+use crate::tables::path::{PERMANENT, RESOLVED};
 use crate::tables::{NeighbourKey, Tables, XdpInterface};
 
 /// Handles ARP and neighbour discovery in frames that are not for VIPs: broadcasts, multicasts, ARP, and neighbour
@@ -95,7 +95,9 @@ pub fn advertisement<F: Frame, T: Tables>(frame: &F, tables: &T, interface: &Xdp
 
 #[inline(always)]
 fn set_neighbour_mac<T: Tables>(tables: &T, interface: &XdpInterface, address: Address, mac: Mac) {
-    if let Some(id) = tables.neighbour_id(&NeighbourKey { address, ifindex: interface.ifindex, pad: 0 }) {
+    if let Some(id) = tables.neighbour_id(&NeighbourKey { address, ifindex: interface.ifindex, pad: 0 })
+        && tables.neighbour(id) & PERMANENT == 0
+    {
         tables.set_neighbour_mac(id, mac.word() | RESOLVED);
     }
 }

@@ -7,6 +7,9 @@ use crate::packet::Address;
 /// Set in a neighbour's word if its MAC address is known.
 pub const RESOLVED: u64 = 1 << 48;
 
+/// Set in a neighbour's word if the operator has set its MAC address. XDP does not learn another one then.
+pub const PERMANENT: u64 = 1 << 49;
+
 /// An interface with the XDP program attached.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

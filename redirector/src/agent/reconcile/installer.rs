@@ -355,6 +355,8 @@ impl DataPlane {
 
     /// Handles a deleted entry of the neighbour table.
     pub(crate) fn neighbour_gone(&mut self, index: u32, address: IpAddr) {
+        // The kernel has not resolved this next hop so far.
+        self.may_lack_next_hops |= next_hops::is_permanent(&self.maps, &self.desired, index, address);
         self.neighbours.observe(index, address, None, Time::now());
     }
 

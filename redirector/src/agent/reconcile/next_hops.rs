@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use redirector_base::clock::Time;
 use redirector_base::netlink;
-use redirector_base::netlink::{Kept, Neighbour};
+use redirector_base::netlink::{Kept, Neighbour, NeighbourState};
 use redirector_ebpf::tables::names::kind;
+use redirector_ebpf::tables::path::PERMANENT;
 use tokio::sync::Mutex;
 
 use crate::config::Config;
@@ -158,6 +159,12 @@ pub(crate) fn judged(config: &Config, desired: &DesiredTables) -> Vec<Hop> {
     desired.neighbours.values().map(hop).collect()
 }
 
+/// Returns whether the maps have the operator's MAC address for a next hop.
+pub(super) fn is_permanent(maps: &Maps, desired: &DesiredTables, index: u32, address: IpAddr) -> bool {
+    let mut hops = desired.neighbours.iter().filter(|(_, hop)| hop.interface == index && hop.address == address);
+    hops.any(|(id, _)| maps.neighbours.get(id, 0).is_ok_and(|word| word & PERMANENT != 0))
+}
+
 /// Copies the MAC address of one neighbour entry to the maps.
 pub(super) fn take_over(maps: &mut Maps, desired: &DesiredTables, neighbour: &Neighbour) {
     let fits = |hop: &NextHop| hop.interface == neighbour.index && hop.address == neighbour.address;
@@ -169,11 +176,14 @@ pub(super) fn take_over(maps: &mut Maps, desired: &DesiredTables, neighbour: &Ne
 /// keeps its last address, since path monitors decide whether a path is alive.
 fn take_over_all(maps: &mut Maps, hops: &BTreeMap<u32, &NextHop>, neighbours: &[Neighbour]) {
     let usable = neighbours.iter().filter(|neighbour| neighbour.state.is_usable());
-    let macs: HashMap<(u32, IpAddr), [u8; 6]> =
-        usable.filter_map(|neighbour| Some(((neighbour.index, neighbour.address), neighbour.mac?))).collect();
+    let word = |neighbour: &Neighbour| {
+        let flag = if neighbour.state == NeighbourState::Permanent { PERMANENT } else { 0 };
+        Some(((neighbour.index, neighbour.address), mac_word(neighbour.mac?) | flag))
+    };
+    let words: HashMap<(u32, IpAddr), u64> = usable.filter_map(word).collect();
     for (&id, hop) in hops {
-        let Some(mac) = macs.get(&(hop.interface, hop.address)) else { continue };
-        if let Err(error) = install::set_neighbour(maps, id, mac_word(*mac), hop.peer) {
+        let Some(word) = words.get(&(hop.interface, hop.address)) else { continue };
+        if let Err(error) = install::set_neighbour(maps, id, *word, hop.peer) {
             let error = anyhow::Error::new(error);
             tracing::error!("cannot write the MAC address of {}: {error:#}", hop.address);
         }

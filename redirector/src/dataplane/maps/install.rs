@@ -16,7 +16,7 @@ use redirector_ebpf::abi::{CLIENT_PREFIXES, INTERFACES_MAX};
 use redirector_ebpf::tables::liveness::link;
 use redirector_ebpf::tables::names::{NameKey, kind};
 use redirector_ebpf::tables::nat::NAT_PORTS;
-use redirector_ebpf::tables::path::{DELIVER_BIT, FINAL_BIT, RESOLVED, alive};
+use redirector_ebpf::tables::path::{DELIVER_BIT, FINAL_BIT, PERMANENT, RESOLVED, alive};
 use redirector_ebpf::tables::{Backend, ForwardedBy, LocalNode, Path, Pool};
 
 use super::address::address;
@@ -388,17 +388,17 @@ fn release_id(maps: &mut Maps, registry: &mut Registry, kind: u32, id: u32) -> R
 }
 
 /// Writes a next hop's MAC address. If the next hop is another node, also writes the source addresses that identify its
-/// forwarded packets.
+/// forwarded packets. `word` is the address, with [`PERMANENT`] if the operator has set it.
 ///
 /// # Errors
 /// [`MapsError::Use`].
-pub fn set_neighbour(maps: &mut Maps, id: u32, mac: u64, peer: Option<NodeId>) -> Result<(), MapsError> {
+pub fn set_neighbour(maps: &mut Maps, id: u32, word: u64, peer: Option<NodeId>) -> Result<(), MapsError> {
     let before = maps.neighbours.get(&id, 0).map_err(read("NEIGHBOURS"))?;
-    if before != mac | RESOLVED {
-        maps.neighbours.set(id, mac | RESOLVED, 0).map_err(written("NEIGHBOURS"))?;
+    if before != word | RESOLVED {
+        maps.neighbours.set(id, word | RESOLVED, 0).map_err(written("NEIGHBOURS"))?;
     }
     let Some(node) = peer else { return Ok(()) };
-    let old = before & !RESOLVED;
+    let (old, mac) = (before & !(RESOLVED | PERMANENT), word & !PERMANENT);
     if old != 0 && old != mac {
         for stale in [old, old ^ FINAL_BIT, old ^ DELIVER_BIT] {
             maps.peer_macs.remove(&stale).or_else(ignore_missing).map_err(written("PEER_MACS"))?;
