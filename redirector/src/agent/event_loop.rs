@@ -231,7 +231,7 @@ async fn handle_netlink_event(node: &mut Agent, event: Event) {
             node.parts.mark(Part::Interfaces);
             node.parts.mark(Part::NextHops);
         }
-        other => tracing::debug!(?other, "event ignored"),
+        Event::LinkGone { index } => node.interface_gone(index),
     }
 }
 

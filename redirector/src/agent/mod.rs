@@ -238,6 +238,14 @@ impl Agent {
         }
     }
 
+    /// Handles the removal of an interface. Without its program, this node takes no VIPs.
+    fn interface_gone(&mut self, index: u32) {
+        if let Some(interface) = self.data_plane.interface_gone(index) {
+            self.cluster.liveness.carrier(interface, false);
+            self.parts.mark(Part::Vips);
+        }
+    }
+
     /// Reads the state of all interfaces from the kernel.
     async fn read_interfaces(&mut self) {
         match netlink::interfaces().await {

@@ -261,6 +261,11 @@ impl Agent {
         let hops = next_hops::added(&self.data_plane.desired.neighbours, &desired.neighbours);
         let refreshed = next_hops::keep(hops.iter()).await;
         self.put_in_force(self.config.in_force.clone(), desired, self.config.saved.clone(), refreshed).await?;
+        if self.data_plane.attach_new_interfaces(&self.events.event_log).await? {
+            // Their carriers were reported before the tables had their indices.
+            self.read_interfaces().await;
+        }
+        self.parts.mark(Part::Vips);
         Ok(true)
     }
 

@@ -19,7 +19,7 @@ use redirector_ebpf::tables::AliveNodes;
 use redirector_ebpf::tables::names::kind;
 
 use super::audit::AuditLoop;
-use super::reattach::Programs;
+use super::reattach::{Attachments, Programs};
 use super::routes::{RouteWatch, Routed};
 use super::{next_hops, routes, tables};
 use crate::agent::backends::{diversions, one_active};
@@ -58,6 +58,7 @@ pub(crate) struct DataPlane {
     may_lack_next_hops: bool,
     routes: RouteWatch,
     programs: Programs,
+    attachments: Attachments,
     pub(crate) log: BpfLog,
     audit: AuditLoop,
     flow_scanner: Option<FlowScanner>,
@@ -181,6 +182,7 @@ impl DataPlane {
             may_lack_next_hops: false,
             routes: RouteWatch::default(),
             programs: Programs::default(),
+            attachments: Attachments::new(mode, wanted.iter().map(|(interface, _)| *interface)),
             log,
             audit: AuditLoop::default(),
             flow_scanner: None,
@@ -244,15 +246,14 @@ impl DataPlane {
     /// # Errors
     /// The kernel's list of interfaces cannot be read.
     pub(super) async fn changed_interfaces(&self, config: &Config) -> Result<Option<BTreeSet<Prefix>>, netlink::Error> {
-        let now = links(routes::interfaces(config, &self.desired).await?);
+        let all = routes::interfaces(config, &self.desired).await?;
+        let has_new = all.iter().any(|interface| self.attachments.is_new(interface));
+        let now = links(all);
         let own = desired::own_addresses(config, &now);
         let known = self.desired.vips.iter().filter(|(_, vip)| vip.id == 0).map(|(address, _)| *address);
-        // A new interface of the same name has another index, and no program.
-        let has_changed = |(name, known): (&String, &HostInterface)| {
-            now.get(name).is_some_and(|link| link.index == known.index && link != known)
-        };
+        let has_changed = |(name, known): (&String, &HostInterface)| now.get(name).is_some_and(|link| link != known);
         let is_same = known.eq(own.iter().copied()) && !self.desired.host_interfaces.iter().any(has_changed);
-        Ok((!is_same || self.routes.has_changed).then_some(own))
+        Ok((!is_same || has_new || self.routes.has_changed).then_some(own))
     }
 
     /// Replaces the desired tables, and writes them to the maps. `refreshed_by_agent` are the new next hops that the
@@ -373,6 +374,17 @@ impl DataPlane {
         Some(interface as u8)
     }
 
+    /// Records that an interface is gone. Returns its place in the desired tables.
+    pub(crate) fn interface_gone(&mut self, index: u32) -> Option<u8> {
+        self.attachments.forget(index);
+        self.interface(index).map(|interface| interface as u8)
+    }
+
+    /// Attaches the programs of interfaces that were created again. Returns whether there were any.
+    pub(super) async fn attach_new_interfaces(&mut self, event_log: &EventLog) -> Result<bool, netlink::Error> {
+        Ok(self.attachments.attach_new(&self.directory, &netlink::interfaces().await?, event_log))
+    }
+
     /// Checks whether changed interfaces still run their programs, and attaches the programs again where they do not.
     /// `frames` are the received frames by ifindex.
     pub(crate) async fn check_programs(&mut self, frames: &BTreeMap<u32, u64>, event_log: &EventLog) {
@@ -390,7 +402,7 @@ impl DataPlane {
         let lost = self.programs.observe(frames, |index| attach::run_count(&self.directory, find(index)?));
         for interface in lost.into_iter().filter_map(find) {
             let name = &interface.name;
-            match attach::reattach(&self.directory, interface) {
+            match attach::reattach(&self.directory, interface, self.attachments.mode) {
                 Ok(()) => {
                     let what = format!("{name}: the driver no longer ran the XDP program, attached it again");
                     tracing::warn!("{what}");

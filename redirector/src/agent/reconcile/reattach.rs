@@ -9,11 +9,19 @@
 //!                                                 ▲       └─(it does not)──────► attach again ─► Paused
 //!                                                 └──────────────────(a minute later)──────────────┘
 //! ```
+//!
+//! An interface that was deleted and created again has no program. [`Attachments`] gives it the one that it had.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
+use std::path::Path;
 
 use aya::sys::{Stats, enable_stats};
+use redirector_base::bpf::link::Mode;
+use redirector_base::event_log::{EventLog, Kind};
+use redirector_base::netlink::Interface;
+
+use crate::dataplane::program::attach;
 
 /// Frames without a run of the program after which it counts as lost.
 const FRAMES_MIN: u64 = 8;
@@ -118,6 +126,47 @@ impl Programs {
             // Without counts, every program would look lost.
             self.checks.clear();
         }
+    }
+}
+
+/// Where the programs are attached.
+#[derive(Debug)]
+pub(super) struct Attachments {
+    pub(super) mode: Mode,
+    /// The index of each configured interface when it got its program. `None`: it was deleted since.
+    indices: BTreeMap<String, Option<u32>>,
+}
+
+impl Attachments {
+    pub(super) fn new<'a>(mode: Mode, interfaces: impl Iterator<Item = &'a Interface>) -> Self {
+        Self { mode, indices: interfaces.map(|interface| (interface.name.clone(), Some(interface.index))).collect() }
+    }
+
+    /// Records that an interface is gone. It may return with the same index, from another network namespace.
+    pub(super) fn forget(&mut self, index: u32) {
+        self.indices.values_mut().filter(|known| **known == Some(index)).for_each(|known| *known = None);
+    }
+
+    /// Returns whether an interface has a configured name, and has not got its program.
+    pub(super) fn is_new(&self, interface: &Interface) -> bool {
+        self.indices.get(&interface.name).is_some_and(|known| *known != Some(interface.index))
+    }
+
+    /// Attaches the programs of new interfaces. Returns whether there were any. After an error, the next call tries again.
+    pub(super) fn attach_new(&mut self, directory: &Path, all: &[Interface], event_log: &EventLog) -> bool {
+        let new: Vec<&Interface> = all.iter().filter(|interface| self.is_new(interface)).collect();
+        for interface in &new {
+            let name = &interface.name;
+            if let Err(error) = attach::reattach(directory, interface, self.mode) {
+                tracing::error!("{name} was created again and has no XDP program, will retry: {error}");
+                continue;
+            }
+            self.indices.insert(name.clone(), Some(interface.index));
+            let what = format!("{name} was created again: attached its XDP program");
+            tracing::warn!("{what}");
+            event_log.note(Kind::Repair, None, what);
+        }
+        !new.is_empty()
     }
 }
 

@@ -177,10 +177,14 @@ fn interfaces(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError>
                 doing: "written",
                 source: std::io::Error::last_os_error(),
             })?;
-            maps.port_numbers.insert(interface.ifindex, number, 0).map_err(written("IFINDEX_TO_ID"))?;
         }
     }
-    Ok(())
+    let used = desired.interfaces.iter().zip(0..).filter(|(interface, _)| interface.ifindex != 0);
+    let numbers: Table<u32, u32> = used.map(|(interface, number)| (interface.ifindex, number)).collect();
+    // An interface that was created again has another index, and the map may have no room for both.
+    let old: Vec<u32> = maps.port_numbers.keys().flatten().filter(|index| !numbers.contains_key(index)).collect();
+    old.iter().try_for_each(|index| maps.port_numbers.remove(index)).map_err(written("IFINDEX_TO_ID"))?;
+    update(&mut maps.port_numbers, &numbers, "IFINDEX_TO_ID")
 }
 
 /// Writes the VIPs and services, with their diversions.

@@ -246,15 +246,15 @@ impl Claim {
         }
         for claimed in &mut self.interfaces {
             claimed.is_provisional = false;
-            if let Err(error) = offloads::remember(directory, claimed.index, claimed.offloads) {
-                tracing::warn!(
-                    interface = claimed.name,
-                    %error,
-                    "cannot save offloads: `unload` will not switch them on again"
-                );
-            }
+            remember_offloads(directory, &claimed.name, claimed.index, claimed.offloads);
         }
         Ok(())
+    }
+}
+
+fn remember_offloads(directory: &Path, interface: &str, index: u32, offloads: Bits) {
+    if let Err(error) = offloads::remember(directory, index, offloads) {
+        tracing::warn!(interface, %error, "cannot save offloads: `unload` will not switch them on again");
     }
 }
 
@@ -306,21 +306,23 @@ fn program(link: &Link) -> Option<ProgramInfo> {
     loaded_programs().filter_map(Result::ok).find(|program| program.id() == id)
 }
 
-/// Detaches an interface's program and attaches it again. Needed if the driver lost it, for example by a reset.
+/// Detaches an interface's program and attaches it again. Needed if the driver lost it, for example by a reset, or if
+/// the interface was created again.
 ///
 /// # Errors
 /// [`LoadError`]: the call can be repeated.
-pub fn reattach(directory: &Path, interface: &netlink::Interface) -> Result<(), LoadError> {
+pub fn reattach(directory: &Path, interface: &netlink::Interface, mode: Mode) -> Result<(), LoadError> {
     let pin = link_pin(directory, &interface.name);
     let error = |reason| LoadError::Link { path: pin.clone(), reason };
     let old = Link::open(&pin).map_err(error)?;
     let program = program(&old).ok_or_else(|| error(io::ErrorKind::NotFound.into()))?;
     let program = program.fd().map_err(|source| LoadError::Program { program: "redirector", source })?;
-    let mode = mode_of(interface).unwrap_or(Mode::Native);
     old.detach().map_err(error)?;
+    let before = offloads::active(&interface.name);
     // The old link's pin keeps the program loaded until the new link exists.
     let new = Link::attach(program.as_fd(), interface.index, mode)
         .map_err(|reason| AttachFailure { interface: &interface.name, reason }.explain(mode, None))?;
+    remember_offloads(directory, &interface.name, interface.index, before & !offloads::active(&interface.name));
     let next = directory.join("next-link");
     new.pin(&next).and_then(|()| fs::rename(&next, &pin)).map_err(error)
 }
