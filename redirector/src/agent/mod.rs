@@ -235,6 +235,10 @@ impl Agent {
     fn interface_changed(&mut self, index: u32, carrier: bool) {
         if let Some(interface) = self.data_plane.interface_changed(index) {
             self.cluster.liveness.carrier(interface, carrier);
+            // A new MAC address is announced when the carrier is back.
+            if carrier && self.host.links.as_ref().is_some_and(|links| !links.without_carrier.is_empty()) {
+                self.parts.mark(Part::Vips);
+            }
         }
     }
 

@@ -35,6 +35,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use advertise::own_addresses::OwnAddresses;
 use advertise::route;
 use anyhow::{Context as _, Result};
 use crossbeam::channel::{Receiver, unbounded};
@@ -48,6 +49,7 @@ pub use thread::{Handle, HolderChange, VipSettings, held};
 use crate::cluster::peers::{ClusterLiveness, Eligibility};
 use crate::cluster::state::ClusterState;
 use crate::config::{Config, Prefix, XdpMode};
+use crate::dataplane::desired;
 
 /// Circuit breaker for the kernel's routing table. It is checked every few seconds, and when the alive nodes change.
 const ROUTING: Policy = Policy {
@@ -68,6 +70,7 @@ pub struct Vips {
     announces: bool,
     local_checks: LocalChecks,
     floating: Vec<LocalGroup>,
+    own_addresses: OwnAddresses,
 }
 
 impl Vips {
@@ -94,6 +97,7 @@ impl Vips {
             announces: true,
             local_checks,
             floating,
+            own_addresses: OwnAddresses::default(),
         })
     }
 
@@ -133,6 +137,14 @@ impl Vips {
         self.handle.change(settings, FloatingSettings { groups: self.floating.clone(), moves });
         self.routed = route::announced(config);
         self.update_routes().await;
+    }
+
+    /// Announces this host's addresses and its VIPs again if an interface has another MAC address, or was created again.
+    /// The maps must have `interfaces`.
+    pub fn follow_interfaces(&mut self, interfaces: &desired::Links, links: &Links) {
+        if self.own_addresses.update(interfaces, &links.without_carrier) {
+            self.handle.reopen_interfaces();
+        }
     }
 
     /// Stops and withdraws the routes. The node keeps its VIPs, because XDP still answers for them.

@@ -82,6 +82,7 @@ pub struct HolderChange {
 enum Input {
     View(ClusterLiveness),
     Settings(VipSettings, FloatingSettings),
+    ReopenInterfaces,
 }
 
 /// Handle to the thread. When the last clone is dropped, the thread ends. The node keeps its VIPs, because XDP still
@@ -106,6 +107,11 @@ impl Handle {
     /// Changes plan, interfaces and floating VIPs. Returns at once.
     pub(super) fn change(&self, settings: VipSettings, floating: FloatingSettings) {
         self.inner.send(Input::Settings(settings, floating));
+    }
+
+    /// Takes over new indices and MAC addresses of the interfaces, and announces the held VIPs. Returns at once.
+    pub(super) fn reopen_interfaces(&self) {
+        self.inner.send(Input::ReopenInterfaces);
     }
 }
 
@@ -224,6 +230,10 @@ impl VipThread {
                         self.follow_view(now);
                     }
                     Ok(Input::Settings(settings, floating)) => self.change(settings, floating, now),
+                    Ok(Input::ReopenInterfaces) => {
+                        self.open_segments();
+                        self.hold_again().into_iter().for_each(|vip| self.announcements.start(vip, now));
+                    }
                     Err(TryRecvError::Empty) => break,
                     Err(TryRecvError::Disconnected) => return,
                 }
@@ -266,10 +276,15 @@ impl VipThread {
         let actions = self.machine.handle_plan(&self.settings.plan, now);
         self.act(actions);
         // A VIP may have moved to another interface, or from the plan to a floating group.
+        self.hold_again();
+    }
+
+    /// Writes the interfaces of all held VIPs to the maps, and returns these VIPs.
+    fn hold_again(&mut self) -> Vec<IpAddr> {
         let planned = self.machine.states().filter(|(_, state)| state.holds()).map(|(vip, _)| vip);
-        for vip in planned.chain(self.floating.held().iter().copied()).collect::<Vec<_>>() {
-            self.apply("hold", vip, Self::hold);
-        }
+        let held: Vec<IpAddr> = planned.chain(self.floating.held().iter().copied()).collect();
+        held.iter().for_each(|vip| self.apply("hold", *vip, Self::hold));
+        held
     }
 
     fn act(&mut self, actions: Vec<VipAction>) {

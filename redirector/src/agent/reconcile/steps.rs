@@ -131,6 +131,9 @@ impl Node for Agent {
         if let Some(vips) = &mut self.vips {
             let committed = self.cluster.followed().map(|state| &**state);
             vips.configure(&self.config.in_force, committed, self.host.links.as_ref()).await;
+            if let Some(links) = &self.host.links {
+                vips.follow_interfaces(&self.data_plane.desired.host_interfaces, links);
+            }
         }
     }
 
