@@ -189,6 +189,8 @@ pub struct Links {
     pub is_attached: bool,
     /// Names of the interfaces without a carrier.
     pub without_carrier: Vec<String>,
+    /// Why an interface is not usable, if it has become a port of a bridge or of a bond.
+    pub port_problem: Option<String>,
     /// The subnets of the interfaces, each with its interface's name.
     pub subnets: Vec<(String, Prefix)>,
 }
@@ -202,7 +204,8 @@ pub async fn links(config: &Config) -> Option<Links> {
             return None;
         }
     };
-    let mut links = Links { is_attached: true, ..Links::default() };
+    let port_problem = desired::host_addresses::check_ports(config, &all).err().map(|error| error.to_string());
+    let mut links = Links { is_attached: true, port_problem, ..Links::default() };
     for interface in &config.interfaces {
         let found = all.iter().find(|found| found.name == interface.name);
         let fits = |mode| match interface.mode {

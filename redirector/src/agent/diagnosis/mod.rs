@@ -88,8 +88,8 @@ impl Agent {
             let cause = format!("there is no carrier on {}", names.join(", "));
             problems.push(self.own_problem(ProblemKind::InterfaceDown, cause, &format!("ip link show {first}")));
         }
-        if !self.host.is_attached {
-            let cause = "XDP is not attached to all of its interfaces";
+        let unattached = (!self.host.is_attached).then_some("XDP is not attached to all of its interfaces");
+        if let Some(cause) = self.host.links.as_ref().and_then(|links| links.port_problem.as_deref()).or(unattached) {
             problems.push(self.own_problem(ProblemKind::DataPlaneMissing, cause, "redirector doctor"));
         }
         let sessions = self.cluster.liveness.sessions();

@@ -131,6 +131,7 @@ impl DataPlane {
         let mut maps = Maps::open(&directory)?;
         let (present, on_backup) = diversions::read_present(&maps)?;
         let all = routes::interfaces(config, &present).await?;
+        host_addresses::check_ports(config, &all)?;
         let routed = RouteWatch::default().complete(config, &all, &present).await?;
         // A route may have changed since the configuration was committed. That must not stop this node.
         if !committed {

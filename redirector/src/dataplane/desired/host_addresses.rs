@@ -40,6 +40,23 @@ pub(crate) fn check_member(config: &Config, interfaces: &[Interface]) -> Result<
     }
 }
 
+/// Rejects an interface that is a port of a bridge or of a bond. The host's addresses and next hops are on that device, so
+/// checks would get no answers.
+///
+/// # Errors
+/// [`CompileError::Port`].
+pub(crate) fn check_ports(config: &Config, interfaces: &[Interface]) -> Result<(), CompileError> {
+    for port in interfaces.iter().filter(|found| config.interfaces.iter().any(|it| it.name == found.name)) {
+        if let Some(above) = interfaces.iter().find(|above| port.controller == Some(above.index))
+            && let Some(kind @ ("bridge" | "bond" | "team")) = above.kind.as_deref()
+        {
+            let (interface, controller) = (port.name.clone(), above.name.clone());
+            return Err(CompileError::Port { interface, kind: kind.to_owned(), controller });
+        }
+    }
+    Ok(())
+}
+
 /// Rejects VIPs that are addresses of this host, since XDP would then take all packets to them: heartbeats, those of
 /// the agent, and SSH.
 fn check_own(config: &Config, interfaces: &[Interface]) -> Result<(), CompileError> {

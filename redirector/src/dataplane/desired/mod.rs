@@ -195,6 +195,16 @@ pub enum CompileError {
     /// An interface does not exist.
     #[error("interface `{0}` does not exist on this host; run `ip link` to list interfaces")]
     NoInterface(String),
+    /// An interface is a port of another one.
+    #[error("{interface} is a port of the {kind} {controller}: name {controller} in the configuration instead")]
+    Port {
+        /// The interface.
+        interface: String,
+        /// `bridge`, `bond` or `team`.
+        kind: String,
+        /// The bridge or bond.
+        controller: String,
+    },
     /// A tunnel has no source address.
     #[error("interface `{interface}` has no {family} address for the tunnel to {remote}: set `source` on the path")]
     NoSource {

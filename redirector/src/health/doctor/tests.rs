@@ -150,7 +150,7 @@ fn each_interface_fault_is_found() {
         ),
         (
             |it| it.controller = Some(Controller { name: "br0".into(), kind: Some("bridge".into()) }),
-            Warning,
+            Error,
             "port of the bridge br0",
         ),
         (|it| it.kind = Some("bond".into()), Note, "is a bond"),

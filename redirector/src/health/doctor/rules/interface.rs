@@ -169,7 +169,12 @@ fn controller(interface: &Interface) -> Option<Finding> {
     if let Some(controller) = &interface.controller {
         let (above, kind) = (&controller.name, controller.kind.as_deref().unwrap_or("controller"));
         return Some(match kind {
-            "bridge" | "openvswitch" => {
+            "bridge" => Finding::error(name, format!("is a port of the bridge {above}, which has the node's addresses"))
+                .fix(format!(
+                    "name {above} in the configuration, with generic XDP; for native XDP, move the addresses to {name} \
+                     and run: ip link set dev {name} nomaster"
+                )),
+            "openvswitch" => {
                 let why = format!("the node's addresses are on {above}, so packets to its MAC address bypass XDP");
                 Finding::warning(name, format!("is a port of the {kind} {above}: {why}"))
                     .fix(format!("use an interface outside the {kind}: ip link set dev {name} nomaster"))
