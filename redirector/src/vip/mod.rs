@@ -32,6 +32,7 @@ mod thread;
 pub mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,14 +43,15 @@ use crossbeam::channel::{Receiver, unbounded};
 use floating::{FloatingSettings, LocalChecks, LocalGroup};
 use redirector_base::breaker::{Breaker, Breakers, Policy};
 use redirector_base::event_log::EventLog;
-use redirector_base::netlink;
 use redirector_base::netlink::AttachedMode;
+use redirector_base::{net, netlink};
 pub use thread::{Handle, HolderChange, VipSettings, held};
 
 use crate::cluster::peers::{ClusterLiveness, Eligibility};
 use crate::cluster::state::ClusterState;
 use crate::config::{Config, Prefix, XdpMode};
 use crate::dataplane::desired;
+use crate::dataplane::program::host_setup;
 
 /// Circuit breaker for the kernel's routing table. It is checked every few seconds, and when the alive nodes change.
 const ROUTING: Policy = Policy {
@@ -71,6 +73,8 @@ pub struct Vips {
     local_checks: LocalChecks,
     floating: Vec<LocalGroup>,
     own_addresses: OwnAddresses,
+    /// Whether the last attempt to join the multicast groups has failed.
+    lacks_groups: bool,
 }
 
 impl Vips {
@@ -98,6 +102,7 @@ impl Vips {
             local_checks,
             floating,
             own_addresses: OwnAddresses::default(),
+            lacks_groups: false,
         })
     }
 
@@ -134,9 +139,27 @@ impl Vips {
         self.floating = self.local_checks.configure(config, links.map_or(&[], |links| &links.without_carrier));
         let (no_plan, moves) = (BTreeMap::new(), committed.map(|state| state.vip_moves.clone()));
         let settings = VipSettings::of(config, committed.map_or(&no_plan, |state| &state.vips));
+        self.join_groups(&settings);
         self.handle.change(settings, FloatingSettings { groups: self.floating.clone(), moves });
         self.routed = route::announced(config);
         self.update_routes().await;
+    }
+
+    /// Keeps this host in the multicast groups of all IPv6 VIPs with a holder. Without that, a switch with MLD snooping
+    /// sends no solicitations to a holder whose agent is dead.
+    fn join_groups(&mut self, settings: &VipSettings) {
+        let (mut indices, mut groups) = (BTreeMap::new(), BTreeSet::new());
+        for (vip, name) in &settings.interfaces {
+            if let IpAddr::V6(vip) = vip
+                && let Some(index) = *indices.entry(name).or_insert_with(|| net::interface::index(name).ok())
+            {
+                groups.insert((index, *vip));
+            }
+        }
+        let result = host_setup::keep_multicast_groups(&settings.pins, &groups);
+        if let (false, Err(error)) = (std::mem::replace(&mut self.lacks_groups, result.is_err()), result) {
+            tracing::warn!("cannot join the multicast groups of VIPs, will retry: {:#}", anyhow::Error::new(error));
+        }
     }
 
     /// Announces this host's addresses and its VIPs again if an interface has another MAC address, or was created again.

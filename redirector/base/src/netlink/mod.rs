@@ -22,6 +22,7 @@ pub mod interface;
 mod link_setup;
 pub mod link_stats;
 pub mod loopback;
+pub mod multicast;
 mod neighbour;
 mod own_route;
 mod route;

@@ -144,7 +144,7 @@ async fn find(connection: &mut Connection, index: u32, address: IpAddr) -> Resul
 }
 
 /// Returns a message that names an entry.
-fn entry(index: u32, address: IpAddr) -> NeighbourMessage {
+pub(super) fn entry(index: u32, address: IpAddr) -> NeighbourMessage {
     let mut entry = NeighbourMessage::default();
     (entry.header.family, entry.header.ifindex) = (wire::family(address), index);
     entry.attributes.push(NeighbourAttribute::Destination(address.into()));

@@ -6,6 +6,7 @@
 //! A backend is prepared in the same way. It need not have BPF, so its caller keeps the former values.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv6Addr;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::{fs, io};
@@ -60,8 +61,8 @@ pub type FormerSettings = BTreeMap<String, u32>;
 /// The host cannot be prepared for a VIP.
 #[derive(Debug, thiserror::Error)]
 pub enum HostSetupError {
-    /// An address or route cannot be changed.
-    #[error("cannot change the VIPs on lo")]
+    /// An address, a route or a multicast group cannot be changed.
+    #[error("cannot set up the kernel for the VIPs")]
     Netlink(#[from] netlink::Error),
     /// A setting cannot be read or written.
     #[error("cannot set {path} to {value}: set it yourself, or let the agent write it")]
@@ -110,6 +111,19 @@ pub fn keep_floating_vips(
     let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
     prepare(directory, all, &SETTINGS[..2])?;
     keep(FLOATING, held, loopback::addresses()?)
+}
+
+/// Keeps interfaces, by their indices, in the multicast groups of exactly these VIPs, also without an agent.
+///
+/// # Errors
+/// [`HostSetupError`].
+pub fn keep_multicast_groups(directory: &Path, vips: &BTreeSet<(u32, Ipv6Addr)>) -> Result<(), HostSetupError> {
+    if vips.is_empty() && !directory.join(PIN).exists() {
+        return Ok(());
+    }
+    let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+    prepare(directory, &BTreeSet::new(), &[])?;
+    Ok(netlink::multicast::keep_groups(vips)?)
 }
 
 /// Adds the settings to `former` that [`add_backend_vips`] will change. Changes nothing on the host.
@@ -176,7 +190,7 @@ pub(super) fn undo(directory: &Path) -> Result<(), HostSetupError> {
             setting.restore(value)?;
         }
     }
-    Ok(())
+    Ok(netlink::multicast::keep_groups(&BTreeSet::new())?)
 }
 
 /// Changes the settings that these VIPs need. That comes before the addresses, or the kernel would answer for them.

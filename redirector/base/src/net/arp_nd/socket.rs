@@ -91,7 +91,7 @@ impl Segment {
     }
 
     /// Joins the solicited-node group of an address. The interface's multicast filter stays open after the agent stops,
-    /// because XDP still answers. Switches with multicast snooping see the membership only while the agent runs.
+    /// because XDP still answers. The membership ends with the agent, unless the kernel keeps it: see `netlink::multicast`.
     pub fn join(&self, address: Ipv6Addr) -> io::Result<()> {
         let group = packet::solicited_node(address);
         interface::accept_multicast(&self.name, packet::group_mac(group))?;
