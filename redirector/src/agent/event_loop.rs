@@ -194,7 +194,7 @@ async fn run_checks(node: &mut Agent) {
         node.check_confirmation().await;
         node.check_canaries().await;
         node.update_dns().await;
-        if node.data_plane.check_routes().await {
+        if node.data_plane.check_routes(&node.events.event_log).await {
             node.parts.mark(Part::Interfaces);
         }
     }

@@ -8,3 +8,4 @@ pub mod packet;
 pub mod packet_socket;
 pub mod reserved_port;
 pub mod socket;
+pub mod too_big;

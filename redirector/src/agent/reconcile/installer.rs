@@ -236,9 +236,12 @@ impl DataPlane {
         Ok(self.routes.complete(config, &interfaces, &self.desired).await?.errors)
     }
 
-    /// Compares some routes to backends with the kernel's. Returns whether the tables must be computed again.
-    pub(crate) async fn check_routes(&mut self) -> bool {
-        self.routes.check(&self.desired.routes).await
+    /// Compares some routes to backends with the kernel's, and learns their MTUs. Returns whether the tables must be
+    /// computed again.
+    pub(crate) async fn check_routes(&mut self, event_log: &EventLog) -> bool {
+        let has_new_mtu = self.routes.mtus.update(&self.desired, event_log);
+        self.routes.has_changed |= has_new_mtu;
+        has_new_mtu || self.routes.check(&self.desired.routes).await
     }
 
     /// Returns the addresses of this host that VIPs cover, if the host's interfaces or routes have changed since the tables
@@ -267,6 +270,7 @@ impl DataPlane {
         mut desired: DesiredTables,
         refreshed_by_agent: Vec<NextHop>,
     ) -> Result<(), ApplyError> {
+        self.routes.mtus.lower_peers(&mut desired);
         next_hops::learn(&mut self.maps, &desired, &self.desired.neighbours).await;
         let is_used: HashSet<&NextHop> = desired.neighbours.values().collect();
         self.refreshed_by_agent.retain(|hop| is_used.contains(hop));

@@ -12,6 +12,7 @@ pub(super) mod configuration;
 pub(crate) mod installer;
 pub(crate) mod next_hops;
 mod parts;
+mod path_mtus;
 mod reattach;
 pub(crate) mod routes;
 mod steps;

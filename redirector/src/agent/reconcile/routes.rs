@@ -8,6 +8,7 @@ use std::ops::Bound;
 use redirector_base::netlink;
 use redirector_base::netlink::{Destination, Interface};
 
+use super::path_mtus::PathMtus;
 use crate::agent::change::outcome::ApplyError;
 use crate::config::Config;
 use crate::dataplane::desired::routes::{HostNetwork, Obstacle, RouteError, Routes, order_addresses};
@@ -29,8 +30,9 @@ pub(crate) struct Routed<'a> {
 pub(crate) struct RouteWatch {
     /// The last route that was compared. `None`: the next check begins with the first one.
     last: Option<Destination>,
-    /// Whether the kernel has other routes than the tables.
+    /// Whether the tables lack a change of the routes or of their MTUs.
     pub(super) has_changed: bool,
+    pub(super) mtus: PathMtus,
 }
 
 impl RouteWatch {
@@ -70,7 +72,8 @@ impl RouteWatch {
         }
         let found = netlink::look_up_routes(&unknown).await?;
         routes.extend(unknown.into_iter().zip(found));
-        let (config, errors) = network.complete(&routes, &before.registry);
+        let (mut config, errors) = network.complete(&routes, &before.registry);
+        self.mtus.lower_backends(&mut config, interfaces);
         Ok(Routed { config, routes, errors })
     }
 }

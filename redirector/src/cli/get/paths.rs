@@ -7,8 +7,8 @@ use crate::dataplane::maps::paths::Counts;
 
 impl Row for Path {
     const HEADER: &'static str =
-        "POOL BACKEND RANK MODE INTERFACE VLAN NEXT-HOP MAC REMOTE ALIVE STATE RTT FLOWS REASON PACKETS BYTES";
-    const WIDE: &'static str = "VLAN MAC REMOTE ALIVE RTT FLOWS PACKETS BYTES";
+        "POOL BACKEND RANK MODE INTERFACE VLAN NEXT-HOP MAC REMOTE MTU ALIVE STATE RTT FLOWS REASON PACKETS BYTES";
+    const WIDE: &'static str = "VLAN MAC REMOTE MTU ALIVE RTT FLOWS PACKETS BYTES";
 
     fn cells(&self) -> Vec<String> {
         let health = self.health.as_ref();
@@ -23,6 +23,7 @@ impl Row for Path {
             self.next_hop.clone(),
             self.mac.clone().unwrap_or_else(|| "unresolved".to_owned()),
             cell(self.remote),
+            cell((self.mtu != 0).then_some(self.mtu)),
             yes(self.alive),
             cell(health.map(|health| name(health.state))),
             cell(heartbeats.map(|heartbeats| format!("{:.0} us", heartbeats.round_trip_us))),
