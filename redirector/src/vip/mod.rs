@@ -27,6 +27,7 @@
 pub mod advertise;
 pub mod election;
 pub mod floating;
+mod foreign;
 pub mod plan;
 mod thread;
 pub mod watch;
@@ -43,6 +44,7 @@ use crossbeam::channel::{Receiver, unbounded};
 use floating::{FloatingSettings, LocalChecks, LocalGroup};
 use redirector_base::breaker::{Breaker, Breakers, Policy};
 use redirector_base::event_log::EventLog;
+use redirector_base::net::arp_nd::packet::Mac;
 use redirector_base::netlink::AttachedMode;
 use redirector_base::{net, netlink};
 pub use thread::{Handle, HolderChange, VipSettings, held};
@@ -114,6 +116,11 @@ impl Vips {
     /// Returns the VIPs that this node has acquired or released since the last call, in order.
     pub fn changes(&self) -> impl Iterator<Item = HolderChange> {
         self.changes.try_iter()
+    }
+
+    /// Returns the VIPs for which a host outside the cluster answers, each with its MAC address.
+    pub fn foreign_hosts(&self) -> Vec<(IpAddr, Mac)> {
+        self.handle.claims.lasting()
     }
 
     /// Returns whether a view differs from the last one.

@@ -25,6 +25,7 @@ use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 use super::advertise::arp_nd::AnnouncementSchedule;
 use super::election::{Timing, VipAction, VipStateMachine};
 use super::floating::{FloatingHolder, FloatingSettings};
+use super::foreign::{self, ForeignClaims};
 use super::plan::{self, HolderPlan};
 use super::watch::HolderWatch;
 use crate::cluster::peers::{ClusterLiveness, Eligibility};
@@ -48,6 +49,10 @@ pub struct VipSettings {
     pub plan: HolderPlan,
     /// Interface of each VIP, also of the floating ones.
     pub interfaces: BTreeMap<IpAddr, String>,
+    /// Interfaces on which foreign hosts can be told from members.
+    pub known_interfaces: BTreeSet<String>,
+    /// VIPs that the cluster takes although a foreign host answers.
+    pub preempting: BTreeSet<IpAddr>,
     /// Timing of the state machine.
     pub timing: Timing,
 }
@@ -61,6 +66,8 @@ impl VipSettings {
             pins: load::directory(&config.node.pin_dir),
             plan: plan::committed(config, committed),
             interfaces: held.map(|vip| (vip.address.address(), vip.interface_on(config).to_owned())).collect(),
+            known_interfaces: foreign::known_interfaces(config),
+            preempting: config.vips.iter().filter(|vip| vip.preempt).map(|vip| vip.address.address()).collect(),
             timing: Timing::default(),
         }
     }
@@ -90,6 +97,7 @@ enum Input {
 #[derive(Clone)]
 pub struct Handle {
     inner: Arc<Inner>,
+    pub(super) claims: ForeignClaims,
 }
 
 struct Inner {
@@ -155,9 +163,9 @@ pub(super) fn start(
     let mut worker = VipThread::new(settings, maps, event_log, changes)?;
     let actions = worker.floating.configure(floating, Time::now());
     worker.act(actions);
-    let woken = wake.clone();
+    let (woken, claims) = (wake.clone(), worker.claims.clone());
     let thread = std::thread::Builder::new().name("vip".into()).spawn(move || worker.run(&inputs, &woken))?;
-    Ok(Handle { inner: Arc::new(Inner { inputs: Some(sender), wake, thread: Some(thread) }) })
+    Ok(Handle { inner: Arc::new(Inner { inputs: Some(sender), wake, thread: Some(thread) }), claims })
 }
 
 struct VipThread {
@@ -168,6 +176,7 @@ struct VipThread {
     segments: BTreeMap<String, Segment>,
     announcements: AnnouncementSchedule,
     watch: HolderWatch,
+    claims: ForeignClaims,
     /// Interfaces on which the last frame could not be sent, and when their sockets may be opened again.
     failing: BTreeMap<String, Time>,
     /// The last view, and whether a drill keeps this node silent.
@@ -198,6 +207,7 @@ impl VipThread {
             segments: BTreeMap::new(),
             announcements,
             watch: HolderWatch::new(Time::now()),
+            claims: ForeignClaims::default(),
             failing: BTreeMap::new(),
             view: None,
             is_silent: false,
@@ -246,6 +256,7 @@ impl VipThread {
             let actions = self.machine.handle_time(Time::now());
             self.act(actions);
             self.watch_holders();
+            self.act(self.claims.take_probes(Time::now()).into_iter().map(VipAction::Probe).collect());
             self.announce();
             self.sleep(wake);
         }
@@ -345,17 +356,25 @@ impl VipThread {
     fn listen(&mut self) {
         let mut claimed = BTreeSet::new();
         for (name, segment) in &self.segments {
-            for vip in segment.claimed_addresses() {
+            for (vip, mac) in segment.claims() {
+                let Some(interface) = self.settings.interfaces.get(&vip) else { continue };
                 // Another interface on the same segment hears this node's own announcements.
-                if self.settings.interfaces.get(&vip) == Some(name) {
+                if interface == name {
                     self.floating.handle_answer(vip);
                 }
-                claimed.insert(vip);
+                let is_foreign = self.settings.known_interfaces.contains(name) && !foreign::is_member(&self.maps, mac);
+                if is_foreign {
+                    self.claims.note(vip, mac, Time::now());
+                }
+                claimed.insert((vip, is_foreign && !self.settings.preempting.contains(&vip)));
             }
         }
-        for vip in claimed {
+        for (vip, must_yield) in claimed {
             self.watch.forget(vip);
-            let actions = self.machine.handle_answer(vip, Time::now());
+            let actions = match must_yield {
+                true => self.machine.handle_foreign_answer(vip, Time::now()),
+                false => self.machine.handle_answer(vip, Time::now()),
+            };
             self.act(actions);
         }
     }
@@ -435,7 +454,7 @@ impl VipThread {
     fn sleep(&self, wake: &OwnedFd) {
         let watch = (!self.settings.plan.is_empty()).then(|| self.watch.due());
         let due =
-            [self.announcements.due(), self.machine.due(), self.floating.due(), watch].into_iter().flatten().min();
+            [self.announcements.due(), self.machine.due(), self.floating.due(), self.claims.due(), watch].into_iter().flatten().min();
         let left = due.map(|at| at - Time::now());
         let sockets = self.segments.values().flat_map(Segment::descriptors);
         let all = std::iter::once(wake.as_fd()).chain(sockets);

@@ -67,6 +67,7 @@ impl Agent {
         problems.extend(self.local_check_problem());
         problems.extend(self.backend_problems());
         problems.extend(self.dns_problems());
+        problems.extend(self.vip_conflicts());
         for service in self.backends.down_services().iter().take(PROBLEMS_PER_KIND) {
             let cause = "no backend of its pool passes the checks";
             problems.push(ClusterProblem::new(ProblemKind::ServiceDown, service, cause, "redirector get backends"));
@@ -100,6 +101,15 @@ impl Agent {
             problems.push(self.own_problem(ProblemKind::BfdDown, cause, "redirector get bfd"));
         }
         problems
+    }
+
+    fn vip_conflicts(&self) -> Vec<ClusterProblem> {
+        let problem = |(vip, mac): (IpAddr, [u8; 6])| {
+            let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
+            let cause = format!("the host with the MAC address {mac} answers for it, and is no node: remove the VIP there");
+            ClusterProblem::new(ProblemKind::VipConflict, vip.to_string(), cause, format!("ip neighbour | grep {mac}"))
+        };
+        self.vips.iter().flat_map(vip::Vips::foreign_hosts).map(problem).collect()
     }
 
     /// Only the leader asks DNS, so only it has such problems.

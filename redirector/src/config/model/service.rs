@@ -29,7 +29,7 @@ pub struct VipConfig {
     /// The nodes that may hold a floating VIP, the preferred one first. Empty: all members, in their order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<NodeId>,
-    /// Whether a better node takes a floating VIP back.
+    /// Whether a better node takes a floating VIP back. With `Arp`: whether the cluster takes it from a foreign host.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub preempt: bool,
     /// The floating VIP with which this one moves.

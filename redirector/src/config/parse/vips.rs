@@ -36,7 +36,10 @@ pub(super) fn vip(mut r: Reader<'_>) -> VipConfig {
         }
     } else {
         let fix = "write advertise = \"floating\", or remove it";
-        reject(&["nodes", "preempt", "follows", "probe"], "is for floating VIPs only", fix);
+        reject(&["nodes", "follows", "probe"], "is for floating VIPs only", fix);
+    }
+    if !vip.has_holder() {
+        reject(&["preempt"], "is for VIPs that one node holds", "write advertise = \"arp\", or remove it");
     }
     r.done();
     vip

@@ -64,7 +64,8 @@ mod tests {
             (format!("{floating}\ndefault_action = \"drop\""), Some("vip[1].default_action")),
             (format!("{floating}\n[vip.probe]\nkind = \"neighbour\""), Some("vip[1].probe")),
             (format!("{floating}\n[vip.probe]\nkind = \"http\"\ntarget = \"vip\""), Some("vip[1].probe")),
-            ("advertise = \"arp\"\npreempt = true".to_owned(), Some("vip[1].preempt")),
+            ("advertise = \"arp\"\npreempt = true".to_owned(), None),
+            ("advertise = \"route\"\npreempt = true".to_owned(), Some("vip[1].preempt")),
             (service.to_owned(), Some("service[0].vip")),
         ] {
             let text = format!("[[interface]]\nname = \"eth0\"\n{first}[[vip]]\naddress = \"192.0.2.2\"\n{second}\n");

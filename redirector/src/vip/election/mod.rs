@@ -21,6 +21,8 @@
 //! | releasing | after the hold-down, another node answers → standby or off; every better node is out again → held |
 //! | any | this node is unhealthy → off |
 //!
+//! A VIP for which a foreign host answers stays contested until it is free, unless the cluster has held it before.
+//!
 //! So two nodes may hold a VIP for a moment. That does no harm, because every node serves it. A VIP is without a holder
 //! at most for the detection time, plus the time for the probes.
 
@@ -61,6 +63,9 @@ impl Default for Timing {
 
 /// Without a majority, a contested VIP is probed again after this many answer timeouts.
 const CONTESTED_RETRY: u32 = 10;
+
+/// Least time between two probes of all VIPs that foreign hosts have. Switches drop more than 1,000 per second.
+const FOREIGN_PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
 /// What the caller must do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,6 +125,10 @@ pub struct VipStateMachine {
     standing_in: BTreeSet<IpAddr>,
     /// When each VIP was announced in reply to another node, within the hold-down.
     defended: BTreeMap<IpAddr, Time>,
+    /// VIPs that this node has held, or for which a peer has answered. No foreign host delays their failover.
+    taken: BTreeSet<IpAddr>,
+    /// The other VIPs for which a foreign host has answered.
+    foreign: BTreeSet<IpAddr>,
 }
 
 impl VipStateMachine {
@@ -136,6 +145,8 @@ impl VipStateMachine {
             give_up: None,
             standing_in: BTreeSet::new(),
             defended: BTreeMap::new(),
+            taken: held.clone(),
+            foreign: BTreeSet::new(),
         }
     }
 
@@ -185,6 +196,8 @@ impl VipStateMachine {
             known => known.map_or(VipState::Off, |(_, state)| *state),
         };
         self.vips = plan.iter().map(|(vip, ranks)| (*vip, (ranks.clone(), state(vip, ranks)))).collect();
+        self.taken.retain(|vip| plan.contains_key(vip));
+        self.foreign.retain(|vip| plan.contains_key(vip));
         self.update_all(|machine, vip, ranks, state| machine.after_change(vip, ranks, state, false, now, &mut actions));
         actions
     }
@@ -193,6 +206,8 @@ impl VipStateMachine {
     pub fn handle_answer(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
         let mut actions = Vec::new();
         let Some((ranks, state)) = self.vips.get(&vip) else { return actions };
+        self.taken.insert(vip);
+        self.foreign.remove(&vip);
         let next = match *state {
             VipState::Probing(..) => match self.should_hold(ranks) {
                 ShouldHold::Mine => VipState::Contested(ShouldHold::Mine, now + self.timing.damping),
@@ -221,6 +236,21 @@ impl VipStateMachine {
         actions
     }
 
+    /// Handles an answer for a VIP from a host outside the cluster.
+    pub fn handle_foreign_answer(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
+        if self.taken.contains(&vip) {
+            return self.handle_answer(vip, now);
+        }
+        if let Some((_, state)) = self.vips.get_mut(&vip) {
+            self.foreign.insert(vip);
+            if matches!(state, VipState::Probing(..)) {
+                let for_all = FOREIGN_PROBE_INTERVAL * self.foreign.len() as u32;
+                *state = VipState::Contested(ShouldHold::Perhaps, now + for_all.max(CONTESTED_RETRY * self.timing.answer));
+            }
+        }
+        Vec::new()
+    }
+
     /// Returns the VIPs that this node would take over next. It must watch whether their holders answer.
     pub fn watched(&self) -> BTreeSet<IpAddr> {
         let is_next = |ranks: &[NodeId]| {
@@ -236,6 +266,8 @@ impl VipStateMachine {
         let Some((_, state @ VipState::Standby)) = self.vips.get_mut(&vip) else { return Vec::new() };
         *state = VipState::Releasing(self.timing.probes, now + self.timing.damping);
         self.standing_in.insert(vip);
+        self.taken.insert(vip);
+        self.foreign.remove(&vip);
         vec![VipAction::Hold(vip), VipAction::Announce(vip)]
     }
 
@@ -268,7 +300,12 @@ impl VipStateMachine {
     fn update_all(&mut self, mut next: impl FnMut(&Self, IpAddr, &[NodeId], VipState) -> VipState) {
         let mut vips = std::mem::take(&mut self.vips);
         for (vip, (ranks, state)) in &mut vips {
-            *state = next(self, *vip, ranks, *state);
+            let before = *state;
+            *state = next(self, *vip, ranks, before);
+            if state.holds() && !before.holds() {
+                self.taken.insert(*vip);
+                self.foreign.remove(vip);
+            }
         }
         self.standing_in.retain(|vip| matches!(vips.get(vip), Some((_, VipState::Releasing(..)))));
         self.vips = vips;
@@ -320,10 +357,10 @@ impl VipStateMachine {
             (VipState::Held | VipState::Releasing(..), _) => state,
             (_, ShouldHold::Other) => VipState::Standby,
             // This node saw the holder before, and knows that it is out now.
-            (VipState::Standby, ShouldHold::Mine) => hold(vip, actions),
+            (VipState::Standby, ShouldHold::Mine) if !self.foreign.contains(&vip) => hold(vip, actions),
             (VipState::Contested(..), _) if !lost => state,
             // The lost node may be the holder. It could answer one last probe, and start another hold-down.
-            (VipState::Contested(..), ShouldHold::Mine) => hold(vip, actions),
+            (VipState::Contested(..), ShouldHold::Mine) if !self.foreign.contains(&vip) => hold(vip, actions),
             (VipState::Probing(..), _) => state,
             (VipState::Off | VipState::Standby | VipState::Contested(..), _) => {
                 self.probe_before_holding(vip, all, now, actions)
@@ -369,7 +406,9 @@ impl VipStateMachine {
 
     fn probe_before_holding(&self, vip: IpAddr, left: u8, now: Time, actions: &mut Vec<VipAction>) -> VipState {
         actions.push(VipAction::Probe(vip));
-        VipState::Probing(left.saturating_sub(1), now + self.timing.answer)
+        // A foreign host does not answer in XDP, so it may be late.
+        let answers = if self.foreign.contains(&vip) { CONTESTED_RETRY } else { 1 };
+        VipState::Probing(left.saturating_sub(1), now + answers * self.timing.answer)
     }
 
     fn probe_before_releasing(&self, vip: IpAddr, left: u8, now: Time, actions: &mut Vec<VipAction>) -> VipState {

@@ -1,4 +1,5 @@
 mod cluster;
+mod foreign;
 
 use std::net::Ipv4Addr;
 
