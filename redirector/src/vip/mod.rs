@@ -43,7 +43,7 @@ use anyhow::{Context as _, Result};
 use crossbeam::channel::{Receiver, unbounded};
 use floating::{FloatingSettings, LocalChecks, LocalGroup};
 use redirector_base::breaker::{Breaker, Breakers, Policy};
-use redirector_base::event_log::EventLog;
+use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::net::arp_nd::packet::Mac;
 use redirector_base::netlink::AttachedMode;
 use redirector_base::{net, netlink};
@@ -68,6 +68,8 @@ pub struct Vips {
     handle: Handle,
     changes: Receiver<HolderChange>,
     routed: BTreeSet<Prefix>,
+    /// The routed VIPs that have no route, since their services are down.
+    withdrawn: BTreeSet<Prefix>,
     view: ClusterLiveness,
     routing: Arc<Breaker>,
     /// Whether the kernel may have routes to VIPs.
@@ -98,6 +100,7 @@ impl Vips {
             handle,
             changes,
             routed,
+            withdrawn: BTreeSet::new(),
             view: ClusterLiveness::default(),
             routing,
             announces: true,
@@ -133,6 +136,20 @@ impl Vips {
     pub async fn view(&mut self, view: ClusterLiveness) {
         self.view.clone_from(&view);
         self.handle.view(view);
+        self.update_routes().await;
+    }
+
+    /// Withdraws the routes of VIPs that ask for it while their services are down, and restores the others.
+    pub async fn follow_services(&mut self, config: &Config, down_services: &BTreeSet<String>, event_log: &EventLog) {
+        let withdrawn = route::withdrawn(config, down_services);
+        if withdrawn == self.withdrawn {
+            return;
+        }
+        for vip in withdrawn.symmetric_difference(&self.withdrawn) {
+            let what = if withdrawn.contains(vip) { "withdrawn: all its services are down" } else { "no longer withdrawn" };
+            event_log.note(Kind::Takeover, None, format!("route to VIP {vip} {what}"));
+        }
+        self.withdrawn = withdrawn;
         self.update_routes().await;
     }
 
@@ -189,15 +206,14 @@ impl Vips {
     }
 
     async fn update_routes(&mut self) {
-        let none = BTreeSet::new();
-        let wanted = if self.view.should_serve() { &self.routed } else { &none };
+        let wanted = if self.view.should_serve() { &self.routed - &self.withdrawn } else { BTreeSet::new() };
         let any = !wanted.is_empty();
         self.announces |= any;
         let permit = match self.routing.acquire() {
             Ok(permit) => permit,
             Err(open) => return tracing::debug!(%open, "routes to VIPs not checked"),
         };
-        let held = route::hold(wanted).await;
+        let held = route::hold(&wanted).await;
         permit.report_result(&held);
         match held {
             Ok((0, 0)) => {}

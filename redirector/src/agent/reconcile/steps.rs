@@ -146,6 +146,9 @@ impl Node for Agent {
 
     async fn update_vip_view(&mut self) {
         self.log_events(false);
+        if let Some(vips) = &mut self.vips {
+            vips.follow_services(&self.config.in_force, self.backends.down_services(), &self.events.event_log).await;
+        }
         let view = self.view();
         let Some(handle) = self.vips.as_ref().filter(|vips| vips.is_news(&view)).map(vip::Vips::handle) else { return };
         self.notify_vip_thread(handle);

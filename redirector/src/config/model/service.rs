@@ -32,6 +32,9 @@ pub struct VipConfig {
     /// Whether a better node takes a floating VIP back. With `Arp`: whether the cluster takes it from a foreign host.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub preempt: bool,
+    /// Whether a node withdraws the route while all services of the VIP are down.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub withdraw_when_down: bool,
     /// The floating VIP with which this one moves.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub follows: Option<Prefix>,

@@ -20,6 +20,7 @@ pub(super) fn vip(mut r: Reader<'_>) -> VipConfig {
         interface: r.parsed("interface", values::interface),
         nodes: r.item("nodes").and_then(|ids| ids.list(fix, |id| id.number(1..=254).map(NodeId))).unwrap_or_default(),
         preempt: r.flag("preempt").unwrap_or(false),
+        withdraw_when_down: r.flag("withdraw_when_down").unwrap_or(false),
         follows: r.parsed("follows", values::vip),
         probe: probe::local(&mut r),
     };
@@ -40,6 +41,9 @@ pub(super) fn vip(mut r: Reader<'_>) -> VipConfig {
     }
     if !vip.has_holder() {
         reject(&["preempt"], "is for VIPs that one node holds", "write advertise = \"arp\", or remove it");
+    }
+    if vip.advertise != Advertise::Route {
+        reject(&["withdraw_when_down"], "is for VIPs with a route", "write advertise = \"route\", or remove it");
     }
     r.done();
     vip

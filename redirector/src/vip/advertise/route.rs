@@ -29,6 +29,21 @@ pub fn announced(config: &Config) -> BTreeSet<Prefix> {
     config.vips.iter().filter(|vip| vip.advertise == Advertise::Route).map(|vip| vip.address).collect()
 }
 
+/// Returns the VIPs whose routes are withdrawn while the services with these names are down.
+pub fn withdrawn(config: &Config, down_services: &BTreeSet<String>) -> BTreeSet<Prefix> {
+    let mut vips: BTreeSet<Prefix> = BTreeSet::new();
+    if !down_services.is_empty() {
+        vips.extend(config.vips.iter().filter(|vip| vip.withdraw_when_down).map(|vip| vip.address));
+    }
+    if vips.is_empty() {
+        return vips;
+    }
+    let services = config.services.iter().filter(|service| vips.contains(&service.vip));
+    let (down, up): (Vec<_>, Vec<_>) = services.partition(|service| down_services.contains(&service.name));
+    let served: BTreeSet<Prefix> = up.iter().map(|service| service.vip).collect();
+    down.iter().map(|service| service.vip).filter(|vip| !served.contains(vip)).collect()
+}
+
 /// Replaces this program's routes in the table. Returns how many were added and removed. If one change fails, the
 /// others still happen.
 ///
