@@ -63,6 +63,8 @@ fn attaching_is_all_or_nothing() -> Result<()> {
     let ensure_rejected = || -> Result<()> {
         let error = cluster.run_err("n1", &["load"])?;
         ensure!(error.contains("cannot attach to eth1") && error.contains("another XDP program"), "{error}");
+        let holder = format!("(pid {})", std::process::id());
+        ensure!(error.contains("`redirector_pass`") && error.contains(&holder), "it does not say whose: {error}");
         Ok(())
     };
     ensure_rejected()?;

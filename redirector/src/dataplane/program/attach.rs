@@ -19,9 +19,9 @@ use redirector_base::bpf::link::{Link, Mode, passing_program};
 use redirector_base::netlink;
 use redirector_base::netlink::AttachedMode;
 
-use super::host_setup;
 use super::load::LoadError;
 use super::offloads::{self, Bits, Restored};
+use super::{host_setup, other_program};
 use crate::config::XdpMode;
 
 /// Interfaces to which a program could be attached. Dropping this detaches the program from interfaces that were new.
@@ -92,7 +92,7 @@ pub fn claim(directory: &Path, wanted: &[(&netlink::Interface, XdpMode)]) -> Res
     let (mode, claimed) = match (claimed, fallback) {
         (Err(failure), Some(fallback)) if !failure.is_occupied() => {
             tracing::warn!(
-                interface = failure.interface,
+                interface = failure.interface.name,
                 reason = %failure.reason,
                 "no native XDP: all interfaces use generic XDP, which is slower"
             );
@@ -167,7 +167,7 @@ fn mode_of(interface: &netlink::Interface) -> Option<Mode> {
 
 /// A program could not be attached to this interface.
 struct AttachFailure<'a> {
-    interface: &'a str,
+    interface: &'a netlink::Interface,
     reason: io::Error,
 }
 
@@ -177,13 +177,18 @@ impl AttachFailure<'_> {
         matches!(self.reason.raw_os_error(), Some(libc::EBUSY | libc::EEXIST))
     }
 
+    fn describe_occupant(&self) -> String {
+        let Some(id) = self.interface.xdp.first().map(|attached| attached.program) else {
+            return "another XDP program is attached to a member of it, or to its bond; see `redirector doctor`".into();
+        };
+        let name = other_program::name(id);
+        let fix = other_program::fix(&self.interface.name, name.as_deref(), &other_program::holders(id));
+        format!("another XDP program is attached, `{}` with the id {id}; {fix}", name.as_deref().unwrap_or("?"))
+    }
+
     fn explain(self, mode: Mode, running: Option<&str>) -> LoadError {
         let fix = match (self.reason.raw_os_error(), mode, running) {
-            _ if self.is_occupied() => {
-                "another XDP program is attached; find it with `bpftool net`, remove it with `ip link set dev IFACE \
-                 xdp off`"
-                    .to_owned()
-            }
+            _ if self.is_occupied() => self.describe_occupant(),
             (Some(libc::EPERM), _, _) => "run as root, or with CAP_NET_ADMIN".to_owned(),
             (_, Mode::Native, Some(running)) => format!(
                 "{running} uses native mode, and all interfaces need the same: run `redirector unload`, then start \
@@ -196,7 +201,7 @@ impl AttachFailure<'_> {
             }
             (_, Mode::Generic, _) => "see `redirector doctor IFACE`".to_owned(),
         };
-        LoadError::Attach { interface: self.interface.to_owned(), mode, reason: self.reason, fix }
+        LoadError::Attach { interface: self.interface.name.clone(), mode, reason: self.reason, fix }
     }
 }
 
@@ -214,7 +219,7 @@ impl Claimed {
     ) -> Result<Self, AttachFailure<'a>> {
         let before = offloads::active(&interface.name);
         let link = Link::attach(program.as_fd(), interface.index, mode)
-            .map_err(|reason| AttachFailure { interface: &interface.name, reason })?;
+            .map_err(|reason| AttachFailure { interface, reason })?;
         let offloads = before & !offloads::active(&interface.name);
         let mut claimed = Self::existing(interface, pin.to_owned(), link);
         (claimed.is_provisional, claimed.offloads) = (true, offloads);
@@ -321,7 +326,7 @@ pub fn reattach(directory: &Path, interface: &netlink::Interface, mode: Mode) ->
     let before = offloads::active(&interface.name);
     // The old link's pin keeps the program loaded until the new link exists.
     let new = Link::attach(program.as_fd(), interface.index, mode)
-        .map_err(|reason| AttachFailure { interface: &interface.name, reason }.explain(mode, None))?;
+        .map_err(|reason| AttachFailure { interface, reason }.explain(mode, None))?;
     remember_offloads(directory, &interface.name, interface.index, before & !offloads::active(&interface.name));
     let next = directory.join("next-link");
     new.pin(&next).and_then(|()| fs::rename(&next, &pin)).map_err(error)

@@ -6,3 +6,4 @@ pub mod host_setup;
 pub mod load;
 pub(crate) mod log;
 pub(crate) mod offloads;
+pub(crate) mod other_program;

@@ -8,6 +8,7 @@ use redirector_base::netlink::{AttachedMode, VethPeer, XdpFeatures};
 use serde::Serialize;
 
 use super::{TestMode, attach_test, driver_drops, net_setting};
+use crate::dataplane::program::other_program;
 
 /// The names of our programs, truncated to 15 characters by the kernel.
 const OUR_PROGRAMS: [&str; 3] = ["redirector", "redirector_deca", "redirector_pass"];
@@ -81,6 +82,8 @@ pub struct Program {
     pub name: Option<String>,
     /// Its XDP mode.
     pub mode: AttachedMode,
+    /// The processes that have it open, each as name and pid.
+    pub holders: Vec<String>,
 }
 
 impl Program {
@@ -156,11 +159,13 @@ pub(super) async fn gather(
 
 /// Returns the attached programs with their names, which only root can read.
 pub(super) fn programs(attached: &[netlink::Attached]) -> Vec<Program> {
-    let name = |id| {
-        let infos = || aya::programs::loaded_programs().filter_map(Result::ok);
-        infos().find(|info| info.id() == id)?.name_as_str().map(str::to_owned)
+    let program = |&netlink::Attached { program: id, mode }| Program {
+        id,
+        name: other_program::name(id),
+        mode,
+        holders: other_program::holders(id),
     };
-    attached.iter().map(|at| Program { id: at.program, name: name(at.program), mode: at.mode }).collect()
+    attached.iter().map(program).collect()
 }
 
 /// Returns the effective value of a setting: the kernel uses the greater of the interface's and `all`.

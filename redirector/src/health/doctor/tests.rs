@@ -52,7 +52,7 @@ const ALL: XdpFeatures =
     XdpFeatures { native: true, redirect: true, transmit: true, receive_frags: true, transmit_frags: true };
 
 fn program(name: &str, mode: AttachedMode) -> Program {
-    Program { id: 7, name: Some(name.into()), mode }
+    Program { id: 7, name: Some(name.into()), mode, holders: Vec::new() }
 }
 
 /// Asserts that exactly one finding contains `words`, with this level, and with a fix if it is a warning or an error.

@@ -3,6 +3,7 @@
 use redirector_base::netlink::{AttachedMode, Place, VethPeer};
 
 use super::{INNER_MTU, TUNNEL_BYTES, sysctl_name};
+use crate::dataplane::program::other_program;
 use crate::health::doctor::{Finding, Interface, Level, Program};
 
 /// Bytes of a page that a packet cannot use, if the driver puts each packet into one page: headroom, Ethernet and VLAN
@@ -158,9 +159,8 @@ pub(crate) fn foreign_programs(interface: &Interface) -> impl Iterator<Item = Fi
     let name = &interface.name;
     let foreign = interface.programs.iter().filter(|program| !program.is_ours());
     foreign.map(move |program| {
-        let stop = format!("stop what attached it (bpftool prog show id {})", program.id);
         Finding::error(name, format!("another XDP program, {program}, is attached; an interface can have only one"))
-            .fix(format!("{stop}, or: ip link set dev {name} xdp off"))
+            .fix(other_program::fix(name, program.name.as_deref(), &program.holders))
     })
 }
 
