@@ -45,7 +45,7 @@ use change::canary::LastAbort;
 pub use change::outcome::{Applied, ApplyError, summary};
 use change::preflight::ConfigAnswer;
 pub use change::preflight::LaggingNode;
-use diagnosis::{DropWatch, ReplyWatch};
+use diagnosis::{DropWatch, ReplyWatch, VethWatch};
 use dns::DnsWatch;
 pub use drill::DrillOptions;
 use drill::Drills;
@@ -98,6 +98,7 @@ struct Agent {
     drops: DropWatch,
     dns: DnsWatch,
     replies: ReplyWatch,
+    veths: VethWatch,
     events: EventRecorder,
     observer: Observer,
     upgrade: Upgrade,

@@ -14,7 +14,7 @@ use super::backends::drain::BackendDrains;
 use super::change::active::ActiveConfig;
 use super::change::store;
 use super::data_dir::{self, DISK};
-use super::diagnosis::{DropWatch, ReplyWatch};
+use super::diagnosis::{DropWatch, ReplyWatch, VethWatch};
 use super::dns::DnsWatch;
 use super::drill::Drills;
 use super::events::EventRecorder;
@@ -57,6 +57,7 @@ impl Agent {
             drops: DropWatch::default(),
             dns: DnsWatch::default(),
             replies: ReplyWatch::default(),
+            veths: VethWatch::default(),
             events: EventRecorder::new(event_log),
             observer,
             upgrade,

@@ -9,3 +9,4 @@ pub mod packet_socket;
 pub mod reserved_port;
 pub mod socket;
 pub mod too_big;
+pub mod unfinished;

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::os::fd::AsRawFd as _;
+use std::thread;
 
 use netlink_packet_core::{Parseable as _, parse_i32};
 use netlink_packet_route::RouteNetlinkMessage;
@@ -14,6 +15,8 @@ use super::Error;
 use super::connection::Connection;
 use super::interface::link;
 use super::wire::{Message, Request};
+use crate::namespace::enter_network;
+use crate::net::ethtool::{Ethtool, Switch};
 
 /// The directory of the namespaces that `ip netns` has named.
 const NAMED: &str = "/run/netns";
@@ -37,6 +40,21 @@ pub enum Place {
     Named(String),
     /// Another one without a name, such as a container's.
     Unnamed,
+}
+
+impl VethPeer {
+    /// Returns whether it leaves checksums unfinished. `None` if this process cannot enter its namespace.
+    pub fn has_checksum_offload(&self) -> Option<bool> {
+        let read = || Ethtool::open(&self.name).ok()?.switch(Switch::TxChecksum);
+        match &self.place {
+            Place::Local => read(),
+            Place::Named(namespace) => {
+                let enter = || enter_network(File::open(format!("{NAMED}/{namespace}")).ok()?).ok();
+                thread::scope(|scope| scope.spawn(|| enter().and_then(|()| read())).join().ok()?)
+            }
+            Place::Unnamed => None,
+        }
+    }
 }
 
 /// Finds the peer of the veth with this index. `None` if there is none, or the kernel does not report it.

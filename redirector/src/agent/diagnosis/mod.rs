@@ -6,6 +6,7 @@ mod cluster;
 mod drops;
 mod problem;
 mod replies;
+mod veths;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,6 +16,7 @@ pub(super) use drops::DropWatch;
 pub use problem::{ClusterProblem, PROBLEMS_PER_KIND, ProblemKind, keep_first};
 pub(super) use replies::ReplyWatch;
 use serde::{Deserialize, Serialize};
+pub(super) use veths::VethWatch;
 
 use super::{Agent, dns};
 use crate::cluster::groups::{GroupStatus, Groups};
@@ -62,6 +64,7 @@ impl Agent {
         let problems = &mut findings.problems;
         problems.extend(self.consensus_problems());
         problems.extend(self.interface_problems());
+        problems.extend(self.veths.problem(me));
         problems.extend(self.drops.problems(me));
         problems.extend(self.health_problems());
         problems.extend(self.local_check_problem());

@@ -8,6 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use redirector_base::bpf::link::Mode;
 use redirector_base::clock::{Time, now};
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::netlink;
@@ -377,6 +378,11 @@ impl DataPlane {
         let interface = self.interface(index)?;
         self.programs.changed(index);
         Some(interface as u8)
+    }
+
+    /// Returns the XDP mode of all interfaces.
+    pub(crate) fn mode(&self) -> Mode {
+        self.attachments.mode
     }
 
     /// Records that an interface is gone. Returns its place in the desired tables.

@@ -32,6 +32,8 @@ pub struct Interface {
     pub page: u32,
     /// The veth's peer.
     pub far_end: Option<VethPeer>,
+    /// Whether the veth's peer leaves checksums unfinished.
+    pub far_end_tx_checksum: Option<bool>,
     /// The bond or bridge that it is a member of.
     pub controller: Option<Controller>,
     /// XDP programs that are attached to it.
@@ -119,7 +121,7 @@ pub(super) async fn gather(
     // If another program is attached, the test would only report that.
     let trial = (mode == TestMode::Try && xdp.is_empty())
         .then(|| attach_test::attach(index).map_err(|error| error.to_string()));
-    let is_veth = kind.as_deref() == Some("veth");
+    let far_end = if kind.as_deref() == Some("veth") { netlink::far_end(index).await? } else { None };
     let ethtool = Ethtool::open(&name).ok();
     let ethtool = ethtool.as_ref();
     let native_mtu = match (&trial, ethtool) {
@@ -136,7 +138,8 @@ pub(super) async fn gather(
         programs: programs(&xdp),
         features: netlink::xdp_features(index).await?,
         trial,
-        far_end: if is_veth { netlink::far_end(index).await? } else { None },
+        far_end_tx_checksum: far_end.as_ref().and_then(VethPeer::has_checksum_offload),
+        far_end,
         driver_drops: driver_drops(&name),
         native_mtu,
         queues: ethtool.and_then(Ethtool::queues),

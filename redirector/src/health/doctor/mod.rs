@@ -18,6 +18,7 @@ pub(crate) mod latency_check;
 mod rules;
 #[cfg(test)]
 mod tests;
+pub(crate) mod veth;
 mod wakeup_latency;
 
 use std::{io, panic, thread};

@@ -30,6 +30,7 @@ fn good_interface() -> Interface {
         mtu: 1600,
         page: 4096,
         far_end: None,
+        far_end_tx_checksum: None,
         controller: None,
         programs: Vec::new(),
         features: Some(ALL),

@@ -4,7 +4,9 @@ import { clock, count, dot, duration, groupBy, h, plural, severity, show, some, 
 import { feeds } from "./feeds.js";
 
 /** Problems that clients feel. */
-const OUTAGES = ["service-down", "group-down", "vip-not-held", "data-plane-missing", "driver-drops", "node-overloaded"];
+const OUTAGES = [
+  "service-down", "group-down", "vip-not-held", "data-plane-missing", "checksums-unfinished", "driver-drops", "node-overloaded",
+];
 /** Problems of one kind that are shown at first. */
 const PROBLEMS_SHOWN = 2;
 

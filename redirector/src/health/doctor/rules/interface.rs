@@ -1,9 +1,10 @@
 //! Judges facts about one interface.
 
-use redirector_base::netlink::{AttachedMode, Place, VethPeer};
+use redirector_base::netlink::AttachedMode;
 
 use super::{INNER_MTU, TUNNEL_BYTES, sysctl_name};
 use crate::dataplane::program::other_program;
+use crate::health::doctor::veth::{checksum_command, pass_command};
 use crate::health::doctor::{Finding, Interface, Level, Program};
 
 /// Bytes of a page that a packet cannot use, if the driver puts each packet into one page: headroom, Ethernet and VLAN
@@ -20,6 +21,7 @@ pub(crate) fn interface(interface: &Interface, cpus: usize) -> Vec<Finding> {
     let mut findings = vec![native(interface)];
     findings.extend(link(interface));
     findings.extend(lost_frames(interface));
+    findings.extend(unfinished_checksums(interface));
     findings.extend(reset(interface));
     findings.extend(programs(interface));
     findings.extend(controller(interface));
@@ -114,31 +116,28 @@ fn lost_frames(interface: &Interface) -> Option<Finding> {
         let level = if is_used { Level::Error } else { Level::Warning };
         let message = "frames that XDP sends here are lost, because this veth's peer has no XDP program";
         return Some(
-            Finding::new(level, name, format!("{message} ({drops} lost so far)")).fix(peer_command(interface)),
+            Finding::new(level, name, format!("{message} ({drops} lost so far)")).fix(pass_command(interface.far_end.as_ref())),
         );
     }
     (drops > 0).then(|| {
         let message = format!("the driver dropped {drops} frames that XDP had sent, since the interface came up");
         Finding::warning(name, message).fix(match is_veth(interface) {
-            true => format!("if the number grows: {}", peer_command(interface)),
+            true => format!("if the number grows: {}", pass_command(interface.far_end.as_ref())),
             false => format!("if the number grows, enlarge the transmit ring: ethtool -G {name} tx 4096"),
         })
     })
 }
 
-/// Returns a command that attaches a program to a veth's peer, which passes all packets.
-fn peer_command(interface: &Interface) -> String {
-    match &interface.far_end {
-        Some(VethPeer { name, place: Place::Local }) => format!("redirector load --pass {name}"),
-        // `ip netns exec` would hide /sys/fs/bpf, where the program's link is pinned.
-        Some(VethPeer { name, place: Place::Named(namespace) }) => {
-            format!("nsenter --net=/run/netns/{namespace} redirector load --pass {name}")
-        }
-        Some(VethPeer { name, place: Place::Unnamed }) => {
-            format!("in its peer's network namespace: redirector load --pass {name}")
-        }
-        None => "at its peer: redirector load --pass INTERFACE".to_owned(),
-    }
+/// Checks that a veth's peer finishes the checksums of the packets that it sends here.
+fn unfinished_checksums(interface: &Interface) -> Option<Finding> {
+    let effect = "checksums stay incomplete, so backends drop the packets that XDP sends on";
+    let message = match interface.far_end_tx_checksum {
+        _ if !is_veth(interface) => return None,
+        Some(false) => return None,
+        Some(true) => format!("its peer has checksum offload on: {effect}"),
+        None => format!("its peer cannot be read from here; if that has checksum offload on, {effect}"),
+    };
+    Some(Finding::warning(&interface.name, message).fix(checksum_command(interface.far_end.as_ref())))
 }
 
 /// Notes that the card is down for a moment when a program is attached or detached.
@@ -273,11 +272,6 @@ fn offloads(interface: &Interface) -> Vec<Finding> {
             interface.rx_checksum == Some(false),
             Finding::note(name, "the CPU verifies the checksums of packets that are passed to this host")
                 .fix(format!("ethtool -K {name} rx on")),
-        ),
-        (
-            interface.tx_checksum == Some(true) && is_veth(interface),
-            Finding::warning(name, "checksums stay incomplete, and a redirector at the peer forwards them unchanged")
-                .fix(format!("{} (also on its peer)", off("tx"))),
         ),
         (
             interface.vlan_stripping == Some(true),

@@ -1,0 +1,48 @@
+//! Finds out whether packets arrive with checksums that their sender has left to a card.
+
+use std::io::{self, Read as _};
+
+use socket2::Socket;
+
+use super::packet_socket;
+use super::socket::enable;
+
+/// Puts a `struct virtio_net_hdr` before each frame; see packet(7).
+const PACKET_VNET_HDR: i32 = 15;
+
+/// The flag in the first byte of that header for an unfinished checksum.
+const NEEDS_CHECKSUM: u8 = 1;
+
+/// Most packets to read from a socket in one call.
+const PACKETS_MAX: usize = 64;
+
+/// Takes samples of the IP packets that the kernel receives on one interface.
+#[derive(Debug)]
+pub struct ChecksumSampler([Socket; 2]);
+
+impl ChecksumSampler {
+    /// Opens the sockets of the interface with this index.
+    pub fn open(interface: u32) -> io::Result<Self> {
+        let open = |ethertype| {
+            let socket = packet_socket::open_bound(interface, ethertype, &[])?;
+            enable(&socket, libc::SOL_PACKET, PACKET_VNET_HDR)?;
+            // Some packets are enough. The kernel drops the others before it copies them.
+            socket.set_recv_buffer_size(32 << 10)?;
+            io::Result::Ok(socket)
+        };
+        Ok(Self([open(libc::ETH_P_IP)?, open(libc::ETH_P_IPV6)?]))
+    }
+
+    /// Returns whether one of the first packets since the last call had an unfinished checksum.
+    pub fn has_unfinished(&self) -> bool {
+        let mut has_unfinished = false;
+        for mut socket in &self.0 {
+            let mut header = [0; 16];
+            for _ in 0..PACKETS_MAX {
+                let Ok(1..) = socket.read(&mut header) else { break };
+                has_unfinished |= header[0] & NEEDS_CHECKSUM != 0;
+            }
+        }
+        has_unfinished
+    }
+}
