@@ -71,6 +71,8 @@ pub(crate) async fn keep(hops: impl Iterator<Item = &NextHop>) -> Vec<NextHop> {
         match netlink::keep_neighbour(hop.interface, hop.address).await {
             Ok(Kept::NotKept) => by_agent.push(hop.clone()),
             Ok(_) => {}
+            // The agent asks again when the interface is back.
+            Err(netlink::Error::Rejected { source, .. }) if source.raw_os_error() == Some(libc::ENODEV) => {}
             Err(error) => {
                 tracing::warn!(next_hop = %hop.address, %error, "the kernel does not keep this next hop resolved");
                 by_agent.push(hop.clone());
