@@ -126,7 +126,8 @@ impl<'a> HostNetwork<'a> {
                     match self.complete_path(pool, path, routes, || entry_in(registry, pool, backend, rank), registry) {
                         Ok(None) => {}
                         Ok(Some(complete)) => {
-                            Arc::make_mut(&mut config.to_mut().pools[pool_index]).backends[index].paths[rank] = complete;
+                            Arc::make_mut(&mut config.to_mut().pools[pool_index]).backends[index].paths[rank] =
+                                complete;
                         }
                         Err(obstacle) => {
                             let (pool, backend) = (pool.name.clone(), backend.name.clone());
@@ -171,7 +172,7 @@ impl<'a> HostNetwork<'a> {
     fn kept_source(&self, path: &PathConfig, interface: &str, entry: &Path, registry: &Registry) -> Option<IpAddr> {
         let [source, remote] = [entry.local, entry.remote].map(|address| ip(&address, entry.outer_v6 != 0));
         let (_, before) = registry.next_hop(entry.neighbour)?;
-        let is_same = entry.is_tunnel() && remote == path.remote && before == interface && entry.vlan == path.vlan;
+        let is_same = entry.is_tunnel() && remote == path.remote && before == interface;
         let exists = self.interfaces.iter().any(|interface| has_address(interface, source));
         (is_same && exists && entry.source_bits == 0 && !self.is_vip(source)).then_some(source)
     }
@@ -212,7 +213,13 @@ impl<'a> HostNetwork<'a> {
     }
 
     /// Returns the route that a path has in the maps, if it still has the same far end. The maps outlive the agent.
-    fn last_route(&self, mode: Mode, path: &PathConfig, entry: Option<&Path>, registry: &Registry) -> Option<Route<'a>> {
+    fn last_route(
+        &self,
+        mode: Mode,
+        path: &PathConfig,
+        entry: Option<&Path>,
+        registry: &Registry,
+    ) -> Option<Route<'a>> {
         let entry = entry?;
         let (next_hop, interface) = registry.next_hop(entry.neighbour)?;
         let end = if mode == Mode::L2 { next_hop } else { far_end(entry, next_hop) };

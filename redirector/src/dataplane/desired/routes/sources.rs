@@ -15,16 +15,18 @@ use crate::dataplane::maps::address::ip;
 /// member's address.
 pub fn order_addresses(interfaces: &mut [Interface], config: &Config, before: &DesiredTables) {
     let member = config.members.iter().find(|member| member.id == config.node.id).map(|member| member.address);
-    let is_in_use = |address: IpAddr| {
+    let is_source = |address: IpAddr| {
         let mut tunnels = before.registry.paths.values().filter(|path| path.is_tunnel());
         tunnels.any(|path| ip(&path.local, path.outer_v6 != 0) == address)
     };
-    let is_configured = |interface: &&mut Interface| config.interfaces.iter().any(|it| it.name == interface.name);
-    for interface in interfaces.iter_mut().filter(is_configured) {
+    let is_used = |name: &String| {
+        before.host_interfaces.contains_key(name) || config.interfaces.iter().any(|interface| interface.name == *name)
+    };
+    for interface in interfaces.iter_mut().filter(|interface| is_used(&interface.name)) {
         let known = before.host_interfaces.get(&interface.name).map_or(&[][..], |known| &known.addresses);
         interface.addresses.sort_by_cached_key(|&(address, _)| match known.iter().position(|it| *it == address) {
             Some(position) => (position, false, false),
-            None => (usize::MAX, !is_in_use(address), member != Some(address)),
+            None => (usize::MAX, !is_source(address), member != Some(address)),
         });
     }
 }
