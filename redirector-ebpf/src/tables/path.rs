@@ -4,11 +4,11 @@ use super::{Service, no_padding};
 use crate::abi::PATHS;
 use crate::packet::Address;
 
-/// Set in a neighbour's word if its MAC address is known.
-pub const RESOLVED: u64 = 1 << 48;
-
 /// Set in a neighbour's word if the operator has set its MAC address. XDP does not learn another one then.
 pub const PERMANENT: u64 = 1 << 49;
+
+/// Set in a neighbour's word if its MAC address is known.
+pub const RESOLVED: u64 = 1 << 48;
 
 /// An interface with the XDP program attached.
 #[repr(C)]

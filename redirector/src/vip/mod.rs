@@ -146,7 +146,8 @@ impl Vips {
             return;
         }
         for vip in withdrawn.symmetric_difference(&self.withdrawn) {
-            let what = if withdrawn.contains(vip) { "withdrawn: all its services are down" } else { "no longer withdrawn" };
+            let what =
+                if withdrawn.contains(vip) { "withdrawn: all its services are down" } else { "no longer withdrawn" };
             event_log.note(Kind::Takeover, None, format!("route to VIP {vip} {what}"));
         }
         self.withdrawn = withdrawn;

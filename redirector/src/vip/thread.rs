@@ -453,8 +453,10 @@ impl VipThread {
 
     fn sleep(&self, wake: &OwnedFd) {
         let watch = (!self.settings.plan.is_empty()).then(|| self.watch.due());
-        let due =
-            [self.announcements.due(), self.machine.due(), self.floating.due(), self.claims.due(), watch].into_iter().flatten().min();
+        let due = [self.announcements.due(), self.machine.due(), self.floating.due(), self.claims.due(), watch]
+            .into_iter()
+            .flatten()
+            .min();
         let left = due.map(|at| at - Time::now());
         let sockets = self.segments.values().flat_map(Segment::descriptors);
         let all = std::iter::once(wake.as_fd()).chain(sockets);

@@ -41,7 +41,8 @@ pub fn keep_groups(addresses: &BTreeSet<(u32, Ipv6Addr)>) -> Result<(), Error> {
 fn present() -> Result<BTreeSet<(u32, IpAddr)>, Error> {
     let mut all = proxy(NeighbourMessage::default());
     all.header.family = AddressFamily::Inet6;
-    let entries = query_blocking(&Request::dump("list proxy entries", RouteNetlinkMessage::GetNeighbour(all)), neighbour)?;
+    let entries =
+        query_blocking(&Request::dump("list proxy entries", RouteNetlinkMessage::GetNeighbour(all)), neighbour)?;
     let is_ours = |address: &IpAddr| matches!(address, IpAddr::V6(v6) if v6.to_bits() & !GROUP_BITS == PREFIX);
     Ok(entries.into_iter().filter(|entry| is_ours(&entry.address)).map(|entry| (entry.index, entry.address)).collect())
 }

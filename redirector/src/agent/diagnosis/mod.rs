@@ -109,7 +109,8 @@ impl Agent {
     fn vip_conflicts(&self) -> Vec<ClusterProblem> {
         let problem = |(vip, mac): (IpAddr, [u8; 6])| {
             let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
-            let cause = format!("the host with the MAC address {mac} answers for it, and is no node: remove the VIP there");
+            let cause =
+                format!("the host with the MAC address {mac} answers for it, and is no node: remove the VIP there");
             ClusterProblem::new(ProblemKind::VipConflict, vip.to_string(), cause, format!("ip neighbour | grep {mac}"))
         };
         self.vips.iter().flat_map(vip::Vips::foreign_hosts).map(problem).collect()

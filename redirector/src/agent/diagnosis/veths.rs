@@ -5,6 +5,7 @@
 //! answers to its checks.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::time::Duration;
 
 use redirector_base::bpf::link::Mode as XdpMode;
@@ -37,10 +38,8 @@ impl VethWatch {
     pub(crate) async fn update(&mut self, config: &Config, interfaces: &Links, mode: XdpMode) {
         self.0.retain(|(name, index), _| interfaces.get(name).is_some_and(|interface| interface.index == *index));
         for (name, interface) in interfaces {
-            let key = (name.clone(), interface.index);
-            if !self.0.contains_key(&key) {
-                let veth = inspect(name, interface.index, mode).await;
-                self.0.insert(key, veth);
+            if let Entry::Vacant(new) = self.0.entry((name.clone(), interface.index)) {
+                new.insert(inspect(name, interface.index, mode).await);
             }
         }
         for ((name, _), veth) in self.0.iter_mut().filter_map(|(key, veth)| Some((key, veth.as_mut()?))) {

@@ -33,9 +33,13 @@ fn holds(process: &Path, id: u32) -> bool {
 pub(crate) fn fix(interface: &str, name: Option<&str>, holders: &[String]) -> String {
     let detach = format!("`ip link set dev {interface} xdp off`");
     match (holders, name) {
-        ([], Some("redirector_pass")) => "it is that of `redirector load --pass`: run `redirector unload --pins`".into(),
+        ([], Some("redirector_pass")) => {
+            "it is that of `redirector load --pass`: run `redirector unload --pins`".into()
+        }
         ([], Some("redirector_deca")) => "it is that of `redirector decap`: run `redirector unload --pins`".into(),
-        ([], Some("redirector")) => "it is that of a node with another `pin_dir`: run `redirector unload --pins`".into(),
+        ([], Some("redirector")) => {
+            "it is that of a node with another `pin_dir`: run `redirector unload --pins`".into()
+        }
         ([], _) => format!("no visible process has it open: run {detach}, or remove its pin below /sys/fs/bpf"),
         _ => format!("it belongs to {}: stop that, and run {detach} if the program stays", holders.join(" and ")),
     }

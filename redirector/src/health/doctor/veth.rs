@@ -22,6 +22,8 @@ fn at_peer(peer: Option<&VethPeer>, command: impl Fn(&str) -> String) -> String 
         Some(VethPeer { name, place: Place::Unnamed }) => {
             format!("{}   # in the network namespace of the veth's peer, such as the container's host", command(name))
         }
-        None => format!("{}   # in the network namespace of the veth's peer, such as the container's host", command("PEER")),
+        None => {
+            format!("{}   # in the network namespace of the veth's peer, such as the container's host", command("PEER"))
+        }
     }
 }

@@ -245,7 +245,8 @@ impl VipStateMachine {
             self.foreign.insert(vip);
             if matches!(state, VipState::Probing(..)) {
                 let for_all = FOREIGN_PROBE_INTERVAL * self.foreign.len() as u32;
-                *state = VipState::Contested(ShouldHold::Perhaps, now + for_all.max(CONTESTED_RETRY * self.timing.answer));
+                *state =
+                    VipState::Contested(ShouldHold::Perhaps, now + for_all.max(CONTESTED_RETRY * self.timing.answer));
             }
         }
         Vec::new()

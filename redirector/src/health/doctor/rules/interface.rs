@@ -116,7 +116,8 @@ fn lost_frames(interface: &Interface) -> Option<Finding> {
         let level = if is_used { Level::Error } else { Level::Warning };
         let message = "frames that XDP sends here are lost, because this veth's peer has no XDP program";
         return Some(
-            Finding::new(level, name, format!("{message} ({drops} lost so far)")).fix(pass_command(interface.far_end.as_ref())),
+            Finding::new(level, name, format!("{message} ({drops} lost so far)"))
+                .fix(pass_command(interface.far_end.as_ref())),
         );
     }
     (drops > 0).then(|| {
@@ -168,11 +169,14 @@ fn controller(interface: &Interface) -> Option<Finding> {
     if let Some(controller) = &interface.controller {
         let (above, kind) = (&controller.name, controller.kind.as_deref().unwrap_or("controller"));
         return Some(match kind {
-            "bridge" => Finding::error(name, format!("is a port of the bridge {above}, which has the node's addresses"))
-                .fix(format!(
-                    "name {above} in the configuration, with generic XDP; for native XDP, move the addresses to {name} \
+            "bridge" => Finding::error(
+                name,
+                format!("is a port of the bridge {above}, which has the node's addresses"),
+            )
+            .fix(format!(
+                "name {above} in the configuration, with generic XDP; for native XDP, move the addresses to {name} \
                      and run: ip link set dev {name} nomaster"
-                )),
+            )),
             "openvswitch" => {
                 let why = format!("the node's addresses are on {above}, so packets to its MAC address bypass XDP");
                 Finding::warning(name, format!("is a port of the {kind} {above}: {why}"))
