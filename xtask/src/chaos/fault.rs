@@ -1,5 +1,6 @@
 //! Faults, and the operator's actions.
 
+use std::net::Ipv4Addr;
 use std::time::Duration;
 use std::{fmt, thread};
 
@@ -51,7 +52,29 @@ pub(super) enum Kind {
     Weight,
     AddBackend,
     MoveService,
+    /// The node gets another IPv4 and IPv6 address.
+    NewAddress,
+    NewMac,
+    /// The node's interface is deleted, and created again.
+    NewInterface,
+    /// The node gets many routes, as from BGP.
+    ManyRoutes,
+    /// The node has a permanent entry for a backend, and another host claims that address.
+    ForgedReply,
+    /// The agent dies behind a switch with MLD snooping, and the client forgets its neighbours.
+    Snooping,
 }
+
+/// Changes of a node's network. Each comes alone, since peers need their agents to follow them.
+const NETWORK_CHANGES: [Kind; 6] =
+    [Kind::NewAddress, Kind::NewMac, Kind::NewInterface, Kind::ManyRoutes, Kind::ForgedReply, Kind::Snooping];
+
+/// Number of routes of [`Kind::ManyRoutes`], and their protocol number. A million would take longer than an episode.
+const ROUTES: u32 = 50_000;
+const ROUTE_PROTOCOL: u8 = 99;
+
+/// The backend of [`Kind::ForgedReply`]. Every pool has it.
+const FORGED: Role = Role::Backend(2);
 
 impl Kind {
     /// Returns whether it can happen in a site, and the site promises to get over it.
@@ -61,7 +84,7 @@ impl Kind {
             Self::PartitionFromOneBackend => shape.layout == Layout::Nat,
             Self::MoveService => shape.layout == Layout::Tier,
             Self::DrainBackend | Self::Weight => shape.layout != Layout::Floating,
-            Self::DeadBackend | Self::ShortCutBackend | Self::ClosedPort | Self::AddBackend => {
+            Self::DeadBackend | Self::ShortCutBackend | Self::ClosedPort | Self::AddBackend | Self::ForgedReply => {
                 !shape.layout.is_on_nodes()
             }
             // Two servers that lose each other both answer for the VIP.
@@ -89,6 +112,13 @@ impl fmt::Display for Fault {
     }
 }
 
+/// Returns the changes of a node's network that fit a site, in random order.
+pub(super) fn draw_network_changes(shape: Shape, random: &mut Rng) -> Vec<Fault> {
+    let mut kinds: Vec<Kind> = NETWORK_CHANGES.into_iter().filter(|kind| kind.fits(shape)).collect();
+    random.shuffle(&mut kinds);
+    kinds.into_iter().map(|kind| Fault { kind, target: format!("n{}", random.u8(1..=shape.nodes)) }).collect()
+}
+
 /// Draws one fault, or two with different targets.
 pub(super) fn draw(shape: Shape, random: &mut Rng) -> Vec<Fault> {
     // Deaths are the most common faults.
@@ -97,7 +127,7 @@ pub(super) fn draw(shape: Shape, random: &mut Rng) -> Vec<Fault> {
         // A cut takes only the card with the VIPs.
         kinds.extend([Kind::Cut; 6]);
     }
-    kinds.retain(|kind| kind.fits(shape));
+    kinds.retain(|kind| kind.fits(shape) && !NETWORK_CHANGES.contains(kind));
     // A second fault would take the majority that these sites need, or their last server.
     let most = if matches!(shape.layout, Layout::Tier | Layout::Nat) { 2 } else { 1 };
     let mut faults: Vec<Fault> = Vec::new();
@@ -166,6 +196,12 @@ impl Fault {
                 site.operate(&["add", "backend", &backend, &format!("address={}", Role::Backend(BACKENDS).v4())])
             }
             Kind::MoveService => site.operate(&["set", "service", target, &format!("pool={}", POOLS[1])]),
+            Kind::NewAddress => change_addresses(lab, target, "add"),
+            Kind::NewMac => lab.host(target)?.ip(&["link set eth0 address 02:00:00:77:99:99"]),
+            Kind::NewInterface => replace_link(lab, target),
+            Kind::ManyRoutes => add_routes(lab, target),
+            Kind::ForgedReply => forge_reply(lab, target),
+            Kind::Snooping => kill_agent_with_snooping(lab, target),
         }
     }
 
@@ -177,6 +213,14 @@ impl Fault {
             Kind::BlockedLog => restart(&site.lab, target),
             Kind::Drain => site.insist(&["undrain", target]),
             Kind::DrainBackend => site.insist(&["set", "backend", &format!("{}/{target}", POOLS[0]), "state=active"]),
+            Kind::NewAddress => change_addresses(&site.lab, target, "delete"),
+            Kind::NewMac => {
+                let mac = site.lab.topology().find(target).map(Role::mac).unwrap_or_default();
+                site.lab.host(target)?.ip(&[format!("link set eth0 address {mac}")])
+            }
+            Kind::ManyRoutes => site.lab.host(target)?.ip(&[format!("route flush protocol {ROUTE_PROTOCOL}")]),
+            Kind::ForgedReply => site.lab.host(target)?.ip(&[format!("neighbour delete {} dev eth0", FORGED.v4())]),
+            Kind::Snooping => site.lab.stop_snooping(),
             _ => Ok(()),
         }
     }
@@ -200,4 +244,37 @@ fn cut_for(lab: &Lab, link: &Place, time: Duration) -> Result<()> {
     lab.cut(link)?;
     thread::sleep(time);
     lab.repair(link).map(drop)
+}
+
+fn change_addresses(lab: &Lab, node: &str, action: &str) -> Result<()> {
+    lab.host(node)?.ip(&["10.77.9.9/16", "fd77::9:9/64"].map(|address| format!("address {action} {address} dev eth0")))
+}
+
+fn replace_link(lab: &Lab, node: &str) -> Result<()> {
+    lab.delete_link(node)?;
+    thread::sleep(Duration::from_secs(1));
+    lab.create_link(node)
+}
+
+fn add_routes(lab: &Lab, node: &str) -> Result<()> {
+    let first = Ipv4Addr::new(198, 18, 0, 0).to_bits();
+    let route = |bits| format!("route add blackhole {} protocol {ROUTE_PROTOCOL}", Ipv4Addr::from_bits(bits));
+    lab.host(node)?.ip(&(first..first + ROUTES).map(route).collect::<Vec<_>>())
+}
+
+fn forge_reply(lab: &Lab, node: &str) -> Result<()> {
+    lab.host(node)?.ip(&[format!(
+        "neighbour replace {} lladdr {} dev eth0 nud permanent",
+        FORGED.v4(),
+        FORGED.mac()
+    )])?;
+    thread::sleep(Duration::from_secs(1));
+    lab.forge_arp_reply(node, FORGED)
+}
+
+fn kill_agent_with_snooping(lab: &Lab, node: &str) -> Result<()> {
+    lab.start_snooping()?;
+    lab.kill_agent(node)?;
+    thread::sleep(Duration::from_secs(2));
+    lab.client().ip(&["neighbour flush dev eth0"])
 }

@@ -31,6 +31,9 @@ use crate::{step, user};
 /// Episodes in each round. Later ones meet the migrations and idle connections of earlier ones.
 const EPISODES: usize = 4;
 
+/// Every so many rounds, each change of a node's network gets an episode instead. The shapes repeat with another period.
+const NETWORK_ROUNDS: u64 = 3;
+
 /// How long faults last. The last one is long enough for the cluster to commit that a node is down.
 const DURATIONS_S: [u64; 4] = [4, 5, 7, 13];
 
@@ -83,8 +86,12 @@ pub fn run_round(layout: Layout, seed: u64, round: u64) -> Result<Vec<String>> {
     let mut clients = Clients::start(&site)?;
     let logs = step::target().join(format!("chaos/{layout}-{seed}-{round}"));
     let mut reports = Vec::new();
-    for _ in 0..EPISODES {
-        let faults = fault::draw(shape, &mut random);
+    let mut changes = match round.is_multiple_of(NETWORK_ROUNDS) {
+        true => fault::draw_network_changes(shape, &mut random),
+        false => Vec::new(),
+    };
+    for _ in 0..EPISODES.max(changes.len()) {
+        let faults = changes.pop().map_or_else(|| fault::draw(shape, &mut random), |change| vec![change]);
         let names = faults.iter().map(ToString::to_string).collect::<Vec<_>>().join(" + ");
         let (failures, can_go_on) = match run_episode(&site, &mut clients, faults, &mut random) {
             Ok(episode) => {

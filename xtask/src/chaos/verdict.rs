@@ -97,8 +97,12 @@ impl Episode {
         match self.shape.layout {
             Layout::Tier | Layout::Nat => &[Kind::DeadBackend],
             Layout::Database => &[Kind::DeadBackend, Kind::ShortCutBackend, Kind::ClosedPort, Kind::DrainBackend],
-            Layout::TwoServers => &[Kind::Kill, Kind::Unplug, Kind::Cut, Kind::ShortCut],
-            Layout::Floating => &[Kind::Kill, Kind::Unplug, Kind::Cut, Kind::ShortCut, Kind::Drain],
+            Layout::TwoServers => {
+                &[Kind::Kill, Kind::Unplug, Kind::Cut, Kind::ShortCut, Kind::NewInterface, Kind::NewMac]
+            }
+            Layout::Floating => {
+                &[Kind::Kill, Kind::Unplug, Kind::Cut, Kind::ShortCut, Kind::NewInterface, Kind::NewMac, Kind::Drain]
+            }
         }
     }
 

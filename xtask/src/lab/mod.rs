@@ -14,6 +14,7 @@
 
 mod agents;
 mod bpf;
+mod changes;
 mod cleanup;
 mod command;
 mod config;

@@ -109,6 +109,16 @@ pub(super) fn build(topology: &Topology) -> Result<()> {
     Ok(())
 }
 
+/// Creates a host's link to the shared segment again, after it was deleted.
+pub(super) fn rebuild_link(topology: &Topology, role: Role, fabric: &Host, host: &Host) -> Result<()> {
+    let topology = &Topology { between: false, ..topology.clone() };
+    let (end, stub) = (role.name(topology.fabric), Stub::pass()?);
+    fabric.ip(&fabric_end(topology, role))?;
+    fabric.run(|| stub.attach(&end).and_then(|()| offload::disable(&end)))??;
+    host.run(|| offload::disable("eth0"))??;
+    host.ip(&host_end(topology, role))
+}
+
 /// Returns the `ip` lines that create the links to a host and configure the fabric's side.
 fn fabric_end(topology: &Topology, role: Role) -> Vec<String> {
     let name = role.name(topology.fabric);
@@ -161,7 +171,7 @@ pub(super) fn plug(topology: &Topology, role: Role) -> Vec<String> {
 }
 
 /// Returns the `ip` lines for the host's side of its links.
-fn host_end(topology: &Topology, role: Role) -> Vec<String> {
+pub(super) fn host_end(topology: &Topology, role: Role) -> Vec<String> {
     let mut lines = vec!["link set lo up".to_owned()];
     let (bits4, bits6) = match topology.fabric {
         Fabric::Switched => (16, 64),
