@@ -6,13 +6,14 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use redirector::api::view::{Flow, Node, Owner, Path};
+use redirector::agent::diagnosis::ClusterProblem;
+use redirector::api::view::{Flow, Node, Owner, Path, ProblemKind, Summary};
 use redirector::api::why::Explanation;
 use redirector_ebpf::tables::{AliveNodes, MaglevEntry, Slot};
 use xtask::lab::{ObservedRoute, VIPS4, VIPS6, client_addresses};
 use xtask::traffic::{HTTP_PORT, Load};
 
-use crate::harness::{Cluster, ensure_all_ok, raw_frames, targets, wait_until};
+use crate::harness::{Cluster, ensure_all_ok, output_text, raw_frames, targets, wait_until};
 
 /// Number of connections whose routes are compared.
 const CONNECTIONS: u32 = 24;
@@ -29,6 +30,13 @@ pub(crate) fn nodes(cluster: &Cluster, by: &str) -> Result<BTreeMap<String, Node
 /// Returns all paths of a node.
 pub(crate) fn paths(cluster: &Cluster, node: &str) -> Result<Vec<Path>> {
     cluster.lab.ask(node, &["get", "paths"])
+}
+
+/// Returns the problems of one kind that `status` of a node names.
+pub(crate) fn problems(cluster: &Cluster, node: &str, kind: ProblemKind) -> Result<Vec<ClusterProblem>> {
+    let output = cluster.run(node, &["status", "-o", "json"])?;
+    let summary: Summary = serde_json::from_slice(&output.stdout).with_context(|| output_text(&output))?;
+    Ok(summary.problems.into_iter().filter(|problem| problem.kind == kind).collect())
 }
 
 /// Waits until `get nodes` of a node fulfils a condition.

@@ -189,14 +189,3 @@ fn program_that_a_driver_lost_is_attached_again() -> Result<()> {
     ensure!(events.contains("eth0: the driver no longer ran the XDP program, attached it again"), "{events}");
     Ok(())
 }
-
-/// A bond may take the MAC address of another card.
-#[test]
-fn interface_serves_at_a_new_mac_address() -> Result<()> {
-    let topology = Topology { nodes: 1, backends: 1, ..Topology::for_test("newmac") };
-    let cluster = Cluster::up(&topology, Config::standard(&topology))?;
-    ensure_requests_succeed(&cluster)?;
-    cluster.lab.host("n1")?.ip(&["link set eth0 address 02:00:00:77:99:99"])?;
-    cluster.lab.client().ip(&["neigh flush dev eth0"])?;
-    wait_until("requests are served again", || Ok(ensure_requests_succeed(&cluster).is_ok()))
-}

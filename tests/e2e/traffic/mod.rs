@@ -1,6 +1,7 @@
 //! Packets of every kind, and the interfaces that carry them.
 
 mod driver_drops;
+mod host_network;
 mod interfaces;
 mod pmtu;
 mod routed;
@@ -8,3 +9,4 @@ mod routes;
 mod services;
 mod unknown_senders;
 mod unload;
+mod veth;

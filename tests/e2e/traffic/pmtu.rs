@@ -4,10 +4,11 @@ use std::net::UdpSocket;
 
 use anyhow::{Result, ensure};
 use redirector_ebpf::reason::Reason;
-use xtask::lab::Topology;
+use xtask::lab::{Config, Fabric, Topology};
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, upload};
 
 use crate::harness::servers::set_mtu_probing;
+use crate::harness::views::paths;
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, pool_of, targets, wait_until};
 
 #[test]
@@ -54,6 +55,25 @@ fn every_ingress_node_reports_the_mtu(cluster: &Cluster) -> Result<()> {
             }
             Ok(())
         })??;
+    }
+    Ok(())
+}
+
+#[test]
+fn node_learns_the_mtu_behind_a_router() -> Result<()> {
+    let topology = Topology { nodes: 1, backends: 1, fabric: Fabric::Routed, ..Topology::for_test("routermtu") };
+    let cluster = Cluster::up(&topology, Config::standard(&topology))?;
+    cluster.lab.host("r1")?.ip(&["link set b1 mtu 1400"])?;
+    let (body, targets) = ("x".repeat(100_000), cluster.config.targets(HTTP_PORT));
+    cluster
+        .lab
+        .client()
+        .run(|| targets.iter().try_for_each(|target| upload(*target, &body, WAIT_TIMEOUT).map(drop)))??;
+    let paths = paths(&cluster, "n1")?;
+    ensure!(paths.iter().all(|path| path.mtu == 1400), "{paths:#?}");
+    let events = cluster.run_ok("n1", &["events"])?;
+    for (router, backend) in [("10.77.0.1", "10.77.2.1"), ("fd77::1", "fd77::2:1")] {
+        ensure!(events.contains(&format!("the router {router} reports an MTU of 1400 towards {backend}")), "{events}");
     }
     Ok(())
 }

@@ -2,4 +2,5 @@
 
 mod bgp;
 mod holders;
+mod other_hosts;
 mod takeover;

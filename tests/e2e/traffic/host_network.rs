@@ -1,0 +1,177 @@
+//! A node follows the network of its host.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::{IpAddr, UdpSocket};
+
+use anyhow::{Context as _, Result, ensure};
+use redirector::api::view::ProblemKind;
+use redirector::dataplane::maps::address::ip;
+use redirector_base::net::arp_nd::packet::solicited_node;
+use redirector_base::net::interface;
+use redirector_ebpf::tables::path::PERMANENT;
+use xtask::lab::{Config, Role, Topology, vip6};
+use xtask::step;
+use xtask::traffic::{HTTP_PORT, fetch};
+
+use crate::harness::backends::{wait_for_port, wait_for_state};
+use crate::harness::views::{paths, problems};
+use crate::harness::vips::neighbour;
+use crate::harness::{Cluster, REPLY_TIMEOUT, wait_until};
+
+const NODE: Role = Role::Node(1);
+
+/// Runs steps on a single node that holds the first VIP of each family. The client routes the others to it.
+fn on_single_node(name: &str, steps: &[fn(&mut Cluster) -> Result<()>]) -> Result<()> {
+    let topology = Topology { nodes: 1, backends: 2, ..Topology::for_test(name) };
+    let mut config = Config::standard(&topology);
+    config.vip[..2].iter_mut().for_each(|vip| vip.advertise = "arp".into());
+    let mut cluster = Cluster::up(&topology, config)?;
+    let on_link = cluster.config.vip[..2].iter().map(|vip| format!("route add {} dev eth0", vip.address));
+    cluster.lab.client().ip(&on_link.collect::<Vec<_>>())?;
+    wait_until_served(&cluster)?;
+    let result = steps.iter().try_for_each(|step| step(&mut cluster));
+    result.with_context(|| cluster.lab.process("n1-agent").map(|agent| agent.log_tail()).unwrap_or_default())
+}
+
+fn wait_until_served(cluster: &Cluster) -> Result<()> {
+    wait_for_port(cluster, HTTP_PORT, &["b1", "b2"])
+}
+
+#[test]
+fn node_follows_its_addresses_neighbours_and_interface() -> Result<()> {
+    on_single_node(
+        "hostnet",
+        &[tunnels_keep_their_source, permanent_entry_wins, new_mac_is_announced, new_interface_gets_xdp],
+    )
+}
+
+fn tunnels_keep_their_source(cluster: &mut Cluster) -> Result<()> {
+    // With another MTU, the paths show when the agent has seen the new addresses.
+    let ensure_kept = |mtu: u16| {
+        cluster.lab.host("n1")?.ip(&[format!("link set eth0 mtu {mtu}")])?;
+        wait_until("the paths have the new MTU", || Ok(paths(cluster, "n1")?.iter().all(|path| path.mtu == mtu)))?;
+        let registry = cluster.maps("n1")?.registry()?;
+        let tunnels = registry.paths.values().filter(|path| path.is_tunnel());
+        let sources: BTreeSet<IpAddr> = tunnels.map(|path| ip(&path.local, path.outer_v6 != 0)).collect();
+        ensure!(sources == NODE.addresses().into(), "the tunnels come from {sources:?}");
+        wait_until_served(cluster)
+    };
+    let added = ["fd77::9:9/64", "fd77::2:99/112", "10.77.2.99/24"];
+    cluster.lab.host("n1")?.ip(&added.map(|address| format!("address add {address} dev eth0")))?;
+    ensure_kept(1590)?;
+    cluster.lab.kill_agent("n1")?;
+    cluster.lab.start_agent("n1")?;
+    ensure_kept(1600)?;
+    cluster.lab.host("n1")?.ip(&added.map(|address| format!("address delete {address} dev eth0")))
+}
+
+fn permanent_entry_wins(cluster: &mut Cluster) -> Result<()> {
+    let (node, backend) = (cluster.lab.host("n1")?, Role::Backend(1));
+    let has_permanent = || Ok(cluster.maps("n1")?.neighbours.iter().flatten().any(|word| word & PERMANENT != 0));
+    node.ip(&[format!("neighbour replace {} lladdr {} dev eth0 nud permanent", backend.v4(), backend.mac())])?;
+    wait_until("the maps have the permanent entry", has_permanent)?;
+    // A running agent would repair the entry.
+    cluster.lab.pause("n1")?;
+    cluster.lab.forge_arp_reply("n1", backend)?;
+    wait_until_served(cluster)?;
+    cluster.lab.resume("n1")?;
+    node.ip(&[format!("neighbour delete {} dev eth0", backend.v4())])?;
+    wait_until("the kernel has resolved the backend again", || Ok(!has_permanent()?))
+}
+
+/// The client sends nothing, so only announcements can change its entries.
+fn new_mac_is_announced(cluster: &mut Cluster) -> Result<()> {
+    const NEW: &str = "02:00:00:77:99:99";
+    cluster.lab.host("n1")?.ip(&[format!("link set eth0 address {NEW}")])?;
+    wait_for_entries(cluster, NEW)?;
+    wait_until_served(cluster)
+}
+
+fn wait_for_entries(cluster: &Cluster, mac: &str) -> Result<()> {
+    for address in cluster.config.targets(0)[..2].iter().map(|vip| vip.ip()).chain(NODE.addresses()) {
+        let has_mac = || Ok(neighbour(cluster, address)?.as_deref() == Some(mac));
+        wait_until(&format!("the client has {mac} for {address}"), has_mac)?;
+    }
+    Ok(())
+}
+
+/// The new interface has the first MAC address again.
+fn new_interface_gets_xdp(cluster: &mut Cluster) -> Result<()> {
+    cluster.lab.delete_link("n1")?;
+    wait_until("status names the interface", || {
+        Ok(!problems(cluster, "n1", ProblemKind::DataPlaneMissing)?.is_empty())
+    })?;
+    cluster.lab.create_link("n1")?;
+    wait_for_entries(cluster, &NODE.mac())?;
+    cluster.lab.client().ip(&["neighbour flush dev eth0"])?;
+    wait_until_served(cluster)?;
+    wait_until("all is well", || Ok(cluster.run("n1", &["status"])?.status.success()))?;
+    let events = cluster.run_ok("n1", &["events"])?;
+    ensure!(events.contains("eth0 was created again"), "{events}");
+    dead_backend_is_noticed(cluster)
+}
+
+fn dead_backend_is_noticed(cluster: &mut Cluster) -> Result<()> {
+    wait_for_state(cluster, "b1", "alive")?;
+    cluster.lab.stop_server("b1");
+    wait_for_port(cluster, HTTP_PORT, &["b2"])
+}
+
+#[test]
+fn node_serves_behind_snooping_and_on_a_bridge() -> Result<()> {
+    on_single_node("snoop", &[vip_is_found_without_an_agent, port_of_a_bridge_is_refused])
+}
+
+fn vip_is_found_without_an_agent(cluster: &mut Cluster) -> Result<()> {
+    let (node, switch) = (cluster.lab.host("n1")?, cluster.lab.host("bridge")?);
+    let is_member = |group| {
+        let groups = step::read(switch.command("bridge").args(["mdb", "show"]))?;
+        anyhow::Ok(groups.contains(&format!("port n1 grp {group} ")))
+    };
+    // This membership ends after those of the agent's sockets.
+    let (group, witness_group) = (solicited_node(vip6(1)), solicited_node(vip6(77)));
+    cluster.lab.start_snooping()?;
+    let witness = node.run(|| {
+        let socket = UdpSocket::bind("[::]:0")?;
+        socket.join_multicast_v6(&witness_group, interface::index("eth0")?).map(|()| socket)
+    })??;
+    wait_until("the switch knows both groups", || Ok(is_member(group)? && is_member(witness_group)?))?;
+    cluster.lab.kill_agent("n1")?;
+    drop(witness);
+    wait_until("the switch has dropped a group without a member", || Ok(!is_member(witness_group)?))?;
+    ensure!(is_member(group)?, "the node has left the group of its VIP");
+    cluster.lab.client().ip(&["neighbour flush dev eth0"])?;
+    cluster.lab.client().run(|| fetch((vip6(1), HTTP_PORT).into(), "/", None, REPLY_TIMEOUT))??;
+
+    cluster.run_ok("n1", &["unload"])?;
+    wait_until("the node has left the group", || Ok(!is_member(group)?))?;
+    cluster.lab.stop_snooping()?;
+    cluster.lab.start_agent("n1").map(drop)
+}
+
+fn port_of_a_bridge_is_refused(cluster: &mut Cluster) -> Result<()> {
+    const FIX: &str = "eth0 is a port of the bridge br0: name br0";
+    let [v4, v6] = NODE.addresses();
+    cluster.lab.host("n1")?.ip(&[
+        "link add br0 mtu 1600 type bridge mcast_snooping 0",
+        "link set eth0 master br0",
+        &format!("address add {v4}/16 dev br0"),
+        &format!("address add {v6}/64 dev br0 nodad"),
+        "address flush dev eth0",
+        "link set br0 up",
+    ])?;
+    wait_until("status names the bridge", || {
+        Ok(problems(cluster, "n1", ProblemKind::DataPlaneMissing)?.iter().any(|problem| problem.cause.contains(FIX)))
+    })?;
+    cluster.lab.process("n1-agent")?.stop()?;
+    let refusal = cluster.run_err("n1", &["load"])?;
+    ensure!(refusal.contains(FIX), "{refusal}");
+
+    cluster.run_ok("n1", &["unload"])?;
+    let file = cluster.lab.config_file("n1");
+    fs::write(&file, fs::read_to_string(&file)?.replace("eth0", "br0").replace("\"native\"", "\"auto\""))?;
+    cluster.lab.start_agent("n1")?;
+    wait_until_served(cluster)?;
+    dead_backend_is_noticed(cluster)
+}
