@@ -2,6 +2,7 @@
 //!
 //! `cargo xtask test --only kernel` runs them on kernels from the oldest supported to the newest.
 
+mod bonds;
 mod object;
 mod product;
 mod programs;

@@ -83,7 +83,7 @@ fn is_alive(lab: &Lab, node: &str) -> Result<bool> {
     Ok(lab.node_views("n1")?.iter().any(|view| view.name == node && view.alive))
 }
 
-fn wait_until(what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
+pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while !holds()? {
         if Instant::now() > deadline {

@@ -36,7 +36,7 @@ if [ -e /lib/modules/$(busybox uname -r) ]; then tests=; else
     echo "testing only the BPF programs"
     tests=programs
 fi
-exec test-kernel $tests --nocapture --test-threads=1
+exec test-kernel $tests $skipped --nocapture --test-threads=1
 "#;
 
 /// Which kernels to test.
@@ -59,7 +59,7 @@ pub fn check(matrix: Matrix, executable: &Path, redirector: Option<&Path>, recor
     ensure!(env::consts::ARCH == "x86_64", "the kernel matrix is for x86_64");
     let (kernels, skipped) = kernels(matrix)?;
     let folder = tempfile::tempdir().context("cannot make a temporary directory")?;
-    let initramfs = initramfs(folder.path(), executable, redirector, &kernels, record)?;
+    let initramfs = initramfs(folder.path(), executable, redirector, &kernels, &script(matrix, record))?;
     let mut outcomes = vec![run_on_host(executable, record)?];
     outcomes.extend(run_on_all(kernels, &initramfs));
     print_table(&outcomes);
@@ -96,13 +96,23 @@ fn kernels(matrix: Matrix) -> Result<(Vec<Kernel>, Vec<String>)> {
     Ok((kernels, skipped))
 }
 
+/// Returns the script of the virtual machines. Only the whole matrix runs the long tests.
+fn script(matrix: Matrix, record: bool) -> String {
+    let record_line = if record { format!("export {}=1\n", budget::RECORD_ENV) } else { String::new() };
+    let skipped = match matrix {
+        Matrix::All => "",
+        Matrix::OldestAndNewest => "--skip long::",
+    };
+    format!("{record_line}skipped='{skipped}'\n{WORK}")
+}
+
 /// Builds one userspace for all kernels.
 fn initramfs(
     folder: &Path,
     executable: &Path,
     redirector: Option<&Path>,
     kernels: &[Kernel],
-    record: bool,
+    script: &str,
 ) -> Result<PathBuf> {
     let initramfs = Initramfs::new(folder.join("root"))?;
     initramfs.program(executable, "test-kernel")?;
@@ -110,12 +120,11 @@ fn initramfs(
         initramfs.program(redirector, "redirector")?;
         ["ip", "nsenter"].into_iter().try_for_each(|program| initramfs.installed(program))?;
         for kernel in kernels {
-            initramfs.modules(kernel, &["bridge", "tun", "veth"])?;
+            initramfs.modules(kernel, &["bonding", "bridge", "tun", "veth"])?;
         }
     }
-    let record_line = if record { format!("export {}=1\n", budget::RECORD_ENV) } else { String::new() };
     let archive = folder.join("initramfs");
-    initramfs.pack(&(record_line + WORK), &archive)?;
+    initramfs.pack(script, &archive)?;
     Ok(archive)
 }
 
