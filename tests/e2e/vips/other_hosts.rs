@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use redirector::api::view::ProblemKind;
+use redirector_base::net::arp_nd::packet::solicited_node;
 use xtask::lab::{Config, Role, Topology, vip4, vip6};
 use xtask::step;
 
@@ -37,8 +38,13 @@ fn vips_of_a_foreign_host_are_taken_when_free_or_told(cluster: &Cluster) -> Resu
         })
     };
     let wait_until_held = |vip| wait_until(&format!("a node holds {vip}"), || Ok(cluster.lab.holder(vip).is_ok()));
+    old.ip(&[format!("address add {} dev eth0", vips[0]), format!("address add {} dev eth0 nodad", vips[1])])?;
+    // The kernel joins the group of a new address a little later.
+    wait_until("the old balancer hears solicitations", || {
+        let groups = step::read(old.command("ip").args(["maddress", "show", "dev", "eth0"]))?;
+        Ok(groups.split_whitespace().any(|word| word == solicited_node(vip6(1)).to_string()))
+    })?;
     for vip in vips {
-        old.ip(&[format!("address add {vip} dev eth0")])?;
         cluster.run_ok("n1", &["set", "vip", &vip.to_string(), "advertise=arp"])?;
     }
     wait_for_conflicts(&vips)?;
