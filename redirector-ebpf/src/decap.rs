@@ -1,5 +1,7 @@
 //! The backend's side: decapsulates packets from configured tunnel sources to configured VIPs, and replies to
 //! heartbeats. Heartbeats arrive like packets: in a tunnel, or without one.
+//!
+//! The host may have other tunnels. So the kernel gets all packets that are not to a VIP, or not addressed to this host.
 
 use crate::abi::HEARTBEAT_PORT;
 use crate::heartbeat::{Heartbeat, HeartbeatKind};
@@ -36,6 +38,8 @@ pub trait DecapTables {
     fn is_source(&self, address: &Address, v6: bool) -> bool;
     /// Whether this host serves the VIP.
     fn is_vip(&self, address: &Address, v6: bool) -> bool;
+    /// Whether this host has the address.
+    fn is_own(&self, address: &Address, v6: bool) -> bool;
     /// The configuration.
     fn config(&self) -> Option<&DecapParams>;
     /// Monotonic time in nanoseconds.
@@ -64,23 +68,23 @@ enum Found {
 
 #[inline(always)]
 fn unwrap<F: Frame, S: DecapTables>(frame: &mut F, tables: &S, config: &DecapParams) -> StageResult<Found> {
-    let ethernet: Ethernet = frame.read(0).ok_or(Reason::MalformedEthernet)?;
+    let ethernet: Ethernet = frame.read(0).ok_or(Reason::NotIp)?;
     if ethernet.dst.word() != config.mac {
         return Err(Reason::OtherHost);
     }
     if ethernet.ethertype == ethertype::IPV4.to_be() {
-        let ip: Ipv4 = frame.read(14).ok_or(Reason::MalformedIpv4)?;
+        let ip: Ipv4 = frame.read(14).ok_or(Reason::NotVip)?;
         let header = usize::from(ip.version_ihl & 0xf) * 4;
         // Fragments of a tunnel packet are passed to the kernel, which has no tunnel for them.
         if ip.version_ihl >> 4 != 4 || header < 20 || u16::from_be(ip.fragment) & 0x3fff != 0 {
             return Err(Reason::NotVip);
         }
-        let source = Outer { address: Address::v4(ip.src), v6: false, tos: ip.tos };
-        payload(frame, tables, config, &source, ip.protocol, 14 + header)
+        let outer = Outer { src: Address::v4(ip.src), dst: Address::v4(ip.dst), v6: false, tos: ip.tos };
+        payload(frame, tables, config, &outer, ip.protocol, 14 + header)
     } else if ethernet.ethertype == ethertype::IPV6.to_be() {
-        let ip: Ipv6 = frame.read(14).ok_or(Reason::MalformedIpv6)?;
-        let source = Outer { address: Address { words: ip.src }, v6: true, tos: ip.class() };
-        payload(frame, tables, config, &source, ip.next, 54)
+        let ip: Ipv6 = frame.read(14).ok_or(Reason::NotVip)?;
+        let (src, dst) = (Address { words: ip.src }, Address { words: ip.dst });
+        payload(frame, tables, config, &Outer { src, dst, v6: true, tos: ip.class() }, ip.next, 54)
     } else {
         Err(Reason::NotIp)
     }
@@ -88,9 +92,24 @@ fn unwrap<F: Frame, S: DecapTables>(frame: &mut F, tables: &S, config: &DecapPar
 
 /// Fields of the outer IP header.
 struct Outer {
-    address: Address,
+    src: Address,
+    dst: Address,
     v6: bool,
     tos: u8,
+}
+
+impl Outer {
+    /// Checks that a node has sent the packet to this host.
+    #[inline(always)]
+    fn check<S: DecapTables>(&self, tables: &S) -> StageResult<()> {
+        if !tables.is_own(&self.dst, self.v6) {
+            Err(Reason::OtherTunnel)
+        } else if !tables.is_source(&self.src, self.v6) {
+            Err(Reason::TunnelUnknownSource)
+        } else {
+            Ok(())
+        }
+    }
 }
 
 #[inline(always)]
@@ -108,58 +127,60 @@ fn payload<F: Frame, S: DecapTables>(
             let udp: Udp = frame.read(at).ok_or(Reason::NotVip)?;
             let without_options = if outer.v6 { 54 } else { 34 };
             if config.key_id != 0 && at == without_options && is_heartbeat(frame, at) {
-                return match tables.is_source(&outer.address, outer.v6) {
-                    true => Ok(Found::Heartbeat { v6: outer.v6 }),
-                    false => Err(Reason::TunnelUnknownSource),
-                };
+                outer.check(tables)?;
+                return Ok(Found::Heartbeat { v6: outer.v6 });
             }
             if udp.ports.dst != config.gue_port {
                 return Err(Reason::NotVip);
             }
-            let gue: Gue = frame.read(at + 8).ok_or(Reason::TunnelMalformed)?;
-            if gue.variant != 0 || gue.flags != 0 {
-                return Err(Reason::TunnelMalformed);
-            }
-            (at + 12, gue.protocol)
+            skip_gue(frame, at + 8).ok_or(Reason::OtherTunnel)?
         }
         _ => return Err(Reason::NotVip),
     };
-    if !tables.is_source(&outer.address, outer.v6) {
-        return Err(Reason::TunnelUnknownSource);
-    }
-    let inner_v6 = inner_protocol == protocol::IPV6;
-    let mut transport = 0;
-    let vip = if inner_v6 {
-        let ip: Ipv6 = frame.read(inner).ok_or(Reason::TunnelMalformed)?;
-        if u32::from_be(ip.version_class_label) >> 28 != 6 {
-            return Err(Reason::TunnelMalformed);
-        }
-        if ip.next == protocol::UDP {
-            transport = inner + 40;
-        }
-        Address { words: ip.dst }
-    } else if inner_protocol == protocol::IPIP {
-        let ip: Ipv4 = frame.read(inner).ok_or(Reason::TunnelMalformed)?;
-        if ip.version_ihl >> 4 != 4 {
-            return Err(Reason::TunnelMalformed);
-        }
-        if ip.version_ihl == 0x45 && ip.protocol == protocol::UDP {
-            transport = inner + 20;
-        }
-        Address::v4(ip.dst)
+    let v6 = inner_protocol == protocol::IPV6;
+    let (destination, udp) = read_inner(frame, inner, inner_protocol).ok_or(Reason::OtherTunnel)?;
+    let found = if tables.is_vip(&destination, v6) {
+        outer.check(tables)?;
+        copy_congestion_mark(frame, inner, v6, outer.tos)?;
+        Found::Packet
+    } else if config.key_id != 0 && udp != 0 && is_heartbeat(frame, udp) {
+        outer.check(tables)?;
+        Found::Heartbeat { v6 }
     } else {
-        return Err(Reason::TunnelMalformed);
+        return Err(Reason::OtherTunnel);
     };
-    if !tables.is_vip(&vip, inner_v6) {
-        if config.key_id == 0 || transport == 0 || !is_heartbeat(frame, transport) {
-            return Err(Reason::TunnelNotVip);
-        }
-        unwrap_to(frame, inner, inner_v6).ok_or(Reason::ResizeFailed)?;
-        return Ok(Found::Heartbeat { v6: inner_v6 });
+    unwrap_to(frame, inner, v6).ok_or(Reason::ResizeFailed)?;
+    Ok(found)
+}
+
+/// Returns offset and protocol of the packet behind a GUE header. Variant 1 has no header: its first bits are those of
+/// IP version 4 or 6.
+#[inline(always)]
+fn skip_gue<F: Frame>(frame: &F, at: usize) -> Option<(usize, u8)> {
+    let gue: Gue = frame.read(at)?;
+    match gue.variant >> 4 {
+        4 => Some((at, protocol::IPIP)),
+        6 => Some((at, protocol::IPV6)),
+        _ => (gue.variant == 0 && gue.flags == 0).then_some((at + 4, gue.protocol)),
     }
-    copy_congestion_mark(frame, inner, inner_v6, outer.tos)?;
-    unwrap_to(frame, inner, inner_v6).ok_or(Reason::ResizeFailed)?;
-    Ok(Found::Packet)
+}
+
+/// Returns the destination of the inner packet, and the offset of its UDP header; 0 if none follows directly.
+#[inline(always)]
+fn read_inner<F: Frame>(frame: &F, at: usize, inner_protocol: u8) -> Option<(Address, usize)> {
+    match inner_protocol {
+        protocol::IPV6 => {
+            let ip: Ipv6 = frame.read(at)?;
+            let udp = if ip.next == protocol::UDP { at + 40 } else { 0 };
+            (u32::from_be(ip.version_class_label) >> 28 == 6).then_some((Address { words: ip.dst }, udp))
+        }
+        protocol::IPIP => {
+            let ip: Ipv4 = frame.read(at)?;
+            let udp = if ip.version_ihl == 0x45 && ip.protocol == protocol::UDP { at + 20 } else { 0 };
+            (ip.version_ihl >> 4 == 4).then_some((Address::v4(ip.dst), udp))
+        }
+        _ => None,
+    }
 }
 
 /// Whether a UDP datagram looks like a heartbeat.
@@ -215,13 +236,13 @@ fn merge_ecn(inner: u8, outer: u8) -> StageResult<u8> {
 fn copy_congestion_mark<F: Frame>(frame: &mut F, inner: usize, v6: bool, outer_tos: u8) -> StageResult<()> {
     use crate::packet::checksum;
     if v6 {
-        let first: u32 = frame.read(inner).ok_or(Reason::TunnelMalformed)?;
+        let first: u32 = frame.read(inner).ok_or(Reason::OtherTunnel)?;
         let class = (u32::from_be(first) >> 20) as u8;
         let ecn = merge_ecn(class, outer_tos)?;
         let first = first & !(3u32 << 20).to_be() | (u32::from(ecn) << 20).to_be();
         frame.write(inner, first).ok_or(Reason::ResizeFailed)
     } else {
-        let ip: Ipv4 = frame.read(inner).ok_or(Reason::TunnelMalformed)?;
+        let ip: Ipv4 = frame.read(inner).ok_or(Reason::OtherTunnel)?;
         let tos = ip.tos & !3 | merge_ecn(ip.tos, outer_tos)?;
         if tos == ip.tos {
             return Ok(());

@@ -95,9 +95,9 @@ reasons! {
     ForwardUnknownNode "forward-unknown-node" Drop "A forward header from an unknown node.";
     ForwardMalformed "forward-malformed" Drop "A forward header that is truncated, or of another version or cluster.";
     ForwardBadAuth "forward-bad-auth" Drop "A forward header with a wrong authentication tag.";
-    TunnelUnknownSource "tunnel-unknown-source" Drop "A tunnel packet from a source that is not configured.";
-    TunnelNotVip "tunnel-not-vip" Drop "A tunnel packet whose inner destination is not a configured VIP.";
-    TunnelMalformed "tunnel-malformed" Drop "A tunnel packet with a truncated inner header.";
+    TunnelUnknownSource "tunnel-unknown-source" Drop "A tunnel packet for a VIP, from a source that is not configured.";
+    TunnelNotVip "tunnel-not-vip" Drop "A packet in a forward header whose destination is not a VIP.";
+    OtherTunnel "other-tunnel" Pass "A tunnel packet on a backend that is for no VIP, or for another host.";
     TunnelEcnDrop "tunnel-ecn-drop" Drop "A tunnel packet with a congestion mark for a sender without ECN (RFC 6040).";
     HeartbeatReplied "heartbeat-replied" Transmit "Replied to a heartbeat.";
     HeartbeatAccepted "heartbeat-accepted" Drop "A valid reply to a heartbeat.";

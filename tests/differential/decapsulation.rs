@@ -4,7 +4,7 @@ use redirector_ebpf::reason::{Reason, XdpAction};
 use suite::backend::{Backend, tunnelled};
 use suite::generate::damage;
 use suite::node::{Family, mac};
-use suite::packet::{Packet, raw, tcp};
+use suite::packet::{Packet, raw, tcp, udp};
 use suite::path_monitor::{self, Encapsulation};
 use suite::random::Random;
 
@@ -23,6 +23,10 @@ fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
     for port in 1..=4 {
         seeds.extend(inners(port, 0).iter().map(tunnelled));
+    }
+    for inner in inners(1, 0) {
+        let without_header = Packet { payload: inner.ip_bytes(), ..udp("10.0.0.1:50000", "10.9.0.2:6080") };
+        seeds.push(without_header.to(mac(9, 0)).bytes());
     }
     for (inner, outer) in (0..16).map(|marks| (marks & 3, marks >> 2)) {
         for (protocol, packet) in [4, 41].into_iter().zip(inners(1, inner)) {
@@ -57,7 +61,7 @@ fn timeless(reason: Reason, mut frame: Vec<u8>) -> Vec<u8> {
 fn decap_program_gives_same_results_as_host_code() {
     assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     let host = Backend::default();
-    let kernel = Decap::load(&host.config, &host.sources, &host.vips);
+    let kernel = Decap::load(&host);
     let (seeds, mut random) = (seeds(), Random::new(1));
     let mut counted = vec![0u64; Reason::ALL.len()];
     for at in 0..PACKETS {

@@ -31,6 +31,7 @@ use redirector_ebpf::tables::flow_event::FlowEvent;
 use redirector_ebpf::tables::liveness::link;
 use redirector_ebpf::tables::path::RESOLVED;
 use redirector_ebpf::tables::{DenyReason, Pool};
+use suite::backend::Backend;
 
 /// A loaded program and its maps.
 pub(crate) struct Kernel {
@@ -219,13 +220,13 @@ pub(crate) struct Decap {
 }
 
 impl Decap {
-    /// Loads the program with these settings, allowed tunnel sources and VIPs.
-    pub(crate) fn load(config: &DecapParams, sources: &[IpAddr], vips: &[IpAddr]) -> Self {
+    /// Loads the program with the tables of this backend.
+    pub(crate) fn load(Backend { sources, vips, addresses, config }: &Backend) -> Self {
         let (pins, directory) = pins();
         let mut ebpf = load::open_decap(&directory).unwrap_or_else(|error| panic!("{error:?}"));
         std::fs::remove_dir_all(&pins).expect("remove the pins; the maps stay open");
         load::program(&mut ebpf, "redirector_decap").unwrap_or_else(|error| panic!("{error:?}"));
-        for (name, addresses) in [("DECAP_SOURCES", sources), ("DECAP_VIPS", vips)] {
+        for (name, addresses) in [("DECAP_SOURCES", sources), ("DECAP_VIPS", vips), ("DECAP_ADDRESSES", addresses)] {
             let mut map = LpmTrie::<_, [u32; 4], u32>::try_from(ebpf.map_mut(name).expect("a map")).expect("a trie");
             for ip in addresses {
                 map.insert(&Key::new(128, mapped(*ip).words), 1, 0).expect("insert an address");

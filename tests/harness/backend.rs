@@ -19,6 +19,8 @@ pub struct Backend {
     pub sources: Vec<IpAddr>,
     /// Allowed destinations of inner packets.
     pub vips: Vec<IpAddr>,
+    /// Its own addresses.
+    pub addresses: Vec<IpAddr>,
     /// Its MAC address, heartbeat key and cluster.
     pub config: DecapParams,
 }
@@ -48,6 +50,7 @@ impl Default for Backend {
         Self {
             sources: all(&["10.0.0.1", "2001:db8:1::1"]),
             vips: all(&["198.51.100.10", "2001:db8:100::10"]),
+            addresses: all(&["10.9.0.1", "10.9.0.2", "2001:db8:9::1", "2001:db8:9::2"]),
             config: config(),
         }
     }
@@ -60,6 +63,10 @@ impl DecapTables for Backend {
 
     fn is_vip(&self, address: &Address, v6: bool) -> bool {
         self.vips.contains(&ip(address, v6))
+    }
+
+    fn is_own(&self, address: &Address, v6: bool) -> bool {
+        self.addresses.contains(&ip(address, v6))
     }
 
     fn config(&self) -> Option<&DecapParams> {

@@ -31,25 +31,47 @@ fn outer(src: &str, protocol: u8, payload: Vec<u8>) -> Packet {
     raw(src.parse().unwrap(), "10.9.0.1".parse().unwrap(), protocol, payload).to(mac(9, 0))
 }
 
+/// A datagram to the GUE port.
+fn gue(header: &[u8], inner: &Packet) -> Packet {
+    Packet { payload: [header, &inner.ip_bytes()].concat(), ..udp("10.0.0.1:50000", "10.9.0.2:6080").to(mac(9, 0)) }
+}
+
 #[test]
-fn invalid_tunnel_packet_is_dropped_and_other_traffic_passes() {
+fn gue_variant_1_is_decapsulated() {
+    for inner in [tcp("192.0.2.7:40000", "198.51.100.10:1"), tcp("[2001:db8:7::7]:40000", "[2001:db8:100::10]:1")] {
+        let (reason, bytes) = run(&gue(&[], &inner).bytes());
+        assert_eq!((reason, &bytes[14..]), (Reason::Decapsulated, &inner.ip_bytes()[..]));
+        assert_eq!(decode(&bytes).outer().dst, inner.dst);
+    }
+}
+
+#[test]
+fn packet_for_a_vip_from_an_unknown_source_is_dropped() {
     let inner = tcp("192.0.2.7:40000", "198.51.100.10:1");
-    let gue = |header: [u8; 4]| {
-        let datagram = udp("10.0.0.1:50000", "10.9.0.2:6080").to(mac(9, 0));
-        Packet { payload: [&header[..], &inner.ip_bytes()].concat(), ..datagram }
-    };
-    let elsewhere = tcp("192.0.2.7:40000", "198.51.100.77:1").ip_bytes();
-    for (label, packet, reason) in [
-        ("unknown source", outer("10.0.0.77", 4, inner.ip_bytes()), Reason::TunnelUnknownSource),
-        ("inner destination is no VIP", outer("10.0.0.1", 4, elsewhere), Reason::TunnelNotVip),
-        ("truncated inner header", outer("10.0.0.1", 4, inner.ip_bytes()[..19].to_vec()), Reason::TunnelMalformed),
-        ("IPv4 packet with protocol 41", outer("10.0.0.1", 41, inner.ip_bytes()), Reason::TunnelMalformed),
-        ("truncated inner IPv6 header", outer("10.0.0.1", 41, vec![0x60; 39]), Reason::TunnelMalformed),
-        ("unknown GUE variant", gue([0x40, 4, 0, 0]), Reason::TunnelMalformed),
-        ("GUE with flags", gue([0, 4, 0x80, 0]), Reason::TunnelMalformed),
-        ("GUE with a payload other than IP", gue([0, 47, 0, 0]), Reason::TunnelMalformed),
+    assert_eq!(run(&outer("10.0.0.77", 4, inner.ip_bytes()).bytes()).0, Reason::TunnelUnknownSource);
+}
+
+#[test]
+fn other_tunnels_and_other_traffic_pass_unchanged() {
+    let inner = tcp("192.0.2.7:40000", "198.51.100.10:1");
+    let elsewhere = tcp("192.0.2.7:40000", "198.51.100.77:1");
+    let routed = |packet| Packet { dst: "10.9.0.77".parse().unwrap(), ..packet };
+    for (label, packet) in [
+        ("between other hosts' containers", outer("10.0.0.77", 4, elsewhere.ip_bytes())),
+        ("from a container on a node", outer("10.0.0.1", 4, elsewhere.ip_bytes())),
+        ("GUE for no VIP", gue(&[0, 4, 0, 0], &elsewhere)),
+        ("to a host behind this one", routed(outer("10.0.0.1", 4, inner.ip_bytes()))),
+        ("the same from an unknown source", routed(outer("10.0.0.77", 4, inner.ip_bytes()))),
+        ("the same in GUE", routed(gue(&[0, 4, 0, 0], &inner))),
+        ("truncated inner header", outer("10.0.0.1", 4, inner.ip_bytes()[..19].to_vec())),
+        ("IPv4 packet with protocol 41", outer("10.0.0.1", 41, inner.ip_bytes())),
+        ("truncated inner IPv6 header", outer("10.0.0.1", 41, vec![0x60; 39])),
+        ("unknown GUE variant", gue(&[0x80, 4, 0, 0], &inner)),
+        ("GUE with flags", gue(&[0, 4, 0x80, 0], &inner)),
+        ("GUE with a payload other than IP", gue(&[0, 47, 0, 0], &inner)),
     ] {
-        assert_eq!(run(&packet.bytes()).0, reason, "{label}");
+        let bytes = packet.bytes();
+        assert_eq!(run(&bytes), (Reason::OtherTunnel, bytes), "{label}");
     }
     for (label, packet, reason) in [
         ("UDP to another port", udp("10.0.0.1:50000", "10.9.0.2:53").to(mac(9, 0)), Reason::NotVip),

@@ -79,7 +79,7 @@ fn backend_replies_to_its_own_cluster_only() {
     }
     let mut without_key = Backend::default();
     without_key.config.key_id = 0;
-    assert_eq!(without_key.run(&frame(Family::V4, Encapsulation::Ipip, &request)).0, Reason::TunnelNotVip);
+    assert_eq!(without_key.run(&frame(Family::V4, Encapsulation::Ipip, &request)).0, Reason::OtherTunnel);
     let plain = frame(Family::V4, Encapsulation::Plain, &request);
     assert_eq!(
         without_key.run(&plain),

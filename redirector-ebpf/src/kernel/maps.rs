@@ -349,6 +349,10 @@ pub(crate) static DECAP_SOURCES: LpmTrie<[u32; 4], u32, 4096> = LpmTrie::new();
 #[btf_map]
 pub(crate) static DECAP_VIPS: LpmTrie<[u32; 4], u32, 4096> = LpmTrie::new();
 
+/// Decap program: the addresses of this host, as IPv6 or IPv4-mapped prefixes. Written by `decap`.
+#[btf_map]
+pub(crate) static DECAP_ADDRESSES: LpmTrie<[u32; 4], u32, { 1 << 20 }> = LpmTrie::new();
+
 /// Decap program: its configuration. Written by `decap`.
 #[btf_map]
 pub(crate) static DECAP_CONFIG: Array<DecapParams, 1> = Array::new();

@@ -408,6 +408,11 @@ impl DecapTables for BackendTables {
     }
 
     #[inline(always)]
+    fn is_own(&self, address: &Address, v6: bool) -> bool {
+        maps::DECAP_ADDRESSES.get(&mapped(address, v6)).is_some()
+    }
+
+    #[inline(always)]
     fn config(&self) -> Option<&DecapParams> {
         maps::DECAP_CONFIG.get(0)
     }

@@ -4,9 +4,10 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
-use aya::maps::{Array, LpmTrie};
+use aya::maps::{Array, LpmTrie, MapData};
 use redirector_base::boot::boot_id;
 use redirector_base::bpf::link::Mode;
+use redirector_base::netlink::{Event, Watch};
 use redirector_base::signals::ProcessSignals;
 use redirector_base::{netlink, systemd};
 use redirector_ebpf::decap::DecapParams as Own;
@@ -48,11 +49,16 @@ impl Decap {
     }
 }
 
+/// The map of this host's addresses, for the program of one interface.
+type AddressMap = LpmTrie<MapData, [u32; 4], u32>;
+
 /// Attaches the program, or takes over the one of a killed process, and waits for a signal. Then detaches it: a stopped
 /// backend must get no packets, so it must not answer heartbeats.
 async fn serve(settings: &Settings, mode: XdpMode) -> Result<()> {
     let mut signals = ProcessSignals::listen()?;
-    let (mut locks, mut pin_dirs) = (Vec::new(), Vec::new());
+    let watch = netlink::watch()?;
+    let addresses = own_addresses().await?;
+    let (mut locks, mut pin_dirs, mut maps) = (Vec::new(), Vec::new(), Vec::new());
     let mut result = Ok(());
     for name in &settings.interfaces {
         let interface = netlink::interface(name).await?;
@@ -60,8 +66,11 @@ async fn serve(settings: &Settings, mode: XdpMode) -> Result<()> {
         let directory = load::prepare(&pins)?;
         locks.push(pin_lock::hold(&directory)?);
         pin_dirs.push(pins);
-        match attach(settings, &interface, &directory, mode) {
-            Ok(mode) => tracing::info!(interface = name, %mode, "removing tunnel headers"),
+        match attach(settings, &interface, &directory, mode, &addresses) {
+            Ok((mode, map)) => {
+                tracing::info!(interface = name, %mode, "removing tunnel headers");
+                maps.push(map);
+            }
             Err(error) => {
                 result = Err(error);
                 break;
@@ -70,7 +79,10 @@ async fn serve(settings: &Settings, mode: XdpMode) -> Result<()> {
     }
     if result.is_ok() {
         systemd::ready();
-        signals.stop().await;
+        tokio::select! {
+            _ = signals.stop() => {}
+            _ = follow_addresses(watch, &mut maps) => {}
+        }
         systemd::stopping();
     }
     for pins in pin_dirs {
@@ -80,12 +92,35 @@ async fn serve(settings: &Settings, mode: XdpMode) -> Result<()> {
     result
 }
 
+/// Writes this host's addresses to the maps whenever they change. Never returns.
+async fn follow_addresses(mut watch: Watch, maps: &mut [AddressMap]) {
+    while let Some(event) = watch.next().await {
+        if matches!(event, Event::AddressesChanged | Event::Missed)
+            && let Err(error) = update_addresses(maps).await
+        {
+            tracing::error!("tunnels to new addresses of this host do not work until decap restarts: {error:#}");
+        }
+    }
+    std::future::pending().await
+}
+
+async fn update_addresses(maps: &mut [AddressMap]) -> Result<()> {
+    let addresses = keys(&own_addresses().await?);
+    Ok(maps.iter_mut().try_for_each(|map| install::update_trie(map, &addresses, "DECAP_ADDRESSES"))?)
+}
+
+async fn own_addresses() -> Result<Vec<Prefix>> {
+    let addresses = netlink::interfaces().await?.into_iter().flat_map(|interface| interface.addresses);
+    Ok(addresses.map(|(address, _)| Prefix::from(address)).collect())
+}
+
 fn attach(
     settings: &Settings,
     interface: &netlink::Interface,
     directory: &std::path::Path,
     mode: XdpMode,
-) -> Result<Mode> {
+    addresses: &[Prefix],
+) -> Result<(Mode, AddressMap)> {
     let mut ebpf = load::open_decap(directory)?;
     let (key, key_id) = settings.path_heartbeat_key.map_or(([0; 2], 0), |key| (key.words(), key.number()));
     let own = Own {
@@ -99,11 +134,13 @@ fn attach(
     };
     let map = ebpf.map_mut("DECAP_CONFIG").context("the object has no map DECAP_CONFIG")?;
     Array::<_, Own>::try_from(map)?.set(0, own, 0)?;
-    for (name, prefixes) in [("DECAP_SOURCES", &settings.sources), ("DECAP_VIPS", &settings.vips)] {
+    for (name, prefixes) in [("DECAP_SOURCES", &settings.sources[..]), ("DECAP_VIPS", &settings.vips), ("DECAP_ADDRESSES", addresses)] {
         let map = ebpf.map_mut(name).with_context(|| format!("the object has no map {name}"))?;
         install::update_trie(&mut LpmTrie::try_from(map)?, &keys(prefixes), name)?;
     }
-    Ok(attach::attach(load::program(&mut ebpf, "redirector_decap")?, directory, interface, mode)?)
+    let mode = attach::attach(load::program(&mut ebpf, "redirector_decap")?, directory, interface, mode)?;
+    let map = ebpf.take_map("DECAP_ADDRESSES").context("the object has no map DECAP_ADDRESSES")?;
+    Ok((mode, map.try_into()?))
 }
 
 fn keys(prefixes: &[Prefix]) -> HashMap<(u32, [u32; 4]), u32> {

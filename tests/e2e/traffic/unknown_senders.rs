@@ -16,14 +16,14 @@ use xtask::traffic::{ECHO_PORT, HTTP_PORT};
 use crate::harness::{Cluster, raw_frames, wait_until};
 
 #[test]
-fn unexpected_tunnel_packets_are_dropped_and_counted() -> Result<()> {
+fn unexpected_tunnel_packets_are_not_decapsulated() -> Result<()> {
     let topology = Topology { nodes: 1, backends: 1, ..Topology::for_test("stranger") };
     let cluster = Cluster::without_agents(&topology, Config::standard(&topology))?;
     let to_vip = udp_to(vip4(1), ECHO_PORT);
     let to_other = udp_to(vip4(99), ECHO_PORT);
     for (from, packet, reason) in [
         ("c1", &to_vip, Reason::TunnelUnknownSource),
-        ("n1", &to_other, Reason::TunnelNotVip),
+        ("n1", &to_other, Reason::OtherTunnel),
         ("n1", &to_vip, Reason::Decapsulated),
     ] {
         let before = count(&cluster, reason)?;
@@ -37,6 +37,19 @@ fn unexpected_tunnel_packets_are_dropped_and_counted() -> Result<()> {
         })??;
         wait_until(reason.name(), || Ok(count(&cluster, reason)? == before + 2))?;
     }
+
+    // The tunnel ends at an address that the backend gets only later.
+    let (end, mac) = (Ipv4Addr::new(10, 77, 2, 200), Role::Backend(1).mac());
+    let node = cluster.lab.host("n1")?;
+    node.ip(&[format!("neighbour add {end} lladdr {mac} dev eth0")])?;
+    let is_counted = |reason| {
+        let before = count(&cluster, reason)?;
+        node.run(|| raw_frames::send(libc::IPPROTO_IPIP, end.into(), &to_vip))??;
+        Ok(count(&cluster, reason)? > before)
+    };
+    wait_until("a tunnel to another host passes", || is_counted(Reason::OtherTunnel))?;
+    cluster.lab.host("b1")?.ip(&[format!("address add {end}/32 dev lo")])?;
+    wait_until("the tunnel ends at the new address", || is_counted(Reason::Decapsulated))?;
     Ok(())
 }
 

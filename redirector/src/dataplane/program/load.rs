@@ -90,7 +90,7 @@ pub const PINNED: &[&str] = &[
 ];
 
 /// Pinned maps of the decap program.
-const PINNED_DECAP: &[&str] = &["DECAP_CONFIG", "DECAP_SOURCES", "DECAP_VIPS", "REASONS"];
+const PINNED_DECAP: &[&str] = &["DECAP_CONFIG", "DECAP_SOURCES", "DECAP_VIPS", "DECAP_ADDRESSES", "REASONS"];
 
 /// Returns the directory of this version's pins.
 pub fn directory(pins: &Path) -> PathBuf {
