@@ -1,5 +1,7 @@
 //! Admission control: which packets are denied at each shed level, the reply to the client, and the counters.
 
+use std::net::Ipv4Addr;
+
 use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::packet::Packet as Parsed;
 use redirector_ebpf::pipeline::admission::{class, is_shed};
@@ -171,4 +173,17 @@ fn forwarded_packet_is_not_denied_again() {
     let tables = node_at(3, class::NORMAL);
     let forwarded = stateful(1).syn().from(node::mac(2, 0));
     assert_eq!(reason_of(&tables, &forwarded), Reason::Served);
+}
+
+#[test]
+fn flood_from_forged_sources_uses_up_no_limit_of_others() {
+    let mut tables = node_at(0, class::NORMAL);
+    tables.desired.node.new_flows_per_source = 1;
+    let syn = |prefix: u32| Packet { src: Ipv4Addr::from(prefix << 8).into(), ..stateless(1).syn() };
+    // The clock stands still, and these prefixes reach over a quarter of the cells.
+    for prefix in 0x10_0000..0x10_5000 {
+        assert_eq!(reason_of(&tables, &syn(prefix)), Reason::Served, "the first flow of prefix {prefix:x}");
+    }
+    let user = stateless(1).syn();
+    assert_eq!([(); 2].map(|()| reason_of(&tables, &user)), [Reason::Served, Reason::SourceLimit]);
 }

@@ -12,6 +12,7 @@
 //! level 3 only.
 
 use super::context::PacketContext;
+use crate::abi::SOURCE_CELLS;
 use crate::atomic::SharedU64;
 use crate::flow_hash::mix;
 use crate::packet::Packet;
@@ -77,9 +78,7 @@ pub fn is_client_allowed<T: Tables>(tables: &T, context: &PacketContext) -> bool
 pub fn new_flow<T: Tables>(tables: &T, node: &LocalNode, service: &Service, packet: &Packet) -> Result<(), DenyReason> {
     if is_shed(class(service, packet), node.shed_level) {
         Err(DenyReason::Level)
-    } else if node.new_flows_per_source != 0
-        && !try_acquire(tables.source_limit(source_cell(node, packet)), node.new_flows_per_source, tables.now())
-    {
+    } else if node.new_flows_per_source != 0 && !try_acquire_for_source(tables, node, packet) {
         // Before the limit of all flows, so that one source cannot use that up.
         Err(DenyReason::Source)
     } else if node.new_flows != 0 && !try_acquire(tables.rate_limit(RateLimit::NewFlows), node.new_flows, tables.now())
@@ -103,14 +102,18 @@ pub fn any(node: &LocalNode, service: &Service, packet: &Packet) -> Result<(), D
     }
 }
 
-/// The rate-limit cell of the packet's source prefix: /24 for IPv4, /56 for IPv6.
+/// Counts a new flow against the limit of its source prefix: /24 for IPv4, /56 for IPv6.
+///
+/// Prefixes share cells, and each shifts the clock by its hash. So the time of another prefix in the cell looks long
+/// past. A flood from forged sources then only restarts the counts, and uses up the limit of no other prefix.
 #[inline(always)]
-fn source_cell(node: &LocalNode, packet: &Packet) -> u32 {
+fn try_acquire_for_source<T: Tables>(tables: &T, node: &LocalNode, packet: &Packet) -> bool {
     let src = &packet.tuple.src;
     let prefix =
         if packet.v6 { u64::from_be(src.pair(0)) & !0xff } else { u64::from(u32::from_be(src.words[0]) & !0xff) };
-    mix(prefix.wrapping_mul(node.hash_key[0] | 1), node.hash_key[1] | 1, node.hash_key[2] | 1) as u32
-        & (crate::abi::SOURCE_CELLS as u32 - 1)
+    let hash = mix(prefix.wrapping_mul(node.hash_key[0] | 1), node.hash_key[1] | 1, node.hash_key[2] | 1);
+    let now = tables.now().wrapping_add(hash);
+    try_acquire(tables.source_limit(hash as u32 & (SOURCE_CELLS as u32 - 1)), node.new_flows_per_source, now)
 }
 
 /// Counts one event against a limit of `rate` per second. Returns whether it is within the limit. The burst is a tenth
@@ -131,12 +134,13 @@ pub fn try_acquire(limit: Option<&SharedU64>, rate: u32, now: u64) -> bool {
     }
     let cost = 1_000_000_000 / u64::from(rate);
     let burst = if cost > 100_000_000 { cost } else { 100_000_000 };
-    let full_at = word.load();
-    let from = if full_at > now { full_at } else { now };
-    if from - now + cost > burst {
+    // A time in the past wraps around. No burst lasts 2^32 ns.
+    let ahead = word.load().wrapping_sub(now);
+    let used = if ahead >> 32 == 0 { ahead + cost } else { cost };
+    if used > burst {
         return false;
     }
-    word.store(from + cost);
+    word.store(now.wrapping_add(used));
     true
 }
 
