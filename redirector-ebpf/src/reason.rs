@@ -49,6 +49,7 @@ macro_rules! reasons {
 reasons! {
     OtherHost "other-host" Pass "The destination MAC address is not this interface's.";
     NotIp "not-ip" Pass "Neither IPv4 nor IPv6.";
+    NotLinear "not-linear" Pass "The driver has not put the headers where XDP can read them.";
     NotVip "not-vip" Pass "The destination is not a VIP.";
     NoServicePass "no-service-pass" Pass "No service on this port; the VIP's `default_action` is `pass`.";
     NdPass "nd-pass" Pass "Neighbour discovery for a VIP that this node does not hold.";

@@ -39,3 +39,17 @@ fn jumbo_packets_are_sent_like_others() {
         assert_eq!(too_big_sent > 0, mtu == 3_000, "MTU {mtu}: {too_big_sent} ICMP errors sent");
     }
 }
+
+#[test]
+fn frame_with_its_headers_in_a_fragment_passes_to_the_kernel() {
+    assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
+    let config = node::configuration(1);
+    let kernel = Kernel::load(&config, &node::tables(&config));
+    let (ssh4, ssh6) = (tcp("192.0.2.7:40000", "10.0.0.1:22"), tcp("[2001:db8:7::7]:40000", "[2001:db8::1]:22"));
+    for (packet, count) in [ssh4.clone(), ssh6, ssh4.tags(&[12])].iter().zip(1..) {
+        // A test run needs the Ethernet header in linear memory.
+        let action = kernel.run_fragmented(&packet.bytes(), 14);
+        let action = action.expect("inconclusive: this kernel puts the start of each test frame into linear memory");
+        assert_eq!((action, kernel.counted(Reason::NotLinear)), (2, count));
+    }
+}

@@ -162,6 +162,16 @@ impl Kernel {
         run(&self.ebpf, "redirector", frame)
     }
 
+    /// Runs the program on a frame that has only `linear` bytes in linear memory, and returns the XDP action. `None` if
+    /// the kernel cannot make such a frame, as before Linux 6.18.
+    pub(crate) fn run_fragmented(&self, frame: &[u8], linear: u32) -> Option<u32> {
+        let program: &Xdp = self.ebpf.program("redirector")?.try_into().expect("it is an XDP program");
+        // The second field of `struct xdp_md` is `data_end`.
+        let context = [0, linear, 0, 0, 0, 0].map(u32::to_ne_bytes).concat();
+        let options = TestRunOptions { data_in: Some(frame), ctx_in: Some(&context), ..TestRunOptions::default() };
+        Some(program.test_run(options).ok()?.return_value)
+    }
+
     /// Installs another desired in the maps.
     pub(crate) fn install(&mut self, desired: &DesiredTables) {
         install::install(&mut self.maps, desired).unwrap_or_else(|error| panic!("{error:?}"));

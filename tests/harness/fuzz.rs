@@ -24,6 +24,10 @@ impl Frame for CheckedFrame {
         self.0.length()
     }
 
+    fn linear_length(&self) -> usize {
+        self.0.linear_length()
+    }
+
     fn has_length(&self, len: usize) -> bool {
         self.0.has_length(len)
     }

@@ -67,10 +67,15 @@ impl Frame for XdpFrame<'_> {
     }
 
     #[inline(always)]
-    fn has_length(&self, len: usize) -> bool {
+    fn linear_length(&self) -> usize {
         let (data, end) = self.bounds();
+        end - data
+    }
+
+    #[inline(always)]
+    fn has_length(&self, len: usize) -> bool {
         // A difference, since older kernels do not accept a pointer plus an unknown length as a pointer.
-        end - data >= len || self.length() >= len
+        self.linear_length() >= len || self.length() >= len
     }
 
     #[inline(always)]

@@ -16,6 +16,9 @@ pub trait Frame {
     /// Length in bytes, including the fragments of a jumbo frame that are not in linear memory.
     fn length(&self) -> usize;
 
+    /// Length of the part in linear memory. Only that part can be read and written.
+    fn linear_length(&self) -> usize;
+
     /// Whether it has at least `len` bytes. Cheaper than [`Frame::length`].
     fn has_length(&self, len: usize) -> bool;
 

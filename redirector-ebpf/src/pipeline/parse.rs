@@ -34,6 +34,17 @@ pub fn network<F: Frame>(frame: &F, interface: &XdpInterface) -> StageResult<Pac
     }
 }
 
+/// Returns the reason for a frame that [`network`] has refused. Some drivers put all of a frame into fragments, such as
+/// mlx5 with a large MTU. Such a frame is not malformed, and may be for this host.
+#[inline(always)]
+pub(super) fn unless_fragmented<F: Frame>(frame: &F, reason: Reason) -> Reason {
+    /// Ethernet, two tags and IPv6.
+    const HEADERS_MAX: usize = 22 + 40;
+    let is_malformed = matches!(reason, Reason::MalformedEthernet | Reason::MalformedIpv4 | Reason::MalformedIpv6);
+    let linear = frame.linear_length();
+    if is_malformed && linear < HEADERS_MAX && frame.length() > linear { Reason::NotLinear } else { reason }
+}
+
 /// Skips up to two VLAN tags. Returns the ethertype behind them and the offset of its header.
 #[inline(always)]
 fn skip_tags<F: Frame>(frame: &F, first: u16) -> StageResult<(u16, usize)> {

@@ -75,7 +75,7 @@ fn choose_destination<F: Frame, T: Subprograms>(
 ) -> StageResult<Destination> {
     let node = tables.node().ok_or(Reason::TablesMissing)?;
     let (_, interface) = tables.ingress().ok_or(Reason::TablesMissing)?;
-    context.packet = parse::network(frame, interface)?;
+    context.packet = parse::network(frame, interface).map_err(|reason| parse::unless_fragmented(frame, reason))?;
     let vip = find_vip(frame, tables, node, interface, context)?;
     parse::transport(frame, &mut context.packet)?;
     let context = barrier_ref(context);

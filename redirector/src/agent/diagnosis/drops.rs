@@ -1,5 +1,7 @@
-//! Watches two counters whose growth is a problem: frames that a driver drops after XDP has sent them, and heartbeats
-//! with a wrong key. A total says nothing about the present, so they are compared with their last values.
+//! Watches counters whose growth is a problem: frames that a driver drops after XDP has sent them, frames that XDP
+//! cannot read, and heartbeats with a wrong key.
+//!
+//! A total says nothing about the present, so they are compared with their last values.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,6 +37,7 @@ struct Sample {
     /// Those of them that came from clients.
     served: u64,
     wrong_heartbeats: u64,
+    not_linear: u64,
 }
 
 /// The last sample, and what the samples have shown.
@@ -49,6 +52,7 @@ pub(crate) struct DropWatch {
     /// Whether XDP sent clients' frames between the last two samples.
     had_clients: bool,
     has_wrong_heartbeats: bool,
+    has_unreadable_frames: bool,
 }
 
 impl DropWatch {
@@ -61,8 +65,8 @@ impl DropWatch {
             let count = |reason: &Reason| counts.get(*reason as usize).copied().unwrap_or(0);
             let sent = Reason::ALL.iter().filter(|reason| reason.action() == XdpAction::Transmit).map(count).sum();
             let served = [Reason::Served, Reason::Forwarded, Reason::ForwardedFinal].iter().map(count).sum();
-            let wrong_heartbeats = count(&Reason::HeartbeatBadAuth);
-            self.compare(Sample { dropped, sent, served, wrong_heartbeats }, Time::now());
+            let (wrong_heartbeats, not_linear) = (count(&Reason::HeartbeatBadAuth), count(&Reason::NotLinear));
+            self.compare(Sample { dropped, sent, served, wrong_heartbeats, not_linear }, Time::now());
         }
         if self.reading.is_none() && self.started_at.is_none_or(|at| at.elapsed() >= INTERVAL) {
             let names: Vec<String> = config.interfaces.iter().map(|interface| interface.name.clone()).collect();
@@ -75,6 +79,7 @@ impl DropWatch {
     fn compare(&mut self, sample: Sample, now: Time) {
         if let Some(last) = &self.last {
             self.has_wrong_heartbeats = sample.wrong_heartbeats > last.wrong_heartbeats;
+            self.has_unreadable_frames = sample.not_linear > last.not_linear;
             let sent = sample.sent.saturating_sub(last.sent);
             // Heartbeats prove nothing: they may take another interface.
             let has_clients = sample.served > last.served;
@@ -98,11 +103,17 @@ impl DropWatch {
 
     /// Returns the losses of the node with this name.
     pub(super) fn problems(&self, node: &str) -> impl Iterator<Item = ClusterProblem> {
-        self.losses.iter().map(move |(interface, (dropped, _))| {
+        let unreadable = self.has_unreadable_frames.then(|| {
+            let cause = "a driver gives XDP frames whose headers it cannot read, so they are not balanced";
+            let fix = "ethtool --set-priv-flags IFACE rx_striding_rq off";
+            ClusterProblem::on_node(ProblemKind::DriverDrops, node, cause, fix)
+        });
+        let losses = self.losses.iter().map(move |(interface, (dropped, _))| {
             let cause =
                 format!("the driver of {interface} drops the frames that XDP sends: {dropped} within {INTERVAL:?}");
             ClusterProblem::on_node(ProblemKind::DriverDrops, node, cause, &format!("redirector doctor {interface}"))
-        })
+        });
+        losses.chain(unreadable)
     }
 }
 
@@ -126,10 +137,20 @@ mod tests {
             ("the driver restarts its count", 406, 10_107, 0, false),
         ] {
             let dropped = [("eth0".to_owned(), dropped)].into();
-            let sample = Sample { dropped, sent: served + seconds, served, wrong_heartbeats: 7 };
+            let sample = Sample { dropped, sent: served + seconds, served, wrong_heartbeats: 7, not_linear: 7 };
             watch.compare(sample, start + Duration::from_secs(seconds));
             assert_eq!(watch.problems("n1").count() == 1, is_problem, "{label}");
             assert!(!watch.has_wrong_heartbeats());
+        }
+    }
+
+    #[test]
+    fn unreadable_frames_are_a_problem_while_they_arrive() {
+        let mut watch = DropWatch::default();
+        for (not_linear, is_problem) in [(5, false), (6, true), (6, false)] {
+            let sample = Sample { dropped: DriverDrops::new(), sent: 0, served: 0, wrong_heartbeats: 0, not_linear };
+            watch.compare(sample, Time::now());
+            assert_eq!(watch.problems("n1").any(|problem| problem.cause.contains("cannot read")), is_problem);
         }
     }
 }

@@ -31,6 +31,10 @@ impl Frame for MemoryFrame {
         self.bytes().len()
     }
 
+    fn linear_length(&self) -> usize {
+        self.length()
+    }
+
     fn has_length(&self, len: usize) -> bool {
         self.length() >= len
     }
