@@ -7,6 +7,9 @@ pub const ABI_VERSION: u32 = 1;
 /// Maximum number of attached interfaces. Each has an instance of the fast path.
 pub const INTERFACES_MAX: usize = 16;
 
+/// Maximum number of VLAN interfaces above the attached ones.
+pub const VLANS_MAX: usize = 4096;
+
 /// Interface of the programs that all interfaces share.
 pub const EVERY_INTERFACE: u32 = u32::MAX;
 

@@ -66,6 +66,7 @@ reasons! {
     TcpResetSent "tcp-reset-sent" Transmit "Sent a TCP reset: no service, denied, or the backend is down.";
     IcmpUnreachableSent "icmp-unreachable-sent" Transmit "Sent port unreachable: no service on this port, or denied.";
     IcmpTooBigSent "icmp-too-big-sent" Transmit "Longer than the path's MTU; sent the MTU to the sender.";
+    IcmpTimeExceededSent "icmp-time-exceeded-sent" Transmit "The TTL or hop limit expired; sent an ICMP error.";
     NoServiceDrop "no-service-drop" Drop "No service on this port; the VIP's `default_action` is `drop`.";
     IcmpEchoDrop "icmp-echo-drop" Drop "An echo request to a VIP whose `icmp_echo` is `drop`.";
     MalformedEthernet "malformed-ethernet" Drop "Shorter than its link-layer headers.";
@@ -87,10 +88,9 @@ reasons! {
     NextHopUnresolved "next-hop-unresolved" Drop "The next hop's MAC address is unknown.";
     NoInterface "no-interface" Drop "The path's interface is not attached.";
     TablesMissing "tables-missing" Drop "A table is missing: the agent has not filled it yet.";
-    TtlExceeded "ttl-exceeded" Drop "The TTL or hop limit expired.";
+    TtlExceeded "ttl-exceeded" Drop "The TTL or hop limit expired; not reported, because of the reply limit.";
     MtuExceeded "mtu-exceeded" Drop "Longer than the path's MTU; not reported, because of the reply limit.";
     ReplyLimit "reply-limit" Drop "Not replied to, because of the reply limit.";
-    ReplyTooLong "reply-too-long" Drop "Not replied to: the headers to quote are too long.";
     ReplyViaKernel "reply-via-kernel" Pass "A reply to a packet from another node, passed to the kernel for routing.";
     ResizeFailed "resize-failed" Drop "The frame could not be resized.";
     ForwardUnknownNode "forward-unknown-node" Drop "A forward header from an unknown node.";

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use anyhow::{Context as _, Result};
 use redirector_ebpf::reason::{Reason, XdpAction};
 use suite::node::{self, MODES};
 use suite::packet::tcp;
@@ -41,7 +42,7 @@ fn jumbo_packets_are_sent_like_others() {
 }
 
 #[test]
-fn frame_with_its_headers_in_a_fragment_passes_to_the_kernel() {
+fn frame_with_its_headers_in_a_fragment_passes_to_the_kernel() -> Result<()> {
     assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     let config = node::configuration(1);
     let kernel = Kernel::load(&config, &node::tables(&config));
@@ -49,7 +50,9 @@ fn frame_with_its_headers_in_a_fragment_passes_to_the_kernel() {
     for (packet, count) in [ssh4.clone(), ssh6, ssh4.tags(&[12])].iter().zip(1..) {
         // A test run needs the Ethernet header in linear memory.
         let action = kernel.run_fragmented(&packet.bytes(), 14);
-        let action = action.expect("inconclusive: this kernel puts the start of each test frame into linear memory");
+        let action =
+            action.context("inconclusive: this kernel puts the start of each test frame into linear memory")?;
         assert_eq!((action, kernel.counted(Reason::NotLinear)), (2, count));
     }
+    Ok(())
 }

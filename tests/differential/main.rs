@@ -23,8 +23,8 @@ use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::flow::FlowEntry;
 use redirector_ebpf::tables::path::alive;
 use redirector_ebpf::tables::service::option;
-use redirector_ebpf::tables::{BackendState, MaglevEntry};
-use suite::generate::{REQUESTED4, REQUESTED6, Source};
+use redirector_ebpf::tables::{BackendState, MaglevEntry, SegmentId, XdpInterface};
+use suite::generate::{REQUESTED4, REQUESTED6, Source, VLAN};
 use suite::node::{self, Family};
 use suite::random::Random;
 
@@ -76,8 +76,12 @@ fn randomize(tables: &mut MemoryTables, random: &mut Random) {
         let id = node::backend(tables, "gue4/a");
         Arc::make_mut(&mut tables.desired.backends).get_mut(&id).expect("the backend exists").paths = [0; 3];
     }
-    let held = REQUESTED4.iter().chain(&REQUESTED6).filter(|_| !random.once_in(3));
-    let held = held.map(|vip| (vip.parse().expect("an address"), tables.desired.interfaces[0].ifindex));
+    let card = tables.desired.interfaces[0];
+    let vlan = XdpInterface { ifindex: 100, ..card };
+    tables.desired.vlans.insert(SegmentId::new(0, VLAN), vlan);
+    let held = REQUESTED4.iter().chain(&REQUESTED6).filter_map(|vip| {
+        Some((vip.parse().expect("an address"), random.pick(&[None, Some(card), Some(vlan)])?.ifindex))
+    });
     tables.held = held.collect();
     let backends = tables.desired.backends.clone();
     let states = backends.keys().map(|id| (*id, BackendState::from_number(random.below(24) as u32)));

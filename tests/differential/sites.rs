@@ -7,12 +7,13 @@ use redirector::dataplane::maps::address::{address, mac_word};
 use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::packet::checksum::{fold, pseudo_header};
 use redirector_ebpf::reason::Reason;
+use redirector_ebpf::tables::Route;
 use suite::node::{self, deliver_mac, mac, mac_of};
 use suite::packet::{Extension, Layer, Packet, tcp, too_big, udp};
 
 use super::NOT_ROOT;
 use super::kernel::Kernel;
-use super::routes::{GATEWAY, routes};
+use super::routes::{GATEWAY, TAGGED_CLIENT, add_vlan, routes};
 
 /// A client, a VIP and its backend in mode `nat`, and a router, in each family.
 const ENDS: [[&str; 4]; 2] = [
@@ -32,8 +33,9 @@ impl Site {
         let mut host = node::tables(&config);
         host.desired.slots.iter_mut().for_each(|slot| slot.ranks = [1, 2, 0, 0]);
         for [client, ..] in ENDS {
-            host.routes.insert(address(socket(client).ip()), (0, mac_word(GATEWAY)));
+            host.routes.insert(address(socket(client).ip()), Route::new(0, 0, mac_word(GATEWAY)));
         }
+        add_vlan(&mut host);
         let kernel = Kernel::load(&config, &host);
         routes();
         Self { host, kernel }
@@ -115,6 +117,15 @@ fn nat_translates_both_directions_with_right_checksums() {
 }
 
 #[test]
+fn nat_reply_gets_the_tag_of_its_route() {
+    let (site, client) = (Site::new(), format!("{TAGGED_CLIENT}:9"));
+    let reply = site.send(&udp("10.0.0.11:8080", &client).bytes(), Reason::NatReply);
+    assert_eq!(reply, sent(udp("198.51.100.1:80", &client), GATEWAY).tags(&[12]).bytes());
+    // It exceeds the MTU of the VLAN, so the kernel must tell the backend.
+    site.send(&udp("10.0.0.11:8080", &client).sized(1_400).bytes(), Reason::NotVip);
+}
+
+#[test]
 fn nat_keeps_the_meaning_of_udp_checksums() {
     let site = Site::new();
     let mut without = udp("192.0.2.7:40000", "198.51.100.1:80").bytes();
@@ -142,7 +153,7 @@ fn nat_translates_icmp_errors_and_their_quotes() {
         }
         // The node's own error quotes what the client has sent.
         let long = tcp(client, vip).sized(1_600);
-        let quote = &long.ip_bytes()[..if long.src.is_ipv4() { 28 } else { 48 }];
+        let quote = &long.ip_bytes()[..if long.src.is_ipv4() { 28 } else { 1_232 }];
         assert!(site.send(&long.bytes(), Reason::IcmpTooBigSent).ends_with(quote));
     }
 }

@@ -41,11 +41,11 @@ impl Frame for CheckedFrame {
         panic!("the parser must not write")
     }
 
-    fn head<const N: usize>(&self) -> Option<Head<'_, N>> {
-        self.0.head()
+    fn head<const N: usize>(&self, skipped: u8) -> Option<Head<'_, N>> {
+        self.0.head(skipped)
     }
 
-    fn head_mut<const N: usize>(&mut self) -> Option<HeadMut<'_, N>> {
+    fn head_mut<const N: usize>(&mut self, _: u8) -> Option<HeadMut<'_, N>> {
         panic!("the parser must not write")
     }
 

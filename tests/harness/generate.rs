@@ -8,7 +8,7 @@ use redirector_base::node::NodeId;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::path::kind;
 
-use super::neighbour::{BROADCAST, arp, solicitation, source_option};
+use super::neighbour::{BROADCAST, arp, solicitation, source_option, tagged};
 use super::node::{self, Family, final_mac, mac};
 use super::packet::{Extension, Layer, Mac, Packet, ROUTER, echo, raw, tcp, too_big, udp};
 use super::random::Random;
@@ -61,9 +61,10 @@ impl Source {
 
     fn valid(&mut self) -> Vec<u8> {
         match self.random.below(20) {
-            0 => self.arp(),
-            1 => self.advertisement(),
-            2 => self.neighbour_request(),
+            kind @ 0..=2 => {
+                let frame = [Self::arp, Self::advertisement, Self::neighbour_request][kind](self);
+                self.random.pick(&[None, None, Some(0), Some(VLAN)]).map_or(frame.clone(), |tag| tagged(&frame, tag))
+            }
             3..=4 => self.forwarded(),
             5..=7 => {
                 let (packet, id) = (self.packet(), self.random.below(6) as u32);
@@ -223,6 +224,9 @@ impl Source {
         Packet { layer: Layer::Icmp6(kind), payload: [&v6.octets()[..], &option].concat(), ..packet }.bytes()
     }
 }
+
+/// The VLAN of tagged ARP and neighbour discovery.
+pub const VLAN: u16 = 100;
 
 /// Addresses in ARP requests: two VIPs that a node may hold, and one address that is no VIP.
 pub const REQUESTED4: [&str; 3] = ["198.51.100.1", "198.51.100.10", "192.0.2.200"];

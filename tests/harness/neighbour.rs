@@ -24,6 +24,11 @@ pub fn who_has(target: Ipv4Addr, sender: (Mac, Ipv4Addr)) -> Vec<u8> {
     arp(ArpOperation::REQUEST, BROADCAST, sender, ([0; 6], target))
 }
 
+/// A frame with one more VLAN tag. `tag` has the priority and the VLAN id.
+pub fn tagged(frame: &[u8], tag: u16) -> Vec<u8> {
+    [&frame[..12], &[0x81, 0], &tag.to_be_bytes(), &frame[12..]].concat()
+}
+
 /// The solicited-node multicast group of an address.
 pub fn solicited_node(address: Ipv6Addr) -> Ipv6Addr {
     let [.., a, b, c] = address.octets();

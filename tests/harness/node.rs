@@ -131,6 +131,7 @@ pub fn links(config: &Config) -> Links {
             mtu: 1_500,
             addresses,
             is_reachable: true,
+            vlan: None,
         };
         (format!("eth{interface}"), link)
     };

@@ -6,3 +6,6 @@ mod bonds;
 mod object;
 mod product;
 mod programs;
+mod vlans {
+    mod long;
+}

@@ -13,10 +13,10 @@ use xtask::step;
 use xtask::traffic::{HTTP_PORT, fetch};
 
 /// Time limit for any expected event, on an emulated CPU too.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A peer is suspected after 1.6 s. Emulated agents may send heartbeats late.
-const HEARTBEATS: &str = "200ms x 8";
+pub(crate) const HEARTBEATS: &str = "200ms x 8";
 /// An emulated host answers late.
 const PROBE: &str = "kind = \"http\"\ntarget = \"vip\"\ninterval = \"2s\"\ntimeout = \"2s\"";
 /// Time for which a replying peer must not be suspected.
@@ -72,7 +72,7 @@ fn cluster_serves_detects_failure_and_unloads() -> Result<()> {
 }
 
 /// Returns a node's packet counters by reason, without zeros.
-fn reasons(lab: &Lab, node: &str) -> Result<BTreeMap<String, u64>> {
+pub(crate) fn reasons(lab: &Lab, node: &str) -> Result<BTreeMap<String, u64>> {
     let Stats { mut reasons } = lab.ask(node, &["get", "stats"])?;
     reasons.retain(|_, packets| *packets > 0);
     Ok(reasons)

@@ -5,7 +5,7 @@ use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::reason::Reason;
 use suite::decode::{Body, decode};
 use suite::node::{self, mac, send, tuple};
-use suite::packet::{Extension, Packet, tcp, udp};
+use suite::packet::{Extension, Packet, ROUTER, echo, tcp, udp};
 
 use super::{only, ranks};
 
@@ -166,5 +166,37 @@ fn forwarded_fragment_is_never_forwarded_again() {
         let mut later = fragments[1].clone();
         later[6..12].copy_from_slice(&from);
         assert_eq!(send(&tables, &later).verdict.reason, Reason::FragmentWithoutFirst);
+    }
+}
+
+#[test]
+fn each_fragment_of_an_echo_request_gets_its_reply_once() {
+    for request in [echo("192.0.2.7", "198.51.100.1", 7), echo("2001:db8:7::7", "2001:db8:100::10", 7)] {
+        let mut tables = node::node(1);
+        ranks([2, 0, 0, 0])(&mut tables);
+        let reply = request.clone().answer().ttl(64).from(mac(1, 0)).to(ROUTER);
+        let fragments = in_fragments(request);
+        for (fragment, expected) in fragments.iter().zip(in_fragments(reply)) {
+            let done = send(&tables, fragment);
+            assert_eq!((done.verdict.reason, done.bytes), (Reason::IcmpEchoReplySent, expected));
+        }
+        // Another VIP may have returned it.
+        assert_eq!(send(&tables, &fragments[1]).verdict.reason, Reason::FragmentWithoutFirst);
+    }
+}
+
+/// A floating VIP has no service, and only its holder's kernel accepts it.
+#[test]
+fn fragments_without_a_service_pass_to_the_kernel_of_their_first_node() {
+    let mut tables = node::node(1);
+    ranks([2, 0, 0, 0])(&mut tables);
+    for (packet, reason) in [
+        (udp("192.0.2.7:40000", "198.51.100.3:53"), Reason::NoServicePass),
+        (echo("192.0.2.7", "198.51.100.4", 7), Reason::IcmpEchoPass),
+    ] {
+        for fragment in in_fragments(packet) {
+            let done = send(&tables, &fragment);
+            assert_eq!((done.verdict.reason, done.bytes), (reason, fragment));
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! ICMP echo requests and errors.
 
-use etherparse::{Icmpv4Type, Icmpv6Type};
+use etherparse::{IcmpEchoHeader, Icmpv4Type, Icmpv6Type};
 use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::{LocalNode, service};
@@ -42,6 +42,15 @@ fn echo_request_is_handled_as_configured() {
         tables.desired.vips.values_mut().for_each(|vip| vip.echo = service::echo::DROP);
     };
     case("policy changed to drop", &echo("192.0.2.7", "198.51.100.1", 7)).with(drop).ends(Reason::IcmpEchoDrop, &[]);
+}
+
+#[test]
+fn reply_to_an_echo_request_of_zeros_has_a_valid_checksum() {
+    let layer = Layer::Icmp4(Icmpv4Type::EchoRequest(IcmpEchoHeader { id: 0, seq: 0 }));
+    let input = Packet { layer, payload: vec![0; 16], ..echo("192.0.2.7", "198.51.100.1", 0) };
+    case("all words are zero", &input).leaves(Reason::IcmpEchoReplySent, 0, &[], |out| {
+        assert!(matches!(&out.outer().body, Body::Icmp4(icmp, _) if icmp.checksum == 0xffff));
+    });
 }
 
 /// Any router may send an ICMP error about a backend's packet. It must reach the backend of the quoted flow.

@@ -18,6 +18,7 @@ mod redispatch;
 mod services;
 mod transmit;
 mod vips;
+mod vlans;
 
 use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::{Reason, XdpAction};

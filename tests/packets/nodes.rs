@@ -226,9 +226,20 @@ fn reply_to_forwarded_packet_uses_kernel_route() {
     assert_eq!(decode(&via_kernel.bytes).to, mac(2, 0), "the kernel accepts only frames with its own MAC address");
     let client = redirector::dataplane::maps::address::address("192.0.2.7".parse().unwrap());
     let next_hop = redirector::dataplane::maps::address::mac_word([2, 5, 5, 5, 5, 5]);
-    tables.routes.insert(client, (1, next_hop));
+    tables.routes.insert(client, redirector_ebpf::tables::Route::new(1, 0, next_hop));
     let done = send(&tables, &long.bytes());
     assert_eq!((done.verdict.reason, done.verdict.interface), (Reason::IcmpTooBigSent, 1));
     let seen = decode(&done.bytes);
     assert_eq!((seen.to, seen.from), ([2, 5, 5, 5, 5, 5], mac(2, 1)));
+}
+
+/// Switches and hypervisors with spoof checks drop frames from any other address.
+#[test]
+fn final_packet_in_a_forward_header_has_the_interfaces_own_mac_address() {
+    let mut config = node::configuration(1);
+    config.members.iter_mut().for_each(|member| member.forward = redirector::config::Forward::Udp);
+    let mut tables = node::tables(&config);
+    tables.desired.slots.iter_mut().for_each(|slot| (slot.ranks, slot.previous) = ([1, 0, 0, 0], 2));
+    let done = send(&tables, &https().bytes());
+    assert_eq!((done.verdict.reason, decode(&done.bytes).from), (Reason::ForwardedFinal, mac(1, 0)));
 }

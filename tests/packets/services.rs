@@ -1,12 +1,13 @@
 //! Choice of the service by address and port, and the default action for packets without one.
 
 use etherparse::{Icmpv4Type, Icmpv6Type};
+use redirector::dataplane::maps::address::{address, mac_word};
 use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
-use redirector_ebpf::tables::{MaglevEntry, service};
-use suite::decode::{Body, Ip, Seen};
+use redirector_ebpf::tables::{MaglevEntry, Route, service};
+use suite::decode::{Body, Ip, Seen, decode};
 use suite::node::{self, mac, mac_of};
-use suite::packet::{ROUTER, raw, tcp, udp};
+use suite::packet::{Extension, ROUTER, echo, raw, tcp, udp};
 
 use super::{case, only};
 
@@ -121,13 +122,47 @@ fn port_unreachable_quotes_the_packet() {
         assert_eq!(icmp.icmp_type, Icmpv4Type::DestinationUnreachable(Port));
         assert_eq!(quote[..], input.ip_bytes()[..28 + 8]);
     });
-    let input = udp(CLIENT6, "[2001:db8:100::1]:53").sized(400);
-    case("UDP over IPv6", &input).leaves(Reason::IcmpUnreachableSent, 0, &[], |out| {
-        let Body::Icmp6(icmp, quote) = &assert_returned(out, CLIENT6, &[]).body else { panic!() };
+}
+
+/// RFC 4443, section 2.4: as much of the packet as fits into 1,280 bytes.
+#[test]
+fn icmpv6_error_quotes_as_much_as_fits() {
+    let tables = node::node(1);
+    let datagram = udp(CLIENT6, "[2001:db8:100::1]:53");
+    let with_headers = datagram.clone().extensions(&[Extension::Destination(20)]).tags(&[5, 6]);
+    for input in (0..40).chain(1_180..1_190).chain([1_452]).map(|len| datagram.clone().sized(len)).chain([with_headers])
+    {
+        let (done, whole) = (node::send(&tables, &input.bytes()), input.ip_bytes());
+        tables.now.set(tables.now.get() + 1_000_000_000);
+        let out = decode(&done.bytes);
+        let Body::Icmp6(icmp, quote) = &assert_returned(&out, CLIENT6, &input.tags).body else { panic!() };
         use etherparse::icmpv6::DestUnreachableCode::Port;
         assert_eq!(icmp.icmp_type, Icmpv6Type::DestinationUnreachable(Port));
-        assert_eq!(quote[..], input.ip_bytes()[..48]);
-    });
+        assert_eq!(quote[..], whole[..whole.len().min(1_280 - 48)]);
+    }
+}
+
+/// With HSRP or VRRP, a router sends from its own MAC address, and may accept only the virtual one.
+#[test]
+fn reply_goes_to_the_next_hop_and_vlan_of_its_route() {
+    const VIRTUAL: [u8; 6] = [0, 0, 0x5e, 0, 1, 7];
+    for (input, reason) in [
+        (echo("192.0.2.7", "198.51.100.1", 7), Reason::IcmpEchoReplySent),
+        (tcp(CLIENT, "198.51.100.2:22"), Reason::TcpResetSent),
+        (tcp(CLIENT6, "[2001:db8:100::1]:22"), Reason::TcpResetSent),
+        (udp(CLIENT6, "[2001:db8:100::1]:53"), Reason::IcmpUnreachableSent),
+        (tcp(CLIENT, "198.51.100.10:7").sized(1_400), Reason::IcmpTooBigSent),
+        (tcp(CLIENT, "198.51.100.1:80").ttl(1), Reason::IcmpTimeExceededSent),
+    ] {
+        for (arrived, vlan, leaves) in [(&[][..], 0, &[][..]), (&[], 12, &[12]), (&[5], 12, &[12]), (&[5, 6], 0, &[])] {
+            let route = Route::new(1, vlan, mac_word(VIRTUAL));
+            let routed = |tables: &mut MemoryTables| _ = tables.routes.insert(address(input.src), route);
+            case(reason.name(), &input.clone().tags(arrived)).with(routed).leaves(reason, 1, &[], |out| {
+                assert_eq!((out.to, out.from, &out.tags[..]), (VIRTUAL, mac(1, 1), leaves));
+                assert_eq!((out.outer().src, out.outer().dst), (input.dst, input.src));
+            });
+        }
+    }
 }
 
 #[test]

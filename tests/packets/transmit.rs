@@ -157,13 +157,32 @@ fn first_alive_path_is_used_or_best_fallback() {
 }
 
 #[test]
-fn ttl_is_decremented_and_expired_packet_dropped() {
+fn ttl_is_decremented_and_its_end_is_reported() {
+    use etherparse::icmpv4::TimeExceededCode::TtlExceededInTransit;
+    use etherparse::icmpv6::TimeExceededCode::HopLimitExceeded;
     for port in [1, 3, 6] {
         case("TTL 2", &v4(port).ttl(2)).leaves(Reason::Served, 0, &[], |out| assert_eq!(out.inner().ttl, 1));
-        case("TTL 1", &v4(port).ttl(1)).ends(Reason::TtlExceeded, &[]);
-        case("TTL 0", &v4(port).ttl(0)).ends(Reason::TtlExceeded, &[]);
-        case("hop limit 1", &v6(port).ttl(1)).ends(Reason::TtlExceeded, &[]);
+        for input in [v4(port).ttl(1), v4(port).ttl(0), v6(port).ttl(1)] {
+            case("expired", &input).leaves(Reason::IcmpTimeExceededSent, 0, &[], |out| {
+                assert_eq!((out.to, out.outer().src, out.outer().dst), (ROUTER, input.dst, input.src));
+                let quote = match &out.outer().body {
+                    Body::Icmp4(icmp, quote) if icmp.icmp_type == Icmpv4Type::TimeExceeded(TtlExceededInTransit) => {
+                        quote
+                    }
+                    Body::Icmp6(icmp, quote) if icmp.icmp_type == Icmpv6Type::TimeExceeded(HopLimitExceeded) => quote,
+                    other => panic!("{other:?}"),
+                };
+                assert!(quote.len() >= 28 && input.ip_bytes().starts_with(quote));
+            });
+        }
     }
+    let limit_reached = |tables: &mut MemoryTables| {
+        tables.desired.node.replies = 10;
+        node::send(tables, &v4(1).ttl(1).bytes());
+    };
+    case("reply limit reached", &v4(1).ttl(1)).with(limit_reached).ends(Reason::TtlExceeded, &[]);
+    let error = too_big("203.0.113.200", &v4(1).answer()).ttl(1);
+    case("no ICMP error about an ICMP error", &error).ends(Reason::TtlExceeded, &[]);
 }
 
 /// A packet of so many bytes, IP header included.

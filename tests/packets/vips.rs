@@ -93,7 +93,7 @@ fn other_arp_packets_pass_to_kernel() {
     held("request to the MAC address of another host", to_another).ends(Reason::OtherHost, &[]);
     let mut tagged = request.clone();
     tagged.splice(12..12, [0x81, 0, 0, 100]);
-    held("request with a VLAN tag", tagged).ends(Reason::OtherHost, &[]);
+    held("request in a VLAN that the host lacks", tagged).ends(Reason::OtherHost, &[]);
     held("sender MAC address is a multicast address", who_has(VIP4, (BROADCAST, NEIGHBOUR4)))
         .ends(Reason::OtherHost, &[]);
     // Hardware type, protocol type and address lengths.
@@ -141,7 +141,7 @@ fn other_solicitations_pass_to_kernel() {
     case_of("VIP not held", request.bytes()).ends(Reason::OtherHost, &[]);
     passes("solicitation for another address", &solicitation(Ipv6Addr::LOCALHOST, NEIGHBOUR, NEIGHBOUR6, &option));
     passes("hop limit 254", &request.clone().ttl(254));
-    passes("with a VLAN tag", &request.clone().tags(&[100]));
+    passes("in a VLAN that the host lacks", &request.clone().tags(&[100]));
     passes("with an extension header", &request.clone().extensions(&[suite::packet::Extension::HopByHop]));
     passes("source is a multicast address", &solicitation(VIP6, NEIGHBOUR, ALL_NODES, &option));
     passes("source MAC address is a multicast address", &request.clone().from([3; 6]));

@@ -22,8 +22,8 @@ const NEWER: [&[&str]; 3] = [&["6.12"], &["6.18", "6.19"], &["7"]];
 /// Debian's small kernel for virtual machines.
 const FLAVOUR: &str = "cloud-amd64";
 
-/// The tests take 90 s on an emulated CPU. This leaves room for a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(600);
+/// The tests take 90 s on an emulated CPU, and the long ones some minutes. This leaves room for a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(1200);
 /// Each virtual machine uses one CPU, and small hosts have two.
 const MACHINES_AT_ONCE: usize = 2;
 
@@ -59,7 +59,7 @@ pub fn check(matrix: Matrix, executable: &Path, redirector: Option<&Path>, recor
     ensure!(env::consts::ARCH == "x86_64", "the kernel matrix is for x86_64");
     let (kernels, skipped) = kernels(matrix)?;
     let folder = tempfile::tempdir().context("cannot make a temporary directory")?;
-    let initramfs = initramfs(folder.path(), executable, redirector, &kernels, &script(matrix, record))?;
+    let initramfs = initramfs(folder.path(), executable, redirector, &kernels, &settings(matrix, record))?;
     let mut outcomes = vec![run_on_host(executable, record)?];
     outcomes.extend(run_on_all(kernels, &initramfs));
     print_table(&outcomes);
@@ -96,14 +96,13 @@ fn kernels(matrix: Matrix) -> Result<(Vec<Kernel>, Vec<String>)> {
     Ok((kernels, skipped))
 }
 
-/// Returns the script of the virtual machines. Only the whole matrix runs the long tests.
-fn script(matrix: Matrix, record: bool) -> String {
+/// Returns the lines before [`WORK`].
+fn settings(matrix: Matrix, record: bool) -> String {
     let record_line = if record { format!("export {}=1\n", budget::RECORD_ENV) } else { String::new() };
-    let skipped = match matrix {
-        Matrix::All => "",
-        Matrix::OldestAndNewest => "--skip long::",
-    };
-    format!("{record_line}skipped='{skipped}'\n{WORK}")
+    match matrix {
+        Matrix::All => record_line,
+        Matrix::OldestAndNewest => record_line + "skipped='--skip long::'\n",
+    }
 }
 
 /// Builds one userspace for all kernels.
@@ -112,7 +111,7 @@ fn initramfs(
     executable: &Path,
     redirector: Option<&Path>,
     kernels: &[Kernel],
-    script: &str,
+    settings: &str,
 ) -> Result<PathBuf> {
     let initramfs = Initramfs::new(folder.join("root"))?;
     initramfs.program(executable, "test-kernel")?;
@@ -120,11 +119,11 @@ fn initramfs(
         initramfs.program(redirector, "redirector")?;
         ["ip", "nsenter"].into_iter().try_for_each(|program| initramfs.installed(program))?;
         for kernel in kernels {
-            initramfs.modules(kernel, &["bonding", "bridge", "tun", "veth"])?;
+            initramfs.modules(kernel, &["8021q", "bonding", "bridge", "fou", "ip6_tunnel", "ipip", "tun", "veth"])?;
         }
     }
     let archive = folder.join("initramfs");
-    initramfs.pack(script, &archive)?;
+    initramfs.pack(&[settings, WORK].concat(), &archive)?;
     Ok(archive)
 }
 

@@ -99,8 +99,9 @@ impl Frame for XdpFrame<'_> {
     }
 
     #[inline(always)]
-    fn head<const N: usize>(&self) -> Option<Head<'_, N>> {
+    fn head<const N: usize>(&self, skipped: u8) -> Option<Head<'_, N>> {
         let (data, end) = self.bounds();
+        let data = data + usize::from(skipped);
         if data + N > end {
             return None;
         }
@@ -109,8 +110,9 @@ impl Frame for XdpFrame<'_> {
     }
 
     #[inline(always)]
-    fn head_mut<const N: usize>(&mut self) -> Option<HeadMut<'_, N>> {
+    fn head_mut<const N: usize>(&mut self, skipped: u8) -> Option<HeadMut<'_, N>> {
         let (data, end) = self.bounds();
+        let data = data + usize::from(skipped);
         if data + N > end {
             return None;
         }

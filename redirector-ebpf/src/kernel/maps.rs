@@ -6,7 +6,7 @@ use aya_ebpf::btf_maps::{
     Array, ArrayOfMaps, DevMap, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerCpuHashMap, ProgramArray, RingBuf,
 };
 use aya_ebpf::macros::btf_map;
-use redirector_ebpf::abi::{CLIENT_PREFIXES, EVERY_INTERFACE, INTERFACES_MAX, NODES, SOURCE_CELLS, program};
+use redirector_ebpf::abi::{CLIENT_PREFIXES, EVERY_INTERFACE, INTERFACES_MAX, NODES, SOURCE_CELLS, VLANS_MAX, program};
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::decap::DecapParams;
 use redirector_ebpf::packet::Address;
@@ -24,8 +24,8 @@ use redirector_ebpf::tables::service_cache::{LISTED_WORDS, SETS, ServiceCacheSet
 use redirector_ebpf::tables::trace::{CapturedPacket, PackedTrace, TraceFilter};
 use redirector_ebpf::tables::{
     AliveNodes, BUDGETS as RATE_LIMIT_COUNT, Backend, Bucket, Diversion, FlowRecord4, FlowRecord6, FragmentKey,
-    LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, Path, PathTcpStats, Pool, Service, ServiceKey, Slot,
-    Traffic, Vip, XdpInterface,
+    LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, Path, PathTcpStats, Pool, Route, SegmentId, Service,
+    ServiceKey, Slot, Traffic, Vip, XdpInterface,
 };
 
 /// Number of kinds of errors that the programs log.
@@ -53,7 +53,7 @@ pub(crate) struct CachedRoute {
     pub(crate) address: Address,
     pub(crate) v6: u64,
     pub(crate) until_ns: u64,
-    pub(crate) route: u64,
+    pub(crate) route: Route,
 }
 
 /// Bits of a place in the route cache.
@@ -94,9 +94,14 @@ pub(crate) static INTERFACES: Array<XdpInterface, INTERFACES_MAX> = Array::new()
 #[btf_map]
 pub(crate) static REDIRECT_DEVS: DevMap<INTERFACES_MAX> = DevMap::new();
 
-/// Numbers of interfaces, by the kernel's interface index. Written by the agent.
+/// The host's VLAN interfaces above those. Written by the agent.
 #[btf_map]
-pub(crate) static IFINDEX_TO_ID: HashMap<u32, u32, INTERFACES_MAX, NO_PREALLOC> = HashMap::new();
+pub(crate) static VLANS: HashMap<SegmentId, XdpInterface, { 2 * VLANS_MAX }, NO_PREALLOC> = HashMap::new();
+
+/// The segments of both kinds of interfaces, by the kernel's interface index. Written by the agent.
+#[btf_map]
+pub(crate) static IFINDEX_TO_ID: HashMap<u32, SegmentId, { 2 * (INTERFACES_MAX + VLANS_MAX) }, NO_PREALLOC> =
+    HashMap::new();
 
 /// IPv4 VIPs. Written by the agent.
 #[btf_map]

@@ -7,21 +7,19 @@ use aya_ebpf::helpers::generated::bpf_fib_lookup as fib_lookup;
 use aya_ebpf::programs::XdpContext;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::packet::headers::Mac;
-use redirector_ebpf::tables::nat::ROUTE_BY_KERNEL;
-use redirector_ebpf::tables::path::RESOLVED;
+use redirector_ebpf::tables::Route;
 
 use super::maps::{self, CachedRoute, ROUTE_CACHE_BITS};
 
 /// How long a route is used without asking the kernel again. A lookup costs more than all the rest of a packet.
 const LIFETIME_NS: u64 = 20_000_000;
 
-/// Returns the kernel's route to `address`: the next hop's neighbour word, and the interface's number in the upper
-/// eight bits. [`ROUTE_BY_KERNEL`] if XDP cannot send there, and 0 if the kernel would not either.
+/// Returns the kernel's route to `address`. Routing rules may select it by the `source`.
 ///
 /// Its parameters are in a map, since they need too much stack.
 #[inline(never)]
-pub(super) fn look_up(ctx: &XdpContext, address: &Address, v6: bool, ifindex: u32) -> u64 {
-    let Some(params) = maps::FIB_LOOKUP.get_ptr_mut(0) else { return 0 };
+pub(super) fn look_up(ctx: &XdpContext, source: Option<&Address>, address: &Address, v6: bool, ifindex: u32) -> Route {
+    let Some(params) = maps::FIB_LOOKUP.get_ptr_mut(0) else { return Route::NONE };
     // SAFETY: a per-CPU value that only this function uses.
     let params = unsafe { &mut *params };
     params.family = if v6 { 10 } else { 2 };
@@ -30,40 +28,40 @@ pub(super) fn look_up(ctx: &XdpContext, address: &Address, v6: bool, ifindex: u3
     params.dport = 0;
     params.__bindgen_anon_1.tot_len = 0;
     params.__bindgen_anon_2.flowinfo = 0;
-    params.__bindgen_anon_3.ipv6_src = [0; 4];
+    params.__bindgen_anon_3.ipv6_src = source.map_or([0; 4], |source| source.words);
     params.ifindex = ifindex;
     params.__bindgen_anon_4.ipv6_dst = address.words;
     let size = core::mem::size_of::<bpf_fib_lookup>() as i32;
     // SAFETY: the context is this program's own, and the parameters have the given size.
     match unsafe { fib_lookup(ctx.ctx.cast(), &raw mut *params, size, 0) } as u32 {
         BPF_FIB_LKUP_RET_SUCCESS => {}
-        BPF_FIB_LKUP_RET_NO_NEIGH | BPF_FIB_LKUP_RET_UNSUPP_LWT => return ROUTE_BY_KERNEL,
-        _ => return 0,
+        BPF_FIB_LKUP_RET_NO_NEIGH | BPF_FIB_LKUP_RET_UNSUPP_LWT => return Route::BY_KERNEL,
+        _ => return Route::NONE,
     }
     let d = params.dmac;
     let mac =
         Mac([u16::from_ne_bytes([d[0], d[1]]), u16::from_ne_bytes([d[2], d[3]]), u16::from_ne_bytes([d[4], d[5]])]);
     // SAFETY: copied at once. If the entry is replaced at the same time, the copy is the old or the new value.
     match unsafe { maps::IFINDEX_TO_ID.get(params.ifindex).copied() } {
-        Some(number) => mac.word() | RESOLVED | u64::from(number) << 56,
-        None => ROUTE_BY_KERNEL,
+        Some(segment) => Route::new(segment.interface(), segment.vlan(), mac.word()),
+        None => Route::BY_KERNEL,
     }
 }
 
 /// As [`look_up`], but remembers the routes on which XDP can send.
 #[inline(always)]
-pub(super) fn look_up_cached(ctx: &XdpContext, address: &Address, v6: bool, ifindex: u32, now: u64) -> u64 {
+pub(super) fn look_up_cached(ctx: &XdpContext, address: &Address, v6: bool, ifindex: u32, now: u64) -> Route {
     let [a, b, c, d] = address.words;
     // Fibonacci hashing.
     let place = (a ^ b ^ c ^ d).wrapping_mul(0x9e37_79b9) >> (u32::BITS - ROUTE_CACHE_BITS);
-    let Some(cached) = maps::ROUTE_CACHE.get_ptr_mut(place) else { return 0 };
+    let Some(cached) = maps::ROUTE_CACHE.get_ptr_mut(place) else { return Route::NONE };
     // SAFETY: a per-CPU value that only this function uses.
     let cached = unsafe { &mut *cached };
     if now < cached.until_ns && cached.v6 == u64::from(v6) && cached.address.same(address) {
         return cached.route;
     }
-    let route = look_up(ctx, address, v6, ifindex);
-    if route & RESOLVED != 0 {
+    let route = look_up(ctx, None, address, v6, ifindex);
+    if route.is_direct() {
         *cached = CachedRoute { address: *address, v6: v6.into(), until_ns: now + LIFETIME_NS, route };
     }
     route

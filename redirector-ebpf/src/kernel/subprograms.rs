@@ -99,9 +99,7 @@ const SOLICITATION: u32 = 2;
 /// stack is not part of the whole program's.
 #[inline(never)]
 fn handle_neighbour_frame(ctx: &XdpContext) -> u32 {
-    let tables = MapTables::new(ctx);
-    let Some((_, interface)) = tables.ingress() else { return 0 };
-    match neighbour::handle_neighbour_frame(&mut XdpFrame::new(ctx), &tables, interface) {
+    match neighbour::handle_neighbour_frame(&mut XdpFrame::new(ctx), &MapTables::new(ctx)) {
         NeighbourRequest::Nothing => 0,
         NeighbourRequest::Request => REQUEST,
         NeighbourRequest::Solicitation => SOLICITATION,
@@ -146,7 +144,7 @@ impl Subprograms for MapTables<'_> {
     }
 
     #[inline(always)]
-    fn handle_neighbour_frame<F: Frame>(&self, _: &mut F, _: &XdpInterface) -> NeighbourRequest {
+    fn handle_neighbour_frame<F: Frame>(&self, _: &mut F) -> NeighbourRequest {
         match handle_neighbour_frame(self.ctx) {
             REQUEST => NeighbourRequest::Request,
             SOLICITATION => NeighbourRequest::Solicitation,

@@ -10,12 +10,12 @@ use redirector_ebpf::packet::{Address, Packet, Tuple};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, Timestamp};
 use redirector_ebpf::tables::liveness::{TimerState, link};
-use redirector_ebpf::tables::path::{RESOLVED, alive};
+use redirector_ebpf::tables::path::alive;
 use redirector_ebpf::tables::{
     AliveNodes, Backend, Bucket, DeniedKey, Diversion, ForwardedBy, FragmentKey, HeartbeatConfig, LinkRx, LinkTx,
     LocalNode, LocalStatus, MaglevEntry, NatKey, NatSource, NeighbourKey, Path, PathMonitorConfig, PathMonitorRx,
-    PathMonitorTx, PathTcpStats, Pool, RateLimit, Service, ServiceCacheSet, ServiceKey, Slot, Tables, Traffic, Vip,
-    XdpInterface,
+    PathMonitorTx, PathTcpStats, Pool, RateLimit, Route, SegmentId, Service, ServiceCacheSet, ServiceKey, Slot, Tables,
+    Traffic, Vip, XdpInterface,
 };
 
 use super::log::{self, ErrorKind};
@@ -78,6 +78,12 @@ impl Tables for MapTables<'_> {
     #[inline(always)]
     fn interface(&self, number: u8) -> Option<&XdpInterface> {
         maps::INTERFACES.get(u32::from(number))
+    }
+
+    #[inline(always)]
+    fn vlan(&self, segment: SegmentId) -> Option<&XdpInterface> {
+        // SAFETY: the kernel keeps the memory of a replaced value valid while a program runs.
+        unsafe { maps::VLANS.get(segment) }
     }
 
     #[inline(always)]
@@ -208,14 +214,14 @@ impl Tables for MapTables<'_> {
     }
 
     #[inline(always)]
-    fn route(&self, address: &Address, v6: bool) -> Option<(u8, u64)> {
-        let route = route::look_up(self.ctx, address, v6, self.ingress()?.1.ifindex);
-        (route & RESOLVED != 0).then_some(((route >> 56) as u8, route & (RESOLVED | (RESOLVED - 1))))
+    fn route_back(&self, tuple: &Tuple, v6: bool) -> Route {
+        let Some((_, interface)) = self.ingress() else { return Route::NONE };
+        route::look_up(self.ctx, Some(&tuple.dst), &tuple.src, v6, interface.ifindex)
     }
 
     #[inline(always)]
-    fn client_route(&self, address: &Address, v6: bool) -> u64 {
-        let Some((_, interface)) = self.ingress() else { return 0 };
+    fn client_route(&self, address: &Address, v6: bool) -> Route {
+        let Some((_, interface)) = self.ingress() else { return Route::NONE };
         route::look_up_cached(self.ctx, address, v6, interface.ifindex, self.now())
     }
 

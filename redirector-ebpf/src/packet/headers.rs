@@ -92,6 +92,17 @@ pub struct Vlan {
     pub ethertype: u16,
 }
 
+impl Vlan {
+    /// Length of a tag with its ethertype, in bytes.
+    pub const LEN: u8 = 4;
+
+    /// The VLAN id. 0: the tag only has a priority.
+    #[inline(always)]
+    pub const fn id(self) -> u16 {
+        u16::from_be(self.tci) & 0xfff
+    }
+}
+
 /// IPv4 header without options (RFC 791).
 #[repr(C)]
 #[derive(Clone, Copy, Debug)]
@@ -265,6 +276,8 @@ pub mod icmpv6 {
     pub const UNREACHABLE: u8 = 1;
     /// Packet too big.
     pub const TOO_BIG: u8 = 2;
+    /// Time exceeded.
+    pub const TIME_EXCEEDED: u8 = 3;
     /// Parameter problem; the last of the errors.
     pub const PARAMETER: u8 = 4;
     /// Echo request.

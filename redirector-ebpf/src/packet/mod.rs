@@ -36,11 +36,12 @@ pub trait Frame {
         self.write(offset, header)
     }
 
-    /// The first `N` bytes, if they are in linear memory. Allows many reads after one check.
-    fn head<const N: usize>(&self) -> Option<Head<'_, N>>;
+    /// The first `N` bytes behind `skipped` ones, if they are in linear memory. Allows many reads after one check.
+    /// Skipping the length of a VLAN tag gives the IP packet the offset that it has without one.
+    fn head<const N: usize>(&self, skipped: u8) -> Option<Head<'_, N>>;
 
-    /// The first `N` bytes, for many writes after one check.
-    fn head_mut<const N: usize>(&mut self) -> Option<HeadMut<'_, N>>;
+    /// As [`Frame::head`], for many writes after one check.
+    fn head_mut<const N: usize>(&mut self, skipped: u8) -> Option<HeadMut<'_, N>>;
 
     /// Moves the packet's start. A positive number removes bytes; a negative one adds bytes with undefined content.
     fn adjust_head(&mut self, by: i32) -> Option<()>;
@@ -258,6 +259,8 @@ pub struct Packet {
     pub l4: u16,
     /// Length of the IP packet, header included.
     pub l3_len: u16,
+    /// Position of a fragment in its packet, in units of eight bytes.
+    pub fragment_offset: u16,
     /// Identification of a fragmented packet.
     pub fragment_id: u32,
     /// TCP sequence number, in network order; 0 for other protocols.
@@ -275,6 +278,13 @@ impl Packet {
         self.tuple.protocol == protocol::TCP
             && self.tcp_flags & (tcp::SYN | tcp::ACK) == tcp::SYN
             && !matches!(self.kind, PacketKind::Error)
+    }
+
+    /// Whether it is an echo request, or the first fragment of one. The parser refuses other ICMP in fragments.
+    #[inline(always)]
+    pub fn is_echo(&self) -> bool {
+        let icmp = if self.v6 { protocol::ICMPV6 } else { protocol::ICMP };
+        matches!(self.kind, PacketKind::Echo | PacketKind::FirstFragment) && self.tuple.protocol == icmp
     }
 
     /// Copies IP version and tuple, field by field. Copying a whole struct would use the stack.

@@ -1,5 +1,6 @@
 //! What the stages know about a packet.
 
+use super::summation::Summation;
 use crate::flow_hash::FlowHash;
 use crate::forward_header::UnverifiedForward;
 use crate::heartbeat::Heartbeat;
@@ -85,12 +86,4 @@ impl PacketContext {
         store_volatile(&mut self.redispatched_from, 0);
         store_volatile(&mut self.deny_reason, 0);
     }
-}
-
-/// The state of a sum over a packet. It is in a map, so that the verifier takes all rounds for the same.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Summation {
-    pub(super) at: u32,
-    pub(super) end: u32,
-    pub(super) sum: u32,
 }

@@ -3,14 +3,24 @@
 //!
 //! If the flow of the first fragment has another owner, all fragments are forwarded there as final: their second and
 //! last forward. If they came from that owner, they are served here instead.
+//!
+//! A packet without a service stays on the node where it arrives: that node replies to it, or its kernel gets it.
 
 use super::context::PacketContext;
 use super::destination::{Destination, select_path};
 use super::owner::{self, OwnerDecision};
+use super::reply::Reply;
+use super::service::{self, DefaultAction};
 use super::subprograms::Subprograms;
 use crate::packet::PacketKind;
 use crate::reason::{Reason, StageResult};
-use crate::tables::{ForwardedBy, FragmentKey, LocalNode, Service, Tables};
+use crate::tables::{ForwardedBy, FragmentKey, LocalNode, Service, Tables, Vip};
+
+/// Words in the table of fragments, for packets without a service. That of an echo request has the offset of the last
+/// fragment that got a reply.
+const ECHO_REPLY: u64 = 1 << 62;
+const ECHO_PASS: u64 = 1 << 61;
+const PASS: u64 = 1 << 60;
 
 /// Forwards a fragment to the owner of its fragment slot, or sends a later one where the first one went. `None`: a
 /// first fragment that continues here like an unfragmented packet.
@@ -18,12 +28,18 @@ use crate::tables::{ForwardedBy, FragmentKey, LocalNode, Service, Tables};
 pub(super) fn choose_destination<T: Subprograms>(
     tables: &T,
     node: &LocalNode,
+    vip: &Vip,
     context: &mut PacketContext,
 ) -> StageResult<Option<Destination>> {
-    let first = match context.packet.kind {
-        PacketKind::LaterFragment => FirstDecision::from_word(tables.fragment(&key(context))),
-        _ => None,
+    let word = match context.packet.kind {
+        PacketKind::LaterFragment => tables.fragment(&key(context)),
+        _ if service::find(tables, vip, &context.packet).is_none() => return Ok(None),
+        _ => 0,
     };
+    if word & (ECHO_REPLY | ECHO_PASS | PASS) != 0 {
+        return follow_default_action(tables, context, word).map(Some);
+    }
+    let first = FirstDecision::from_word(word);
     if let Some(decision) = &first
         && decision.node == 0
     {
@@ -73,6 +89,33 @@ pub(super) fn store_decision<T: Tables>(tables: &T, context: &PacketContext, des
     let pool = tables.backend(backend).map_or(0, |backend| backend.pool);
     let decision = FirstDecision { node, backend, service, pool };
     tables.store_fragment(&key(context), decision.to_word());
+}
+
+/// Stores the action for a first fragment without a service, if its later fragments need it.
+#[inline(always)]
+pub(super) fn store_default_action<T: Tables>(tables: &T, context: &PacketContext, action: DefaultAction) {
+    let word = match action {
+        DefaultAction::ReplyEcho => ECHO_REPLY,
+        DefaultAction::Stop(Reason::IcmpEchoPass) => ECHO_PASS,
+        DefaultAction::Stop(Reason::NoServicePass) => PASS,
+        _ => return,
+    };
+    tables.store_fragment(&key(context), word);
+}
+
+/// Handles a later fragment by the word of [`store_default_action`].
+#[inline(always)]
+fn follow_default_action<T: Tables>(tables: &T, context: &PacketContext, word: u64) -> StageResult<Destination> {
+    if word & ECHO_REPLY == 0 {
+        return Err(if word & ECHO_PASS != 0 { Reason::IcmpEchoPass } else { Reason::NoServicePass });
+    }
+    // A later fragment looks like its reply. With a forged source, two VIPs would return it to each other for ever.
+    let offset = context.packet.fragment_offset;
+    if offset <= word as u16 {
+        return Err(Reason::FragmentWithoutFirst);
+    }
+    tables.store_fragment(&key(context), ECHO_REPLY | u64::from(offset));
+    Ok(Destination::Reply(Reply::Echo))
 }
 
 /// Returns the key that all fragments of the packet have.

@@ -28,6 +28,7 @@ pub mod reply;
 pub mod service;
 pub mod slow_path;
 pub mod subprograms;
+mod summation;
 pub mod transmit;
 
 pub use context::PacketContext;

@@ -4,6 +4,8 @@
 //!
 //! Learns only from replies to this interface's own MAC address, and only addresses that are configured as next hops on
 //! this interface.
+//!
+//! A frame with a VLAN tag belongs to the host's interface for that VLAN. Without one, the kernel gets the frame.
 
 mod messages;
 mod vip_reply;
@@ -13,55 +15,78 @@ use messages::{ARP_REPLY, ARP_REQUEST, Advertisement, Arp, TARGET_ADDRESS, join}
 use super::drill;
 use super::subprograms::{NeighbourRequest, Subprograms};
 use crate::packet::headers::icmpv6::ADVERTISEMENT;
-use crate::packet::headers::{Ethernet, Mac, ethertype};
+use crate::packet::headers::{Ethernet, Mac, Vlan, ethertype};
 use crate::packet::{Address, Frame, Packet, protocol};
 use crate::reason::Reason;
 use crate::tables::path::{PERMANENT, RESOLVED};
 use crate::tables::{NeighbourKey, Tables, XdpInterface};
 
+/// The link-layer header of a frame with at most one VLAN tag.
+struct Link {
+    ethertype: u16,
+    /// Offset of the payload.
+    l3: usize,
+    /// 0: untagged, or with a priority tag.
+    vlan: u16,
+}
+
+impl Link {
+    #[inline(always)]
+    fn read<F: Frame>(frame: &F) -> Option<Self> {
+        let ethertype = frame.read(12)?;
+        if ethertype != ethertype::VLAN.to_be() {
+            return Some(Self { ethertype, l3: 14, vlan: 0 });
+        }
+        let tag: Vlan = frame.read(14)?;
+        Some(Self { ethertype: tag.ethertype, l3: 18, vlan: tag.id() })
+    }
+
+    /// Returns the host's interface for the frame.
+    #[inline(always)]
+    fn interface<'a, T: Tables>(&self, tables: &'a T) -> Option<&'a XdpInterface> {
+        tables.segment(tables.ingress()?.0, self.vlan)
+    }
+}
+
 /// Handles ARP and neighbour discovery in frames that are not for VIPs: broadcasts, multicasts, ARP, and neighbour
 /// discovery to a VIP.
-///
-/// Passes messages with a VLAN tag to the kernel: a VIP is held on the interface itself, not on its VLANs.
 #[inline(always)]
-pub fn handle_neighbour_frame<F: Frame, T: Tables>(
-    frame: &mut F,
-    tables: &T,
-    interface: &XdpInterface,
-) -> NeighbourRequest {
-    let Some(ethernet) = frame.read::<Ethernet>(0) else { return NeighbourRequest::Nothing };
+pub fn handle_neighbour_frame<F: Frame, T: Tables>(frame: &mut F, tables: &T) -> NeighbourRequest {
+    find_request(frame, tables).unwrap_or(NeighbourRequest::Nothing)
+}
+
+#[inline(always)]
+fn find_request<F: Frame, T: Tables>(frame: &mut F, tables: &T) -> Option<NeighbourRequest> {
+    let link = Link::read(frame)?;
+    let interface = link.interface(tables)?;
+    let ethernet: Ethernet = frame.read(0)?;
     let to_me = ethernet.dst.word() == interface.mac;
     if !(to_me || ethernet.dst.is_group()) || ethernet.src.is_group() {
-        return NeighbourRequest::Nothing;
+        return None;
     }
-    if ethernet.ethertype == ethertype::IPV6.to_be() {
-        return match vip_reply::is_solicitation(frame, tables, interface) {
-            Some(true) => NeighbourRequest::Solicitation,
-            _ => NeighbourRequest::Nothing,
-        };
+    if link.ethertype == ethertype::IPV6.to_be() {
+        return vip_reply::is_solicitation(frame, tables, interface, link.l3)?
+            .then_some(NeighbourRequest::Solicitation);
     }
-    if ethernet.ethertype != ethertype::ARP.to_be() {
-        return NeighbourRequest::Nothing;
+    if link.ethertype != ethertype::ARP.to_be() {
+        return None;
     }
-    match frame.read::<Arp>(14) {
-        Some(arp) if arp.operation == ARP_REQUEST => {
-            match vip_reply::request(frame, tables, interface, ethernet.src, arp) {
-                Some(()) => NeighbourRequest::Request,
-                None => NeighbourRequest::Nothing,
-            }
-        }
-        Some(arp) if arp.operation == ARP_REPLY && arp.sender_mac == ethernet.src && to_me => {
-            set_neighbour_mac(tables, interface, Address::mapped(join(arp.sender)), arp.sender_mac);
-            NeighbourRequest::Nothing
-        }
-        _ => NeighbourRequest::Nothing,
+    let arp: Arp = frame.read(link.l3)?;
+    if arp.operation == ARP_REQUEST {
+        vip_reply::request(frame, tables, interface, link.l3, arp)?;
+        return Some(NeighbourRequest::Request);
     }
+    if arp.operation == ARP_REPLY && arp.sender_mac == ethernet.src && to_me {
+        set_neighbour_mac(tables, interface, Address::mapped(join(arp.sender)), arp.sender_mac);
+    }
+    None
 }
 
 /// Turns a [`NeighbourRequest::Solicitation`] into the advertisement. None if the frame cannot be resized.
 #[inline(always)]
 pub fn advertise<F: Frame>(frame: &mut F, interface: &XdpInterface) -> Option<()> {
-    vip_reply::advertise(frame, Mac::from_word(interface.mac))
+    let l3 = Link::read(frame)?.l3;
+    vip_reply::advertise(frame, Mac::from_word(interface.mac), l3)
 }
 
 /// Replies to a neighbour's frame if possible. Otherwise returns `reason`, and the kernel gets the frame.
@@ -72,7 +97,7 @@ pub fn respond<F: Frame, T: Subprograms>(
     interface: &XdpInterface,
     reason: Reason,
 ) -> Reason {
-    match tables.handle_neighbour_frame(frame, interface) {
+    match tables.handle_neighbour_frame(frame) {
         NeighbourRequest::Nothing => reason,
         _ if drill::is_silent(tables) => Reason::Drill,
         NeighbourRequest::Request => Reason::ArpReplySent,
@@ -83,10 +108,12 @@ pub fn respond<F: Frame, T: Subprograms>(
 
 /// Learns a MAC address from a neighbour advertisement. A hop limit of 255 proves that it was not routed.
 #[inline(always)]
-pub fn advertisement<F: Frame, T: Tables>(frame: &F, tables: &T, interface: &XdpInterface, packet: &Packet) {
+pub fn advertisement<F: Frame, T: Tables>(frame: &F, tables: &T, packet: &Packet) {
     if !packet.v6 || packet.tuple.protocol != protocol::ICMPV6 || packet.ttl != 255 {
         return;
     }
+    let link = Link::read(frame).filter(|link| link.ethertype == ethertype::IPV6.to_be());
+    let Some(interface) = link.and_then(|link| link.interface(tables)) else { return };
     let Some(message) = frame.read::<Advertisement>(usize::from(packet.l4)) else { return };
     if message.kind == ADVERTISEMENT && message.option == TARGET_ADDRESS && message.option_len == 1 {
         set_neighbour_mac(tables, interface, Address { words: message.target }, message.mac);

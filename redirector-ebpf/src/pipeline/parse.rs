@@ -71,7 +71,8 @@ pub(super) fn ipv4(ip: &Ipv4, l3: u16, source_mac: u64) -> Option<Packet> {
     if ip.version_ihl >> 4 != 4 || header < 20 || total < header {
         return None;
     }
-    let (kind, fragment_id) = fragment_kind(u16::from_be(ip.fragment) & 0x1fff, 0x2000u16.to_be() & ip.fragment != 0);
+    let fragment_offset = u16::from_be(ip.fragment) & 0x1fff;
+    let (kind, fragment_id) = fragment_kind(fragment_offset, 0x2000u16.to_be() & ip.fragment != 0);
     Some(Packet {
         v6: false,
         kind,
@@ -81,6 +82,7 @@ pub(super) fn ipv4(ip: &Ipv4, l3: u16, source_mac: u64) -> Option<Packet> {
         l3,
         l4: l3 + header,
         l3_len: total,
+        fragment_offset,
         fragment_id: if fragment_id { u32::from(ip.id) } else { 0 },
         sequence: 0,
         source_mac,
@@ -115,6 +117,7 @@ pub(super) fn ipv6(ip: &Ipv6, l3: u16, source_mac: u64) -> Option<Packet> {
         l3,
         l4: l3 + 40,
         l3_len: 40 + payload,
+        fragment_offset: 0,
         fragment_id: 0,
         sequence: 0,
         source_mac,
@@ -204,7 +207,7 @@ fn skip_extensions<F: Frame>(frame: &F, packet: &mut Packet) -> StageResult<()> 
             protocol::FRAGMENT => {
                 let detail = u16::from_be(extension.detail);
                 let (kind, fragment) = fragment_kind(detail >> 3, detail & 1 == 1);
-                packet.kind = kind;
+                (packet.kind, packet.fragment_offset) = (kind, detail >> 3);
                 packet.fragment_id = if fragment { extension.id } else { 0 };
             }
             protocol::AUTHENTICATION => len = (usize::from(extension.len) + 2) * 4,

@@ -1,17 +1,20 @@
-//! Replies to echo requests, to packets for ports without a service, and to packets that are too long.
+//! Replies to echo requests, and to packets that have no service, are too long, or whose TTL ends here.
 //!
-//! A reply goes back to the frame's source MAC address. If another node forwarded the packet, that address is the
-//! node's, so the kernel's routing table is used instead. If the kernel does not know the next hop yet, it gets the
-//! reply: it resolves the next hop, and forwards if forwarding is enabled. Replies are rate limited,
-//! except those that a backend would send too.
+//! A reply follows the kernel's route: a router with HSRP or VRRP may accept only its virtual MAC address, and send from
+//! another one. If XDP cannot send on that route, the reply goes back to the frame's source. If that is another node,
+//! the kernel gets the reply: it resolves the next hop, and forwards if forwarding is enabled.
+//!
+//! Replies are rate limited, except those that a backend would send too.
 
 use super::admission;
 use super::context::PacketContext;
-use crate::packet::headers::{DONT_FRAGMENT, Ethernet, Icmp, Ipv4, Ipv6, Mac, Ports, Tcp, Vlan, icmp, icmpv6};
-use crate::packet::{Frame, Packet, checksum, protocol, tcp};
+use super::summation::{self, Summation};
+use super::transmit::{self, Link};
+use crate::packet::headers::{DONT_FRAGMENT, Ethernet, Icmp, Ipv4, Ipv6, Mac, Ports, Tcp, icmp, icmpv6};
+use crate::packet::{Frame, Packet, PacketKind, checksum, protocol, tcp};
 use crate::reason::{Reason, StageResult, Verdict};
-use crate::tables::path::RESOLVED;
 use crate::tables::{LocalNode, RateLimit, Tables};
+use crate::verifier::barrier_ref;
 
 /// Kinds of replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,13 +27,15 @@ pub enum Reply {
     FlowReset,
     /// Fragmentation needed (IPv4) or packet too big (IPv6), with the MTU.
     TooBig(u16),
+    /// Time exceeded, for traceroute.
+    TimeExceeded,
 }
 
 /// TTL of replies.
 const TTL: u8 = 64;
 
-/// Maximum length of the packet quoted in an ICMP error: its headers and eight bytes of transport (RFC 792).
-const QUOTE_MAX: usize = 96;
+/// Maximum length of an ICMPv6 error, so that its packet fits the least MTU (RFC 4443, section 2.4).
+const ERROR_MAX: u32 = 1280 - 40;
 
 impl Reply {
     /// As a number for [`Reply::from_word`].
@@ -40,6 +45,7 @@ impl Reply {
             Self::Echo => 0,
             Self::Reject => 1,
             Self::FlowReset => 3,
+            Self::TimeExceeded => 4,
             Self::TooBig(mtu) => 2 | u32::from(mtu) << 16,
         }
     }
@@ -47,10 +53,11 @@ impl Reply {
     /// From a number of [`Reply::word`].
     #[inline(always)]
     pub fn from_word(word: u32) -> Self {
-        match word & 3 {
+        match word & 7 {
             0 => Self::Echo,
             1 => Self::Reject,
             3 => Self::FlowReset,
+            4 => Self::TimeExceeded,
             _ => Self::TooBig((word >> 16) as u16),
         }
     }
@@ -59,101 +66,73 @@ impl Reply {
 /// Turns the packet into its reply.
 ///
 /// # Errors
-/// [`Reason::ReplyLimit`] or [`Reason::MtuExceeded`] if the rate limit is reached, [`Reason::ReplyTooLong`], and
+/// [`Reason::ReplyLimit`], [`Reason::MtuExceeded`] or [`Reason::TtlExceeded`] if the rate limit is reached, and
 /// [`Reason::NoServiceDrop`] for packets that must not get a reply.
 #[inline(always)]
 pub fn send<F: Frame, T: Tables>(
     frame: &mut F,
     tables: &T,
     node: &LocalNode,
-    context: &PacketContext,
+    context: &mut PacketContext,
     reply: Reply,
 ) -> StageResult<Verdict> {
-    let packet = &context.packet;
     if !matches!(reply, Reply::Echo | Reply::FlowReset)
         && !admission::try_acquire(tables.rate_limit(RateLimit::Replies), node.replies, tables.now())
     {
-        return Err(if matches!(reply, Reply::TooBig(_)) { Reason::MtuExceeded } else { Reason::ReplyLimit });
+        return Err(match reply {
+            Reply::TooBig(_) => Reason::MtuExceeded,
+            Reply::TimeExceeded => Reason::TtlExceeded,
+            _ => Reason::ReplyLimit,
+        });
     }
-    let (ingress, own) = tables.ingress().ok_or(Reason::NoInterface)?;
-    let (interface, to, has_next_hop) = if context.forwarded_by(tables).is_none() {
-        (ingress, packet.source_mac, true)
-    } else {
-        match tables.route(&packet.tuple.src, packet.v6) {
-            Some((interface, to)) => (interface, to, true),
-            None => (ingress, own.mac, false),
-        }
+    context.verdict.reason = match (reply, context.packet.tuple.protocol) {
+        (Reply::Echo, _) => Reason::IcmpEchoReplySent,
+        (Reply::Reject | Reply::FlowReset, protocol::TCP) => Reason::TcpResetSent,
+        (Reply::Reject, protocol::UDP) => Reason::IcmpUnreachableSent,
+        (Reply::Reject | Reply::FlowReset, _) => return Err(Reason::NoServiceDrop),
+        (Reply::TooBig(_), _) => Reason::IcmpTooBigSent,
+        (Reply::TimeExceeded, _) => Reason::IcmpTimeExceededSent,
     };
-    let from = tables.interface(interface).ok_or(Reason::NoInterface)?.mac;
-    let link = Link::read(frame, packet, to & (RESOLVED - 1), from)?;
-    let reason = match reply {
-        Reply::Echo => {
-            echo(frame, packet)?;
-            link.write(frame)?;
-            Reason::IcmpEchoReplySent
-        }
-        Reply::Reject | Reply::FlowReset if packet.tuple.protocol == protocol::TCP => {
-            reset(frame, packet)?;
-            link.write(frame)?;
+    address_frame(frame, tables, context)?;
+    let context = barrier_ref(context);
+    match reply {
+        Reply::Echo => echo(frame, &context.packet)?,
+        Reply::Reject | Reply::FlowReset if context.packet.tuple.protocol == protocol::TCP => {
+            reset(frame, &context.packet)?;
             if reply == Reply::FlowReset {
                 tables.count(Reason::FlowReset);
             }
-            Reason::TcpResetSent
         }
-        Reply::Reject if packet.tuple.protocol == protocol::UDP => {
-            let (kind, code) = if packet.v6 { (icmpv6::UNREACHABLE, 4) } else { (icmp::UNREACHABLE, 3) };
-            error(frame, packet, &link, kind, code, 0)?;
-            Reason::IcmpUnreachableSent
-        }
-        Reply::Reject | Reply::FlowReset => return Err(Reason::NoServiceDrop),
-        Reply::TooBig(mtu) => {
-            let (kind, code) = if packet.v6 { (icmpv6::TOO_BIG, 0) } else { (icmp::UNREACHABLE, 4) };
-            error(frame, packet, &link, kind, code, mtu)?;
-            Reason::IcmpTooBigSent
-        }
-    };
-    Ok(Verdict { reason: if has_next_hop { reason } else { Reason::ReplyViaKernel }, interface })
-}
-
-/// The link-layer header of the reply: the packet's own, VLAN tags included, with other addresses.
-struct Link {
-    ethernet: Ethernet,
-    tags: [u32; 2],
-    len: u16,
-}
-
-impl Link {
-    #[inline(always)]
-    fn read<F: Frame>(frame: &F, packet: &Packet, to: u64, from: u64) -> StageResult<Self> {
-        let mut ethernet: Ethernet = frame.read(0).ok_or(Reason::ResizeFailed)?;
-        ethernet.dst = Mac::from_word(to);
-        ethernet.src = Mac::from_word(from);
-        let mut tags = [0, 0];
-        if packet.l3 >= 18 {
-            tags[0] = frame.read(14).ok_or(Reason::ResizeFailed)?;
-        }
-        if packet.l3 >= 22 {
-            tags[1] = frame.read(18).ok_or(Reason::ResizeFailed)?;
-        }
-        Ok(Self { ethernet, tags, len: packet.l3 })
+        _ => error(frame, context, reply).ok_or(Reason::ResizeFailed)?,
     }
-
-    #[inline(always)]
-    fn write<F: Frame>(&self, frame: &mut F) -> StageResult<()> {
-        frame.write(0, self.ethernet).ok_or(Reason::ResizeFailed)?;
-        if self.len >= 18 {
-            frame.write(14, self.tags[0]).ok_or(Reason::ResizeFailed)?;
-        }
-        if self.len >= 22 {
-            frame.write(18, self.tags[1]).ok_or(Reason::ResizeFailed)?;
-        }
-        Ok(())
-    }
+    Ok(barrier_ref(context).verdict)
 }
 
-const _: () = assert!(core::mem::size_of::<Vlan>() == core::mem::size_of::<u32>());
+/// Gives the frame the link-layer header of its reply. Updates the packet's offsets and the verdict in the context.
+#[inline(always)]
+fn address_frame<F: Frame, T: Tables>(frame: &mut F, tables: &T, context: &mut PacketContext) -> StageResult<()> {
+    let route = tables.route_back(&context.packet.tuple, context.packet.v6);
+    if route.is_direct() {
+        let own = tables.interface(route.interface()).ok_or(Reason::NoInterface)?;
+        let packet = &mut context.packet;
+        Link::new(route.mac(), own.mac).replace(frame, packet, route.vlan(), packet.v6).ok_or(Reason::ResizeFailed)?;
+        let l3 = 14 + u16::from(transmit::tag_len(route.vlan()));
+        (packet.l3, packet.l4) = (l3, packet.l4 - packet.l3 + l3);
+        context.verdict.interface = route.interface();
+        return Ok(());
+    }
+    let (ingress, own) = tables.ingress().ok_or(Reason::NoInterface)?;
+    context.verdict.interface = ingress;
+    let mut to = context.packet.source_mac;
+    if !context.forwarded_by(tables).is_none() {
+        (to, context.verdict.reason) = (own.mac, Reason::ReplyViaKernel);
+    }
+    let readdress =
+        |ethernet: &mut Ethernet| (ethernet.dst, ethernet.src) = (Mac::from_word(to), Mac::from_word(own.mac));
+    frame.update(0, readdress).ok_or(Reason::ResizeFailed)
+}
 
-/// Turns an echo request into its reply, in place.
+/// Turns an echo request into its reply, in place. Each fragment becomes the same fragment of the reply.
 #[inline(always)]
 fn echo<F: Frame>(frame: &mut F, packet: &Packet) -> StageResult<()> {
     let (l3, l4) = (usize::from(packet.l3), usize::from(packet.l4));
@@ -171,12 +150,19 @@ fn echo<F: Frame>(frame: &mut F, packet: &Packet) -> StageResult<()> {
         ip.checksum = checksum::update(ip.checksum, old, u16::from_ne_bytes([ip.ttl, ip.protocol]));
         frame.write(l3, ip).ok_or(Reason::ResizeFailed)?;
     }
+    if matches!(packet.kind, PacketKind::LaterFragment) {
+        return Ok(());
+    }
     let mut header: Icmp = frame.read(l4).ok_or(Reason::ResizeFailed)?;
     header.checksum = checksum::update(
         header.checksum,
         u16::from_ne_bytes([request, header.code]),
         u16::from_ne_bytes([reply, header.code]),
     );
+    // Both are zero in one's complement, but only the latter is valid if all other words are zero too.
+    if header.checksum == 0 {
+        header.checksum = 0xffff;
+    }
     header.kind = reply;
     frame.write(l4, header).ok_or(Reason::ResizeFailed)
 }
@@ -250,35 +236,40 @@ fn reset<F: Frame>(frame: &mut F, packet: &Packet) -> StageResult<()> {
     frame.write(usize::from(packet.l3) + ip, reply).ok_or(Reason::ResizeFailed)
 }
 
-/// Turns a packet into an ICMP error that quotes its headers and eight bytes of its transport.
+/// Turns a packet into an ICMP error. It quotes the IPv4 header and eight more bytes (RFC 792), or as much of an IPv6
+/// packet as fits.
 #[inline(always)]
-fn error<F: Frame>(frame: &mut F, packet: &Packet, link: &Link, kind: u8, code: u8, mtu: u16) -> StageResult<()> {
+fn error<F: Frame>(frame: &mut F, context: &mut PacketContext, reply: Reply) -> Option<()> {
+    let packet = &context.packet;
     let (l3, l4) = (usize::from(packet.l3), usize::from(packet.l4));
-    // A multiple of four, since IP headers are.
-    let quote = l4 - l3 + 8;
-    if quote > QUOTE_MAX {
-        return Err(Reason::ReplyTooLong);
-    }
-    let ip = if packet.v6 { 40 } else { 20 };
-    frame.truncate(l3 + quote).ok_or(Reason::ResizeFailed)?;
-    frame.adjust_head(-(ip as i32 + 8)).ok_or(Reason::ResizeFailed)?;
-    link.write(frame)?;
-    let next = if packet.v6 { protocol::ICMPV6 } else { protocol::ICMP };
-    write_ip(frame, packet, next, 8 + quote)?;
+    let (ip, next, wanted) =
+        if packet.v6 { (40, protocol::ICMPV6, ERROR_MAX as usize - 8) } else { (20, protocol::ICMP, l4 - l3 + 8) };
+    let quote = wanted.min(packet.l3_len.into()).min(frame.linear_length().saturating_sub(l3));
+    frame.truncate(l3 + quote)?;
+    insert_room(frame, l3, ip + 8)?;
+    write_ip(frame, packet, next, 8 + quote).ok()?;
     // For IPv4, the MTU is the lower half of the field. For IPv6 it is the whole field, but always fits into the lower
     // half.
-    let mut header = Icmp { kind, code, checksum: 0, id: 0, sequence: mtu.to_be() };
-    let mut sum =
+    let (kind, code, mtu) = match (reply, packet.v6) {
+        (Reply::TooBig(mtu), false) => (icmp::UNREACHABLE, 4, mtu),
+        (Reply::TooBig(mtu), true) => (icmpv6::TOO_BIG, 0, mtu),
+        (Reply::TimeExceeded, false) => (icmp::TIME_EXCEEDED, 0, 0),
+        (Reply::TimeExceeded, true) => (icmpv6::TIME_EXCEEDED, 0, 0),
+        (_, false) => (icmp::UNREACHABLE, 3, 0),
+        (_, true) => (icmpv6::UNREACHABLE, 4, 0),
+    };
+    let sum =
         if packet.v6 { checksum::pseudo_header(&packet.tuple.dst, &packet.tuple.src, next, 8 + quote) } else { 0 };
-    sum += u32::from(u16::from_ne_bytes([kind, code])) + u32::from(header.sequence);
-    let mut at = 0;
-    while at < QUOTE_MAX {
-        if at >= quote {
-            break;
-        }
-        sum += checksum::halves(frame.read(l3 + ip + 8 + at).ok_or(Reason::ResizeFailed)?);
-        at += 4;
-    }
-    header.checksum = !checksum::fold(sum);
-    frame.write(l3 + ip, header).ok_or(Reason::ResizeFailed)
+    frame.write(l3 + ip, Icmp { kind, code, checksum: checksum::fold(sum), id: 0, sequence: mtu.to_be() })?;
+    context.summation = Summation::new(l3 + ip, 8 + quote, l3 + ip + 2);
+    summation::finish::<F, ERROR_MAX>(frame, context)
+}
+
+/// Inserts `len` bytes behind the link-layer header, which ends at `l3`.
+#[inline(always)]
+fn insert_room<F: Frame>(frame: &mut F, l3: usize, len: usize) -> Option<()> {
+    frame.adjust_head(-(len as i32))?;
+    frame.write(0, frame.read::<Ethernet>(len)?)?;
+    // The header's last eight bytes cover both tags.
+    frame.write(l3 - 8, frame.read::<u64>(len + l3 - 8)?)
 }

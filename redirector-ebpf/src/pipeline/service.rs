@@ -53,7 +53,7 @@ pub enum DefaultAction {
 #[inline(always)]
 pub fn default_action(vip: &Vip, packet: &Packet) -> DefaultAction {
     use crate::tables::service::{echo, unmatched};
-    if matches!(packet.kind, PacketKind::Echo) {
+    if packet.is_echo() {
         return match vip.echo {
             echo::ANSWER => DefaultAction::ReplyEcho,
             echo::PASS => DefaultAction::Stop(Reason::IcmpEchoPass),

@@ -1,4 +1,4 @@
-//! The slow path, for packets that the fast path leaves: with VLAN tags, IP options or extension headers, fragments,
+//! The slow path, for packets that the fast path leaves: with two VLAN tags, IP options or extension headers, fragments,
 //! ICMP errors, packets in a forward header, and packets that get a reply.
 //!
 //! It normalises them, and then takes the same steps as the fast path: [`decide`](super::decide) and
@@ -15,7 +15,9 @@ use crate::forward_header;
 use crate::packet::{Frame, Packet, PacketKind, protocol};
 use crate::reason::{Reason, StageResult, Verdict};
 use crate::tables::path::kind;
-use crate::tables::{BackendState, DenyReason, ForwardedBy, LocalNode, Service, Vip, XdpInterface, service_cache};
+use crate::tables::{
+    BackendState, DenyReason, ForwardedBy, LocalNode, Path, Service, Vip, XdpInterface, service_cache,
+};
 use crate::verifier::barrier_ref;
 
 /// Decides where a packet goes, and sends it there. Counts the verdict, and stores the details in `context`.
@@ -88,7 +90,7 @@ fn choose_destination<F: Frame, T: Subprograms>(
     if context.packet.is_fragment() {
         context.hash = FlowHash::of_fragment(&node.hash_key, &context.packet.tuple, context.packet.v6);
         check_sender(tables, node, &vip, context)?;
-        if let Some(destination) = fragment::choose_destination(tables, node, context)? {
+        if let Some(destination) = fragment::choose_destination(tables, node, &vip, context)? {
             return Ok(destination);
         }
     }
@@ -102,7 +104,11 @@ fn choose_destination<F: Frame, T: Subprograms>(
         .service_cache_set(service_cache::set_of(destination_hash))
         .and_then(|set| set.find(&context.packet.tuple, context.packet.v6));
     let Some(service) = cached.or_else(|| service::find(tables, &vip, &context.packet)) else {
-        return match service::default_action(&vip, &context.packet) {
+        let action = service::default_action(&vip, &context.packet);
+        if matches!(context.packet.kind, PacketKind::FirstFragment) {
+            fragment::store_default_action(tables, context, action);
+        }
+        return match action {
             service::DefaultAction::Stop(reason) => Err(reason),
             service::DefaultAction::ReplyEcho => Ok(Destination::Reply(Reply::Echo)),
             service::DefaultAction::Reject => Ok(Destination::Reply(Reply::Reject)),
@@ -142,7 +148,7 @@ fn find_vip<F: Frame, T: Subprograms>(
         if node.is_silent != 0 && drill::is_bfd(frame, &context.packet) {
             return Err(Reason::Drill);
         }
-        neighbour::advertisement(frame, tables, interface, &context.packet);
+        neighbour::advertisement(frame, tables, &context.packet);
         return Err(reason);
     }
     context.unverified = Some(forward_header::unwrap(frame, &context.packet, node, tables)?);
@@ -298,21 +304,52 @@ fn reset_client(context: &PacketContext) -> StageResult<Destination> {
     Ok(Destination::Reply(Reply::FlowReset))
 }
 
-/// Runs the transmit stage and counts the result.
+/// Runs the transmit stage.
 #[inline(always)]
-fn send<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &PacketContext) -> StageResult<Verdict> {
+fn send<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut PacketContext) -> StageResult<Verdict> {
     let node = tables.node().ok_or(Reason::TablesMissing)?;
-    let (path, forwarded_by, reason) = match Destination::from_word(context.destination) {
-        Destination::Backend => (tables.path(context.path).ok_or(Reason::NoPath)?, ForwardedBy::NONE, Reason::Served),
-        Destination::Node(forwarded_by, reason) => {
-            (tables.peer(context.owner).ok_or(Reason::TablesMissing)?, forwarded_by, reason)
-        }
-        Destination::Reply(reply) => return reply::send(frame, tables, node, context, reply),
-        Destination::Neighbour(reason) => {
-            let (ingress, interface) = tables.ingress().ok_or(Reason::TablesMissing)?;
-            return Ok(Verdict { reason: neighbour::respond(frame, tables, interface, reason), interface: ingress });
+    let reply = 'reply: {
+        let (path, forwarded_by, reason) = match Destination::from_word(context.destination) {
+            Destination::Backend => {
+                (tables.path(context.path).ok_or(Reason::NoPath)?, ForwardedBy::NONE, Reason::Served)
+            }
+            Destination::Node(forwarded_by, reason) => {
+                (tables.peer(context.owner).ok_or(Reason::TablesMissing)?, forwarded_by, reason)
+            }
+            Destination::Reply(reply) => break 'reply reply,
+            Destination::Neighbour(reason) => {
+                let (ingress, interface) = tables.ingress().ok_or(Reason::TablesMissing)?;
+                return Ok(Verdict {
+                    reason: neighbour::respond(frame, tables, interface, reason),
+                    interface: ingress,
+                });
+            }
+        };
+        // No errors about error messages and later fragments (RFC 1812, section 4.3.2.7).
+        let may_report = !matches!(context.packet.kind, PacketKind::Error | PacketKind::LaterFragment);
+        match send_on_path(frame, tables, node, context, path, (forwarded_by, reason)) {
+            Err(Reason::MtuExceeded) if may_report => Reply::TooBig(transmit::max_packet_len(path)),
+            Err(Reason::TtlExceeded) if may_report => Reply::TimeExceeded,
+            result => return result,
         }
     };
+    // Read again, so that the verifier checks the following code once for all replies.
+    context.destination = reply.word().into();
+    let context = barrier_ref(context);
+    let reply = Reply::from_word(context.destination as u32);
+    reply::send(frame, tables, node, context, reply)
+}
+
+/// Sends the packet over a path, with this mark and reason, and counts it.
+#[inline(always)]
+fn send_on_path<F: Frame, T: Subprograms>(
+    frame: &mut F,
+    tables: &T,
+    node: &LocalNode,
+    context: &PacketContext,
+    path: &Path,
+    (forwarded_by, reason): (ForwardedBy, Reason),
+) -> StageResult<Verdict> {
     let packet = &context.packet;
     // The fragments of a packet take the same way, and have one tag.
     let hash = match packet.kind {
@@ -320,27 +357,18 @@ fn send<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &PacketCon
         _ => context.hash,
     };
     let forward = (path.kind == kind::HOP).then(|| forward_header::header(node, forwarded_by, context.version, hash));
-    let sent = match path.kind {
-        kind::LOCAL => Ok(Reason::Delivered),
-        _ => transmit::send_any(frame, tables, packet, path, hash, forwarded_by, forward).map(|()| reason),
+    let reason = match path.kind {
+        kind::LOCAL => Reason::Delivered,
+        _ => transmit::send_any(frame, tables, packet, path, hash, forwarded_by, forward).map(|()| reason)?,
     };
-    match sent {
-        Ok(reason) => {
-            if let Some(service) = context.service {
-                tables.count_service(service.id, u64::from(packet.l3_len));
-            }
-            if context.backend != 0 {
-                tables.count_backend(context.backend, context.rank, u64::from(packet.l3_len));
-                if path::is_syn_or_rst(packet) {
-                    tables.note_context(context);
-                }
-            }
-            Ok(Verdict { reason, interface: path.interface })
-        }
-        // No errors about error messages and later fragments (RFC 1812, section 4.3.2.7).
-        Err(Reason::MtuExceeded) if !matches!(packet.kind, PacketKind::Error | PacketKind::LaterFragment) => {
-            reply::send(frame, tables, node, context, Reply::TooBig(transmit::max_packet_len(path)))
-        }
-        Err(reason) => Err(reason),
+    if let Some(service) = context.service {
+        tables.count_service(service.id, u64::from(packet.l3_len));
     }
+    if context.backend != 0 {
+        tables.count_backend(context.backend, context.rank, u64::from(packet.l3_len));
+        if path::is_syn_or_rst(packet) {
+            tables.note_context(context);
+        }
+    }
+    Ok(Verdict { reason, interface: path.interface })
 }

@@ -32,7 +32,7 @@ pub trait Subprograms: Tables {
     /// [`reassign_flow`](super::redispatch::reassign_flow).
     fn reassign_flow(&self, context: &PacketContext, backend: u16) -> bool;
     /// [`handle_neighbour_frame`](super::neighbour::handle_neighbour_frame).
-    fn handle_neighbour_frame<F: Frame>(&self, frame: &mut F, interface: &XdpInterface) -> NeighbourRequest;
+    fn handle_neighbour_frame<F: Frame>(&self, frame: &mut F) -> NeighbourRequest;
     /// [`advertise`](super::neighbour::advertise). Returns false if the frame cannot be resized.
     fn advertise<F: Frame>(&self, frame: &mut F, interface: &XdpInterface) -> bool;
     /// [`record_tcp_packet`](super::path::record_tcp_packet).

@@ -1,13 +1,12 @@
 //! Transmit: sends the packet over its path. Next hop, interface, TTL and length are checked before anything is
 //! written. A frame that cannot be resized is dropped, and never sent half-rewritten.
 //!
-//! Headers are written with few wide stores at fixed offsets, so the IP packet must follow an untagged link-layer
-//! header.
+//! Headers are written with few wide stores at fixed offsets. These are the offsets in an untagged frame.
 
 use crate::flow_hash::FlowHash;
 use crate::forward_header::{self, ForwardHeader};
-use crate::packet::headers::{DONT_FRAGMENT, Ethernet, Gue, Ipv4Ttl, Mac, ethertype};
-use crate::packet::{Address, Frame, Packet, checksum, protocol};
+use crate::packet::headers::{DONT_FRAGMENT, Gue, Ipv4Ttl, Vlan, ethertype};
+use crate::packet::{Address, Frame, HeadMut, Packet, checksum, protocol};
 use crate::reason::{Reason, StageResult};
 use crate::tables::path::{DELIVER_BIT, FINAL_BIT, RESOLVED, kind};
 use crate::tables::{ForwardedBy, Path, Tables};
@@ -74,11 +73,38 @@ impl Link {
         Ok(Self::new(neighbour, interface.mac))
     }
 
-    /// Returns the first and the last eight bytes of the header. They overlap by two bytes.
+    /// Writes the link-layer header for an IP packet. `vlan` is 0 for an untagged frame.
     #[inline(always)]
-    fn words(&self, kind: u16) -> (u64, u64) {
-        ((self.dst | self.src << 48).to_le(), (self.src | u64::from(kind.to_be().to_le()) << 48).to_le())
+    fn write<F: Frame>(&self, frame: &mut F, vlan: u16, v6: bool) -> Option<()> {
+        let kind = if v6 { ethertype::IPV6 } else { ethertype::IPV4 };
+        // The first and the last eight bytes of an untagged header. They overlap by two bytes.
+        let first = (self.dst | self.src << 48).to_le();
+        let last = |kind: u16| (self.src | u64::from(kind.to_be().to_le()) << 48).to_le();
+        if vlan == 0 {
+            let mut head = frame.head_mut::<14>(0)?;
+            head.put::<0, _>(first);
+            head.put::<6, _>(last(kind));
+        } else {
+            let mut head = frame.head_mut::<18>(0)?;
+            head.put::<0, _>(first);
+            head.put::<6, _>(last(ethertype::VLAN));
+            head.put::<14, _>(u32_of([vlan.to_be(), kind.to_be()]));
+        }
+        Some(())
     }
+
+    /// Replaces the link-layer header of a packet. None if the frame cannot be resized.
+    #[inline(always)]
+    pub(super) fn replace<F: Frame>(&self, frame: &mut F, packet: &Packet, vlan: u16, v6: bool) -> Option<()> {
+        make_room(frame, packet, tag_len(vlan).into())?;
+        self.write(frame, vlan, v6)
+    }
+}
+
+/// Returns the bytes that a frame in this VLAN has more than an untagged one.
+#[inline(always)]
+pub(super) fn tag_len(vlan: u16) -> u8 {
+    if vlan == 0 { 0 } else { Vlan::LEN }
 }
 
 /// Sends a packet with any link-layer header over any path. `forward` is the header for another node across routers.
@@ -102,18 +128,7 @@ pub(super) fn send_any<F: Frame, T: Tables>(
         _ => 0,
     };
     link.src ^= mark;
-    send(frame, packet, path, &link, hash, packet.v6, forward).ok_or(Reason::ResizeFailed)?;
-    if path.vlan == 0 { Ok(()) } else { tag(frame, &link, path.vlan).ok_or(Reason::ResizeFailed) }
-}
-
-/// Inserts a VLAN tag.
-#[inline(always)]
-fn tag<F: Frame>(frame: &mut F, link: &Link, vlan: u16) -> Option<()> {
-    frame.adjust_head(-4)?;
-    let ethertype = ethertype::VLAN.to_be();
-    frame.write(0, Ethernet { dst: Mac::from_word(link.dst), src: Mac::from_word(link.src), ethertype })?;
-    // The ethertype is still where it was.
-    frame.write(14, vlan.to_be())
+    send(frame, packet, path, &link, hash, packet.v6, forward).ok_or(Reason::ResizeFailed)
 }
 
 /// Rewrites the packet for its path. None if the frame cannot be resized.
@@ -128,64 +143,48 @@ pub(super) fn send<F: Frame>(
     forward: Option<ForwardHeader>,
 ) -> Option<()> {
     if !path.is_tunnel() {
-        return send_without_tunnel(frame, packet, link, v6);
+        return send_without_tunnel(frame, packet, link, path.vlan, v6);
     }
     decrement_ttl(frame, packet, v6)?;
     let inner = if v6 { protocol::IPV6 } else { protocol::IPIP };
     match (path.kind, path.outer_v6, forward) {
-        (kind::IPIP, 0, _) => {
-            make_room(frame, packet, 20)?;
-            outer4::<F, 34>(frame, packet, path, link, hash, inner)
-        }
-        (kind::IPIP, ..) => {
-            make_room(frame, packet, 40)?;
-            outer6::<F, 54>(frame, packet, path, link, hash, inner)
-        }
+        (kind::IPIP, 0, _) => _ = outer4::<F, 34>(frame, packet, path, hash, inner)?,
+        (kind::IPIP, ..) => _ = outer6::<F, 54>(frame, packet, path, hash, inner)?,
         (_, 0, None) => {
-            make_room(frame, packet, 32)?;
-            outer4::<F, 46>(frame, packet, path, link, hash, protocol::UDP)?;
-            let mut head = frame.head_mut::<46>()?;
+            let mut head = outer4::<F, 46>(frame, packet, path, hash, protocol::UDP)?;
             head.put::<34, _>(udp(packet, path, hash, 12));
             head.put::<42, _>(Gue { variant: 0, protocol: inner, flags: 0 });
-            Some(())
         }
         (_, _, None) => {
-            make_room(frame, packet, 52)?;
-            outer6::<F, 66>(frame, packet, path, link, hash, protocol::UDP)?;
-            let mut head = frame.head_mut::<66>()?;
+            let mut head = outer6::<F, 66>(frame, packet, path, hash, protocol::UDP)?;
             head.put::<54, _>(udp(packet, path, hash, 12));
             head.put::<62, _>(Gue { variant: 0, protocol: inner, flags: 0 });
-            Some(())
         }
         (_, 0, Some(header)) => {
-            make_room(frame, packet, 52)?;
-            outer4::<F, 66>(frame, packet, path, link, hash, protocol::UDP)?;
-            let mut head = frame.head_mut::<66>()?;
+            let mut head = outer4::<F, 66>(frame, packet, path, hash, protocol::UDP)?;
             head.put::<34, _>(udp(packet, path, hash, 32));
             head.put::<42, _>(header);
-            Some(())
         }
         (_, _, Some(header)) => {
-            make_room(frame, packet, 72)?;
-            outer6::<F, 86>(frame, packet, path, link, hash, protocol::UDP)?;
-            let mut head = frame.head_mut::<86>()?;
+            let mut head = outer6::<F, 86>(frame, packet, path, hash, protocol::UDP)?;
             head.put::<54, _>(udp(packet, path, hash, 32));
             head.put::<62, _>(header);
-            Some(())
         }
     }
+    link.write(frame, path.vlan, path.outer_v6 != 0)
 }
 
-/// Gives the packet a new link-layer header. None if the frame cannot be resized.
+/// Sends the packet to another next hop. None if the frame cannot be resized.
 #[inline(always)]
-pub(super) fn send_without_tunnel<F: Frame>(frame: &mut F, packet: &Packet, link: &Link, v6: bool) -> Option<()> {
+pub(super) fn send_without_tunnel<F: Frame>(
+    frame: &mut F,
+    packet: &Packet,
+    link: &Link,
+    vlan: u16,
+    v6: bool,
+) -> Option<()> {
     decrement_ttl(frame, packet, v6)?;
-    make_room(frame, packet, 0)?;
-    let mut head = frame.head_mut::<14>()?;
-    let (first, last) = link.words(if v6 { ethertype::IPV6 } else { ethertype::IPV4 });
-    head.put::<0, _>(first);
-    head.put::<6, _>(last);
-    Some(())
+    link.replace(frame, packet, vlan, v6)
 }
 
 #[inline(always)]
@@ -209,17 +208,25 @@ fn make_room<F: Frame>(frame: &mut F, packet: &Packet, added: u16) -> Option<()>
     }
 }
 
-/// Writes the Ethernet and IPv4 headers of a tunnel. `N` is the length of all headers before the inner packet.
+/// Makes room for the headers of a tunnel, and returns it. `N` is their length with an untagged link-layer header.
 #[inline(always)]
-fn outer4<F: Frame, const N: usize>(
-    frame: &mut F,
+fn tunnel_room<'a, F: Frame, const N: usize>(frame: &'a mut F, packet: &Packet, path: &Path) -> Option<HeadMut<'a, N>> {
+    let tag = tag_len(path.vlan);
+    make_room(frame, packet, N as u16 - ETHERNET + u16::from(tag))?;
+    frame.head_mut(tag)
+}
+
+/// Writes the IPv4 header of a tunnel into its [room](tunnel_room).
+#[inline(always)]
+fn outer4<'a, F: Frame, const N: usize>(
+    frame: &'a mut F,
     packet: &Packet,
     path: &Path,
-    link: &Link,
     hash: FlowHash,
     protocol: u8,
-) -> Option<()> {
+) -> Option<HeadMut<'a, N>> {
     const VERSION: u8 = 0x45;
+    let mut head = tunnel_room(frame, packet, path)?;
     let len = packet.l3_len + (N as u16 - 14);
     let (src, dst) = (vary(path, hash.entropy()).words[0], path.remote.words[0]);
     let start = u16::from_ne_bytes([VERSION, packet.tos]);
@@ -231,40 +238,32 @@ fn outer4<F: Frame, const N: usize>(
         + checksum::halves(src)
         + checksum::halves(dst);
     let sum = !checksum::fold(sum);
-    let mut head = frame.head_mut::<N>()?;
-    let (first, last) = link.words(ethertype::IPV4);
-    head.put::<0, _>(first);
-    head.put::<6, _>(last);
     head.put::<14, _>(words16([start, len.to_be(), 0, DONT_FRAGMENT]));
     head.put::<22, _>(words32([u32_of([life, sum]), src]));
     head.put::<30, _>(dst);
-    Some(())
+    Some(head)
 }
 
 #[inline(always)]
-fn outer6<F: Frame, const N: usize>(
-    frame: &mut F,
+fn outer6<'a, F: Frame, const N: usize>(
+    frame: &'a mut F,
     packet: &Packet,
     path: &Path,
-    link: &Link,
     hash: FlowHash,
     protocol: u8,
-) -> Option<()> {
+) -> Option<HeadMut<'a, N>> {
+    let mut head = tunnel_room(frame, packet, path)?;
     let label = u32::from(hash.entropy());
     let start = (6 << 28 | u32::from(packet.tos) << 20 | label).to_be();
     let len = packet.l3_len + (N as u16 - 54);
     let rest = u32_of([len.to_be(), u16::from_ne_bytes([protocol, OUTER_TTL])]);
     let local = vary(path, hash.entropy());
-    let mut head = frame.head_mut::<N>()?;
-    let (first, last) = link.words(ethertype::IPV6);
-    head.put::<0, _>(first);
-    head.put::<6, _>(last);
     head.put::<14, _>(words32([start, rest]));
     head.put::<22, _>(words32([local.words[0], local.words[1]]));
     head.put::<30, _>(words32([local.words[2], local.words[3]]));
     head.put::<38, _>(words32([path.remote.words[0], path.remote.words[1]]));
     head.put::<46, _>(words32([path.remote.words[2], path.remote.words[3]]));
-    Some(())
+    Some(head)
 }
 
 /// The UDP header of a tunnel, as a word. `overhead` is its length with the header that follows.

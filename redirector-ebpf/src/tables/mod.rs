@@ -17,6 +17,7 @@ pub mod nat;
 pub mod passive_check;
 pub mod path;
 pub mod path_monitor;
+mod route;
 pub mod service;
 pub mod service_cache;
 pub mod trace;
@@ -26,8 +27,9 @@ pub use fragment::FragmentKey;
 pub use liveness::{HeartbeatConfig, LinkRx, LinkTx, LocalStatus};
 pub use nat::{NatKey, NatSource};
 pub use passive_check::PathTcpStats;
-pub use path::{Backend, BackendState, NeighbourKey, Path, XdpInterface};
+pub use path::{Backend, BackendState, NeighbourKey, Path, SegmentId, XdpInterface};
 pub use path_monitor::{PathMonitorConfig, PathMonitorRx, PathMonitorTx};
+pub use route::Route;
 pub use service::{Diversion, MaglevEntry, Pool, Service, ServiceKey, Vip};
 pub use service_cache::ServiceCacheSet;
 
@@ -45,6 +47,13 @@ pub trait Tables {
     fn ingress(&self) -> Option<(u8, &XdpInterface)>;
     /// An interface by number.
     fn interface(&self, number: u8) -> Option<&XdpInterface>;
+    /// The host's VLAN interface for a segment with a tag.
+    fn vlan(&self, segment: SegmentId) -> Option<&XdpInterface>;
+    /// The host's interface for a segment: a VLAN interface, or the one with the program.
+    #[inline(always)]
+    fn segment(&self, interface: u8, vlan: u16) -> Option<&XdpInterface> {
+        if vlan == 0 { self.interface(interface) } else { self.vlan(SegmentId::new(interface, vlan)) }
+    }
     /// A set of cached services; see [`service_cache::set_of`].
     fn service_cache_set(&self, set: u32) -> Option<&ServiceCacheSet>;
     /// A word of the VIP filter; see [`service_cache::vip_filter_bit`].
@@ -88,12 +97,10 @@ pub trait Tables {
     fn set_neighbour_mac(&self, id: u32, mac: u64);
     /// Whether this node holds the VIP on the interface with this index, and replies to ARP and ND for it there.
     fn holds(&self, vip: &Address, v6: bool, ifindex: u32) -> bool;
-    /// The kernel's route to `address`: outgoing interface and next hop's MAC address. Used for replies to forwarded
-    /// packets, whose source MAC address is the forwarding node's.
-    fn route(&self, address: &Address, v6: bool) -> Option<(u8, u64)>;
-    /// As [`Tables::route`], for translated replies: a neighbour's word, with the interface in the upper eight bits. Or
-    /// [`nat::ROUTE_BY_KERNEL`], or 0 if this host does not forward to the address. It may be some milliseconds old.
-    fn client_route(&self, address: &Address, v6: bool) -> u64;
+    /// The kernel's route for a reply to a packet with this tuple.
+    fn route_back(&self, tuple: &crate::packet::Tuple, v6: bool) -> Route;
+    /// The kernel's route for translated replies to a client. It may be some milliseconds old.
+    fn client_route(&self, address: &Address, v6: bool) -> Route;
     /// A bucket of the flow table.
     fn bucket(&self, v6: bool, index: u32) -> Option<&Bucket>;
     /// Number of main buckets in the flow table, minus one. The number is a power of two.

@@ -9,9 +9,6 @@ pub const NAT_PORTS: usize = 1 << 17;
 /// Position of the replies among a backend's counters, behind those of its paths.
 pub const REPLY_COUNTER: u8 = 3;
 
-/// The result of [`Tables::client_route`](super::Tables::client_route) if only the kernel can forward the packet.
-pub const ROUTE_BY_KERNEL: u64 = 1;
-
 /// The source of a reply.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

@@ -10,7 +10,7 @@ pub const PERMANENT: u64 = 1 << 49;
 /// Set in a neighbour's word if its MAC address is known.
 pub const RESOLVED: u64 = 1 << 48;
 
-/// An interface with the XDP program attached.
+/// An interface with the XDP program attached, or a VLAN interface above one.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct XdpInterface {
@@ -21,6 +21,31 @@ pub struct XdpInterface {
     pub ifindex: u32,
     /// Its MTU in bytes.
     pub mtu: u32,
+}
+
+/// A network segment: an interface with the program, and a VLAN on it.
+#[repr(transparent)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct SegmentId(u32);
+
+impl SegmentId {
+    /// Creates the id. `vlan` is 0 for untagged frames.
+    #[inline(always)]
+    pub const fn new(interface: u8, vlan: u16) -> Self {
+        Self(interface as u32 | (vlan as u32) << 8)
+    }
+
+    /// The number of the interface.
+    #[inline(always)]
+    pub const fn interface(self) -> u8 {
+        self.0 as u8
+    }
+
+    /// The VLAN; 0: untagged.
+    #[inline(always)]
+    pub const fn vlan(self) -> u16 {
+        (self.0 >> 8) as u16
+    }
 }
 
 /// Key of a neighbour. Two hosts may have the same address on two interfaces.
@@ -198,4 +223,4 @@ impl Path {
     }
 }
 
-no_padding! { XdpInterface = 16, NeighbourKey = 16 + 4 + 4, Backend = 16, Path = 64 }
+no_padding! { XdpInterface = 16, SegmentId = 4, NeighbourKey = 16 + 4 + 4, Backend = 16, Path = 64 }

@@ -200,7 +200,7 @@ async fn run_checks(node: &mut Agent) {
     }
     node.update_drains();
     node.sample_traffic();
-    node.drops.update(&node.config.in_force, &node.data_plane.maps);
+    node.drops.update(&node.data_plane.desired, &node.data_plane.maps);
     node.replies.update(&node.data_plane.desired, &node.data_plane.maps);
     node.veths.update(&node.config.in_force, &node.data_plane.desired.host_interfaces, node.data_plane.mode()).await;
     node.update_flow_scan();

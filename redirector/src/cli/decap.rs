@@ -134,7 +134,9 @@ fn attach(
     };
     let map = ebpf.map_mut("DECAP_CONFIG").context("the object has no map DECAP_CONFIG")?;
     Array::<_, Own>::try_from(map)?.set(0, own, 0)?;
-    for (name, prefixes) in [("DECAP_SOURCES", &settings.sources[..]), ("DECAP_VIPS", &settings.vips), ("DECAP_ADDRESSES", addresses)] {
+    for (name, prefixes) in
+        [("DECAP_SOURCES", &settings.sources[..]), ("DECAP_VIPS", &settings.vips), ("DECAP_ADDRESSES", addresses)]
+    {
         let map = ebpf.map_mut(name).with_context(|| format!("the object has no map {name}"))?;
         install::update_trie(&mut LpmTrie::try_from(map)?, &keys(prefixes), name)?;
     }

@@ -266,8 +266,9 @@ pub async fn links(config: &Config) -> Option<Links> {
         }
         let subnet = |(address, length): &(_, u8)| (interface.name.clone(), Prefix::around(*address, *length));
         links.subnets.extend(found.iter().flat_map(|found| &found.addresses).map(subnet));
-        links.attached += usize::from(found.is_some_and(|found| found.xdp.iter().any(|xdp| fits(xdp.mode))));
-        links.is_attached &= found.is_some_and(|found| !found.xdp.is_empty());
+        let card = found.map(|found| found.card(&all));
+        links.attached += usize::from(card.is_some_and(|card| card.xdp.iter().any(|xdp| fits(xdp.mode))));
+        links.is_attached &= card.is_some_and(|card| !card.xdp.is_empty());
     }
     Some(links)
 }

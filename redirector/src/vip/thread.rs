@@ -435,8 +435,8 @@ impl VipThread {
 
     fn open_segment(&mut self, name: &str) -> io::Result<()> {
         let index = net::interface::index(name)?;
-        let xdp_interface =
-            self.maps.interfaces.iter().filter_map(Result::ok).find(|xdp_interface| xdp_interface.ifindex == index);
+        let card = self.maps.port_numbers.get(&index, 0).ok().map(|segment| u32::from(segment.interface()));
+        let xdp_interface = card.and_then(|card| self.maps.interfaces.get(&card, 0).ok());
         let xdp_interface = xdp_interface.ok_or_else(|| io::Error::other("XDP is not attached to it"))?;
         let segment = Segment::open(name, mac_bytes(xdp_interface.mac))?;
         for (vip, _) in self.settings.interfaces.iter().filter(|(_, interface)| *interface == name) {

@@ -70,13 +70,14 @@ pub(crate) fn check_datagrams(cluster: &Cluster, payload: &[u8], each: usize) ->
 pub(crate) fn check_icmp_echo(cluster: &Cluster) -> Result<()> {
     cluster.lab.client().run(|| {
         fs::write("/proc/sys/net/ipv4/ping_group_range", "0 0")?;
-        targets(&cluster.config, 0).into_iter().try_for_each(ping)
+        // The longer request and its reply have three fragments.
+        targets(&cluster.config, 0).into_iter().try_for_each(|vip| ping(vip, 56).and_then(|()| ping(vip, 4000)))
     })?
 }
 
 /// Sends an ICMP echo request and checks the reply. The kernel sets identifier and checksum, and delivers only replies
 /// to this socket.
-fn ping(vip: SocketAddr) -> Result<()> {
+fn ping(vip: SocketAddr, len: usize) -> Result<()> {
     let (domain, protocol, request) = match vip.ip() {
         IpAddr::V4(_) => (libc::AF_INET, libc::IPPROTO_ICMP, 8),
         IpAddr::V6(_) => (libc::AF_INET6, libc::IPPROTO_ICMPV6, 128),
@@ -89,11 +90,12 @@ fn ping(vip: SocketAddr) -> Result<()> {
     };
     socket.connect(vip)?;
     socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
-    let message = [&[request, 0, 0, 0, 0, 0, 0, 1], &b"are you there"[..]].concat();
+    let payload: Vec<u8> = (0..len).map(|at| at as u8).collect();
+    let message = [&[request, 0, 0, 0, 0, 0, 0, 1], &payload[..]].concat();
     socket.send(&message)?;
-    let mut reply = [0; 64];
-    let length = socket.recv(&mut reply).with_context(|| format!("{vip} does not reply to ICMP echo"))?;
-    ensure!(reply[..length].ends_with(b"are you there"), "{vip} sent another reply");
+    let mut reply = vec![0; message.len()];
+    let length = socket.recv(&mut reply).with_context(|| format!("{vip} does not reply to an echo of {len} bytes"))?;
+    ensure!(reply[..length].ends_with(&payload), "{vip} sent another reply");
     Ok(())
 }
 

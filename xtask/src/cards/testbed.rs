@@ -42,8 +42,6 @@ const IP: &str = "ip() { /bin/ip \"$@\"; }\n";
 const WORK: &str = r#"
 file=/etc/redirector/node.toml
 start() {
-    # The agent looks for the next hop on the card itself, where hosts of the VLAN do not reply.
-    ip neighbour replace $tagged dev eth0
     redirector run --mode $1 >/run/agent.log 2>&1 &
     agent=$!
     until redirector diff $file >/dev/null 2>&1; do
@@ -241,10 +239,8 @@ fn network() -> String {
         let _ = writeln!(lines, "ip address add {address}/16 dev eth{number}");
         let _ = writeln!(lines, "ip link set eth{number} mtu {MTU} up");
     }
-    // Without a VLAN interface, the cards drop tagged frames.
+    // The next hop is resolved there. Without it, the cards also drop tagged frames.
     let _ = writeln!(lines, "ip link add link eth0 name vlan{VLAN} type vlan id {VLAN} && ip link set vlan{VLAN} up");
-    let tagged = Role::Backend(2);
-    let _ = writeln!(lines, "tagged='{} lladdr {}'", tagged.v4(), tagged.mac());
     lines + "busybox mkdir -p /etc/redirector\nbusybox cat >/etc/redirector/node.toml <<'END'\n" + &config() + "END\n"
 }
 

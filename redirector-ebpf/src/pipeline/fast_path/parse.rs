@@ -19,7 +19,7 @@ pub(super) enum Family {
 
 #[inline(always)]
 pub(super) fn family<F: Frame>(frame: &F, own_mac: u64) -> Option<Family> {
-    let head = frame.head::<HEAD4>()?;
+    let head = frame.head::<HEAD4>(0)?;
     // The lower 48 bits of each word are a MAC address: the destination, and the source followed by the ethertype.
     let (to, from) = (head.get::<0, u64>().to_le(), head.get::<6, u64>().to_le());
     if to & MAC != own_mac {
@@ -34,7 +34,7 @@ pub(super) fn family<F: Frame>(frame: &F, own_mac: u64) -> Option<Family> {
 
 #[inline(always)]
 pub(super) fn ipv4<F: Frame>(frame: &F, source_mac: u64) -> Option<Packet> {
-    let head = frame.head::<HEAD4>()?;
+    let head = frame.head::<HEAD4>(0)?;
     let ip: Ipv4 = head.get::<14, _>();
     // No options, not a fragment, and a TTL that does not expire here.
     if ip.version_ihl != 0x45 || ip.fragment & 0x3fffu16.to_be() != 0 || ip.ttl <= 1 {
@@ -53,7 +53,7 @@ pub(super) fn ipv4<F: Frame>(frame: &F, source_mac: u64) -> Option<Packet> {
 
 #[inline(always)]
 pub(super) fn ipv6<F: Frame>(frame: &F, source_mac: u64) -> Option<Packet> {
-    let head = frame.head::<HEAD6>()?;
+    let head = frame.head::<HEAD6>(0)?;
     let ip: Ipv6 = head.get::<14, _>();
     if ip.hop_limit <= 1 {
         return None;

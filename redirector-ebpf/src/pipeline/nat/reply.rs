@@ -12,8 +12,7 @@ use crate::pipeline::transmit::{self, Link};
 use crate::pipeline::{drill, fragment, parse};
 use crate::reason::{Reason, Verdict};
 use crate::tables::nat::REPLY_COUNTER;
-use crate::tables::path::RESOLVED;
-use crate::tables::{NatKey, NatSource, Tables};
+use crate::tables::{NatKey, NatSource, Route, Tables};
 use crate::verifier::barrier_ref;
 
 /// Marks the word in the table of fragments that has a reply's port and protocol.
@@ -26,7 +25,7 @@ pub fn run<F: Frame, T: Tables>(frame: &mut F, tables: &T, context: &mut PacketC
     context.packet = parse::network(frame, interface).ok()?;
     parse::transport(frame, &mut barrier_ref(context).packet).ok()?;
     let source = find_source(tables, barrier_ref(context))?;
-    context.destination = route(frame, tables, &barrier_ref(context).packet)?;
+    context.destination = route(frame, tables, &barrier_ref(context).packet)?.0;
     if drill::is_silent(tables) {
         tables.count(Reason::Drill);
         return Some(Verdict { reason: drill::lose_packet(tables), interface: 0 });
@@ -58,18 +57,18 @@ fn find_source<'a, T: Tables>(tables: &'a T, context: &PacketContext) -> Option<
     Some(source)
 }
 
-/// Returns the [route](Tables::client_route) of a reply. Without [`RESOLVED`], the kernel must send it.
+/// Returns the [route](Tables::client_route) of a reply.
 #[inline(always)]
-fn route<F: Frame, T: Tables>(frame: &F, tables: &T, packet: &Packet) -> Option<u64> {
+fn route<F: Frame, T: Tables>(frame: &F, tables: &T, packet: &Packet) -> Option<Route> {
     let route = tables.client_route(&packet.tuple.dst, packet.v6);
-    if route == 0 || packet.ttl <= 1 {
+    if route == Route::NONE || packet.ttl <= 1 {
         return None;
     }
-    if route & RESOLVED == 0 || u32::from(packet.l3_len) <= tables.interface((route >> 56) as u8)?.mtu {
+    if !route.is_direct() || u32::from(packet.l3_len) <= tables.segment(route.interface(), route.vlan())?.mtu {
         return Some(route);
     }
     let may_fragment = !packet.v6 && frame.read::<u16>(usize::from(packet.l3) + 6)? & DONT_FRAGMENT == 0;
-    may_fragment.then_some(route & !RESOLVED)
+    may_fragment.then_some(Route::BY_KERNEL)
 }
 
 #[inline(always)]
@@ -80,7 +79,7 @@ fn send<F: Frame, T: Tables>(
     source: &NatSource,
 ) -> Option<Verdict> {
     if unfinished::is_unfinished(frame, &context.packet) {
-        if context.destination & RESOLVED == 0 {
+        if !Route(context.destination).is_direct() {
             rewrite::packet(frame, &context.packet, Side::Source, &source.vip, source.port)?;
             unfinished::restart(frame, &context.packet, &source.vip)?;
             return Some(Verdict { reason: Reason::NatReplyViaKernel, interface: 0 });
@@ -88,11 +87,13 @@ fn send<F: Frame, T: Tables>(
         unfinished::finish(frame, context)?;
     }
     rewrite::packet(frame, &barrier_ref(context).packet, Side::Source, &source.vip, source.port)?;
-    let PacketContext { packet, destination: route, .. } = &*barrier_ref(context);
-    if route & RESOLVED == 0 {
+    let PacketContext { packet, destination, .. } = &*barrier_ref(context);
+    let route = Route(*destination);
+    if !route.is_direct() {
         return Some(Verdict { reason: Reason::NatReplyViaKernel, interface: 0 });
     }
-    let interface = (route >> 56) as u8;
-    transmit::send_without_tunnel(frame, packet, &Link::new(*route, tables.interface(interface)?.mac), packet.v6)?;
+    let interface = route.interface();
+    let link = Link::new(route.mac(), tables.interface(interface)?.mac);
+    transmit::send_without_tunnel(frame, packet, &link, route.vlan(), packet.v6)?;
     Some(Verdict { reason: Reason::NatReply, interface })
 }

@@ -1,6 +1,6 @@
 //! Turns requests for held VIPs into replies, in place: ARP requests and probes (RFC 826, RFC 5227), neighbour
 //! solicitations and duplicate address detection (RFC 4861, RFC 4862). Does not change malformed requests and requests
-//! for other addresses.
+//! for other addresses. A reply keeps the VLAN tag of its request. `l3` is the offset behind the link-layer header.
 
 use super::messages::{ARP_REPLY, Arp, TARGET_ADDRESS, join};
 use crate::packet::checksum::{fold, halves};
@@ -10,12 +10,11 @@ use crate::packet::{Address, Frame, protocol};
 use crate::tables::{Tables, XdpInterface};
 
 const SOURCE_ADDRESS: u8 = 1;
-/// Offsets of the IPv6 header and its addresses in an untagged frame.
-const IP: usize = 14;
-const SOURCE: usize = IP + 8;
+/// Offsets of the addresses in the IPv6 header.
+const SOURCE: usize = 8;
 const DESTINATION: usize = SOURCE + 16;
 /// Offset of the ICMPv6 message in a packet without extension headers.
-const MESSAGE: usize = IP + 40;
+const MESSAGE: usize = 40;
 const TARGET: usize = MESSAGE + 8;
 /// Length of a solicitation without options.
 const SOLICITATION_LEN: usize = 24;
@@ -44,7 +43,7 @@ pub(super) fn request<F: Frame, T: Tables>(
     frame: &mut F,
     tables: &T,
     interface: &XdpInterface,
-    from: Mac,
+    l3: usize,
     arp: Arp,
 ) -> Option<()> {
     let vip = join(arp.target);
@@ -61,71 +60,80 @@ pub(super) fn request<F: Frame, T: Tables>(
         target: arp.sender,
         ..arp
     };
-    frame.write(14, reply)?;
-    frame.write(0, Ethernet { dst: from, src: own, ethertype: ethertype::ARP.to_be() })
+    frame.write(l3, reply)?;
+    frame.update(0, |ethernet: &mut Ethernet| (ethernet.dst, ethernet.src) = (ethernet.src, own))
 }
 
 /// Returns whether a neighbour solicitation for a held VIP is valid (RFC 4861, section 7.1.1). None: it is something
 /// else.
 #[inline(always)]
-pub(super) fn is_solicitation<F: Frame, T: Tables>(frame: &F, tables: &T, interface: &XdpInterface) -> Option<bool> {
-    let ip: Ipv6 = frame.read(IP)?;
+pub(super) fn is_solicitation<F: Frame, T: Tables>(
+    frame: &F,
+    tables: &T,
+    interface: &XdpInterface,
+    l3: usize,
+) -> Option<bool> {
+    let ip: Ipv6 = frame.read(l3)?;
     let len = usize::from(u16::from_be(ip.payload_len));
     let options = len.wrapping_sub(SOLICITATION_LEN);
     let version = u32::from_be(ip.version_class_label) >> 28;
     if version != 6 || ip.next != protocol::ICMPV6 || ip.hop_limit != 255 || options > OPTIONS_MAX || options % 8 != 0 {
         return None;
     }
-    let [kind, code] = frame.read::<u16>(MESSAGE)?.to_ne_bytes();
-    let vip = address(frame, TARGET)?;
+    let [kind, code] = frame.read::<u16>(l3 + MESSAGE)?.to_ne_bytes();
+    let vip = address(frame, l3 + TARGET)?;
     if kind != SOLICITATION || code != 0 || !tables.holds(&vip, true, interface.ifindex) {
         return None;
     }
-    let detecting = is_detecting(frame)?;
-    let is_valid = frame.read::<u8>(SOURCE)? != 0xff
-        && is_valid_destination(&address(frame, DESTINATION)?, &vip, detecting)
-        && are_options_valid(frame, options, detecting);
-    Some(is_valid && checksum(frame, len)? == 0)
+    let detecting = is_detecting(frame, l3)?;
+    let is_valid = frame.read::<u8>(l3 + SOURCE)? != 0xff
+        && is_valid_destination(&address(frame, l3 + DESTINATION)?, &vip, detecting)
+        && are_options_valid(frame, l3, options, detecting);
+    Some(is_valid && checksum(frame, l3, len)? == 0)
 }
 
 /// Turns a valid solicitation into the advertisement.
 #[inline(always)]
-pub(super) fn advertise<F: Frame>(frame: &mut F, own: Mac) -> Option<()> {
+pub(super) fn advertise<F: Frame>(frame: &mut F, own: Mac, l3: usize) -> Option<()> {
     // Resize first: if that fails, the frame is still the request.
-    if frame.read::<u16>(IP + 4)? == (SOLICITATION_LEN as u16).to_be() {
-        frame.truncate(MESSAGE + SOLICITATION_LEN)?;
+    if frame.read::<u16>(l3 + 4)? == (SOLICITATION_LEN as u16).to_be() {
+        frame.truncate(l3 + MESSAGE + SOLICITATION_LEN)?;
         frame.adjust_head(-(GROWTH as i32))?;
         // Move the content to the new start. The kernel adds room at the front, but it is needed at the end.
-        frame.write(0, frame.read::<Ethernet>(GROWTH)?)?;
-        let mut at = IP;
+        // The last four bytes of the link-layer header cover the tag.
+        let (ethernet, last) = (frame.read::<Ethernet>(GROWTH)?, frame.read::<u32>(l3 - 4 + GROWTH)?);
+        frame.write(0, ethernet)?;
+        frame.write(l3 - 4, last)?;
+        let mut at = 0;
         while at < MESSAGE + SOLICITATION_LEN {
-            frame.write(at, frame.read::<u64>(at + GROWTH)?)?;
+            frame.write(l3 + at, frame.read::<u64>(l3 + at + GROWTH)?)?;
             at += 8;
         }
     } else {
-        frame.truncate(MESSAGE + ADVERTISEMENT_LEN)?;
+        frame.truncate(l3 + MESSAGE + ADVERTISEMENT_LEN)?;
     }
-    let detecting = is_detecting(frame)?;
-    let dst = if detecting { ALL_NODES_MAC } else { frame.read::<Ethernet>(0)?.src };
-    frame.write(0, Ethernet { dst, src: own, ethertype: ethertype::IPV6.to_be() })?;
-    frame.write(IP + 4, (ADVERTISEMENT_LEN as u16).to_be())?;
-    let to = if detecting { Address { words: ALL_NODES } } else { address(frame, SOURCE)? };
-    frame.write(DESTINATION, to.words)?;
-    let vip = address(frame, TARGET)?;
-    frame.write(SOURCE, vip.words)?;
+    let detecting = is_detecting(frame, l3)?;
+    frame.update(0, |ethernet: &mut Ethernet| {
+        (ethernet.dst, ethernet.src) = (if detecting { ALL_NODES_MAC } else { ethernet.src }, own);
+    })?;
+    frame.write(l3 + 4, (ADVERTISEMENT_LEN as u16).to_be())?;
+    let to = if detecting { Address { words: ALL_NODES } } else { address(frame, l3 + SOURCE)? };
+    frame.write(l3 + DESTINATION, to.words)?;
+    let vip = address(frame, l3 + TARGET)?;
+    frame.write(l3 + SOURCE, vip.words)?;
     let flags = if detecting { OVERRIDE } else { SOLICITED | OVERRIDE };
-    frame.write(MESSAGE, u16::from_ne_bytes([ADVERTISEMENT, 0]))?;
-    frame.write(MESSAGE + 2, 0u16)?;
-    frame.write(MESSAGE + 4, flags)?;
-    frame.write(MESSAGE + SOLICITATION_LEN, u16::from_ne_bytes([TARGET_ADDRESS, 1]))?;
-    frame.write(MESSAGE + SOLICITATION_LEN + 2, own)?;
-    frame.write(MESSAGE + 2, checksum(frame, ADVERTISEMENT_LEN)?)
+    frame.write(l3 + MESSAGE, u16::from_ne_bytes([ADVERTISEMENT, 0]))?;
+    frame.write(l3 + MESSAGE + 2, 0u16)?;
+    frame.write(l3 + MESSAGE + 4, flags)?;
+    frame.write(l3 + MESSAGE + SOLICITATION_LEN, u16::from_ne_bytes([TARGET_ADDRESS, 1]))?;
+    frame.write(l3 + MESSAGE + SOLICITATION_LEN + 2, own)?;
+    frame.write(l3 + MESSAGE + 2, checksum(frame, l3, ADVERTISEMENT_LEN)?)
 }
 
 /// Whether the sender has no address yet and detects duplicates (RFC 4862, section 5.4).
 #[inline(always)]
-fn is_detecting<F: Frame>(frame: &F) -> Option<bool> {
-    Some(address(frame, SOURCE)?.same(&Address::default()))
+fn is_detecting<F: Frame>(frame: &F, l3: usize) -> Option<bool> {
+    Some(address(frame, l3 + SOURCE)?.same(&Address::default()))
 }
 
 #[inline(always)]
@@ -149,13 +157,13 @@ fn solicited_node(address: &Address) -> Address {
 
 /// Whether the options' lengths add up. A sender without an address must not include a source address.
 #[inline(always)]
-fn are_options_valid<F: Frame>(frame: &F, options: usize, detecting: bool) -> bool {
+fn are_options_valid<F: Frame>(frame: &F, l3: usize, options: usize, detecting: bool) -> bool {
     let mut at = 0;
     while at < OPTIONS_MAX {
         if at >= options {
             break;
         }
-        let Some([kind, units]) = frame.read::<u16>(MESSAGE + SOLICITATION_LEN + at).map(u16::to_ne_bytes) else {
+        let Some([kind, units]) = frame.read::<u16>(l3 + MESSAGE + SOLICITATION_LEN + at).map(u16::to_ne_bytes) else {
             return false;
         };
         if units == 0 || at + usize::from(units) * 8 > options || detecting && kind == SOURCE_ADDRESS {
@@ -170,14 +178,14 @@ fn are_options_valid<F: Frame>(frame: &F, options: usize, detecting: bool) -> bo
 /// Returns the checksum of the message and its pseudo-header, whose addresses are directly before it. 0: the message
 /// already contains the valid checksum.
 #[inline(always)]
-fn checksum<F: Frame>(frame: &F, len: usize) -> Option<u16> {
+fn checksum<F: Frame>(frame: &F, l3: usize, len: usize) -> Option<u16> {
     let mut sum = u32::from((len as u16).to_be()) + u32::from(u16::from(protocol::ICMPV6).to_be());
     let mut at = SOURCE;
     while at < MESSAGE + SOLICITATION_LEN + OPTIONS_MAX {
         if at >= MESSAGE + len {
             break;
         }
-        sum += halves(frame.read(at)?);
+        sum += halves(frame.read(l3 + at)?);
         at += 4;
     }
     Some(!fold(sum))

@@ -38,6 +38,22 @@ pub struct Interface {
     pub lower: Option<u32>,
     /// XDP programs that are attached.
     pub xdp: Vec<Attached>,
+    /// The id of an 802.1Q VLAN whose lower interface is in this network namespace.
+    pub vlan: Option<u16>,
+}
+
+impl Interface {
+    /// Returns the interface below a VLAN, if XDP can serve the VLAN there. That needs the same MAC address, and one tag.
+    pub fn below_vlan<'a>(&self, all: &'a [Self]) -> Option<&'a Self> {
+        let lower = self.vlan.and(self.lower)?;
+        let fits = |card: &&Self| card.mac == self.mac && card.kind.as_deref() != Some("vlan");
+        all.iter().find(|card| card.index == lower).filter(fits)
+    }
+
+    /// Returns the interface whose XDP program gets this one's frames.
+    pub fn card<'a>(&'a self, all: &'a [Self]) -> &'a Self {
+        self.below_vlan(all).unwrap_or(self)
+    }
 }
 
 /// An XDP program on an interface.
@@ -98,12 +114,17 @@ pub(super) fn link(message: Message<'_>) -> Option<Interface> {
         return None;
     }
     let mut link = Interface { index: header.index, up: header.flags.contains(LinkFlags::Up), ..Interface::default() };
+    let mut is_lower_foreign = false;
     for attribute in attributes {
         match attribute.kind() {
+            libc::IFLA_LINK_NETNSID => is_lower_foreign = true,
             libc::IFLA_IFNAME => link.name = wire::text(&attribute),
-            // The settings beside the kind differ for each kind and kernel, so they stay undecoded.
+            // The settings beside the kind differ for each kind and kernel, so most stay undecoded.
             libc::IFLA_LINKINFO => {
                 link.kind = wire::attribute(attribute.value(), libc::IFLA_INFO_KIND).map(|kind| wire::text(&kind));
+                if link.kind.as_deref() == Some("vlan") {
+                    link.vlan = vlan_id(attribute.value());
+                }
             }
             libc::IFLA_XDP => link.xdp = wire::attributes(attribute.value()).filter_map(attached).collect(),
             libc::IFLA_ADDRESS | libc::IFLA_MTU | libc::IFLA_CARRIER | libc::IFLA_LINK | libc::IFLA_MASTER => {
@@ -119,7 +140,19 @@ pub(super) fn link(message: Message<'_>) -> Option<Interface> {
             _ => {}
         }
     }
+    link.vlan = link.vlan.filter(|_| !is_lower_foreign);
     (link.mtu != 0 && !link.name.is_empty()).then_some(link)
+}
+
+/// Returns the id in the link info of a VLAN, unless it has another protocol than 802.1Q.
+fn vlan_id(info: &[u8]) -> Option<u16> {
+    // From `linux/if_link.h`.
+    const IFLA_VLAN_ID: u16 = 1;
+    const IFLA_VLAN_PROTOCOL: u16 = 5;
+    let data = wire::attribute(info, libc::IFLA_INFO_DATA)?;
+    let bytes = |kind| <[u8; 2]>::try_from(wire::attribute(data.value(), kind)?.value()).ok();
+    let is_8021q = i32::from(u16::from_be_bytes(bytes(IFLA_VLAN_PROTOCOL)?)) == libc::ETH_P_8021Q;
+    Some(u16::from_ne_bytes(bytes(IFLA_VLAN_ID)?)).filter(|id| is_8021q && *id != 0)
 }
 
 fn attached(attribute: wire::Attribute<'_>) -> Option<Attached> {

@@ -59,8 +59,8 @@ pub(super) fn check_services(
     if lost.is_empty() { Ok(()) } else { Err(ApplyError::RemovesTraffic(summary(&lost))) }
 }
 
-/// Returns the next hops of other nodes that a change adds, by interface index and address, with the node's name. The
-/// kernel cannot ask them in a VLAN.
+/// Returns the next hops of other nodes that a change adds, by interface index and address, with the node's name. It
+/// leaves out those with a `vlan`, for which the host may have no interface.
 pub(super) fn new_next_hops(now: &Config, next: &Config, interfaces: &[Interface]) -> Vec<((u32, IpAddr), String)> {
     let hop = |member: &MemberConfig| (member.interface.clone(), member.next_hop);
     let known: Vec<_> = now.members.iter().map(hop).collect();

@@ -12,7 +12,7 @@ use redirector_ebpf::reason::{Reason, XdpAction};
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::{ClusterProblem, ProblemKind};
-use crate::config::Config;
+use crate::dataplane::desired::DesiredTables;
 use crate::dataplane::maps::Maps;
 use crate::health::doctor::driver_drops;
 
@@ -57,7 +57,7 @@ pub(crate) struct DropWatch {
 
 impl DropWatch {
     /// Starts a sample if one is due, or completes it.
-    pub(crate) fn update(&mut self, config: &Config, maps: &Maps) {
+    pub(crate) fn update(&mut self, desired: &DesiredTables, maps: &Maps) {
         if let Some(reading) = self.reading.take_if(|reading| reading.is_finished())
             && let Some(Ok(dropped)) = reading.now_or_never()
             && let Ok(counts) = maps.all_reasons.sums(|cpus| cpus.iter().sum())
@@ -69,7 +69,8 @@ impl DropWatch {
             self.compare(Sample { dropped, sent, served, wrong_heartbeats, not_linear }, Time::now());
         }
         if self.reading.is_none() && self.started_at.is_none_or(|at| at.elapsed() >= INTERVAL) {
-            let names: Vec<String> = config.interfaces.iter().map(|interface| interface.name.clone()).collect();
+            let cards = desired.host_interfaces.iter().filter(|(_, link)| link.vlan.is_none());
+            let names: Vec<String> = cards.map(|(name, _)| name.clone()).collect();
             let read = |name: String| driver_drops(&name).map(|count| (name, count));
             self.reading = Some(spawn_blocking(move || names.into_iter().filter_map(read).collect()));
             self.started_at = Some(Time::now());

@@ -28,10 +28,10 @@ use crate::agent::change::outcome::ApplyError;
 use crate::agent::events::EventRecorder;
 use crate::agent::member::heartbeats::Liveness;
 use crate::agent::member::raft_client::ConsensusClient;
-use crate::config::{Config, Prefix};
+use crate::config::{Config, Prefix, XdpMode};
 use crate::dataplane::bpf::pin_lock;
 use crate::dataplane::desired::routes::RouteError;
-use crate::dataplane::desired::{self, DesiredTables, HostInterface, Links, NextHop, host_addresses};
+use crate::dataplane::desired::{self, DesiredTables, HostInterface, Links, NextHop, Vlan, host_addresses};
 use crate::dataplane::flows::scan::{ScanResult, ScanTask};
 use crate::dataplane::flows::scan_thread::{FlowScanner, LastScan};
 use crate::dataplane::maps::install::GcStats;
@@ -86,17 +86,33 @@ fn compile(config: &Config, key: [u8; 16], links: &Links, before: &DesiredTables
 
 /// Returns the interfaces of this host as the desired tables need them.
 pub(crate) fn links(interfaces: Vec<netlink::Interface>) -> Links {
-    let link = |interface: netlink::Interface| {
+    let link = |interface: &netlink::Interface| {
+        let vlan = interface.below_vlan(&interfaces).zip(interface.vlan);
         let link = HostInterface {
             index: interface.index,
             mac: interface.mac,
             mtu: interface.mtu,
             addresses: interface.addresses.iter().map(|(address, _)| *address).collect(),
-            is_reachable: host_addresses::is_reachable(&interface),
+            is_reachable: host_addresses::is_reachable(interface),
+            vlan: vlan.map(|(card, id)| Vlan { card: card.name.clone(), id }),
         };
-        (interface.name, link)
+        (interface.name.clone(), link)
     };
-    interfaces.into_iter().map(link).collect()
+    interfaces.iter().map(link).collect()
+}
+
+/// Returns the interfaces that need a program. Several VLANs may share one.
+fn cards<'a>(config: &Config, all: &'a [netlink::Interface]) -> Vec<(&'a netlink::Interface, XdpMode)> {
+    let mut cards: Vec<(&netlink::Interface, XdpMode)> = Vec::new();
+    for configured in &config.interfaces {
+        let Some(card) = all.iter().find(|it| it.name == configured.name).map(|it| it.card(all)) else { continue };
+        match cards.iter_mut().find(|(known, _)| known.index == card.index) {
+            Some((_, mode @ XdpMode::Auto)) => *mode = configured.mode,
+            Some(_) => {}
+            None => cards.push((card, configured.mode)),
+        }
+    }
+    cards
 }
 
 impl DataPlane {
@@ -140,11 +156,7 @@ impl DataPlane {
         }
         let mut desired = compile(&routed.config, key, &links(all.clone()), &present)?;
         desired.routes = routed.routes;
-        let wanted: Vec<_> = config
-            .interfaces
-            .iter()
-            .filter_map(|wanted| Some((all.iter().find(|interface| interface.name == wanted.name)?, wanted.mode)))
-            .collect();
+        let wanted = cards(config, &all);
         let claim = attach::claim(&directory, &wanted)?;
         if !attach::is_attached(&directory)? {
             load::remove_program_array(&directory)?;
@@ -152,7 +164,7 @@ impl DataPlane {
         let mode = claim.mode();
         load::shared_programs(&mut load::open_in(mode, &directory, config, EVERY_INTERFACE)?)?;
         let mut programs = Vec::new();
-        for interface in &config.interfaces {
+        for (interface, _) in &wanted {
             let number = desired.interface_id(&interface.name);
             let number = number.with_context(|| format!("interface {} has no id", interface.name))?;
             let mut ebpf = load::open_in(mode, &directory, config, u32::from(number))?;
@@ -258,7 +270,7 @@ impl DataPlane {
         let known = self.desired.vips.iter().filter(|(_, vip)| vip.id == 0).map(|(address, _)| *address);
         let has_changed = |(name, known): (&String, &HostInterface)| now.get(name).is_some_and(|link| link != known);
         let is_same = known.eq(own.iter().copied()) && !self.desired.host_interfaces.iter().any(has_changed);
-        Ok((!is_same || has_new || self.routes.has_changed).then_some(own))
+        Ok((!is_same || has_new || self.routes.has_changed || self.desired.lacks_vlan(&now)).then_some(own))
     }
 
     /// Replaces the desired tables, and writes them to the maps. `refreshed_by_agent` are the new next hops that the

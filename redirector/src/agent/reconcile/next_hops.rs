@@ -7,7 +7,6 @@ use std::time::Duration;
 use redirector_base::clock::Time;
 use redirector_base::netlink;
 use redirector_base::netlink::{Kept, Neighbour, NeighbourState};
-use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::PERMANENT;
 use tokio::sync::Mutex;
 
@@ -149,8 +148,8 @@ pub(crate) fn judged(config: &Config, desired: &DesiredTables) -> Vec<Hop> {
     let links = config.members.iter().flat_map(|member| member.links.iter().map(|link| link.address));
     let members: BTreeSet<IpAddr> = config.members.iter().map(|member| member.address).chain(links).collect();
     let hop = |hop: &NextHop| {
-        let interface = desired.interfaces.iter().position(|interface| interface.ifindex == hop.interface);
-        let name = interface.and_then(|interface| desired.registry.name(kind::INTERFACE, interface as u32 + 1));
+        let name =
+            desired.host_interfaces.iter().find(|(_, link)| link.index == hop.interface).map(|(name, _)| &**name);
         Hop {
             interface: hop.interface,
             name: name.unwrap_or("an interface that no longer exists").to_owned(),

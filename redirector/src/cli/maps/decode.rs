@@ -82,8 +82,13 @@ impl Decoder {
                     (0..maps.devices.len()).filter_map(|index| Some((index, maps.devices.get(index, 0).ok()?)));
                 Box::new(devices.map(|(index, device)| entry(index, json!({"ifindex": device.if_index}))))
             }
-            "IFINDEX_TO_ID" => hash("IFINDEX_TO_ID", maps.port_numbers.iter(), |ifindex, interface| {
-                entry(ifindex, json!({"interface": interface, "name": names.interface(interface as u8)}))
+            "IFINDEX_TO_ID" => hash("IFINDEX_TO_ID", maps.port_numbers.iter(), |ifindex, segment| {
+                let (interface, vlan) = (segment.interface(), segment.vlan());
+                entry(ifindex, json!({"interface": interface, "name": names.interface(interface), "vlan": vlan}))
+            })?,
+            "VLANS" => hash("VLANS", maps.vlans.iter(), |segment, XdpInterface { ifindex, mtu, .. }| {
+                let key = format!("{} VLAN {}", names.interface(segment.interface()), segment.vlan());
+                entry(key, json!({"ifindex": ifindex, "mtu": mtu}))
             })?,
             "VIPS4" | "VIPS6" | "VIP_PREFIXES4" | "VIP_PREFIXES6" => {
                 let lines = vip_lines(maps)?.into_iter();
@@ -344,7 +349,7 @@ impl Decoder {
         let interface = self.maps.port_numbers.get(&ifindex, 0).ok();
         entry(
             vip,
-            json!({"ifindex": ifindex, "interface": interface.map(|interface| self.names.interface(interface as u8))}),
+            json!({"ifindex": ifindex, "interface": interface.map(|segment| self.names.interface(segment.interface()))}),
         )
     }
 
@@ -380,6 +385,10 @@ impl Decoder {
         // An IPv4 address uses one word of four.
         let v6 = key.src.words[1..] != [0; 3] || key.dst.words[1..] != [0; 3];
         let text = format!("{} {} {:#x} {}", ip(&key.src, v6), ip(&key.dst, v6), key.id, protocol(key.protocol));
+        // Replies of backends and packets without a service have one of the upper bits.
+        if decision >> 60 != 0 {
+            return entry(text, json!({"service": null}));
+        }
         let value = json!({
             "pool": self.names.pool(decision as u16), "service": self.names.service((decision >> 16) as u16),
             "backend": self.names.backend_if((decision >> 32) as u16),

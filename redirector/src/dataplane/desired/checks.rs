@@ -77,7 +77,7 @@ pub struct Target {
     pub next_hop: IpAddr,
     /// The path's interface.
     pub interface: String,
-    /// Whether the kernel's routes choose the interface: the path uses a VLAN, or ends on this host.
+    /// Whether the kernel's routes choose the interface: the path uses a VLAN without an interface, or ends on this host.
     pub follows_routes: bool,
     /// The interface's MAC address.
     pub mac: [u8; 6],

@@ -9,6 +9,7 @@ use redirector_ebpf::tables::path::kind as carried;
 use redirector_ebpf::tables::{LocalNode, Path, Slot};
 use siphasher::sip128::SipHasher24;
 
+use super::interfaces::in_vlan;
 use super::{CompileError, DesiredTables, Links, NextHop, source};
 use crate::config::{Config, DenyAction, Forward, MemberLinkConfig};
 use crate::dataplane::maps::address::address;
@@ -72,31 +73,29 @@ impl DesiredTables {
             self.alive.set(member.id.0, member.enabled);
             let own = config.members.iter().find(|own| own.id == config.node.id);
             let peer = matches!(member.forward, Forward::L2).then_some(member.id);
-            let neighbour = self.member_hop(&member.interface, member.next_hop, peer)?;
-            let (interface, xdp_interface) = self.interface(&member.interface)?;
+            let name = in_vlan(links, &member.interface, member.vlan);
+            let plain = self.member_hop(name, member.vlan, member.next_hop, peer)?;
             let local = match own {
                 Some(own) if own.address.is_ipv4() == member.address.is_ipv4() => own.address,
-                _ => source(links, &member.interface, member.address)?,
+                _ => source(links, name, member.address)?,
             };
             let path = Path {
                 kind: if peer.is_some() { carried::L2 } else { carried::HOP },
-                interface,
-                vlan: member.vlan,
-                neighbour,
-                mtu: xdp_interface.mtu.min(u32::from(u16::MAX)) as u16,
                 outer_v6: u8::from(member.address.is_ipv6()),
                 remote_port: FORWARD_PORT.to_be(),
                 local: address(local),
                 remote: address(member.address),
-                ..Path::default()
+                ..plain
             };
             self.peers.insert(member.id, path);
-            self.ways.insert((member.id, interface), path);
-            self.links.insert((member.id, interface), path);
+            self.ways.insert((member.id, path.interface), path);
+            self.links.insert((member.id, path.interface), path);
             for link_config in &member.links {
                 let is_marked = peer.is_some() && link_config.next_hop == link_config.address;
                 let link = self.member_link(link_config, links, peer.filter(|_| is_marked))?;
-                self.links.insert((member.id, link.interface), link);
+                if self.links.insert((member.id, link.interface), link).is_some() {
+                    return Err(CompileError::SharedCard { node: member.id, interface: link_config.interface.clone() });
+                }
                 // Routed packets go to the node's one address, whichever interface they use.
                 let kind = if is_marked { carried::L2 } else { carried::HOP };
                 let routed = Path { kind, outer_v6: path.outer_v6, local: path.local, remote: path.remote, ..link };
@@ -113,13 +112,20 @@ impl DesiredTables {
         Ok(())
     }
 
-    /// Adds the next hop to a node, and returns its id. `peer` is the node if packets are forwarded to it by MAC address.
-    fn member_hop(&mut self, interface: &str, address: IpAddr, peer: Option<NodeId>) -> Result<u32, CompileError> {
-        let (id, (_, xdp_interface)) = (self.neighbour(interface, address)?, self.interface(interface)?);
-        let hop = NextHop { interface: xdp_interface.ifindex, address, peer };
-        let entry = self.neighbours.entry(id).or_insert(hop);
+    /// Adds the next hop to a node, and returns the path to it. `peer` is the node if packets are forwarded to it by MAC
+    /// address.
+    fn member_hop(
+        &mut self,
+        interface: &str,
+        vlan: u16,
+        address: IpAddr,
+        peer: Option<NodeId>,
+    ) -> Result<Path, CompileError> {
+        let path = self.plain_path(interface, vlan, address)?;
+        let hop = NextHop { interface: self.interface(interface)?.1.index, address, peer };
+        let entry = self.neighbours.entry(path.neighbour).or_insert(hop);
         entry.peer = entry.peer.or(peer);
-        Ok(id)
+        Ok(path)
     }
 
     /// Returns an additional path for heartbeats to a node. `peer` is the node if packets are forwarded to it by MAC
@@ -130,17 +136,13 @@ impl DesiredTables {
         links: &Links,
         peer: Option<NodeId>,
     ) -> Result<Path, CompileError> {
-        let neighbour = self.member_hop(&member.interface, member.next_hop, peer)?;
-        let (interface, xdp_interface) = self.interface(&member.interface)?;
+        let name = in_vlan(links, &member.interface, member.vlan);
+        let plain = self.member_hop(name, member.vlan, member.next_hop, peer)?;
         Ok(Path {
-            interface,
-            vlan: member.vlan,
-            neighbour,
-            mtu: xdp_interface.mtu.min(u32::from(u16::MAX)) as u16,
             outer_v6: u8::from(member.address.is_ipv6()),
-            local: address(source(links, &member.interface, member.address)?),
+            local: address(source(links, name, member.address)?),
             remote: address(member.address),
-            ..Path::default()
+            ..plain
         })
     }
 }

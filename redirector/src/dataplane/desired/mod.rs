@@ -4,6 +4,7 @@ pub mod checks;
 mod cluster;
 pub(crate) mod host_addresses;
 pub mod ids;
+pub(crate) mod interfaces;
 mod nat;
 mod on_nodes;
 mod pools;
@@ -18,18 +19,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ids::{IdsExhausted, Registry};
+pub use interfaces::Vlan;
 pub use pools::PoolInputs;
 use redirector_base::node::NodeId;
-use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::names::{NameKey, kind as named};
 use redirector_ebpf::tables::{
     AliveNodes, Backend, BackendState, Diversion, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, Path,
-    Service, ServiceKey, Slot, Vip, XdpInterface,
+    SegmentId, Service, ServiceKey, Slot, Vip, XdpInterface,
 };
 pub use services::own_addresses;
 
-use super::maps::address::{mac_word, mapped};
+use super::maps::address::mapped;
 use crate::config::{Config, DownAction, HeartbeatTiming, PassiveCheckMode, Prefix, Protocol};
 use crate::dataplane::desired::checks::{ServiceChecks, Target};
 use crate::dataplane::maglev::{Member, TableCache};
@@ -48,6 +49,8 @@ pub struct HostInterface {
     /// Whether the host must be reached at these addresses. Those of a loopback or dummy interface may only make the kernel
     /// accept a VIP's packets.
     pub is_reachable: bool,
+    /// Card and tag, if it is a VLAN.
+    pub vlan: Option<Vlan>,
 }
 
 /// This host's interfaces by name.
@@ -138,11 +141,12 @@ pub type DesiredPools = Arc<BTreeMap<u16, DesiredPool>>;
 #[expect(missing_docs, reason = "each field is the content of the map of its name")]
 pub struct DesiredTables {
     pub node: LocalNode,
-    /// The configured interfaces, as the host had them when the tables were computed.
+    /// The attached interfaces and their VLANs, as the host had them when the tables were computed.
     pub host_interfaces: Links,
     /// The kernel's routes when the tables were computed.
     pub routes: routes::Routes,
     pub interfaces: Vec<XdpInterface>,
+    pub vlans: HashMap<SegmentId, XdpInterface>,
     /// With an entry of its own, with id 0, for each address of this host that a VIP covers.
     pub vips: BTreeMap<Prefix, Vip>,
     /// The backup of each pool that has one, by id.
@@ -204,6 +208,24 @@ pub enum CompileError {
         kind: String,
         /// The bridge or bond.
         controller: String,
+    },
+    /// A VLAN interface is used with another tag.
+    #[error("interface `{interface}` is in VLAN {own}, not in {vlan}: remove `vlan`, or name another interface")]
+    OtherVlan {
+        /// The interface.
+        interface: String,
+        /// Its VLAN.
+        own: u16,
+        /// The configured one.
+        vlan: u16,
+    },
+    /// Two links to a node would fail together.
+    #[error("two links to node {node} use the card of `{interface}`: remove one, or move it to another card")]
+    SharedCard {
+        /// The node.
+        node: NodeId,
+        /// The interface of the second link.
+        interface: String,
     },
     /// A tunnel has no source address.
     #[error("interface `{interface}` has no {family} address for the tunnel to {remote}: set `source` on the path")]
@@ -426,52 +448,14 @@ impl DesiredTables {
         self.registry.mark_written();
     }
 
-    /// Returns the id of an attached interface.
-    pub fn interface_id(&self, interface: &str) -> Option<u8> {
-        let number = self.registry.id(named::INTERFACE, interface)? - 1;
-        self.interfaces.get(number as usize).filter(|xdp_interface| xdp_interface.ifindex != 0).map(|_| number as u8)
-    }
-
-    /// Returns whether any path sends VLAN-tagged packets from this interface.
-    pub fn has_vlans(&self, ifindex: u32) -> bool {
-        let paths = self.paths.values().chain(self.peers.values()).chain(self.ways.values()).chain(self.links.values());
-        let egress =
-            |path: &Path| self.interfaces.get(usize::from(path.interface)).map_or(0, |interface| interface.ifindex);
-        paths.filter(|path| path.vlan != 0).any(|path| egress(path) == ifindex)
-    }
-
-    fn add_interfaces(&mut self, config: &Config, links: &Links) -> Result<(), CompileError> {
-        self.interfaces = vec![XdpInterface::default(); INTERFACES_MAX];
-        for interface in &config.interfaces {
-            let link = links.get(&interface.name).ok_or_else(|| CompileError::NoInterface(interface.name.clone()))?;
-            // Interface ids start at 0, ids in the registry at 1.
-            let number = self.registry.assign(named::INTERFACE, &interface.name, INTERFACES_MAX as u32 + 1)? - 1;
-            self.interfaces[number as usize] =
-                XdpInterface { mac: mac_word(link.mac), ifindex: link.index, mtu: link.mtu };
-            self.host_interfaces.insert(interface.name.clone(), link.clone());
-        }
-        Ok(())
-    }
-
-    fn interface(&self, interface: &str) -> Result<(u8, XdpInterface), CompileError> {
-        let number = self.registry.id(named::INTERFACE, interface);
-        let number = number.ok_or_else(|| CompileError::NoInterface(interface.to_owned()))? - 1;
-        Ok((number as u8, self.interfaces[number as usize]))
-    }
-
-    /// Returns the id of a next hop, and registers it if it is new.
-    fn neighbour(&mut self, interface: &str, hop: IpAddr) -> Result<u32, CompileError> {
-        Ok(self.registry.assign(named::NEIGHBOUR, &format!("{hop}%{interface}"), 4096)?)
-    }
-
     /// Adds the next hops of all backends' paths, also of removed ones: old flows still use them.
     fn add_next_hops(&mut self) {
         let hops: HashMap<u32, u8> =
             self.registry.paths.values().map(|path| (path.neighbour, path.interface)).collect();
         for (id, interface) in hops {
-            let name = self.registry.name(named::NEIGHBOUR, id).unwrap_or_default();
-            if let Some(address) = name.split('%').next().and_then(|hop| hop.parse().ok()) {
-                let interface = self.interfaces.get(usize::from(interface)).map_or(0, |interface| interface.ifindex);
+            if let Some((address, name)) = self.registry.next_hop(id) {
+                let card = self.interfaces.get(usize::from(interface)).map_or(0, |interface| interface.ifindex);
+                let interface = self.host_interfaces.get(name).map_or(card, |link| link.index);
                 self.neighbours.entry(id).or_insert(NextHop { interface, address, peer: None });
             }
         }

@@ -8,8 +8,9 @@ use std::time::Duration;
 use redirector_ebpf::abi::{GUE_PORT, PATHS};
 use redirector_ebpf::tables::names::kind as named;
 use redirector_ebpf::tables::path::kind as carried;
-use redirector_ebpf::tables::{Backend, Path, XdpInterface};
+use redirector_ebpf::tables::{Backend, Path, SegmentId, XdpInterface};
 
+use super::interfaces::in_vlan;
 use super::probe_target::{check_vip_sources, far_end, services_by_pool, vips};
 use super::{CompileError, DesiredPool, DesiredTables, Links, PathChecks, PathMonitor, paths_size, source};
 use crate::config::{
@@ -198,9 +199,9 @@ impl DesiredTables {
             let number = self.registry.assign(named::BACKEND, &name, config.map_sizes.backends)? as u16;
             let mut paths = [0; PATHS];
             for (rank, path) in backend.paths.iter().take(PATHS).enumerate() {
-                let interface = path.interface_on(config);
+                let interface = in_vlan(links, path.interface_on(config), path.vlan);
                 let (path_entry, interface) = match self.path_to_node(config, pool, backend.address)? {
-                    Some(on_node) => on_node,
+                    Some((on_node, interface)) => (on_node, in_vlan(links, interface, on_node.vlan)),
                     None => (self.path(pool, path, backend.port, interface, links)?, interface),
                 };
                 let size = paths_size(config);
@@ -334,12 +335,15 @@ impl DesiredTables {
             Some((*id, CheckedService { source, ..*service }))
         };
         let services: Vec<_> = services.iter().filter_map(with_source).collect();
-        let XdpInterface { ifindex, mac, .. } = match path_entry.kind {
-            carried::LOCAL => LOOPBACK,
-            _ => self.interfaces[usize::from(path_entry.interface)],
+        let in_kernel = self.vlans.get(&SegmentId::new(path_entry.interface, path_entry.vlan));
+        let (XdpInterface { ifindex, mac, .. }, vlan) = match (path_entry.kind, in_kernel) {
+            (carried::LOCAL, _) => (LOOPBACK, 0),
+            // It adds the tag, and receives the answers to ARP and ND.
+            (_, Some(vlan_interface)) => (*vlan_interface, 0),
+            (_, None) => (self.interfaces[usize::from(path_entry.interface)], path_entry.vlan),
         };
         let host = CheckedHost {
-            path: Path { mtu: 0, ..*path_entry },
+            path: Path { mtu: 0, vlan, ..*path_entry },
             next_hop,
             interface: interface.to_owned(),
             ifindex,
@@ -357,10 +361,8 @@ impl DesiredTables {
         name: &str,
         links: &Links,
     ) -> Result<Path, CompileError> {
-        let neighbour = self.neighbour(name, path.next_hop())?;
-        let (interface, xdp_interface) = self.interface(name)?;
-        let mtu = path.mtu.map_or(xdp_interface.mtu, u32::from).min(u32::from(u16::MAX)) as u16;
-        let plain = Path { interface, vlan: path.vlan, neighbour, mtu, ..Path::default() };
+        let plain = self.plain_path(name, path.vlan, path.next_hop())?;
+        let plain = Path { mtu: path.mtu.unwrap_or(plain.mtu), ..plain };
         let kind = match pool.mode {
             Mode::L2 => return Ok(Path { kind: carried::L2, ..plain }),
             Mode::Nat => {

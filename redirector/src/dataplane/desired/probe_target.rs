@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use redirector_ebpf::tables::path::kind as carried;
 use redirector_ebpf::tables::{Path, XdpInterface};
 
+use super::interfaces::in_vlan;
 use super::{CompileError, DesiredTables, Links, source};
 use crate::config::{Config, PoolConfig, ProbeTarget, Protocol, ServiceConfig};
 use crate::dataplane::desired::checks::{ProbedVip, Target, VipPath};
@@ -63,7 +64,8 @@ pub(super) fn check_vip_sources(
     links: &Links,
 ) -> Result<(), CompileError> {
     let Some(&vip) = vips.first() else { return Ok(()) };
-    let mut interfaces = pool.backends.iter().flat_map(|backend| &backend.paths).map(|path| path.interface_on(config));
+    let paths = pool.backends.iter().flat_map(|backend| &backend.paths);
+    let mut interfaces = paths.map(|path| in_vlan(links, path.interface_on(config), path.vlan));
     match interfaces.find(|interface| probed_vips(vips, interface, links).is_empty()) {
         None => Ok(()),
         Some(interface) => {
@@ -111,7 +113,8 @@ impl DesiredTables {
             address,
             next_hop,
             interface: interface.to_owned(),
-            follows_routes: is_local || path_entry.vlan != 0,
+            follows_routes: is_local
+                || path_entry.vlan != 0 && links.get(interface).is_none_or(|link| link.vlan.is_none()),
             mac: links.get(interface).map_or([0; 6], |link| link.mac),
             check_user: config.node.check_user.clone(),
             vips,

@@ -12,12 +12,12 @@ use aya::maps::lpm_trie::{Key, LpmTrie};
 use aya::maps::{HashMap, MapData, MapError};
 use redirector_base::clock::now;
 use redirector_base::node::NodeId;
-use redirector_ebpf::abi::{CLIENT_PREFIXES, INTERFACES_MAX};
+use redirector_ebpf::abi::{CLIENT_PREFIXES, INTERFACES_MAX, VLANS_MAX};
 use redirector_ebpf::tables::liveness::link;
 use redirector_ebpf::tables::names::{NameKey, kind};
 use redirector_ebpf::tables::nat::NAT_PORTS;
 use redirector_ebpf::tables::path::{DELIVER_BIT, FINAL_BIT, PERMANENT, RESOLVED, alive};
-use redirector_ebpf::tables::{Backend, ForwardedBy, LocalNode, Path, Pool};
+use redirector_ebpf::tables::{Backend, ForwardedBy, LocalNode, Path, Pool, SegmentId};
 
 use super::address::address;
 use super::{Maps, MapsError, committed, name_of, read, written};
@@ -125,6 +125,7 @@ pub fn check_map_sizes(desired: &DesiredTables) -> Result<(), MapsError> {
     let limits = [
         ("prefixes for port ranges", desired.ranges.len(), 65_536),
         ("VIP prefixes", desired.vips.keys().filter(|vip| !vip.is_single()).count(), 1_024),
+        ("VLAN interfaces", desired.vlans.len(), VLANS_MAX),
         ("prefixes of clients", desired.clients.len(), CLIENT_PREFIXES),
         ("ports of backends in mode `nat`", desired.nat_sources.len(), NAT_PORTS),
     ];
@@ -168,6 +169,7 @@ fn neighbour_ids(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsErr
 }
 
 fn interfaces(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
+    let mut segments: Table<_, _> = desired.vlans.iter().map(|(segment, vlan)| (vlan.ifindex, *segment)).collect();
     for (number, interface) in desired.interfaces.iter().enumerate() {
         let number = number as u32;
         maps.interfaces.set(number, interface, 0).map_err(written("INTERFACES"))?;
@@ -177,14 +179,14 @@ fn interfaces(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError>
                 doing: "written",
                 source: std::io::Error::last_os_error(),
             })?;
+            segments.insert(interface.ifindex, SegmentId::new(number as u8, 0));
         }
     }
-    let used = desired.interfaces.iter().zip(0..).filter(|(interface, _)| interface.ifindex != 0);
-    let numbers: Table<u32, u32> = used.map(|(interface, number)| (interface.ifindex, number)).collect();
+    update(&mut maps.vlans, &desired.vlans, "VLANS")?;
     // An interface that was created again has another index, and the map may have no room for both.
-    let old: Vec<u32> = maps.port_numbers.keys().flatten().filter(|index| !numbers.contains_key(index)).collect();
+    let old: Vec<u32> = maps.port_numbers.keys().flatten().filter(|index| !segments.contains_key(index)).collect();
     old.iter().try_for_each(|index| maps.port_numbers.remove(index)).map_err(written("IFINDEX_TO_ID"))?;
-    update(&mut maps.port_numbers, &numbers, "IFINDEX_TO_ID")
+    update(&mut maps.port_numbers, &segments, "IFINDEX_TO_ID")
 }
 
 /// Writes the VIPs and services, with their diversions.

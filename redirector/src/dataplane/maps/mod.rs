@@ -25,7 +25,7 @@ use redirector_ebpf::tables::service_cache::{SETS, ServiceCacheSet};
 use redirector_ebpf::tables::trace::TraceFilter;
 use redirector_ebpf::tables::{
     AliveNodes, Backend, DeniedKey, Diversion, FragmentKey, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey,
-    Path, Pool, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
+    Path, Pool, SegmentId, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
 };
 
 use super::bpf::batch;
@@ -41,7 +41,8 @@ pub struct Maps {
     pub node: Array<MapData, LocalNode>,
     pub interfaces: Array<MapData, XdpInterface>,
     pub devices: DevMap<MapData>,
-    pub port_numbers: HashMap<MapData, u32, u32>,
+    pub port_numbers: HashMap<MapData, u32, SegmentId>,
+    pub vlans: HashMap<MapData, SegmentId, XdpInterface>,
     pub vips4: HashMap<MapData, u32, Vip>,
     pub vips6: HashMap<MapData, Address, Vip>,
     pub prefixes4: LpmTrie<MapData, u32, Vip>,
@@ -103,6 +104,7 @@ impl Maps {
             interfaces: open(directory, "INTERFACES", Map::Array)?,
             devices: open(directory, "REDIRECT_DEVS", Map::DevMap)?,
             port_numbers: open(directory, "IFINDEX_TO_ID", Map::HashMap)?,
+            vlans: open(directory, "VLANS", Map::HashMap)?,
             vips4: open(directory, "VIPS4", Map::HashMap)?,
             vips6: open(directory, "VIPS6", Map::HashMap)?,
             prefixes4: open(directory, "VIP_PREFIXES4", Map::LpmTrie)?,

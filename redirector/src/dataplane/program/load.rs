@@ -28,6 +28,7 @@ pub const PINNED: &[&str] = &[
     "PACKET_CONTEXT",
     "INTERFACES",
     "REDIRECT_DEVS",
+    "VLANS",
     "IFINDEX_TO_ID",
     "VIPS4",
     "VIPS6",

@@ -27,6 +27,7 @@ use socket2::Socket;
 
 use super::answers::{self, Ports};
 use crate::config::{Config, Protocol};
+use crate::dataplane::desired::interfaces::card;
 use crate::dataplane::desired::{DesiredTables, HostInterface};
 use crate::dataplane::maps::address::mac_word;
 use crate::dataplane::program::attach;
@@ -109,10 +110,12 @@ impl Packet<'_> {
 impl PacketTest {
     /// Chooses the services. `directory` has the pins. Returns `None` if the node has no interface.
     pub(crate) fn new(config: &Config, desired: &DesiredTables, directory: &Path) -> Option<Self> {
-        let first = config.first_interface();
-        let ingress = (first.to_owned(), desired.host_interfaces.get(first)?.clone());
-        let interfaces = config.interfaces.iter().filter_map(|one| desired.host_interfaces.get(&one.name));
-        let interfaces: Vec<HostInterface> = interfaces.cloned().collect();
+        let links = &desired.host_interfaces;
+        let first = card(links, config.first_interface());
+        let ingress = (first.to_owned(), links.get(first)?.clone());
+        let names = || config.interfaces.iter().map(|one| one.name.as_str());
+        let names = names().chain(names().map(|name| card(links, name)));
+        let interfaces: Vec<HostInterface> = names.filter_map(|name| links.get(name)).cloned().collect();
         let modes: BTreeMap<&String, u8> = config.pools.iter().map(|pool| (&pool.name, pool.mode as u8)).collect();
         let (mut counts, mut services, local_vips) = (BTreeMap::new(), Vec::new(), desired.local_vips());
         for service in config.services.iter().filter(|service| service.protocol != Protocol::Icmp) {
@@ -181,7 +184,9 @@ impl PacketTest {
         }
         let source = sent.get(6..).and_then(<[u8]>::first_chunk).map_or(0, |mac| mac_word(*mac));
         let is_egress = |one: &&HostInterface| (mac_word(one.mac) ^ source) & !(FINAL_BIT | DELIVER_BIT) == 0;
-        let Some(egress) = self.interfaces.iter().find(is_egress) else { return Ok(Reach::Dropped) };
+        // The frame has its VLAN tag already.
+        let mut cards = self.interfaces.iter().filter(|one| one.vlan.is_none());
+        let Some(egress) = cards.find(is_egress) else { return Ok(Reach::Dropped) };
         if packet.expects_answer() {
             PacketSocket::open(egress.index)?.send(&mut [sent.to_vec()]);
         }

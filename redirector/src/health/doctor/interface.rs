@@ -112,8 +112,7 @@ pub(super) async fn gather(
     all: &[netlink::Interface],
     mode: TestMode,
 ) -> Result<Interface, netlink::Error> {
-    let netlink::Interface { name, index, mtu, up, carrier, kind, controller, xdp, mac: _, addresses: _, lower: _ } =
-        interface;
+    let netlink::Interface { name, index, mtu, up, carrier, kind, controller, xdp, .. } = interface;
     let controller = controller.map(|index| match all.iter().find(|other| other.index == index) {
         Some(found) => Controller { name: found.name.clone(), kind: found.kind.clone() },
         None => Controller { name: format!("number {index}"), kind: None },

@@ -115,12 +115,13 @@ pub enum Error {
 
 /// Gathers the facts in the calling thread's network namespace. Blocks for a quarter of a second. Without a name,
 /// covers all interfaces that are up, except the loopback and veths in a bridge, which belong to containers.
+/// A VLAN stands for the interface below it.
 pub fn gather(interface: Option<&str>, mode: TestMode) -> Result<Facts, Error> {
     let interfaces = block_on(async || {
         let all = netlink::interfaces().await?;
         let wanted = match interface {
-            Some(name) => vec![netlink::interface(name).await?],
-            None => all.iter().filter(|interface| is_relevant(interface)).cloned().collect(),
+            Some(name) => vec![netlink::interface(name).await?.card(&all).clone()],
+            None => all.iter().filter(|interface| is_relevant(interface, &all)).cloned().collect(),
         };
         let mut interfaces = Vec::new();
         for interface in wanted {
@@ -140,9 +141,9 @@ fn block_on<T: Send>(work: impl AsyncFnOnce() -> Result<T, netlink::Error> + Sen
     thread::scope(|scope| scope.spawn(run).join().unwrap_or_else(|payload| panic::resume_unwind(payload)))
 }
 
-fn is_relevant(interface: &netlink::Interface) -> bool {
+fn is_relevant(interface: &netlink::Interface, all: &[netlink::Interface]) -> bool {
     let container = interface.kind.as_deref() == Some("veth") && interface.controller.is_some();
-    interface.up && interface.name != "lo" && !container
+    interface.up && interface.name != "lo" && !container && interface.below_vlan(all).is_none()
 }
 
 /// Judges the facts: first the host, then each interface.

@@ -116,10 +116,6 @@ fn tasks(site: &Site) -> Vec<String> {
         (site.members.contains(&None), "Replace each FILL-IN in cluster.toml by the address of that node."),
         (site.interfaces.is_empty(), "The files name no interface: correct eth0 in the new files."),
         (
-            site.interfaces.iter().any(|name| name.contains('.') || name.starts_with("vlan")),
-            "An interface looks like a VLAN. Name the interface below it, and set `vlan` in members and paths.",
-        ),
-        (
             site.members.len() > site.files && has_vip(|role| matches!(role, Role::Floating { .. })),
             "The priority of a node without a file is a guess: check `nodes` of each VIP.",
         ),

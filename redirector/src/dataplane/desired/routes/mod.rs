@@ -55,7 +55,7 @@ pub enum Obstacle {
     /// It uses this interface, which has no XDP program.
     #[error(
         "has its route over {0}, which is no [[interface]] of this node: add it there, or set `interface` and `next_hop` \
-         on its path, and `vlan` for a VLAN"
+         on its path"
     )]
     OtherInterface(String),
     /// It crosses this router, which would send packets to a VIP back to the nodes.
@@ -226,7 +226,12 @@ impl<'a> HostNetwork<'a> {
         let is_same = end == path.remote && path.interface.as_ref().is_none_or(|name| name == interface);
         let is_tunnel = [carried::IPIP, carried::GUE].contains(&entry.kind);
         let source = is_tunnel.then(|| ip(&entry.local, entry.outer_v6 != 0));
-        (is_same && entry.vlan == 0).then_some(Route { interface: self.configured(interface)?, next_hop, source })
+        let vlan = self.interface(interface)?.vlan.unwrap_or(0);
+        (is_same && (entry.vlan == 0 || entry.vlan == vlan)).then_some(Route {
+            interface: self.configured(interface)?,
+            next_hop,
+            source,
+        })
     }
 
     /// Returns whether a route gives a path only what it has without one. Most pools are then not copied.

@@ -53,14 +53,17 @@ impl Frame for MemoryFrame {
         Some(())
     }
 
-    fn head<const N: usize>(&self) -> Option<Head<'_, N>> {
+    fn head<const N: usize>(&self, skipped: u8) -> Option<Head<'_, N>> {
         // SAFETY: the slice has `N` bytes.
-        self.bytes().get(..N).map(|bytes| unsafe { Head::new(bytes.as_ptr()) })
+        self.bytes().get(skipped.into()..)?.get(..N).map(|bytes| unsafe { Head::new(bytes.as_ptr()) })
     }
 
-    fn head_mut<const N: usize>(&mut self) -> Option<HeadMut<'_, N>> {
+    fn head_mut<const N: usize>(&mut self, skipped: u8) -> Option<HeadMut<'_, N>> {
         // SAFETY: as above.
-        self.bytes[self.start..].get_mut(..N).map(|bytes| unsafe { HeadMut::new(bytes.as_mut_ptr()) })
+        self.bytes
+            .get_mut(self.start + usize::from(skipped)..)?
+            .get_mut(..N)
+            .map(|bytes| unsafe { HeadMut::new(bytes.as_mut_ptr()) })
     }
 
     fn adjust_head(&mut self, by: i32) -> Option<()> {

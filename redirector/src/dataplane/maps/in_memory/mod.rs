@@ -21,14 +21,13 @@ use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, WAYS};
 use redirector_ebpf::tables::flow_event::FlowEvent;
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, LINKS, LinkRx, LinkTx, LocalStatus};
-use redirector_ebpf::tables::nat::ROUTE_BY_KERNEL;
 use redirector_ebpf::tables::passive_check::SYN_RECORDS;
 use redirector_ebpf::tables::path::{RESOLVED, alive};
 use redirector_ebpf::tables::path_monitor::{PathMonitorConfig, PathMonitorRx, PathMonitorTx};
 use redirector_ebpf::tables::{
     AliveNodes, BUDGETS, Backend, Bucket, DeniedKey, Diversion, ForwardedBy, FragmentKey, LocalNode, MaglevEntry,
-    NatKey, NatSource, NeighbourKey, Path, PathTcpStats, Pool, RateLimit, Service, ServiceCacheSet, ServiceKey, Slot,
-    Tables, Vip, XdpInterface,
+    NatKey, NatSource, NeighbourKey, Path, PathTcpStats, Pool, RateLimit, Route, SegmentId, Service, ServiceCacheSet,
+    ServiceKey, Slot, Tables, Vip, XdpInterface,
 };
 
 use super::address::ip;
@@ -62,8 +61,8 @@ pub struct MemoryTables {
     pub peer_macs: HashMap<u64, ForwardedBy>,
     /// VIPs that this node holds, with the index of their interface.
     pub held: HashMap<IpAddr, u32>,
-    /// Results of the kernel's route lookup for replies: interface id and MAC address.
-    pub routes: HashMap<Address, (u8, u64)>,
+    /// Results of the kernel's route lookup for replies.
+    pub routes: HashMap<Address, Route>,
     /// Time in nanoseconds.
     pub now: Cell<u64>,
     /// The service cache, computed when these tables were created.
@@ -179,6 +178,10 @@ impl Tables for MemoryTables {
         self.desired.interfaces.get(usize::from(number))
     }
 
+    fn vlan(&self, segment: SegmentId) -> Option<&XdpInterface> {
+        self.desired.vlans.get(&segment)
+    }
+
     fn service_cache_set(&self, set: u32) -> Option<&ServiceCacheSet> {
         self.service_cache.cells.get(set as usize)
     }
@@ -275,17 +278,13 @@ impl Tables for MemoryTables {
         self.held.get(&ip(vip, v6)) == Some(&ifindex)
     }
 
-    fn route(&self, address: &Address, _v6: bool) -> Option<(u8, u64)> {
-        self.routes.get(address).copied()
+    fn route_back(&self, tuple: &Tuple, v6: bool) -> Route {
+        self.client_route(&tuple.src, v6)
     }
 
-    fn client_route(&self, address: &Address, v6: bool) -> u64 {
+    fn client_route(&self, address: &Address, v6: bool) -> Route {
         let is_own = self.desired.host_interfaces.values().any(|link| link.addresses.contains(&ip(address, v6)));
-        match self.routes.get(address) {
-            Some((interface, mac)) => mac | RESOLVED | u64::from(*interface) << 56,
-            None if is_own => 0,
-            None => ROUTE_BY_KERNEL,
-        }
+        self.routes.get(address).copied().unwrap_or(if is_own { Route::NONE } else { Route::BY_KERNEL })
     }
 
     fn bucket(&self, v6: bool, index: u32) -> Option<&Bucket> {
@@ -409,8 +408,8 @@ impl Subprograms for MemoryTables {
         redispatch::reassign_flow(self, context, backend)
     }
 
-    fn handle_neighbour_frame<F: Frame>(&self, frame: &mut F, interface: &XdpInterface) -> NeighbourRequest {
-        neighbour::handle_neighbour_frame(frame, self, interface)
+    fn handle_neighbour_frame<F: Frame>(&self, frame: &mut F) -> NeighbourRequest {
+        neighbour::handle_neighbour_frame(frame, self)
     }
 
     fn advertise<F: Frame>(&self, frame: &mut F, interface: &XdpInterface) -> bool {

@@ -46,7 +46,7 @@ impl NeighbourProber {
     pub(super) async fn ask(&self, target: &Target, deadline: Deadline) -> Result<(), CheckFailure> {
         if target.follows_routes {
             return Err(CheckFailure::unwell(
-                "ARP and ND probes do not support VLANs: configure another kind of probe",
+                "ARP and ND probes need an interface in the path's VLAN: add one, or configure another kind of probe",
             ));
         }
         let step = format!("the reply of {}", target.next_hop);

@@ -193,7 +193,7 @@ fn controller(interface: &Interface) -> Option<Finding> {
         }
         Some(kind @ ("vlan" | "macvlan" | "ipvlan")) => {
             let finding = Finding::warning(name, format!("is a {kind}: XDP on it is generic"));
-            Some(finding.fix("use the interface below it; VLAN tags are supported there"))
+            Some(finding.fix("use the interface below it, or an 802.1Q VLAN with the MAC address of that interface"))
         }
         _ => None,
     }
@@ -304,7 +304,8 @@ fn stack(interface: &Interface) -> Vec<Finding> {
     // XDP asks the kernel for the route of such a reply. The kernel returns one only if it would forward packets
     // itself.
     let dropped = "off: packets forwarded here by another node get no reply (packet too big, \
-                   unreachable, reset): the kernel drops those counted as `reply-via-kernel`";
+                   unreachable, reset): the kernel drops those counted as `reply-via-kernel`; \
+                   other replies go to the sender's MAC address, which a router with VRRP may not accept";
     if interface.forwarding4 == Some(false) {
         findings.push(
             Finding::warning(name, format!("IPv4 forwarding is {dropped}"))

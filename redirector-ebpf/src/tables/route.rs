@@ -1,0 +1,46 @@
+//! Routes of the kernel, for replies.
+
+use crate::abi::INTERFACES_MAX;
+
+/// A route in one word: the next hop's MAC address (48 bits), the interface (4), and the VLAN (12).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Route(pub u64);
+
+const _: () = assert!(INTERFACES_MAX <= 1 << 4);
+
+impl Route {
+    /// This host does not forward to the address. No VLAN has the id in this word and the next one.
+    pub const NONE: Self = Self(u64::MAX);
+    /// Only the kernel can send there.
+    pub const BY_KERNEL: Self = Self(u64::MAX - 1);
+
+    /// Creates a route on which XDP can send. `vlan` is 0 for untagged frames.
+    #[inline(always)]
+    pub const fn new(interface: u8, vlan: u16, mac: u64) -> Self {
+        Self(mac | (interface as u64) << 48 | (vlan as u64) << 52)
+    }
+
+    /// Whether XDP can send on it.
+    #[inline(always)]
+    pub const fn is_direct(self) -> bool {
+        self.0 < Self::BY_KERNEL.0
+    }
+
+    /// The next hop, as [`crate::packet::headers::Mac::word`].
+    #[inline(always)]
+    pub const fn mac(self) -> u64 {
+        self.0 & 0xffff_ffff_ffff
+    }
+
+    /// The outgoing interface.
+    #[inline(always)]
+    pub const fn interface(self) -> u8 {
+        (self.0 >> 48) as u8 & 15
+    }
+
+    /// The VLAN; 0: untagged.
+    #[inline(always)]
+    pub const fn vlan(self) -> u16 {
+        (self.0 >> 52) as u16
+    }
+}

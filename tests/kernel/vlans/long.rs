@@ -1,0 +1,86 @@
+//! The product with the kernel's own VLAN and tunnel interfaces. The kernels of many build machines lack them.
+
+use std::fs;
+use std::net::IpAddr;
+
+use anyhow::{Context as _, Result, ensure};
+use xtask::lab::{Config, Json, Lab, Pool, Role, Service, Topology, VIPS4, VIPS6, Vip, vip4};
+use xtask::step;
+use xtask::traffic::{HTTP_PORT, fetch};
+
+use crate::product::{HEARTBEATS, WAIT_TIMEOUT, reasons, wait_until};
+
+const VLAN: &str = "eth0.12";
+
+/// An emulated host answers late.
+const PROBE: &str = "kind = \"neighbour\"\ninterval = \"2s\"\ntimeout = \"2s\"";
+
+/// What a backend needs instead of `redirector decap`.
+const TUNNELS: [&str; 3] = ["link set tunl0 up", "link set ip6tnl0 up", "fou add port 6080 gue"];
+
+/// VIPs, members and backends are all in one VLAN, and the configuration names only its interface.
+#[test]
+fn site_in_a_vlan_serves_backends_with_the_kernels_tunnels() -> Result<()> {
+    let topology = Topology { nodes: 2, backends: 1, ..Topology::for_test("vlan") };
+    let mut lab = Lab::up(&topology)?;
+    lab.host("b1")?.ip(&TUNNELS).context("inconclusive: this kernel has no ipip, ip6_tunnel or fou")?;
+    for role in topology.hosts() {
+        move_to_vlan(&lab, role).context("inconclusive: this kernel has no VLANs")?;
+    }
+    lab.client().ip(&[VIPS4, VIPS6].map(|vips| format!("route replace {vips} dev {VLAN}")))?;
+    lab.serve()?;
+    let config = config(&topology)?;
+    lab.configure(&config)?;
+    for file in lab.nodes().iter().map(|node| lab.config_file(node)) {
+        fs::write(&file, fs::read_to_string(&file)?.replace("eth0", VLAN))?;
+    }
+    lab.start_agents()?;
+
+    let fetch_all = |lab: &Lab| {
+        let fetch = |target| fetch(target, "/", None, WAIT_TIMEOUT).with_context(|| format!("request to {target}"));
+        lab.client().run(|| config.targets(HTTP_PORT).into_iter().try_for_each(|target| fetch(target).map(drop)))?
+    };
+    fetch_all(&lab)?;
+    let (n1, n2) = (reasons(&lab, "n1")?, reasons(&lab, "n2")?);
+    for reason in ["arp-reply-sent", "nd-reply-sent", "served", "heartbeat-accepted"] {
+        ensure!(n1.contains_key(reason) || n2.contains_key(reason), "no packet was {reason}: n1 {n1:?}, n2 {n2:?}");
+    }
+    let card = step::read(lab.host("n1")?.command("ip").args(["link", "show", "dev", "eth0"]))?;
+    ensure!(card.contains(" xdp "), "the card has no native program: {card}");
+    wait_until("all next hops answer probes in the VLAN", || {
+        let paths: Vec<Json> = lab.ask("n1", &["get", "paths"])?;
+        let is_probed =
+            |path: &Json| path["vlan"].as_u64() == Some(12) && path["health"]["probe"]["succeeded"].as_u64() > Some(0);
+        Ok(paths.len() == config.pool.len() && paths.iter().all(is_probed))
+    })?;
+
+    // The client knows the dead node's MAC address for some VIPs, until the other one announces them.
+    lab.kill("n2")?;
+    fetch_all(&lab)?;
+    lab.down()
+}
+
+/// Returns VIPs with holders for `l2` and `ipip` in both families, and for `gue` over IPv4.
+fn config(topology: &Topology) -> Result<Config> {
+    let mut config = Config { heartbeat: Some(HEARTBEATS.into()), ..Config::standard(topology) };
+    let (vip, name) = (IpAddr::from(vip4(3)), "gue4".to_owned());
+    config.vip.push(Vip::new(vip));
+    config.pool.push(Pool::of_all(topology, &name, "gue", false));
+    config.service.push(Service { name: name.clone(), vip: vip.to_string(), pool: name, ..config.service[0].clone() });
+    for pool in &mut config.pool {
+        pool.probe = PROBE.parse()?;
+    }
+    Ok(config.with_holders())
+}
+
+/// Moves the addresses of a host into the VLAN. It has none outside.
+fn move_to_vlan(lab: &Lab, role: Role) -> Result<()> {
+    let (v4, v6) = (role.v4(), role.v6());
+    lab.host(&role.name(lab.topology().fabric))?.ip(&[
+        format!("link add link eth0 name {VLAN} up type vlan id 12"),
+        "address flush dev eth0 scope global".to_owned(),
+        "route flush dev eth0 root fd77::/16".to_owned(),
+        format!("address add {v4}/16 dev {VLAN}"),
+        format!("address add {v6}/64 dev {VLAN} nodad"),
+    ])
+}
