@@ -19,8 +19,8 @@ pub(crate) struct Cell {
     /// The service's port.
     pub(crate) port: u16,
     pub(crate) v6: bool,
-    /// Whether the frames have a VLAN tag, which only the slow path handles.
-    pub(crate) is_tagged: bool,
+    /// The number of VLAN tags in the frames. Only the slow path handles two.
+    pub(crate) tags: u8,
     /// The field that differs between flows.
     pub(crate) varies: Varies,
     /// Whether the packets are SYNs.
@@ -59,8 +59,8 @@ pub(crate) enum Table {
 
 /// A cell with established flows of an IPv4 service.
 pub(crate) const fn cell(name: &'static str, port: u16, table: Table, targets: [f64; 3]) -> Cell {
-    let (v6, is_tagged, opens) = (false, false, false);
-    Cell { name, port, v6, is_tagged, varies: Varies::Source, opens, table, targets, reason: Reason::Served }
+    let (v6, tags, opens) = (false, 0, false);
+    Cell { name, port, v6, tags, varies: Varies::Source, opens, table, targets, reason: Reason::Served }
 }
 
 /// Ports of the services whose backends are on nodes. They have a VIP of their own, since it takes the slow path.
@@ -82,8 +82,13 @@ pub(crate) const ALL: &[Cell] = &[
     Cell { reason: Reason::NatReply, ..cell("nat-reply", 8080, Table::Empty, [5.25; 3]) },
     Cell { reason: Reason::Delivered, ..cell("backend-on-this-node", THIS_NODE, Table::Empty, [9.0; 3]) },
     cell("backend-on-other-node", OTHER_NODE, Table::Empty, [9.0; 3]),
-    Cell { is_tagged: true, ..cell("slow-stateless-l2", 80, Table::Empty, [7.0; 3]) },
-    Cell { is_tagged: true, ..cell("slow-stateful-ipip", 85, Table::Known, [9.0, 12.0, 18.0]) },
+    Cell { tags: 1, ..cell("tagged-stateless-l2", 89, Table::Empty, [3.45; 3]) },
+    Cell { tags: 1, ..cell("tagged-stateful-ipip", 90, Table::Known, [4.6, 6.9, 12.65]) },
+    Cell { tags: 1, ..cell("tagged-to-untagged-l2", 80, Table::Empty, [4.0; 3]) },
+    cell("range-stateless-l2", 15_000, Table::Empty, [3.45; 3]),
+    cell("range-stateful-ipip", 25_000, Table::Known, [4.6, 6.9, 12.65]),
+    Cell { tags: 2, ..cell("slow-stateless-l2", 80, Table::Empty, [7.0; 3]) },
+    Cell { tags: 2, ..cell("slow-stateful-ipip", 85, Table::Known, [9.0, 12.0, 18.0]) },
     Cell { reason: Reason::NotVip, ..cell("pass", 0, Table::Empty, [2.2; 3]) },
 ];
 
@@ -112,7 +117,9 @@ impl Cell {
             THIS_NODE | OTHER_NODE => [198, 51, 100, 2],
             _ => [198, 51, 100, 1],
         };
-        let (builder, headers) = if self.is_tagged {
+        let (builder, headers) = if self.tags == 2 {
+            (link.double_vlan(VlanId::ZERO, VlanId::ZERO).ipv4([10, 0, 0, 0], vip4, 64), 22 + 20 + 20)
+        } else if self.tags == 1 {
             (link.single_vlan(VlanId::ZERO).ipv4([10, 0, 0, 0], vip4, 64), 18 + 20 + 20)
         } else if self.v6 {
             let (client, vip) = ([0x20, 1, 0xd, 0xb8, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0], "2001:db8:100::1");
@@ -135,7 +142,7 @@ impl Cell {
 
     /// The offset of the four bytes that differ between flows.
     pub(crate) fn source_at(&self) -> u32 {
-        let tag = if self.is_tagged { 4 } else { 0 };
+        let tag = 4 * u32::from(self.tags);
         tag + match (self.varies, self.v6) {
             (Varies::Source, true) => 14 + 8 + 12,
             (Varies::Source, false) if self.is_reply() => 14 + 16,

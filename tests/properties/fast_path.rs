@@ -83,7 +83,7 @@ fn common_packet(random: &mut Random, me: u8) -> Vec<u8> {
         }
         _ => tcp(&client, &format!("{vip}:443")),
     };
-    let mut bytes = packet.bytes();
+    let mut bytes = packet.tags(random.pick(&[&[][..], &[], &[12]])).bytes();
     bytes[..6].copy_from_slice(&node::mac(me, 0));
     if random.once_in(6) {
         bytes[6..12].copy_from_slice(&node::mac(2, 0));
@@ -161,4 +161,48 @@ fn fast_path_gives_same_result_as_slow_path() {
     ] {
         assert!(reached(reason), "no packet of the fast path ended with `{}`: {reasons:?}", reason.name());
     }
+}
+
+#[test]
+fn fast_path_takes_tagged_packets_and_tagged_paths() {
+    let tables = node::node(1);
+    // The pool of port 2 is in a VLAN.
+    for (client, vip) in [("192.0.2.7:40000", "198.51.100.10"), ("[2001:db8:7::7]:40000", "[2001:db8:100::10]")] {
+        for (port, tags) in [(1, &[7][..]), (2, &[]), (2, &[7]), (6, &[0])] {
+            let bytes = tcp(client, &format!("{vip}:{port}")).tags(tags).bytes();
+            assert_eq!(send(&tables, &bytes, true), (send(&tables, &bytes, false).0, true), "port {port}, {tags:?}");
+        }
+    }
+}
+
+/// Ranges cross blocks of the cache, and one block has too many. The fast path must leave restricted services alone.
+#[test]
+fn fast_path_finds_the_service_of_each_port_in_a_range() {
+    let mut text = "[cluster]\nkey = \"000102030405060708090a0b0c0d0e0f\"\n[[interface]]\nname = \"eth0\"\n\
+                    [[vip]]\naddress = \"198.51.100.1\"\n"
+        .to_owned();
+    let restricted = "clients = [\"10.0.0.0/8\"]";
+    let services = [
+        ("\"1-1100\"", ""),
+        ("\"1101-1199\"", ""),
+        ("[\"1200-1300\", \"1301-1400\"]", ""),
+        ("[1401, 2048]", ""),
+        ("\"1500-1509\"", restricted),
+        ("\"3000-65535\"", ""),
+    ];
+    for (n, (ports, more)) in services.into_iter().enumerate() {
+        text += &format!(
+            "[[service]]\nname = \"s{n}\"\nvip = \"198.51.100.1\"\nprotocol = \"udp\"\nports = {ports}\npool = \"p{n}\"\n\
+             {more}\n[[pool]]\nname = \"p{n}\"\nbackend = [{{ name = \"b\", address = \"10.0.1.{n}\" }}]\n"
+        );
+    }
+    let tables = node::tables(&node::parse(&text));
+    let mut left = Vec::new();
+    for port in (0..5_200).chain(65_000..=u16::MAX) {
+        let bytes = udp("192.0.2.7:40000", &format!("198.51.100.1:{port}")).bytes();
+        let (result, by_fast_path) = send(&tables, &bytes, true);
+        assert_eq!(result, send(&tables, &bytes, false).0, "port {port}");
+        left.extend((!by_fast_path).then_some(port));
+    }
+    assert_eq!(left, [0].into_iter().chain(1_402..2_048).chain(2_049..3_000).collect::<Vec<_>>());
 }

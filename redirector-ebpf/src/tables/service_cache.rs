@@ -1,8 +1,10 @@
 //! Cache of services for the fast path. One lookup by address, protocol and port replaces two lookups in the kernel's
 //! hash tables. A miss goes to the slow path, so the cache need not hold every service.
+//!
+//! Port ranges take a second lookup, by the block of their port. A range has an entry for each block that it touches.
 
 use super::service::Service;
-use crate::flow_hash::DestinationHash;
+use crate::flow_hash::{DestinationHash, HashKey};
 use crate::packet::{Address, Tuple};
 
 /// Sets in the cache; a power of two.
@@ -11,7 +13,13 @@ pub const SETS: usize = 1 << 14;
 /// Words of the VIP filter.
 pub const LISTED_WORDS: usize = 1 << 10;
 
-/// A service on one port of one address.
+/// Ports of a block; a power of two. A service on all ports needs 64 entries.
+pub const BLOCK_PORTS: u16 = 1 << 10;
+
+/// Set in the [`ServiceCacheEntry::sort`] of a range, which has the first port of its block.
+const RANGE: u32 = 1 << 31;
+
+/// A service on one address, and on one port or a range within a block.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServiceCacheEntry {
@@ -19,8 +27,8 @@ pub struct ServiceCacheEntry {
     pub sort: u32,
     /// The VIP.
     pub vip: Address,
-    /// Zero.
-    pub pad: u32,
+    /// The first and the last port, in host order.
+    pub ports: [u16; 2],
     /// The service.
     pub service: Service,
 }
@@ -40,9 +48,20 @@ impl ServiceCacheEntry {
         port as u32 | (protocol as u32) << 16 | (if v6 { 6 } else { 4 }) << 24
     }
 
+    /// Whether the VIP is IPv6.
+    pub const fn is_v6(&self) -> bool {
+        (self.sort & !RANGE) >> 24 == 6
+    }
+
     #[inline(always)]
-    fn is_of(&self, tuple: &Tuple, v6: bool) -> bool {
-        self.sort == Self::sort_of(tuple.dport, tuple.protocol, v6)
+    fn covers(&self, tuple: &Tuple, v6: bool) -> bool {
+        let port = u16::from_be(tuple.dport);
+        self.is_of(sort_of_range(tuple, v6), tuple, v6) && self.ports[0] <= port && port <= self.ports[1]
+    }
+
+    #[inline(always)]
+    fn is_of(&self, sort: u32, tuple: &Tuple, v6: bool) -> bool {
+        self.sort == sort
             && self.vip.words[0] == tuple.dst.words[0]
             && (!v6
                 || self.vip.words[1] == tuple.dst.words[1]
@@ -52,24 +71,63 @@ impl ServiceCacheEntry {
 }
 
 impl ServiceCacheSet {
-    /// Returns the service for this tuple.
+    /// Returns the service on the port of this tuple.
     #[inline(always)]
     pub fn find(&self, tuple: &Tuple, v6: bool) -> Option<Service> {
-        if self.ways[0].is_of(tuple, v6) {
+        let sort = ServiceCacheEntry::sort_of(tuple.dport, tuple.protocol, v6);
+        if self.ways[0].is_of(sort, tuple, v6) {
             Some(self.ways[0].service)
-        } else if self.ways[1].is_of(tuple, v6) {
+        } else if self.ways[1].is_of(sort, tuple, v6) {
             Some(self.ways[1].service)
         } else {
             None
         }
     }
 
-    /// Inserts a service. Returns false if the set is full.
-    pub fn put(&mut self, port: u16, protocol: u8, v6: bool, vip: Address, service: Service) -> bool {
-        let Some(entry) = self.ways.iter_mut().find(|entry| entry.sort == 0) else { return false };
-        *entry = ServiceCacheEntry { sort: ServiceCacheEntry::sort_of(port, protocol, v6), vip, pad: 0, service };
-        true
+    /// Returns the service whose range has the port of this tuple.
+    #[inline(always)]
+    pub fn find_range(&self, tuple: &Tuple, v6: bool) -> Option<Service> {
+        if self.ways[0].covers(tuple, v6) {
+            Some(self.ways[0].service)
+        } else if self.ways[1].covers(tuple, v6) {
+            Some(self.ways[1].service)
+        } else {
+            None
+        }
     }
+
+    /// Inserts the service on the destination of a tuple. Returns false if the set is full.
+    pub fn put(&mut self, tuple: &Tuple, v6: bool, service: Service) -> bool {
+        let sort = ServiceCacheEntry::sort_of(tuple.dport, tuple.protocol, v6);
+        self.insert(ServiceCacheEntry { sort, vip: tuple.dst, ports: [u16::from_be(tuple.dport); 2], service })
+    }
+
+    /// As [`Self::put`], for all ports up to `last`, which is in the same block.
+    pub fn put_range(&mut self, tuple: &Tuple, last: u16, v6: bool, service: Service) -> bool {
+        let ports = [u16::from_be(tuple.dport), last];
+        self.insert(ServiceCacheEntry { sort: sort_of_range(tuple, v6), vip: tuple.dst, ports, service })
+    }
+
+    fn insert(&mut self, entry: ServiceCacheEntry) -> bool {
+        self.ways.iter_mut().find(|way| way.sort == 0).map(|free| *free = entry).is_some()
+    }
+}
+
+/// Returns the first port of a port's block. Both are in network order.
+#[inline(always)]
+const fn block_of(port: u16) -> u16 {
+    port & !(BLOCK_PORTS - 1).to_be()
+}
+
+#[inline(always)]
+const fn sort_of_range(tuple: &Tuple, v6: bool) -> u32 {
+    ServiceCacheEntry::sort_of(block_of(tuple.dport), tuple.protocol, v6) | RANGE
+}
+
+/// Returns the set for the ranges in the block of a tuple's destination.
+#[inline(always)]
+pub fn set_of_range(key: &HashKey, tuple: &Tuple, v6: bool) -> u32 {
+    set_of(DestinationHash::of(key, &Tuple { dport: block_of(tuple.dport), ..*tuple }, v6))
 }
 
 /// Returns the set for a destination.

@@ -1,5 +1,5 @@
-//! The fast path, for most packets: unfragmented TCP and UDP without VLAN tags, IP options or extension headers. They
-//! go to a service on one port of one address, over a path that is alive, without `trace`, a relay or a drill.
+//! The fast path, for most packets: unfragmented TCP and UDP with at most one VLAN tag, without IP options or extension
+//! headers. They go to a service on one address, over a path that is alive, without `trace`, a relay or a drill.
 //!
 //! Decides and sends as the [slow path](super::slow_path). It needs no [`super::PacketContext`], and reads the
 //! [`crate::tables::service_cache`] instead of several tables. If it cannot handle a packet, it returns `None` before
@@ -15,6 +15,7 @@ use super::transmit::{self, Link};
 use super::{admission, maglev, nat, old_flow, path};
 use crate::abi::{FORWARD_PORT, HEARTBEAT_PORT};
 use crate::flow_hash::{DestinationHash, FlowHash};
+use crate::packet::headers::ethertype;
 use crate::packet::{Frame, Packet, protocol};
 use crate::reason::{Reason, Verdict};
 use crate::tables::path::kind;
@@ -28,15 +29,15 @@ pub fn run<F: Frame, T: Subprograms>(frame: &mut F, tables: &T) -> Option<Verdic
     if node.trace | node.is_relay | node.is_silent != 0 {
         return None;
     }
-    match parse::family(frame, interface.mac)? {
-        parse::Family::V4(source_mac) => {
-            let packet = parse::ipv4(frame, source_mac)?;
-            serve(frame, tables, node, ingress, &packet, false)
-        }
-        parse::Family::V6(source_mac) => {
-            let packet = parse::ipv6(frame, source_mac)?;
-            serve(frame, tables, node, ingress, &packet, true)
-        }
+    let link = parse::link(frame, interface.mac)?;
+    if link.ethertype == ethertype::IPV4.to_be() {
+        let packet = parse::ipv4(frame, &link)?;
+        serve(frame, tables, node, ingress, &packet, false)
+    } else if link.ethertype == ethertype::IPV6.to_be() {
+        let packet = parse::ipv6(frame, &link)?;
+        serve(frame, tables, node, ingress, &packet, true)
+    } else {
+        None
     }
 }
 
@@ -50,9 +51,16 @@ fn serve<F: Frame, T: Subprograms>(
     v6: bool,
 ) -> Option<Verdict> {
     let destination_hash = DestinationHash::of(&node.hash_key, &packet.tuple, v6);
-    let Some(service) = tables.service_cache_set(service_cache::set_of(destination_hash))?.find(&packet.tuple, v6)
-    else {
-        return handle_cache_miss(tables, node, ingress, packet, destination_hash);
+    let service = match tables.service_cache_set(service_cache::set_of(destination_hash))?.find(&packet.tuple, v6) {
+        Some(service) => service,
+        None if may_be_handled(tables, node, packet, destination_hash)? => {
+            let set = service_cache::set_of_range(&node.hash_key, &packet.tuple, v6);
+            tables.service_cache_set(set)?.find_range(&packet.tuple, v6)?
+        }
+        None => {
+            tables.count(Reason::NotVip);
+            return Some(Verdict { reason: Reason::NotVip, interface: ingress });
+        }
     };
     let hash = FlowHash::from(&node.hash_key, destination_hash, &packet.tuple.src, packet.tuple.sport, v6);
     let entry_hash = maglev::entry_hash(&service, &node.hash_key, &packet.tuple, v6, hash);
@@ -71,10 +79,10 @@ fn serve<F: Frame, T: Subprograms>(
         Decision::Reopened(..) | Decision::ForwardFinal(_) | Decision::Reset(_) => return None,
     };
     let link = Link::of(tables, packet, path).ok()?;
-    if path.vlan != 0 || path.kind >= kind::HOP || node.reply_to_denied != 0 && node.limits_new_flows() {
+    if path.kind >= kind::HOP || node.reply_to_denied != 0 && node.limits_new_flows() {
         return None;
     }
-    if path.kind == kind::NAT && nat::unfinished::is_unfinished(frame, packet) {
+    if path.kind == kind::NAT && nat::unfinished::is_unfinished(frame, &parse::with_offsets(frame, packet)) {
         return None;
     }
 
@@ -87,6 +95,7 @@ fn serve<F: Frame, T: Subprograms>(
     if backend != 0 && path::is_syn_or_rst(packet) {
         tables.record_tcp_packet(path::connection_hash(hash, packet), backend, rank, packet.tcp_flags);
     }
+    let packet = &parse::with_offsets(frame, packet);
     let is_ready = path.kind != kind::NAT || nat::translate_plain(frame, packet, path, v6).is_some();
     if !is_ready || transmit::send(frame, packet, path, &link, hash, v6, None).is_none() {
         tables.count(Reason::ResizeFailed);
@@ -103,23 +112,18 @@ fn serve<F: Frame, T: Subprograms>(
     Some(Verdict { reason, interface: path.interface })
 }
 
-/// Handles a packet without an entry in the service cache. It is not for a VIP if no VIP, prefix, node or reply can match.
+/// Returns whether a VIP, prefix, node or reply can match a packet. If not, the kernel gets it.
 #[inline(always)]
-fn handle_cache_miss<T: Tables>(
+fn may_be_handled<T: Tables>(
     tables: &T,
     node: &LocalNode,
-    ingress: u8,
     packet: &Packet,
     destination_hash: DestinationHash,
-) -> Option<Verdict> {
+) -> Option<bool> {
     let (word, bit) = service_cache::vip_filter_bit(destination_hash);
     let between_nodes = packet.tuple.protocol == protocol::UDP
         && (packet.tuple.dport == FORWARD_PORT.to_be() || packet.tuple.dport == HEARTBEAT_PORT.to_be());
-    if node.prefixes | node.has_nat != 0 || between_nodes || tables.vip_filter_word(word)? & bit != 0 {
-        return None;
-    }
-    tables.count(Reason::NotVip);
-    Some(Verdict { reason: Reason::NotVip, interface: ingress })
+    Some(node.prefixes | node.has_nat != 0 || between_nodes || tables.vip_filter_word(word)? & bit != 0)
 }
 
 /// Runs the path stage. Returns path and rank for a backend of the service's pool that keeps the packet's flow.

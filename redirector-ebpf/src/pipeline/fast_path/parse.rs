@@ -1,6 +1,9 @@
 //! Reads headers on the fast path: one length check, then fixed offsets.
+//!
+//! A packet gets the offsets of an untagged frame at first. [`with_offsets`] corrects them before the frame is written. So
+//! the stages in between need no stack for the tag, and the verifier checks them once.
 
-use crate::packet::headers::{Ipv4, Ipv6, Tcp, Udp, ethertype};
+use crate::packet::headers::{Ipv4, Ipv6, Tcp, Udp, Vlan, ethertype};
 use crate::packet::{Address, Frame, Head, Packet, protocol};
 use crate::pipeline::parse;
 
@@ -11,30 +14,41 @@ const HEAD6: usize = 14 + 40 + 20;
 
 const MAC: u64 = 0xffff_ffff_ffff;
 
-/// IP version and source MAC address of a frame to this node.
-pub(super) enum Family {
-    V4(u64),
-    V6(u64),
+/// The link-layer header of a frame to this node.
+pub(super) struct Ingress {
+    /// In network order.
+    pub(super) ethertype: u16,
+    source_mac: u64,
+    /// Bytes of its VLAN tag.
+    tag: u8,
 }
 
 #[inline(always)]
-pub(super) fn family<F: Frame>(frame: &F, own_mac: u64) -> Option<Family> {
+pub(super) fn link<F: Frame>(frame: &F, own_mac: u64) -> Option<Ingress> {
     let head = frame.head::<HEAD4>(0)?;
     // The lower 48 bits of each word are a MAC address: the destination, and the source followed by the ethertype.
     let (to, from) = (head.get::<0, u64>().to_le(), head.get::<6, u64>().to_le());
     if to & MAC != own_mac {
         return None;
     }
-    match (from >> 48) as u16 {
-        kind if kind == ethertype::IPV4.to_be() => Some(Family::V4(from & MAC)),
-        kind if kind == ethertype::IPV6.to_be() => Some(Family::V6(from & MAC)),
-        _ => None,
-    }
+    let (ethertype, tag) = match (from >> 48) as u16 {
+        kind if kind == ethertype::VLAN.to_be() => (head.get::<16, u16>(), Vlan::LEN),
+        kind => (kind, 0),
+    };
+    Some(Ingress { ethertype, source_mac: from & MAC, tag })
+}
+
+/// Returns the packet with the offsets that it has in its frame.
+#[inline(always)]
+pub(super) fn with_offsets<F: Frame>(frame: &F, packet: &Packet) -> Packet {
+    let is_tagged = frame.head::<14>(0).is_some_and(|head| head.get::<12, u16>() == ethertype::VLAN.to_be());
+    let tag = if is_tagged { Vlan::LEN.into() } else { 0 };
+    Packet { l3: packet.l3 + tag, l4: packet.l4 + tag, ..*packet }
 }
 
 #[inline(always)]
-pub(super) fn ipv4<F: Frame>(frame: &F, source_mac: u64) -> Option<Packet> {
-    let head = frame.head::<HEAD4>(0)?;
+pub(super) fn ipv4<F: Frame>(frame: &F, &Ingress { source_mac, tag, .. }: &Ingress) -> Option<Packet> {
+    let head = frame.head::<HEAD4>(tag)?;
     let ip: Ipv4 = head.get::<14, _>();
     // No options, not a fragment, and a TTL that does not expire here.
     if ip.version_ihl != 0x45 || ip.fragment & 0x3fffu16.to_be() != 0 || ip.ttl <= 1 {
@@ -43,7 +57,7 @@ pub(super) fn ipv4<F: Frame>(frame: &F, source_mac: u64) -> Option<Packet> {
     let mut packet = parse::ipv4(&ip, 14, source_mac)?;
     // Read again in halves, see `Head::word`. The same for IPv6.
     packet.tuple.dst = Address::v4(head.word::<30>());
-    if !frame.has_length(14 + usize::from(packet.l3_len)) {
+    if !frame.has_length(14 + usize::from(tag) + usize::from(packet.l3_len)) {
         return None;
     }
     let left = packet.l3_len - 20;
@@ -52,15 +66,15 @@ pub(super) fn ipv4<F: Frame>(frame: &F, source_mac: u64) -> Option<Packet> {
 }
 
 #[inline(always)]
-pub(super) fn ipv6<F: Frame>(frame: &F, source_mac: u64) -> Option<Packet> {
-    let head = frame.head::<HEAD6>(0)?;
+pub(super) fn ipv6<F: Frame>(frame: &F, &Ingress { source_mac, tag, .. }: &Ingress) -> Option<Packet> {
+    let head = frame.head::<HEAD6>(tag)?;
     let ip: Ipv6 = head.get::<14, _>();
     if ip.hop_limit <= 1 {
         return None;
     }
     let mut packet = parse::ipv6(&ip, 14, source_mac)?;
     packet.tuple.dst = Address { words: [head.word::<38>(), ip.dst[1], head.word::<46>(), ip.dst[3]] };
-    if !frame.has_length(14 + usize::from(packet.l3_len)) {
+    if !frame.has_length(14 + usize::from(tag) + usize::from(packet.l3_len)) {
         return None;
     }
     let left = packet.l3_len - 40;

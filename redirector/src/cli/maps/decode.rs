@@ -320,9 +320,10 @@ impl Decoder {
     }
 
     fn cell(&self, cell: &ServiceCacheEntry) -> Value {
-        let vip = ip(&cell.vip, cell.sort >> 24 == 6);
-        let port = u16::from_be(cell.sort as u16);
-        let key = format!("{vip} {} {port}", protocol((cell.sort >> 16) as u8));
+        let vip = ip(&cell.vip, cell.is_v6());
+        let [first, last] = cell.ports;
+        let ports = if first == last { first.to_string() } else { format!("{first}-{last}") };
+        let key = format!("{vip} {} {ports}", protocol((cell.sort >> 16) as u8));
         json!({"key": key, "service": self.service(&cell.service)})
     }
 
