@@ -14,7 +14,8 @@ use crate::flow_hash::{DestinationHash, FlowHash};
 use crate::forward_header;
 use crate::packet::{Frame, Packet, PacketKind, protocol};
 use crate::reason::{Reason, StageResult, Verdict};
-use crate::tables::path::kind;
+use crate::tables::path::{alive, kind};
+use crate::tables::service::option;
 use crate::tables::{
     BackendState, DenyReason, ForwardedBy, LocalNode, Path, Service, Vip, XdpInterface, service_cache,
 };
@@ -115,7 +116,7 @@ fn choose_destination<F: Frame, T: Subprograms>(
         };
     };
     context.service = Some(service);
-    if !tables.is_client_allowed(context) {
+    if service.has(option::RESTRICTED) && !tables.is_client_allowed(context) {
         return Err(Reason::ClientNotAllowed);
     }
     let destination = serve(tables, node, &service, context)?;
@@ -185,12 +186,11 @@ fn serve<T: Subprograms>(
     service: &Service,
     context: &mut PacketContext,
 ) -> StageResult<Destination> {
-    // Called for every packet. Behind a condition, the verifier would check all following code twice.
-    let target = tables.find_relay_target(context);
+    let target = if node.is_relay == 0 { 0 } else { tables.find_relay_target(context) };
     if target != 0 {
         return relay_packet(tables, node, service, context, target);
     }
-    let pool = tables.find_pool(context);
+    let pool = if service.is_diverted() { tables.find_pool(context) } else { service.pool };
     let packet = &context.packet;
     let entry_hash = maglev::entry_hash(service, &node.hash_key, &packet.tuple, packet.v6, context.hash);
     let lookup = maglev::find_with_home(tables, service, pool, entry_hash)?;
@@ -239,6 +239,9 @@ fn serve<T: Subprograms>(
     };
     context.has_flow_entry = matches!(decision, Decision::Known(..) | Decision::Reopened(..));
     let destination = select_path(tables, context, service, backend)?;
+    if matches!(destination, Destination::Backend) && tables.path_alive(context.path) == alive::ON {
+        return Ok(destination);
+    }
     let via = tables.find_detour(context);
     if via == 0 {
         return unless_paused(tables, context, destination);
