@@ -204,5 +204,6 @@ fn fast_path_finds_the_service_of_each_port_in_a_range() {
         assert_eq!(result, send(&tables, &bytes, false).0, "port {port}");
         left.extend((!by_fast_path).then_some(port));
     }
-    assert_eq!(left, [0].into_iter().chain(1_402..2_048).chain(2_049..3_000).collect::<Vec<_>>());
+    // The first port of the crowded block has the block's own set, which is full.
+    assert_eq!(left, [0, 1_024].into_iter().chain(1_402..2_048).chain(2_049..3_000).collect::<Vec<_>>());
 }
