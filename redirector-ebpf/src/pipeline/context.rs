@@ -1,6 +1,5 @@
 //! What the stages know about a packet.
 
-use super::summation::Summation;
 use crate::flow_hash::FlowHash;
 use crate::forward_header::UnverifiedForward;
 use crate::heartbeat::Heartbeat;
@@ -54,6 +53,24 @@ pub struct PacketContext {
     pub destination: u64,
     /// The state of a checksum that is being finished.
     pub summation: Summation,
+}
+
+/// The state of a sum over a packet. It is in a map, so that the verifier takes all rounds for the same.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Summation {
+    pub(super) at: u32,
+    pub(super) end: u32,
+    pub(super) sum: u32,
+    /// Offset of the checksum.
+    pub(super) field: u32,
+}
+
+impl Summation {
+    /// Starts the sum of `len` bytes at offset `at`. Their checksum at offset `field` holds the sum of the pseudo-header.
+    #[inline(always)]
+    pub(super) fn new(at: usize, len: usize, field: usize) -> Self {
+        Self { at: at as u32, end: (at + len) as u32, sum: 0, field: field as u32 }
+    }
 }
 
 impl PacketContext {

@@ -7,8 +7,8 @@
 //! Replies are rate limited, except those that a backend would send too.
 
 use super::admission;
-use super::context::PacketContext;
-use super::summation::{self, Summation};
+use super::context::{PacketContext, Summation};
+use super::summation;
 use super::transmit::{self, Link};
 use crate::packet::headers::{DONT_FRAGMENT, Ethernet, Icmp, Ipv4, Ipv6, Mac, Ports, Tcp, icmp, icmpv6};
 use crate::packet::{Frame, Packet, PacketKind, checksum, protocol, tcp};

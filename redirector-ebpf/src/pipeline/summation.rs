@@ -1,30 +1,12 @@
 //! Computes the checksum of a message of any length.
 
-use super::context::PacketContext;
+use super::context::{PacketContext, Summation};
 use crate::packet::Frame;
 use crate::packet::checksum::{fold, halves};
 use crate::verifier::barrier_ref;
 
 /// Bytes that one round adds.
 const CHUNK: u32 = 32;
-
-/// The state of a sum over a packet. It is in a map, so that the verifier takes all rounds for the same.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Summation {
-    at: u32,
-    end: u32,
-    sum: u32,
-    /// Offset of the checksum.
-    field: u32,
-}
-
-impl Summation {
-    /// Starts the sum of `len` bytes at offset `at`. Their checksum at offset `field` holds the sum of the pseudo-header.
-    #[inline(always)]
-    pub(super) fn new(at: usize, len: usize, field: usize) -> Self {
-        Self { at: at as u32, end: (at + len) as u32, sum: 0, field: field as u32 }
-    }
-}
 
 /// Runs the summation in the context, and writes the checksum. `None` if the bytes are not in linear memory, or are
 /// more than `LEN_MAX`.

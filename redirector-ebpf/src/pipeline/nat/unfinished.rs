@@ -7,8 +7,8 @@
 use super::rewrite::checksum_offset;
 use crate::packet::checksum::{fold, pseudo_header};
 use crate::packet::{Address, Frame, Packet, PacketKind};
-use crate::pipeline::context::PacketContext;
-use crate::pipeline::summation::{self, Summation};
+use crate::pipeline::context::{PacketContext, Summation};
+use crate::pipeline::summation;
 
 /// Longer packets are not in linear memory.
 const PAGE_BYTES: u32 = 4096;
