@@ -5,7 +5,7 @@ use super::flow::{self, FlowLocation, FoundFlow};
 use super::maglev::MaglevLookup;
 use super::old_flow::{self, OldFlow, PacketOf};
 use super::owner::{self, OwnerDecision};
-use super::{admission, fragment, relay};
+use super::{admission, fragment};
 use crate::flow_hash::FlowHash;
 use crate::packet::{Packet, PacketKind, protocol};
 use crate::tables::{BackendState, DenyReason, ForwardedBy, LocalNode, Service, Tables};
@@ -82,19 +82,12 @@ pub(super) fn decide<'a, T: Tables>(
     if let Some(forward) = forward(route) {
         return Some(forward);
     }
-    if !packet.is_syn() && (!is_owner || slot.previous | node.has_relayed != 0) {
+    if !packet.is_syn() && (!is_owner || slot.previous != 0) {
         // Looked up again, since this is rare and the stack has no room to keep them.
         let (slot, alive) = (tables.slot(hash.slot(node.slot_mask))?, tables.alive()?);
         let owner = owner::first_alive(slot, alive);
-        let forwarded_by = forwarded_by()?;
-        if let Some(forward) = forward(owner::route_unknown_flow(slot, alive, owner, me, forwarded_by)) {
+        if let Some(forward) = forward(owner::route_unknown_flow(slot, alive, owner, me, forwarded_by()?)) {
             return Some(forward);
-        }
-        if node.has_relayed != 0
-            && owner == me
-            && let Some(to) = relay::find_former_target(slot, alive, me, packet, forwarded_by)
-        {
-            return Some(Decision::ForwardFinal(to));
         }
     }
     let is_new = lookup.opens_flow(tables, packet);

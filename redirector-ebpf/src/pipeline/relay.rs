@@ -17,9 +17,9 @@
 
 use super::context::PacketContext;
 use super::detour::other_owner;
-use super::flow;
-use crate::packet::{Packet, protocol};
-use crate::tables::{AliveNodes, ForwardedBy, Slot, Tables};
+use super::{flow, owner};
+use crate::packet::protocol;
+use crate::tables::{LocalNode, Tables};
 
 /// Bit beside the id of a relay's target: the packet came from another node, so it leaves as final.
 pub const FINAL: u32 = 1 << 8;
@@ -49,19 +49,18 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u32> {
     alive.is_alive(to).then_some(u32::from(to) | flags)
 }
 
-/// Returns the node that may have got a connection from this node's relay. The owner calls it for a packet that does not
-/// open its unknown flow. Other protocols need none: each of their unknown flows is chosen as the peer chose it.
+/// Returns the node that may have got a connection from this node's relay. The packet's flow is unknown here. Only TCP
+/// needs this: each unknown flow of another protocol is chosen as the peer chose it.
 #[inline(always)]
-pub(super) fn find_former_target(
-    slot: &Slot,
-    alive: &AliveNodes,
-    me: u8,
-    packet: &Packet,
-    forwarded_by: ForwardedBy,
-) -> Option<u8> {
-    if packet.tuple.protocol != protocol::TCP || forwarded_by.is_final() {
+pub(super) fn find_former_target<T: Tables>(tables: &T, node: &LocalNode, context: &PacketContext) -> Option<u8> {
+    if node.has_relayed == 0 || context.packet.tuple.protocol != protocol::TCP || context.packet.is_syn() {
         return None;
     }
-    let to = other_owner(slot, alive, me, forwarded_by.sender());
+    let (slot, alive) = (tables.slot(context.hash.slot(node.slot_mask))?, tables.alive()?);
+    let forwarded_by = context.forwarded_by(tables);
+    if forwarded_by.is_final() || owner::first_alive(slot, alive) != node.id {
+        return None;
+    }
+    let to = other_owner(slot, alive, node.id, forwarded_by.sender());
     (to != 0 && alive.is_alive(to)).then_some(to)
 }

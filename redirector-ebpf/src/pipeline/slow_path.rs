@@ -215,6 +215,12 @@ fn serve<T: Subprograms>(
     let decision =
         decide(tables, node, &lookup, context.hash, &context.packet, || Some(context.forwarded_by(tables)), is_valid)
             .ok_or(Reason::TablesMissing)?;
+    if matches!(decision, Decision::New(..))
+        && let Some(to) = relay::find_former_target(tables, node, context)
+    {
+        context.owner = to;
+        return Ok(Destination::Node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal));
+    }
     let (decision, is_new_flow) = follow_backend_state(tables, service, &lookup, &context.packet, decision);
     context.is_new_flow = is_new_flow;
     let is_forwarded = || !context.forwarded_by(tables).is_none();

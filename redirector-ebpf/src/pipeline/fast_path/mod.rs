@@ -74,6 +74,8 @@ fn serve<F: Frame, T: Subprograms>(
         Decision::Forward(node) => (tables.peer(node)?, 0, 0),
         // Its backend depends on whether it can be recorded, and on the diversion.
         Decision::New(..) if lookup.maglev_entry.is_migrating() || service.is_diverted() => return None,
+        // It may have been relayed.
+        Decision::New(..) if node.has_relayed != 0 && !packet.is_syn() => return None,
         Decision::Untracked(id) | Decision::New(_, id, _) => backend(tables, &service, packet, id)?,
         Decision::Known(_, found) => backend(tables, &service, packet, found.entry.backend())?,
         Decision::Reopened(..) | Decision::ForwardFinal(_) | Decision::Reset(_) => return None,
