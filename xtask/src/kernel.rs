@@ -27,6 +27,9 @@ const TIMEOUT: Duration = Duration::from_secs(1200);
 /// Each virtual machine uses one CPU, and small hosts have two.
 const MACHINES_AT_ONCE: usize = 2;
 
+/// The guest's clock counts instructions, and skips idle time. So its timeouts hold on a slow or busy host too.
+const INSTRUCTION_CLOCK: [&str; 2] = ["-icount", "shift=0,sleep=off"];
+
 /// Script of a virtual machine. It tests the product only if the kernel's modules are there: without veth, the product
 /// has no network.
 const WORK: &str = r#"
@@ -162,7 +165,7 @@ fn run_on_all(kernels: Vec<Kernel>, initramfs: &Path) -> Vec<Outcome> {
 fn run_on(kernel: &Kernel, initramfs: &Path) -> Outcome {
     let name = kernel.release.trim_end_matches(FLAVOUR).trim_end_matches('-').to_owned();
     let (started, mut costs) = (Instant::now(), Costs::new());
-    let machine = Machine { kernel, initramfs, devices: &[] };
+    let machine = Machine { kernel, initramfs, devices: &INSTRUCTION_CLOCK.map(str::to_owned) };
     let result = machine.run(TIMEOUT, |line| {
         println!("  {name} | {line}");
         costs.extend(Cost::from_line(line));
