@@ -18,16 +18,19 @@ const PROBE: &str = "kind = \"neighbour\"\ninterval = \"2s\"\ntimeout = \"2s\"";
 /// What a backend needs instead of `redirector decap`.
 const TUNNELS: [&str; 3] = ["link set tunl0 up", "link set ip6tnl0 up", "fou add port 6080 gue"];
 
-/// VIPs, members and backends are all in one VLAN, and the configuration names only its interface.
+/// VIPs, members and backends are all in one VLAN, and the configuration names only its interface. On n1, the
+/// VLAN is on a bond.
 #[test]
 fn site_in_a_vlan_serves_backends_with_the_kernels_tunnels() -> Result<()> {
     let topology = Topology { nodes: 2, backends: 1, ..Topology::for_test("vlan") };
     let mut lab = Lab::up(&topology)?;
     lab.host("b1")?.ip(&TUNNELS).context("inconclusive: this kernel has no ipip, ip6_tunnel or fou")?;
+    lab.create_bond("n1", "active-backup").context("inconclusive: this kernel has no bonds")?;
     for role in topology.hosts() {
         move_to_vlan(&lab, role).context("inconclusive: this kernel has no VLANs")?;
     }
     lab.client().ip(&[VIPS4, VIPS6].map(|vips| format!("route replace {vips} dev {VLAN}")))?;
+    lab.host("b1")?.ip(&[format!("route replace fd77::3:0/112 dev {VLAN}")])?;
     lab.serve()?;
     let config = config(&topology)?;
     lab.configure(&config)?;
@@ -79,7 +82,6 @@ fn move_to_vlan(lab: &Lab, role: Role) -> Result<()> {
     lab.host(&role.name(lab.topology().fabric))?.ip(&[
         format!("link add link eth0 name {VLAN} up type vlan id 12"),
         "address flush dev eth0 scope global".to_owned(),
-        "route flush dev eth0 root fd77::/16".to_owned(),
         format!("address add {v4}/16 dev {VLAN}"),
         format!("address add {v6}/64 dev {VLAN} nodad"),
     ])
