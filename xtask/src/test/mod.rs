@@ -2,6 +2,7 @@
 
 mod built;
 mod nextest;
+mod rare_cases;
 mod verdict;
 
 use std::panic::resume_unwind;
@@ -12,6 +13,7 @@ use anyhow::{Context as _, Result};
 use built::Built;
 use clap::{Args as ClapArgs, ValueEnum};
 use nextest::Runner;
+use rare_cases::RARE_CASES;
 
 use crate::kernel::{self, Matrix};
 use crate::setup::{self, Purpose};
@@ -32,18 +34,6 @@ const SIMULATION_TESTS: &str = "package(simulation)";
 /// Tests that take minutes, or build the product again. Most are in a module named `long`.
 const LONG_TESTS: &str =
     "test(/(^|::)long::/) | test(=known_bugs_are_found) | test(=backends::failover_table::failover_table)";
-/// Slow tests of rare cases. A shorter test of the same mechanism is in every run.
-const RARE_CASES: [&str; 9] = [
-    "agents::clock::jumps_of_the_wall_clock_affect_nothing",
-    "backends::removed::flows_leave_a_removed_backend_when_it_dies",
-    "checks::paths::corrupt_heartbeats_fail_a_path_but_rare_losses_do_not",
-    "checks::paths::fallback_path_is_used_if_no_path_is_alive",
-    "checks::paths::restarted_agent_uses_no_dead_path",
-    "connections::pool_changes::migration_lasts_until_old_flows_end",
-    "connections::replicated::unreplicated_flows_break",
-    "nodes::links::node_is_suspected_only_if_both_links_fail",
-    "nodes::partition::last_remaining_node_serves_all_connections",
-];
 
 /// What to check.
 #[derive(ClapArgs, Debug)]
@@ -95,7 +85,7 @@ impl Args {
         if self.is_full_length() {
             return tests.to_owned();
         }
-        let rare_cases = RARE_CASES.map(|name| format!("test(={name})")).join(" | ");
+        let rare_cases = RARE_CASES.iter().map(|name| format!("test(={name})")).collect::<Vec<_>>().join(" | ");
         format!("({tests}) - ({LONG_TESTS}) - ({rare_cases})")
     }
 
