@@ -11,6 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quinn::{Connection, Endpoint, EndpointConfig, TokioRuntime, TransportConfig};
 use redirector_base::node::{NodeId, name};
+use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_recv_buffer_size_force};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -31,6 +32,9 @@ const INITIAL_RTT: Duration = Duration::from_millis(20);
 /// Bytes of requests that may wait for a voter. Older ones are dropped.
 const SEND_BUFFER: usize = 4096;
 
+/// Size of a socket's receive buffer. The kernel's default overflows in a burst of writes, and QUIC slows down.
+const RECEIVE_BUFFER: usize = 8 << 20;
+
 /// The node's certificate, and the cluster's rules for its use.
 pub trait Credentials: Send + Sync {
     /// Opens a socket at all addresses of the host. With port 0, the kernel chooses a port.
@@ -48,7 +52,11 @@ pub trait Credentials: Send + Sync {
 
 pub(crate) fn endpoint(credentials: &dyn Credentials, port: u16) -> io::Result<Endpoint> {
     let server = (port != 0).then(|| credentials.server());
-    Endpoint::new(EndpointConfig::default(), server, credentials.bind(port)?, Arc::new(TokioRuntime))
+    let socket = credentials.bind(port)?;
+    // Without `CAP_NET_ADMIN`, `net.core.rmem_max` limits the size.
+    set_socket_recv_buffer_size_force(&socket, RECEIVE_BUFFER)
+        .or_else(|_| set_socket_recv_buffer_size(&socket, RECEIVE_BUFFER))?;
+    Endpoint::new(EndpointConfig::default(), server, socket, Arc::new(TokioRuntime))
 }
 
 pub(crate) async fn dial(
