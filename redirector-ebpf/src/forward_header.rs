@@ -12,8 +12,8 @@
 //! | 12..16 | low half of the slot's version at the sender, big endian |
 //! | 16..24 | tag: SipHash-2-4 of bytes 0..16 and of the inner flow's hash, little endian |
 //!
-//! Within a network segment there is no header: the source MAC address identifies the sender (see
-//! [`crate::tables::path::FINAL_BIT`]).
+//! Within a network segment there is no header: the source MAC address identifies the sender, and a final packet has
+//! a [mark](crate::pipeline::mark).
 
 use crate::abi::FORWARD_PORT;
 use crate::flow_hash::FlowHash;

@@ -8,7 +8,7 @@ use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::packet::checksum::{fold, pseudo_header};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::Route;
-use suite::node::{self, deliver_mac, mac, mac_of};
+use suite::node::{self, mac, mac_of};
 use suite::packet::{Extension, Layer, Packet, tcp, too_big, udp};
 
 use super::NOT_ROOT;
@@ -185,17 +185,20 @@ fn packet_for_a_backend_on_a_node_is_balanced_once() {
     ] {
         let (here, there) = (here.sized(1_450), there.sized(1_450));
         assert_eq!(site.send(&here.bytes(), Reason::Delivered), here.bytes());
-        let delivered = sent(there.clone(), mac(2, 0)).from(deliver_mac(1));
+        let delivered = sent(there.clone(), mac(2, 0)).delivered_from(1);
         assert_eq!(site.send(&there.bytes(), Reason::Served), delivered.bytes());
         // Node 2 has chosen this node, although this node's table names node 2.
-        let marked = there.clone().from(deliver_mac(2));
-        for frame in marked.fragments(9, 800).into_iter().rev().chain([marked.bytes()]) {
-            assert_eq!(site.send(&frame, Reason::Delivered), frame);
+        let frames = |packet: Packet| packet.fragments(9, 800).into_iter().rev().chain([packet.bytes()]);
+        for packet in [there.clone(), there.clone().tags(&[12])] {
+            for (marked, plain) in frames(packet.clone().delivered_from(2)).zip(frames(packet.from(mac(2, 0)))) {
+                assert_eq!(site.send(&marked, Reason::Delivered), plain);
+            }
         }
-        site.send(&there.from(deliver_mac(9)).bytes(), Reason::Served);
+        let foreign = there.delivered_from(9).bytes();
+        assert_eq!(site.send(&foreign, Reason::NotIp), foreign);
     }
     // No backend on this node serves this VIP, so the mark opens nothing.
-    site.send(&tcp("192.0.2.7:9", "198.51.100.1:23").from(deliver_mac(2)).bytes(), Reason::NoServiceDrop);
+    site.send(&tcp("192.0.2.7:9", "198.51.100.1:23").delivered_from(2).bytes(), Reason::NoServiceDrop);
 }
 
 #[test]

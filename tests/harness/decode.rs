@@ -25,6 +25,8 @@ pub struct Seen {
     pub from: Mac,
     /// VLAN ids, the outer first.
     pub tags: Vec<u16>,
+    /// The ethertype, if it is not that of IP.
+    pub mark: Option<u16>,
     /// Its IP packets, the outermost first.
     pub ips: Vec<Ip>,
 }
@@ -91,8 +93,9 @@ pub fn decode(frame: &[u8]) -> Seen {
         (kind, rest) = (tag.ether_type, behind);
     }
     let mut ips = Vec::new();
-    ip(rest, kind == EtherType::IPV6, &mut ips);
-    Seen { to: ethernet.destination, from: ethernet.source, tags, ips }
+    let mark = (!matches!(kind, EtherType::IPV4 | EtherType::IPV6)).then_some(kind.0);
+    ip(rest, if mark.is_some() { rest[0] >> 4 == 6 } else { kind == EtherType::IPV6 }, &mut ips);
+    Seen { to: ethernet.destination, from: ethernet.source, tags, mark, ips }
 }
 
 /// Decodes an IP packet and the packets inside it. Appends them to `ips`.

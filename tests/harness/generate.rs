@@ -9,8 +9,8 @@ use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::path::kind;
 
 use super::neighbour::{BROADCAST, arp, solicitation, source_option, tagged};
-use super::node::{self, Family, final_mac, mac};
-use super::packet::{Extension, Layer, Mac, Packet, ROUTER, echo, raw, tcp, too_big, udp};
+use super::node::{self, Family, mac};
+use super::packet::{Extension, Layer, Packet, ROUTER, echo, raw, tcp, too_big, udp};
 use super::random::Random;
 
 /// Addresses, protocols and ports of the standard cluster's services, and one address that is no VIP.
@@ -81,17 +81,17 @@ impl Source {
 
     /// Sets the MAC addresses: mostly from the router to this node, sometimes from another node.
     fn addressed(&mut self, packet: Packet) -> Packet {
-        let from: Mac = match self.random.below(12) {
-            0 | 1 => mac(1 + self.random.below(4) as u8, 0),
-            2 | 3 => final_mac(1 + self.random.below(4) as u8, 0),
-            _ => ROUTER,
+        let packet = match self.random.below(12) {
+            0 | 1 => packet.from(mac(1 + self.random.below(4) as u8, 0)),
+            2 | 3 => packet.final_from(1 + self.random.below(4) as u8),
+            _ => packet.from(ROUTER),
         };
         let to = match self.random.below(40) {
             0 => [0xff; 6],
             1 => mac(9, 9),
             _ => mac(self.me, 0),
         };
-        packet.from(from).to(to)
+        packet.to(to)
     }
 
     fn packet(&mut self) -> Packet {
@@ -166,7 +166,8 @@ impl Source {
         for slot in &mut self.senders[sender].desired.slots {
             (slot.ranks[0], slot.previous) = if is_final { (id, me) } else { (me, 0) };
         }
-        let done = node::send(&self.senders[sender], &packet.to(mac(id, 0)).from(ROUTER).bytes());
+        let done =
+            node::send(&self.senders[sender], &Packet { mark: None, ..packet }.to(mac(id, 0)).from(ROUTER).bytes());
         let mut frame = done.bytes;
         let is_routed = self.senders[sender].desired.peers[&NodeId(me)].kind == kind::HOP;
         if is_routed && matches!(done.verdict.reason, Reason::Forwarded | Reason::ForwardedFinal) {

@@ -12,7 +12,7 @@ use redirector_ebpf::packet::Tuple;
 use redirector_ebpf::pipeline::{self, PacketContext};
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::names::kind;
-use redirector_ebpf::tables::path::{DELIVER_BIT, FINAL_BIT, RESOLVED};
+use redirector_ebpf::tables::path::RESOLVED;
 use redirector_ebpf::tables::{Diversion, ForwardedBy, MaglevEntry};
 
 use super::packet::Mac;
@@ -25,20 +25,6 @@ pub const MODES: [(u16, &str); 7] =
 /// The MAC address of a node's interface.
 pub fn mac(node: u8, interface: u8) -> Mac {
     [2, 0, 0, 0, node, interface]
-}
-
-/// The MAC address of a node's interface in frames that are final: the receiver must not forward them.
-pub fn final_mac(node: u8, interface: u8) -> Mac {
-    let mut mac = mac(node, interface);
-    mac[0] ^= FINAL_BIT as u8;
-    mac
-}
-
-/// The MAC address of a node's first interface in frames for a backend on the receiver.
-pub fn deliver_mac(node: u8) -> Mac {
-    let mut mac = mac(node, 0);
-    mac[0] ^= DELIVER_BIT as u8;
-    mac
 }
 
 /// The MAC address of a host that is no node, derived from its IP address.
@@ -172,8 +158,6 @@ pub fn tables_of(desired: DesiredTables, config: &Config) -> MemoryTables {
     for member in config.members.iter().filter(|member| matches!(member.forward, Forward::L2)) {
         if member.id != config.node.id {
             tables.peer_macs.insert(mac_word(mac(member.id.0, 0)), ForwardedBy::forwarded(member.id.0));
-            tables.peer_macs.insert(mac_word(final_mac(member.id.0, 0)), ForwardedBy::forwarded_final(member.id.0));
-            tables.peer_macs.insert(mac_word(deliver_mac(member.id.0)), ForwardedBy::delivered(member.id.0));
         }
     }
     tables

@@ -48,6 +48,8 @@ pub struct Packet {
     pub from: Mac,
     /// VLAN ids, the outer first.
     pub tags: Vec<u16>,
+    /// The ethertype in place of that of IP.
+    pub mark: Option<u16>,
     /// Source address.
     pub src: IpAddr,
     /// Destination address.
@@ -66,6 +68,11 @@ pub struct Packet {
     pub payload: Vec<u8>,
 }
 
+/// The ethertype of a final packet.
+pub const FINAL: u16 = 0x88b5;
+/// The ethertype of a packet for a backend on a node.
+pub const DELIVER: u16 = 0x88b6;
+
 /// The MAC address of the router from which packets enter the cluster.
 pub const ROUTER: Mac = [2, 0xee, 0, 0, 0, 1];
 
@@ -74,6 +81,7 @@ fn packet(src: IpAddr, dst: IpAddr, layer: Layer) -> Packet {
         to: super::node::mac(1, 0),
         from: ROUTER,
         tags: Vec::new(),
+        mark: None,
         src,
         dst,
         ttl: 63,
@@ -151,6 +159,16 @@ impl Packet {
     /// From this MAC address.
     pub fn from(self, from: Mac) -> Self {
         Self { from, ..self }
+    }
+
+    /// From this node, with the mark of a packet that the receiver must serve.
+    pub fn final_from(self, node: u8) -> Self {
+        Self { from: super::node::mac(node, 0), mark: Some(FINAL), ..self }
+    }
+
+    /// From this node, with the mark of a packet for a backend on the receiver.
+    pub fn delivered_from(self, node: u8) -> Self {
+        Self { from: super::node::mac(node, 0), mark: Some(DELIVER), ..self }
     }
 
     /// With VLAN tags.
@@ -254,6 +272,7 @@ impl Packet {
 
     fn link(&self) -> Vec<u8> {
         let kind = if self.src.is_ipv4() { EtherType::IPV4 } else { EtherType::IPV6 };
+        let kind = self.mark.map_or(kind, EtherType);
         // The EtherType of each tag is in the header before it.
         let outer = match self.tags.len() {
             0 => kind,

@@ -141,7 +141,7 @@ fn fragments_go_through_owner_of_their_slot_to_owner_of_the_flow() {
         let done = send(&middle, &fragment);
         assert_eq!(done.context.owner, 2);
         let seen = decode(&done.bytes);
-        assert_eq!((seen.to, seen.from), (mac(2, 0), node::final_mac(1, 0)));
+        assert_eq!((seen.to, seen.from, seen.mark), (mac(2, 0), mac(1, 0), Some(suite::packet::FINAL)));
     }
 }
 
@@ -149,10 +149,8 @@ fn fragments_go_through_owner_of_their_slot_to_owner_of_the_flow() {
 fn flow_owner_serves_fragments_that_enter_there() {
     // The fragments' owner forwarded the first fragment. The others enter the cluster at the flow's owner.
     let (tables, packet) = node_with_owners(1, 1, 2);
-    let fragments = in_fragments(packet);
-    let mut final_fragment = fragments[0].clone();
-    final_fragment[6..12].copy_from_slice(&node::final_mac(2, 0));
-    assert_eq!(send(&tables, &final_fragment).verdict.reason, Reason::Served);
+    let fragments = in_fragments(packet.clone());
+    assert_eq!(send(&tables, &in_fragments(packet.final_from(2))[0]).verdict.reason, Reason::Served);
     assert_eq!(send(&tables, &fragments[1]).verdict.reason, Reason::Served);
 }
 
@@ -160,12 +158,9 @@ fn flow_owner_serves_fragments_that_enter_there() {
 fn forwarded_fragment_is_never_forwarded_again() {
     // With inconsistent slot tables, each of the two nodes forwards the first fragment to the other.
     let (tables, packet) = node_with_owners(1, 2, 1);
-    let fragments = in_fragments(packet);
-    assert_eq!(send(&tables, &fragments[0]).verdict.reason, Reason::ForwardedFinal);
-    for from in [node::final_mac(2, 0), mac(2, 0)] {
-        let mut later = fragments[1].clone();
-        later[6..12].copy_from_slice(&from);
-        assert_eq!(send(&tables, &later).verdict.reason, Reason::FragmentWithoutFirst);
+    assert_eq!(send(&tables, &in_fragments(packet.clone())[0]).verdict.reason, Reason::ForwardedFinal);
+    for forwarded in [packet.clone().final_from(2), packet.from(mac(2, 0))] {
+        assert_eq!(send(&tables, &in_fragments(forwarded)[1]).verdict.reason, Reason::FragmentWithoutFirst);
     }
 }
 

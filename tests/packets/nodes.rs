@@ -6,7 +6,7 @@ use redirector::dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::trace::switch;
 use suite::decode::{Body, decode};
-use suite::node::{self, Family, final_mac, mac, mac_of, send};
+use suite::node::{self, Family, mac, mac_of, send};
 use suite::packet::{Mac, Packet, ROUTER, tcp, udp};
 
 use super::{case, case_of, only, ranks};
@@ -146,12 +146,12 @@ fn unknown_flow_is_forwarded_to_previous_owner() {
 }
 
 #[test]
-fn final_packet_has_final_bit_in_source_mac() {
+fn final_packet_has_a_mark_and_the_senders_own_mac() {
     let straight = at(1, [1, 0, 0, 0], 2);
     let done = send(&straight, &https().bytes());
     assert_eq!(done.verdict.reason, Reason::ForwardedFinal);
     let seen = decode(&done.bytes);
-    assert_eq!((seen.to, seen.from), (mac(2, 0), final_mac(1, 0)));
+    assert_eq!((seen.to, seen.from, seen.mark), (mac(2, 0), mac(1, 0), Some(suite::packet::FINAL)));
     let final_packet = send(&at(2, [3, 0, 0, 0], 3), &done.bytes);
     assert_eq!(final_packet.verdict.reason, Reason::Served);
 }

@@ -216,7 +216,7 @@ fn closed_and_fenced_backends_reject_clients() {
             }
             // Node 2 has taken the slot over, and asks about a flow that it does not know.
             for expected in [Reason::ForwardedFinal, Reason::ReplyViaKernel] {
-                assert_eq!(send(&tables, &sip(3).from(node::final_mac(2, 0)).bytes()).verdict.reason, expected);
+                assert_eq!(send(&tables, &sip(3).final_from(2).bytes()).verdict.reason, expected);
             }
             tables.desired.alive.set(2, false);
         }

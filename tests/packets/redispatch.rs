@@ -214,16 +214,18 @@ const ALL: [&str; 3] = ["l2/a", "l2/b", "l2/c"];
 #[test]
 fn node_without_a_path_forwards_to_another_owner() {
     let detour = Reason::ForwardedFinal;
+    let client: fn(Packet) -> Packet = |packet| packet;
+    let peer: fn(Packet) -> Packet = |packet| packet.from(node::mac(2, 0));
     for (label, order, from, expected) in [
-        ("from a client", [1, 2, 3, 0], None, (detour, 2)),
-        ("not back to the sender", [1, 2, 3, 0], Some(node::mac(2, 0)), (detour, 3)),
-        ("only the sender is left", [1, 2, 0, 0], Some(node::mac(2, 0)), (detour, 2)),
-        ("final already", [1, 2, 3, 0], Some(node::final_mac(2, 0)), (Reason::Served, 1)),
-        ("no other node", [1, 0, 0, 0], None, (Reason::Served, 1)),
+        ("from a client", [1, 2, 3, 0], client, (detour, 2)),
+        ("not back to the sender", [1, 2, 3, 0], peer, (detour, 3)),
+        ("only the sender is left", [1, 2, 0, 0], peer, (detour, 2)),
+        ("final already", [1, 2, 3, 0], |packet| packet.final_from(2), (Reason::Served, 1)),
+        ("no other node", [1, 0, 0, 0], client, (Reason::Served, 1)),
     ] {
         let mut tables = owner_without(&ALL);
         ranks(order)(&mut tables);
-        let packet = from.into_iter().fold(tcp_of(&tables, HTTPS, "l2/a", 0).syn(), Packet::from);
+        let packet = from(tcp_of(&tables, HTTPS, "l2/a", 0).syn());
         let done = send(&tables, &packet.bytes());
         assert_eq!((done.verdict.reason, done.context.owner), expected, "{label}");
     }
@@ -234,7 +236,7 @@ fn previous_owner_without_a_path_returns_an_unknown_flow_once() {
     let mut tables = owner_without(&ALL);
     ranks([2, 3, 1, 0])(&mut tables);
     tables.desired.slots.iter_mut().for_each(|slot| slot.previous = 1);
-    let packet = sip_of(&tables, "l2/a", 0).from(node::final_mac(2, 0)).bytes();
+    let packet = sip_of(&tables, "l2/a", 0).final_from(2).bytes();
     for expected in [(Reason::ForwardedFinal, 2), (Reason::Served, 1)] {
         let done = send(&tables, &packet);
         assert_eq!((done.verdict.reason, done.context.owner), expected);

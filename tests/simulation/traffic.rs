@@ -63,7 +63,7 @@ impl World {
                     return;
                 }
                 Reason::Forwarded | Reason::ForwardedFinal if visited.len() < 10 => {
-                    // The receiver's id is in its MAC address, also if the address marks the packet as final.
+                    // The receiver's id is in its MAC address.
                     let to = NodeId(done.bytes[4]);
                     from = done.bytes[6..12].try_into().expect("six bytes");
                     frame = done.bytes;

@@ -4,10 +4,10 @@ use aya_ebpf::programs::XdpContext;
 use redirector_ebpf::abi::program;
 use redirector_ebpf::packet::Frame;
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
-use redirector_ebpf::pipeline::{PacketContext, admission, canary, detour, neighbour, path, redispatch, relay};
+use redirector_ebpf::pipeline::{PacketContext, admission, canary, detour, mark, neighbour, path, redispatch, relay};
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::trace::switch;
-use redirector_ebpf::tables::{Tables, XdpInterface};
+use redirector_ebpf::tables::{ForwardedBy, Tables, XdpInterface};
 
 use super::frame::XdpFrame;
 use super::log::{self, ErrorKind};
@@ -19,6 +19,12 @@ use super::{maps, trace};
 fn record_tcp_packet(ctx: &XdpContext, bits: u64, path_key: u32, tcp_flags: u32) -> u32 {
     path::record_tcp_packet(&MapTables::new(ctx), bits, (path_key >> 2) as u16, path_key as u8 & 3, tcp_flags as u8);
     0
+}
+
+/// Removes the mark of the current frame. Not inlined, so that its branches end here.
+#[inline(never)]
+fn remove_mark(ctx: &XdpContext) -> u32 {
+    mark::remove(&mut XdpFrame::new(ctx), &MapTables::new(ctx)).unwrap_or_default().0
 }
 
 /// Selects the fallback path. Not inlined, since it is rarely needed.
@@ -113,6 +119,11 @@ fn advertise(ctx: &XdpContext) -> bool {
 }
 
 impl Subprograms for MapTables<'_> {
+    #[inline(always)]
+    fn remove_mark<F: Frame>(&self, _: &mut F) -> ForwardedBy {
+        ForwardedBy(remove_mark(self.ctx))
+    }
+
     #[inline(always)]
     fn fallback_path(&self, paths: u64) -> u8 {
         fallback_path(self.ctx, paths) as u8

@@ -15,7 +15,7 @@ pub struct PacketContext {
     pub packet: Packet,
     /// The hash of its flow. For later fragments: that of all fragments.
     pub hash: FlowHash,
-    /// The node in its forward header. See [`PacketContext::forwarded_by`].
+    /// Its sender, if it had a forward header or a mark. See [`PacketContext::forwarded_by`].
     pub forwarded_by: ForwardedBy,
     /// Its forward header, while the tag is not verified.
     pub unverified: Option<UnverifiedForward>,
@@ -74,8 +74,8 @@ impl Summation {
 }
 
 impl PacketContext {
-    /// Returns the node that forwarded the packet. Without a forward header, this looks up the source MAC address. Few
-    /// packets need to know.
+    /// Returns the node that forwarded the packet. Without a forward header or a mark, this looks up the source MAC
+    /// address. Few packets need to know.
     #[inline(always)]
     pub(super) fn forwarded_by<T: Tables>(&self, tables: &T) -> ForwardedBy {
         if self.forwarded_by.is_none() {

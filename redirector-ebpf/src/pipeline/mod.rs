@@ -15,6 +15,7 @@ pub mod flow;
 pub mod fragment;
 pub mod heartbeat;
 pub mod maglev;
+pub mod mark;
 pub mod nat;
 pub mod neighbour;
 pub mod old_flow;

@@ -47,7 +47,7 @@ pub(super) fn unless_fragmented<F: Frame>(frame: &F, reason: Reason) -> Reason {
 
 /// Skips up to two VLAN tags. Returns the ethertype behind them and the offset of its header.
 #[inline(always)]
-fn skip_tags<F: Frame>(frame: &F, first: u16) -> StageResult<(u16, usize)> {
+pub(super) fn skip_tags<F: Frame>(frame: &F, first: u16) -> StageResult<(u16, usize)> {
     if !is_tag(first) {
         return Ok((first, 14));
     }

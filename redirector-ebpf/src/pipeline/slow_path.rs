@@ -1,5 +1,5 @@
 //! The slow path, for packets that the fast path leaves: with two VLAN tags, IP options or extension headers, fragments,
-//! ICMP errors, packets in a forward header, and packets that get a reply.
+//! ICMP errors, packets with a forward header or a mark, and packets that get a reply.
 //!
 //! It normalises them, and then takes the same steps as the fast path: [`decide`](super::decide) and
 //! [`transmit`](super::transmit). In the kernel it is two programs, since both together need too much stack.
@@ -78,19 +78,20 @@ fn choose_destination<F: Frame, T: Subprograms>(
 ) -> StageResult<Destination> {
     let node = tables.node().ok_or(Reason::TablesMissing)?;
     let (_, interface) = tables.ingress().ok_or(Reason::TablesMissing)?;
+    context.forwarded_by = tables.remove_mark(frame);
     context.packet = parse::network(frame, interface).map_err(|reason| parse::unless_fragmented(frame, reason))?;
     let vip = find_vip(frame, tables, node, interface, context)?;
     parse::transport(frame, &mut context.packet)?;
     let context = barrier_ref(context);
     if node.is_silent != 0 {
         // Other nodes keep checking a backend on this one.
-        let may_be_check = context.forwarded_by(tables).is_delivered();
+        let may_be_check = context.forwarded_by.is_delivered();
         return Err(if may_be_check { Reason::Drill } else { drill::lose_packet(tables) });
     }
 
     if context.packet.is_fragment() {
         context.hash = FlowHash::of_fragment(&node.hash_key, &context.packet.tuple, context.packet.v6);
-        check_sender(tables, node, &vip, context)?;
+        check_sender(node, &vip, context)?;
         if let Some(destination) = fragment::choose_destination(tables, node, &vip, context)? {
             return Ok(destination);
         }
@@ -99,7 +100,7 @@ fn choose_destination<F: Frame, T: Subprograms>(
     let destination_hash = DestinationHash::of(&node.hash_key, tuple, *v6);
     context.hash = FlowHash::from(&node.hash_key, destination_hash, &tuple.src, tuple.sport, *v6);
     if !context.packet.is_fragment() {
-        check_sender(tables, node, &vip, context)?;
+        check_sender(node, &vip, context)?;
     }
     let cached = tables
         .service_cache_set(service_cache::set_of(destination_hash))
@@ -163,16 +164,11 @@ fn find_vip<F: Frame, T: Subprograms>(
 /// # Errors
 /// The tag is wrong, or [`Reason::Delivered`]: another node has balanced the packet.
 #[inline(always)]
-fn check_sender<T: Subprograms>(
-    tables: &T,
-    node: &LocalNode,
-    vip: &Vip,
-    context: &mut PacketContext,
-) -> StageResult<()> {
+fn check_sender(node: &LocalNode, vip: &Vip, context: &mut PacketContext) -> StageResult<()> {
     if let Some(unverified) = &context.unverified {
         context.forwarded_by = unverified.verify(node, context.hash)?;
     }
-    if vip.is_local != 0 && context.forwarded_by(tables).is_delivered() {
+    if vip.is_local != 0 && context.forwarded_by.is_delivered() {
         return Err(Reason::Delivered);
     }
     Ok(())

@@ -4,7 +4,7 @@
 use super::context::PacketContext;
 use crate::packet::Frame;
 use crate::reason::Verdict;
-use crate::tables::{Tables, XdpInterface};
+use crate::tables::{ForwardedBy, Tables, XdpInterface};
 
 /// A neighbour's request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,6 +19,8 @@ pub enum NeighbourRequest {
 
 /// The tables, and the functions that need a stack of their own.
 pub trait Subprograms: Tables {
+    /// [`remove`](super::mark::remove). Returns [`ForwardedBy::NONE`] if the frame has no mark.
+    fn remove_mark<F: Frame>(&self, frame: &mut F) -> ForwardedBy;
     /// [`fallback_path`](super::path::fallback_path).
     fn fallback_path(&self, paths: u64) -> u8;
     /// [`find_redispatch`](super::redispatch::find_redispatch), as a word.

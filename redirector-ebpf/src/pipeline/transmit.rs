@@ -8,7 +8,7 @@ use crate::forward_header::{self, ForwardHeader};
 use crate::packet::headers::{DONT_FRAGMENT, Gue, Ipv4Ttl, Vlan, ethertype};
 use crate::packet::{Address, Frame, HeadMut, Packet, checksum, protocol};
 use crate::reason::{Reason, StageResult};
-use crate::tables::path::{DELIVER_BIT, FINAL_BIT, RESOLVED, kind};
+use crate::tables::path::{RESOLVED, kind};
 use crate::tables::{ForwardedBy, Path, Tables};
 
 /// TTL of outer headers.
@@ -76,7 +76,7 @@ impl Link {
     /// Writes the link-layer header for an IP packet. `vlan` is 0 for an untagged frame.
     #[inline(always)]
     fn write<F: Frame>(&self, frame: &mut F, vlan: u16, v6: bool) -> Option<()> {
-        let kind = if v6 { ethertype::IPV6 } else { ethertype::IPV4 };
+        let kind = ethertype::of_ip(v6);
         // The first and the last eight bytes of an untagged header. They overlap by two bytes.
         let first = (self.dst | self.src << 48).to_le();
         let last = |kind: u16| (self.src | u64::from(kind.to_be().to_le()) << 48).to_le();
@@ -107,7 +107,8 @@ pub(super) fn tag_len(vlan: u16) -> u8 {
     if vlan == 0 { 0 } else { Vlan::LEN }
 }
 
-/// Sends a packet with any link-layer header over any path. `forward` is the header for another node across routers.
+/// Sends a packet with any link-layer header over any path, with its [mark](super::mark). `forward` is the header for
+/// another node across routers.
 ///
 /// # Errors
 /// Those of [`Link::of`], and [`Reason::ResizeFailed`].
@@ -121,14 +122,15 @@ pub(super) fn send_any<F: Frame, T: Tables>(
     forwarded_by: ForwardedBy,
     forward: Option<ForwardHeader>,
 ) -> StageResult<()> {
-    let mut link = Link::of(tables, packet, path)?;
+    let link = Link::of(tables, packet, path)?;
+    send(frame, packet, path, &link, hash, packet.v6, forward).ok_or(Reason::ResizeFailed)?;
     let mark = match path.kind {
-        kind::L2 if forwarded_by.is_final() => FINAL_BIT,
-        kind::NODE => DELIVER_BIT,
-        _ => 0,
+        kind::L2 if forwarded_by.is_final() => ethertype::FINAL,
+        kind::NODE => ethertype::DELIVER,
+        _ => return Ok(()),
     };
-    link.src ^= mark;
-    send(frame, packet, path, &link, hash, packet.v6, forward).ok_or(Reason::ResizeFailed)
+    frame.head_mut::<14>(tag_len(path.vlan)).ok_or(Reason::ResizeFailed)?.put::<12, _>(mark.to_be());
+    Ok(())
 }
 
 /// Rewrites the packet for its path. None if the frame cannot be resized.

@@ -14,8 +14,7 @@ pub const RESOLVED: u64 = 1 << 48;
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct XdpInterface {
-    /// Its MAC address, as [`crate::packet::headers::Mac::word`]. The same address with [`FINAL_BIT`] inverted marks a
-    /// forwarded packet as final.
+    /// Its MAC address, as [`crate::packet::headers::Mac::word`].
     pub mac: u64,
     /// The kernel's interface index; 0: none.
     pub ifindex: u32,
@@ -59,12 +58,6 @@ pub struct NeighbourKey {
     /// Zero.
     pub pad: u32,
 }
-
-/// Inverted in the source MAC address of a forwarded packet that is final. It is the locally administered bit.
-pub const FINAL_BIT: u64 = 0x02;
-
-/// Inverted in the source MAC address of a packet for a backend on another node. That node must not balance it again.
-pub const DELIVER_BIT: u64 = 0x04;
 
 /// A backend, in two words that change separately. Flow entries refer to it, so that its paths can change.
 #[repr(C, align(8))]
@@ -173,7 +166,7 @@ pub mod kind {
     pub const GUE: u8 = 3;
     /// To another node, with the [`crate::forward_header`] over UDP. The fast path takes the kinds before it.
     pub const HOP: u8 = 4;
-    /// As `L2`, to a backend on another node. The frame has the [`DELIVER_BIT`](super::DELIVER_BIT).
+    /// As `L2`, to a backend on another node. The frame has a [mark](crate::pipeline::mark).
     pub const NODE: u8 = 5;
     /// To a backend on this node: the kernel gets the packet.
     pub const LOCAL: u8 = 6;

@@ -8,7 +8,7 @@ use redirector_ebpf::packet::headers::{Mac, ethertype};
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::pipeline::heartbeat::udp_checksum;
 use redirector_ebpf::tables::Path;
-use redirector_ebpf::tables::path::{DELIVER_BIT, kind};
+use redirector_ebpf::tables::path::kind;
 
 use crate::dataplane::maps::address::ip;
 
@@ -27,6 +27,8 @@ pub struct FrameAddresses {
     pub target: IpAddr,
     /// The tunnel around the packet, if any.
     pub tunnel: Option<Tunnel>,
+    /// Whether the receiver is a backend on another node. Then the frame gets the deliver mark.
+    pub is_for_node: bool,
 }
 
 /// The tunnel that a heartbeat passes.
@@ -68,8 +70,8 @@ impl FrameAddresses {
             gue: (path.kind == kind::GUE).then_some(path.remote_port),
         };
         let tunnel = path.is_tunnel().then_some(tunnel);
-        let mac = if path.kind == kind::NODE { mac ^ DELIVER_BIT } else { mac };
-        Self { source_mac: octets(mac), target_mac: [0; 6], vlan: path.vlan, source, target, tunnel }
+        let is_for_node = path.kind == kind::NODE;
+        Self { source_mac: octets(mac), target_mac: [0; 6], vlan: path.vlan, source, target, tunnel, is_for_node }
     }
 }
 
@@ -154,7 +156,8 @@ fn write_outer_headers(frame: &mut Vec<u8>, addresses: &FrameAddresses, length: 
     }
     let inner_v4 = addresses.source.is_ipv4();
     let v4 = addresses.tunnel.map_or(inner_v4, |tunnel| tunnel.source.is_ipv4());
-    frame.extend(if v4 { ethertype::IPV4 } else { ethertype::IPV6 }.to_be_bytes());
+    let kind = if addresses.is_for_node { ethertype::DELIVER } else { ethertype::of_ip(!v4) };
+    frame.extend(kind.to_be_bytes());
     addresses.tunnel.is_none_or(|tunnel| write_tunnel(frame, &tunnel, inner_v4, length, traffic_class))
 }
 

@@ -138,8 +138,7 @@ fn node_joins_changes_weight_and_leaves_without_loss() -> Result<()> {
     wait_until("no node accepts n4 as a sender", || {
         INITIAL.iter().try_fold(true, |all, node| {
             let senders = cluster.maps(node)?.peer_macs.iter().collect::<Result<Vec<_>, _>>()?;
-            // Each of the two peers has three source addresses: plain, final and with the deliver mark.
-            Ok(all && senders.len() == 6 && senders.iter().all(|(_, sender)| ForwardedBy(*sender).sender() != 4))
+            Ok(all && senders.len() == 2 && senders.iter().all(|(_, sender)| ForwardedBy(*sender).sender() != 4))
         })
     })?;
     let (stream, long) = traffic.finish()?;

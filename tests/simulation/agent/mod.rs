@@ -330,6 +330,7 @@ impl Agent {
                 source,
                 target,
                 tunnel: None,
+                is_for_node: false,
             };
             let mut bytes = Vec::with_capacity(192);
             assert!(path_frame::write(&mut bytes, &way, heartbeat), "one family");

@@ -174,11 +174,8 @@ impl Decoder {
                     .then(|| json!({"node": names.node(NodeId(index as u8)), "interface": names.interface(port as u8)}))
             })?,
             "PEER_MACS" => hash("PEER_MACS", maps.peer_macs.iter(), |word, forwarded_by| {
-                let forwarded_by = ForwardedBy(forwarded_by);
-                entry(
-                    mac(word).unwrap_or_default(),
-                    json!({"node": names.node(NodeId(forwarded_by.sender())), "final": forwarded_by.is_final(), "delivered": forwarded_by.is_delivered()}),
-                )
+                let node = names.node(NodeId(ForwardedBy(forwarded_by).sender()));
+                entry(mac(word).unwrap_or_default(), json!({"node": node}))
             })?,
             "BACKENDS" => array("BACKENDS", maps.backends.iter(), |index, row: Backend| {
                 let paths: Vec<_> = row.paths.into_iter().filter(|path| *path != 0).collect();

@@ -16,7 +16,7 @@ use redirector_ebpf::abi::{CLIENT_PREFIXES, INTERFACES_MAX, VLANS_MAX};
 use redirector_ebpf::tables::liveness::link;
 use redirector_ebpf::tables::names::{NameKey, kind};
 use redirector_ebpf::tables::nat::NAT_PORTS;
-use redirector_ebpf::tables::path::{DELIVER_BIT, FINAL_BIT, PERMANENT, RESOLVED, alive};
+use redirector_ebpf::tables::path::{PERMANENT, RESOLVED, alive};
 use redirector_ebpf::tables::{Backend, ForwardedBy, LocalNode, Path, Pool, SegmentId};
 
 use super::address::address;
@@ -393,7 +393,7 @@ fn release_id(maps: &mut Maps, registry: &mut Registry, kind: u32, id: u32) -> R
     maps.names.remove(&NameKey { kind, id }).or_else(ignore_missing).map_err(written("NAMES"))
 }
 
-/// Writes a next hop's MAC address. If the next hop is another node, also writes the source addresses that identify its
+/// Writes a next hop's MAC address. If the next hop is another node, also writes the source address that identifies its
 /// forwarded packets. `word` is the address, with [`PERMANENT`] if the operator has set it.
 ///
 /// # Errors
@@ -406,11 +406,7 @@ pub fn set_neighbour(maps: &mut Maps, id: u32, word: u64, peer: Option<NodeId>) 
     let Some(node) = peer else { return Ok(()) };
     let (old, mac) = (before & !(RESOLVED | PERMANENT), word & !PERMANENT);
     if old != 0 && old != mac {
-        for stale in [old, old ^ FINAL_BIT, old ^ DELIVER_BIT] {
-            maps.peer_macs.remove(&stale).or_else(ignore_missing).map_err(written("PEER_MACS"))?;
-        }
+        maps.peer_macs.remove(&old).or_else(ignore_missing).map_err(written("PEER_MACS"))?;
     }
-    maps.peer_macs.insert(mac, ForwardedBy::forwarded(node.0).0, 0).map_err(written("PEER_MACS"))?;
-    maps.peer_macs.insert(mac ^ DELIVER_BIT, ForwardedBy::delivered(node.0).0, 0).map_err(written("PEER_MACS"))?;
-    maps.peer_macs.insert(mac ^ FINAL_BIT, ForwardedBy::forwarded_final(node.0).0, 0).map_err(written("PEER_MACS"))
+    maps.peer_macs.insert(mac, ForwardedBy::forwarded(node.0).0, 0).map_err(written("PEER_MACS"))
 }

@@ -21,7 +21,6 @@ use redirector_base::net::packet::IpPacket;
 use redirector_base::net::packet_socket::PacketSocket;
 use redirector_base::net::reserved_port::{BLOCK, ReservedPorts};
 use redirector_ebpf::packet::protocol;
-use redirector_ebpf::tables::path::{DELIVER_BIT, FINAL_BIT};
 use serde::{Deserialize, Serialize};
 use socket2::Socket;
 
@@ -183,7 +182,7 @@ impl PacketTest {
             _ => return Ok(Reach::Dropped),
         }
         let source = sent.get(6..).and_then(<[u8]>::first_chunk).map_or(0, |mac| mac_word(*mac));
-        let is_egress = |one: &&HostInterface| (mac_word(one.mac) ^ source) & !(FINAL_BIT | DELIVER_BIT) == 0;
+        let is_egress = |one: &&HostInterface| mac_word(one.mac) == source;
         // The frame has its VLAN tag already.
         let mut cards = self.interfaces.iter().filter(|one| one.vlan.is_none());
         let Some(egress) = cards.find(is_egress) else { return Ok(Reach::Dropped) };
@@ -197,7 +196,15 @@ impl PacketTest {
         let target = service.target.ip();
         let source = service.source.unwrap_or(if target.is_ipv4() { CLIENT4 } else { CLIENT6 });
         let target_mac = self.ingress.1.mac;
-        let addresses = FrameAddresses { source_mac: CLIENT_MAC, target_mac, vlan: 0, source, target, tunnel: None };
+        let addresses = FrameAddresses {
+            source_mac: CLIENT_MAC,
+            target_mac,
+            vlan: 0,
+            source,
+            target,
+            tunnel: None,
+            is_for_node: false,
+        };
         let (protocol, checksum_at) = if service.is_tcp { (protocol::TCP, 16) } else { (protocol::UDP, 6) };
         let payload = Payload { protocol, traffic_class: 0, ttl: 64, identification: 0, bytes: header, checksum_at };
         let mut frame = Vec::new();

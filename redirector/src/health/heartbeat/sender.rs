@@ -305,6 +305,7 @@ impl Work {
                 source: ip(&path.local, v6),
                 target: ip(&path.remote, v6),
                 tunnel: None,
+                is_for_node: false,
             };
             let mut bytes = Vec::with_capacity(192);
             if path_frame::write(&mut bytes, &addresses, heartbeat) {

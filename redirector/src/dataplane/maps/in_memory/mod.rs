@@ -15,7 +15,7 @@ use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::packet::{Address, Frame, Packet, Tuple};
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
 use redirector_ebpf::pipeline::{
-    PacketContext, admission, canary, detour, nat, neighbour, path, redispatch, relay, transmit_packet,
+    PacketContext, admission, canary, detour, mark, nat, neighbour, path, redispatch, relay, transmit_packet,
 };
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, WAYS};
@@ -384,6 +384,10 @@ impl Tables for MemoryTables {
 }
 
 impl Subprograms for MemoryTables {
+    fn remove_mark<F: Frame>(&self, frame: &mut F) -> ForwardedBy {
+        mark::remove(frame, self).unwrap_or_default()
+    }
+
     fn fallback_path(&self, paths: u64) -> u8 {
         path::fallback_path(self, paths)
     }

@@ -165,7 +165,7 @@ impl Host {
             _ if !path.is_tunnel() => return,
             _ => ip(&path.local, path.outer_v6 != 0),
         };
-        let addresses = FrameAddresses { tunnel: None, ..self.addresses(source, target) };
+        let addresses = FrameAddresses { tunnel: None, is_for_node: false, ..self.addresses(source, target) };
         packet::write_routed(frames.add(), request, self.secret, self.id, service.port, &addresses);
     }
 

@@ -24,6 +24,7 @@ fn frame_addresses(source: &str, target: &str, vlan: u16) -> FrameAddresses {
         source: ip(source),
         target: ip(target),
         tunnel: None,
+        is_for_node: false,
     }
 }
 
