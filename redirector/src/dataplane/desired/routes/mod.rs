@@ -88,16 +88,20 @@ pub struct HostNetwork<'a> {
     interfaces: &'a [Interface],
     /// The longest prefix first.
     subnets: Vec<Subnet<'a>>,
+    /// This host's addresses that are no VIPs.
+    sources: BTreeSet<IpAddr>,
 }
 
 impl<'a> HostNetwork<'a> {
     /// Finds the subnets of the configured interfaces.
     pub fn new(config: &'a Config, interfaces: &'a [Interface]) -> Self {
-        let mut network = Self { config, interfaces, subnets: Vec::new() };
+        let addresses = interfaces.iter().flat_map(|interface| &interface.addresses).map(|(address, _)| *address);
+        let sources = addresses.filter(|own| !config.vips.iter().any(|vip| vip.address.contains(*own))).collect();
+        let mut network = Self { config, interfaces, subnets: Vec::new(), sources };
         for configured in &config.interfaces {
             let Some(interface) = network.interface(&configured.name) else { continue };
             for &(address, length) in &interface.addresses {
-                if !is_link_local(address) && !network.is_vip(address) {
+                if !is_link_local(address) && network.sources.contains(&address) {
                     let source = Some(address).filter(|_| first_address(interface, address) != Some(address));
                     let prefix = Prefix::around(address, length);
                     network.subnets.push(Subnet { interface: &interface.name, prefix, source });
@@ -173,8 +177,7 @@ impl<'a> HostNetwork<'a> {
         let [source, remote] = [entry.local, entry.remote].map(|address| ip(&address, entry.outer_v6 != 0));
         let (_, before) = registry.next_hop(entry.neighbour)?;
         let is_same = entry.is_tunnel() && remote == path.remote && before == interface;
-        let exists = self.interfaces.iter().any(|interface| has_address(interface, source));
-        (is_same && exists && entry.source_bits == 0 && !self.is_vip(source)).then_some(source)
+        (is_same && entry.source_bits == 0 && self.sources.contains(&source)).then_some(source)
     }
 
     /// Returns this host's address in the subnet of a path's next hop, unless that is the default.
@@ -206,7 +209,8 @@ impl<'a> HostNetwork<'a> {
             _ if self.configured(interface).is_none() => Err(Obstacle::OtherInterface(interface.to_owned())),
             Some(router) if mode == Mode::L2 => Err(Obstacle::Router(router)),
             gateway => {
-                let source = member.or(route.source).filter(|source| !is_link_local(*source) && !self.is_vip(*source));
+                let source =
+                    member.or(route.source).filter(|source| !is_link_local(*source) && self.sources.contains(source));
                 Ok(Route { interface, next_hop: gateway.unwrap_or(path.remote), source })
             }
         }
@@ -257,10 +261,6 @@ impl<'a> HostNetwork<'a> {
     /// Returns the name of an interface if it has an XDP program.
     fn configured(&self, name: &str) -> Option<&'a str> {
         self.config.interfaces.iter().map(|interface| interface.name.as_str()).find(|known| *known == name)
-    }
-
-    fn is_vip(&self, address: IpAddr) -> bool {
-        self.config.vips.iter().any(|vip| vip.address.contains(address))
     }
 }
 

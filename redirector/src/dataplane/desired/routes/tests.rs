@@ -10,7 +10,7 @@ fn address(text: &str) -> IpAddr {
 
 /// Returns a host on which eth0 and eth1 have an XDP program, and eth2 has none.
 fn interfaces() -> Vec<Interface> {
-    let all = [&["10.0.0.1", "10.5.0.1"][..], &["10.1.0.1"], &["10.2.0.1"]];
+    let all = [&["10.0.0.1", "10.5.0.1"][..], &["10.1.0.1"], &["10.2.0.1", "10.9.9.9"]];
     let interface = |(index, addresses): (u32, &[&str])| Interface {
         name: format!("eth{}", index - 1),
         index,
