@@ -167,6 +167,11 @@ struct ClusterMeasurement {
     disturbance: Disturbance,
 }
 
+/// Returns the address of the backend with this number in each pool.
+fn address(backend: usize) -> String {
+    format!("198.19.{}.{}", backend / 250, backend % 250 + 1)
+}
+
 struct Site {
     lab: Lab,
     echo: Vec<SocketAddr>,
@@ -186,6 +191,8 @@ impl Site {
         let all_vips = Vip { address: "198.18.0.0/16".to_owned(), ..config.vip[0].clone() };
         lab.configure(&Config { vip: [config.vip.clone(), vec![all_vips]].concat(), ..config.clone() })?;
         lab.serve()?;
+        let add = |backend| format!("address add {} dev lo", address(backend));
+        lab.host("b1")?.ip(&(0..backends).map(add).collect::<Vec<_>>())?;
         lab.start_decaps()?;
         lab.configure(&config)?;
         let sizes = "[map_sizes]\nservices = 4096\npools = 4096\nvips = 4096\nbackends = 65534\n";
@@ -216,9 +223,9 @@ impl Site {
             );
             for backend in 0..self.backends {
                 let weight = if backend * self.services + service < changed { 3 } else { 1 };
-                let (high, low) = (backend / 250, backend % 250 + 1);
+                let address = address(backend);
                 text += &format!(
-                    "[[pool.backend]]\nname = \"b{backend}\"\naddress = \"198.19.{high}.{low}\"\nweight = {weight}\n\
+                    "[[pool.backend]]\nname = \"b{backend}\"\naddress = \"{address}\"\nweight = {weight}\n\
                      [[pool.backend.path]]\ninterface = \"eth0\"\nnext_hop = \"{next_hop}\"\n"
                 );
             }
@@ -240,6 +247,8 @@ impl Site {
         let before = Usage::of(pid)?;
         thread::sleep(Duration::from_secs(seconds));
         let idle_cpu_pct = Usage::of(pid)?.since(&before).all;
+        let log = fs::read_to_string(self.lab.directory().join("n1-agent.log"))?;
+        ensure!(!log.contains("panic mode on"), "the backends fail their checks, so the agent was not idle");
         let list_s = self.time(&["get", "backends", "-o", "json"])?;
         let (scrape_s, short_scrape_s) = (self.scrape("/metrics")?, self.scrape("/metrics?omit=backends")?);
         let one_weight_s = self.time(&["set", "backend", "p0/b0", "weight=2"])?;
