@@ -11,7 +11,7 @@ use fastrand::Rng;
 use super::layout::{Layout, POOLS};
 use super::router;
 use super::site::{BACKENDS, Shape, Site};
-use crate::lab::{Cut, Impairment, Lab, Place, Role};
+use crate::lab::{Cut, Fabric, Impairment, Lab, Place, Role};
 use crate::step;
 
 /// What happens.
@@ -63,17 +63,26 @@ pub(super) enum Kind {
     ForgedReply,
     /// The agent dies behind a switch with MLD snooping, and the client forgets its neighbours.
     Snooping,
+    /// A host outside the cluster announces all VIPs, as the old load balancer might.
+    ForeignHost,
 }
 
 /// Changes of a node's network. Each comes alone, since peers need their agents to follow them.
-const NETWORK_CHANGES: [Kind; 6] =
-    [Kind::NewAddress, Kind::NewMac, Kind::NewInterface, Kind::ManyRoutes, Kind::ForgedReply, Kind::Snooping];
+const NETWORK_CHANGES: [Kind; 7] = [
+    Kind::NewAddress,
+    Kind::NewMac,
+    Kind::NewInterface,
+    Kind::ManyRoutes,
+    Kind::ForgedReply,
+    Kind::Snooping,
+    Kind::ForeignHost,
+];
 
 /// Number of routes of [`Kind::ManyRoutes`], and their protocol number. A million would take longer than an episode.
 const ROUTES: u32 = 50_000;
 const ROUTE_PROTOCOL: u8 = 99;
 
-/// The backend of [`Kind::ForgedReply`]. Every pool has it.
+/// The backend of [`Kind::ForgedReply`] and [`Kind::ForeignHost`]. Every pool has it.
 const FORGED: Role = Role::Backend(2);
 
 impl Kind {
@@ -82,6 +91,7 @@ impl Kind {
         match self {
             Self::KillWitness => shape.has_witness,
             Self::PartitionFromOneBackend => shape.layout == Layout::Nat,
+            Self::ForeignHost => !shape.is_routed && !shape.layout.is_on_nodes(),
             Self::MoveService => shape.layout == Layout::Tier,
             Self::DrainBackend | Self::Weight => shape.layout != Layout::Floating,
             Self::DeadBackend | Self::ShortCutBackend | Self::ClosedPort | Self::AddBackend | Self::ForgedReply => {
@@ -116,7 +126,11 @@ impl fmt::Display for Fault {
 pub(super) fn draw_network_changes(shape: Shape, random: &mut Rng) -> Vec<Fault> {
     let mut kinds: Vec<Kind> = NETWORK_CHANGES.into_iter().filter(|kind| kind.fits(shape)).collect();
     random.shuffle(&mut kinds);
-    kinds.into_iter().map(|kind| Fault { kind, target: format!("n{}", random.u8(1..=shape.nodes)) }).collect()
+    let mut target = |kind| match kind {
+        Kind::ForeignHost => FORGED.name(Fabric::Switched),
+        _ => format!("n{}", random.u8(1..=shape.nodes)),
+    };
+    kinds.into_iter().map(|kind| Fault { kind, target: target(kind) }).collect()
 }
 
 /// Draws one fault, or two with different targets.
@@ -202,6 +216,9 @@ impl Fault {
             Kind::ManyRoutes => add_routes(lab, target),
             Kind::ForgedReply => forge_reply(lab, target),
             Kind::Snooping => kill_agent_with_snooping(lab, target),
+            Kind::ForeignHost => {
+                site.config.vip.iter().try_for_each(|vip| lab.announce_from(FORGED, vip.address.parse()?))
+            }
         }
     }
 

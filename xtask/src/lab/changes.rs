@@ -61,6 +61,16 @@ impl Lab {
         })?
     }
 
+    /// Lets a host announce an address at its own MAC address.
+    pub fn announce_from(&self, host: Role, address: IpAddr) -> Result<()> {
+        let mut frames = announcement(address, host.mac_bytes());
+        self.role(host).run(|| {
+            let sent = PacketSocket::open(interface::index("eth0")?)?.send(&mut frames);
+            ensure!(sent > 0, "cannot announce {address}");
+            Ok(())
+        })?
+    }
+
     /// Lets the switch send multicast frames only to members. It asks for them every second.
     pub fn start_snooping(&self) -> Result<()> {
         let times = "mcast_startup_query_interval 100 mcast_query_interval 100 mcast_query_response_interval 50 \
