@@ -57,7 +57,7 @@ impl Summary<'_> {
             row["workload"] == first["workload"] && row["balancer"] != "direct" && row["not_measured"].is_null()
         };
         let balancers: Vec<String> = rows.iter().filter(is_column).map(|row| text(row, "balancer")).collect();
-        let names: String = balancers.iter().map(|name| format!("{name:>14}")).collect();
+        let names: String = balancers.iter().map(|name| format!("  {name:>12}")).collect();
         let mut lines = vec![format!("{:>36}{names}", "direct")];
         for direct in rows.iter().filter(|row| row["balancer"] == "direct") {
             let mut workload = text(direct, "workload");
@@ -67,7 +67,8 @@ impl Summary<'_> {
                 let mut line = format!("{workload:<16}{label:<12}{:>8}", number(median));
                 for name in &balancers {
                     let row = rows.iter().find(|row| row["workload"] == direct["workload"] && row["balancer"] == *name);
-                    line += &format!("{:>14}", shown(&row.unwrap_or(&Value::Null)[field], "ratio_median"));
+                    let ratio = shown(&row.unwrap_or(&Value::Null)[field], "ratio_median");
+                    line += &format!("  {ratio:>width$}", width = name.len().max(12));
                 }
                 lines.push(line);
                 workload.clear();
