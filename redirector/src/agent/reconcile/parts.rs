@@ -78,7 +78,10 @@ impl Parts {
 
     /// Records the result of an update.
     pub(in crate::agent) fn record(&mut self, part: Part, result: Result<()>) {
-        let Err(error) = result else { return drop(self.failures.remove(&part)) };
+        let Err(error) = result else {
+            self.failures.remove(&part);
+            return;
+        };
         let problem = format!("{error:#}");
         // Logged once, since a node may try again many times per second.
         if self.failures.get(&part) != Some(&problem) {

@@ -70,6 +70,7 @@ fn copy_flow(maps: &Maps, key: &HashKey, query: &Query, tables: &mut MemoryTable
     backends
 }
 
+/// Reads the tables that do not depend on the flow.
 fn desired(maps: &Maps, names: &Names, node: LocalNode) -> Result<DesiredTables, MapsError> {
     let interfaces = maps.interfaces.iter().collect::<Result<_, _>>().map_err(reading("INTERFACES"))?;
     let services = maps.services.iter().collect::<Result<_, _>>().map_err(reading("SERVICES"))?;

@@ -12,6 +12,7 @@ use super::key::FlowKey;
 use crate::dataplane::flows::read_event;
 use crate::dataplane::maps::MapsError;
 
+/// A flow that XDP has reported.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Changed {
     pub(super) key: FlowKey,
@@ -20,6 +21,7 @@ pub(super) struct Changed {
     pub(super) time: u64,
 }
 
+/// Counts the events that were read and lost. The reader writes it, and the sender reads it.
 #[derive(Debug, Default)]
 pub(super) struct Heard {
     pub(super) events: AtomicU64,
