@@ -85,7 +85,8 @@ fn last_node_recovers_without_majority_and_others_rejoin() -> Result<()> {
     let output = apply_change(&mut cluster, "n3", 73)?;
     ensure!(output.contains("of 3"), "{output}");
     let events = cluster.run_ok("n2", &["events"])?;
-    ensure!(events.contains("an operator has removed this node from the cluster of n1"), "{events}");
+    // It hears that from n1, or from n3 if that has joined first.
+    ensure!(events.contains("an operator has removed this node from the cluster of"), "{events}");
     let (stream, long) = traffic.finish()?;
     ensure_unbroken(&long)?;
     ensure!(stream.lost == 0 && stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
