@@ -34,7 +34,7 @@ pub enum Kind {
     Message = 7,
     /// A node's report to the leader.
     Report = 8,
-    /// A command that a node sends to the leader to propose.
+    /// A command that a member sends to the leader to propose.
     Ask = 9,
     /// The leader's answer.
     Answer = 10,

@@ -24,7 +24,10 @@ fn start(site: &GroupSite, node: &str) -> Result<()> {
 fn curl(site: &GroupSite, node: &str, path: &str, args: &[&str]) -> Result<String> {
     let mut curl = Command::new("curl");
     step::read(
-        curl.args(["-sS", "--unix-socket"]).arg(site.socket(node)).args(args).arg(format!("http://localhost{path}")),
+        curl.args(["-sS", "--max-time", "60", "--unix-socket"])
+            .arg(site.socket(node))
+            .args(args)
+            .arg(format!("http://localhost{path}")),
     )
 }
 
@@ -47,7 +50,7 @@ fn commits_survive_and_a_stale_standby_needs_force() -> Result<()> {
 
         // Both still reach the witness. The commit returns when the cluster knows that the standby is stale.
         site.lab.partition(&[first], &[second], Cut::BothWays)?;
-        other.put("missed", b"x", Mode::Sync)?;
+        commit(site, second, "missed")?;
         site.lab.kill(second)?;
         wait_for_problem(site, first, &["group-down: app", &format!("{first} may have missed changes")])?;
         let refusal = output_text(&run(site, first, &["switchover", GROUP, "--to", first])?);
@@ -75,6 +78,11 @@ fn commits_survive_and_a_stale_standby_needs_force() -> Result<()> {
         ensure!(hooks == expected, "{hooks}");
         Ok(())
     })
+}
+
+/// Makes a synchronous commit, with a time limit.
+pub(super) fn commit(site: &GroupSite, node: &str, name: &str) -> Result<()> {
+    curl(site, node, &format!("/sections/{name}"), &["--fail-with-body", "-X", "PUT", "-d", "x"]).map(drop)
 }
 
 fn commits_reach_the_standby(site: &GroupSite, active: &str, standby: &str) -> Result<()> {

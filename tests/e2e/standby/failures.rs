@@ -8,14 +8,19 @@ use rustix::process::{Pid, Signal, kill_process};
 use xtask::lab::{Cut, GROUP, GroupOptions, GroupSite, Lab};
 use xtask::traffic::HTTP_PORT;
 
+use super::checkpoints::commit;
 use super::{BOTH, heal, run, run_ok, wait_for_problem, with_site};
 use crate::harness::examples::{nginx, wait_for_hosts};
 use crate::harness::{output_text, wait_until};
 
 const OPTIONS: GroupOptions = GroupOptions { tcp_port: Some(HTTP_PORT), heartbeat: None, lease: None, has_disks: true };
 
-/// Starts nginx. A process that has left its group appends the token to a file of the lab, all the time.
 fn start(site: &GroupSite, node: &str) -> Result<()> {
+    start_with(site, node, &[])
+}
+
+/// Starts nginx. A process that has left its group appends the token to a file of the lab, all the time.
+fn start_with(site: &GroupSite, node: &str, flags: &[&str]) -> Result<()> {
     let (log, nginx) = (site.lab.directory().join("tokens"), nginx(&site.lab, node, HTTP_PORT)?);
     let config = nginx.get_args().last().context("nginx has no file")?.display();
     let script = format!(
@@ -24,7 +29,7 @@ fn start(site: &GroupSite, node: &str) -> Result<()> {
         log.display()
     );
     let probe = "{ kind = 'http', port = 80, interval = '200ms' }";
-    site.supervise(node, &["--probe", probe], &["sh", "-c", &script]).map(drop)
+    site.supervise(node, &[&["--probe", probe], flags].concat(), &["sh", "-c", &script]).map(drop)
 }
 
 /// Checks that no old instance has written after a newer one.
@@ -90,6 +95,25 @@ fn failures_of_host_and_supervisor_lead_to_a_failover() -> Result<()> {
             |node: &str| site.lab.partition(&[node], &[GroupSite::other(node), Lab::WITNESS_HOST], Cut::BothWays);
         let kill = |node: &str| site.lab.kill(node).map(drop);
         ensure_failovers(site, &[("a stopped supervisor", &stop), ("a partition", &isolate), ("a dead host", &kill)])
+    })
+}
+
+#[test]
+fn active_instance_goes_on_while_it_is_cut_off_from_the_leader() -> Result<()> {
+    with_site("cutleader", GroupOptions { has_disks: false, ..OPTIONS }, |site| {
+        let (first, _) = heal(site, |node| start_with(site, node, &["--checkpoints"]))?;
+        let leader = site.lab.leader()?;
+        if first == leader {
+            run_ok(site, &leader, &["switchover", GROUP])?;
+        }
+        let (active, token) = site.wait_until_redundant()?;
+        // Only the witness can tell the leader that the standby is stale.
+        site.lab.partition(&[&active], &[GroupSite::other(&active)], Cut::BothWays)?;
+        commit(site, &active, "alone")?;
+        wait_for_hosts(&site.lab, &[site.target], &[&active], Instant::now())?;
+        site.lab.heal()?;
+        ensure!(site.wait_until_redundant()? == (active, token), "the cut has caused a failover");
+        Ok(())
     })
 }
 

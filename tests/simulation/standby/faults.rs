@@ -101,7 +101,7 @@ impl World {
     }
 
     /// Returns whether all agents run, and have the same three voters.
-    fn do_all_vote(&self) -> bool {
+    pub(super) fn do_all_vote(&self) -> bool {
         let states: Vec<_> =
             self.hosts.iter().filter_map(|host| Some(host.agent.as_ref()?.coordinator.state())).collect();
         states.len() == 3

@@ -200,6 +200,7 @@ impl Agent {
         let (answer, task) = self.voter.handle(from, request, time)?;
         match task {
             Some(ConsensusTask::Propose(command)) => self.coordinator.propose(&command, ()),
+            Some(ConsensusTask::Forward(command)) => self.coordinator.forward(&command),
             Some(ConsensusTask::ReplaceLateLeader(ticks)) => {
                 self.coordinator.with_node(|node| node.replace_late_leader(ticks))
             }

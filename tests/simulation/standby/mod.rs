@@ -8,6 +8,7 @@
 //! | at most one application acts | at each step |
 //! | tokens rise, and the new instance has every acknowledged commit | at each promotion |
 //! | an instance serves again, if a copy in sync is left | after the faults |
+//! | commits go on, though the active host is cut off from one other host | at the end |
 
 mod faults;
 mod host;
@@ -30,6 +31,8 @@ const FAULTS_FROM: u64 = 6 * SECOND;
 const FAULTS_UNTIL: u64 = 36 * SECOND;
 /// By this time, the group must serve again.
 const END: u64 = 90 * SECOND;
+/// How long commits may wait after a lasting cut.
+const CUT_TIMEOUT: u64 = 10 * SECOND;
 
 /// A broken assumption, which the checks must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,26 +107,49 @@ pub fn run(seed: u64, flaw: Flaw) -> Result<Summary, Failure> {
 
 impl World {
     fn run(&mut self) -> Result<(), String> {
-        while self.now < END {
-            self.now += STEP;
-            self.repair();
-            if (FAULTS_FROM..FAULTS_UNTIL).contains(&self.now) && self.random.once_in(300) {
-                self.inject_fault();
+        while self.now <= FAULTS_UNTIL || !self.repairs.is_empty() || !self.is_settled() {
+            if self.now >= END {
+                return Err(format!("the group is not whole again: {:?}", self.hosts[0].record()));
             }
-            self.deliver();
-            for index in 0..self.hosts.len() {
-                self.step_host(index)?;
-            }
-            let acting: Vec<NodeId> =
-                self.hosts.iter().filter(|host| host.may_act(self.now)).map(|host| host.id).collect();
-            if acting.len() > 1 {
-                return Err(format!("two valid leases, on {acting:?}"));
-            }
-            if self.now > FAULTS_UNTIL && self.repairs.is_empty() && self.is_settled() {
-                return Ok(());
-            }
+            self.step()?;
         }
-        Err(format!("the group is not whole again: {:?}", self.hosts[0].record()))
+        self.cut_for_good()
+    }
+
+    fn step(&mut self) -> Result<(), String> {
+        self.now += STEP;
+        self.repair();
+        if (FAULTS_FROM..FAULTS_UNTIL).contains(&self.now) && self.random.once_in(300) {
+            self.inject_fault();
+        }
+        self.deliver();
+        for index in 0..self.hosts.len() {
+            self.step_host(index)?;
+        }
+        let acting: Vec<NodeId> = self.hosts.iter().filter(|host| host.may_act(self.now)).map(|host| host.id).collect();
+        if acting.len() > 1 {
+            return Err(format!("two valid leases, on {acting:?}"));
+        }
+        Ok(())
+    }
+
+    /// Cuts the active host off from one other host, which may be the leader. The third one reaches both.
+    fn cut_for_good(&mut self) -> Result<(), String> {
+        let Some(index) = self.hosts.iter().position(|host| host.may_act(self.now)) else { return Ok(()) };
+        if !self.do_all_vote() {
+            return Ok(());
+        }
+        let (active, other) = (self.hosts[index].id, self.hosts[(index + 1 + self.random.below(2)) % 3].id);
+        self.cuts.extend([(active, other), (other, active)]);
+        self.note(format!("{active} is cut off from {other}"));
+        let (deadline, last_before) = (self.now + CUT_TIMEOUT, self.last_commit);
+        while self.acknowledged.last().is_none_or(|commit| *commit <= last_before) {
+            if self.now >= deadline {
+                return Err(format!("commits wait while {active} is cut off from {other}"));
+            }
+            self.step()?;
+        }
+        Ok(())
     }
 
     /// Returns whether one instance serves and all others are in sync, or none can any more.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! supervisor ─ datagram ─► transport ─► service ─► voter ─► answer
-//!                                                   └─► the leader proposes; a follower replaces a late leader
+//!                                                   └─► the leader proposes; a follower forwards, or replaces a late leader
 //! ```
 //!
 //! It runs on the transport's thread, so neither a busy agent nor a dead disk delays a renewal.

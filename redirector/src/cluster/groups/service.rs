@@ -88,6 +88,7 @@ impl Shared {
                         shared.proposing().remove(&group);
                     });
                 }
+                Some(ConsensusTask::Forward(command)) => self.consensus.forward(command),
                 Some(ConsensusTask::ReplaceLateLeader(ticks)) => self.consensus.replace_late_leader(ticks),
                 Some(ConsensusTask::Propose(_)) | None => {}
             }

@@ -2,21 +2,27 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
-use redirector_standby::lease::{Answer, Request, View, Voter};
+use redirector_standby::lease::{Answer, Change, Request, View, Voter};
 
 use super::status::{GroupStatus, LastRequest};
 use crate::cluster::raft::driver::TICK;
 use crate::cluster::raft::node::{RaftStatus, Role};
 use crate::cluster::state::{ClusterState, Command};
 
+/// A change that has waited this long is forwarded to the leader, and again after each such time.
+const FORWARD_AFTER: Duration = Duration::from_millis(100);
+
 /// What a request needs from consensus.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConsensusTask {
     /// Propose this command.
     Propose(Command),
+    /// Send this command to the leader. Its instance may be cut off from the leader, while both reach this member.
+    Forward(Command),
     /// This node's own instance waits for a change, and reaches a majority. So it is safe to replace a leader that has
     /// been silent for this many ticks.
     ReplaceLateLeader(usize),
@@ -33,13 +39,15 @@ pub struct GroupVoter {
     is_current: bool,
     /// The last request of each instance, by group.
     requests: BTreeMap<String, BTreeMap<NodeId, LastRequest>>,
+    /// The instances that wait for a change, by group and node, and when to forward it.
+    forward_at: BTreeMap<(String, NodeId), Time>,
 }
 
 impl GroupVoter {
     /// Creates the part of a member that has just started.
     pub fn new(me: NodeId, now: Time) -> Self {
-        let (state, views, requests) = Default::default();
-        Self { me, voter: Voter::new(now), state, views, role: Role::Unread, is_current: false, requests }
+        let (state, views, requests, forward_at) = Default::default();
+        Self { me, voter: Voter::new(now), state, views, role: Role::Unread, is_current: false, requests, forward_at }
     }
 
     /// Takes the status of Raft, and a committed state that is at least as new.
@@ -48,6 +56,7 @@ impl GroupVoter {
             (self.state, self.views) = (state.clone(), state.group_views());
             self.voter.set_voters(state.voters().collect(), now);
             self.requests.retain(|group, _| self.views.contains_key(group));
+            self.forward_at.retain(|(group, _), _| self.views.contains_key(group));
         }
         let votes = matches!(status.role, Role::Follower | Role::Candidate | Role::Leader);
         self.is_current = votes && (self.is_current || status.has_quorum && status.applied >= status.last);
@@ -71,18 +80,37 @@ impl GroupVoter {
             .entry(group.clone())
             .or_default()
             .insert(from, LastRequest { report, renews: renewal.is_some(), at: now });
-        // An instance repeats its request until it sees the result.
-        let task = match change.filter(|change| view.record.clone().apply(0, from, change).is_ok()) {
-            Some(change) if self.role == Role::Leader => {
-                Some(ConsensusTask::Propose(Command::ChangeGroup { group, node: from, change }))
-            }
-            // A leader that has died with the holder has been silent for most of a lease.
-            Some(_) if from == self.me => {
-                Some(ConsensusTask::ReplaceLateLeader((view.lease * 2 / 3).div_duration_f32(TICK) as usize))
-            }
-            _ => None,
+        let lease = view.lease;
+        let Some(change) = change.filter(|change| view.record.clone().apply(0, from, change).is_ok()) else {
+            self.forward_at.remove(&(group, from));
+            return Some((answer, None));
         };
-        Some((answer, task))
+        Some((answer, self.task(group, from, change, lease, now)))
+    }
+
+    /// Returns how this member helps to commit a change. An instance repeats its request until it sees the result.
+    fn task(
+        &mut self,
+        group: String,
+        node: NodeId,
+        change: Change,
+        lease: Duration,
+        now: Time,
+    ) -> Option<ConsensusTask> {
+        let command = Command::ChangeGroup { group: group.clone(), node, change };
+        if self.role == Role::Leader {
+            return Some(ConsensusTask::Propose(command));
+        }
+        if node == self.me {
+            // A leader that has died with the holder has been silent for most of a lease.
+            return Some(ConsensusTask::ReplaceLateLeader((lease * 2 / 3).div_duration_f32(TICK) as usize));
+        }
+        let forward_at = self.forward_at.entry((group, node)).or_insert(now + FORWARD_AFTER);
+        if now < *forward_at {
+            return None;
+        }
+        *forward_at = now + FORWARD_AFTER;
+        Some(ConsensusTask::Forward(command))
     }
 
     /// Returns all groups, with what their instances have reported to this member.

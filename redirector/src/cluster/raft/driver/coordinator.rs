@@ -112,8 +112,32 @@ impl<D: Disk, A> Coordinator<D, A> {
             self.act();
             return self.plan_early(now);
         }
-        self.machine.handle_message(from, payload);
+        if codec::says(payload, Kind::Ask) {
+            self.propose_forwarded(from, payload);
+        } else {
+            self.machine.handle_message(from, payload);
+        }
         self.act();
+    }
+
+    /// Sends the change of a group to the leader, which proposes it. There is no answer.
+    pub fn forward(&mut self, command: &Command) {
+        if let Some(leader) = self.machine.status().leader.filter(|leader| *leader != self.node) {
+            let bytes = codec::seal(Kind::Ask, self.cluster.into(), command);
+            self.outputs.push_back(Effect::Send { to: leader, bytes });
+        }
+    }
+
+    /// Proposes the change of a group that a voter has forwarded. That voter could commit the same as the leader.
+    fn propose_forwarded(&mut self, from: NodeId, payload: &[u8]) {
+        let is_voter = self.machine.state().voters().any(|voter| voter == from);
+        match codec::open(Kind::Ask, self.cluster.into(), payload) {
+            Ok(command @ Command::ChangeGroup { .. }) if is_voter => {
+                self.machine.propose(&command);
+            }
+            Ok(_) => self.outputs.push_back(Effect::LogEvent(Event::Refused(from))),
+            Err(error) => self.machine.reject(from, error),
+        }
     }
 
     /// Proposes a command. The proposer gets exactly one answer.

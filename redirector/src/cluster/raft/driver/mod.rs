@@ -330,6 +330,12 @@ impl Handle {
         self.call(move |thread| thread.coordinator.with_node(|node| node.resign(&leaving)));
     }
 
+    /// See [`Coordinator::forward`].
+    pub fn forward(&self, command: Command) {
+        // If the queue is full, the instance asks again.
+        self.call(move |thread| thread.coordinator.forward(&command));
+    }
+
     /// See [`RaftNode::replace_late_leader`].
     pub fn replace_late_leader(&self, ticks: usize) {
         // If the queue is full, the election timeout still runs.
