@@ -149,6 +149,11 @@ impl Host {
         self.agent.as_ref()?.coordinator.state().groups.get(GROUP)
     }
 
+    /// Returns whether its agent follows a leader, or is one.
+    pub(super) fn has_majority(&self) -> bool {
+        self.agent.as_ref().is_some_and(|agent| agent.coordinator.overview().status.has_quorum)
+    }
+
     /// Returns whether its application acts as the active one. Only the kernel's timer stops a paused supervisor.
     pub(super) fn may_act(&self, now: u64) -> bool {
         self.supervisor.as_ref().is_some_and(|it| it.is_promoted && self.time(now) < it.instance.deadlines().end)

@@ -9,6 +9,7 @@
 //! | tokens rise, and the new instance has every acknowledged commit | at each promotion |
 //! | an instance serves again, if a copy in sync is left | after the faults |
 //! | commits go on, though the active host is cut off from one other host | at the end |
+//! | with a witness, that host's agent keeps a majority, so that the group gets traffic | at the end |
 
 mod faults;
 mod host;
@@ -31,7 +32,7 @@ const FAULTS_FROM: u64 = 6 * SECOND;
 const FAULTS_UNTIL: u64 = 36 * SECOND;
 /// By this time, the group must serve again.
 const END: u64 = 90 * SECOND;
-/// How long commits may wait after a lasting cut.
+/// How long the group may take to recover from a lasting cut.
 const CUT_TIMEOUT: u64 = 10 * SECOND;
 
 /// A broken assumption, which the checks must find.
@@ -146,6 +147,13 @@ impl World {
         while self.acknowledged.last().is_none_or(|commit| *commit <= last_before) {
             if self.now >= deadline {
                 return Err(format!("commits wait while {active} is cut off from {other}"));
+            }
+            self.step()?;
+        }
+        let has_witness = self.hosts.iter().any(|host| host.supervisor.is_none());
+        while has_witness && !self.hosts.iter().any(|host| host.may_act(self.now) && host.has_majority()) {
+            if self.now >= deadline {
+                return Err(format!("the active host has no majority while {active} is cut off from {other}"));
             }
             self.step()?;
         }

@@ -457,7 +457,7 @@ impl Planner {
         self.idle_since.retain(|id, _| state.members.contains_key(id));
         let is_done = |(&id, &since): (&NodeId, &Time)| {
             let has_withdrawn = self.report(id, now).is_some_and(|report| report.has_withdrawn);
-            let is_free = has_withdrawn && state.groups_held_by(id).next().is_none();
+            let is_free = has_withdrawn && !state.holds_lease(id);
             (is_free && now - since >= self.timeouts.draining).then_some(Command::Relieve(id))
         };
         self.idle_since.iter().find_map(is_done)

@@ -59,6 +59,11 @@ impl ClusterState {
         self.groups.iter().filter(move |(_, record)| record.holder_node() == Some(node))
     }
 
+    /// Returns whether a node holds the lease of any group.
+    pub fn holds_lease(&self, node: NodeId) -> bool {
+        self.groups_held_by(node).next().is_some()
+    }
+
     /// Returns the record of a group that has an instance on a node.
     fn group_record(&mut self, name: &str, node: NodeId) -> Result<&mut GroupRecord, CommandError> {
         let pool = self.group_config(name).ok_or_else(|| CommandError::NoGroup(name.to_owned()))?;

@@ -156,12 +156,27 @@ impl<D: Disk> Running<D> {
             None => own.counters.implausible += 1,
             Some(_) if self.held.is_some() => own.counters.out_of_turn += 1,
             Some(message) => {
+                let has_lost_leader = message.get_msg_type() == MessageType::MsgRequestPreVote;
                 // Raft rejects messages it has no use for, such as an answer from a removed voter.
                 let _ = self.raw.step(message);
                 self.set_election_timeout(own);
                 self.pump(own);
+                if has_lost_leader && self.should_lead_for(own, from) {
+                    self.replace_leader(own);
+                }
             }
         }
+    }
+
+    /// Returns whether this is a witness that should take the lead, and pass it to a node that has lost the leader.
+    ///
+    /// Of two nodes that are cut off from each other, only the leader has a majority. A group gets traffic only if that
+    /// is the node with its lease. The node cannot win an election itself, since it may lack the last entries.
+    fn should_lead_for(&self, own: &NodeCommon, node: NodeId) -> bool {
+        // After this time, the witness grants pre-votes, and a second candidate would split the votes.
+        let hears_leader = self.raft().election_elapsed < ELECTION;
+        let has_idle_leader = self.leader().is_some_and(|leader| !own.state.holds_lease(leader));
+        own.config.witness && hears_leader && has_idle_leader && own.state.holds_lease(node)
     }
 
     pub(super) fn tick(&mut self, own: &mut NodeCommon) {
@@ -234,31 +249,38 @@ impl<D: Disk> Running<D> {
     }
 
     /// Passes leadership to the reachable voter with the longest log, but to a witness only if no other node is
-    /// reachable, and never to a node that is `leaving`.
+    /// reachable, and never to a node that is `leaving`. A witness prefers a node that holds a lease.
     pub(super) fn resign(&mut self, own: &mut NodeCommon, leaving: &BTreeSet<NodeId>) {
         let may_lead = |node: NodeId| own.hears(node) && !leaving.contains(&node);
         let others =
             self.voters.iter().filter(|&&membership| membership != self.raft().id && may_lead(node_of(membership)));
         let matched = |membership: u64| self.raft().prs().get(membership).map_or(0, |progress| progress.matched);
+        let worth = |membership: u64| {
+            let node = node_of(membership);
+            let needs_lead = own.config.witness && own.state.holds_lease(node);
+            (own.state.is_node(node), needs_lead, matched(membership), membership)
+        };
         if self.raft().state == StateRole::Leader
             && self.held.is_none()
-            && let Some(&successor) = others
-                .max_by_key(|&&membership| (own.state.is_node(node_of(membership)), matched(membership), membership))
+            && let Some(&successor) = others.max_by_key(|&&membership| worth(membership))
         {
             self.raw.transfer_leader(successor);
             self.pump(own);
         }
     }
 
-    /// Starts an election if the leader is silent for `ticks`, and late with a Raft heartbeat. Like one after a
-    /// resignation, it has no pre-vote, and the other voters do not wait for their own timeouts.
+    /// Starts an election if the leader is silent for `ticks`, and late with a Raft heartbeat.
     pub(super) fn replace_late_leader(&mut self, own: &mut NodeCommon, ticks: usize) {
+        if self.raft().election_elapsed >= ticks.max(LATE) {
+            self.replace_leader(own);
+        }
+    }
+
+    /// Starts an election, if this node follows a leader. Like one after a resignation, it has no pre-vote, and the other
+    /// voters do not wait for their own timeouts.
+    fn replace_leader(&mut self, own: &mut NodeCommon) {
         let raft = self.raft();
-        if self.role() != Role::Follower
-            || raft.leader_id == 0
-            || raft.election_elapsed < ticks.max(LATE)
-            || self.held.is_some()
-        {
+        if self.role() != Role::Follower || raft.leader_id == 0 || self.held.is_some() {
             return;
         }
         let mut message = eraftpb::Message::default();
