@@ -101,18 +101,26 @@ fn failures_of_host_and_supervisor_lead_to_a_failover() -> Result<()> {
 #[test]
 fn active_instance_goes_on_while_it_is_cut_off_from_the_leader() -> Result<()> {
     with_site("cutleader", GroupOptions { has_disks: false, ..OPTIONS }, |site| {
-        let (first, _) = heal(site, |node| start_with(site, node, &["--checkpoints"]))?;
-        let leader = site.lab.leader()?;
-        if first == leader {
-            run_ok(site, &leader, &["switchover", GROUP])?;
+        let lab = &site.lab;
+        let (mut active, _) = heal(site, |node| start_with(site, node, &["--checkpoints"]))?;
+        // One of the two also holds the VIP.
+        for _ in BOTH {
+            if active == lab.leader()? {
+                run_ok(site, &active, &["switchover", GROUP])?;
+            }
+            let before = site.wait_until_redundant()?;
+            active.clone_from(&before.0);
+            let standby = GroupSite::other(&active);
+            lab.partition(&[&active], &[standby], Cut::BothWays)?;
+            commit(site, &active, "alone")?;
+            wait_until("the standby's node has given up", || {
+                Ok(run_ok(site, standby, &["get", "backends", "-o", "json"])?.contains("this node has no majority"))
+            })?;
+            wait_for_hosts(lab, &[site.target], &[&active], Instant::now())?;
+            lab.heal()?;
+            ensure!(site.wait_until_redundant()? == before, "the cut has caused a failover");
+            wait_until("all is well", || Ok(run(site, standby, &["status"])?.status.success()))?;
         }
-        let (active, token) = site.wait_until_redundant()?;
-        // Only the witness can tell the leader that the standby is stale.
-        site.lab.partition(&[&active], &[GroupSite::other(&active)], Cut::BothWays)?;
-        commit(site, &active, "alone")?;
-        wait_for_hosts(&site.lab, &[site.target], &[&active], Instant::now())?;
-        site.lab.heal()?;
-        ensure!(site.wait_until_redundant()? == (active, token), "the cut has caused a failover");
         Ok(())
     })
 }
