@@ -63,7 +63,7 @@ pub(super) enum Kind {
     ForgedReply,
     /// The agent dies behind a switch with MLD snooping, and the client forgets its neighbours.
     Snooping,
-    /// A host outside the cluster announces all VIPs, as the old load balancer might.
+    /// A host outside the cluster announces all VIPs, and drops their packets.
     ForeignHost,
 }
 

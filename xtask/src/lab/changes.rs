@@ -61,9 +61,9 @@ impl Lab {
         })?
     }
 
-    /// Lets a host announce an address at its own MAC address.
+    /// Lets a host announce an address at a MAC address that no host has. So packets for it are lost, and get no reset.
     pub fn announce_from(&self, host: Role, address: IpAddr) -> Result<()> {
-        let mut frames = announcement(address, host.mac_bytes());
+        let mut frames = announcement(address, [0x02, 0, 0, 0x77, 0x99, 0x98]);
         self.role(host).run(|| {
             let sent = PacketSocket::open(interface::index("eth0")?)?.send(&mut frames);
             ensure!(sent > 0, "cannot announce {address}");
