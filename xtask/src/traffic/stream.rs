@@ -20,7 +20,7 @@ use super::flow_stats::{FlowReport, FlowStats};
 use super::realtime::{now, set_realtime_priority, sleep_until};
 use crate::lab::client_addresses;
 
-/// Time limit for the last replies.
+/// After the last datagram, a stream ends when no reply has come for this long. A server may be behind on a busy machine.
 const LAST_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(50);
 const DATAGRAM_BYTES: usize = 256;
@@ -219,7 +219,7 @@ impl Shared {
         set_realtime_priority();
         let mut all_stats: Vec<FlowStats> = self.sockets.iter().map(|_| FlowStats::default()).collect();
         let mut events: Vec<_> = self.sockets.iter().map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
-        let mut end = None;
+        let mut ended = None;
         loop {
             // A signal only ends the wait early.
             let _ = poll(&mut events, Some(&timespec(POLL)));
@@ -231,7 +231,9 @@ impl Shared {
                     .iter()
                     .zip(&self.sent)
                     .all(|(stats, sent)| stats.answered() >= sent.load(Ordering::Relaxed));
-                if all || now() > *end.get_or_insert_with(|| now() + LAST_REPLY_TIMEOUT) {
+                let last_reply = self.last_reply_ns.iter().map(|at| at.load(Ordering::Relaxed)).max().unwrap_or(0);
+                let silent_since = Duration::from_nanos(last_reply).max(*ended.get_or_insert_with(now));
+                if all || now() > silent_since + LAST_REPLY_TIMEOUT {
                     return all_stats;
                 }
             }
