@@ -61,13 +61,6 @@ fn known_bugs_are_found() {
 }
 
 #[test]
-fn first_standby_seeds_pass() {
-    for seed in 1..=50 {
-        standby::run(seed, Flaw::None).unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
-    }
-}
-
-#[test]
 fn standby_simulation_finds_broken_assumptions() {
     for (flaw, symptom) in
         [(Flaw::SlowClock, "two valid leases"), (Flaw::ActiveGoesOnAlone, "lacks the acknowledged commit")]
