@@ -72,7 +72,7 @@ pub use start::load_alone;
 use tokio::task::JoinSet;
 use upgrade::Upgrade;
 
-use crate::cluster::peers::{ClusterLiveness, Eligibility};
+use crate::cluster::peers::ClusterLiveness;
 use crate::cluster::planner::NodeReport;
 use crate::config::ConfigVersion;
 use crate::dataplane::maps::peers::LivenessTables as _;
@@ -185,13 +185,7 @@ impl Agent {
 
     /// Returns what this node knows about the cluster, for VIP failover.
     fn view(&self) -> ClusterLiveness {
-        let mut view = self.cluster.liveness.view(&self.config.in_force, self.host.is_attached);
-        // A node that can serve nothing is no last resort. It would take clients from a majority that it does not hear.
-        let serves_nothing = self.backends.has_paused_all(&self.data_plane.desired) && !self.has_floating_vips();
-        if serves_nothing && view.eligibility != Eligibility::Ineligible {
-            view.eligibility = Eligibility::Draining;
-        }
-        view
+        self.cluster.liveness.view(&self.config.in_force, self.host.is_attached)
     }
 
     /// Returns the status of consensus. `own` is what this node answers about its configuration.

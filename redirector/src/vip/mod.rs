@@ -28,6 +28,7 @@ pub mod advertise;
 pub mod election;
 pub mod floating;
 mod foreign;
+mod paused;
 pub mod plan;
 mod thread;
 pub mod watch;
@@ -70,6 +71,8 @@ pub struct Vips {
     routed: BTreeSet<Prefix>,
     /// The routed VIPs that have no route, since their services are down.
     withdrawn: BTreeSet<Prefix>,
+    /// The VIPs that this node neither holds nor announces, since it has paused their pools.
+    unserved: BTreeSet<Prefix>,
     view: ClusterLiveness,
     routing: Arc<Breaker>,
     /// Whether the kernel may have routes to VIPs.
@@ -101,6 +104,7 @@ impl Vips {
             changes,
             routed,
             withdrawn: BTreeSet::new(),
+            unserved: BTreeSet::new(),
             view: ClusterLiveness::default(),
             routing,
             announces: true,
@@ -151,6 +155,17 @@ impl Vips {
             event_log.note(Kind::Takeover, None, format!("route to VIP {vip} {what}"));
         }
         self.withdrawn = withdrawn;
+        self.update_routes().await;
+    }
+
+    /// Gives up the VIPs that have only pools with `one_active` while these are paused, and takes them again afterwards.
+    pub async fn follow_pause(&mut self, config: &Config, is_paused: bool) {
+        let unserved = if is_paused { paused::unserved(config) } else { BTreeSet::new() };
+        if unserved == self.unserved {
+            return;
+        }
+        self.handle.set_unserved(unserved.iter().map(|vip| vip.address()).collect());
+        self.unserved = unserved;
         self.update_routes().await;
     }
 
@@ -207,7 +222,8 @@ impl Vips {
     }
 
     async fn update_routes(&mut self) {
-        let wanted = if self.view.should_serve() { &self.routed - &self.withdrawn } else { BTreeSet::new() };
+        let mut wanted = if self.view.should_serve() { &self.routed - &self.withdrawn } else { BTreeSet::new() };
+        wanted.retain(|vip| !self.unserved.contains(vip));
         let any = !wanted.is_empty();
         self.announces |= any;
         let permit = match self.routing.acquire() {

@@ -89,6 +89,7 @@ pub struct HolderChange {
 enum Input {
     View(ClusterLiveness),
     Settings(VipSettings, FloatingSettings),
+    Unserved(BTreeSet<IpAddr>),
     ReopenInterfaces,
 }
 
@@ -115,6 +116,11 @@ impl Handle {
     /// Changes plan, interfaces and floating VIPs. Returns at once.
     pub(super) fn change(&self, settings: VipSettings, floating: FloatingSettings) {
         self.inner.send(Input::Settings(settings, floating));
+    }
+
+    /// Sets the VIPs of the plan that this node must not hold. Returns at once.
+    pub(super) fn set_unserved(&self, vips: BTreeSet<IpAddr>) {
+        self.inner.send(Input::Unserved(vips));
     }
 
     /// Takes over new indices and MAC addresses of the interfaces, and announces the held VIPs. Returns at once.
@@ -172,6 +178,8 @@ struct VipThread {
     settings: VipSettings,
     maps: Maps,
     machine: VipStateMachine,
+    /// VIPs of the plan that the machine does not get.
+    unserved: BTreeSet<IpAddr>,
     floating: FloatingHolder,
     segments: BTreeMap<String, Segment>,
     announcements: AnnouncementSchedule,
@@ -203,6 +211,7 @@ impl VipThread {
             settings,
             maps,
             machine,
+            unserved: BTreeSet::new(),
             floating,
             segments: BTreeMap::new(),
             announcements,
@@ -240,6 +249,10 @@ impl VipThread {
                         self.follow_view(now);
                     }
                     Ok(Input::Settings(settings, floating)) => self.change(settings, floating, now),
+                    Ok(Input::Unserved(vips)) => {
+                        self.unserved = vips;
+                        self.follow_plan(now);
+                    }
                     Ok(Input::ReopenInterfaces) => {
                         self.open_segments();
                         self.hold_again().into_iter().for_each(|vip| self.announcements.start(vip, now));
@@ -273,6 +286,13 @@ impl VipThread {
         self.act(actions);
     }
 
+    fn follow_plan(&mut self, now: Time) {
+        let mut plan = self.settings.plan.clone();
+        plan.retain(|vip, _| !self.unserved.contains(vip));
+        let actions = self.machine.handle_plan(&plan, now);
+        self.act(actions);
+    }
+
     fn change(&mut self, settings: VipSettings, floating: FloatingSettings, now: Time) {
         let has_changed = self.settings != settings;
         if has_changed {
@@ -284,8 +304,7 @@ impl VipThread {
         if !has_changed {
             return;
         }
-        let actions = self.machine.handle_plan(&self.settings.plan, now);
-        self.act(actions);
+        self.follow_plan(now);
         // A VIP may have moved to another interface, or from the plan to a floating group.
         self.hold_again();
     }

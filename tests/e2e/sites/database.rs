@@ -9,11 +9,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use redirector::api::view::{Backend, Incidents};
-use xtask::lab::{Cut, Role, Topology, vip4, vip6};
+use redirector::vip;
+use xtask::lab::{Config, Cut, Pool, Role, Topology, vip4, vip6};
+use xtask::step;
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, KeptConnection, ask, fetch};
 
 use crate::harness::backends::{TRY, wait_for_backends, wait_for_state};
-use crate::harness::examples::{SiteFiles, with_logs};
+use crate::harness::examples::{SiteFiles, wait_for_hosts, with_logs};
 use crate::harness::servers::HealthEndpoint;
 use crate::harness::{Cluster, REPLY_TIMEOUT, all_service_kinds, output_text, wait_until};
 
@@ -262,6 +264,39 @@ fn hosts_of_the_leader_and_of_the_primary_die() -> Result<()> {
         ensure!(reply.as_ref().is_err_and(|error| error.kind() == ErrorKind::ConnectionReset), "{reply:?}");
         Ok(())
     })
+}
+
+/// A node that hears no peer cannot know whether it is the last one alive.
+#[test]
+fn node_that_is_cut_off_keeps_only_the_vips_that_it_can_serve() -> Result<()> {
+    let topology = Topology { backends: 2, ..Topology::for_test("dbandweb") };
+    let mut config = Config::standard(&topology).with_holders();
+    // The IPv6 VIPs have routes. The first VIP of each family is that of a database.
+    config.vip.iter_mut().filter(|vip| vip.address.contains(':')).for_each(|vip| vip.advertise = "route".into());
+    for (pool, number) in config.pool.iter_mut().zip(0..) {
+        *pool = Pool { one_active: number < 2, ..Pool::of_all(&topology, &pool.name, "l2", false) };
+    }
+    let cluster = Cluster::up(&topology, config)?;
+    let (lab, [database, web]) = (&cluster.lab, [1, 2].map(|number| SocketAddr::from((vip4(number), HTTP_PORT))));
+    lab.route_vips_on_link()?;
+    let node = lab.holder(database.ip())?;
+    let wait_for_vips = |what: &str, held: [bool; 2], routed: [bool; 2]| {
+        wait_until(what, || {
+            let now_held = vip::held(&cluster.maps(&node)?)?;
+            let routes = step::read(lab.host(&node)?.command("ip").args(["-6", "route", "show", "table", "all"]))?;
+            let now_routed = [1, 2].map(|number| routes.contains(&format!("blackhole {} ", vip6(number))));
+            Ok([database, web].map(|it| now_held.contains(&it.ip())) == held && now_routed == routed)
+        })
+    };
+    let nodes = lab.nodes();
+    let others: Vec<&str> = nodes.iter().map(String::as_str).filter(|other| *other != node).collect();
+    wait_for_hosts(lab, &[database], &["b1"], Instant::now())?;
+    lab.partition(&[&node], &others, Cut::BothWays)?;
+    wait_for_vips("the node keeps only the VIPs of the web", [false, true], [false, true])?;
+    wait_for_hosts(lab, &[database], &["b1"], Instant::now())?;
+    wait_for_hosts(lab, &[web], &["b1", "b2"], Instant::now())?;
+    lab.heal()?;
+    wait_for_vips("the node has its VIPs again", [true, false], [true, true])
 }
 
 #[test]

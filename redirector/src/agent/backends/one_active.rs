@@ -136,9 +136,9 @@ impl BackendTracker {
         is_in_doubt && !(self.roles.active.is_empty() && self.roles.standby.is_empty())
     }
 
-    /// Returns whether this node has paused all its pools, so that it serves no client.
-    pub(crate) fn has_paused_all(&self, desired: &DesiredTables) -> bool {
-        self.contact.trust == Trust::Lost && self.must_pause() && desired.pools.values().all(|pool| pool.has_one_active)
+    /// Returns whether this node has paused its pools with `one_active`.
+    pub(crate) fn is_paused(&self) -> bool {
+        self.contact.trust == Trust::Lost && self.must_pause()
     }
 
     /// Finds the active backends and the standbys in the desired tables, and logs switches. Adds the other fenced backends

@@ -148,6 +148,7 @@ impl Node for Agent {
         self.log_events(false);
         if let Some(vips) = &mut self.vips {
             vips.follow_services(&self.config.in_force, self.backends.down_services(), &self.events.event_log).await;
+            vips.follow_pause(&self.config.in_force, self.backends.is_paused()).await;
         }
         let view = self.view();
         let Some(handle) = self.vips.as_ref().filter(|vips| vips.is_news(&view)).map(vip::Vips::handle) else { return };
