@@ -1,17 +1,19 @@
 //! What leads to a failover of an unmodified program, and what does not.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
-use xtask::lab::{Cut, GROUP, GroupOptions, GroupSite, Lab};
+use xtask::lab::{Cut, GROUP, GroupOptions, GroupSite, Lab, Role};
 use xtask::traffic::HTTP_PORT;
 
 use super::checkpoints::commit;
 use super::{BOTH, heal, run, run_ok, wait_for_problem, with_site};
-use crate::harness::examples::{nginx, wait_for_hosts};
-use crate::harness::{output_text, wait_until};
+use crate::harness::backends::TRY;
+use crate::harness::examples::{answering_host, nginx, wait_for_hosts};
+use crate::harness::{REPLY_TIMEOUT, output_text, wait_until};
 
 const OPTIONS: GroupOptions = GroupOptions { tcp_port: Some(HTTP_PORT), heartbeat: None, lease: None, has_disks: true };
 
@@ -123,6 +125,58 @@ fn active_instance_goes_on_while_it_is_cut_off_from_the_leader() -> Result<()> {
         }
         Ok(())
     })
+}
+
+/// Adds the group `second` on the same VIP, with its supervisors. Returns the address of its service.
+fn add_second_group(site: &GroupSite, lease: &str) -> Result<SocketAddr> {
+    let (lab, target) = (&site.lab, SocketAddr::new(site.target.ip(), HTTP_PORT + 1));
+    let mut text = run_ok(site, "n1", &["get", "config"])?;
+    text += "\n[[service]]\nname = 'second'\npool = 'second'\nprotocol = 'tcp'\n";
+    text += &format!("vip = '{}'\nports = {}\n", target.ip(), target.port());
+    text += &format!("[[pool]]\nname = 'second'\ngroup = {{ lease = '{lease}', port = 4300 }}\n");
+    text.extend([1, 2].map(|id| format!("[[pool.backend]]\nname = 'n{id}'\naddress = '{}'\n", Role::Node(id).v4())));
+    run_ok(site, "n1", &["apply", &lab.write_file("two-groups.toml", &text)?.display().to_string()])?;
+    for node in BOTH {
+        let nginx = nginx(lab, node, target.port())?;
+        let mut supervise = lab.redirector(node, &["supervise", "--group", "second", "--checkpoints"])?;
+        supervise
+            .args(["--", "nginx", "-e", "stderr", "-g", "master_process off;", "-c"])
+            .args(nginx.get_args().last());
+        lab.spawn(node, "second", supervise)?;
+    }
+    Ok(target)
+}
+
+/// Makes one group active on each node, and cuts the link between the nodes. One node must then serve both groups.
+pub(crate) fn ensure_groups_gather(site: &GroupSite, lease: &str) -> Result<()> {
+    let (lab, targets) = (&site.lab, [site.target, add_second_group(site, lease)?]);
+    let wait_until_well = || wait_until("all is well", || Ok(run(site, "n1", &["status"])?.status.success()));
+    let (first, _) = heal(site, |node| start_with(site, node, &["--checkpoints"]))?;
+    wait_until_well()?;
+    if answering_host(lab, targets[1], REPLY_TIMEOUT)? == first {
+        run_ok(site, &first, &["switchover", "second"])?;
+        wait_until_well()?;
+    }
+    wait_for_hosts(lab, &targets, &BOTH, Instant::now())?;
+
+    let began = Instant::now();
+    lab.partition(&["n1"], &["n2"], Cut::BothWays)?;
+    let mut hosts = Vec::new();
+    wait_until("one node serves both groups", || {
+        hosts = targets.iter().filter_map(|target| answering_host(lab, *target, TRY / 2).ok()).collect();
+        Ok(matches!(&hosts[..], [one, other] if one == other))
+    })?;
+    wait_for_hosts(lab, &targets, &[&hosts[0]], began)?;
+    commit(site, &hosts[0], "alone")?;
+    lab.heal()?;
+    wait_until_well()?;
+    wait_for_hosts(lab, &targets, &[&hosts[0]], Instant::now())?;
+    ensure_no_overlap(site, if hosts[0] == first { 1 } else { 2 })
+}
+
+#[test]
+fn groups_gather_on_one_node_when_the_link_between_the_nodes_fails() -> Result<()> {
+    with_site("cutgroups", GroupOptions { has_disks: false, ..OPTIONS }, |site| ensure_groups_gather(site, "2s"))
 }
 
 #[test]

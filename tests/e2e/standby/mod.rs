@@ -3,7 +3,7 @@
 mod checkpoints;
 mod databases;
 mod example;
-mod failures;
+pub(crate) mod failures;
 mod files;
 
 use std::process::Output;

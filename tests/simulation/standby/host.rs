@@ -8,10 +8,13 @@ use redirector::cluster::groups::{ConsensusTask, GroupVoter};
 use redirector::cluster::raft::driver::coordinator::{Coordinator, Effect};
 use redirector::cluster::raft::driver::{ROUND, TICK};
 use redirector::cluster::raft::node::RaftNode;
+use redirector::cluster::state::Command;
 use redirector::config::{self, Config, ConfigVersion};
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
-use redirector_standby::lease::{Activity, Answer, CopyId, Duty, GroupRecord, Instance, Local, Report, Request, Token};
+use redirector_standby::lease::{
+    Activity, Answer, Change, CopyId, Duty, GroupRecord, Instance, Local, Report, Request, Step, Token,
+};
 use suite::random::Random;
 
 use super::Flaw;
@@ -19,6 +22,8 @@ use super::replication::Source;
 use crate::disk::SimulatedDisk;
 
 pub(super) const GROUP: &str = "app";
+/// A group without supervisors. It has a holder only by [`Host::claim_other_group`].
+const OTHER_GROUP: &str = "other";
 
 pub(super) enum Message {
     Raft(Vec<u8>),
@@ -73,7 +78,8 @@ fn text(id: u8, has_witness: bool, lease_ms: u32) -> String {
     let witness = if has_witness { "[[witness]]\nid = 3\naddress = '10.0.0.3'\n" } else { "" };
     format!(
         "[node]\nid = {id}\n[cluster]\nkey = '000102030405060708090a0b0c0d0e0f'\nca = 'ca'\ncertificate = 'crt'\nprivate_key = 'key'\n\
-         [[interface]]\nname = 'eth0'\n{members}{witness}[[pool]]\nname = '{GROUP}'\ngroup = {{ lease = '{lease_ms}ms' }}\n{backends}"
+         [[interface]]\nname = 'eth0'\n{members}{witness}[[pool]]\nname = '{GROUP}'\ngroup = {{ lease = '{lease_ms}ms' }}\n{backends}\
+         [[pool]]\nname = '{OTHER_GROUP}'\ngroup = {{ port = 4300 }}\n{backends}"
     )
 }
 
@@ -147,6 +153,19 @@ impl Host {
     /// Returns the group's record, as its agent knows it.
     pub(super) fn record(&self) -> Option<&GroupRecord> {
         self.agent.as_ref()?.coordinator.state().groups.get(GROUP)
+    }
+
+    /// Proposes this host as the holder of another group, if it has an instance and leads.
+    pub(super) fn claim_other_group(&mut self) {
+        let Some(Agent { coordinator, .. }) = self.agent.as_mut().filter(|_| self.supervisor.is_some()) else { return };
+        let revision = coordinator.state().groups[OTHER_GROUP].revision;
+        let change = Change { revision, step: Step::Claim { claim: 1, copy: CopyId::NONE } };
+        coordinator.propose(&Command::ChangeGroup { group: OTHER_GROUP.to_owned(), node: self.id, change }, ());
+    }
+
+    /// Returns the holder of that group, as its agent knows it.
+    pub(super) fn holder_of_other_group(&self) -> Option<NodeId> {
+        self.agent.as_ref()?.coordinator.state().groups.get(OTHER_GROUP)?.holder_node()
     }
 
     /// Returns whether its agent follows a leader, or is one.

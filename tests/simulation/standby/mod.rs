@@ -9,7 +9,7 @@
 //! | tokens rise, and the new instance has every acknowledged commit | at each promotion |
 //! | an instance serves again, if a copy in sync is left | after the faults |
 //! | commits go on, though the active host is cut off from one other host | at the end |
-//! | with a witness, that host's agent keeps a majority, so that the group gets traffic | at the end |
+//! | with a witness, all groups are then active on a host with a majority, so that they get traffic | at the end |
 
 mod faults;
 mod host;
@@ -140,7 +140,11 @@ impl World {
         if !self.do_all_vote() {
             return Ok(());
         }
-        let (active, other) = (self.hosts[index].id, self.hosts[(index + 1 + self.random.below(2)) % 3].id);
+        let other = (index + 1 + self.random.below(2)) % 3;
+        if self.random.once_in(2) {
+            self.hosts[other].claim_other_group();
+        }
+        let (active, other) = (self.hosts[index].id, self.hosts[other].id);
         self.cuts.extend([(active, other), (other, active)]);
         self.note(format!("{active} is cut off from {other}"));
         let (deadline, last_before) = (self.now + CUT_TIMEOUT, self.last_commit);
@@ -151,13 +155,18 @@ impl World {
             self.step()?;
         }
         let has_witness = self.hosts.iter().any(|host| host.supervisor.is_none());
-        while has_witness && !self.hosts.iter().any(|host| host.may_act(self.now) && host.has_majority()) {
+        while has_witness && !self.do_all_groups_get_traffic() {
             if self.now >= deadline {
-                return Err(format!("the active host has no majority while {active} is cut off from {other}"));
+                return Err(format!("a group gets no traffic while {active} is cut off from {other}"));
             }
             self.step()?;
         }
         Ok(())
+    }
+
+    fn do_all_groups_get_traffic(&self) -> bool {
+        let Some(active) = self.hosts.iter().find(|host| host.may_act(self.now)) else { return false };
+        active.has_majority() && self.hosts.iter().filter_map(Host::holder_of_other_group).all(|it| it == active.id)
     }
 
     /// Returns whether one instance serves and all others are in sync, or none can any more.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
-use redirector_standby::lease::{Answer, Change, Request, View, Voter};
+use redirector_standby::lease::{Answer, Change, Request, Step, View, Voter};
 
 use super::status::{GroupStatus, LastRequest};
 use crate::cluster::raft::driver::TICK;
@@ -35,6 +35,7 @@ pub struct GroupVoter {
     state: Arc<ClusterState>,
     views: BTreeMap<String, View>,
     role: Role,
+    leader: Option<NodeId>,
     /// Whether it has caught up since it became a voter. Before that, its state may be older than one that it has acted on.
     is_current: bool,
     /// The last request of each instance, by group.
@@ -47,7 +48,17 @@ impl GroupVoter {
     /// Creates the part of a member that has just started.
     pub fn new(me: NodeId, now: Time) -> Self {
         let (state, views, requests, forward_at) = Default::default();
-        Self { me, voter: Voter::new(now), state, views, role: Role::Unread, is_current: false, requests, forward_at }
+        Self {
+            me,
+            voter: Voter::new(now),
+            state,
+            views,
+            role: Role::Unread,
+            leader: None,
+            is_current: false,
+            requests,
+            forward_at,
+        }
     }
 
     /// Takes the status of Raft, and a committed state that is at least as new.
@@ -60,7 +71,7 @@ impl GroupVoter {
         }
         let votes = matches!(status.role, Role::Follower | Role::Candidate | Role::Leader);
         self.is_current = votes && (self.is_current || status.has_quorum && status.applied >= status.last);
-        self.role = status.role;
+        (self.role, self.leader) = (status.role, status.leader);
     }
 
     /// Answers the supervisor on a node. Without a state that could have its group, there is no answer.
@@ -72,8 +83,12 @@ impl GroupVoter {
         if !view.hosts.contains_key(&from) {
             return Some((answer, None));
         }
+        let change = change.filter(|change| view.record.clone().apply(0, from, change).is_ok());
+        let rival = change.as_ref().and_then(|change| self.rival(&group, view, from, &change.step, now));
         if self.is_current {
-            answer.grant = renewal.filter(|renewal| self.voter.grants(&group, view, from, *renewal, now));
+            // If the leader gets this request too, its grant is enough. Otherwise the lease must end.
+            let must_yield = rival.is_some() && rival == self.leader;
+            answer.grant = renewal.filter(|it| !must_yield && self.voter.grants(&group, view, from, *it, now));
             answer.is_holder_silent = self.voter.is_holder_silent(&group, view, now);
         }
         self.requests
@@ -81,11 +96,31 @@ impl GroupVoter {
             .or_default()
             .insert(from, LastRequest { report, renews: renewal.is_some(), at: now });
         let lease = view.lease;
-        let Some(change) = change.filter(|change| view.record.clone().apply(0, from, change).is_ok()) else {
+        let Some(change) = change.filter(|_| rival.is_none()) else {
             self.forward_at.remove(&(group, from));
             return Some((answer, None));
         };
         Some((answer, self.task(group, from, change, lease, now)))
+    }
+
+    /// Returns the other node, if this member is the witness of two nodes and must not help a step against that one.
+    ///
+    /// Of two nodes that are cut off from each other, only the leader gets traffic. So all groups must be active there. The
+    /// lead can move to this instance's node only if the other one holds no lease. Otherwise the group must move, and its
+    /// copy on the other node must stay in sync for that.
+    fn rival(&self, group: &str, view: &View, from: NodeId, step: &Step, now: Time) -> Option<NodeId> {
+        if self.state.is_node(self.me) || view.voters.len() != 3 {
+            return None;
+        }
+        let other = *view.voters.keys().find(|node| ![self.me, from].contains(node))?;
+        let is_against_it = match step {
+            Step::Update { in_sync, .. } => !in_sync.contains_key(&other),
+            Step::Claim { .. } => true,
+            Step::Expire | Step::Decline | Step::Release { .. } => false,
+        };
+        let is_heard = now - self.requests.get(group)?.get(&other)?.at < view.lease / 2;
+        let can_take_over = is_heard && view.record.in_sync.contains_key(&other);
+        (is_against_it && can_take_over && self.state.holds_lease(other)).then_some(other)
     }
 
     /// Returns how this member helps to commit a change. An instance repeats its request until it sees the result.

@@ -252,10 +252,11 @@ impl<D: Disk, A> Coordinator<D, A> {
     }
 
     /// A witness passes leadership to a node as soon as it can, since it has no data plane to report for the planner.
+    /// It first applies its whole log: the records of groups decide which node gets the lead.
     fn yield_leadership(&mut self, status: &RaftStatus, now: Time) {
         if !self.machine.config().witness || status.role != Role::Leader {
             self.yielded_at = None;
-        } else if self.yielded_at.is_none_or(|at| now - at >= YIELD) {
+        } else if status.applied >= status.last && self.yielded_at.is_none_or(|at| now - at >= YIELD) {
             self.yielded_at = Some(now);
             self.machine.resign(&BTreeSet::new());
         }

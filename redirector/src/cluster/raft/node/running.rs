@@ -249,7 +249,8 @@ impl<D: Disk> Running<D> {
     }
 
     /// Passes leadership to the reachable voter with the longest log, but to a witness only if no other node is
-    /// reachable, and never to a node that is `leaving`. A witness prefers a node that holds a lease.
+    /// reachable, and never to a node that is `leaving`. A witness prefers a node that holds a lease, above all one
+    /// whose group cannot move.
     pub(super) fn resign(&mut self, own: &mut NodeCommon, leaving: &BTreeSet<NodeId>) {
         let may_lead = |node: NodeId| own.hears(node) && !leaving.contains(&node);
         let others =
@@ -257,7 +258,7 @@ impl<D: Disk> Running<D> {
         let matched = |membership: u64| self.raft().prs().get(membership).map_or(0, |progress| progress.matched);
         let worth = |membership: u64| {
             let node = node_of(membership);
-            let needs_lead = own.config.witness && own.state.holds_lease(node);
+            let needs_lead = own.config.witness.then(|| (own.state.holds_only_copy(node), own.state.holds_lease(node)));
             (own.state.is_node(node), needs_lead, matched(membership), membership)
         };
         if self.raft().state == StateRole::Leader
