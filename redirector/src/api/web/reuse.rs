@@ -1,20 +1,26 @@
 //! Gives clients that ask the same at about the same time one answer. Many consoles then cost as much as one.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::{Request, State};
 use axum::http::response::Parts;
-use axum::http::{Method, Uri};
+use axum::http::{Method, Uri, header};
 use axum::middleware::Next;
 use axum::response::Response;
+use futures_util::stream;
 use redirector_base::clock::Time;
 use tokio::sync::OnceCell;
 
 /// How long an answer is reused.
 const FRESH: Duration = Duration::from_millis(500);
+
+/// A body is written in pieces of this size. A kernel without preemption finishes a write before it runs the heartbeat
+/// thread, and one write of 40 MB takes longer than a round of fast heartbeats.
+const PIECE_BYTES: usize = 64 << 10;
 
 struct Answer {
     made_at: Time,
@@ -43,11 +49,34 @@ pub(super) async fn answer(State(answers): State<Answers>, mut request: Request,
     *request.method_mut() = Method::GET;
     let place = answers.place_of(request.uri());
     let make = async || {
-        let (head, body) = next.run(request).await.into_parts();
+        let (mut head, body) = next.run(request).await.into_parts();
         // All routes answer from memory, so this cannot fail.
         let body = to_bytes(body, usize::MAX).await.unwrap_or_default();
+        head.headers.insert(header::CONTENT_LENGTH, body.len().into());
         Answer { made_at: Time::now(), head, body }
     };
     let Answer { head, body, .. } = place.get_or_init(make).await;
-    Response::from_parts(head.clone(), Body::from(body.clone()))
+    Response::from_parts(head.clone(), in_pieces(body.clone()))
+}
+
+fn in_pieces(body: Bytes) -> Body {
+    let starts = (0..body.len()).step_by(PIECE_BYTES);
+    let piece = move |start: usize| Ok::<_, Infallible>(body.slice(start..body.len().min(start + PIECE_BYTES)));
+    Body::from_stream(stream::iter(starts.map(piece)))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::TryStreamExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn long_body_is_written_in_pieces() {
+        for (length, count) in [(0, 0), (1, 1), (PIECE_BYTES, 1), (3 * PIECE_BYTES + 1, 4)] {
+            let body: Bytes = (0..length).map(|at| (at % 251) as u8).collect();
+            let pieces: Vec<Bytes> = in_pieces(body.clone()).into_data_stream().try_collect().await.unwrap();
+            assert_eq!((pieces.len(), pieces.concat()), (count, body.to_vec()));
+        }
+    }
 }
