@@ -152,15 +152,7 @@ fn vip_is_found_without_an_agent(cluster: &mut Cluster) -> Result<()> {
 
 fn port_of_a_bridge_is_refused(cluster: &mut Cluster) -> Result<()> {
     const FIX: &str = "eth0 is a port of the bridge br0: name br0";
-    let [v4, v6] = NODE.addresses();
-    cluster.lab.host("n1")?.ip(&[
-        "link add br0 mtu 1600 type bridge mcast_snooping 0",
-        "link set eth0 master br0",
-        &format!("address add {v4}/16 dev br0"),
-        &format!("address add {v6}/64 dev br0 nodad"),
-        "address flush dev eth0",
-        "link set br0 up",
-    ])?;
+    cluster.lab.join_bridge("n1")?;
     wait_until("status names the bridge", || {
         Ok(problems(cluster, "n1", ProblemKind::DataPlaneMissing)?.iter().any(|problem| problem.cause.contains(FIX)))
     })?;

@@ -22,6 +22,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Number of clients of each kind, and of further idle connections in each episode.
 const CLIENTS: [(Traffic, usize); 4] = [(Traffic::Web, 8), (Traffic::Dns, 8), (Traffic::Sip, 24), (Traffic::Busy, 24)];
 const IDLE: usize = 60;
+/// Length of the path in a web request. The request then fills a whole packet.
+const PATH_BYTES: usize = 1_500;
 
 /// Kinds of traffic. The names say which protocol's pattern of flows each has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -161,7 +163,7 @@ impl Client {
                 connection.send().and_then(|()| connection.receive(ANSWER_TIMEOUT))?;
                 Ok(connection.backend)
             }
-            Traffic::Web => Ok(fetch(self.target, "/", Some(source), ANSWER_TIMEOUT)?.backend),
+            Traffic::Web => Ok(fetch(self.target, &"/".repeat(PATH_BYTES), Some(source), ANSWER_TIMEOUT)?.backend),
             Traffic::Dns => ask(self.target, Some(source), b"query", ANSWER_TIMEOUT),
             Traffic::Sip => {
                 let call = match &self.call {

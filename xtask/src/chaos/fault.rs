@@ -4,13 +4,13 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 use std::{fmt, thread};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::ValueEnum;
 use fastrand::Rng;
 
 use super::layout::{Layout, POOLS};
 use super::router;
-use super::site::{BACKENDS, Shape, Site};
+use super::site::{BACKENDS, Shape, Site, retry};
 use crate::lab::{Cut, Fabric, Impairment, Lab, Place, Role};
 use crate::step;
 
@@ -65,10 +65,16 @@ pub(super) enum Kind {
     Snooping,
     /// A host outside the cluster announces all VIPs, and drops their packets.
     ForeignHost,
+    /// The node's interface becomes a port of a bridge, which gets its addresses.
+    Bridge,
+    /// The router's link to the backend gets a smaller MTU.
+    SmallMtu,
+    /// All backends die, and the nodes must withdraw their routes.
+    DeadSite,
 }
 
-/// Changes of a node's network. Each comes alone, since peers need their agents to follow them.
-const NETWORK_CHANGES: [Kind; 7] = [
+/// Changes of the network. Each comes alone, since peers need their agents to follow them.
+const NETWORK_CHANGES: [Kind; 10] = [
     Kind::NewAddress,
     Kind::NewMac,
     Kind::NewInterface,
@@ -76,19 +82,27 @@ const NETWORK_CHANGES: [Kind; 7] = [
     Kind::ForgedReply,
     Kind::Snooping,
     Kind::ForeignHost,
+    Kind::Bridge,
+    Kind::SmallMtu,
+    Kind::DeadSite,
 ];
 
 /// Number of routes of [`Kind::ManyRoutes`], and their protocol number. A million would take longer than an episode.
 const ROUTES: u32 = 50_000;
 const ROUTE_PROTOCOL: u8 = 99;
 
-/// The backend of [`Kind::ForgedReply`] and [`Kind::ForeignHost`]. Every pool has it.
+/// The backend of [`Kind::ForgedReply`], [`Kind::ForeignHost`] and [`Kind::SmallMtu`]. Every pool has it.
 const FORGED: Role = Role::Backend(2);
 
 impl Kind {
     /// Returns whether it can happen in a site, and the site promises to get over it.
     fn fits(self, shape: Shape) -> bool {
         match self {
+            Self::SmallMtu => shape.layout == Layout::Tunnels,
+            Self::DeadSite => shape.is_routed && matches!(shape.layout, Layout::Tier | Layout::Tunnels),
+            // These need a switch.
+            Self::ForgedReply | Self::Snooping | Self::Bridge if shape.layout == Layout::Tunnels => false,
+            Self::Bridge => !shape.layout.is_on_nodes(),
             Self::KillWitness => shape.has_witness,
             Self::PartitionFromOneBackend => shape.layout == Layout::Nat,
             Self::ForeignHost => !shape.is_routed && !shape.layout.is_on_nodes(),
@@ -122,12 +136,13 @@ impl fmt::Display for Fault {
     }
 }
 
-/// Returns the changes of a node's network that fit a site, in random order.
+/// Returns the changes of the network that fit a site, in random order.
 pub(super) fn draw_network_changes(shape: Shape, random: &mut Rng) -> Vec<Fault> {
     let mut kinds: Vec<Kind> = NETWORK_CHANGES.into_iter().filter(|kind| kind.fits(shape)).collect();
     random.shuffle(&mut kinds);
     let mut target = |kind| match kind {
-        Kind::ForeignHost => FORGED.name(Fabric::Switched),
+        Kind::ForeignHost | Kind::SmallMtu => FORGED.name(Fabric::Switched),
+        Kind::DeadSite => "all".to_owned(),
         _ => format!("n{}", random.u8(1..=shape.nodes)),
     };
     kinds.into_iter().map(|kind| Fault { kind, target: target(kind) }).collect()
@@ -143,7 +158,7 @@ pub(super) fn draw(shape: Shape, random: &mut Rng) -> Vec<Fault> {
     }
     kinds.retain(|kind| kind.fits(shape) && !NETWORK_CHANGES.contains(kind));
     // A second fault would take the majority that these sites need, or their last server.
-    let most = if matches!(shape.layout, Layout::Tier | Layout::Nat) { 2 } else { 1 };
+    let most = if matches!(shape.layout, Layout::Tier | Layout::Nat | Layout::Tunnels) { 2 } else { 1 };
     let mut faults: Vec<Fault> = Vec::new();
     for _ in 0..random.usize(1..=3).min(most) {
         let kind = kinds[random.usize(..kinds.len())];
@@ -219,6 +234,9 @@ impl Fault {
             Kind::ForeignHost => {
                 site.config.vip.iter().try_for_each(|vip| lab.announce_from(FORGED, vip.address.parse()?))
             }
+            Kind::Bridge => lab.join_bridge(target),
+            Kind::SmallMtu => set_router_mtu(lab, target, 1_400),
+            Kind::DeadSite => kill_all_backends(site),
         }
     }
 
@@ -238,6 +256,9 @@ impl Fault {
             Kind::ManyRoutes => site.lab.host(target)?.ip(&[format!("route flush protocol {ROUTE_PROTOCOL}")]),
             Kind::ForgedReply => site.lab.host(target)?.ip(&[format!("neighbour delete {} dev eth0", FORGED.v4())]),
             Kind::Snooping => site.lab.stop_snooping(),
+            Kind::Bridge => site.lab.leave_bridge(target),
+            Kind::SmallMtu => set_router_mtu(&site.lab, target, site.lab.topology().mtu),
+            Kind::DeadSite => set_withdrawal(site, false),
             _ => Ok(()),
         }
     }
@@ -294,4 +315,25 @@ fn kill_agent_with_snooping(lab: &Lab, node: &str) -> Result<()> {
     lab.kill_agent(node)?;
     thread::sleep(Duration::from_secs(2));
     lab.client().ip(&["neighbour flush dev eth0"])
+}
+
+fn set_router_mtu(lab: &Lab, backend: &str, mtu: u16) -> Result<()> {
+    lab.host("r1")?.ip(&[format!("link set {backend} mtu {mtu}")])
+}
+
+fn set_withdrawal(site: &Site, is_on: bool) -> Result<()> {
+    let setting = format!("withdraw_when_down={is_on}");
+    site.config.vip.iter().try_for_each(|vip| site.insist(&["set", "vip", &vip.address, &setting]))
+}
+
+fn kill_all_backends(site: &Site) -> Result<()> {
+    let lab = &site.lab;
+    set_withdrawal(site, true)?;
+    lab.backends().iter().try_for_each(|backend| lab.unplug(backend).map(drop))?;
+    retry(|| {
+        for node in lab.nodes() {
+            ensure!(!router::announces(lab, &node)?, "{node} has not withdrawn its routes");
+        }
+        Ok(())
+    })
 }

@@ -18,6 +18,8 @@ pub enum Layout {
     Tier,
     /// Dedicated nodes that translate addresses
     Nat,
+    /// Dedicated nodes, with tunnels through a router to the backends
+    Tunnels,
     /// A pool with one active backend
     Database,
     /// Two nodes that are also the backends
@@ -65,6 +67,7 @@ impl Layout {
                 config.more =
                     gateways().map(|address| format!("[[vip]]\naddress = '{address}'\nadvertise = 'arp'\n")).concat();
             }
+            Self::Tunnels => config.pool = vec![pool(POOLS[0], "ipip", false)],
             Self::Database => config.pool[0].one_active = true,
             Self::TwoServers => {
                 let on_node = |id| Backend {

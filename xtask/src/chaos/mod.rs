@@ -31,7 +31,7 @@ use crate::{step, user};
 /// Episodes in each round. Later ones meet the migrations and idle connections of earlier ones.
 const EPISODES: usize = 4;
 
-/// Every so many rounds, each change of a node's network gets an episode instead. The shapes repeat with another period.
+/// Every so many rounds, each change of the network gets an episode instead. The shapes repeat with another period.
 const NETWORK_ROUNDS: u64 = 3;
 
 /// How long faults last. The last one is long enough for the cluster to commit that a node is down.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use crate::lab::{Lab, Role, VIPS4, VIPS6};
+use crate::lab::{Fabric, Lab, Role, VIPS4, VIPS6};
 use crate::step;
 
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -52,20 +52,27 @@ fn update(lab: &Lab, used: &mut Vec<String>) -> Result<()> {
         // A live host refuses the connection.
         let ask = |_| TcpStream::connect_timeout(&(Role::Node(number).v4(), 179).into(), TRY).err();
         let answers = (0..TRIES).filter_map(ask).any(|error| error.kind() == ErrorKind::ConnectionRefused);
-        let mut show = lab.host(&node)?.command("ip");
-        if answers && step::read(show.args(["route", "show", "table", TABLE])).is_ok_and(|routes| !routes.is_empty()) {
+        if answers && announces(lab, &node)? {
             ready.push(node);
         }
     }
     if ready == *used {
         return Ok(());
     }
+    let router = if lab.topology().fabric == Fabric::Routed { lab.host("r1")? } else { lab.client() };
     for vips in [VIPS4, VIPS6] {
         match ready.is_empty() {
-            true => lab.client().ip(&[format!("route replace blackhole {vips}")])?,
+            true => router.ip(&[format!("route replace blackhole {vips}")])?,
             false => lab.steer(vips, &ready.iter().map(String::as_str).collect::<Vec<_>>())?,
         }
     }
     *used = ready;
     Ok(())
+}
+
+/// Returns whether a node has routes to IPv4 VIPs.
+pub(super) fn announces(lab: &Lab, node: &str) -> Result<bool> {
+    let routes = step::read(lab.host(node)?.command("ip").args(["route", "show", "table", TABLE]));
+    // `ip` fails if the table has never had a route.
+    Ok(routes.is_ok_and(|routes| !routes.is_empty()))
 }

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::layout::Layout;
 use super::router::Router;
-use crate::lab::{Config, Json, Lab, Topology};
+use crate::lab::{Config, Fabric, Json, Lab, Topology};
 use crate::step;
 use crate::traffic::Server;
 
@@ -36,6 +36,9 @@ impl Shape {
             return Self { layout, nodes: 2, has_witness: number % 2 == 1, is_routed: false, has_two_cards: false };
         }
         let (nodes, has_witness) = [(2, false), (2, true), (3, false), (5, false)][number as usize % 4];
+        if layout == Layout::Tunnels {
+            return Self { layout, nodes, has_witness, is_routed: true, has_two_cards: false };
+        }
         Self { layout, nodes, has_witness, is_routed: number % 8 >= 4, has_two_cards: number % 16 == 10 }
     }
 }
@@ -65,6 +68,7 @@ impl Site {
         let topology = Topology {
             nodes: shape.nodes,
             backends: if shape.layout.is_on_nodes() { 0 } else { BACKENDS },
+            fabric: if shape.layout == Layout::Tunnels { Fabric::Routed } else { Fabric::Switched },
             between: shape.has_two_cards,
             ..Topology::for_test("chaos")
         };
@@ -76,6 +80,9 @@ impl Site {
         shape.layout.prepare(&lab)?;
         let hosts = if shape.layout.is_on_nodes() { lab.nodes() } else { Vec::new() };
         let servers = hosts.iter().map(|node| lab.host(node)?.run(|| Server::start(node))?).collect::<Result<_>>()?;
+        if shape.layout == Layout::Tunnels {
+            lab.start_decaps()?;
+        }
         if shape.has_two_cards {
             lab.join_nodes_by_fabric_a()?;
         }
@@ -134,7 +141,8 @@ impl Site {
     }
 }
 
-fn retry(attempt: impl Fn() -> Result<()>) -> Result<()> {
+/// Repeats an attempt until it succeeds, or the time for a recovery is over.
+pub(super) fn retry(attempt: impl Fn() -> Result<()>) -> Result<()> {
     let started = Instant::now();
     while started.elapsed() < RECOVERY_TIMEOUT {
         if attempt().is_ok() {

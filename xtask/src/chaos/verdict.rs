@@ -70,13 +70,15 @@ impl Episode {
         self.faults.iter().filter(|fault| kinds.contains(&fault.kind)).count()
     }
 
-    /// Returns why requests may fail until the healing. Each reason takes two faults.
+    /// Returns why requests may fail until the healing. Each reason takes more than one fault.
     fn exception(&self) -> Option<&'static str> {
         let gone = self.count(&[Kind::Kill, Kind::Unplug, Kind::Cut, Kind::PartitionFromBackends]);
         let without_agent = self.count(&[Kind::KillAgent, Kind::Pause]);
         let apart =
             self.count(&[Kind::Partition, Kind::PartitionFromOne, Kind::PartitionOneWay, Kind::PartitionHeartbeats]);
-        if self.shape.nodes == 2 && gone == 2 {
+        if self.count(&[Kind::DeadSite]) > 0 {
+            Some("no backend can serve")
+        } else if self.shape.nodes == 2 && gone == 2 {
             Some("no node can serve")
         } else if self.shape.nodes == 2 && without_agent > 0 && gone + apart > 0 {
             Some("a node without an agent has lost its last peer")
@@ -95,7 +97,7 @@ impl Episode {
     /// Returns the faults of a backend that may end its flows.
     fn fatal_faults(&self) -> &'static [Kind] {
         match self.shape.layout {
-            Layout::Tier | Layout::Nat => &[Kind::DeadBackend],
+            Layout::Tier | Layout::Nat | Layout::Tunnels => &[Kind::DeadBackend],
             Layout::Database => &[Kind::DeadBackend, Kind::ShortCutBackend, Kind::ClosedPort, Kind::DrainBackend],
             Layout::TwoServers => {
                 &[Kind::Kill, Kind::Unplug, Kind::Cut, Kind::ShortCut, Kind::NewInterface, Kind::NewMac]
@@ -109,7 +111,8 @@ impl Episode {
     fn is_broken(&self, one: &Observation) -> bool {
         let Some((backend, opened)) = &one.flow else { return false };
         let has = |kind| self.faults.iter().any(|fault| fault.kind == kind && fault.target == *backend);
-        if *opened >= self.began || self.fatal_faults().iter().any(|kind| has(*kind)) {
+        let has_died = self.count(&[Kind::DeadSite]) > 0 || self.fatal_faults().iter().any(|kind| has(*kind));
+        if *opened >= self.began || has_died {
             return false;
         }
         match (one.traffic, &one.result) {

@@ -8,7 +8,7 @@ use redirector_base::net::interface;
 use redirector_base::net::packet_socket::PacketSocket;
 
 use super::stub::Stub;
-use super::{Lab, Role, network, offload};
+use super::{Lab, Role, Topology, network, offload};
 
 impl Lab {
     /// Deletes a node's `eth0`.
@@ -20,6 +20,26 @@ impl Lab {
     pub fn create_link(&self, node: &str) -> Result<()> {
         let role = self.node(node)?;
         network::rebuild_link(&self.topology, role, &self.role(Role::Fabric), &self.role(role))
+    }
+
+    /// Makes a node's `eth0` a port of the new bridge `br0`, and moves its addresses there.
+    pub fn join_bridge(&self, node: &str) -> Result<()> {
+        let role = self.node(node)?;
+        let [v4, v6] = role.addresses();
+        self.role(role).ip(&[
+            &format!("link add br0 mtu {} type bridge mcast_snooping 0", self.topology.mtu),
+            "link set eth0 master br0",
+            &format!("address add {v4}/16 dev br0"),
+            &format!("address add {v6}/64 dev br0 nodad"),
+            "address flush dev eth0 scope global",
+            "link set br0 up",
+        ])
+    }
+
+    /// Undoes [`Lab::join_bridge`].
+    pub fn leave_bridge(&self, node: &str) -> Result<()> {
+        let (role, topology) = (self.node(node)?, Topology { between: false, ..self.topology.clone() });
+        self.role(role).ip(&[vec!["link delete br0".to_owned()], network::host_end(&topology, role)].concat())
     }
 
     /// Replaces a node's `eth0` by a bond of that name with two members. `mode` has its options, as `ip link` takes them.
