@@ -32,11 +32,25 @@ impl Host {
         stream.set_read_timeout(Some(TIMEOUT))?;
         // With version 1.0, no server sends chunks.
         stream.write_all(format!("{request} HTTP/1.0\r\nHost: {name}\r\n\r\n").as_bytes())?;
-        let mut text = String::new();
-        stream.read_to_string(&mut text).with_context(|| format!("{server} does not answer {request}"))?;
+        let bytes = read_in_pieces(stream).with_context(|| format!("{server} does not answer {request}"))?;
+        let text = String::from_utf8(bytes).with_context(|| format!("the answer to {request} is not text"))?;
         let (head, body) = text.split_once("\r\n\r\n").with_context(|| format!("{request}: no header in {text:?}"))?;
         let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).context("no status")?;
         Ok(HttpReply { status, head: head.to_owned(), body: body.to_owned() })
+    }
+}
+
+/// Reads to the end. `read_to_end` would ask for megabytes at once, and a kernel without preemption would let the
+/// heartbeats of all nodes wait for that call.
+fn read_in_pieces(mut stream: TcpStream) -> io::Result<Vec<u8>> {
+    let (mut all, mut piece) = (Vec::new(), vec![0; 64 << 10]);
+    loop {
+        match stream.read(&mut piece) {
+            Ok(0) => return Ok(all),
+            Ok(length) => all.extend_from_slice(&piece[..length]),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
     }
 }
 
