@@ -215,8 +215,15 @@ impl VipStateMachine {
                 turn => VipState::Contested(turn, now + CONTESTED_RETRY * self.timing.answer),
             },
             VipState::Releasing(left, _) if left < self.timing.probes => {
-                actions.push(VipAction::Release(vip));
-                self.idle_state()
+                // The holder's interface may have begun to work after the last announcement. It must hear one, so that it
+                // calls the clients back.
+                if self.give_up.is_none() && self.standing_in.remove(&vip) {
+                    actions.push(VipAction::Announce(vip));
+                    VipState::Releasing(self.timing.probes, now + CONTESTED_RETRY * self.timing.answer)
+                } else {
+                    actions.push(VipAction::Release(vip));
+                    self.idle_state()
+                }
             }
             // Another node announces the VIP. Without a majority, both would reply to each other for ever.
             VipState::Held if self.should_hold(ranks) == ShouldHold::Mine => {

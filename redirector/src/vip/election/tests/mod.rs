@@ -316,6 +316,8 @@ fn holder_keeps_the_vip_until_the_better_ranked_node_answers() {
     assert_eq!([(); 3].map(|()| wait(&mut machine, &mut now)), ["P", "P", "A"]);
     assert!(machine.vips[&VIP].1.holds(), "no node answers");
     assert_eq!(wait(&mut machine, &mut now), "AP");
+    assert_eq!(initials(&machine.handle_answer(VIP, now)), "A");
+    assert_eq!(wait(&mut machine, &mut now), "P");
     assert_eq!(initials(&machine.handle_answer(VIP, now)), "R");
 }
 
@@ -435,6 +437,9 @@ fn first_successor_stands_in_until_the_holder_answers() {
     assert_eq!(machine.watched(), [VIP].into());
     assert_eq!(initials(&machine.handle_silence(VIP, now)), "HA");
     assert_eq!([(); 5].map(|()| wait(&mut machine, &mut now)), ["AP", "P", "P", "", "AP"]);
+    assert_eq!(initials(&machine.handle_answer(VIP, now)), "A", "the holder may have heard only the probe");
+    assert_eq!(initials(&machine.handle_answer(VIP, now)), "", "it announces the VIP too");
+    assert_eq!(wait(&mut machine, &mut now), "P");
     assert_eq!(initials(&machine.handle_answer(VIP, now)), "R");
     machine.handle_plan(&HolderPlan::from([(VIP, vec![NodeId(1), NodeId(3), ME])]), now);
     assert_eq!(machine.watched(), [].into());
