@@ -50,7 +50,13 @@ fn open(path: &PathBuf) -> Result<Database, redb::Error> {
     if let Some(directory) = path.parent() {
         fs::create_dir_all(directory).map_err(StorageError::from)?;
     }
-    Ok(Database::builder().set_cache_size(CACHE).create(path)?)
+    let is_new = !fs::exists(path).map_err(StorageError::from)?;
+    let database = Database::builder().set_cache_size(CACHE).create(path);
+    if is_new && database.is_err() {
+        // A full disk leaves a part of the file, which would count as a damaged log.
+        let _ = fs::remove_file(path);
+    }
+    Ok(database?)
 }
 
 /// Maps errors to [`io::Error`]. `redb` panics on some damaged files; these count as damage too.

@@ -78,7 +78,8 @@ impl NodeCommon {
             Ok(log) => self.begin(log, Damage::default()),
             Err((disk, error)) => {
                 self.disk_fails(&error);
-                Phase::Blank { disk, has_remains: false }
+                // An earlier attempt may have left a file that cannot be opened.
+                Phase::Blank { disk, has_remains: error.kind() == std::io::ErrorKind::InvalidData }
             }
         }
     }
