@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use redirector::api::view::{Backend, Incidents};
 use redirector::vip;
-use xtask::lab::{Config, Cut, Pool, Role, Topology, vip4, vip6};
+use xtask::lab::{Config, Cut, Json, Pool, Role, Topology, vip4, vip6};
 use xtask::step;
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, KeptConnection, ask, fetch};
 
@@ -296,7 +296,16 @@ fn node_that_is_cut_off_keeps_only_the_vips_that_it_can_serve() -> Result<()> {
     wait_for_hosts(lab, &[database], &["b1"], Instant::now())?;
     wait_for_hosts(lab, &[web], &["b1", "b2"], Instant::now())?;
     lab.heal()?;
-    wait_for_vips("the node has its VIPs again", [true, false], [true, true])
+    wait_for_vips("the node has its VIPs again", [true, false], [true, true])?;
+
+    lab.partition(&[&node], &[&others[..], &["b1", "b2"]].concat(), Cut::BothWays)?;
+    wait_until("the node has found both backends dead, and has no majority", || {
+        let backends: Vec<Json> = lab.ask(&node, &["get", "backends"])?;
+        let has_no_majority = output_text(&lab.redirector(&node, &["status"])?.output()?).contains("no-majority");
+        Ok(has_no_majority && backends.iter().all(|backend| backend["health"]["state"] != "alive"))
+    })?;
+    wait_for_vips("a node without backends keeps only the VIPs of the web too", [false, true], [false, true])?;
+    wait_for_hosts(lab, &[database], &["b1"], Instant::now()).map(drop)
 }
 
 #[test]

@@ -107,6 +107,8 @@ pub(crate) fn carry_over(desired: &mut DesiredTables, before: &DesiredTables) {
 /// The backends of pools with `one_active`, by their names with the pool's.
 #[derive(Debug, Default)]
 pub(super) struct Roles {
+    /// Whether there is any such backend, also one that this node does not reach.
+    has_backends: bool,
     pub(super) active: BTreeSet<String>,
     /// Fenced backends that answer, be it as a replica or as a primary. That is no fault.
     pub(super) standby: BTreeSet<String>,
@@ -133,7 +135,7 @@ impl BackendTracker {
     /// Returns whether this node has a pool with `one_active` that it cannot serve, now or within a second.
     pub(super) fn must_pause(&self) -> bool {
         let is_in_doubt = self.contact.trust == Trust::Lost || matches!(self.contact.is_cut_off, Some((true, _)));
-        is_in_doubt && !(self.roles.active.is_empty() && self.roles.standby.is_empty())
+        is_in_doubt && self.roles.has_backends
     }
 
     /// Returns whether this node has paused its pools with `one_active`.
@@ -150,8 +152,9 @@ impl BackendTracker {
         verdicts: &mut Verdicts,
         events: &EventRecorder,
     ) {
-        let mut roles = Roles::default();
-        for id in backends(desired) {
+        let backends = backends(desired);
+        let mut roles = Roles { has_backends: !backends.is_empty(), ..Roles::default() };
+        for id in backends {
             let (Some(backend), name) = (desired.backends.get(&id), name(desired, id)) else { continue };
             if !desired.backend_states.contains_key(&id) {
                 roles.active.insert(name.to_owned());
