@@ -62,6 +62,10 @@ impl<D: Disk> Running<D> {
                     (self.voters, self.learners) = (conf_state.voters, conf_state.learners);
                     self.voters.sort_unstable();
                     self.learners.sort_unstable();
+                    // The commit index must not wait for the next write. After a restart of all nodes, they would
+                    // count the old voters, of which too few may be left.
+                    let is_written = self.raw.mut_store().persist(None, &[], None).is_ok();
+                    own.counters.disk_failures += u64::from(!is_written);
                 }
                 Err(error) => self.stopped = Some(format!("log entry {}: {error}", entry.index)),
             }

@@ -194,6 +194,20 @@ fn with_witness(seed: u64) -> Net {
 }
 
 #[test]
+fn newest_voter_votes_after_a_power_cut_that_destroys_a_node() {
+    let mut net = Net::empty(3, 79);
+    net.machines.get_mut(&NodeId(1)).unwrap().bootstrap(|disk| super::net::genesis(NodeId(1), disk)).unwrap();
+    add_voters(&mut net, &[2, 3].map(NodeId));
+    net.until_agreed();
+    for node in NodeId::up_to(3) {
+        net.kill(node);
+    }
+    net.start(NodeId(2));
+    net.start(NodeId(3));
+    net.commit(&text("after"));
+}
+
+#[test]
 fn witness_votes_and_owns_nothing() {
     let mut net = with_witness(78);
     let state = net.state(NodeId(1)).clone();
