@@ -64,6 +64,9 @@ fn groups_keep_their_format_and_their_pools_follow() {
     let change = Some(Change { revision: 7, step: Step::Decline });
     golden.line(format!("Request {:02x?}", Request { group: "calls".to_owned(), renewal, change, report }.encode()));
     let view = state.group_views().remove("calls");
-    golden.line(format!("Answer {:02x?}", Answer { index: 7, view, grant: renewal, is_holder_silent: false }.encode()));
+    golden.line(format!(
+        "Answer {:02x?}",
+        Answer { index: 7, view, grant: renewal, is_holder_silent: false, is_current: true }.encode()
+    ));
     golden.check("groups.txt");
 }

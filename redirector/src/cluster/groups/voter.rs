@@ -77,15 +77,16 @@ impl GroupVoter {
     /// Answers the supervisor on a node. Without a state that could have its group, there is no answer.
     pub fn handle(&mut self, from: NodeId, request: Request, now: Time) -> Option<(Answer, Option<ConsensusTask>)> {
         let Request { group, renewal, change, report } = request;
-        let mut answer = Answer { index: self.state.index.0, view: None, grant: None, is_holder_silent: false };
-        let Some(view) = self.views.get(&group) else { return self.is_current.then_some((answer, None)) };
+        let (index, is_current) = (self.state.index.0, self.is_current);
+        let mut answer = Answer { index, view: None, grant: None, is_holder_silent: false, is_current };
+        let Some(view) = self.views.get(&group) else { return is_current.then_some((answer, None)) };
         answer.view = Some(view.clone());
         if !view.hosts.contains_key(&from) {
             return Some((answer, None));
         }
         let change = change.filter(|change| view.record.clone().apply(0, from, change).is_ok());
         let rival = change.as_ref().and_then(|change| self.rival(&group, view, from, &change.step, now));
-        if self.is_current {
+        if is_current {
             // If the leader gets this request too, its grant is enough. Otherwise the lease must end.
             let must_yield = rival.is_some() && rival == self.leader;
             answer.grant = renewal.filter(|it| !must_yield && self.voter.grants(&group, view, from, *it, now));

@@ -26,6 +26,9 @@ const INTERVAL_MAX: Duration = Duration::from_millis(100);
 /// A claim that gets no majority for this long is given up.
 const ACQUIRE_TIMEOUT: Duration = LEASE_MAX.saturating_mul(3);
 
+/// The same for a claim of which no majority has learnt.
+const UNKNOWN_CLAIM_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// A view that no voter confirms for this long yields to an older one. The cluster may have been restored from a backup.
 const FORGET_AFTER: Duration = Duration::from_secs(10);
 
@@ -102,6 +105,16 @@ enum Phase {
     Leaving(Option<NodeId>),
 }
 
+/// A voter's last answer.
+#[derive(Clone, Copy, Debug)]
+struct LastAnswer {
+    at: Time,
+    /// The revision of its record, if it grants leases.
+    revision: Option<u64>,
+    /// The token whose holder was silent for it.
+    silent: Option<Token>,
+}
+
 /// The state of one instance.
 #[derive(Debug)]
 pub struct Instance {
@@ -110,8 +123,7 @@ pub struct Instance {
     /// The newest view, its log index, and when a voter last had it.
     view: Option<View>,
     seen: (u64, Time),
-    /// By voter: when it last answered, and the token whose holder was silent for it.
-    answers: BTreeMap<NodeId, (Time, Option<Token>)>,
+    answers: BTreeMap<NodeId, LastAnswer>,
     /// The last grant of each voter, for the present claim.
     grants: BTreeMap<NodeId, Renewal>,
     deadlines: Deadlines,
@@ -185,9 +197,10 @@ impl Instance {
 
     /// Takes a voter's answer.
     pub fn handle_answer(&mut self, from: NodeId, answer: Answer, now: Time) {
-        let Answer { index, view, grant, is_holder_silent } = answer;
+        let Answer { index, view, grant, is_holder_silent, is_current } = answer;
         let silent = view.as_ref().filter(|_| is_holder_silent).map(|view| view.record.token);
-        self.answers.insert(from, (now, silent));
+        let revision = view.as_ref().filter(|_| is_current).map(|view| view.record.revision);
+        self.answers.insert(from, LastAnswer { at: now, revision, silent });
         let voters = view.as_ref().map(|view| view.voters.clone());
         if index >= self.seen.0 || matches!(self.phase, Phase::Standby(_)) && now - self.seen.1 >= FORGET_AFTER {
             (self.view, self.seen) = (view, (index, now));
@@ -214,7 +227,8 @@ impl Instance {
             Phase::Standby(_) if is_holder => self.phase = Phase::Acquiring(now),
             Phase::Standby(since) => self.phase = Phase::Standby(self.is_free(now).then(|| since.unwrap_or(now))),
             Phase::Acquiring(since) => {
-                if !is_holder || !local.is_fit || local.is_ending || now - since >= ACQUIRE_TIMEOUT {
+                let timeout = if self.could_be_granted(now) { ACQUIRE_TIMEOUT } else { UNKNOWN_CLAIM_TIMEOUT };
+                if !is_holder || !local.is_fit || local.is_ending || now - since >= timeout {
                     self.retire(None);
                 } else if self.granted_until(65) > now {
                     self.phase = Phase::Active;
@@ -279,16 +293,25 @@ impl Instance {
         self.deadlines = Deadlines { stop, kill, end };
     }
 
-    /// Returns whether a majority of the voters has just answered, each naming a silent token for which `says` holds.
-    fn is_majority(&self, now: Time, says: impl Fn(Option<Token>) -> bool) -> bool {
+    /// Returns whether a majority of the voters has just given an answer for which `says` holds.
+    fn is_majority(&self, now: Time, says: impl Fn(&LastAnswer) -> bool) -> bool {
         let Some(View { voters, lease, .. }) = &self.view else { return false };
         let answers = voters.keys().filter_map(|voter| self.answers.get(voter));
-        answers.filter(|(at, silent)| now - *at < *lease / 2 && says(*silent)).count() * 2 > voters.len()
+        answers.filter(|answer| now - answer.at < *lease / 2 && says(answer)).count() * 2 > voters.len()
     }
 
+    /// Returns whether a majority could grant it a lease: these voters have the newest record. An agent that is cut off
+    /// from the leader answers too, but never learns of a new token.
+    fn could_be_granted(&self, now: Time) -> bool {
+        let Some(View { record, .. }) = &self.view else { return false };
+        self.is_majority(now, |answer| answer.revision >= Some(record.revision))
+    }
+
+    /// Returns whether it may claim the lease. A claim that nobody grants would only keep the other instances waiting.
     fn is_free(&self, now: Time) -> bool {
         let Some(View { record, .. }) = &self.view else { return false };
-        record.holder.is_none() || self.is_majority(now, |silent| silent == Some(record.token))
+        let is_over = record.holder.is_none() || self.is_majority(now, |answer| answer.silent == Some(record.token));
+        is_over && self.could_be_granted(now)
     }
 
     /// Returns the successor, perhaps none, if the holder should leave.

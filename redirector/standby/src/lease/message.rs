@@ -47,6 +47,8 @@ pub struct Answer {
     pub grant: Option<Renewal>,
     /// Whether the voter has not heard the holder for a whole lease.
     pub is_holder_silent: bool,
+    /// Whether the voter has caught up with a leader since its start. Until then, it grants nothing.
+    pub is_current: bool,
 }
 
 /// What an instance needs from the committed state.

@@ -68,6 +68,38 @@ fn voter_grants_a_new_token_only_after_the_last_grant() {
     assert!(grants(&record, N1, 4, false, 3_500), "the last holder has stopped");
 }
 
+/// Returns the step of the instance on node 1, whose own agent has the record `own`. The third voter leads, and does not
+/// reach this node.
+fn step_in_a_cut(instance: &mut Instance, own: (&GroupRecord, bool), newest: &GroupRecord, at_ms: u64) -> Option<Step> {
+    let (address, now) = (Ipv6Addr::LOCALHOST, Time::from_millis(at_ms));
+    for (voter, (record, is_current)) in [(N1, own), (N2, (newest, true))] {
+        let view = Some(View {
+            voters: NodeId::up_to(3).map(|node| (node, SocketAddr::from((address, 1)))).collect(),
+            hosts: [(N1, Host { name: "n1".into(), address: address.into(), is_resting: false })].into(),
+            ..view(record)
+        });
+        let answer = Answer { index: record.revision, view, grant: None, is_holder_silent: false, is_current };
+        instance.handle_answer(voter, answer, now);
+    }
+    let local = Local { is_fit: true, ..Local::default() };
+    instance.update(&local, now);
+    instance.poll(&local, now).and_then(|(_, change)| change).map(|change| change.step)
+}
+
+#[test]
+fn instance_leaves_the_lease_to_others_if_no_majority_could_grant_it() {
+    let (old, mut newest, mut instance) = (GroupRecord::default(), GroupRecord::default(), Instance::new(N1, 0));
+    assert_eq!(step_in_a_cut(&mut instance, (&old, false), &newest, 0), None, "its agent has just started");
+    assert_eq!(step_in_a_cut(&mut instance, (&old, true), &newest, 100), Some(claim(0)));
+    take(&mut newest, N1, claim(0)).unwrap();
+    assert_eq!(step_in_a_cut(&mut instance, (&old, true), &newest, 200), None, "it waits for grants");
+    let release = Step::Release { successor: None };
+    assert_eq!(step_in_a_cut(&mut instance, (&old, true), &newest, 1_200), Some(release.clone()));
+    take(&mut newest, N1, release).unwrap();
+    assert_eq!(step_in_a_cut(&mut instance, (&old, true), &newest, 1_300), None, "its agent is behind");
+    assert!(matches!(step_in_a_cut(&mut instance, (&newest, true), &newest, 1_400), Some(Step::Claim { .. })));
+}
+
 #[test]
 fn largest_messages_fit_into_a_datagram() {
     /// What QUIC leaves of its smallest packet.
@@ -94,7 +126,9 @@ fn largest_messages_fit_into_a_datagram() {
         ..view(&GroupRecord { in_sync, unfenced: nodes.collect(), ..GroupRecord::default() })
     };
     assert!(
-        Answer { index: u64::MAX, view: Some(view), grant: renewal, is_holder_silent: true }.encode().len()
+        Answer { index: u64::MAX, view: Some(view), grant: renewal, is_holder_silent: true, is_current: true }
+            .encode()
+            .len()
             <= DATAGRAM_MAX - 50
     );
 }
