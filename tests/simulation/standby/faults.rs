@@ -55,12 +55,15 @@ pub(super) enum Repair {
 impl World {
     pub(super) fn inject_fault(&mut self) {
         let (fault, index) = (self.random.pick(&FAULTS), self.random.below(self.hosts.len()));
-        let (node, other) = (self.hosts[index].id, self.hosts[(index + 1 + self.random.below(2)) % 3].id);
+        let other = self.draw_other(index);
+        let (node, other) = (self.hosts[index].id, self.hosts[other].id);
         let longest = self.random.pick(&[300, 1_000, 4_000]);
         let length = (50 + self.random.number() % longest) * MS;
         let mut repair = Repair::Network;
         match fault {
-            Fault::Isolate => self.cuts.extend(NodeId::up_to(3).flat_map(|other| [(node, other), (other, node)])),
+            Fault::Isolate => {
+                self.cuts.extend(self.hosts.iter().flat_map(|other| [(node, other.id), (other.id, node)]))
+            }
             Fault::CutPair => self.cuts.extend([(node, other), (other, node)]),
             Fault::CutOneWay => self.cuts.extend([(node, other)]),
             Fault::BadNetwork => (self.loss, self.delay) = (self.random.below(50), self.random.number() % (300 * MS)),
@@ -74,6 +77,11 @@ impl World {
         self.note(format!("{fault:?} of {node}, other node {other}, for {} ms", length / MS));
         self.repairs.push((self.now + length, repair));
         self.summary.faults += 1;
+    }
+
+    /// Returns the index of a random host other than this one.
+    pub(super) fn draw_other(&mut self, index: usize) -> usize {
+        (index + 1 + self.random.below(self.hosts.len() - 1)) % self.hosts.len()
     }
 
     fn harm_host(&mut self, fault: Fault, index: usize, other: NodeId) {
@@ -100,12 +108,12 @@ impl World {
         }
     }
 
-    /// Returns whether all agents run, and have the same three voters.
+    /// Returns whether all agents run, and all are voters.
     pub(super) fn do_all_vote(&self) -> bool {
         let states: Vec<_> =
             self.hosts.iter().filter_map(|host| Some(host.agent.as_ref()?.coordinator.state())).collect();
-        states.len() == 3
-            && states.iter().all(|state| state.voters().count() == 3 && state.members == states[0].members)
+        states.len() == self.hosts.len()
+            && states.iter().all(|state| state.voters().count() == states.len() && state.members == states[0].members)
     }
 
     /// Ends the faults whose time is over.

@@ -67,30 +67,31 @@ pub(super) struct Host {
     pub(super) outbox: Vec<(NodeId, Message)>,
 }
 
-fn text(id: u8, has_witness: bool, lease_ms: u32) -> String {
-    let nodes = 1..=if has_witness { 2 } else { 3 };
+fn text(id: u8, witnesses: u8, lease_ms: u32) -> String {
+    let nodes = 1..=if witnesses > 0 { 2 } else { 3 };
     let members: String = nodes
         .clone()
         .map(|id| format!("[[member]]\nid = {id}\naddress = '10.0.0.{id}'\ninterface = 'eth0'\n"))
         .collect();
     let backends: String =
         nodes.map(|id| format!("[[pool.backend]]\nname = 'n{id}'\naddress = '10.0.0.{id}'\n")).collect();
-    let witness = if has_witness { "[[witness]]\nid = 3\naddress = '10.0.0.3'\n" } else { "" };
+    let witnesses: String =
+        (3..3 + witnesses).map(|id| format!("[[witness]]\nid = {id}\naddress = '10.0.0.{id}'\n")).collect();
     format!(
         "[node]\nid = {id}\n[cluster]\nkey = '000102030405060708090a0b0c0d0e0f'\nca = 'ca'\ncertificate = 'crt'\nprivate_key = 'key'\n\
-         [[interface]]\nname = 'eth0'\n{members}{witness}[[pool]]\nname = '{GROUP}'\ngroup = {{ lease = '{lease_ms}ms' }}\n{backends}\
+         [[interface]]\nname = 'eth0'\n{members}{witnesses}[[pool]]\nname = '{GROUP}'\ngroup = {{ lease = '{lease_ms}ms' }}\n{backends}\
          [[pool]]\nname = '{OTHER_GROUP}'\ngroup = {{ port = 4300 }}\n{backends}"
     )
 }
 
 impl Host {
-    /// Starts three hosts. The first one creates the cluster.
+    /// Starts three nodes, or two with witnesses. The first one creates the cluster.
     pub(super) fn cluster(random: &mut Random, flaw: Flaw) -> Vec<Self> {
-        let (has_witness, is_on_disk, lease_ms) =
-            (!random.once_in(3), !random.once_in(3), random.pick(&[200, 500, 1500]));
+        let (witnesses, is_on_disk, lease_ms) =
+            (random.pick(&[0, 0, 1, 1, 1, 1, 2, 3]), !random.once_in(3), random.pick(&[200, 500, 1500]));
         let host = |id: u8| {
             let mut config =
-                config::parse("file", &text(id, has_witness, lease_ms)).unwrap_or_else(|wrong| panic!("{wrong}"));
+                config::parse("file", &text(id, witnesses, lease_ms)).unwrap_or_else(|wrong| panic!("{wrong}"));
             config.cluster.slots = 16;
             let mut host = Self {
                 id: NodeId(id),
@@ -108,9 +109,9 @@ impl Host {
             host.start(0, random);
             host
         };
-        let mut hosts: Vec<Self> = (1..=3).map(host).collect();
+        let mut hosts: Vec<Self> = (1..=(2 + witnesses).max(3)).map(host).collect();
         let Self { config, agent: Some(agent), .. } = &mut hosts[0] else { unreachable!("it has just been started") };
-        let first = commands::genesis(config, &text(1, has_witness, lease_ms), ConfigVersion::FIRST, [].into(), 1);
+        let first = commands::genesis(config, &text(1, witnesses, lease_ms), ConfigVersion::FIRST, [].into(), 1);
         let peers: Vec<_> = config.members[1..].iter().map(|member| (member.id, 1)).collect();
         let genesis = commands::genesis_of(first, config, &peers, &[]);
         agent.coordinator.with_node(|node| node.bootstrap(genesis)).expect("its disk is empty");
@@ -213,7 +214,7 @@ impl Host {
         let promoted = supervisor.update(self.id, time, random, flaw);
         if let Some((renewal, change)) = supervisor.instance.poll(&supervisor.local(), time) {
             let request = Request { group: GROUP.to_owned(), renewal, change, report: Report::default() };
-            self.outbox.extend(NodeId::up_to(3).map(|voter| (voter, Message::Request(request.clone()))));
+            self.outbox.extend(self.config.voters().map(|(voter, _)| (voter, Message::Request(request.clone()))));
         }
         promoted
     }

@@ -1,4 +1,4 @@
-//! Simulation of a group on three hosts: two instances and a witness, or three instances.
+//! Simulation of a group: two instances with one to three witnesses, or three instances.
 //!
 //! Raft, the planner, the voters, the instances and the rule for acknowledgements are the product's. The application is a
 //! model: it commits numbers, and stops only when it is killed.
@@ -9,7 +9,7 @@
 //! | tokens rise, and the new instance has every acknowledged commit | at each promotion |
 //! | an instance serves again, if a copy in sync is left | after the faults |
 //! | commits go on, though the active host is cut off from one other host | at the end |
-//! | with a witness, all groups are then active on a host with a majority, so that they get traffic | at the end |
+//! | with witnesses, all groups are then active on a host with a majority, so that they get traffic | at the end |
 
 mod faults;
 mod host;
@@ -134,13 +134,13 @@ impl World {
         Ok(())
     }
 
-    /// Cuts the active host off from one other host, which may be the leader. The third one reaches both.
+    /// Cuts the active host off from one other host, which may be the leader. The rest reach both.
     fn cut_for_good(&mut self) -> Result<(), String> {
         let Some(index) = self.hosts.iter().position(|host| host.may_act(self.now)) else { return Ok(()) };
         if !self.do_all_vote() {
             return Ok(());
         }
-        let other = (index + 1 + self.random.below(2)) % 3;
+        let other = self.draw_other(index);
         if self.random.once_in(2) {
             self.hosts[other].claim_other_group();
         }

@@ -87,8 +87,7 @@ impl GroupVoter {
         let change = change.filter(|change| view.record.clone().apply(0, from, change).is_ok());
         let rival = change.as_ref().and_then(|change| self.rival(&group, view, from, &change.step, now));
         if is_current {
-            // If the leader gets this request too, its grant is enough. Otherwise the lease must end.
-            let must_yield = rival.is_some() && rival == self.leader;
+            let must_yield = rival.is_some() && rival == self.leader && self.state.withholds_grants(self.me);
             answer.grant = renewal.filter(|it| !must_yield && self.voter.grants(&group, view, from, *it, now));
             answer.is_holder_silent = self.voter.is_holder_silent(&group, view, now);
         }
@@ -104,24 +103,10 @@ impl GroupVoter {
         Some((answer, self.task(group, from, change, lease, now)))
     }
 
-    /// Returns the other node, if this member is the witness of two nodes and must not help a step against that one.
-    ///
-    /// Of two nodes that are cut off from each other, only the leader gets traffic. So all groups must be active there. The
-    /// lead can move to this instance's node only if the other one holds no lease. Otherwise the group must move, and its
-    /// copy on the other node must stay in sync for that.
+    /// Returns the [rival](ClusterState::rival) of an instance, if this member hears the rival's instance.
     fn rival(&self, group: &str, view: &View, from: NodeId, step: &Step, now: Time) -> Option<NodeId> {
-        if self.state.is_node(self.me) || view.voters.len() != 3 {
-            return None;
-        }
-        let other = *view.voters.keys().find(|node| ![self.me, from].contains(node))?;
-        let is_against_it = match step {
-            Step::Update { in_sync, .. } => !in_sync.contains_key(&other),
-            Step::Claim { .. } => true,
-            Step::Expire | Step::Decline | Step::Release { .. } => false,
-        };
-        let is_heard = now - self.requests.get(group)?.get(&other)?.at < view.lease / 2;
-        let can_take_over = is_heard && view.record.in_sync.contains_key(&other);
-        (is_against_it && can_take_over && self.state.holds_lease(other)).then_some(other)
+        let rival = self.state.rival(self.me, &view.record, from, step)?;
+        (now - self.requests.get(group)?.get(&rival)?.at < view.lease / 2).then_some(rival)
     }
 
     /// Returns how this member helps to commit a change. An instance repeats its request until it sees the result.

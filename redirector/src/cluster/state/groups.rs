@@ -64,11 +64,6 @@ impl ClusterState {
         self.groups_held_by(node).next().is_some()
     }
 
-    /// Returns whether a node holds the lease of a group that no other instance may take over.
-    pub fn holds_only_copy(&self, node: NodeId) -> bool {
-        self.groups_held_by(node).any(|(_, record)| record.in_sync.keys().all(|other| *other == node))
-    }
-
     /// Returns the record of a group that has an instance on a node.
     fn group_record(&mut self, name: &str, node: NodeId) -> Result<&mut GroupRecord, CommandError> {
         let pool = self.group_config(name).ok_or_else(|| CommandError::NoGroup(name.to_owned()))?;

@@ -10,6 +10,7 @@ mod apply;
 pub(crate) mod backup;
 mod command;
 mod content;
+mod cut;
 mod drill;
 mod groups;
 mod heartbeat_keys;

@@ -169,14 +169,10 @@ impl<D: Disk> Running<D> {
     }
 
     /// Returns whether this is a witness that should take the lead, and pass it to a node that has lost the leader.
-    ///
-    /// Of two nodes that are cut off from each other, only the leader has a majority. A group gets traffic only if that
-    /// is the node with its lease. The node cannot win an election itself, since it may lack the last entries.
     fn should_lead_for(&self, own: &NodeCommon, node: NodeId) -> bool {
         // After this time, the witness grants pre-votes, and a second candidate would split the votes.
         let hears_leader = self.raft().election_elapsed < ELECTION;
-        let has_idle_leader = self.leader().is_some_and(|leader| !own.state.holds_lease(leader));
-        own.config.witness && hears_leader && has_idle_leader && own.state.holds_lease(node)
+        hears_leader && self.leader().is_some_and(|leader| own.state.should_take_lead(own.config.node, leader, node))
     }
 
     pub(super) fn tick(&mut self, own: &mut NodeCommon) {
@@ -249,8 +245,7 @@ impl<D: Disk> Running<D> {
     }
 
     /// Passes leadership to the reachable voter with the longest log, but to a witness only if no other node is
-    /// reachable, and never to a node that is `leaving`. A witness prefers a node that holds a lease, above all one
-    /// whose group cannot move.
+    /// reachable, and never to a node that is `leaving`. A witness prefers the node whose groups need the lead most.
     pub(super) fn resign(&mut self, own: &mut NodeCommon, leaving: &BTreeSet<NodeId>) {
         let may_lead = |node: NodeId| own.hears(node) && !leaving.contains(&node);
         let others =
@@ -258,7 +253,7 @@ impl<D: Disk> Running<D> {
         let matched = |membership: u64| self.raft().prs().get(membership).map_or(0, |progress| progress.matched);
         let worth = |membership: u64| {
             let node = node_of(membership);
-            let needs_lead = own.config.witness.then(|| (own.state.holds_only_copy(node), own.state.holds_lease(node)));
+            let needs_lead = own.config.witness.then(|| own.state.need_for_lead(node));
             (own.state.is_node(node), needs_lead, matched(membership), membership)
         };
         if self.raft().state == StateRole::Leader
