@@ -1,6 +1,7 @@
 //! What clients notice when a backend fails, with the default settings for its flows.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -291,7 +292,8 @@ fn used_ports_reach_other_backends() -> Result<()> {
     const PORTS: std::ops::Range<u16> = 2_000..2_030;
     let (cluster, _endpoints) = start_cluster("ports")?;
     let vips = targets(&cluster.config, HTTP_PORT);
-    let open = || vips.iter().flat_map(|vip| PORTS.map(|port| connect_from(port, *vip))).collect::<Result<Vec<_>>>();
+    let connect = |vip: SocketAddr| PORTS.map(move |port| connect_from(port, vip, REPLY_TIMEOUT));
+    let open = || vips.iter().copied().flat_map(connect).collect::<Result<Vec<_>>>();
     let connections = cluster.lab.client().run(open)??;
     cluster.lab.unplug("b1")?;
     query(&cluster, Instant::now())?;

@@ -10,6 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use xtask::lab::{Config, Json, Topology, client_addresses};
 use xtask::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream, ask, fetch};
 
+use crate::harness::examples::with_logs;
 use crate::harness::loss::{CLIENTS, QUIET, last_loss};
 use crate::harness::servers::{connect_from, forget, refuse};
 use crate::harness::{Cluster, WAIT_TIMEOUT, targets, wait_until};
@@ -120,16 +121,17 @@ impl Testbed {
         const PORTS: std::ops::Range<u16> = 2_000..2_020;
         let client = self.cluster.lab.client();
         let ends = || self.web.iter().flat_map(|vip| PORTS.map(move |port| (port, *vip)));
-        let open = client.run(|| ends().map(|(port, vip)| connect_from(port, vip)).collect::<Result<Vec<_>>>())??;
+        let connect = |(port, vip)| connect_from(port, vip, LIMIT);
+        let open = client.run(|| ends().map(connect).collect::<Result<Vec<_>>>())??;
         self.cluster.lab.unplug("b1")?;
         open.iter().try_for_each(forget)?;
         drop(open);
         client.run(|| {
             let clients: Vec<_> = ends()
-                .map(|(port, vip)| {
+                .map(|end| {
                     thread::spawn(move || {
                         let started = Instant::now();
-                        connect_from(port, vip).map(|_| started.elapsed())
+                        connect(end).map(|_| started.elapsed())
                     })
                 })
                 .collect();
@@ -163,7 +165,8 @@ fn failover_table() -> Result<()> {
     rows.push(("Web, open connections; their host dies: until the reset", open));
     testbed.heal()?;
 
-    rows.push(("Connections from ports that were used before; their host dies", testbed.used_ports()?));
+    let wait = with_logs(&testbed.cluster.lab, testbed.used_ports())?;
+    rows.push(("Connections from ports that were used before; their host dies", wait));
     testbed.heal()?;
 
     let fault = Instant::now();

@@ -13,7 +13,7 @@ use anyhow::{Context, Result, ensure};
 use socket2::{Domain, Socket, Type};
 use xtask::traffic::{ECHO_PORT, HTTP_PORT};
 
-use crate::harness::{Cluster, REPLY_TIMEOUT};
+use crate::harness::Cluster;
 
 /// Port of the backends' health endpoints.
 const HEALTH_PORT: u16 = 8080;
@@ -70,12 +70,12 @@ pub(crate) fn refuse(cluster: &Cluster, backend: &str) -> Result<()> {
 }
 
 /// Connects from this port.
-pub(crate) fn connect_from(port: u16, vip: SocketAddr) -> Result<TcpStream> {
+pub(crate) fn connect_from(port: u16, vip: SocketAddr, timeout: Duration) -> Result<TcpStream> {
     let any: IpAddr = if vip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = Socket::new(Domain::for_address(vip), Type::STREAM, None)?;
     socket.set_reuse_address(true)?;
     socket.bind(&SocketAddr::new(any, port).into())?;
-    socket.connect_timeout(&vip.into(), REPLY_TIMEOUT).with_context(|| format!("from port {port} to {vip}"))?;
+    socket.connect_timeout(&vip.into(), timeout).with_context(|| format!("from port {port} to {vip}"))?;
     Ok(socket.into())
 }
 
