@@ -106,7 +106,7 @@ impl<'a> Runner<'a> {
     }
 }
 
-/// Runs nextest, and shows passed and slow tests at once. Its other lines would call a skipped test failed.
+/// Runs nextest, and shows the end of each test at once. Only its report tells a failed test from a skipped one.
 ///
 /// # Errors
 /// If nextest did not run all tests.
@@ -116,6 +116,7 @@ fn run_with_progress(nextest: &mut Command) -> Result<()> {
     for line in BufReader::new(nextest.stderr.take().context("its output is piped")?).lines().map_while(Result::ok) {
         match line.split_whitespace().next() {
             Some("PASS" | "LEAK" | "SLOW") => println!("{line}"),
+            Some("FAIL") => println!("{}", line.replacen("    FAIL", "NOT PASS", 1)),
             _ => others += &(line + "\n"),
         }
     }
