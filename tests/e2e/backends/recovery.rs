@@ -262,7 +262,6 @@ fn flows_of_a_down_backend_follow_on_down() -> Result<()> {
     }
     let stream = |rate, targets: &[SocketAddr]| cluster.lab.client().run(|| Stream::new(rate, targets, 48).start());
     let moves = stream(400, &targets_of(&cluster, ECHO_PORT, |on_down| on_down != "keep"))??;
-    // A node knows the UDP flows of a stateless service only if they send a packet while the pool changes.
     let stays = stream(2_000, &targets_of(&cluster, ECHO_PORT, |on_down| on_down == "keep"))??;
     let web = targets_of(&cluster, HTTP_PORT, |on_down| on_down == "reset");
     let long =
@@ -296,7 +295,12 @@ fn flows_of_a_down_backend_follow_on_down() -> Result<()> {
     wait_for_entries(&cluster, &["b1", "b2", "b3"])?;
     wait_until("all flows get replies again", || Ok(gets_replies(&stays) && gets_replies(&moves)))?;
     let (moves, stays) = (moves.finish()?, stays.finish()?);
-    ensure!(stays.moved == 0 && stays.wrong == 0, "{stays:#?}");
+    // A node knows the UDP flows of a stateless service only if they send a packet while the pool changes. That takes
+    // milliseconds, so some of them may move.
+    let (stateful, stateless): (Vec<_>, Vec<_>) =
+        stays.flows.iter().partition(|flow| pool_of(&cluster.config, flow.target.ip()).contains("-stateful-"));
+    ensure!(stays.wrong == 0 && stateful.iter().all(|flow| flow.backends.len() == 1), "{stateful:#?}");
+    ensure!(stateless.iter().any(|flow| flow.backends.keys().eq(["b1"])), "{stateless:#?}");
     ensure!(moves.moved > 0 && moves.wrong == 0, "{moves:#?}");
     Ok(())
 }
