@@ -84,7 +84,7 @@ impl<'a> Runner<'a> {
         // With these files nextest runs no cargo, which root may not have.
         nextest.arg("--cargo-metadata").arg(self.built.cargo_metadata());
         nextest.arg("--binaries-metadata").arg(self.built.binaries_metadata(kind));
-        nextest.args(["--retries=0", "--failure-output=never", "--final-status-level=none", "--color=never"]);
+        nextest.args(["--retries=0", "--failure-output=immediate", "--final-status-level=none", "--color=never"]);
         Ok(nextest)
     }
 
@@ -106,10 +106,11 @@ impl<'a> Runner<'a> {
     }
 }
 
-/// Runs nextest, and shows the end of each test at once. Only its report tells a failed test from a skipped one.
+/// Runs nextest, and shows the end of each test and its error at once. Only the report tells a failed test from a
+/// skipped one.
 ///
 /// # Errors
-/// If nextest did not run all tests.
+/// If nextest did not run all tests. The error has the output of the tests that have failed until then.
 fn run_with_progress(nextest: &mut Command) -> Result<()> {
     let mut nextest = nextest.stderr(Stdio::piped()).spawn().context("cannot run cargo-nextest")?;
     let mut others = String::new();
@@ -117,6 +118,7 @@ fn run_with_progress(nextest: &mut Command) -> Result<()> {
         match line.split_whitespace().next() {
             Some("PASS" | "LEAK" | "SLOW") => println!("{line}"),
             Some("FAIL") => println!("{}", line.replacen("    FAIL", "NOT PASS", 1)),
+            Some("Error:") => println!("{line}"),
             _ => others += &(line + "\n"),
         }
     }
