@@ -1,6 +1,6 @@
 //! The part of HTTP/1.1 that the lab needs: heads, bodies with a length, and one upgrade.
 
-use std::io::{self, BufRead, ErrorKind, Read};
+use std::io::{BufRead, Read};
 
 use anyhow::{Context, Result, bail, ensure};
 
@@ -64,10 +64,6 @@ fn line(input: &mut impl BufRead) -> Result<Option<String>> {
         Some(line) => Ok(Some(line.strip_suffix('\r').unwrap_or(line).to_owned())),
         None => bail!("a line is too long or incomplete"),
     }
-}
-
-pub(super) fn timed_out(error: &io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut)
 }
 
 #[cfg(test)]

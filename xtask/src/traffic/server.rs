@@ -2,17 +2,17 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use socket2::{Domain, SockRef, Socket, Type};
 
-use super::http::{ECHO_LINES, Head, digest, timed_out};
+use super::http::{ECHO_LINES, Head, digest};
 use super::realtime::set_realtime_priority;
-use super::udp::{self, STOP_POLL};
+use super::udp;
 use super::{ECHO_PORT, HTTP_PORT};
 
 /// Maximum number of connections, so that a lab cannot exhaust its machine.
@@ -46,10 +46,10 @@ impl Server {
         let listener = Arc::new(listen(HTTP_PORT).with_context(|| format!("cannot listen on TCP port {HTTP_PORT}"))?);
         let echo = udp::Echo::bind(ECHO_PORT).with_context(|| format!("cannot listen on UDP port {ECHO_PORT}"))?;
         let stop = Arc::new(AtomicBool::new(false));
-        let (name, connections): (Arc<str>, _) = (name.into(), Arc::new(AtomicUsize::new(0)));
+        let name: Arc<str> = name.into();
         let accepting = {
             let (listener, stop, name) = (listener.clone(), stop.clone(), name.clone());
-            thread::spawn(move || accept(&listener, &name, &stop, &connections))
+            thread::spawn(move || accept(&listener, &name, &stop))
         };
         let echoing = {
             let stop = stop.clone();
@@ -84,84 +84,63 @@ fn listen(port: u16) -> std::io::Result<TcpListener> {
     Ok(socket.into())
 }
 
-fn accept(listener: &TcpListener, name: &Arc<str>, stop: &Arc<AtomicBool>, connections: &Arc<AtomicUsize>) {
+/// Serves each connection in a thread until the server stops, and then ends them all.
+///
+/// The threads do not poll for the stop: with thousands of idle connections, that would starve the agents.
+fn accept(listener: &TcpListener, name: &Arc<str>, stop: &AtomicBool) {
+    let mut connections: Vec<Weak<TcpStream>> = Vec::new();
     while !stop.load(Ordering::Relaxed) {
         // Fails if no descriptors are free, or if the server stops.
         let Ok((stream, _)) = listener.accept() else {
             thread::sleep(Duration::from_millis(1));
             continue;
         };
-        if connections.fetch_add(1, Ordering::Relaxed) >= CONNECTIONS_MAX {
-            connections.fetch_sub(1, Ordering::Relaxed);
+        connections.retain(|connection| connection.strong_count() > 0);
+        if connections.len() >= CONNECTIONS_MAX {
             continue;
         }
-        let (name, stop, counted) = (name.clone(), stop.clone(), connections.clone());
-        let thread = thread::Builder::new().stack_size(STACK_BYTES).spawn(move || {
-            // Clients report failed connections.
-            let _ = Connection::serve(stream, &name, &stop);
-            counted.fetch_sub(1, Ordering::Relaxed);
-        });
-        if thread.is_err() {
-            connections.fetch_sub(1, Ordering::Relaxed);
-        }
+        let (stream, name) = (Arc::new(stream), name.clone());
+        connections.push(Arc::downgrade(&stream));
+        // Clients report failed connections.
+        let _ = thread::Builder::new().stack_size(STACK_BYTES).spawn(move || serve(&stream, &name));
+    }
+    for connection in connections.iter().filter_map(Weak::upgrade) {
+        // This wakes the thread that waits in read().
+        let _ = connection.shutdown(Shutdown::Read);
     }
 }
 
-/// Reads with a long timeout, but ends soon if the server stops.
-struct Connection<'a> {
-    stream: &'a TcpStream,
-    stop: &'a AtomicBool,
-}
-
-impl Read for Connection<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
-        let deadline = Instant::now() + IDLE_TIMEOUT;
-        loop {
-            match (&*self.stream).read(buffer) {
-                Err(error) if timed_out(&error) => {
-                    if self.stop.load(Ordering::Relaxed) || Instant::now() > deadline {
-                        return Err(error);
-                    }
-                }
-                other => return other,
-            }
+fn serve(stream: &TcpStream, name: &str) -> Result<()> {
+    stream.set_nodelay(true)?;
+    stream.set_read_timeout(Some(IDLE_TIMEOUT))?;
+    stream.set_write_timeout(Some(IDLE_TIMEOUT))?;
+    let mut input = BufReader::new(stream);
+    while let Some(head) = Head::read(&mut input)? {
+        let mut words = head.first.split(' ');
+        let (method, path) = (words.next().unwrap_or_default(), words.next().unwrap_or_default().to_owned());
+        if method == "POST" {
+            let body = head.read_body(&mut input)?;
+            respond(stream, "200 OK", &format!("{name} {}\n", digest(&body)), false)?;
+            continue;
+        }
+        if method != "GET" {
+            respond(stream, "405 Method Not Allowed", "only GET and POST are served here\n", true)?;
+            return Ok(());
+        }
+        if head.field("upgrade") == Some(ECHO_LINES) {
+            return echo_lines(stream, input, name);
+        }
+        let (client, server) = (stream.peer_addr()?, stream.local_addr()?);
+        let body = format!("backend: {name}\npath: {path}\nclient: {client}\nserver: {server}\n");
+        let close = head.field("connection").is_some_and(|value| value.eq_ignore_ascii_case("close"));
+        respond(stream, "200 OK", &body, close)?;
+        if close {
+            // Let the client close first, so that TIME_WAIT is on its side.
+            let _ = input.read(&mut [0]);
+            return Ok(());
         }
     }
-}
-
-impl Connection<'_> {
-    fn serve(stream: TcpStream, name: &str, stop: &AtomicBool) -> Result<()> {
-        stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(STOP_POLL))?;
-        stream.set_write_timeout(Some(IDLE_TIMEOUT))?;
-        let mut input = BufReader::new(Connection { stream: &stream, stop });
-        while let Some(head) = Head::read(&mut input)? {
-            let mut words = head.first.split(' ');
-            let (method, path) = (words.next().unwrap_or_default(), words.next().unwrap_or_default().to_owned());
-            if method == "POST" {
-                let body = head.read_body(&mut input)?;
-                respond(&stream, "200 OK", &format!("{name} {}\n", digest(&body)), false)?;
-                continue;
-            }
-            if method != "GET" {
-                respond(&stream, "405 Method Not Allowed", "only GET and POST are served here\n", true)?;
-                return Ok(());
-            }
-            if head.field("upgrade") == Some(ECHO_LINES) {
-                return echo_lines(&stream, input, name);
-            }
-            let (client, server) = (stream.peer_addr()?, stream.local_addr()?);
-            let body = format!("backend: {name}\npath: {path}\nclient: {client}\nserver: {server}\n");
-            let close = head.field("connection").is_some_and(|value| value.eq_ignore_ascii_case("close"));
-            respond(&stream, "200 OK", &body, close)?;
-            if close {
-                // Let the client close first, so that TIME_WAIT is on its side.
-                let _ = input.read(&mut [0]);
-                return Ok(());
-            }
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 fn respond(mut stream: &TcpStream, status: &str, body: &str, close: bool) -> std::io::Result<()> {
@@ -173,7 +152,7 @@ fn respond(mut stream: &TcpStream, status: &str, body: &str, close: bool) -> std
     stream.write_all((head + body).as_bytes())
 }
 
-fn echo_lines(mut stream: &TcpStream, mut input: BufReader<Connection>, name: &str) -> Result<()> {
+fn echo_lines(mut stream: &TcpStream, mut input: BufReader<&TcpStream>, name: &str) -> Result<()> {
     let switch = format!("HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: {ECHO_LINES}\r\n\r\n");
     stream.write_all(switch.as_bytes())?;
     let mut line = String::new();

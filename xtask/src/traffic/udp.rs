@@ -12,7 +12,7 @@ use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 use super::client::any_port;
 
 /// Time until a waiting thread notices that the server stops.
-pub(super) const STOP_POLL: Duration = Duration::from_millis(200);
+const STOP_POLL: Duration = Duration::from_millis(200);
 const DATAGRAM_BYTES_MAX: usize = 65536;
 /// Receive buffer. A frame of native XDP counts as a page, so the default of 208 KiB holds only fifty datagrams, and a
 /// busy machine would lose the others.
