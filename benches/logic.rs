@@ -4,17 +4,17 @@
 
 use divan::counter::ItemsCount;
 use divan::{Bencher, black_box};
-use redirector::cluster::flow_sync::key::FlowKey;
-use redirector::cluster::flow_sync::wire::{Batch, BatchWriter, FlowCopy, Header};
-use redirector::dataplane::maglev::Member;
-use redirector::dataplane::{maglev, slots};
 use redirector_base::node::NodeId;
+use redirector_cluster::flow_sync::key::FlowKey;
+use redirector_cluster::flow_sync::wire::{Batch, BatchWriter, FlowCopy, Header};
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
 use redirector_ebpf::heartbeat::{Heartbeat, HeartbeatKind};
 use redirector_ebpf::packet::{Address, Tuple, protocol};
 use redirector_ebpf::tables::flow::FlowState;
 use redirector_ebpf::tables::liveness::NodeStatus;
 use redirector_ebpf::tables::{AliveNodes, HeartbeatConfig};
+use redirector_policy::maglev::Member;
+use redirector_policy::{maglev, slots};
 
 const SLOTS: usize = 16_384;
 const CLUSTER: u32 = 7;

@@ -3,10 +3,10 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use redirector::config::DecapConfig;
-use redirector::health::doctor;
-use redirector::health::doctor::{Facts, Finding, Interface, Level, TestMode, backend};
-use xtask::lab::{Config, Lab, Topology};
+use lab::testbed::{Config, Lab, Topology};
+use redirector_config::DecapConfig;
+use redirector_health::doctor;
+use redirector_health::doctor::{Facts, Finding, Interface, Level, TestMode, backend};
 
 fn gather_facts(lab: &Lab, host: &str, mode: TestMode) -> Result<Facts> {
     Ok(lab.host(host)?.run(|| doctor::gather(Some("eth0"), mode))??)

@@ -5,11 +5,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
+use lab::bench::machine::{Disturbance, DisturbanceMeter};
+use lab::bench::percentiles::Percentiles;
+use lab::bench::rows::Rows;
+use lab::testbed::{Config, Lab, Topology};
 use serde::Serialize;
-use xtask::bench::machine::{Disturbance, DisturbanceMeter};
-use xtask::bench::percentiles::Percentiles;
-use xtask::bench::rows::Rows;
-use xtask::lab::{Config, Lab, Topology};
 
 use crate::flows::{Kind, Node};
 use crate::process::{Usage, memory};

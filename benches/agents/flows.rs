@@ -9,14 +9,14 @@ use aya::programs::xdp::XdpMode;
 use aya::programs::{TestRun as _, TestRunOptions, Xdp, loaded_programs};
 use aya::{Ebpf, EbpfLoader};
 use etherparse::PacketBuilder;
+use lab::testbed::{Lab, Role, vip4};
+use lab::traffic::HTTP_PORT;
 use redirector::api;
 use redirector::api::{Answer, Request, Status};
-use redirector::cluster::flow_sync::Counters;
-use redirector::config::{self, Config};
-use redirector::dataplane::program::load;
+use redirector_cluster::flow_sync::Counters;
+use redirector_config::Config;
+use redirector_dataplane::program::load;
 use redirector_ebpf::bench::{Run, TEMPLATE};
-use xtask::lab::{Lab, Role, vip4};
-use xtask::traffic::HTTP_PORT;
 
 const XDP_TX: u32 = 3;
 /// The first client address. Clients are in 10.0.0.0/8.
@@ -48,8 +48,8 @@ impl Node {
         let name = format!("n{number}");
         let file = lab.config_file(&name);
         let text = std::fs::read_to_string(&file)?;
-        let config = config::parse(&file.display().to_string(), &text)?;
-        let object = std::fs::read(xtask::test::build_object(xtask::ebpf::BENCH_OBJECT)?)?;
+        let config = redirector_config::parse(&file.display().to_string(), &text)?;
+        let object = std::fs::read(xtask::build::bpf_object(xtask::ebpf::BENCH_OBJECT)?)?;
         let mut ebpf = EbpfLoader::new().load(&object)?;
         let wrapper: &mut Xdp = ebpf.program_mut("bench_wrapper").context("no wrapper")?.try_into()?;
         wrapper.load()?;

@@ -12,7 +12,7 @@ mod replicate;
 mod sites;
 
 use anyhow::{Context as _, Result, bail};
-use xtask::bench::rows::Rows;
+use lab::bench::rows::Rows;
 
 fn main() -> Result<()> {
     // `--short` runs fewer and shorter steps.

@@ -10,12 +10,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use redirector::cluster::flow_sync::{Counters, SyncState};
+use lab::bench::machine::{Disturbance, DisturbanceMeter};
+use lab::bench::percentiles::Percentiles;
+use lab::bench::rows::Rows;
+use lab::testbed::{Config, Lab, Topology};
+use redirector_cluster::flow_sync::{Counters, SyncState};
 use serde::Serialize;
-use xtask::bench::machine::{Disturbance, DisturbanceMeter};
-use xtask::bench::percentiles::Percentiles;
-use xtask::bench::rows::Rows;
-use xtask::lab::{Config, Lab, Topology};
 
 use crate::flows::{Kind, Node};
 use crate::process::{Usage, memory};
@@ -136,7 +136,7 @@ fn measure(flows: u64, flush: u64) -> Result<Measurement> {
     let lags: Vec<_> = counters.iter().flat_map(|one| one.peers.values()).map(|peer| peer.lag).collect();
     // Take the larger lag of the two nodes.
     let lag =
-        |of: fn(&redirector::cluster::flow_sync::Lag) -> u64| lags.iter().map(of).max().unwrap_or(0) as f64 / 1000.0;
+        |of: fn(&redirector_cluster::flow_sync::Lag) -> u64| lags.iter().map(of).max().unwrap_or(0) as f64 / 1000.0;
     let arrived = sum(|one| one.peers.values().map(|peer| peer.acknowledged).sum());
     let wire_bytes = sum(bytes) / sum(sent).max(1.0);
     let memory_bytes = counters[0].flow_bytes.ipv4 as f64;

@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use anyhow::{Context as _, Result, ensure};
-use redirector::config::{CLUSTER_FILE, text};
+use lab::bench::machine::{Disturbance, DisturbanceMeter};
+use lab::bench::rows::Rows;
+use lab::testbed::{Config, Lab, Role, Topology, VIPS4, VIPS6, Vip};
+use lab::traffic::{ECHO_PORT, Stream};
+use redirector_config::{CLUSTER_FILE, text};
 use serde::Serialize;
 use serde_json::Value;
-use xtask::bench::machine::{Disturbance, DisturbanceMeter};
-use xtask::bench::rows::Rows;
-use xtask::lab::{Config, Lab, Role, Topology, VIPS4, VIPS6, Vip};
 use xtask::step;
-use xtask::traffic::{ECHO_PORT, Stream};
 
 use crate::process::Usage;
 

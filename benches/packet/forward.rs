@@ -20,11 +20,11 @@ use aya::maps::{MapData, PerCpuArray, PerCpuValues};
 use aya::programs::xdp::XdpMode;
 use aya::programs::{TestRun as _, TestRunAttrs, TestRunOptions, Xdp};
 use aya::{Ebpf, EbpfLoader};
+use lab::bench::machine::{Disturbance, DisturbanceMeter, Slices, stolen, undisturbed};
+use lab::bench::percentiles::{Ratios, median};
+use lab::bench::rows::{Rows, host_error};
 use redirector_ebpf::bench::{Run, TEMPLATE};
 use serde::Serialize;
-use xtask::bench::machine::{Disturbance, DisturbanceMeter, Slices, stolen, undisturbed};
-use xtask::bench::percentiles::{Ratios, median};
-use xtask::bench::rows::{Rows, host_error};
 use xtask::step;
 
 use crate::Options;
@@ -224,7 +224,7 @@ impl VethBench {
         ] {
             fs::write(format!("/proc/sys/net/{name}"), value).with_context(|| name.to_owned())?;
         }
-        let object = fs::read(xtask::test::build_object(xtask::ebpf::BENCH_OBJECT)?)?;
+        let object = fs::read(xtask::build::bpf_object(xtask::ebpf::BENCH_OBJECT)?)?;
         let mut ebpf = EbpfLoader::new().load(&object)?;
         for name in ["bench_generate", "bench_end", "bench_floor", "bench_pass"] {
             load(&mut ebpf, name)?;

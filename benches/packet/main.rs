@@ -28,11 +28,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use cells::Cell;
+use lab::bench::machine::{Disturbance, DisturbanceMeter, Slices};
+use lab::bench::percentiles::{Ratios, median};
+use lab::bench::rows::Rows;
 use measure::Bench;
 use serde::Serialize;
-use xtask::bench::machine::{Disturbance, DisturbanceMeter, Slices};
-use xtask::bench::percentiles::{Ratios, median};
-use xtask::bench::rows::Rows;
 
 /// The result of one cell with one number of flows.
 #[derive(Debug, Serialize)]
@@ -143,7 +143,7 @@ fn main() -> Result<()> {
 fn cells(options: &Options, rows: &mut Rows) -> Result<()> {
     let object = match &options.object {
         Some(file) => fs::read(file).with_context(|| format!("cannot read {file}"))?,
-        None => redirector::OBJECT.to_vec(),
+        None => redirector_object::OBJECT.to_vec(),
     };
     // Translated replies need a route. The loopback stands for the node's interface.
     forward::isolate()?;

@@ -6,10 +6,10 @@ use anyhow::{Context as _, Result, ensure};
 use aya::maps::{Array, MapData, ProgramArray};
 use aya::programs::{ProgramFd, TestRun as _, TestRunOptions, Xdp};
 use aya::{Ebpf, EbpfLoader};
+use lab::bench::machine::{Slices, disturbances, undisturbed};
+use lab::bench::rows::host_error;
 use redirector_ebpf::bench::{Run, TEMPLATE};
 use redirector_ebpf::reason::Reason;
-use xtask::bench::machine::{Slices, disturbances, undisturbed};
-use xtask::bench::rows::host_error;
 
 use crate::cells::{Cell, Table, XDP_TX};
 use crate::node::Node;
@@ -98,7 +98,7 @@ impl Bench {
 
     /// Loads the benchmark's programs for a node.
     pub(crate) fn of(node: Node) -> Result<Self> {
-        let object = fs::read(xtask::test::build_object(xtask::ebpf::BENCH_OBJECT)?)?;
+        let object = fs::read(xtask::build::bpf_object(xtask::ebpf::BENCH_OBJECT)?)?;
         let mut ebpf = EbpfLoader::new().load(&object)?;
         load(&mut ebpf, "bench_wrapper")?;
         let (floor, nothing) = (load(&mut ebpf, "bench_floor")?, load(&mut ebpf, "bench_return")?);

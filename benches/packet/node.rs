@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context as _, Result};
-use redirector::config::{self, Config};
-use redirector::dataplane::bpf::batch;
-use redirector::dataplane::desired::{self, DesiredTables, HostInterface};
-use redirector::dataplane::maps::address::mac_word;
-use redirector::dataplane::maps::{Maps, install};
-use redirector::dataplane::program::{attach, load};
 use redirector_base::clock::now;
+use redirector_config::Config;
+use redirector_dataplane::bpf::batch;
+use redirector_dataplane::desired;
+use redirector_dataplane::desired::{DesiredTables, HostInterface};
+use redirector_dataplane::maps::address::mac_word;
+use redirector_dataplane::maps::{Maps, install};
+use redirector_dataplane::program::{attach, load};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::{LocalNode, PathMonitorConfig, Slot};
 
@@ -52,7 +53,7 @@ impl Node {
 
     /// Loads a node with another configuration, where `PINS` stands for the pin directory. `interface` is an ifindex.
     pub(crate) fn of(text: &str, interface: u32) -> Result<Self> {
-        Self::with(redirector::OBJECT, text, interface)
+        Self::with(redirector_object::OBJECT, text, interface)
     }
 
     fn with(object: &[u8], text: &str, interface: u32) -> Result<Self> {
@@ -60,7 +61,7 @@ impl Node {
         let number = LOADED.fetch_add(1, Ordering::Relaxed);
         let pins = PathBuf::from(format!("/sys/fs/bpf/redirector-bench-{}-{number}", std::process::id()));
         let text = text.replace("PINS", &pins.display().to_string());
-        let config = config::parse("node.toml", &text)?;
+        let config = redirector_config::parse("node.toml", &text)?;
         let directory = load::prepare(&pins)?;
         let pins = Pins(pins);
         let ebpf = load::single(object, &directory, &config)?;

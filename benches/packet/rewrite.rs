@@ -12,15 +12,15 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use aya::maps::{Array, Map, MapData};
-use redirector::cluster::state::{ClusterState, Command, Content, LogIndex, Member, ServingState};
-use redirector::dataplane::maps::committed;
-use redirector::dataplane::slots;
-use redirector::dataplane::slots::Ranks;
+use lab::bench::machine::{Disturbance, DisturbanceMeter};
+use lab::bench::percentiles::Percentiles;
+use lab::bench::rows::Rows;
 use redirector_base::node::NodeId;
+use redirector_dataplane::maps::committed;
+use redirector_policy::slots;
+use redirector_policy::slots::Ranks;
+use redirector_policy::state::{ClusterState, Command, Content, LogIndex, Member, ServingState};
 use serde::Serialize;
-use xtask::bench::machine::{Disturbance, DisturbanceMeter};
-use xtask::bench::percentiles::Percentiles;
-use xtask::bench::rows::Rows;
 
 use crate::Options;
 use crate::measure::Pinned;

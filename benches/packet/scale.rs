@@ -8,10 +8,10 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use aya::maps::MapData;
+use lab::bench::machine::{Disturbance, DisturbanceMeter, Slices};
+use lab::bench::percentiles::{Ratios, median};
+use lab::bench::rows::Rows;
 use serde::Serialize;
-use xtask::bench::machine::{Disturbance, DisturbanceMeter, Slices};
-use xtask::bench::percentiles::{Ratios, median};
-use xtask::bench::rows::Rows;
 
 use crate::Options;
 use crate::cells::{Cell, Table, Varies, cell};

@@ -7,7 +7,8 @@
 //! - Its incarnation has changed, since it has then lost its flows.
 //!
 //! Detection is paused in three cases:
-//! - The round is late, since replies may still wait in the receive queue.
+//! - The round is late, since replies may still wait in the receive queue. The pause is twice as long as the stall, and
+//!   at most one interval.
 //! - This node's agent sends no requests.
 //! - Most peers become silent at once. The fault is then probably local, so detection waits for one timeout.
 //!
@@ -118,7 +119,9 @@ pub fn begin_round<W: PeerLivenessTables>(tables: &W, now: u64) -> Option<bool> 
     }
     if last == 0 || gap > LATE {
         timer.late.store(timer.late.load() + 1);
-        timer.hold_until.store(now + config.interval);
+        // With a whole interval each time, one short stall per interval would hide a dead peer for good.
+        let until = now + (2 * gap).min(config.interval);
+        timer.hold_until.store(until.max(timer.hold_until.load()));
     }
     let stalled = is_overdue(config, &status.sender, now);
     timer.is_agent_stalled.store(u64::from(stalled));

@@ -1,15 +1,8 @@
-//! The agent's library.
+//! The program `redirector`: its command line, and the API with views, metrics and the console.
+//!
+//! All else is in the crates beside this one; `docs/design.md` has the tree.
 #![deny(missing_docs, unsafe_code)]
 
-pub mod agent;
 pub mod api;
 pub mod cli;
-pub mod cluster;
-pub mod config;
-#[allow(unsafe_code, reason = "it shares memory with the kernel; other system calls belong in `redirector_base`")]
-pub mod dataplane;
-pub mod health;
-pub mod vip;
-
-/// The BPF object: the XDP programs and their maps.
-pub static OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/redirector-ebpf"));
+mod supervise;

@@ -16,7 +16,12 @@ pub(crate) struct Programs {
 
 impl Programs {
     pub(crate) fn new() -> Self {
-        let (mut redirector, mut xtask) = (redirector::cli::Arguments::command(), xtask::cli::Command::command());
+        let mut redirector = redirector::cli::Arguments::command();
+        let mut xtask = xtask::cli::Command::command();
+        // xtask passes these commands on without parsing them.
+        for command in lab::cli::Command::command().get_subcommands().filter(|command| !command.is_hide_set()) {
+            xtask = xtask.mut_subcommand(command.get_name(), |_| command.clone());
+        }
         // This adds `--help`, and gives global flags to the subcommands.
         redirector.build();
         xtask.build();

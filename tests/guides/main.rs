@@ -39,6 +39,11 @@ fn walk(folder: &Path) -> Vec<PathBuf> {
     paths
 }
 
+/// Returns whether a guide means this path by a name. It may leave out the first folders, and a crate's `src`.
+fn is_named(path: &Path, name: &str) -> bool {
+    path.ends_with(name) || path.iter().filter(|part| *part != "src").collect::<PathBuf>().ends_with(name)
+}
+
 /// Returns the README and all guides, by their path from the root.
 fn guides() -> BTreeMap<PathBuf, Page> {
     let names = fs::read_dir(root().join(DOCS)).unwrap().map(|entry| Path::new(DOCS).join(entry.unwrap().file_name()));
@@ -89,7 +94,7 @@ fn named_files_exist() {
     assert_no_mistakes(|_, page| {
         let code = page.spans.iter().chain(page.blocks.iter().map(|(_, text)| text));
         let files = code.flat_map(|text| names(text)).filter(is_of_repository);
-        let missing = files.filter(|name| !paths.iter().any(|path| path.ends_with(name)));
+        let missing = files.filter(|name| !paths.iter().any(|path| is_named(path, name)));
         missing.map(|name| format!("there is no {name}")).collect()
     });
 }
@@ -125,7 +130,7 @@ fn configurations_have_only_known_keys() {
     assert_no_mistakes(|_, page| {
         let texts = page.blocks.iter().filter(|(language, _)| language == "toml");
         // Most blocks are a part of a file, so they have other errors.
-        let errors: Vec<_> = texts.filter_map(|(_, text)| redirector::config::parse("guide", text).err()).collect();
+        let errors: Vec<_> = texts.filter_map(|(_, text)| redirector_config::parse("guide", text).err()).collect();
         let unknown =
             errors.iter().flat_map(|errors| errors.list()).filter(|error| error.message.starts_with("unknown"));
         unknown.map(|error| format!("there is no key {}", error.field)).collect()
@@ -152,4 +157,15 @@ fn readme_is_short_and_leads_to_every_guide() {
     let missing: Vec<PathBuf> =
         guides().into_keys().filter(|path| path.starts_with(DOCS) && !is_linked(path)).collect();
     assert!(missing.is_empty(), "its index lacks {missing:?}");
+}
+
+#[test]
+fn design_names_only_files_that_exist() {
+    let paths: Vec<PathBuf> =
+        ["redirector", "redirector-ebpf", "tests"].iter().flat_map(|top| walk(&root().join(top))).collect();
+    let design = fs::read_to_string(root().join("redirector/docs/design.md")).unwrap();
+    let words = design.split(|c: char| !c.is_ascii_alphanumeric() && !"/_-.".contains(c));
+    let names = words.filter(|word| word.ends_with(".rs") || word.len() > 2 && word.ends_with('/'));
+    let missing: Vec<&str> = names.filter(|name| !paths.iter().any(|path| is_named(path, name))).collect();
+    assert!(missing.is_empty(), "design.md names files that do not exist: {missing:?}");
 }

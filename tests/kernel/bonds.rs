@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use xtask::lab::{Config, Lab, Topology};
+use lab::testbed::{Config, Lab, Topology};
+use lab::traffic::{HTTP_PORT, fetch};
 use xtask::step;
-use xtask::traffic::{HTTP_PORT, fetch};
 
 use crate::product::wait_until;
 

@@ -1,6 +1,6 @@
 //! Tests that depend on the kernel: it must accept the BPF programs, and the product must work on it.
 //!
-//! `cargo xtask test --only kernel` runs them on kernels from the oldest supported to the newest.
+//! `cargo xtask test --full --only kernel` runs them on kernels from the oldest supported to the newest.
 
 mod bonds;
 mod object;

@@ -6,7 +6,7 @@ use object::{Object as _, ObjectSection as _, ObjectSymbol as _, RelocationTarge
 
 #[test]
 fn object_contains_no_panics() {
-    let object = object::File::parse(redirector::OBJECT).expect("the object is ELF");
+    let object = object::File::parse(redirector_object::OBJECT).expect("the object is ELF");
     let is_panic = |name: &&str| name.contains("panic") || name.contains("rust_begin_unwind");
     let panics: Vec<&str> = object.symbols().filter_map(|symbol| symbol.name().ok()).filter(is_panic).collect();
     assert!(panics.is_empty(), "the compiler did not remove a bounds check or another check: {panics:#?}");

@@ -7,10 +7,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
+use lab::testbed::{Config, Json, Lab, Topology};
+use lab::traffic::{HTTP_PORT, fetch};
 use serde::Deserialize;
-use xtask::lab::{Config, Json, Lab, Topology};
 use xtask::step;
-use xtask::traffic::{HTTP_PORT, fetch};
 
 /// Time limit for any expected event, on an emulated CPU too.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(120);

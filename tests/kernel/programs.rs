@@ -6,9 +6,9 @@ use std::ops::RangeInclusive;
 use aya::Ebpf;
 use aya::programs::{TestRun as _, TestRunOptions, Xdp};
 use etherparse::PacketBuilder;
+use lab::budget::{self, Cost, Costs};
 use object::{Object as _, ObjectSection as _, ObjectSymbol as _};
-use redirector::dataplane::program::load;
-use xtask::budget::{self, Cost, Costs};
+use redirector_dataplane::program::load;
 
 use crate::object::Code;
 
@@ -23,8 +23,8 @@ const STACK_LIMIT: u64 = 512;
 #[test]
 fn all_programs_load_run_and_stay_within_budget() {
     assert!(redirector_base::process::is_root(), "{ROOT}");
-    let code = Code::of(redirector::OBJECT);
-    let mut object = Ebpf::load(redirector::OBJECT).unwrap_or_else(|error| panic!("load the object: {error:?}"));
+    let code = Code::of(redirector_object::OBJECT);
+    let mut object = Ebpf::load(redirector_object::OBJECT).unwrap_or_else(|error| panic!("load the object: {error:?}"));
     let packet = datagram();
     let mut costs = Costs::new();
     for (name, program) in object.programs_mut() {
@@ -70,7 +70,7 @@ fn rejected_program_is_reported_with_verifier_message() {
     assert!(redirector_base::process::is_root(), "{ROOT}");
     /// `r0 = r5`, where r5 has no value.
     const READ_UNSET_REGISTER: [u8; 8] = [0xbf, 0x50, 0, 0, 0, 0, 0, 0];
-    let mut image = redirector::OBJECT.to_vec();
+    let mut image = redirector_object::OBJECT.to_vec();
     let start = first_instruction("redirector_pass");
     image[start..start + 8].copy_from_slice(&READ_UNSET_REGISTER);
     let mut object = Ebpf::load(&image).unwrap_or_else(|error| panic!("load the object: {error:?}"));
@@ -84,7 +84,7 @@ fn rejected_program_is_reported_with_verifier_message() {
 
 /// Returns the offset of a program in the object file.
 fn first_instruction(program: &str) -> usize {
-    let file = object::File::parse(redirector::OBJECT).expect("the object is ELF");
+    let file = object::File::parse(redirector_object::OBJECT).expect("the object is ELF");
     let symbol = file.symbols().find(|symbol| symbol.name() == Ok(program)).expect("the program has a symbol");
     let section =
         symbol.section_index().and_then(|index| file.section_by_index(index).ok()).expect("it is in a section");

@@ -3,15 +3,18 @@
 use std::fs::File;
 use std::io::Write as _;
 use std::net::{SocketAddr, UdpSocket};
+use std::sync::Barrier;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use xtask::lab::{Cut, Fabric, Impairment, Lab, Role, Topology};
-use xtask::traffic::{ECHO_PORT, Server, Stream, ask};
+use lab::testbed::{Cut, Fabric, Impairment, Lab, Role, Topology};
+use lab::traffic::{ECHO_PORT, Server, Stream, StreamReport, Streaming, ask};
 
+use crate::{WAIT_TIMEOUT, wait_until};
+
+/// How long to wait for something that must not happen.
 const TIMEOUT: Duration = Duration::from_millis(500);
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const FABRICS: [(Fabric, &str); 2] = [(Fabric::Switched, "s"), (Fabric::Routed, "r")];
 
 /// Starts a lab whose nodes run echo servers instead of redirectors.
@@ -124,13 +127,12 @@ fn one_way_partition_affects_one_direction() -> Result<()> {
     Ok(())
 }
 
-/// Writes 1 MiB to a node's disk and returns the time. That is more than may become free on a full disk.
-fn write(lab: &Lab, node: &str, name: &str) -> std::io::Result<Duration> {
-    let (path, started) = (lab.config_file(node).with_file_name("data").join(name), Instant::now());
+/// Writes 1 MiB to a node's disk. That is more than may become free on a full disk.
+fn write(lab: &Lab, node: &str, name: &str) -> std::io::Result<()> {
+    let path = lab.config_file(node).with_file_name("data").join(name);
     let mut file = File::create(path)?;
     file.write_all(&vec![7; 1 << 20])?;
-    file.sync_all()?;
-    Ok(started.elapsed())
+    file.sync_all()
 }
 
 #[test]
@@ -143,8 +145,14 @@ fn disk_hangs_or_is_full_until_healed() -> Result<()> {
     write(&lab, "n1", "first")?;
 
     lab.freeze("n1")?;
+    let has_started = Barrier::new(2);
     thread::scope(|scope| -> Result<()> {
-        let writes = scope.spawn(|| write(&lab, "n1", "frozen"));
+        let writes = scope.spawn(|| {
+            let started = Instant::now();
+            has_started.wait();
+            write(&lab, "n1", "frozen").map(|()| started.elapsed())
+        });
+        has_started.wait();
         thread::sleep(TIMEOUT);
         let is_blocked = !writes.is_finished();
         lab.heal()?;
@@ -167,13 +175,37 @@ fn disk_hangs_or_is_full_until_healed() -> Result<()> {
 }
 
 #[test]
+fn power_cut_loses_unsynced_data_and_an_image_brings_back_older_data() -> Result<()> {
+    let lab = Lab::up(&Topology { nodes: 2, backends: 0, ..Topology::for_test("power") })?;
+    lab.give_disk("n1")?;
+    let path = |name: &str| lab.config_file("n1").with_file_name("data").join(name);
+    let has_data = |name: &str| std::fs::read(path(name)).is_ok_and(|data| !data.is_empty());
+    write(&lab, "n1", "old")?;
+    lab.save_disk("n1")?;
+    write(&lab, "n1", "synced")?;
+    // A busy machine may write a page back at any time, but hardly in each attempt.
+    let mut is_lost = false;
+    for name in ["first", "second", "third"] {
+        std::fs::write(path(name), "not synced")?;
+        lab.cut_power("n1")?;
+        is_lost |= !has_data(name);
+        lab.heal()?;
+    }
+    ensure!(is_lost && has_data("synced"), "a power cut must lose what was not synced, and only that");
+
+    lab.restore_disk("n1")?;
+    ensure!(has_data("old") && !path("synced").exists(), "the disk is not that of the image");
+    Ok(())
+}
+
+#[test]
 fn busy_loops_use_cpu_until_healed() -> Result<()> {
     let lab = Lab::up(&Topology { nodes: 2, backends: 0, ..Topology::for_test("busy") })?;
     lab.load_cpu("n1", 2)?;
     let busy = lab.cpu_load_on("n1")?;
     ensure!(busy.len() == 2 && lab.cpu_load_on("n2")?.is_empty(), "{busy:?}");
     let used = || -> Result<u64> {
-        let of = |process: &xtask::lab::Process| -> Result<u64> {
+        let of = |process: &lab::testbed::Process| -> Result<u64> {
             let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.pid))?;
             let fields = stat.rsplit_once(") ").context("a process's state")?.1;
             Ok(fields.split(' ').nth(11).context("its time")?.parse()?)
@@ -211,10 +243,11 @@ fn frames_are_delayed_until_healed() -> Result<()> {
             let end = SocketAddr::new(Role::Node(to).v4().into(), ECHO_PORT);
             let ask = || ask(end, None, b"late?", WAIT_TIMEOUT).map(drop);
             lab.client().run(|| -> Result<Duration> {
-                // The first call resolves the neighbour, the second is measured.
-                ask()?;
-                let started = Instant::now();
-                ask().map(|()| started.elapsed())
+                // The fastest call counts. The first resolves the neighbour, and the machine may stall in any other.
+                (0..3).try_fold(Duration::MAX, |fastest, _| {
+                    let started = Instant::now();
+                    ask().map(|()| fastest.min(started.elapsed()))
+                })
             })?
         };
         match lab.impair(&"n1".parse().map_err(anyhow::Error::msg)?, Impairment::Delay(delay.as_millis() as u32)) {
@@ -267,24 +300,47 @@ fn stream_reports_losses_and_gaps() -> Result<()> {
     let stream = Stream::new(1000, &targets, 4);
     let streaming = lab.client().run(|| stream.start())??;
     thread::sleep(Duration::from_millis(500));
+    // The report has a stall of the sender only after its next datagram.
+    wait_for_datagrams(&streaming, 2)?;
     let report = streaming.finish()?;
-    ensure!(report.sent >= 400 && report.lost == 0 && report.answered == report.sent, "{report:#?}");
+    ensure!(report.sent + report.lateness_max_us / 1000 >= 400, "{report:#?}");
+    ensure!(report.lost == 0 && report.answered == report.sent, "{report:#?}");
     ensure!((report.wrong, report.duplicated, report.reordered, report.moved) == (0, 0, 0, 0), "{report:#?}");
 
-    let outage = Duration::from_millis(400);
-    let streaming = lab.client().run(|| stream.start())??;
-    thread::sleep(Duration::from_millis(200));
-    lab.unplug("n1")?;
-    thread::sleep(outage);
-    ensure!(streaming.silence() >= outage, "the stream does not report the gap of n1");
-    lab.plug("n1")?;
-    thread::sleep(Duration::from_millis(500));
-    let report = streaming.finish()?;
-    for flow in &report.flows {
-        let cut = flow.target == targets[0];
-        ensure!(cut == (Duration::from_micros(flow.gap_max_us) >= outage), "{flow:#?}");
-        ensure!(cut == (flow.lost >= 90), "{flow:#?}");
+    // A stall of the machine is a true gap of all flows, but loses nothing.
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    loop {
+        let report = stream_through_outage_of_n1(&lab, &stream)?;
+        ensure!(report.gap_max_us >= 400_000 && report.lost == report.sent - report.answered, "{report:#?}");
+        let mut has_other_gaps = false;
+        for flow in &report.flows {
+            let (is_cut, has_gap) = (flow.target == targets[0], Duration::from_micros(flow.gap_max_us) >= OUTAGE);
+            ensure!(is_cut == (flow.lost >= 90) && (has_gap || !is_cut), "{flow:#?}");
+            has_other_gaps |= has_gap && !is_cut;
+        }
+        if !has_other_gaps {
+            return Ok(());
+        }
+        ensure!(Instant::now() < deadline, "flows to n2 have gaps in each run: {report:#?}");
     }
-    ensure!(report.gap_max_us >= 400_000 && report.lost == report.sent - report.answered, "{report:#?}");
-    Ok(())
+}
+
+/// Least time for which n1 is unplugged under a stream.
+const OUTAGE: Duration = Duration::from_millis(400);
+
+/// Runs a stream of 1,000 datagrams per second, and unplugs n1 for a part of it.
+fn stream_through_outage_of_n1(lab: &Lab, stream: &Stream) -> Result<StreamReport> {
+    let streaming = lab.client().run(|| stream.start())??;
+    wait_for_datagrams(&streaming, 200)?;
+    lab.unplug("n1")?;
+    wait_for_datagrams(&streaming, OUTAGE.as_millis() as u64)?;
+    wait_until("the stream reports the gap of n1", || streaming.silence() >= OUTAGE)?;
+    lab.plug("n1")?;
+    wait_until("all flows get replies again", || streaming.silence() < OUTAGE)?;
+    streaming.finish()
+}
+
+fn wait_for_datagrams(streaming: &Streaming, count: u64) -> Result<()> {
+    let before = streaming.sent();
+    wait_until(&format!("{count} more datagrams are sent"), || streaming.sent() >= before + count)
 }

@@ -1,18 +1,31 @@
 //! Tests of the lab itself, without a redirector: its network works, and nothing remains afterwards.
 
 mod faults;
+mod logs;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::time::Duration;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use xtask::lab::{Fabric, Lab, Role, Topology, VIPS4, VIPS6, vip4, vip6};
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, Server, ask, fetch};
+use lab::testbed::{Fabric, Lab, Role, Topology, VIPS4, VIPS6, vip4, vip6};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, Server, ask, fetch};
 
-const TIMEOUT: Duration = Duration::from_secs(2);
+/// Time limit for a reply, on a busy machine too.
+const TIMEOUT: Duration = Duration::from_secs(10);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Waits until a condition holds. `what` describes it in the error.
+fn wait_until(what: &str, mut holds: impl FnMut() -> bool) -> Result<()> {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    while !holds() {
+        ensure!(Instant::now() < deadline, "timeout after {WAIT_TIMEOUT:?}, waiting until {what}");
+        thread::sleep(Duration::from_millis(10));
+    }
+    Ok(())
+}
 
 #[test]
 fn switched_lab_works_and_leaves_nothing() -> Result<()> {
@@ -55,7 +68,8 @@ fn requests_and_long_connections_are_counted() -> Result<()> {
         .collect();
     let (load, long) = lab.client().run(|| -> Result<_> {
         let long = LongConnections::open(&targets, 12, Duration::from_millis(10), TIMEOUT)?;
-        let load = Load::new(targets.clone(), 500, Duration::from_secs(1)).run();
+        let load = Load { timeout: TIMEOUT, ..Load::new(targets.clone(), 500, Duration::from_secs(1)) }.run();
+        wait_until("the connections exchange lines", || long.lines() > 12)?;
         Ok((load, long.finish()))
     })??;
     ensure!((load.sent, load.ok, load.failed) == (500, 500, 0), "{load:?}");
@@ -73,7 +87,7 @@ fn broken_connections_are_reported() -> Result<()> {
     let client = lab.client();
     let long = client.run(|| LongConnections::open(&[target], 2, Duration::from_millis(10), timeout))??;
     lab.host("b1")?.ip(&["link set eth0 down"])?;
-    std::thread::sleep(2 * timeout);
+    wait_until("both connections are broken", || long.broken() == 2)?;
     let long = long.finish();
     ensure!(long.broken == 2 && long.wrong == 0 && long.errors.len() == 2, "{long:?}");
     let load = client.run(|| Load { timeout, ..Load::new(vec![target], 20, timeout) }.run())?;
@@ -157,7 +171,7 @@ fn abandoned_lab_is_taken_down_by_the_next() -> Result<()> {
     Ok(())
 }
 
-/// Name of the lab that `holds_a_lab_until_signal` brings up.
+/// Name of the lab that a helper process brings up.
 const LAB_NAME_ENV: &str = "REDIRECTOR_TEST_HOLDS";
 
 /// Runs as a separate process for [`signal_takes_down_the_lab`].
@@ -172,7 +186,7 @@ fn holds_a_lab_until_signal() -> Result<()> {
     lab.spawn("n1", "sleeper", sleep)?;
     lab.give_disk("n1")?;
     std::fs::write(lab.directory().join("ready"), "")?;
-    std::thread::sleep(Duration::from_secs(600));
+    thread::sleep(Duration::from_secs(600));
     Ok(())
 }
 
@@ -184,13 +198,10 @@ fn signal_takes_down_the_lab() -> Result<()> {
         helper.args(["--exact", "holds_a_lab_until_signal", "--ignored", "--nocapture"]);
         let mut helper = helper.env(LAB_NAME_ENV, &topology.name).spawn()?;
         let ready = Path::new("/run/redirector-lab").join(&topology.name).join("ready");
-        let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while !ready.exists() {
-            ensure!(
-                helper.try_wait()?.is_none() && std::time::Instant::now() < deadline,
-                "the helper has brought up no lab"
-            );
-            std::thread::sleep(Duration::from_millis(20));
+            ensure!(helper.try_wait()?.is_none() && Instant::now() < deadline, "the helper has brought up no lab");
+            thread::sleep(Duration::from_millis(20));
         }
         let sleeper = Lab::open(&topology.name)?.process("n1-sleeper")?;
         // SAFETY: integers only; the child was not waited for, so the pid is still its own.

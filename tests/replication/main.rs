@@ -10,12 +10,12 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use fixtures::node::mac;
+use fixtures::packet::{Packet, tcp_between};
 use node::{Authority, Node, wait_until};
-use redirector::cluster::flow_sync::{FlowBytes, SyncState};
 use redirector_base::node::NodeId;
+use redirector_cluster::flow_sync::{FlowBytes, SyncState};
 use redirector_ebpf::tables::flow::FlowState;
-use suite::node::mac;
-use suite::packet::{Packet, tcp_between};
 
 const FLOWS: u32 = 20_000;
 /// Longer than a tick of the kernel's coarse clock, so that a flow's second packet makes it assured.

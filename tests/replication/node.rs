@@ -11,20 +11,21 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use aya::Ebpf;
 use aya::programs::{TestRun as _, TestRunOptions, Xdp};
-use redirector::cluster::flow_sync::{Replication, ReplicationSettings, View};
-use redirector::cluster::transport::{Identity, Incoming, Transport};
-use redirector::cluster::{flow_sync, transport};
-use redirector::config::{Config, IdentityFiles, PoolConfig, PortRange};
-use redirector::dataplane::bpf::batch;
-use redirector::dataplane::maps::in_memory::MemoryTables;
-use redirector::dataplane::maps::{Maps, install};
-use redirector::dataplane::program::{attach, load};
+use fixtures::cluster::ForwardMode;
+use fixtures::{cluster, node};
 use redirector_base::node::NodeId;
+use redirector_cluster::flow_sync;
+use redirector_cluster::flow_sync::{Replication, ReplicationSettings, View};
+use redirector_config::{Config, IdentityFiles, PoolConfig, PortRange};
+use redirector_dataplane::bpf::batch;
+use redirector_dataplane::maps::in_memory::MemoryTables;
+use redirector_dataplane::maps::{Maps, install};
+use redirector_dataplane::program::{attach, load};
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::RESOLVED;
 use redirector_ebpf::tables::{MaglevEntry, Pool};
-use suite::cluster::{self, ForwardMode};
-use suite::node;
+use redirector_transport::quic;
+use redirector_transport::quic::{Identity, Incoming, Transport};
 use tokio::sync::mpsc;
 
 /// Timeout for any expected event, with room for a busy machine.
@@ -89,7 +90,7 @@ impl Node {
         attach::unload(&pins)?;
         let directory = load::prepare(&pins)?;
         let config = configuration(id, nodes);
-        let ebpf = load::single(redirector::OBJECT, &directory, &config)?;
+        let ebpf = load::single(redirector_object::OBJECT, &directory, &config)?;
         let mut host = node::tables(&config);
         for slot in &mut host.desired.slots {
             let ranks = std::array::from_fn(|rank| if rank < usize::from(nodes) { rank as u8 + 1 } else { 0 });
@@ -100,7 +101,7 @@ impl Node {
         for (&id, &word) in host.neighbours.borrow().iter() {
             install::set_neighbour(&mut maps, id, word & !RESOLVED, host.desired.neighbours[&id].peer)?;
         }
-        let (transport, inboxes) = transport::start(identity, NodeId(id), 0, Vec::new())?;
+        let (transport, inboxes) = quic::start(identity, NodeId(id), 0, Vec::new())?;
         let inbox = damage_batches(inboxes.flows, damages.clone());
         let settings = ReplicationSettings { flush_interval: Duration::from_millis(50), resync_rate: 50_000 };
         let replication = flow_sync::start(settings, &directory, transport.clone(), inbox)?;
@@ -176,7 +177,7 @@ impl Node {
         let key = self.host.desired.node.hash_key;
         let assured = self.maps.flows.iter(&key).filter(|flow| flow.entry.is_assured());
         let name = |kind, id: u16| registry.name(kind, u32::from(id)).unwrap_or("unknown").to_owned();
-        let flow = |flow: redirector::dataplane::flows::Flow| {
+        let flow = |flow: redirector_dataplane::flows::Flow| {
             let backend = name(kind::BACKEND, flow.entry.backend());
             let service = name(kind::SERVICE, flow.record.service);
             (flow.source(), (service, backend, flow.entry.state_bits()))
@@ -209,14 +210,14 @@ pub(crate) struct Authority(tempfile::TempDir);
 impl Authority {
     pub(crate) fn new() -> Result<Self> {
         let directory = tempfile::tempdir()?;
-        redirector::cluster::pki::init(directory.path(), 7, false)?;
+        redirector_transport::pki::init(directory.path(), 7, false)?;
         Ok(Self(directory))
     }
 
     pub(crate) fn identity(&self, node: u8) -> Result<Identity> {
         let out = self.0.path().join(format!("n{node}"));
         std::fs::create_dir_all(&out)?;
-        let issued = redirector::cluster::pki::issue(self.0.path(), node.into(), &out, 30)?;
+        let issued = redirector_transport::pki::issue(self.0.path(), node.into(), &out, 30)?;
         let ca = self.0.path().join("ca.crt");
         Ok(Identity::read(&IdentityFiles { ca, certificate: issued.certificate, private_key: issued.key })?)
     }

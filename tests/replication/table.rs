@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
-use redirector::dataplane::flows::{FlowInsert, InsertResult};
-use redirector::dataplane::maps::Maps;
-use redirector::dataplane::program::load;
+use fixtures::cluster::ForwardMode;
+use fixtures::{cluster, node};
 use redirector_base::clock::now;
+use redirector_dataplane::flows::{FlowInsert, InsertResult};
+use redirector_dataplane::maps::Maps;
+use redirector_dataplane::program::load;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
-use suite::cluster::{self, ForwardMode};
-use suite::node;
 
 use super::{client, in_namespaces};
 

@@ -3,18 +3,18 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use redirector::cluster::codec;
-use redirector::cluster::codec::Kind;
-use redirector::cluster::flow_sync::key::FlowKey;
-use redirector::cluster::peers::digest;
-use redirector::cluster::raft::log::disk::key;
-use redirector::cluster::raft::node::Role;
-use redirector::cluster::state::LogIndex;
-use redirector::config::ConfigVersion;
-use redirector::dataplane::maps::peers::LivenessTables as _;
 use redirector_base::node::NodeId;
+use redirector_cluster::flow_sync::key::FlowKey;
+use redirector_cluster::peers::digest;
+use redirector_cluster::raft::log::disk::key;
+use redirector_config::ConfigVersion;
+use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::tables::Slot;
+use redirector_policy::codec;
+use redirector_policy::codec::Kind;
+use redirector_policy::raft_status::Role;
+use redirector_policy::state::LogIndex;
 
 use super::host::Host;
 use super::world::World;

@@ -4,14 +4,15 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use redirector::config::Config;
-use redirector::dataplane::desired::DesiredTables;
-use redirector::dataplane::desired::ids::Registry;
-use redirector::dataplane::maps::committed::MaglevChange;
-use redirector::dataplane::maps::in_memory::{MemoryFrame, MemoryTables};
-use redirector::dataplane::maps::peers::LivenessTables;
-use redirector::dataplane::maps::{MapsError, committed};
+use fixtures::node;
 use redirector_base::node::NodeId;
+use redirector_config::Config;
+use redirector_dataplane::desired::DesiredTables;
+use redirector_dataplane::desired::ids::Registry;
+use redirector_dataplane::maps::committed::MaglevChange;
+use redirector_dataplane::maps::in_memory::{MemoryFrame, MemoryTables};
+use redirector_dataplane::maps::peers::LivenessTables;
+use redirector_dataplane::maps::{MapsError, committed};
 use redirector_ebpf::abi::NODES;
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::flow_hash::HashKey;
@@ -23,7 +24,6 @@ use redirector_ebpf::tables::liveness::{
 };
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::{AliveNodes, MaglevEntry, Pool, Slot};
-use suite::node;
 
 use super::injected_bugs::InjectedBug;
 

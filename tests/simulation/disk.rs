@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
 
-use redirector::cluster::raft::log::disk::{Batch, Disk, Key, Memory};
-use redirector::cluster::state::Content;
-use redirector::config::ConfigVersion;
-use suite::random::Random;
+use fixtures::random::Random;
+use redirector_cluster::raft::log::disk::{Batch, Disk, Key, Memory};
+use redirector_config::ConfigVersion;
+use redirector_policy::state::Content;
 
 /// The saved configuration.
 #[derive(Clone, Debug)]

@@ -1,9 +1,9 @@
 //! Random faults of hosts and of the network.
 
-use redirector::cluster::raft::node::Role;
+use fixtures::random::Random;
 use redirector_base::node::NodeId;
 use redirector_ebpf::tables::path::alive;
-use suite::random::Random;
+use redirector_policy::raft_status::Role;
 
 use super::host::Host;
 use super::world::{World, answered_nonce};

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use redirector::cluster::state::ClusterState;
+use fixtures::random::Random;
 use redirector_base::node::NodeId;
-use suite::random::Random;
+use redirector_policy::state::ClusterState;
 
 use super::SECOND;
 use super::agent::{Agent, Start};
@@ -95,7 +95,7 @@ impl Host {
         if self.plane.is_none() {
             self.boots += 1;
             self.is_serving = false;
-            let file = redirector::config::parse("file", &self.text).unwrap_or_else(|wrong| panic!("{wrong}"));
+            let file = redirector_config::parse("file", &self.text).unwrap_or_else(|wrong| panic!("{wrong}"));
             self.plane = Some(Plane::new(&file, bug));
         }
         if let (Some(plane), None) = (&mut self.plane, &self.agent) {

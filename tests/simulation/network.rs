@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use fixtures::random::Random;
 use redirector_base::node::NodeId;
-use suite::random::Random;
 
 use super::{MS, SECOND};
 

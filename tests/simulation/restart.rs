@@ -1,14 +1,14 @@
 //! Tests how a restarted agent continues with the data plane of the previous one.
 
-use redirector::dataplane::maps::peers::LivenessTables as _;
-use redirector::health::heartbeat::{HeartbeatPlan, HeartbeatScheduler, LinkPlan};
+use fixtures::cluster::{ForwardMode, configuration};
 use redirector_base::node::NodeId;
+use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::peer_liveness::ROUND;
 use redirector_ebpf::tables::Path;
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, TrackedPeer, slot};
+use redirector_health::heartbeat::{HeartbeatPlan, HeartbeatScheduler, LinkPlan};
 use simulation::data_plane::Plane;
 use simulation::injected_bugs::InjectedBug;
-use suite::cluster::{ForwardMode, configuration};
 
 const INTERVAL: u64 = 10_000_000;
 const REPLY_TIMEOUT: u64 = INTERVAL / 4;

@@ -2,20 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use redirector::cluster::flow_sync::targets::{CommittedView, FlowSyncStatus};
-use redirector::cluster::peers::{Host, LivenessController, heartbeat_key};
-use redirector::cluster::state::{ClusterState, LogIndex, Member, ServingState};
-use redirector::dataplane::desired::compile;
-use redirector::dataplane::maps::peers::LivenessTables as _;
-use redirector::health::heartbeat::SelfState;
+use fixtures::cluster::{ForwardMode, configuration};
+use fixtures::node;
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
+use redirector_cluster::flow_sync::targets::{CommittedView, FlowSyncStatus};
+use redirector_cluster::peers::{Host, LivenessController, heartbeat_key};
+use redirector_dataplane::desired::compile;
+use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::tables::AliveNodes;
 use redirector_ebpf::tables::liveness::{NodeStatus, slot, state};
+use redirector_health::heartbeat::SelfState;
+use redirector_policy::state::{ClusterState, LogIndex, Member, ServingState};
 use simulation::data_plane::Plane;
 use simulation::injected_bugs::InjectedBug;
-use suite::cluster::{ForwardMode, configuration};
-use suite::node;
 
 const ME: u8 = 3;
 const INCARNATION: u32 = 7;

@@ -22,7 +22,7 @@ fn equal_seeds_give_equal_runs() {
 
 #[test]
 fn first_seeds_pass() {
-    // `cargo xtask test` runs fifty more seeds.
+    // `cargo xtask test` runs more seeds.
     for seed in 1..=4 {
         run(seed, EPISODES, InjectedBug::None)
             .unwrap_or_else(|failure| panic!("{failure}\nreplay it with: {}", replay(seed)));
@@ -62,9 +62,12 @@ fn known_bugs_are_found() {
 
 #[test]
 fn standby_simulation_finds_broken_assumptions() {
-    for (flaw, symptom) in
-        [(Flaw::SlowClock, "two valid leases"), (Flaw::ActiveGoesOnAlone, "lacks the acknowledged commit")]
-    {
+    for (flaw, symptom) in [
+        (Flaw::SlowClock, "two valid leases"),
+        (Flaw::ActiveGoesOnAlone, "lacks the acknowledged commit"),
+        (Flaw::PositionIsNotStored, "the acknowledged commit"),
+        (Flaw::ReleaseWithoutDemotion, "two hosts have the resource"),
+    ] {
         let failure = (1..=MAX_SEEDS).find_map(|seed| standby::run(seed, flaw).err());
         assert!(failure.as_ref().is_some_and(|failure| failure.what.contains(symptom)), "{flaw:?}: {failure:?}");
     }

@@ -1,10 +1,10 @@
 //! Packets of clients: their route through the cluster, and the guarantees that they get.
 
+use fixtures::node;
+use fixtures::packet::ROUTER;
 use redirector_base::node::NodeId;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::reason::Reason;
-use suite::node;
-use suite::packet::ROUTER;
 
 use super::MS;
 use super::host::Host;

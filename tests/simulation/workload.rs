@@ -2,12 +2,12 @@
 
 use std::net::SocketAddr;
 
+use fixtures::packet::Packet;
+use fixtures::random::Random;
+use fixtures::{node, packet};
 use redirector_base::node::NodeId;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::packet::Tuple;
-use suite::node;
-use suite::packet::{self, Packet};
-use suite::random::Random;
 
 use super::{MS, SECOND, VIP};
 

@@ -2,18 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use redirector::agent::member::commands;
-use redirector::cluster::raft::driver::ProposeError;
-use redirector::cluster::raft::node::ProposalError;
-use redirector::cluster::state;
-use redirector::cluster::state::{ClusterState, Origin};
-use redirector::config;
-use redirector::config::ConfigVersion;
-use redirector::dataplane::maps::peers::LivenessTables as _;
+use fixtures::random::Random;
+use redirector_agent::member::commands;
 use redirector_base::node::NodeId;
+use redirector_cluster::raft::driver::ProposeError;
+use redirector_cluster::raft::node::ProposalError;
+use redirector_config::ConfigVersion;
+use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::heartbeat::{Heartbeat, WORDS};
 use redirector_ebpf::reason::Reason;
-use suite::random::Random;
+use redirector_policy::state;
+use redirector_policy::state::{ClusterState, Origin};
 
 use super::agent::AgentOutput;
 use super::checks::{Checks, SentHeartbeat};
@@ -365,7 +364,7 @@ impl World {
         &mut self,
         at: usize,
         number: u64,
-        answer: Result<redirector::cluster::raft::driver::CommitResult, ProposeError>,
+        answer: Result<redirector_cluster::raft::driver::CommitResult, ProposeError>,
     ) {
         let Some(mut change) = self.changes.remove(&number) else { return };
         let id = self.hosts[at].id;
@@ -392,7 +391,8 @@ impl World {
         }
         let time = host.time(self.now);
         let (Some(plane), Some(agent)) = (&mut host.plane, &mut host.agent) else { return };
-        let merged = config::merge("change", &change.text, agent.config()).unwrap_or_else(|wrong| panic!("{wrong}"));
+        let merged =
+            redirector_config::merge("change", &change.text, agent.config()).unwrap_or_else(|wrong| panic!("{wrong}"));
         let command = commands::apply(
             &state::Content::of(&merged, &change.text),
             Origin::default(),

@@ -2,7 +2,7 @@
 
 use clap::Parser;
 
-use crate::{bench, chaos, demo, lab, package, setup, sim, test, traffic};
+use crate::{launch, package, setup, sim, test};
 
 /// Development of Redirector.
 #[derive(Parser)]
@@ -18,19 +18,16 @@ pub enum Command {
     BuildEbpf,
     /// Build a .deb, an .rpm and a tarball. They get the binary in REDIRECTOR_BIN, or else a release build.
     Package(package::Args),
-    /// Run all checks. Installs missing tools first.
+    /// Run the tests. With CI=true, add all other cluster tests and two kernels.
     Test(test::Args),
-    /// Measure the packet path, replication, agents and failover, and compare them with alternatives.
-    Bench(bench::Args),
     /// Simulate five nodes with virtual time and random faults. Prints how to replay a failed seed.
     Sim(sim::Args),
-    /// Inject random faults into real clusters, and check what clients see. Prints how to replay a failure.
-    Chaos(chaos::Args),
-    /// Run a cluster in network namespaces: up, down, exec, status, console, fault, heal.
-    Lab(lab::Args),
     /// Start a cluster, send requests, and show their routes. Installs tools and builds first.
-    Demo(demo::Args),
-    /// Run the server of a lab's backend.
-    #[command(hide = true)]
-    Serve(traffic::ServeArgs),
+    Demo(launch::Args),
+    /// Run a cluster in network namespaces: up, down, exec, status, console, fault, heal.
+    Lab(launch::Args),
+    /// Inject random faults into real clusters, and check what clients see. Prints how to replay a failure.
+    Chaos(launch::Args),
+    /// Measure the packet path, replication, agents and failover, and compare them with alternatives.
+    Bench(launch::Args),
 }

@@ -1,6 +1,6 @@
 //! Builds the BPF object: finds a compiler and a linker, then runs cargo.
 //!
-//! `redirector/build.rs` includes this file too, so it uses only the standard library and `anyhow`.
+//! `redirector/object/build.rs` includes this file too, so it uses only the standard library and `anyhow`.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -10,10 +10,14 @@ use std::{env, iter};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 
 /// Advice for every error that a missing tool causes.
-pub const SETUP_HINT: &str = "run `cargo xtask setup`: it installs missing tools, or prints the commands to do so";
+pub const SETUP_HINT: &str =
+    "run `cargo xtask setup --for build`: it installs missing tools, or prints the commands to do so";
 
 /// Directory or rustup name of the toolchain to use. Overrides the search.
 pub const TOOLCHAIN_ENV: &str = "REDIRECTOR_EBPF_TOOLCHAIN";
+
+/// A ready object, for packagers whose machines lack the BPF toolchain.
+pub const OBJECT_ENV: &str = "REDIRECTOR_EBPF_OBJECT";
 
 /// Where Debian's `rustc-web` and `rust-web-src` put their files.
 pub const SYSTEM: &str = "/usr";
@@ -119,7 +123,6 @@ pub fn build(
     command: fn(PathBuf) -> Command,
 ) -> Result<PathBuf> {
     let target = target.join("ebpf");
-    fs::create_dir_all(&target).with_context(|| format!("create {}", target.display()))?;
     let triple = if cfg!(target_endian = "big") { "bpfeb-unknown-none" } else { "bpfel-unknown-none" };
     let arch = format!("--cfg=bpf_target_arch=\"{}\"", env::consts::ARCH);
     let Toolchain { compiler, linker } = toolchain;
@@ -149,8 +152,9 @@ pub fn build(
     Ok(target.join(triple).join("release").join(object))
 }
 
-/// Blocks other builds of the object, so that no build copies a partly written file.
+/// Blocks other builds of the object, so that no build copies a partly written file, or uses a partly installed toolchain.
 pub fn lock(target: &Path) -> Result<File> {
+    fs::create_dir_all(target).with_context(|| format!("create {}", target.display()))?;
     let path = target.join("ebpf.lock");
     let file = File::create(&path).with_context(|| format!("create {}", path.display()))?;
     file.lock().with_context(|| format!("lock {}", path.display()))?;

@@ -1,20 +1,16 @@
-//! Development commands. This crate installs the BPF toolchain, so it cannot depend on `redirector`, which needs it.
+//! Development commands: set-up, builds, tests and packages.
+//!
+//! Every command waits for this crate to compile, so it has few dependencies, and none on the product. All that runs a
+//! cluster is in the crate `lab`, which [`launch`] builds together with the product.
 #![forbid(unsafe_code)]
 
-pub mod bench;
-pub mod budget;
-pub mod cards;
-pub mod chaos;
+pub mod build;
 pub mod cli;
-pub mod demo;
 pub mod ebpf;
-pub mod kernel;
-pub mod lab;
+pub mod launch;
 pub mod package;
 pub mod setup;
 pub mod sim;
 pub mod step;
 pub mod test;
-pub mod traffic;
 pub mod user;
-pub mod vm;

@@ -5,26 +5,18 @@ use std::process::ExitCode;
 
 use clap::Parser as _;
 use xtask::cli::Command;
-use xtask::{bench, chaos, demo, lab, package, setup, sim, test, traffic};
+use xtask::{build, ebpf, launch, package, setup, sim, step, test};
 
 fn main() -> ExitCode {
-    let result = match Command::parse() {
+    step::exit_code(match Command::parse() {
         Command::Setup { purpose } => setup::command(purpose),
-        Command::BuildEbpf => test::build_ebpf(),
+        Command::BuildEbpf => build::bpf_object(ebpf::OBJECT).map(|path| println!("{}", path.display())),
         Command::Package(args) => package::command(&args),
         Command::Test(args) => test::command(&args),
-        Command::Bench(args) => bench::command(args),
         Command::Sim(args) => sim::command(&args),
-        Command::Chaos(args) => chaos::command(&args),
-        Command::Lab(args) => lab::command(args),
-        Command::Demo(args) => demo::command(args),
-        Command::Serve(args) => traffic::serve(args),
-    };
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("error: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+        Command::Demo(args) => launch::demo(&args),
+        Command::Lab(args) => launch::lab(&args),
+        Command::Chaos(args) => launch::chaos(&args),
+        Command::Bench(args) => launch::bench(&args),
+    })
 }

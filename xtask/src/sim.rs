@@ -6,6 +6,8 @@ use std::process::Command;
 use anyhow::Result;
 use clap::Args as ClapArgs;
 
+use crate::build::{Profile, SIM};
+use crate::setup::{self, Purpose};
 use crate::step;
 
 /// Seeds to run.
@@ -27,8 +29,8 @@ pub struct Args {
 /// # Errors
 /// If a seed fails. The simulation prints the violated property and the command that replays the seed.
 pub fn command(args: &Args) -> Result<()> {
-    step::run(step::cargo().args(["build", "--release", "--package", "simulation", "--bin", "sim"]))?;
-    let mut sim = seeds(&step::target().join("release/sim"), args.first, args.seeds);
+    let built = setup::install_during(Purpose::Build, || Profile::Release.build(&[SIM]))?;
+    let mut sim = seeds(built.program(SIM)?, args.first, args.seeds);
     step::run(sim.args(args.standby.then_some("--standby")))
 }
 

@@ -1,9 +1,9 @@
 //! Runs other programs, and reports the progress of longer jobs.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::{Command, ExitCode, Output};
 use std::time::{Duration, Instant};
-use std::{env, fmt};
+use std::{env, fmt, thread};
 
 use anyhow::{Context as _, Result, ensure};
 
@@ -47,6 +47,22 @@ pub fn workspace() -> &'static Path {
 pub fn target() -> PathBuf {
     let directory = env::var_os("CARGO_TARGET_DIR").map_or_else(|| "target".into(), PathBuf::from);
     workspace().join(directory)
+}
+
+/// Returns the number of CPUs that this process may use.
+pub fn cpus() -> usize {
+    thread::available_parallelism().map_or(1, usize::from)
+}
+
+/// Prints the error of a command, if it has one, and returns its exit status.
+pub fn exit_code(result: Result<()>) -> ExitCode {
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("error: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
 }
 
 /// Results of the steps of a longer job.

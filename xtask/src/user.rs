@@ -10,8 +10,8 @@ use std::process::Command;
 use std::{env, fs};
 
 use anyhow::{Context as _, Result};
-use redirector_base::process::{is_root, set_file_ids};
-use rustix::process::{getgid, getuid};
+use rustix::process::{Gid, Uid, geteuid, getgid, getuid};
+use rustix::thread::{set_thread_res_gid, set_thread_res_uid};
 
 /// `UID:GID` of the user, in a process that [`become_root`] has started.
 const USER_ENV: &str = "REDIRECTOR_USER";
@@ -28,7 +28,7 @@ const SYSTEM_PATH: &str = ":/usr/local/sbin:/usr/sbin:/sbin";
 /// # Errors
 /// If `sudo` cannot start.
 pub fn become_root(why: &str) -> Result<()> {
-    if is_root() {
+    if geteuid().is_root() {
         return Ok(());
     }
     eprintln!("This command needs root to {why}.\nIt asks sudo now. Builds still run as your user.");
@@ -65,12 +65,16 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
-/// Runs `work` with the user's rights to files. Files that it creates on this thread belong to the user.
+/// Runs `work` with the user's rights to files. Files that it creates on this thread belong to the user. It must not
+/// start programs: [`command`] is for those.
 pub fn with_file_rights<T>(work: impl FnOnce() -> T) -> T {
     let Some((uid, gid)) = ids() else { return work() };
-    let (own_uid, own_gid) = set_file_ids(uid, gid);
+    // Only the effective ids change, so the thread can become root again.
+    set_thread_res_gid(None, Gid::from_raw(gid), None).expect("root may take any group id");
+    set_thread_res_uid(None, Uid::from_raw(uid), None).expect("root may take any user id");
     let result = work();
-    set_file_ids(own_uid, own_gid);
+    set_thread_res_uid(None, Uid::ROOT, None).expect("the real user is still root");
+    set_thread_res_gid(None, getgid(), None).expect("root may take any group id");
     result
 }
 

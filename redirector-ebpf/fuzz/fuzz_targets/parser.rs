@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| suite::fuzz::parser(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| fixtures::fuzz::parser(data));

@@ -16,14 +16,12 @@ pub mod kill_timer;
 pub mod moment;
 pub mod namespace;
 pub mod net;
-#[cfg(feature = "tokio")]
 pub mod netlink;
 pub mod node;
 pub mod proc;
 pub mod process;
 pub mod real_time;
 pub mod sandbox;
-#[cfg(feature = "tokio")]
 pub mod signals;
 pub mod systemd;
 pub mod waker;

@@ -6,7 +6,7 @@
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::{io, thread};
+use std::{fs, io, thread};
 
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
 
@@ -49,10 +49,11 @@ impl Sandbox {
         let _ = self.init.kill();
     }
 
-    /// Ends one that has no processes.
-    pub fn close(mut self) {
-        self.kill();
-        let _ = self.init.wait();
+    /// Returns whether it has a process besides its init process.
+    pub fn has_processes(&self) -> bool {
+        // Its own /proc is short, however many processes the host has.
+        let entries = fs::read_dir(format!("/proc/{}/root/proc", self.init.id())).into_iter().flatten().flatten();
+        entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok()).any(|id| id != 1)
     }
 
     /// Returns whether all its processes have ended, and the caller has waited for its children.

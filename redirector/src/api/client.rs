@@ -10,6 +10,8 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use redirector_agent::PeerAnswer;
+use redirector_policy::state::{RolloutOptions, RolloutRequest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
@@ -18,8 +20,6 @@ use tokio::runtime::Runtime;
 use super::access::GROUP;
 use super::types::{Confirmation, Draft, Edits, MovedVip, Recovery, Replacement, Rollback, Switchover, UpgradeOptions};
 use super::{AGE_HEADER, Answer, Problem, Request, Status};
-use crate::agent::PeerAnswer;
-use crate::cluster::state::{RolloutOptions, RolloutRequest};
 
 /// How long a client waits for the answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -116,8 +116,12 @@ impl Call {
             Request::MoveVip { vip, node } => {
                 Self::new(Method::POST, format!("/v1/nodes/{node}/vips")).json(&MovedVip { address: vip })?
             }
-            Request::Switchover { group, node, force } => {
-                Self::new(Method::POST, format!("/v1/nodes/{node}/groups")).json(&Switchover { group, force })?
+            Request::Switchover { group, node, force, accept_damage } => {
+                Self::new(Method::POST, format!("/v1/nodes/{node}/groups")).json(&Switchover {
+                    group,
+                    force,
+                    accept_damage,
+                })?
             }
             Request::Drill { node, options } => {
                 Self::new(Method::POST, format!("/v1/nodes/{node}/drill")).json(&options)?

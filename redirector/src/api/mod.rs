@@ -24,11 +24,10 @@ use std::path::PathBuf;
 
 pub use client::{Client, ClientError};
 pub use problem::Problem;
+pub use redirector_agent::{Answer, Request, Status};
+use redirector_config::NodeConfig;
 pub(crate) use server::listen;
 pub use types::{Changed, Configuration, DrainState, DrillReport, Version};
-
-pub use crate::agent::{Answer, Request, Status};
-use crate::config::NodeConfig;
 
 /// Header of an answer that is the last known one of a busy agent. It has the age in milliseconds.
 const AGE_HEADER: &str = "redirector-age-ms";

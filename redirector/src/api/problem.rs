@@ -3,12 +3,11 @@
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use redirector_agent::Answer;
+use redirector_config::ConfigVersion;
+use redirector_dataplane::maps::MapsError;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
-
-use crate::agent::Answer;
-use crate::config::ConfigVersion;
-use crate::dataplane::maps::MapsError;
 
 /// Why a request was not done.
 #[derive(Debug, Serialize, Deserialize, ToSchema, thiserror::Error)]

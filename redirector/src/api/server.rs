@@ -12,6 +12,8 @@ use axum::{Extension, Router};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use redirector_agent::Handle;
+use redirector_config::{Config, NodeConfig};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 use tower_layer::Layer as _;
@@ -19,8 +21,6 @@ use tower_layer::Layer as _;
 use super::access::{self, Caller, GROUP};
 use super::routes::{self, REQUEST_TIMEOUT, Served};
 use super::{Problem, path, web};
-use crate::agent::Handle;
-use crate::config::{Config, NodeConfig};
 
 /// Most clients at a time. Those that may only read count apart, so that they cannot lock root out.
 const CLIENTS_MAX: usize = 64;

@@ -7,15 +7,15 @@ use std::net::IpAddr;
 use std::str::FromStr;
 use std::time::Duration;
 
+use redirector_agent::{Durability, LaggingNode};
 use redirector_base::node::NodeId;
+use redirector_config::{ConfigVersion, ObjectEdit};
+use redirector_policy::state::DrillResult;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::view::Incident;
-use crate::agent::{Durability, LaggingNode};
-use crate::cluster::state::DrillResult;
-use crate::config::{ConfigVersion, ObjectEdit};
 
 /// A node and its configuration version.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -95,6 +95,9 @@ pub(super) struct Switchover {
     /// Accept that the instance has missed changes. They are lost then.
     #[serde(default)]
     pub(super) force: bool,
+    /// With `force`: also accept that its files are inconsistent or damaged.
+    #[serde(default)]
+    pub(super) accept_damage: bool,
 }
 
 /// The settings of a rolling upgrade.

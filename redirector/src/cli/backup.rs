@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, ensure};
 use redirector_base::file;
 use redirector_base::file::SECRET;
+use redirector_policy::state::backup;
 
 use super::target::Node;
 use crate::api::Request;
-use crate::cluster::state::backup;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Backup {

@@ -2,12 +2,12 @@
 
 use anyhow::{Context as _, Result};
 use clap::ArgGroup;
+use redirector_config::{CanaryShare, EditAction, ObjectEdit, ObjectKind, Prefix};
 
 use super::connect::NodeAgent;
 use super::target::Node;
 use crate::api::view::Service;
 use crate::api::{Request, Version};
-use crate::config::{CanaryShare, EditAction, ObjectEdit, ObjectKind, Prefix};
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Canary {

@@ -5,6 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use redirector_agent::MemberStatus;
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 
@@ -12,7 +13,6 @@ use super::connect::NodeAgent;
 use super::run::run_member;
 use super::set;
 use super::target::Node;
-use crate::agent::{self, MemberStatus};
 use crate::api;
 use crate::api::Request;
 
@@ -26,7 +26,10 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn witness(node: &Node) -> Result<()> {
-    run_member(node, agent::witness::run(node.path(), |config, agent| api::listen(node.path(), config, agent)))
+    run_member(
+        node,
+        redirector_agent::witness::run(node.path(), |config, agent| api::listen(node.path(), config, agent)),
+    )
 }
 
 #[derive(Debug, clap::Args)]

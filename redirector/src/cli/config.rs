@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use redirector_base::netlink;
+use redirector_config::{Config, ConfigFiles, ConfigVersion, Diagnostics, NamedText};
+use redirector_health::backend::probe::authorities;
+use redirector_health::doctor::latency_check;
+use redirector_transport::quic::Identity;
 
 use super::connect::{ApplyOptions, Force, NodeAgent};
 use super::target::Node;
 use super::{history, output};
 use crate::api::{Changed, Request};
-use crate::cluster::transport::Identity;
-use crate::config::{self, Config, ConfigFiles, ConfigVersion, Diagnostics, NamedText};
-use crate::health::backend::probe::authorities;
-use crate::health::doctor::latency_check;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Check {
@@ -56,11 +56,11 @@ impl Check {
                 }
                 Identity::load(&config.cluster).with_context(|| format!("{} is not valid", file.display()))?;
                 authorities::check(&config).with_context(|| format!("{} is not valid", file.display()))?;
-                for warning in config::warnings(&config, &host_addresses()) {
+                for warning in redirector_config::warnings(&config, &host_addresses()) {
                     eprintln!("{}: warning: {warning}", file.display());
                 }
                 println!("{}: valid: {vips} VIPs, {services} services, {backends} backends", file.display());
-                for line in config::detection_times(&config) {
+                for line in redirector_config::detection_times(&config) {
                     println!("{line}");
                 }
                 Ok(())
@@ -80,12 +80,12 @@ impl Check {
     /// Reads the file. If it lacks the tables of a single node, those of the node's own file complete it.
     fn load(&self, file: &Path) -> Result<Result<Config, Diagnostics>> {
         let text = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
-        if config::text::is_shared(&text)
+        if redirector_config::text::is_shared(&text)
             && let Some(own) = self.node.config_if_any()?
         {
-            return Ok(config::merge(&file.display().to_string(), &text, &own));
+            return Ok(redirector_config::merge(&file.display().to_string(), &text, &own));
         }
-        Ok(config::load(file))
+        Ok(redirector_config::load(file))
     }
 }
 
@@ -115,7 +115,7 @@ impl NewFile {
     fn agent(&self) -> Result<NodeAgent> {
         Ok(NodeAgent(match self.node.settings()? {
             Some(settings) => settings,
-            None => config::load_node(&self.file)?,
+            None => redirector_config::load_node(&self.file)?,
         }))
     }
 }
@@ -187,9 +187,13 @@ impl Apply {
 /// Reads the time limit for a confirmation.
 fn confirmation(text: &str) -> Result<Duration, String> {
     let time = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    match config::CONFIRMATION.contains(&time) {
+    match redirector_config::CONFIRMATION.contains(&time) {
         true => Ok(time),
-        false => Err(format!("must be from {:?} to {:?}", config::CONFIRMATION.start(), config::CONFIRMATION.end())),
+        false => Err(format!(
+            "must be from {:?} to {:?}",
+            redirector_config::CONFIRMATION.start(),
+            redirector_config::CONFIRMATION.end()
+        )),
     }
 }
 

@@ -4,14 +4,14 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use redirector_agent::change::store;
+use redirector_agent::{ConsensusStatus, LaggingNode};
 use redirector_base::clock::Time;
+use redirector_config::{ConfigVersion, NodeConfig, ObjectEdit, text};
 
 use super::output;
-use crate::agent::change::store;
-use crate::agent::{ConsensusStatus, LaggingNode};
 use crate::api;
 use crate::api::{Answer, Changed, Client, ClientError, Configuration, Problem, Request, Status};
-use crate::config::{ConfigVersion, NodeConfig, ObjectEdit, text};
 
 /// How long a node may take to apply a version that the cluster has committed.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);

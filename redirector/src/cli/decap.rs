@@ -5,21 +5,21 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use aya::maps::{Array, LpmTrie, MapData};
+use redirector_agent::logging;
 use redirector_base::boot::boot_id;
 use redirector_base::bpf::link::Mode;
 use redirector_base::netlink::{Event, Watch};
 use redirector_base::signals::ProcessSignals;
 use redirector_base::{netlink, systemd};
+use redirector_config::{DecapConfig as Settings, LogFormat, Prefix, XdpMode};
+use redirector_dataplane::bpf::pin_lock;
+use redirector_dataplane::maps::address::{mac_word, mapped};
+use redirector_dataplane::maps::install;
+use redirector_dataplane::program::{attach, load};
 use redirector_ebpf::decap::DecapParams as Own;
 
 use super::run::runtime;
 use super::target::{CONFIG, interface_pins, require_capabilities};
-use crate::agent::logging;
-use crate::config::{self, DecapConfig as Settings, LogFormat, Prefix, XdpMode};
-use crate::dataplane::bpf::pin_lock;
-use crate::dataplane::maps::address::{mac_word, mapped};
-use crate::dataplane::maps::install;
-use crate::dataplane::program::{attach, load};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Decap {
@@ -40,7 +40,7 @@ pub(super) struct Decap {
 impl Decap {
     pub(super) fn run(self) -> Result<()> {
         require_capabilities()?;
-        let settings = config::load_decap(&self.config)?;
+        let settings = redirector_config::load_decap(&self.config)?;
         if self.check {
             return super::doctor::check_backend(&settings);
         }

@@ -1,12 +1,12 @@
 //! `doctor`: settings of this host that break or slow down XDP forwarding, each with its fix.
 
 use anyhow::{Context as _, Result, bail};
+use redirector_config::{Config, DecapConfig};
+use redirector_health::doctor;
+use redirector_health::doctor::{Finding, Level, TestMode, backend};
 
 use super::output::{Format, Output};
 use super::target::{Node, require_capabilities};
-use crate::config::{Config, DecapConfig};
-use crate::health::doctor;
-use crate::health::doctor::{Finding, Level, TestMode, backend};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Doctor {

@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use redirector_agent::DrillOptions;
 use redirector_base::moment::Moment;
 use redirector_base::node::NodeId;
+use redirector_policy::state::DrillResult;
 
 use super::cluster::find_member;
 use super::connect::NodeAgent;
 use super::incidents::duration;
 use super::output::{Output, cell, text_pairs, yes};
 use super::target::Node;
-use crate::agent::DrillOptions;
 use crate::api::{ClientError, DrillReport, Request};
-use crate::cluster::state::DrillResult;
 
 /// How much longer than the agent the command waits.
 const SLACK: Duration = Duration::from_secs(60);

@@ -5,12 +5,12 @@ use std::{fs, io, thread};
 
 use anyhow::{Result, bail};
 use redirector_base::event_log::Entry;
+use redirector_config::NodeConfig;
 
 use super::output::{Output, Reader, Row, cell};
 use super::target::Node;
 use crate::api::Client;
 use crate::api::view::{Event, EventOptions, EventReader, FOLLOW_INTERVAL};
-use crate::config::NodeConfig;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Events {

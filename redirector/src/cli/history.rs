@@ -3,13 +3,13 @@
 //! They come from the node's copy of the committed configuration, so `history` needs no agent.
 
 use anyhow::Result;
+use redirector_config::ConfigVersion;
 
 use super::connect::Force;
 use super::output::{self, Output, Row, cell};
 use super::target::Node;
 use crate::api::Request;
 use crate::api::view::{self, Revision};
-use crate::config::{self, ConfigVersion};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct History {
@@ -46,7 +46,7 @@ pub(super) fn print(version: Option<ConfigVersion>, node: &Node) -> Result<()> {
         Some(version) => read(node, version)?,
         None => {
             let (version, text) = node.agent()?.configuration()?;
-            config::text::with_version(&text, version)
+            redirector_config::text::with_version(&text, version)
         }
     };
     output::print(text)
@@ -66,7 +66,7 @@ pub(super) fn read(node: &Node, version: ConfigVersion) -> Result<String> {
 pub(super) fn compare(node: &Node, from: ConfigVersion, to: ConfigVersion) -> Result<()> {
     let (own, history) = (node.config()?, saved(node)?);
     let (old, new) = (history.content(from)?.objects, history.content(to)?.objects);
-    let changes = config::diff(&old.with_own(&own), &new.with_own(&own));
+    let changes = redirector_config::diff(&old.with_own(&own), &new.with_own(&own));
     output::print_changes(&changes, format_args!("from version {from} to version {to}"))
 }
 

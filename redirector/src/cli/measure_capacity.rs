@@ -6,16 +6,16 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use redirector_base::clock::Time;
 use redirector_base::proc::CpuTime;
+use redirector_config::Config;
+use redirector_dataplane::maps::Maps;
+use redirector_dataplane::program::load;
 use redirector_ebpf::reason::Reason;
+use redirector_health::shedding::capacity::{Capacity, Reading, learn};
 
 use super::connect::NodeAgent;
 use super::output::{Output, text_pairs};
 use super::target::{Node, require_capabilities};
 use crate::api::Request;
-use crate::config::Config;
-use crate::dataplane::maps::Maps;
-use crate::dataplane::program::load;
-use crate::health::shedding::capacity::{Capacity, Reading, learn};
 
 /// The kernel counts CPU time in steps of 10 ms. A shorter measurement would be too coarse.
 const MIN_DURATION: Duration = Duration::from_secs(1);

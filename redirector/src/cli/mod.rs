@@ -40,7 +40,6 @@ use std::io::{self, Write as _};
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
-use supervise::command;
 
 /// Exit status if a committed change is not in force on all live nodes.
 const NOT_IN_FORCE: u8 = 3;
@@ -151,7 +150,7 @@ enum Command {
     Decap(decap::Decap),
     /// Run an application and restart it if it fails. If it keeps failing, take its node or backend out of service. With
     /// --group, one of several hosts runs it at a time.
-    Supervise(command::Supervise),
+    Supervise(supervise::Supervise),
     /// Create and show certificates, for files that are written by hand.
     #[command(subcommand)]
     Pki(pki::Pki),

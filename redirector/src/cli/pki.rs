@@ -6,11 +6,11 @@ use std::time::SystemTime;
 use anyhow::Result;
 use clap::Subcommand;
 use redirector_base::node::NodeId;
+use redirector_transport::pki;
+use redirector_transport::pki::Certificate;
 use serde::Serialize;
 
 use super::output::{Output, Row, cell};
-use crate::cluster::pki;
-use crate::cluster::pki::Certificate;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Pki {

@@ -10,11 +10,11 @@ use std::{fs, io};
 use anyhow::{Context as _, Result, ensure};
 use redirector_base::file;
 use redirector_base::process::has_capabilities;
+use redirector_config::Prefix;
+use redirector_dataplane::program::host_setup;
+use redirector_dataplane::program::host_setup::FormerSettings;
 use rustix::thread::CapabilitySet;
 use serde::{Deserialize, Serialize};
-
-use crate::config::Prefix;
-use crate::dataplane::program::host_setup::{self, FormerSettings};
 
 /// The file that the unit reads.
 const FILE: &str = "/etc/redirector/backend.json";

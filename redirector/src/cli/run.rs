@@ -3,18 +3,18 @@
 use std::os::unix::process::CommandExt as _;
 
 use anyhow::{Context as _, Result, bail};
+use redirector_agent::upgrade::Ending;
+use redirector_agent::{logging, upgrade};
 use redirector_base::netlink;
+use redirector_config::XdpMode;
+use redirector_dataplane::bpf::pin_lock;
+use redirector_dataplane::program::offloads::Restored;
+use redirector_dataplane::program::{attach, load};
+use redirector_transport::quic::Identity;
 
 use super::target::{Node, Target, interface_pins, require_capabilities};
-use crate::agent::logging;
-use crate::agent::upgrade::{self, Ending};
+use crate::api;
 use crate::api::Request;
-use crate::cluster::transport::Identity;
-use crate::config::XdpMode;
-use crate::dataplane::bpf::pin_lock;
-use crate::dataplane::program::offloads::Restored;
-use crate::dataplane::program::{attach, load};
-use crate::{agent, api};
 
 /// Creates a single-threaded runtime, because the commands mostly wait.
 pub(super) fn runtime() -> Result<tokio::runtime::Runtime> {
@@ -47,7 +47,7 @@ impl Run {
     pub(super) fn run(self) -> Result<()> {
         require_capabilities()?;
         let path = self.node.path();
-        run_member(&self.node, agent::run(path, self.mode, |config, agent| api::listen(path, config, agent)))
+        run_member(&self.node, redirector_agent::run(path, self.mode, |config, agent| api::listen(path, config, agent)))
     }
 }
 
@@ -82,7 +82,7 @@ impl Load {
         let _log = logging::start(self.node.log_format());
         match self.pass {
             Some(interface) => attach_pass(&interface, self.mode.unwrap_or(XdpMode::Auto)),
-            None => runtime()?.block_on(agent::load_alone(self.node.path(), self.mode)),
+            None => runtime()?.block_on(redirector_agent::load_alone(self.node.path(), self.mode)),
         }
     }
 }

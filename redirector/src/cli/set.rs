@@ -6,10 +6,10 @@ use std::{env, fs};
 
 use anyhow::{Context as _, Result, ensure};
 use redirector_base::node::NodeId;
+use redirector_config::{EditAction, ObjectEdit, ObjectKind, text};
 
 use super::connect::Force;
 use super::target::Node;
-use crate::config::{EditAction, ObjectEdit, ObjectKind, text};
 
 #[derive(Debug, clap::Args)]
 struct Object {

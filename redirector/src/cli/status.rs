@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::builder::styling::{AnsiColor, Style};
+use redirector_agent::diagnosis::PROBLEMS_PER_KIND;
+use redirector_agent::logging::wants_colour;
+use redirector_dataplane::program::load;
+use redirector_policy::state::DrillResult;
 
 use super::events::time;
 use super::incidents::duration;
 use super::output::{LINE_MAX, Output, wrap};
 use super::target::{Node, Target, require_capabilities};
 use super::upgrade;
-use crate::agent::diagnosis::PROBLEMS_PER_KIND;
-use crate::agent::logging::wants_colour;
 use crate::api::ClientError;
 use crate::api::view::{
     self, Canary, CanarySide, ClusterProblem, GroupStatus, InstanceStatus, LastDrill, ProblemKind, StateCount, Summary,
 };
-use crate::cluster::state::DrillResult;
-use crate::dataplane::program::load;
 
 /// Lines of a small terminal, without those for the verdict and the prompt.
 const SCREEN_LINES: usize = 22;
@@ -237,10 +237,10 @@ fn list(names: &[String], shown: usize, count: usize) -> String {
 #[cfg(test)]
 mod tests {
     use clap::Parser as _;
+    use redirector_config::ConfigVersion;
 
     use super::*;
     use crate::cli::Arguments;
-    use crate::config::ConfigVersion;
 
     const PLAIN: Screen = Screen { has_colour: false, is_wide: false };
 

@@ -12,8 +12,9 @@ use super::target::Node;
 use crate::api::Request;
 use crate::api::view::{GroupStatus, InstanceRole, InstanceStatus};
 
-/// One application may take 30 s to stop, and the other one as long to be promoted.
+/// How long to wait while no application stops or starts. A fence hook may take 60 s, and a claim several leases.
 const TIMEOUT: Duration = Duration::from_secs(70);
+const TIMEOUT_LEASES: u32 = 4;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -27,6 +28,9 @@ pub(super) struct Switchover {
     /// DANGER: promote that instance even if it has missed changes. They are lost then.
     #[arg(long, requires = "to")]
     force: bool,
+    /// DANGER: promote it even if its files are inconsistent or damaged. The application gets them as they are.
+    #[arg(long, requires = "force")]
+    accept_damage: bool,
     #[command(flatten)]
     node: Node,
 }
@@ -52,22 +56,41 @@ impl Switchover {
             InstanceStatus { is_resting: true, .. } if before.active().is_some() => {
                 bail!("nothing was changed: {node} drains or does not serve, so it would hand over again")
             }
+            InstanceStatus { role: InstanceRole::Inconsistent | InstanceRole::Syncing, .. } if !self.accept_damage => {
+                bail!(
+                    "nothing was changed: {node} is inconsistent until its resync has ended, and its files may contain zeros. \
+                 Wait for that, or bring back the host that was active. If that host is lost, use --force --accept-damage"
+                )
+            }
+            InstanceStatus { role: InstanceRole::Damaged, .. } if !self.accept_damage => bail!(
+                "nothing was changed: the files on {node} are damaged. Let another host repair them, or take them as \
+                 they are with --force --accept-damage"
+            ),
             InstanceStatus { problem: Some(problem), .. } if !self.force => {
                 bail!("nothing was changed: on {node}, {problem}")
             }
-            InstanceStatus { role: InstanceRole::Stale | InstanceRole::Syncing, .. } if !self.force => bail!(
+            InstanceStatus { role: InstanceRole::Stale, .. } if !self.force => bail!(
                 "nothing was changed: {node} may have missed changes. Wait until it is a standby, or accept their loss with --force"
             ),
             _ => {}
         }
-        agent.change(&Request::Switchover { group: name.clone(), node: target.node, force: self.force })?;
-        let until = Time::now() + TIMEOUT;
+        let Self { force, accept_damage, .. } = self;
+        agent.change(&Request::Switchover { group: name.clone(), node: target.node, force, accept_damage })?;
+        let timeout = TIMEOUT + Duration::from_millis(before.lease_ms) * TIMEOUT_LEASES;
+        let (mut until, mut has_failed) = (Time::now() + timeout, false);
         loop {
             let group = look_up(&agent, name)?;
             if let Some(active) = group.active().filter(|_| group.token > before.token) {
                 ensure!(active.node == *node, "{node} has not taken over: {name} is active on {}", active.node);
                 println!("{name} is active on {node}, with token {}", group.token);
                 return Ok(());
+            }
+            // Only the supervisors know their --timeout-stop and --timeout-start. They report a problem after them.
+            let starting = group.instances.iter().find(|instance| instance.role == InstanceRole::Starting);
+            let is_stopping = group.active().is_some() && group.successor.is_some();
+            has_failed |= starting.is_some_and(|instance| instance.problem.is_some());
+            if !has_failed && (is_stopping || starting.is_some()) {
+                until = Time::now() + timeout;
             }
             ensure!(Time::now() < until, "{node} has not taken over: `redirector get groups` shows why");
             thread::sleep(POLL_INTERVAL);

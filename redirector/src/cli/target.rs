@@ -6,16 +6,16 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use redirector_agent::PeerAnswer;
 use redirector_base::node::NodeId;
+use redirector_config::{Config, LogFormat, NodeConfig};
+use redirector_dataplane::maps::Maps;
+use redirector_dataplane::program::load;
 use serde::de::DeserializeOwned;
 
 use super::connect::NodeAgent;
-use crate::agent::PeerAnswer;
 use crate::api::view::Source;
 use crate::api::{Answer, Client, Problem, Status};
-use crate::config::{self, Config, LogFormat, NodeConfig};
-use crate::dataplane::maps::Maps;
-use crate::dataplane::program::load;
 
 /// Default path of the configuration.
 pub(super) const CONFIG: &str = "/etc/redirector/node.toml";
@@ -43,7 +43,7 @@ impl Node {
     pub(super) fn config_if_any(&self) -> Result<Option<Config>> {
         match self.config {
             None if !Path::new(CONFIG).exists() => Ok(None),
-            _ => Ok(Some(config::load(self.path())?)),
+            _ => Ok(Some(redirector_config::load(self.path())?)),
         }
     }
 
@@ -56,7 +56,7 @@ impl Node {
     pub(super) fn settings(&self) -> Result<Option<NodeConfig>> {
         match self.config {
             None if !Path::new(CONFIG).exists() => Ok(None),
-            _ => Ok(Some(config::load_node(self.path())?)),
+            _ => Ok(Some(redirector_config::load_node(self.path())?)),
         }
     }
 

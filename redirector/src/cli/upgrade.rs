@@ -4,14 +4,14 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use redirector_agent::upgrade::{MemberStep, UpgradeState, UpgradeStatus, check_own_binary};
 use redirector_base::clock::Time;
+use redirector_policy::state::{LogIndex, RolloutOptions, RolloutRequest};
 
 use super::connect::NodeAgent;
 use super::output::{self, wrap};
 use super::target::Node;
-use crate::agent::upgrade::{MemberStep, UpgradeState, UpgradeStatus, check_own_binary};
 use crate::api::Request;
-use crate::cluster::state::{LogIndex, RolloutOptions, RolloutRequest};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 

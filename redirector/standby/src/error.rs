@@ -13,6 +13,10 @@ pub enum Error {
     NotInGroup(String),
     #[error("another supervisor uses {}: a host runs one instance of a group", .0.display())]
     InUse(PathBuf),
+    #[error("{} belongs to another user, who could change the plain files: give it to root", .0.display())]
+    ForeignStorage(PathBuf),
+    #[error("other users may enter {}, and it has other files: name a directory of its own with --storage", .0.display())]
+    SharedStorage(PathBuf),
     #[error("cannot use {}", path.display())]
     File { path: PathBuf, source: io::Error },
     #[error("{} is not empty, and the mount would hide its files: move them to {}", mount.display(), files.display())]

@@ -10,27 +10,24 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | [`lease`] | who is active, and which copies are in sync; without I/O |
 //! | [`stream`] | the numbered changes of the active instance, and when they count as replicated |
 //! | `checkpoints`, `files` | the two kinds of state |
 //! | `replication` | both ends of a connection between two instances |
-//! | `application` | starts, promotes, demotes and kills the application |
+//! | `application` | starts, promotes, demotes and kills the application, also one without a group |
 //! | `supervisor` | connects all of them |
 //!
-//! Certificates and probes come from the caller, as [`Credentials`] and [`SignOfLife`].
+//! [`redirector_policy::lease`] decides who is active. Certificates and probes ([`SignOfLife`]) come from the caller.
 #![deny(missing_docs, unsafe_code)]
 
 mod application;
 mod checkpoints;
 mod error;
 mod files;
-pub mod lease;
 mod network;
 mod replication;
 pub mod stream;
 mod supervisor;
 
-pub use application::{Program, SignOfLife, StandbyMode};
+pub use application::{Application, Program, SignOfLife, StandbyMode};
 pub use error::Error;
-pub use network::Credentials;
 pub use supervisor::{Settings, run};

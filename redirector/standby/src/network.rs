@@ -1,22 +1,22 @@
-//! QUIC for a supervisor: its certificates, and its connections to the voters.
+//! QUIC for a supervisor: its endpoint, and its connections to the voters.
 //!
 //! Lease messages are datagrams (RFC 9221). A lost one is not repeated, so it cannot delay the next.
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use quinn::{Connection, Endpoint, EndpointConfig, TokioRuntime, TransportConfig};
 use redirector_base::node::{NodeId, name};
+use redirector_policy::lease::{Answer, Request};
+use redirector_transport::quic::SupervisorCredentials;
 use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_recv_buffer_size_force};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-
-use crate::lease::{Answer, Request};
 
 /// Time limit for a handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,22 +35,7 @@ const SEND_BUFFER: usize = 4096;
 /// Size of a socket's receive buffer. The kernel's default overflows in a burst of writes, and QUIC slows down.
 const RECEIVE_BUFFER: usize = 8 << 20;
 
-/// The node's certificate, and the cluster's rules for its use.
-pub trait Credentials: Send + Sync {
-    /// Opens a socket at all addresses of the host. With port 0, the kernel chooses a port.
-    fn bind(&self, port: u16) -> io::Result<UdpSocket>;
-
-    /// Returns the settings for a connection to a node, and the name in that node's certificate.
-    fn client(&self, node: NodeId) -> (quinn::ClientConfig, String);
-
-    /// Returns the settings for a connection from a node.
-    fn server(&self) -> quinn::ServerConfig;
-
-    /// Returns the node of this cluster at the other end of a connection.
-    fn peer(&self, connection: &Connection) -> Option<NodeId>;
-}
-
-pub(crate) fn endpoint(credentials: &dyn Credentials, port: u16) -> io::Result<Endpoint> {
+pub(crate) fn endpoint(credentials: &SupervisorCredentials, port: u16) -> io::Result<Endpoint> {
     let server = (port != 0).then(|| credentials.server());
     let socket = credentials.bind(port)?;
     // Without `CAP_NET_ADMIN`, `net.core.rmem_max` limits the size.
@@ -61,7 +46,7 @@ pub(crate) fn endpoint(credentials: &dyn Credentials, port: u16) -> io::Result<E
 
 pub(crate) async fn dial(
     endpoint: &Endpoint,
-    credentials: &dyn Credentials,
+    credentials: &SupervisorCredentials,
     (node, address): (NodeId, SocketAddr),
     mut transport: TransportConfig,
 ) -> io::Result<Connection> {
@@ -75,7 +60,7 @@ pub(crate) async fn dial(
 /// The connections to the voters.
 pub(crate) struct Voters {
     endpoint: Endpoint,
-    credentials: Arc<dyn Credentials>,
+    credentials: Arc<SupervisorCredentials>,
     answers: mpsc::Sender<(NodeId, Answer)>,
     links: BTreeMap<NodeId, VoterLink>,
 }
@@ -88,8 +73,11 @@ struct VoterLink {
 }
 
 impl Voters {
-    pub(crate) fn new(credentials: Arc<dyn Credentials>, answers: mpsc::Sender<(NodeId, Answer)>) -> io::Result<Self> {
-        Ok(Self { endpoint: endpoint(&*credentials, 0)?, credentials, answers, links: BTreeMap::new() })
+    pub(crate) fn new(
+        credentials: Arc<SupervisorCredentials>,
+        answers: mpsc::Sender<(NodeId, Answer)>,
+    ) -> io::Result<Self> {
+        Ok(Self { endpoint: endpoint(&credentials, 0)?, credentials, answers, links: BTreeMap::new() })
     }
 
     /// Connects to exactly these agents.
@@ -117,7 +105,7 @@ impl Voters {
 
 async fn keep_connected(
     endpoint: Endpoint,
-    credentials: Arc<dyn Credentials>,
+    credentials: Arc<SupervisorCredentials>,
     voter: (NodeId, SocketAddr),
     current: Arc<Mutex<Option<Connection>>>,
     answers: mpsc::Sender<(NodeId, Answer)>,
@@ -126,7 +114,7 @@ async fn keep_connected(
     loop {
         let mut transport = TransportConfig::default();
         transport.datagram_send_buffer_size(SEND_BUFFER);
-        match dial(&endpoint, &*credentials, voter, transport).await {
+        match dial(&endpoint, &credentials, voter, transport).await {
             Ok(connection) => {
                 *current.lock() = Some(connection.clone());
                 while let Ok(Ok(datagram)) = timeout(SILENCE, connection.read_datagram()).await {

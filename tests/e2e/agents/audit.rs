@@ -1,10 +1,10 @@
 //! Damaged tables of a running node are found, repaired and logged, without effect on other nodes.
 
 use anyhow::{Context, Result, ensure};
-use redirector::dataplane::bpf::batch;
-use redirector::dataplane::maps::peers::LivenessTables as _;
+use lab::testbed::{Config, Json, Topology};
+use redirector_dataplane::bpf::batch;
+use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::tables::{MaglevEntry, Slot};
-use xtask::lab::{Config, Json, Topology};
 
 use crate::harness::{Cluster, wait_until};
 

@@ -6,11 +6,11 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use aya::maps::{Map, MapData, ProgramArray};
-use redirector::dataplane::program::load;
+use lab::testbed::{Config, Topology, vip4};
+use lab::traffic::ECHO_PORT;
+use redirector_dataplane::program::load;
 use redirector_ebpf::abi::program;
 use redirector_ebpf::reason::Reason;
-use xtask::lab::{Config, Topology, vip4};
-use xtask::traffic::ECHO_PORT;
 
 use crate::harness::{Cluster, wait_until};
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use xtask::lab::{Topology, VIPS4, VIPS6};
+use lab::testbed::{Topology, VIPS4, VIPS6};
 
 use crate::harness::consensus::slot_tables_match;
 use crate::harness::flows::is_in_sync;
-use crate::harness::traffic::{Traffic, ensure_no_suspicions, ensure_unbroken};
+use crate::harness::traffic::{ensure_no_suspicions, ensure_unbroken};
 use crate::harness::views::holds_on_all;
 use crate::harness::wall_clock::WallClock;
 use crate::harness::{Cluster, all_service_kinds, wait_until};
@@ -30,12 +30,12 @@ fn jumps_of_the_wall_clock_affect_nothing() -> Result<()> {
     let log = cluster.lab.process("n1-agent")?.log_tail();
     let year = log.lines().last().and_then(|line| line.find("20").map(|at| line[at..at + 5].to_owned()));
     let year = year.context("a line of the log with its time")?;
-    let traffic = Traffic::start(&cluster)?;
+    let traffic = cluster.start_workload()?;
     for (round, years) in [30, -40, 0].into_iter().enumerate() {
         clock.jump(years)?;
         // Interrupt the agents' connections, so that they verify certificates again.
         let group = ["n1", "n2"];
-        cluster.lab.partition(&group, &["n3"], xtask::lab::Cut::Agents)?;
+        cluster.lab.partition(&group, &["n3"], lab::testbed::Cut::Agents)?;
         thread::sleep(Duration::from_secs(7));
         ensure_no_suspicions(&cluster)?;
         cluster.lab.heal()?;
@@ -62,30 +62,35 @@ fn jumps_of_the_wall_clock_affect_nothing() -> Result<()> {
     cluster.lab.wait_until_healthy()
 }
 
-/// Only these parts may read the wall clock: output for users such as the times in the history,
+/// Only these parts may read the wall clock: output for users such as the times in the history and of files,
 /// validation of certificates, detection of clock steps, and the first incarnation of a node without a saved one.
 #[test]
 fn no_decision_reads_the_wall_clock() -> Result<()> {
     let for_users = [
-        "cluster/pki/",
-        "cli/",
-        "health/doctor/latency_check.rs",
-        "health/shedding/capacity.rs",
-        "agent/member/commands.rs",
+        "transport/src/pki/",
+        "src/cli/",
+        "base/src/moment.rs",
+        "standby/src/files/fuse.rs",
+        "health/src/doctor/latency_check.rs",
+        "health/src/shedding/capacity.rs",
+        "agent/src/member/commands.rs",
     ];
     let for_the_agent = [
-        "cluster/transport/clock.rs",
-        "cluster/transport/identity.rs",
-        "health/host/collector.rs",
-        "agent/change/store.rs",
+        "transport/src/quic/clock.rs",
+        "transport/src/quic/identity.rs",
+        "health/src/host/collector.rs",
+        "agent/src/change/store.rs",
     ];
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("redirector/src");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("redirector");
     let (mut folders, mut read) = (vec![root.clone()], Vec::new());
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(&folder)? {
             let path = entry?.path();
             if path.is_dir() {
                 folders.push(path);
+                continue;
+            }
+            if path.extension().is_none_or(|ending| ending != "rs") {
                 continue;
             }
             let text = fs::read_to_string(&path)?;

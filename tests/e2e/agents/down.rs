@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use xtask::lab::Topology;
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, ask, fetch};
+use lab::testbed::Topology;
+use lab::traffic::{ECHO_PORT, HTTP_PORT, ask, fetch};
 
 use crate::harness::consensus::wait_until_redundant;
 use crate::harness::flows::{is_in_sync, send_new_flows_to};
 use crate::harness::loss::last_loss;
-use crate::harness::traffic::{Idle, Traffic, ensure_unbroken};
+use crate::harness::traffic::{Idle, ensure_unbroken};
 use crate::harness::views::{holds_on_all, nodes, slots_by_owner};
 use crate::harness::{Cluster, all_service_kinds, targets, wait_until};
 
@@ -38,7 +38,7 @@ fn node_without_agent_is_drained_without_loss() -> Result<()> {
     // Well above the one second after which `no-agent` is shown.
     config.agent_down_after = Some("6s".to_owned());
     let mut cluster = Cluster::up(&topology, config)?;
-    let traffic = Traffic::start(&cluster)?;
+    let traffic = cluster.start_workload()?;
     send_new_flows_to(&mut cluster.config, "b2");
     cluster.apply()?;
     let all = cluster.lab.nodes();

@@ -5,8 +5,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use xtask::lab::{Backend, Topology};
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, Stream};
+use lab::testbed::{Backend, Topology};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, Stream};
 
 use crate::harness::agents::{Flows, assured_flows, data_plane_ids, flows_with, restart_all_agents};
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, ensure_all_ok, targets, wait_until};

@@ -5,8 +5,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use xtask::lab::{Config, Lab, Process, Topology};
-use xtask::traffic::{HTTP_PORT, fetch};
+use lab::testbed::{Config, Lab, Process, Topology};
+use lab::traffic::{HTTP_PORT, fetch};
 
 use crate::harness::{Cluster, REPLY_TIMEOUT, wait_until};
 

@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use lab::testbed::{Json, Lab, Role, Topology, binary};
+use lab::traffic::{HTTP_PORT, Load};
 use rustix::process::{Pid, Signal, kill_process_group};
-use xtask::lab::{Json, Lab, Role, Topology, binary};
-use xtask::traffic::{HTTP_PORT, Load};
 
 use crate::harness::examples::{answering_host, nginx, with_logs};
 use crate::harness::{Cluster, REPLY_TIMEOUT, all_service_kinds, ensure_all_ok, targets, wait_until};
@@ -101,6 +101,7 @@ fn backend_gets_no_flows_while_its_application_is_silent() -> Result<()> {
         // Names contain the lab's name, since all backends share the directory of the sockets.
         let mut supervisor = cluster.lab.host(&name)?.command(binary()?);
         supervisor.args(["supervise", "--name", &label(&cluster, &name), "--timeout", "1s", "--failures", "2"]);
+        supervisor.args(["--timeout-start", "1s"]);
         supervisor.args(["--health-listen", &format!("[::]:{HEALTH_PORT}"), "--", "sleep", "1000"]);
         cluster.lab.spawn(&name, "guard", supervisor)?;
     }

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use std::{fs, thread};
 
 use anyhow::{Context, Result, bail, ensure};
+use lab::testbed::{Config, Fabric, Json, Role, Topology};
 use redirector::api::view::{BfdState, BfdStatus, Path, PathState};
-use xtask::lab::{Config, Fabric, Json, Role, Topology};
 
 use crate::harness::bird::{ROUTER, next_hops, node_bird_config, router_bird_config, start_bird, wait_for_next_hops};
 use crate::harness::views::paths;
@@ -121,7 +121,7 @@ fn bfd_detects_failures_in_both_directions() -> Result<()> {
     configure(&cluster, "route", &[])?;
     let nodes: Vec<Role> = (1..=topology.nodes).map(Role::Node).collect();
     let r1 = cluster.lab.host("r1")?;
-    r1.ip(&[xtask::lab::VIPS4, xtask::lab::VIPS6].map(|vips| format!("route del {vips}")))?;
+    r1.ip(&[lab::testbed::VIPS4, lab::testbed::VIPS6].map(|vips| format!("route del {vips}")))?;
     // BIRD needs peer addresses on the links to find its neighbours.
     for node in &nodes {
         let name = node.name(Fabric::Routed);
@@ -213,7 +213,7 @@ fn bfd_detects_failures_in_both_directions() -> Result<()> {
         let left = [&nodes[..at + 1]].concat();
         let dead: Vec<_> = left.iter().map(|node| node.addresses()[0]).collect();
         wait_until("the router has no route over it", || {
-            let vip = xtask::lab::vip4(1).into();
+            let vip = lab::testbed::vip4(1).into();
             Ok(next_hops(&r1, vip)?.is_disjoint(&dead.iter().copied().collect()))
         })?;
         let seen = logged_downs(&fs::read_to_string(&log)?, *node)?.split_off(known);

@@ -5,11 +5,11 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use lab::testbed::{Cut, Json, Topology};
 use redirector_base::proc::CpuTime;
-use xtask::lab::{Cut, Json, Topology};
 
 use crate::harness::flows::{is_in_sync, send_new_flows_to};
-use crate::harness::traffic::{Traffic, ensure_unbroken};
+use crate::harness::traffic::ensure_unbroken;
 use crate::harness::views::holds_on_all;
 use crate::harness::{Cluster, all_service_kinds, wait_until};
 
@@ -116,7 +116,7 @@ fn false_suspicion_breaks_no_connection() -> Result<()> {
     let mut config = all_service_kinds(&topology, &["l2"]);
     config.heartbeat = Some("fast".to_owned());
     let mut cluster = Cluster::up(&topology, config)?;
-    let traffic = Traffic::start(&cluster)?;
+    let traffic = cluster.start_workload()?;
     send_new_flows_to(&mut cluster.config, "b2");
     cluster.apply()?;
     let nodes = cluster.lab.nodes();

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use xtask::lab::{Cut, Topology};
+use lab::testbed::{Cut, Topology};
 
-use crate::harness::traffic::{Traffic, ensure_unbroken};
+use crate::harness::traffic::ensure_unbroken;
 use crate::harness::views::holds_on_all;
 use crate::harness::{Cluster, all_service_kinds, wait_until};
 
@@ -21,7 +21,7 @@ fn flapping_node_stays_out_longer_each_time() -> Result<()> {
     // Keep the node from going down, which other tests cover.
     config.down_after = Some("60s".to_owned());
     let cluster = Cluster::up(&topology, config)?;
-    let traffic = Traffic::start(&cluster)?;
+    let traffic = cluster.start_workload()?;
     wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
     let (others, mut times) = (["n1", "n2"], Vec::new());
     for failure in 1..=FAILURES {

@@ -6,11 +6,11 @@ use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use fixtures::packet::{tcp_between, udp_between};
+use lab::testbed::{Ports, Role, Service, Topology, Vip, vip4};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, Stream, StreamReport, Streaming};
 use redirector_base::clock::now;
 use redirector_ebpf::reason::Reason;
-use suite::packet::{tcp_between, udp_between};
-use xtask::lab::{Ports, Role, Service, Topology, Vip, vip4};
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, Stream, StreamReport, Streaming};
 
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, targets};
 

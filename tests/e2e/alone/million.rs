@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use redirector::dataplane::flows::{FlowInsert, InsertResult};
+use lab::testbed::{Config, Json, Topology, vip4};
+use lab::traffic::HTTP_PORT;
 use redirector_base::clock::now;
+use redirector_dataplane::flows::{FlowInsert, InsertResult};
 use redirector_ebpf::packet::{Address, Tuple, protocol};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
 use redirector_ebpf::tables::names::kind;
 use serde::de::IgnoredAny;
-use xtask::lab::{Config, Json, Topology, vip4};
-use xtask::traffic::HTTP_PORT;
 
 use crate::harness::{Cluster, all_service_kinds, wait_until};
 

@@ -6,9 +6,9 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
-use redirector::agent::PathStatus;
+use lab::testbed::{Role, Topology};
 use redirector::api::view::{Path, PathState};
-use xtask::lab::{Role, Topology};
+use redirector_agent::PathStatus;
 
 use crate::harness::views::paths;
 use crate::harness::{Cluster, REPLY_TIMEOUT, all_service_kinds, wait_until};

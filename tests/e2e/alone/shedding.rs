@@ -6,8 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use xtask::lab::{Config, Json, Pool, Ports, Service, Topology, Vip, vip4};
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream, fetch};
+use lab::testbed::{Config, Json, Pool, Ports, Service, Topology, Vip, vip4};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream, fetch};
 
 use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, wait_until};
 
@@ -175,14 +175,14 @@ fn attempts(cluster: &Cluster, level: u64) -> Result<Option<[u64; 4]>> {
 fn each_shed_level_denies_exactly_its_priorities() -> Result<()> {
     let topology = Topology { nodes: 2, backends: 2, ..Topology::for_test("shedding") };
     let cluster = Cluster::up(&topology, config(&topology))?;
-    cluster.lab.steer(xtask::lab::VIPS4, &["n1"])?;
+    cluster.lab.steer(lab::testbed::VIPS4, &["n1"])?;
     let client = cluster.lab.client();
     let open = |class| {
         client.run(|| LongConnections::open(&[target(class, HTTP_PORT)], 4, WAIT_TIMEOUT / 60, WAIT_TIMEOUT))?
     };
     let (kept, lowest) = (vec![open(0)?, open(1)?, open(2)?], open(3)?);
     for (rate, level) in RATES {
-        let flows = xtask::lab::client_addresses(vip4(1).into()).into_iter().take(8);
+        let flows = lab::testbed::client_addresses(vip4(1).into()).into_iter().take(8);
         let flows = flows.map(|source| (SocketAddr::new(source, 0), target(0, ECHO_PORT))).collect();
         let streaming = client.run(|| Stream { per_second: rate, flows }.start())??;
         let mut answered = None;
@@ -247,7 +247,7 @@ fn measured_capacity_is_used_by_the_agent() -> Result<()> {
     let cluster = Cluster::up(&topology, config)?;
     let health = || -> Result<Json> { cluster.lab.ask("n1", &["get", "health"]) };
     ensure!(health()?["load"]["capacity"] == 0, "the capacity is known before the measurement");
-    let flows = xtask::lab::client_addresses(vip4(1).into()).into_iter().take(8);
+    let flows = lab::testbed::client_addresses(vip4(1).into()).into_iter().take(8);
     let flows = flows.map(|source| (SocketAddr::new(source, 0), target(0, ECHO_PORT))).collect();
     let streaming = cluster.lab.client().run(|| Stream { per_second: 30_000, flows }.start())??;
     // Other load on the machine may make the measurement fail.

@@ -2,13 +2,13 @@
 
 #[test]
 fn calls_survive_their_server_only_with_checkpoints() -> anyhow::Result<()> {
-    xtask::demo::standby::run()
+    lab::demo::standby::run()
 }
 
 mod long {
     use anyhow::Result;
-    use xtask::lab::{GroupOptions, GroupSite};
-    use xtask::traffic::HTTP_PORT;
+    use lab::testbed::{GroupOptions, GroupSite};
+    use lab::traffic::HTTP_PORT;
 
     use crate::harness::examples::with_logs;
     use crate::standby::failures::ensure_groups_gather;

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
+use lab::testbed::{Config, Role, Topology, vip4};
+use lab::traffic::HTTP_PORT;
 use redirector::api::view::{Backend, ProblemKind, Summary};
-use xtask::lab::{Config, Role, Topology, vip4};
-use xtask::traffic::HTTP_PORT;
 
 use crate::harness::backends::wait_for_backends;
 use crate::harness::traffic::Idle;

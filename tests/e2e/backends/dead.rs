@@ -7,8 +7,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use xtask::lab::{Config, Json, Topology};
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, Stream, ask};
+use lab::testbed::{Config, Json, Topology};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, Stream, Workload, ask};
 
 use crate::harness::agents::restart_all_agents;
 use crate::harness::servers::{HealthEndpoint, connect_from, forget, refuse};
@@ -41,27 +41,18 @@ fn start_cluster_with(name: &str, change: impl Fn(&mut Config)) -> Result<(Clust
     Ok((cluster, endpoints))
 }
 
-/// UDP flows without a pause and TCP connections of all VIPs.
-struct Clients {
-    flows: xtask::traffic::Streaming,
-    connections: LongConnections,
+/// Starts UDP flows without a pause and TCP connections to all VIPs.
+fn start_clients(cluster: &Cluster) -> Result<Workload> {
+    let mut clients = Workload::new(&cluster.lab);
+    clients.start_stream(&Stream::new(800, &targets(&cluster.config, ECHO_PORT), 48))?;
+    clients.open_long(&targets(&cluster.config, HTTP_PORT), 48, Duration::from_millis(100), WAIT_TIMEOUT)?;
+    wait_until("all UDP flows get replies", || Ok(has_recent_replies(&clients)))?;
+    Ok(clients)
 }
 
-impl Clients {
-    fn start(cluster: &Cluster) -> Result<Self> {
-        let (udp, tcp) = (targets(&cluster.config, ECHO_PORT), targets(&cluster.config, HTTP_PORT));
-        let clients = cluster.lab.client().run(|| -> Result<Self> {
-            let flows = Stream::new(800, &udp, 48).start()?;
-            Ok(Self { flows, connections: LongConnections::open(&tcp, 48, Duration::from_millis(100), WAIT_TIMEOUT)? })
-        })??;
-        wait_until("all UDP flows get replies", || Ok(clients.work()))?;
-        Ok(clients)
-    }
-
-    fn work(&self) -> bool {
-        // `silence` counts from the start of the stream, so wait first.
-        self.flows.elapsed() > 2 * RECENT && self.flows.silence() < RECENT
-    }
+fn has_recent_replies(clients: &Workload) -> bool {
+    // `silence` counts from the start of the stream, so wait first.
+    clients.streaming_for() > 2 * RECENT && clients.silence() < RECENT
 }
 
 /// Sends queries from new ports to all VIPs until none has failed for a while. Returns the time of the last failure
@@ -77,6 +68,7 @@ fn query(cluster: &Cluster, fault: Instant) -> Result<(Duration, BTreeSet<String
                     Err(_) => (last_failure, answered) = (Instant::now(), BTreeSet::new()),
                 }
             }
+            thread::sleep(Duration::from_millis(10));
         }
     })?;
     Ok((last_failure - fault, answered))
@@ -89,23 +81,23 @@ fn answering(cluster: &Cluster) -> Result<BTreeSet<String>> {
 }
 
 /// Checks that UDP clients reach other backends soon after b1's death. Returns the report of the connections.
-fn leave_b1(cluster: &Cluster, clients: Clients, fault: Instant) -> Result<xtask::traffic::LongReport> {
+fn leave_b1(cluster: &Cluster, clients: Workload, fault: Instant) -> Result<lab::traffic::LongReport> {
     let (queries, answered) = query(cluster, fault)?;
     println!("last lost query after {queries:.1?}");
     ensure!(queries < LIMIT, "queries were lost for {queries:.1?}");
     ensure!(!answered.contains("b1") && answered.len() == 2, "answered by {answered:?}");
-    wait_until("UDP flows continue on other backends", || Ok(clients.work()))?;
-    let flows = clients.flows.finish()?;
+    wait_until("UDP flows continue on other backends", || Ok(has_recent_replies(&clients)))?;
+    let (flows, connections) = clients.finish()?;
     println!("longest pause of a UDP flow: {} ms", flows.gap_max_us / 1000);
     ensure!(flows.moved > 0, "no UDP flow has moved: {flows:#?}");
     ensure!(Duration::from_micros(flows.gap_max_us) < LIMIT, "a UDP flow paused for {} ms", flows.gap_max_us / 1000);
-    Ok(clients.connections.finish())
+    Ok(connections)
 }
 
 #[test]
 fn clients_leave_a_silent_backend_soon() -> Result<()> {
     let (cluster, _endpoints) = start_cluster("silent")?;
-    let clients = Clients::start(&cluster)?;
+    let clients = start_clients(&cluster)?;
     let fault = cluster.lab.unplug("b1")?;
     let connections = leave_b1(&cluster, clients, fault)?;
     println!("longest wait of a connection: {} ms", connections.wait_max_us / 1000);
@@ -113,7 +105,7 @@ fn clients_leave_a_silent_backend_soon() -> Result<()> {
 }
 
 /// Checks that the connections to b1 were reset, and no others.
-fn ensure_resets(connections: &xtask::traffic::LongReport) -> Result<()> {
+fn ensure_resets(connections: &lab::traffic::LongReport) -> Result<()> {
     let on_b1 = connections.backends.get("b1").copied().context("no connection to b1")?;
     let resets = connections.errors.iter().filter(|error| error.contains("Connection reset by peer")).count() as u64;
     ensure!((connections.broken, resets, connections.wrong) == (on_b1, on_b1, 0), "{connections:#?}");
@@ -124,7 +116,7 @@ fn ensure_resets(connections: &xtask::traffic::LongReport) -> Result<()> {
 #[test]
 fn clients_leave_a_refusing_backend_soon() -> Result<()> {
     let (cluster, _endpoints) = start_cluster("refusing")?;
-    let clients = Clients::start(&cluster)?;
+    let clients = start_clients(&cluster)?;
     let fault = Instant::now();
     refuse(&cluster, "b1")?;
     let connections = leave_b1(&cluster, clients, fault)?;
@@ -142,7 +134,7 @@ fn missing_vip_on_a_backend_breaks_no_connection_of_others() -> Result<()> {
         let output = cluster.lab.host(backend)?.command("ip").args(["address", "add", VIP, "dev", "lo"]).output()?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
-    let clients = Clients::start(&cluster)?;
+    let clients = start_clients(&cluster)?;
     cluster.run_ok("n1", &["add", "vip", VIP])?;
     let (vip, ports) = (format!("vip={VIP}"), format!("ports={HTTP_PORT}"));
     cluster.run_ok("n1", &["add", "service", "new", &vip, &ports, "protocol=tcp", "pool=l2-stateless-v4"])?;
@@ -153,7 +145,7 @@ fn missing_vip_on_a_backend_breaks_no_connection_of_others() -> Result<()> {
     })?;
     // The clients send several times more.
     thread::sleep(2 * RECENT);
-    let connections = clients.connections.finish();
+    let (_, connections) = clients.finish()?;
     ensure!((connections.broken, connections.wrong) == (0, 0), "{connections:#?}");
     ensure!(connections.backends.contains_key("b1"), "{connections:#?}");
     Ok(())
@@ -172,11 +164,11 @@ fn refusing_backends_are_not_used_while_another_accepts() -> Result<()> {
 #[test]
 fn unwell_backend_keeps_its_flows() -> Result<()> {
     let (cluster, endpoints) = start_cluster("unwell")?;
-    let clients = Clients::start(&cluster)?;
+    let clients = start_clients(&cluster)?;
     endpoints[0].is_unwell.store(true, Ordering::Relaxed);
     wait_until("b1 gets no new flows", || Ok(!answering(&cluster)?.contains("b1")))?;
-    ensure!(clients.work(), "a UDP flow of a stateful service has lost its backend");
-    let (flows, connections) = (clients.flows.finish()?, clients.connections.finish());
+    ensure!(has_recent_replies(&clients), "a UDP flow of a stateful service has lost its backend");
+    let (flows, connections) = clients.finish()?;
     ensure!((connections.broken, connections.wrong) == (0, 0), "{connections:#?}");
     ensure!(connections.backends.contains_key("b1") && flows.lost == 0, "{flows:#?}");
     Ok(())
@@ -259,12 +251,12 @@ fn backend_without_decapsulator_keeps_its_connections() -> Result<()> {
     let topology = Topology { nodes: 2, backends: 3, between: true, ..Topology::for_test("nodecap") };
     let config = Config { heartbeat: Some("fast".into()), ..all_service_kinds(&topology, &["l2"]) };
     let cluster = Cluster::up(&topology, config.with_fabrics(&topology))?;
-    let clients = Clients::start(&cluster)?;
+    let clients = start_clients(&cluster)?;
     cluster.lab.process("b1-decap")?.stop()?;
     wait_until("b1 gets no new flows", || Ok(!answering(&cluster)?.contains("b1")))?;
-    let lines = clients.connections.lines();
-    wait_until("the connections go on", || Ok(clients.connections.lines() > lines + 48 * 20))?;
-    let connections = clients.connections.finish();
+    let lines = clients.lines();
+    wait_until("the connections go on", || Ok(clients.lines() > lines + 48 * 20))?;
+    let (_, connections) = clients.finish()?;
     ensure!((connections.broken, connections.wrong) == (0, 0), "{connections:#?}");
     ensure!(connections.backends.contains_key("b1"), "{connections:#?}");
     Ok(())
@@ -280,7 +272,7 @@ fn clients_leave_a_backend_behind_a_broken_tunnel() -> Result<()> {
         pool.probe = format!("kind = \"tcp\"\nport = {HTTP_PORT}").parse()?;
     }
     let cluster = Cluster::up(&topology, config.with_fabrics(&topology))?;
-    let clients = Clients::start(&cluster)?;
+    let clients = start_clients(&cluster)?;
     let fault = Instant::now();
     cluster.lab.process("b1-decap")?.stop()?;
     ensure_resets(&leave_b1(&cluster, clients, fault)?)

@@ -10,9 +10,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use xtask::lab::{Json, Ports, Service, Topology};
+use lab::testbed::{Json, Ports, Service, Topology};
 
-use crate::harness::{Cluster, REPLY_TIMEOUT, all_service_kinds, pool_of, targets, wait_until};
+use crate::harness::{Cluster, REPLY_TIMEOUT, all_service_kinds, ensure_for, pool_of, targets, wait_until};
 
 const PORT: u16 = 8081;
 
@@ -120,13 +120,18 @@ fn backend_is_not_drained_before_its_last_download_ends() -> Result<()> {
     let file = cluster.lab.config_file("n1").display().to_string();
     cluster.run_ok("n1", &["apply", &file])?;
     let began = Instant::now();
-    while began.elapsed() < LASTS {
+    ensure_for(LASTS, || {
         for node in cluster.lab.nodes() {
             let early: Vec<String> = drained(&cluster, &node)?.intersection(&busy_pools).cloned().collect();
-            let drains = cluster.run_ok(&node, &["get", "drains"])?;
-            ensure!(early.is_empty(), "{node} shows b1 as drained in {early:?} after {:?}:\n{drains}", began.elapsed());
+            ensure!(
+                early.is_empty(),
+                "{node} shows b1 as drained in {early:?} after {:?}:\n{}",
+                began.elapsed(),
+                cluster.run_ok(&node, &["get", "drains"])?
+            );
         }
-    }
+        Ok(())
+    })?;
     servers.has_sent_all.store(true, Ordering::Relaxed);
     for download in downloads {
         let bytes = download.join().ok().context("a download has panicked")?.context("a download broke")?;

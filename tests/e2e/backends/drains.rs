@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use lab::testbed::{Json, Topology};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, LongReport, Stream};
 use redirector::api::view::Drain;
 use redirector_ebpf::reason::Reason;
-use xtask::lab::{Json, Topology};
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, LongReport, Stream};
 
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, targets, wait_until};
 

@@ -7,8 +7,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use xtask::lab::{Config, Json, Topology, client_addresses};
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream, ask, fetch};
+use lab::testbed::{Config, Json, Topology, client_addresses};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream, ask, fetch};
 
 use crate::harness::examples::with_logs;
 use crate::harness::loss::{CLIENTS, QUIET, last_loss};
@@ -52,8 +52,13 @@ impl Testbed {
             let states: Vec<Vec<Json>> = states.collect::<Result<_>>()?;
             let mut backends = states.iter().flatten();
             Ok(backends.all(|one| one["health"]["state"] == "alive" && one["entries"].as_u64() > Some(0)))
-        })?;
-        // For ten seconds after a change of the pool, unknown UDP flows count as old, and stay where the pool was before.
+        })
+    }
+
+    /// As [`Self::heal`], before a row with UDP. For ten seconds after a change of the pool, unknown UDP flows count as
+    /// old, and stay where the pool was before.
+    fn heal_for_udp(&self) -> Result<()> {
+        self.heal()?;
         thread::sleep(Duration::from_secs(11));
         Ok(())
     }
@@ -148,13 +153,13 @@ fn failover_table() -> Result<()> {
 
     let fault = testbed.cluster.lab.unplug("b1")?;
     rows.push(("DNS, each query from a new port; a host dies", testbed.queries(fault)?));
-    testbed.heal()?;
+    testbed.heal_for_udp()?;
 
     let fault = Instant::now();
     testbed.cluster.lab.stop_server("b1");
     rows.push(("DNS, each query from a new port; a server process dies", testbed.queries(fault)?));
     testbed.cluster.lab.serve()?;
-    testbed.heal()?;
+    testbed.heal_for_udp()?;
 
     let pause = testbed.trunks(5060, |cluster| cluster.lab.unplug("b1").map(drop))?;
     rows.push(("SIP trunk, 50 packets per second without a pause; its host dies", pause));
@@ -177,7 +182,7 @@ fn failover_table() -> Result<()> {
         let output = testbed.cluster.lab.host(backend)?.command("nft").arg("delete table inet wall").output()?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
-    testbed.heal()?;
+    testbed.heal_for_udp()?;
 
     // The nodes still know where the flows from port 5060 went.
     let pause = testbed.trunks(5061, |cluster| {

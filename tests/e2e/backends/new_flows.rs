@@ -6,8 +6,8 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Result, ensure};
-use xtask::lab::{Config, Fabric, Json, Lab, Pool, Role, Service, Topology, VIPS4, VIPS6, Vip, vip4};
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, Load, Stream};
+use lab::testbed::{Config, Fabric, Json, Lab, Pool, Role, Service, Topology, VIPS4, VIPS6, Vip, vip4};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, Load, Stream};
 
 use crate::harness::agents::restart_all_agents;
 use crate::harness::backends::{TRY, answering, has_state, wait_for_backends, wait_for_port, wait_for_state};

@@ -7,10 +7,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use lab::testbed::{Config, Topology};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, Load, LoadReport, LongConnections, Stream, Streaming};
 use redirector::api::view::Backend;
 use redirector_ebpf::reason::Reason;
-use xtask::lab::{Config, Topology};
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, Load, LoadReport, LongConnections, Stream, Streaming};
 
 use crate::harness::backends::wait_for_state;
 use crate::harness::flows::send_new_flows_to;
@@ -240,6 +240,9 @@ fn backup_pool_serves_while_no_backend_is_healthy() -> Result<()> {
 /// `on_down` of each pool: two modes, each stateless and stateful, for IPv4 and IPv6.
 const ON_DOWN: [&str; 8] = ["rehash", "keep", "reset", "reset", "reset", "reset", "keep", "rehash"];
 
+/// Index of the stateless pool with `on_down = "keep"`.
+const STATELESS_KEEP: usize = 1;
+
 /// Returns the VIPs of pools whose `on_down` fulfils the condition.
 fn targets_of(cluster: &Cluster, port: u16, condition: impl Fn(&str) -> bool) -> Vec<SocketAddr> {
     targets(&cluster.config, port)
@@ -256,13 +259,22 @@ fn flows_of_a_down_backend_follow_on_down() -> Result<()> {
     let mut config = all_service_kinds(&topology, &["ipip", "gue"]).with_fabrics(&topology);
     config.heartbeat = Some("50ms x 3".into());
     config.pool.iter_mut().zip(ON_DOWN).for_each(|(pool, on_down)| pool.health.on_down = Some(on_down.into()));
+    config.pool[STATELESS_KEEP].backend[0].state = "draining".into();
+    config.pool[STATELESS_KEEP].udp_migration_time = Some("0s".into());
     let cluster = Cluster::up(&topology, config)?;
     for backend in ["b1", "b2", "b3"] {
         wait_for_paths(&cluster, backend, 3)?;
     }
-    let stream = |rate, targets: &[SocketAddr]| cluster.lab.client().run(|| Stream::new(rate, targets, 48).start());
-    let moves = stream(400, &targets_of(&cluster, ECHO_PORT, |on_down| on_down != "keep"))??;
-    let stays = stream(2_000, &targets_of(&cluster, ECHO_PORT, |on_down| on_down == "keep"))??;
+
+    // Nodes track the flows of a stateless service only in migrating entries, and a failure leaves just milliseconds
+    // for that. So b1 gets its entries by a change, whose migration outlasts the test.
+    let b1 = format!("{}/b1", cluster.config.pool[STATELESS_KEEP].name);
+    cluster.run_ok("n1", &["set", "backend", &b1, "state=active"])?;
+    wait_for_entries(&cluster, &["b1", "b2", "b3"])?;
+
+    let stream = |targets: &[SocketAddr]| cluster.lab.client().run(|| Stream::new(400, targets, 48).start());
+    let moves = stream(&targets_of(&cluster, ECHO_PORT, |on_down| on_down != "keep"))??;
+    let stays = stream(&targets_of(&cluster, ECHO_PORT, |on_down| on_down == "keep"))??;
     let web = targets_of(&cluster, HTTP_PORT, |on_down| on_down == "reset");
     let long =
         cluster.lab.client().run(|| LongConnections::open(&web, 48, Duration::from_millis(150), WAIT_TIMEOUT))??;
@@ -295,12 +307,10 @@ fn flows_of_a_down_backend_follow_on_down() -> Result<()> {
     wait_for_entries(&cluster, &["b1", "b2", "b3"])?;
     wait_until("all flows get replies again", || Ok(gets_replies(&stays) && gets_replies(&moves)))?;
     let (moves, stays) = (moves.finish()?, stays.finish()?);
-    // A node knows the UDP flows of a stateless service only if they send a packet while the pool changes. That takes
-    // milliseconds, so some of them may move.
-    let (stateful, stateless): (Vec<_>, Vec<_>) =
-        stays.flows.iter().partition(|flow| pool_of(&cluster.config, flow.target.ip()).contains("-stateful-"));
-    ensure!(stays.wrong == 0 && stateful.iter().all(|flow| flow.backends.len() == 1), "{stateful:#?}");
-    ensure!(stateless.iter().any(|flow| flow.backends.keys().eq(["b1"])), "{stateless:#?}");
+    ensure!(stays.moved == 0 && stays.wrong == 0, "{stays:#?}");
+    let mut stateless =
+        stays.flows.iter().filter(|flow| pool_of(&cluster.config, flow.target.ip()).contains("stateless"));
+    ensure!(stateless.any(|flow| flow.backends.contains_key("b1")), "no stateless flow was on b1: {stays:#?}");
     ensure!(moves.moved > 0 && moves.wrong == 0, "{moves:#?}");
     Ok(())
 }

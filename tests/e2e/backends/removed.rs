@@ -5,9 +5,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use lab::testbed::Topology;
+use lab::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream};
 use redirector::api::view::Backend;
-use xtask::lab::Topology;
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream};
 
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, targets, wait_until};
 
@@ -55,7 +55,9 @@ fn flows_leave_a_removed_backend_when_it_dies() -> Result<()> {
     thread::sleep(Duration::from_secs(12));
     ensure!(flows.silence() < Duration::from_secs(1), "a UDP flow has lost its removed backend");
 
-    let fault = cluster.lab.unplug("b1")?;
+    cluster.lab.unplug("b1")?;
+    // On a busy machine b1 still replies while it is being unplugged. Only later replies show that a flow has moved.
+    let fault = Instant::now();
     wait_until("UDP flows continue on other backends", || {
         Ok(fault.elapsed() > Duration::from_secs(1) && flows.silence() < Duration::from_millis(500))
     })?;
@@ -77,5 +79,32 @@ fn flows_leave_a_removed_backend_when_it_dies() -> Result<()> {
         wait_until("b1 is forgotten after its last flow", || Ok(entries_of_b1(&cluster, &node)?.is_empty()))?;
     }
     println!("b1 was forgotten {:.0?} after the last flow", ended.elapsed());
+    Ok(())
+}
+
+/// The death changes no Maglev table. The node without an agent must relay all the same.
+#[test]
+fn flows_leave_a_dead_removed_backend_while_an_agent_is_away() -> Result<()> {
+    let topology = Topology::for_test("removedaway");
+    let mut cluster = Cluster::up(&topology, all_service_kinds(&topology, &["l2"]))?;
+    let udp = targets(&cluster.config, ECHO_PORT);
+    let flows = cluster.lab.client().run(|| Stream::new(320, &udp, 64).start())??;
+    let work_since =
+        |time: Instant| time.elapsed() > Duration::from_secs(1) && flows.silence() < Duration::from_secs(1);
+    let started = Instant::now();
+    wait_until("all flows get replies", || Ok(work_since(started)))?;
+    cluster.config.pool.iter_mut().for_each(|pool| pool.backend.retain(|backend| backend.name != "b1"));
+    cluster.apply()?;
+
+    cluster.lab.pause("n3")?;
+    cluster.lab.unplug("b1")?;
+    // On a busy machine b1 still replies while it is being unplugged. Only later replies show that a flow has moved.
+    let fault = Instant::now();
+    wait_until("all flows continue on other backends", || Ok(work_since(fault)))?;
+
+    let flows = flows.finish()?;
+    println!("longest pause of a flow: {} ms", flows.gap_max_us / 1000);
+    ensure!(flows.moved > 0 && flows.wrong == 0, "{flows:#?}");
+    ensure!(Duration::from_micros(flows.gap_max_us) < LIMIT, "a flow paused for {} ms", flows.gap_max_us / 1000);
     Ok(())
 }

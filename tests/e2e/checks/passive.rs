@@ -8,9 +8,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use lab::testbed::{Config, Topology};
+use lab::traffic::{HTTP_PORT, Load, LoadReport, LongConnections};
 use redirector::api::view::Path;
-use xtask::lab::{Config, Topology};
-use xtask::traffic::{HTTP_PORT, Load, LoadReport, LongConnections};
 
 use crate::harness::views::paths;
 use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, all_service_kinds, targets, wait_until};
@@ -110,7 +110,7 @@ fn path_with_failing_flows_is_reported_ejected_and_retried() -> Result<()> {
             }))
         })?;
     }
-    let source = SocketAddr::new(xtask::lab::client_addresses(ejected[0].ip())[0], 5000).to_string();
+    let source = SocketAddr::new(lab::testbed::client_addresses(ejected[0].ip())[0], 5000).to_string();
     let output = cluster.run_ok("n1", &["why", "tcp", &source, &ejected[0].to_string()])?;
     ensure!(
         output.contains("is out: its passive check fails") && output.contains("rank 2 is the first that is alive"),

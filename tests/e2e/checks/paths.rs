@@ -2,17 +2,17 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
+use lab::testbed::{Between, Config, Impairment, Json, Place, Topology, client_addresses};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream};
 use redirector::api::view::{Path, PathState};
 use redirector::api::why::Explanation;
-use xtask::lab::{Between, Config, Impairment, Json, Place, Topology, client_addresses};
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream};
 
 use crate::harness::views::paths;
-use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, pool_of, targets, wait_until};
+use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, ensure_for, pool_of, targets, wait_until};
 
 const CONNECTIONS: usize = 40;
 const PER_SECOND: u32 = 500;
@@ -155,14 +155,15 @@ fn restarted_agent_uses_no_dead_path() -> Result<()> {
         if !with_agent {
             wait_for_ranks(&cluster, &[2, 3], "").with_context(|| what.clone())?;
         }
-        let (started, initial) = (Instant::now(), first_rank(&cluster)?);
+        let initial = first_rank(&cluster)?;
         ensure!(
             !with_agent || initial == before,
             "{what}: packets used dead paths while the agent started: {before:?} {initial:?}"
         );
-        while started.elapsed() < OBSERVATION {
+        ensure_for(OBSERVATION, || {
             ensure!(first_rank(&cluster)? == initial, "{what}: packets used the cut fabric");
-        }
+            Ok(())
+        })?;
         let lines = long.lines();
         wait_until("connections work over fabric B", || Ok(long.lines() > lines + 4 * CONNECTIONS as u64))?;
         wait_for_ranks(&cluster, &[2, 3], "").with_context(|| what.clone())?;

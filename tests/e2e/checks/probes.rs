@@ -9,11 +9,12 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use redirector::agent::PathStatus;
+use lab::testbed::Topology;
+use lab::traffic::{HTTP_PORT, Load};
 use redirector::api::view::{CheckResult, Path, PathState};
-use xtask::lab::Topology;
-use xtask::traffic::{HTTP_PORT, Load};
+use redirector_agent::PathStatus;
 
+use crate::harness::servers::wait_for_connection;
 use crate::harness::views::paths;
 use crate::harness::{Cluster, all_service_kinds, ensure_all_ok, pool_of, targets, wait_until};
 
@@ -44,7 +45,7 @@ impl HealthEndpoint {
             Ok(thread::spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
                     let Some((mut stream, _)) = listeners.iter().find_map(|listener| listener.accept().ok()) else {
-                        thread::sleep(Duration::from_millis(1));
+                        wait_for_connection(&listeners);
                         continue;
                     };
                     let mut request = [0; 1024];

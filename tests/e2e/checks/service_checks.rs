@@ -6,9 +6,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use lab::testbed::{Backend, BackendPath, Config, Topology};
+use lab::traffic::{HTTP_PORT, Load};
 use redirector::api::view;
-use xtask::lab::{Backend, BackendPath, Config, Topology};
-use xtask::traffic::{HTTP_PORT, Load};
 
 use crate::harness::{Cluster, all_service_kinds, ensure_all_ok, output_text, wait_until};
 

@@ -10,13 +10,13 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use lab::testbed::{Config, Topology, binary, vip4};
+use lab::traffic::{HTTP_PORT, fetch};
 use redirector::api::view::{Backend, Event, FlowPage, Node, Revision, Service};
 use redirector::api::{Changed, Configuration, Problem, Version};
-use redirector::config::ConfigVersion;
+use redirector_config::ConfigVersion;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use xtask::lab::{Config, Topology, binary, vip4};
-use xtask::traffic::{HTTP_PORT, fetch};
 
 use crate::harness::{Cluster, REPLY_TIMEOUT, output_text, wait_until};
 

@@ -4,7 +4,7 @@ use std::io::pipe;
 use std::process::{Command, Stdio};
 
 use anyhow::{Result, ensure};
-use xtask::lab::binary;
+use lab::testbed::binary;
 
 #[test]
 fn closed_pipe_does_not_change_the_exit_status() -> Result<()> {

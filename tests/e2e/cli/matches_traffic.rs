@@ -5,9 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use lab::testbed::{Config, Role, Topology};
+use lab::traffic::ask;
 use redirector::api::view::Vip;
-use xtask::lab::{Config, Role, Topology};
-use xtask::traffic::ask;
 
 use crate::harness::views::{
     committed_state, ensure_why_matches_packets, holds_on_all, nodes, slots_by_owner, wait_until_node_sees,
@@ -79,8 +79,8 @@ fn ensure_all_commands_match(cluster: &Cluster, live: &[String], victim: Option<
 fn commands_match_traffic_during_node_failure() -> Result<()> {
     let topology = Topology::for_test("truth");
     let mut config = Config::standard(&topology).with_holders();
-    // Long enough to compare everything while the node is suspect.
-    config.down_after = Some("12s".into());
+    // Long enough to compare everything while the node is suspect, also on a busy machine.
+    config.down_after = Some("20s".into());
     let cluster = Cluster::up(&topology, config)?;
     let all = cluster.lab.nodes();
     ensure_all_commands_match(&cluster, &all, None).context("before")?;

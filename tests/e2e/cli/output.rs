@@ -4,11 +4,11 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 
 use anyhow::{Context as _, Result, ensure};
+use lab::testbed::{Config, Role, Topology, binary};
+use lab::traffic::{HTTP_PORT, fetch};
 use redirector::api::view::Backend;
 use serde_json::Value;
-use xtask::lab::{Config, Role, Topology, binary};
 use xtask::step;
-use xtask::traffic::{HTTP_PORT, fetch};
 
 use crate::harness::{Cluster, REPLY_TIMEOUT, output_text, wait_until};
 

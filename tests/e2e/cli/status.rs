@@ -8,12 +8,11 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context as _, Result, ensure};
+use lab::testbed::{Backend, BackendPath, Config, Cut, Pool, Ports, Role, Service, Topology, VIPS4, Vip, binary, vip4};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, fetch};
 use redirector::api::view::{ProblemKind, Summary};
-use xtask::lab::{Backend, BackendPath, Config, Cut, Pool, Ports, Role, Service, Topology, VIPS4, Vip, binary, vip4};
 use xtask::step;
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, fetch};
 
-use crate::harness::traffic::Traffic;
 use crate::harness::{Cluster, all_service_kinds, output_text, wait_until};
 
 const ALL: [&str; 3] = ["n1", "n2", "n3"];
@@ -261,7 +260,7 @@ fn healthy_cluster_has_no_problem_until_nodes_fail() -> Result<()> {
     let counts =
         counts.map(|counts| counts.iter().map(|one| format!("{} {}", one.count, one.state)).collect::<String>());
     ensure!(counts == ["16 up", "8 held", "3 alive", "16 alive"] && summary.is_redundant, "{summary:#?}");
-    let traffic = Traffic::start(&cluster)?;
+    let traffic = cluster.start_workload()?;
     let mut troubled = Vec::new();
     for node in ALL.iter().cycle().take(18) {
         troubled.extend(Some(status(&cluster, node)?.problems).filter(|problems| !problems.is_empty()));

@@ -4,8 +4,8 @@ use std::fs;
 use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
-use xtask::lab::{Config, Json, Topology};
-use xtask::traffic::{HTTP_PORT, ask, fetch};
+use lab::testbed::{Config, Json, Topology};
+use lab::traffic::{HTTP_PORT, ask, fetch};
 
 use crate::harness::{Cluster, REPLY_TIMEOUT, wait_until};
 

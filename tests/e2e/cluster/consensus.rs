@@ -5,11 +5,11 @@ use std::process::Output;
 use std::{fs, thread};
 
 use anyhow::{Result, ensure};
-use xtask::lab::{Config, Topology};
-use xtask::traffic::{HTTP_PORT, Load};
+use lab::testbed::{Config, Topology};
+use lab::traffic::{HTTP_PORT, Load};
 
 use crate::harness::consensus::{committed_state, have_applied_config, nodes, slot_tables_match};
-use crate::harness::traffic::{Traffic, ensure_unbroken};
+use crate::harness::traffic::ensure_unbroken;
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, ensure_all_ok, output_text, targets, wait_until};
 
 /// Starts a cluster in which migrations end soon, and failed nodes are soon down.
@@ -208,7 +208,7 @@ fn bootstrap_of_a_serving_cluster_moves_no_slot() -> Result<()> {
         Ok(cluster.maps(node)?.slots()?.iter().map(|slot| slot.ranks).collect())
     };
     let before = ranks("n1")?;
-    let traffic = Traffic::start(&cluster)?;
+    let traffic = cluster.start_workload()?;
     wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
     cluster.run_ok("n1", &["init"])?;
     cluster.lab.wait_for_voters()?;

@@ -4,13 +4,13 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use redirector::cluster::codec;
-use redirector::cluster::codec::Kind;
-use redirector::cluster::raft::message::{Entry, Snapshot};
-use xtask::lab::{Config, Topology};
+use lab::testbed::{Config, Topology};
+use redirector_cluster::raft::message::{Entry, Snapshot};
+use redirector_policy::codec;
+use redirector_policy::codec::Kind;
 
 use crate::harness::consensus::{apply_change, consensus_status, have_applied_config, slot_tables_match};
-use crate::harness::traffic::{Traffic, ensure_unbroken};
+use crate::harness::traffic::ensure_unbroken;
 use crate::harness::{Cluster, wait_until};
 
 fn start_cluster(name: &str) -> Result<Cluster> {
@@ -58,7 +58,7 @@ fn bit_flip_on_disk_is_repaired_from_peers() -> Result<()> {
         apply_change(&mut cluster, "n1", seconds)?;
     }
     wait_until("all nodes have applied the changes", || have_applied_config(&cluster, &nodes))?;
-    let traffic = Traffic::start(&cluster)?;
+    let traffic = cluster.start_workload()?;
     let agent = || cluster.lab.process("n3-agent");
     for kind in [Kind::Entry, Kind::Snapshot] {
         agent()?.stop()?;

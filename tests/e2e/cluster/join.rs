@@ -9,10 +9,10 @@ use std::process::Stdio;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
-use redirector::cluster::pki::Certificate;
+use lab::testbed::{Config, Lab, Role, Topology, Vip, vip4};
+use lab::traffic::{HTTP_PORT, LongConnections};
+use redirector_transport::pki::Certificate;
 use toml::Table;
-use xtask::lab::{Config, Lab, Role, Topology, Vip, vip4};
-use xtask::traffic::{HTTP_PORT, LongConnections};
 
 use crate::harness::consensus::{consensus_status, nodes, slot_tables_match_on, wait_until_member};
 use crate::harness::examples::{replace_addresses, wait_for_hosts, with_logs};

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
+use lab::testbed::{Json, Topology, VIPS4, VIPS6};
 use redirector_ebpf::tables::ForwardedBy;
-use xtask::lab::{Json, Topology, VIPS4, VIPS6};
 
 use crate::harness::consensus::{have_applied_config, nodes, slot_tables_match_on, wait_until_member};
-use crate::harness::traffic::{Traffic, ensure_unbroken};
+use crate::harness::traffic::ensure_unbroken;
 use crate::harness::{Cluster, all_service_kinds, wait_until};
 
 /// Initial members. `n4` joins and leaves.
@@ -98,10 +98,10 @@ fn node_joins_changes_weight_and_leaves_without_loss() -> Result<()> {
     bootstrap(&cluster)?;
     wait_for_members(&cluster, &[1, 1, 1])?;
     // Ignore losses just after the start, while nodes resolve next hops.
-    let first = Traffic::start(&cluster)?;
+    let first = cluster.start_workload()?;
     wait_until("every flow gets replies", || Ok(first.is_warmed_up() && first.all_flows_get_replies()))?;
     ensure_unbroken(&first.finish()?.1)?;
-    let traffic = Traffic::start(&cluster)?;
+    let traffic = cluster.start_workload()?;
     wait_until("connections have assured flows", || Ok(traffic.is_warmed_up()))?;
 
     apply_weights(&mut cluster, "n2", &[1, 1, 1, 1])?;
@@ -161,7 +161,7 @@ fn single_node_becomes_a_cluster_of_two_without_loss() -> Result<()> {
     let mut cluster = Cluster::without_agents(&topology, config)?;
     steer_vips_to(&cluster, &["n1"])?;
     let agent = cluster.lab.start_agent("n1")?;
-    let traffic = Traffic::start(&cluster)?;
+    let traffic = cluster.start_workload()?;
     wait_until("connections have assured flows", || Ok(traffic.is_warmed_up() && traffic.all_flows_get_replies()))?;
 
     cluster.config.members = members_with(&[1, 1]);

@@ -5,12 +5,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use xtask::lab::{Config, Json, Topology};
+use lab::testbed::{Config, Json, Topology};
 
 use crate::harness::consensus::{
     apply_change, committed_state, consensus_status, have_applied_config, nodes, slot_tables_match,
 };
-use crate::harness::traffic::{Traffic, ensure_unbroken};
+use crate::harness::traffic::ensure_unbroken;
 use crate::harness::{Cluster, all_service_kinds, wait_until};
 
 const CONFIRM: &str = "--yes";
@@ -45,7 +45,7 @@ fn last_node_recovers_without_majority_and_others_rejoin() -> Result<()> {
     cluster.lab.kill("n3")?;
     wait_until("n1 sees that it has no majority", || Ok(consensus_status(&cluster, "n1")?["quorum"] == false))?;
 
-    let traffic = Traffic::start(&cluster)?;
+    let traffic = cluster.start_workload()?;
     wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
     let file = cluster.lab.config_file("n1").display().to_string();
     cluster.config.flow_timeouts.insert("udp".into(), "72s".into());
@@ -141,7 +141,7 @@ fn new_cluster_starts_from_a_backup() -> Result<()> {
         names.iter().filter_map(|node| consensus_status(&cluster, node).ok()?["version"].as_u64()).collect();
     ensure!(versions.iter().all(|now| *now > version), "versions {versions:?} are not greater than {version}");
     ensure!(committed_state(&cluster, "n1", "n3")? == "up" && Path::new(&file).exists());
-    let traffic = Traffic::start(&cluster)?;
+    let traffic = cluster.start_workload()?;
     std::thread::sleep(Duration::from_secs(1));
     let (stream, long) = traffic.finish()?;
     ensure_unbroken(&long)?;

@@ -4,7 +4,7 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context as _, Result, ensure};
-use xtask::lab::{Config, Cut, Topology};
+use lab::testbed::{Config, Cut, Topology};
 
 use crate::harness::consensus::{nodes, wait_until_member};
 use crate::harness::{Cluster, output_text, wait_until};

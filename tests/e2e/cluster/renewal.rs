@@ -4,10 +4,10 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use xtask::lab::{Topology, binary};
+use lab::testbed::{Topology, binary};
 
 use crate::harness::consensus::{apply_change, consensus_status};
-use crate::harness::traffic::{Traffic, ensure_unbroken};
+use crate::harness::traffic::ensure_unbroken;
 use crate::harness::{Cluster, all_service_kinds, output_text, wait_until};
 
 const CLUSTER: &str = "7";
@@ -56,7 +56,7 @@ fn ca_is_replaced_without_agent_restarts() -> Result<()> {
     let (new, ca) = (cluster.lab.directory().join("new-pki"), directory.join("ca.crt"));
     let text = |path: &Path| path.display().to_string();
     wait_until("all agents are connected", || all_connected(&cluster))?;
-    let traffic = Traffic::start(&cluster)?;
+    let traffic = cluster.start_workload()?;
 
     fs::create_dir(&new)?;
     pki(&["init", "--dir", &text(&new), "--cluster", CLUSTER])?;

@@ -2,12 +2,12 @@
 //! state.
 
 use anyhow::{Context, Result, ensure};
-use xtask::lab::{Config, Json, Lab, Topology};
+use lab::testbed::{Config, Json, Lab, Topology};
 
 use crate::harness::consensus::{
     apply_change, committed_state, consensus_status, have_applied_config, nodes, slot_tables_match,
 };
-use crate::harness::traffic::{Traffic, ensure_unbroken};
+use crate::harness::traffic::ensure_unbroken;
 use crate::harness::{Cluster, all_service_kinds, wait_until};
 
 const HOST: &str = Lab::WITNESS_HOST;
@@ -57,7 +57,7 @@ fn cluster_with_witness_survives_any_single_failure() -> Result<()> {
     ensure!(rejected.contains("is a witness"), "{rejected}");
     wait_until("a node is the Raft leader", || Ok(consensus_status(&cluster, "n1")?["leader"] != ID))?;
 
-    let traffic = Traffic::start(&cluster)?;
+    let traffic = cluster.start_workload()?;
     let mut seconds = 70;
     for (victim, survivor) in [("n2", "n1"), ("n1", "n2")] {
         wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use xtask::lab::{Config, Topology};
+use lab::testbed::{Config, Topology};
 
 use crate::harness::{Cluster, output_text, wait_until};
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use xtask::lab::{Config, Topology};
+use lab::testbed::{Config, Topology};
 
 use crate::harness::{Cluster, output_text, wait_until};
 

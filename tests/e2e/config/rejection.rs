@@ -7,8 +7,8 @@ use std::{fs, io};
 
 use anyhow::{Context, Result, ensure};
 use aya::maps::MapData;
-use redirector::dataplane::program::load;
-use xtask::lab::{Config, Topology};
+use lab::testbed::{Config, Topology};
+use redirector_dataplane::program::load;
 
 use crate::harness::Cluster;
 

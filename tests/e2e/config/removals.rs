@@ -4,9 +4,9 @@ use std::fs;
 use std::net::SocketAddr;
 
 use anyhow::{Context as _, Result, ensure};
-use redirector::config::text;
-use xtask::lab::{Config, Topology};
-use xtask::traffic::{HTTP_PORT, fetch};
+use lab::testbed::{Config, Topology};
+use lab::traffic::{HTTP_PORT, fetch};
+use redirector_config::text;
 
 use crate::harness::{Cluster, REPLY_TIMEOUT, all_service_kinds, wait_until};
 

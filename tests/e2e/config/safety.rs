@@ -9,8 +9,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use redirector::config::text;
-use xtask::lab::{Config, Cut, Topology};
+use lab::testbed::{Config, Cut, Topology};
+use redirector_config::text;
 
 use crate::harness::consensus::have_applied_config;
 use crate::harness::{Cluster, output_text, wait_until};

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use lab::testbed::{Topology, VIPS4, client_addresses, vip4};
+use lab::traffic::{HTTP_PORT, Load, fetch};
 use redirector::api::view::Canary;
-use xtask::lab::{Topology, VIPS4, client_addresses, vip4};
-use xtask::traffic::{HTTP_PORT, Load, fetch};
 
 use crate::harness::consensus::wait_until_redundant;
 use crate::harness::traffic::Idle;

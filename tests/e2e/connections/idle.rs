@@ -5,10 +5,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use lab::testbed::{Config, Cut, Json, Role, Topology, VIPS4, VIPS6, vip4};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::names::kind;
-use xtask::lab::{Config, Cut, Json, Role, Topology, VIPS4, VIPS6, vip4};
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream};
 
 use crate::harness::agents::restart_all_agents;
 use crate::harness::backends::{wait_for_backends, wait_for_state};

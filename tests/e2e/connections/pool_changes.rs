@@ -6,10 +6,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use lab::testbed::{Backend, Config, Role, Topology};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, LongReport, Response, Stream};
 use redirector_base::netlink;
 use redirector_ebpf::tables::names::kind;
-use xtask::lab::{Backend, Config, Role, Topology};
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, LongReport, Response, Stream};
 
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, ensure_all_ok, targets, wait_at_most, wait_until};
 

@@ -5,8 +5,8 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use xtask::lab::{Topology, VIPS4, VIPS6};
-use xtask::traffic::{HTTP_PORT, LongConnections, LongReport};
+use lab::testbed::{Topology, VIPS4, VIPS6};
+use lab::traffic::{HTTP_PORT, LongConnections, LongReport};
 
 use crate::harness::flows::{flows_off_maglev_choice, is_in_sync, send_new_flows_to};
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, targets, wait_until};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use aya::maps::MapInfo;
-use redirector::dataplane::program::load;
+use redirector_dataplane::program::load;
 use redirector_ebpf::tables::flow::FlowEntry;
 use redirector_ebpf::tables::names::NameKey;
 

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use xtask::lab::Json;
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, ask, fetch};
+use lab::testbed::Json;
+use lab::traffic::{ECHO_PORT, HTTP_PORT, ask, fetch};
 
 use crate::harness::{Cluster, wait_until};
 

@@ -5,9 +5,9 @@ use std::fs;
 use std::net::IpAddr;
 
 use anyhow::{Context, Result, ensure};
-use redirector::vip::advertise::route::TABLE;
+use lab::testbed::{Fabric, Host, Role};
+use redirector_agent::vip::advertise::route::TABLE;
 use serde_json::Value;
-use xtask::lab::{Fabric, Host, Role};
 
 use crate::harness::{Cluster, output_text, wait_until};
 
@@ -65,7 +65,7 @@ pub(crate) fn start_bird_with_file(cluster: &Cluster, role: Role, text: &str) ->
     fs::write(&file, text)?;
     let mut command = cluster.lab.host(&name)?.command("bird");
     command.arg("-f").arg("-c").arg(&file).arg("-s").arg(file.with_extension("ctl"));
-    let bird = cluster.lab.spawn(&name, "bird", command).context("`cargo xtask setup test` installs bird2")?;
+    let bird = cluster.lab.spawn(&name, "bird", command).context("`cargo xtask setup` installs bird2")?;
     ensure!(bird.alive(), "{}", bird.log_tail());
     Ok(())
 }

@@ -1,11 +1,11 @@
 //! The committed state, as the nodes show it.
 
 use anyhow::{Context as _, Result};
-use redirector::dataplane::maps::peers::LivenessTables as _;
+use lab::testbed::Json;
 use redirector_base::node::NodeId;
+use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::tables::Slot;
-use xtask::lab::Json;
 
 use crate::harness::views::holds_on_all;
 use crate::harness::{Cluster, WAIT_TIMEOUT, wait_at_most, wait_until};

@@ -8,10 +8,10 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use redirector::config::CLUSTER_FILE;
+use lab::testbed::{Config, Lab, Topology, Vip};
+use lab::traffic::KeptConnection;
+use redirector_config::CLUSTER_FILE;
 use toml::{Table, Value};
-use xtask::lab::{Config, Lab, Topology, Vip};
-use xtask::traffic::KeptConnection;
 
 use crate::harness::backends::TRY;
 use crate::harness::{Cluster, wait_until};
@@ -46,7 +46,7 @@ impl SiteFiles {
         let config = Config { vip: backend_vips.iter().copied().map(Vip::new).collect(), ..Config::default() };
         lab.configure(&config)?;
         self.write(&lab)?;
-        if topology.fabric == xtask::lab::Fabric::Switched {
+        if topology.fabric == lab::testbed::Fabric::Switched {
             lab.route_vips_on_link()?;
         }
         Ok(Cluster { lab, config })

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use anyhow::Result;
+use lab::testbed::{Config, Json};
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::tables::names::kind;
-use xtask::lab::{Config, Json};
 
 use crate::harness::Cluster;
 

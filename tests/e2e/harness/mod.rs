@@ -22,13 +22,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
-use redirector::dataplane::maps::Maps;
-use redirector::dataplane::program::load;
+use lab::testbed::{Config, Lab, Pool, Ports, Service, Topology, Vip, vip4, vip6};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, LoadReport};
+use redirector_dataplane::maps::Maps;
+use redirector_dataplane::program::load;
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::MaglevEntry;
 use redirector_ebpf::tables::names::kind;
-use xtask::lab::{Config, Lab, Pool, Ports, Service, Topology, Vip, vip4, vip6};
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, LoadReport};
 
 /// Time limit for any expected event, on a busy machine too.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -215,7 +215,24 @@ pub(crate) fn wait_at_most(limit: Duration, what: &str, mut holds: impl FnMut() 
         if Instant::now() > deadline {
             bail!("timeout after {limit:?}, waiting until {what}");
         }
-        // Polls run commands. Without a longer pause, they take most of the CPU from the cluster.
-        thread::sleep((3 * poll_start.elapsed()).clamp(Duration::from_millis(50), Duration::from_millis(250)));
+        pause_after_poll(poll_start);
     }
+}
+
+/// Repeats a check for a while, and once more at the end. Returns its first error.
+pub(crate) fn ensure_for(duration: Duration, mut check: impl FnMut() -> Result<()>) -> Result<()> {
+    let end = Instant::now() + duration;
+    loop {
+        let poll_start = Instant::now();
+        check()?;
+        if poll_start >= end {
+            return Ok(());
+        }
+        pause_after_poll(poll_start);
+    }
+}
+
+/// Polls run commands. Without a longer pause, they take most of the CPU from the cluster.
+fn pause_after_poll(poll_start: Instant) {
+    thread::sleep((3 * poll_start.elapsed()).clamp(Duration::from_millis(50), Duration::from_millis(250)));
 }

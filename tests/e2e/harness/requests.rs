@@ -8,8 +8,8 @@ use std::os::fd::FromRawFd;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use xtask::lab::ObservedRoute;
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, Load, ask};
+use lab::testbed::ObservedRoute;
+use lab::traffic::{ECHO_PORT, HTTP_PORT, Load, ask};
 
 use crate::harness::{Cluster, REPLY_TIMEOUT, ensure_all_ok, pool_of, targets, wait_until};
 

@@ -5,13 +5,15 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, U
 use std::os::fd::AsRawFd as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::thread::JoinHandle;
 use std::time::Duration;
+use std::{slice, thread};
 
 use anyhow::{Context, Result, ensure};
+use lab::traffic::{ECHO_PORT, HTTP_PORT};
+use redirector_base::clock::timespec;
+use rustix::event::{PollFd, PollFlags, poll};
 use socket2::{Domain, Socket, Type};
-use xtask::traffic::{ECHO_PORT, HTTP_PORT};
 
 use crate::harness::Cluster;
 
@@ -35,7 +37,7 @@ impl HealthEndpoint {
             Ok(thread::spawn(move || {
                 while !is_over.load(Ordering::Relaxed) {
                     let Ok((mut stream, _)) = listener.accept() else {
-                        thread::sleep(Duration::from_millis(1));
+                        wait_for_connection(slice::from_ref(&listener));
                         continue;
                     };
                     let _ = stream.set_nonblocking(false);
@@ -55,6 +57,13 @@ impl Drop for HealthEndpoint {
         self.is_over.store(true, Ordering::Relaxed);
         self.thread.take().map(JoinHandle::join);
     }
+}
+
+/// Waits until a listener has a connection, but so briefly that its server notices when it must stop.
+pub(crate) fn wait_for_connection(listeners: &[TcpListener]) {
+    let mut events: Vec<_> = listeners.iter().map(|listener| PollFd::new(listener, PollFlags::IN)).collect();
+    // A signal only ends the wait early.
+    let _ = poll(&mut events, Some(&timespec(Duration::from_millis(50))));
 }
 
 /// Lets a backend's host refuse everything, as after the end of its servers.

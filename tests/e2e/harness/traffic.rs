@@ -6,9 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use xtask::traffic::{
-    ECHO_PORT, HTTP_PORT, KeptConnection, LongConnections, LongReport, Stream, StreamReport, Streaming,
-};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, KeptConnection, LongReport, Stream, Workload};
 
 use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, targets};
 
@@ -51,33 +49,13 @@ pub(crate) const CONNECTIONS: usize = 64;
 /// Longer than any heartbeat timeout.
 const OBSERVATION: Duration = Duration::from_secs(2);
 
-/// A stream of datagrams and long TCP connections to all services.
-pub(crate) struct Traffic {
-    pub(crate) stream: Streaming,
-    pub(crate) long: LongConnections,
-}
-
-impl Traffic {
-    pub(crate) fn start(cluster: &Cluster) -> Result<Self> {
-        let (web, echo) = (targets(&cluster.config, HTTP_PORT), targets(&cluster.config, ECHO_PORT));
-        cluster.lab.client().run(|| {
-            let long = LongConnections::open(&web, CONNECTIONS, Duration::from_millis(150), WAIT_TIMEOUT)?;
-            Ok(Self { stream: Stream::new(PER_SECOND, &echo, FLOWS).start()?, long })
-        })?
-    }
-
-    /// Returns whether every flow of the stream had a reply within 200 ms.
-    pub(crate) fn all_flows_get_replies(&self) -> bool {
-        self.stream.silence() < Duration::from_millis(200)
-    }
-
-    /// Returns whether the connections have exchanged enough lines to have assured flows.
-    pub(crate) fn is_warmed_up(&self) -> bool {
-        self.long.lines() > 10 * CONNECTIONS as u64
-    }
-
-    pub(crate) fn finish(self) -> Result<(StreamReport, LongReport)> {
-        Ok((self.stream.finish()?, self.long.finish()))
+impl Cluster {
+    /// Starts a stream of datagrams and long TCP connections to all services.
+    pub(crate) fn start_workload(&self) -> Result<Workload> {
+        let mut workload = Workload::new(&self.lab);
+        workload.open_long(&targets(&self.config, HTTP_PORT), CONNECTIONS, Duration::from_millis(150), WAIT_TIMEOUT)?;
+        workload.start_stream(&Stream::new(PER_SECOND, &targets(&self.config, ECHO_PORT), FLOWS))?;
+        Ok(workload)
     }
 }
 

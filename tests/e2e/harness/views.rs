@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use redirector::agent::diagnosis::ClusterProblem;
+use lab::testbed::{ObservedRoute, VIPS4, VIPS6, client_addresses};
+use lab::traffic::{HTTP_PORT, Load};
 use redirector::api::view::{Flow, Node, Owner, Path, ProblemKind, Summary};
 use redirector::api::why::Explanation;
+use redirector_agent::diagnosis::ClusterProblem;
 use redirector_ebpf::tables::{AliveNodes, MaglevEntry, Slot};
-use xtask::lab::{ObservedRoute, VIPS4, VIPS6, client_addresses};
-use xtask::traffic::{HTTP_PORT, Load};
 
 use crate::harness::{Cluster, ensure_all_ok, output_text, raw_frames, targets, wait_until};
 

@@ -4,8 +4,8 @@ use std::fs;
 use std::net::IpAddr;
 
 use anyhow::{Context, Result};
-use xtask::lab::{Pool, Role, Service, Topology, Vip, vip4};
-use xtask::traffic::{HTTP_PORT, fetch};
+use lab::testbed::{Pool, Role, Service, Topology, Vip, vip4};
+use lab::traffic::{HTTP_PORT, fetch};
 
 use super::one_service;
 use crate::harness::backends::TRY;

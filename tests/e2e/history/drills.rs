@@ -5,11 +5,11 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use lab::testbed::{Config, Role, Topology, vip4};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, Stream};
 use redirector::api::DrillReport;
 use redirector::api::view::{Availability, FaultKind, Incident, Incidents, Vip};
 use redirector_ebpf::reason::Reason;
-use xtask::lab::{Config, Role, Topology, vip4};
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, Stream};
 
 use super::view;
 use crate::harness::consensus::wait_until_redundant;

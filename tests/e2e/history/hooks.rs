@@ -5,11 +5,12 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
 
 use anyhow::{Context, Result, ensure};
-use redirector::agent::hooks::Notice;
+use lab::testbed::{Role, Topology, vip4};
+use lab::traffic::{HTTP_PORT, fetch};
 use redirector::api::view::BreakerStatus;
-use redirector::config::HookEvent::{self, *};
-use xtask::lab::{Role, Topology, vip4};
-use xtask::traffic::{HTTP_PORT, fetch};
+use redirector_agent::hooks::Notice;
+use redirector_config::HookEvent;
+use redirector_config::HookEvent::*;
 
 use super::{one_service, view};
 use crate::harness::backends::TRY;

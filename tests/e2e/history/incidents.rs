@@ -5,9 +5,9 @@ use std::thread;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
+use lab::testbed::{Topology, vip4};
+use lab::traffic::{HTTP_PORT, fetch};
 use redirector::api::view::{Availability, FaultKind, Incident, Incidents, Outage, ServiceAvailability, Stage};
-use xtask::lab::{Topology, vip4};
-use xtask::traffic::{HTTP_PORT, fetch};
 
 use super::{one_service, view, wait_for_service};
 use crate::harness::backends::wait_for_state;
@@ -67,14 +67,32 @@ fn web(cluster: &Cluster, node: &str) -> Result<ServiceAvailability> {
     let mut found = None;
     // The agents of a new cluster know no service during their first seconds.
     wait_until("the service is known", || {
-        found = view::<Availability>(cluster, node, &["availability"])?.services.pop();
-        Ok(found.is_some())
+        let mut all: Availability = view(cluster, node, &["availability"])?;
+        found = all.services.pop();
+        Ok(found.is_some() && are_dead(cluster, &all.unanswered))
     })?;
     found.context("no service")
 }
 
+/// Returns whether none of these nodes has an agent. A view lacks the records of an agent that stalls for half a second.
+fn are_dead(cluster: &Cluster, nodes: &[String]) -> bool {
+    nodes.iter().all(|node| !cluster.lab.process(&format!("{node}-agent")).is_ok_and(|agent| agent.alive()))
+}
+
+/// Returns the incidents as soon as all agents have answered.
+fn incidents(cluster: &Cluster, node: &str) -> Result<Incidents> {
+    let mut found = None;
+    wait_until("all agents answer", || {
+        let all: Incidents = view(cluster, node, &["incidents"])?;
+        found = are_dead(cluster, &all.unanswered).then_some(all);
+        Ok(found.is_some())
+    })?;
+    found.context("no incidents")
+}
+
 fn incident(cluster: &Cluster, node: &str, number: usize) -> Result<Incident> {
-    view(cluster, node, &["incidents", "show", &number.to_string()])
+    let mut all = incidents(cluster, node)?.incidents.into_iter();
+    all.find(|incident| incident.number == number).with_context(|| format!("{node} has no incident {number}"))
 }
 
 fn has_stage(incident: &Incident, stage: Stage) -> bool {
@@ -88,24 +106,26 @@ struct Measured {
     at_ms: u64,
     /// The time from the last good request before that until the next response.
     down_ms: u64,
+    /// The time from the end of the first failed request until the start of the last. A stall of the client before or after
+    /// the outage is not part of it.
+    failed_ms: u64,
 }
 
 /// Runs a fault while a client sends requests. The fault returns when it has started.
 fn measure(cluster: &mut Cluster, fault: impl FnOnce(&mut Cluster) -> Result<Instant>) -> Result<Measured> {
     let (client, is_over) = (cluster.lab.client(), AtomicBool::new(false));
-    let request = || {
-        let sent = Instant::now();
-        fetch((vip4(1), HTTP_PORT).into(), "/", None, TRY).ok().map(|_| sent..Instant::now())
-    };
-    let mut served_at = Vec::new();
-    let wait_for_response = || wait_until("the client is served", || Ok(client.run(request)?.is_some()));
+    let is_served = || fetch((vip4(1), HTTP_PORT).into(), "/", None, TRY).is_ok();
+    let (mut served_at, mut failed_at) = (Vec::new(), Vec::new());
+    let wait_for_response = || wait_until("the client is served", || client.run(is_served));
     wait_for_response()?;
     served_at.push(Instant::now()..Instant::now());
     let started = thread::scope(|scope| {
         scope.spawn(|| {
             client.run(|| {
                 while !is_over.load(Ordering::Relaxed) {
-                    served_at.extend(request());
+                    let sent = Instant::now();
+                    let requests = if is_served() { &mut served_at } else { &mut failed_at };
+                    requests.push(sent..Instant::now());
                     thread::sleep(Duration::from_millis(10));
                 }
             })
@@ -121,13 +141,17 @@ fn measure(cluster: &mut Cluster, fault: impl FnOnce(&mut Cluster) -> Result<Ins
         .find(|pair| (pair[0].start..pair[1].start).contains(&during))
         .context("the fault had no effect")?;
     let at_ms = (UNIX_EPOCH.elapsed()? - during.elapsed()).as_millis() as u64;
-    Ok(Measured { at_ms, down_ms: (gap[1].end - gap[0].start).as_millis() as u64 })
+    failed_at.retain(|request| (gap[0].start..gap[1].start).contains(&request.start));
+    let ends = failed_at.first().zip(failed_at.last());
+    let failed = ends.map_or(Duration::ZERO, |(first, last)| last.start.saturating_duration_since(first.end));
+    let down = gap[1].end - gap[0].start;
+    Ok(Measured { at_ms, down_ms: down.as_millis() as u64, failed_ms: failed.as_millis() as u64 })
 }
 
 /// Waits for the outage that a client has measured. The nodes may count `more_ms` on top of it.
 fn matching_outage(cluster: &Cluster, node: &str, measured: &Measured, more_ms: u64) -> Result<Outage> {
-    /// The client notices a recovery only with its next request, and may have to wait for a CPU.
-    const LESS_MS: u64 = 1000;
+    /// The client needs an announcement to find a new holder, and its requests may fail for lack of a CPU.
+    const LESS_MS: u64 = 750;
     let is_it =
         |one: &Outage| !one.is_open && (one.started_at_ms..one.started_at_ms + one.down_ms).contains(&measured.at_ms);
     let find = || anyhow::Ok(web(cluster, node)?.outages.into_iter().find(is_it));
@@ -135,7 +159,7 @@ fn matching_outage(cluster: &Cluster, node: &str, measured: &Measured, more_ms: 
     let (outage, measured_ms) = (find()?.context("the outage is gone")?, measured.down_ms);
     println!("{}: the client measured {measured_ms} ms, the nodes {} ms", outage.cause, outage.down_ms);
     ensure!(
-        outage.down_ms + LESS_MS >= measured_ms && outage.down_ms <= measured_ms + more_ms,
+        outage.down_ms + LESS_MS >= measured.failed_ms && outage.down_ms <= measured_ms + more_ms,
         "{outage:?} {measured:?}"
     );
     ensure!(outage.detect_ms > 0 && outage.detect_ms <= outage.down_ms, "{outage:?}");
@@ -173,7 +197,7 @@ fn dead_holder_is_an_incident(cluster: &mut Cluster, holder: &str, [asked, skewe
     let number = outage.incident.context("the outage has no incident")?;
     wait_until("the death is committed", || Ok(has_stage(&incident(cluster, asked, number)?, Stage::Committed)))
         .with_context(|| format!("{:#?}", view::<Incidents>(cluster, asked, &["incidents"])))?;
-    let all: Incidents = view(cluster, asked, &["incidents"])?;
+    let all = incidents(cluster, asked)?;
     let death = &all.incidents[number - 1];
     ensure!(all.unanswered == [holder] && death.subjects == [holder] && death.services == ["web"], "{all:#?}");
     ensure!(death.ended_at_ms.is_none() && death.started_at_ms.abs_diff(outage.started_at_ms) < 500, "{death:#?}");
@@ -199,6 +223,8 @@ fn incident_ends_with_redundancy(cluster: &Cluster, asked: &str, number: usize) 
             && has_stage(&incident, Stage::Back)
             && has_stage(&incident, Stage::Redundant))
     })?;
+    let shown: Incident = view(cluster, asked, &["incidents", "show", &number.to_string()])?;
+    ensure!(shown.number == number, "{shown:#?}");
     let number = number.to_string();
     for (command, part) in [
         (&["incidents"][..], " failed "),
@@ -206,9 +232,12 @@ fn incident_ends_with_redundancy(cluster: &Cluster, asked: &str, number: usize) 
         (&["incidents", "show", &number, "--markdown"], "| switched |"),
         (&["availability", "web"], "the holder of its VIP had failed"),
     ] {
-        let text = cluster.run_ok(asked, command)?;
-        println!("$ redirector {}\n{text}", command.join(" "));
-        ensure!(text.contains(part), "{command:?}: {text}");
+        // The part may come from a peer, whose agent may answer late.
+        wait_until(&format!("{command:?} shows {part:?}"), || {
+            let text = cluster.run_ok(asked, command)?;
+            println!("$ redirector {}\n{text}", command.join(" "));
+            Ok(text.contains(part))
+        })?;
     }
     ensure!(cluster.run_err(asked, &["incidents", "show", "99"])?.contains("there is no incident 99"));
     Ok(())

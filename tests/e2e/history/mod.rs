@@ -6,9 +6,9 @@ mod hooks;
 mod incidents;
 
 use anyhow::Result;
+use lab::testbed::{Config, Pool, Topology};
 use redirector::api::view::Service;
 use serde::de::DeserializeOwned;
-use xtask::lab::{Config, Pool, Topology};
 
 use crate::harness::{Cluster, wait_until};
 

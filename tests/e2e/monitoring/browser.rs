@@ -8,8 +8,8 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use lab::testbed::Lab;
 use serde_json::{Value, json};
-use xtask::lab::Lab;
 
 use crate::harness::wait_at_most;
 

@@ -6,10 +6,10 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use lab::testbed::{Config, LISTENER, Topology, vip4};
+use lab::traffic::{HTTP_PORT, Load};
 use redirector::api::view::Rates;
 use redirector::api::why::Explanation;
-use xtask::lab::{Config, LISTENER, Topology, vip4};
-use xtask::traffic::{HTTP_PORT, Load};
 
 use super::browser::Browser;
 use crate::harness::{Cluster, wait_until};

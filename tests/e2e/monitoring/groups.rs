@@ -3,7 +3,7 @@
 use std::net::TcpListener;
 
 use anyhow::{Result, ensure};
-use xtask::lab::{GroupOptions, GroupSite};
+use lab::testbed::{GroupOptions, GroupSite};
 use xtask::step;
 
 use super::browser::Browser;

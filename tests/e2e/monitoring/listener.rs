@@ -6,9 +6,9 @@ use std::net::{TcpListener, TcpStream};
 use std::thread;
 
 use anyhow::{Context as _, Result, ensure};
+use lab::testbed::{Config, LISTENER, Lab, Topology};
+use lab::traffic::HTTP_PORT;
 use redirector::api::view::{Backend, Service};
-use xtask::lab::{Config, LISTENER, Lab, Topology};
-use xtask::traffic::HTTP_PORT;
 
 use super::{add_to_node, ensure_promtool_accepts, sample};
 use crate::harness::backends::answering;

@@ -8,10 +8,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use lab::testbed::{Config, Role, Topology};
+use lab::traffic::HTTP_PORT;
 use redirector::api::view::ProblemKind;
 use serde_json::Value;
-use xtask::lab::{Config, Role, Topology};
-use xtask::traffic::HTTP_PORT;
 
 use super::{add_to_node, ensure_promtool_accepts, sample};
 use crate::harness::backends::answering;
@@ -117,7 +117,7 @@ fn prometheus_fires_for_a_dead_node_and_a_dead_service() -> Result<()> {
     wait_at_most(ALERT_TIMEOUT, "just these two alerts fire", || Ok(firing(&cluster)? == expected))
         .with_context(|| format!("{:#?}", firing(&cluster)))?;
     let mut empty = Vec::new();
-    cluster.lab.steer(xtask::lab::VIPS4, &["n1"])?;
+    cluster.lab.steer(lab::testbed::VIPS4, &["n1"])?;
     wait_until("all panels have data", || {
         // The panel of the replication lag needs new flows.
         let _ = answering(&cluster, &cluster.config.targets(HTTP_PORT)[2..3]);

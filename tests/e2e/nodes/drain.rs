@@ -4,8 +4,8 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use xtask::lab::{Json, Topology};
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream};
+use lab::testbed::{Json, Topology};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream};
 
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, targets, wait_until};
 

@@ -6,11 +6,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use xtask::lab::{NodeView, Topology, VIPS4, VIPS6};
+use lab::testbed::{NodeView, Topology, VIPS4, VIPS6};
 
 use crate::harness::agents::{assured_flows, data_plane_ids};
 use crate::harness::flows::is_in_sync;
-use crate::harness::traffic::{CONNECTIONS, Traffic, ensure_no_suspicions, ensure_unbroken};
+use crate::harness::traffic::{CONNECTIONS, ensure_no_suspicions, ensure_unbroken};
 use crate::harness::views::holds_on_all;
 use crate::harness::{Cluster, all_service_kinds, vips, wait_until};
 
@@ -64,16 +64,16 @@ fn kill_each_node(
     mut taken_over: impl FnMut(&[IpAddr], Instant) -> Result<()>,
 ) -> Result<()> {
     let nodes = cluster.lab.nodes();
-    let traffic = Traffic::start(cluster)?;
+    let traffic = cluster.start_workload()?;
     for victim in &nodes {
         let others: Vec<&str> = nodes.iter().filter(|node| *node != victim).map(String::as_str).collect();
         prepare(cluster, &others)?;
         wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
-        let (lines, vips) = (traffic.long.lines(), cluster.lab.held_vips(victim)?);
+        let (lines, vips) = (traffic.lines(), cluster.lab.held_vips(victim)?);
         let killed_at = cluster.lab.kill(victim)?;
         thread::sleep(Duration::from_millis(500).saturating_sub(killed_at.elapsed()));
         wait_until(&format!("all flows get replies without {victim}"), || Ok(traffic.all_flows_get_replies()))?;
-        wait_until("connections exchange lines", || Ok(traffic.long.lines() > lines + 4 * CONNECTIONS as u64))?;
+        wait_until("connections exchange lines", || Ok(traffic.lines() > lines + 4 * CONNECTIONS as u64))?;
         wait_until(&format!("the others hold the VIPs of {victim}: {vips:?}"), || {
             let held: Vec<_> = others.iter().map(|other| cluster.lab.held_vips(other)).collect::<Result<_>>()?;
             Ok(vips.iter().all(|vip| held.iter().flatten().filter(|held| *held == vip).count() == 1))
@@ -113,9 +113,9 @@ fn failure_with_extreme_heartbeats_breaks_no_connection() -> Result<()> {
     let cluster = Cluster::up(&topology, config)?;
     let (victim, others) = ("n3", ["n1", "n2"]);
     [VIPS4, VIPS6].iter().try_for_each(|vips| cluster.lab.steer(vips, &others))?;
-    let traffic = Traffic::start(&cluster)?;
+    let traffic = cluster.start_workload()?;
     wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
-    let lines = traffic.long.lines();
+    let lines = traffic.lines();
     cluster.lab.kill(victim)?;
     for by in others {
         wait_until(&format!("{by} suspects {victim}"), || {
@@ -123,7 +123,7 @@ fn failure_with_extreme_heartbeats_breaks_no_connection() -> Result<()> {
         })?;
     }
     wait_until(&format!("all flows get replies without {victim}"), || Ok(traffic.all_flows_get_replies()))?;
-    wait_until("connections exchange lines", || Ok(traffic.long.lines() > lines + 8 * CONNECTIONS as u64))?;
+    wait_until("connections exchange lines", || Ok(traffic.lines() > lines + 8 * CONNECTIONS as u64))?;
     let (stream, long) = traffic.finish()?;
     ensure_unbroken(&long)?;
     println!("longest gap: {} us", stream.gap_max_us);
@@ -139,7 +139,7 @@ fn nodes_keep_forwarding_if_all_agents_are_killed() -> Result<()> {
     let tables = |node: &String| {
         Ok((data_plane_ids(&cluster, node)?, cluster.maglev_entries(node)?, cluster.maps(node)?.slots()?))
     };
-    let traffic = Traffic::start(&cluster)?;
+    let traffic = cluster.start_workload()?;
     wait_until("all nodes are in sync", || holds_on_all(&nodes, |node| is_in_sync(&cluster, node, &nodes)))?;
     let before: Vec<_> = nodes.iter().map(tables).collect::<Result<_>>()?;
     let flows: Vec<_> = nodes.iter().map(|node| assured_flows(&cluster, node)).collect::<Result<_>>()?;
@@ -169,7 +169,7 @@ fn nodes_keep_forwarding_if_all_agents_are_killed() -> Result<()> {
 #[test]
 fn stalled_agent_causes_no_suspicion() -> Result<()> {
     let cluster = start_cluster("stalled")?;
-    let traffic = Traffic::start(&cluster)?;
+    let traffic = cluster.start_workload()?;
     cluster.lab.pause("n2")?;
     ensure_no_suspicions(&cluster)?;
     cluster.lab.resume("n2")?;

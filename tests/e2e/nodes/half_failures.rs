@@ -1,14 +1,14 @@
 //! Nodes that are half alive. VIPs are held by ARP and ND, and heartbeats and checks have their defaults.
 
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use xtask::lab::{Config, Cut, Json, Place, Topology, VIPS4, VIPS6, vip4};
-use xtask::traffic::{HTTP_PORT, Load};
+use lab::testbed::{Config, Cut, Fault, FaultKind, Json, Topology, VIPS4, VIPS6, vip4};
+use lab::traffic::{HTTP_PORT, Load};
 
 use crate::harness::consensus::{consensus_status, wait_until_redundant};
-use crate::harness::traffic::{Traffic, ensure_unbroken};
+use crate::harness::traffic::ensure_unbroken;
 use crate::harness::vips::neighbour;
 use crate::harness::{Cluster, all_service_kinds, ensure_all_ok, wait_until};
 
@@ -43,7 +43,7 @@ fn holder_and_successor(cluster: &Cluster) -> Result<(String, String)> {
 
 /// Runs `fault` under traffic. All flows must go on, and new requests must work.
 fn ensure_served(cluster: &Cluster, fault: impl FnOnce() -> Result<()>) -> Result<()> {
-    let traffic = Traffic::start(cluster)?;
+    let traffic = cluster.start_workload()?;
     wait_until("all flows have begun", || Ok(traffic.is_warmed_up() && traffic.all_flows_get_replies()))?;
     fault()?;
     // Replies from before the fault must not count.
@@ -113,18 +113,14 @@ fn one_of_two_nodes_loses_its_carrier_to_the_backends() -> Result<()> {
     let cluster = start_with(&topology, config)?;
     // Routers keep sending to both nodes.
     [VIPS4, VIPS6].iter().try_for_each(|vips| cluster.lab.steer(vips, &["n1", "n2"]))?;
-    ensure_served(&cluster, || cluster.lab.unlink(&place("n1-a")?).map(drop))?;
+    ensure_served(&cluster, || Fault::new(FaultKind::Link, "n1-a").inject(&cluster.lab).map(drop))?;
     wait_for_reason(&cluster, "n2", "n1 does not reach")?;
     // Its health has fallen by now.
     ensure_served(&cluster, || Ok(()))
 }
 
-fn place(name: &str) -> Result<Place> {
-    name.parse().map_err(anyhow::Error::msg)
-}
-
 /// Breaks the holder's eth0, while heartbeats and agents use eth1.
-fn ensure_vips_leave_dead_interface(name: &str, fault: fn(&Cluster, &Place) -> Result<Instant>) -> Result<()> {
+fn ensure_vips_leave_dead_interface(name: &str, kind: FaultKind) -> Result<()> {
     let topology = Topology { between: true, ..Topology::for_test(name) };
     let cluster = Cluster::without_agents(&topology, all_service_kinds(&topology, &["l2"]).with_holders())?;
     cluster.lab.join_nodes_by_fabric_a()?;
@@ -132,7 +128,7 @@ fn ensure_vips_leave_dead_interface(name: &str, fault: fn(&Cluster, &Place) -> R
     cluster.lab.start_agents()?;
     wait_until_redundant(&cluster)?;
     let (holder, successor) = holder_and_successor(&cluster)?;
-    ensure_served(&cluster, || fault(&cluster, &place(&holder)?).map(drop))?;
+    ensure_served(&cluster, || Fault::new(kind, &holder).inject(&cluster.lab).map(drop))?;
     wait_for_reason(&cluster, &successor, &format!("{holder} does not reach"))?;
     ensure_served(&cluster, || cluster.lab.heal().and_then(|()| wait_until_client_uses(&cluster, &holder)))
 }
@@ -146,12 +142,12 @@ fn wait_until_client_uses(cluster: &Cluster, node: &str) -> Result<()> {
 
 #[test]
 fn vips_leave_an_interface_without_carrier() -> Result<()> {
-    ensure_vips_leave_dead_interface("nocarrier", |cluster, link| cluster.lab.unlink(link))
+    ensure_vips_leave_dead_interface("nocarrier", FaultKind::Link)
 }
 
 #[test]
 fn vips_leave_a_silent_interface() -> Result<()> {
-    ensure_vips_leave_dead_interface("deadcard", |cluster, link| cluster.lab.cut(link))
+    ensure_vips_leave_dead_interface("deadcard", FaultKind::Cut)
 }
 
 #[test]
@@ -161,9 +157,7 @@ fn clients_return_to_a_holder_that_was_cut_off_for_a_moment() -> Result<()> {
     // A new holder repeats its announcements for ten seconds anyway.
     thread::sleep(Duration::from_secs(10));
     ensure_served(&cluster, || {
-        cluster.lab.cut(&place(&holder)?)?;
-        thread::sleep(Duration::from_millis(450));
-        cluster.lab.repair(&place(&holder)?)?;
+        Fault::new(FaultKind::ShortCut, &holder).inject(&cluster.lab)?;
         wait_until_client_uses(&cluster, &holder)?;
         wait_until_redundant(&cluster)?;
         cluster.lab.kill(&successor).map(drop)

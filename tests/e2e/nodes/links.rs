@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
+use lab::testbed::{Between, Cut, Fault, FaultKind, Json, Place, Topology, VIPS4, VIPS6};
+use lab::traffic::Workload;
 use redirector::api::view::Node;
 use redirector_ebpf::reason::Reason;
-use xtask::lab::{Between, Cut, Json, Place, Topology, VIPS4, VIPS6};
 
 use crate::harness::flows::is_in_sync;
-use crate::harness::traffic::{Traffic, ensure_unbroken};
+use crate::harness::traffic::ensure_unbroken;
 use crate::harness::views::holds_on_all;
 use crate::harness::{Cluster, all_service_kinds, wait_until};
 
@@ -96,7 +97,7 @@ fn failure_of_the_second_link_loses_nothing(cluster: &Cluster) -> Result<()> {
     let is = |silent| {
         holds_on_all(&nodes, |by| Ok(peers(cluster, by)?.values().all(|peer| is_silent(peer, SECOND, silent))))
     };
-    let traffic = Traffic::start(cluster)?;
+    let traffic = cluster.start_workload()?;
     cluster.lab.cut(&Place::fabric(Between::A))?;
     wait_until("no node replies over the second link", || is(true))?;
     ensure_no_suspicion_was_counted(cluster)?;
@@ -130,7 +131,7 @@ fn failure_of_the_primary_link_moves_traffic(cluster: &Cluster) -> Result<()> {
     // again.
     [VIPS4, VIPS6].iter().try_for_each(|vips| cluster.lab.steer(vips, &["n1"]))?;
     let forwarded = cluster.count("n1", Reason::Forwarded)?;
-    let traffic = Traffic::start(cluster)?;
+    let traffic = cluster.start_workload()?;
     wait_until("packets are forwarded over the second link", || {
         Ok(traffic.all_flows_get_replies() && cluster.count("n1", Reason::Forwarded)? > forwarded + 500)
     })?;
@@ -145,8 +146,8 @@ fn failure_of_the_primary_link_moves_traffic(cluster: &Cluster) -> Result<()> {
 }
 
 /// Starts traffic and waits until its flows are replicated. Newer flows may be lost with their owner.
-fn start_replicated_traffic(cluster: &Cluster) -> Result<Traffic> {
-    let (nodes, traffic) = (cluster.lab.nodes(), Traffic::start(cluster)?);
+fn start_replicated_traffic(cluster: &Cluster) -> Result<Workload> {
+    let (nodes, traffic) = (cluster.lab.nodes(), cluster.start_workload()?);
     wait_until("every flow has run for a while", || Ok(traffic.all_flows_get_replies() && traffic.is_warmed_up()))?;
     wait_until("all nodes are in sync", || holds_on_all(&nodes, |node| is_in_sync(cluster, node, &nodes)))?;
     Ok(traffic)
@@ -158,7 +159,7 @@ fn unhealthy_node_keeps_a_quarter_of_its_share(cluster: &Cluster) -> Result<()> 
     let others = ["n1", "n2"];
     let share = peers(cluster, "n1")?["n3"].primary_slots;
     let traffic = start_replicated_traffic(cluster)?;
-    cluster.lab.unlink(&"n3-a".parse().map_err(anyhow::Error::msg)?)?;
+    Fault::new(FaultKind::Link, "n3-a").inject(&cluster.lab)?;
     // A quarter share and two full ones: node 3 has a ninth of the slots.
     wait_until("n3 has a quarter of its share", || {
         holds_on_all(&others, |by| Ok(peers(cluster, by)?["n3"].primary_slots.abs_diff(share / 3) <= share / 20))
@@ -193,7 +194,7 @@ fn node_without_primary_link_drains(cluster: &Cluster) -> Result<()> {
     let (share, held) = (peers(cluster, "n1")?["n3"].primary_slots, cluster.lab.held_vips("n3")?);
     ensure!(!held.is_empty(), "n3 holds no VIP");
     let traffic = start_replicated_traffic(cluster)?;
-    cluster.lab.cut(&"n3".parse().map_err(anyhow::Error::msg)?)?;
+    Fault::new(FaultKind::Cut, "n3").inject(&cluster.lab)?;
     for by in others {
         wait_until(&format!("{by} sees that n3 has drained"), || {
             let n3 = &peers(cluster, by)?["n3"];
@@ -226,7 +227,7 @@ fn nodes_use_their_own_view_of_reachability(cluster: &Cluster) -> Result<()> {
     let traffic = start_replicated_traffic(cluster)?;
     let forwarded = cluster.count("n1", Reason::Forwarded)?;
     wait_until("n1 forwards packets", || Ok(cluster.count("n1", Reason::Forwarded)? > forwarded + 200))?;
-    cluster.lab.cut(&"n1-a".parse().map_err(anyhow::Error::msg)?)?;
+    Fault::new(FaultKind::Cut, "n1-a").inject(&cluster.lab)?;
     cluster.lab.partition(&["n1"], &["n2"], Cut::OneWay)?;
     for (by, of) in [("n1", "n2"), ("n2", "n1")] {
         wait_until(&format!("{by} suspects {of}"), || Ok(peers(cluster, by)?[of].state == "suspect"))?;
@@ -256,7 +257,7 @@ fn node_without_both_links_is_suspected(cluster: &Cluster) -> Result<()> {
         // Without its primary link, it may have begun to drain.
         ensure!(peers(cluster, by)?["n3"].alive, "{by} suspects n3, which replies");
     }
-    cluster.lab.cut(&"n3-a".parse().map_err(anyhow::Error::msg)?)?;
+    Fault::new(FaultKind::Cut, "n3-a").inject(&cluster.lab)?;
     for by in others {
         wait_until(&format!("{by} suspects n3"), || Ok(peers(cluster, by)?["n3"].state == "suspect"))?;
     }

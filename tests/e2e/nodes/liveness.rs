@@ -5,10 +5,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use lab::testbed::{Config, Topology};
 use redirector::api::view::Node;
-use redirector::dataplane::maps::peers::LivenessTables as _;
+use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::reason::Reason;
-use xtask::lab::{Config, Topology};
 
 use crate::harness::{Cluster, output_text, wait_until};
 

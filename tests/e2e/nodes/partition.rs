@@ -8,12 +8,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use lab::testbed::{Cut, Json, Topology, VIPS4, VIPS6, vip4, vip6};
+use lab::traffic::{HTTP_PORT, Load, LongConnections};
 use redirector_base::clock::now;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::{MaglevEntry, Slot};
-use xtask::lab::{Cut, Json, Topology, VIPS4, VIPS6, vip4, vip6};
-use xtask::traffic::{HTTP_PORT, Load, LongConnections};
 
 use crate::harness::consensus::slot_tables_match;
 use crate::harness::flows::{flows_off_maglev_choice, is_in_sync, send_new_flows_to};

@@ -1,12 +1,14 @@
 //! A node whose disk hangs or is full drains before it fails, and serves again afterwards, without loss.
 
 use std::fs;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use xtask::lab::{Config, Json, Topology};
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, Stream};
+use lab::testbed::{Config, Json, Topology};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, Stream};
+use xtask::step;
 
 use crate::harness::consensus::consensus_status;
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, ensure_all_ok, targets, wait_until};
@@ -15,6 +17,13 @@ use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, ensure_all_ok, ta
 fn node_entry(cluster: &Cluster, name: &str) -> Result<Json> {
     let nodes: Vec<Json> = cluster.lab.ask("n1", &["get", "nodes"])?;
     nodes.into_iter().find(|node| node["name"] == name).with_context(|| format!("{name} is a node"))
+}
+
+/// Frees the space that the log of n3 has allocated and not used.
+fn remove_reserve_of_log(cluster: &Cluster) -> Result<()> {
+    let log = cluster.lab.config_file("n3").with_file_name("data").join("raft.redb");
+    let script = r#"cp --sparse=always "$0" "$1" && cp --sparse=always "$1" "$0""#;
+    step::run(Command::new("sh").args(["-c", script]).arg(log).arg(cluster.lab.directory().join("n3-log")))
 }
 
 fn has_drained(cluster: &Cluster) -> Result<bool> {
@@ -81,6 +90,7 @@ fn fail_and_repair_disk(cluster: &Cluster) -> Result<()> {
     ensure!(health.contains("storage fails") && health.contains("No space left"), "{health}");
     // An agent that starts with a full disk must serve, and join the consensus when there is space.
     cluster.lab.process("n3-agent")?.kill()?;
+    remove_reserve_of_log(cluster)?;
     cluster.lab.fill("n3")?;
     cluster.lab.start_agent("n3")?;
     wait_until("n3 reports failed writes", || {

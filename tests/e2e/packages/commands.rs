@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use xtask::lab::{Topology, binary};
+use lab::testbed::{Topology, binary};
 use xtask::step;
 
 use crate::harness::{Cluster, all_service_kinds, output_text};

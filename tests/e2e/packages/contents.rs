@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use xtask::lab::binary;
+use lab::testbed::binary;
 use xtask::{package, step};
 
 /// Files that every package has below its prefix, besides the units.

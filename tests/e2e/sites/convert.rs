@@ -8,8 +8,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use xtask::lab::{Lab, Role, Topology, binary, vip4};
-use xtask::traffic::HTTP_PORT;
+use lab::testbed::{Lab, Role, Topology, binary, vip4};
+use lab::traffic::HTTP_PORT;
 
 use crate::harness::examples::{SiteFiles, answering_host, kill_nginx, start_nginx, with_logs};
 use crate::harness::{output_text, wait_until};

@@ -8,11 +8,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use lab::testbed::{Config, Cut, Json, Pool, Role, Topology, vip4, vip6};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, KeptConnection, ask, fetch};
 use redirector::api::view::{Backend, Incidents};
-use redirector::vip;
-use xtask::lab::{Config, Cut, Json, Pool, Role, Topology, vip4, vip6};
+use redirector_agent::vip;
 use xtask::step;
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, KeptConnection, ask, fetch};
 
 use crate::harness::backends::{TRY, wait_for_backends, wait_for_state};
 use crate::harness::examples::{SiteFiles, wait_for_hosts, with_logs};

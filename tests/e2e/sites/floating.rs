@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use xtask::lab::{Role, Topology, vip4, vip6};
-use xtask::traffic::{HTTP_PORT, KeptConnection, fetch};
+use lab::testbed::{Role, Topology, vip4, vip6};
+use lab::traffic::{HTTP_PORT, KeptConnection, fetch};
 
 use crate::harness::examples::{SiteFiles, answering_host, kill_nginx, start_nginx, with_logs};
 use crate::harness::{Cluster, REPLY_TIMEOUT, output_text, wait_until};

@@ -9,7 +9,7 @@ use std::time::Instant;
 use std::{env, fs};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use xtask::lab::{self, Lab, Process, Topology};
+use lab::testbed::{self, Lab, Process, Topology};
 
 use crate::harness::{output_text, wait_until};
 
@@ -69,7 +69,7 @@ struct Site {
 impl Site {
     fn boot() -> Result<Self> {
         let mut lab = Lab::up(&Topology { backends: 2, mtu: 1500, ..Topology::for_test("guide") })?;
-        let binary = lab::binary()?.canonicalize()?;
+        let binary = testbed::binary()?.canonicalize()?;
         for (name, host, address) in HOSTS {
             let mut boot = lab.host(host)?.command("unshare");
             boot.args(["--mount", "--uts", "sh", "-ec", BOOT, "boot", name, address]).arg(&binary);

@@ -4,11 +4,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
+use lab::testbed::{Cut, Role, Topology, vip4, vip6};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, KeptConnection, ask, upload};
 use redirector::api::view::{ProblemKind, Summary};
 use redirector_ebpf::reason::Reason;
-use xtask::lab::{Cut, Role, Topology, vip4, vip6};
 use xtask::step;
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, KeptConnection, ask, upload};
 
 use crate::harness::backends::TRY;
 use crate::harness::consensus::wait_until_redundant;

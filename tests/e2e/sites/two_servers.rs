@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use xtask::lab::{Role, Topology, vip4, vip6};
+use lab::testbed::{Role, Topology, vip4, vip6};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, Server, ask};
 use xtask::step;
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, Server, ask};
 
 use crate::harness::backends::{TRY, wait_for_state};
 use crate::harness::consensus::wait_until_redundant;

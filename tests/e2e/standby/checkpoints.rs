@@ -4,8 +4,8 @@ use std::fs;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+use lab::testbed::{Cut, GROUP, GroupOptions, GroupSite};
 use redirector_client::{Change, Client, Error, Event, Mode};
-use xtask::lab::{Cut, GROUP, GroupOptions, GroupSite};
 use xtask::step;
 
 use super::{heal, run, run_ok, wait_for_problem, with_site};
@@ -51,7 +51,7 @@ fn commits_survive_and_a_stale_standby_needs_force() -> Result<()> {
         // Both still reach the witness. The commit returns when the cluster knows that the standby is stale.
         site.lab.partition(&[first], &[second], Cut::BothWays)?;
         commit(site, second, "missed")?;
-        site.lab.kill(second)?;
+        site.lab.cut_power(second)?;
         wait_for_problem(site, first, &["group-down: app", &format!("{first} may have missed changes")])?;
         let refusal = output_text(&run(site, first, &["switchover", GROUP, "--to", first])?);
         ensure!(refusal.contains("nothing was changed"), "{refusal}");
@@ -73,7 +73,7 @@ fn commits_survive_and_a_stale_standby_needs_force() -> Result<()> {
         ensure!(Client::new(site.socket(second)).sections()?.keys().eq(["call/2", "timed"]), "{:?}", one.sections());
         let hooks = fs::read_to_string(site.lab.directory().join("hooks"))?;
         let expected = format!(
-            "{first} promote {token}\n{first} demote\n{second} promote {second_token}\n{first} fence {second}\n{first} promote {forced}\n"
+            "{first} promote {token}\n{first} demote\n{second} promote {second_token}\n{second} demote\n{first} fence {second}\n{first} promote {forced}\n"
         );
         ensure!(hooks == expected, "{hooks}");
         Ok(())

@@ -1,4 +1,4 @@
-//! Unmodified SQLite and Redis in the replicated directory, while their hosts die at random moments.
+//! Unmodified SQLite and Redis in the replicated directory, while their hosts lose power at random moments.
 //!
 //! Each database increments a counter. A lost write shows as a value that is acknowledged twice.
 
@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use anyhow::{Result, ensure};
-use suite::random::Random;
-use xtask::lab::{GroupOptions, GroupSite};
+use fixtures::random::Random;
+use lab::testbed::{GroupOptions, GroupSite};
 use xtask::step;
 
 use super::files::{ensure_equal_copies, mount, plain};
@@ -69,7 +69,7 @@ fn kill_hosts(site: &GroupSite, deaths: usize, redis: &Mutex<Vec<u64>>) -> Resul
             return Ok(active);
         }
         thread::sleep(Duration::from_millis(random.number() % 500));
-        site.lab.kill(&active)?;
+        site.lab.cut_power(&active)?;
         site.wait_until_active(GroupSite::other(&active), token)?;
         left -= 1;
     }
@@ -92,7 +92,12 @@ fn ensure_no_write_is_lost(name: &str, deaths: usize) -> Result<()> {
             active
         })?;
         site.lab.write_file("stop", "")?;
-        wait_until("SQLite has stopped", || Ok(site.lab.directory().join("stopped").exists()))?;
+        // With a slow disk, hundreds of statements still wait in SQLite's pipe.
+        let has_stopped = || site.lab.directory().join("stopped").exists();
+        while !has_stopped() {
+            let before = sqlite_acknowledged(site)?.len();
+            wait_until("SQLite writes or stops", || Ok(has_stopped() || sqlite_acknowledged(site)?.len() > before))?;
+        }
         let (sqlite, redis) = (sqlite_acknowledged(site)?, redis.into_inner()?);
         for (name, values) in [("SQLite", &sqlite), ("Redis", &redis)] {
             let lost = values.windows(2).find(|pair| pair[0] >= pair[1]);

@@ -7,9 +7,9 @@ use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use redirector::config::CLUSTER_FILE;
+use lab::testbed::{Config, GROUP, GroupSite, Lab, Role, SIP_PORT, Topology, binary, vip4};
+use redirector_config::CLUSTER_FILE;
 use toml::Table;
-use xtask::lab::{Config, GROUP, GroupSite, Lab, Role, SIP_PORT, Topology, binary, vip4};
 use xtask::step;
 
 use super::BOTH;
@@ -27,9 +27,9 @@ fn example_site() -> Result<GroupSite> {
         ("192.0.2.9", Role::Client.v4().into()),
         ("192.0.2.10", vip4(1).into()),
     ]);
-    // Other tests keep the machine busy.
-    files.cluster = files.cluster.replace("calls", GROUP).replace("[pool.group]", "[pool.group]\nlease = \"2s\"");
+    files.cluster = files.cluster.replace("calls", GROUP);
     let lab = Lab::up(&Topology { nodes: 2, backends: 0, ..Topology::for_test("example") })?;
+    BOTH.iter().try_for_each(|node| lab.give_disk(node))?;
     lab.configure(&Config { has_witness: true, ..Config::default() })?;
     files.write(&lab)?;
     let witness = lab.config_file(Lab::WITNESS_HOST);
@@ -72,7 +72,7 @@ fn serve_and_fail_over(site: &GroupSite) -> Result<()> {
     step::run(write.uid(NOBODY).gid(NOBODY))?;
 
     let standby = GroupSite::other(&active);
-    site.lab.kill(&active)?;
+    site.lab.cut_power(&active)?;
     wait_for_answer(site, site.wait_until_active(standby, token)?)?;
     ensure!(fs::read_to_string(plain(site, standby).join("file"))? == "kept\n");
     Ok(())

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
+use lab::testbed::{Cut, Disks, GROUP, GroupOptions, GroupSite, Lab, Role};
+use lab::traffic::HTTP_PORT;
 use rustix::process::{Pid, Signal, kill_process};
-use xtask::lab::{Cut, GROUP, GroupOptions, GroupSite, Lab, Role};
-use xtask::traffic::HTTP_PORT;
 
 use super::checkpoints::commit;
 use super::{BOTH, heal, run, run_ok, wait_for_problem, with_site};
@@ -15,7 +15,8 @@ use crate::harness::backends::TRY;
 use crate::harness::examples::{answering_host, nginx, wait_for_hosts};
 use crate::harness::{REPLY_TIMEOUT, output_text, wait_until};
 
-const OPTIONS: GroupOptions = GroupOptions { tcp_port: Some(HTTP_PORT), heartbeat: None, lease: None, has_disks: true };
+const OPTIONS: GroupOptions =
+    GroupOptions { tcp_port: Some(HTTP_PORT), heartbeat: None, lease: None, disks: Disks::Large };
 
 fn start(site: &GroupSite, node: &str) -> Result<()> {
     start_with(site, node, &[])
@@ -53,10 +54,11 @@ fn signal_application(site: &GroupSite, node: &str, signal: Signal) -> Result<()
     Ok(kill_process(pid.context("the supervisor has no nginx")?, signal)?)
 }
 
-type Fault<'a> = (&'a str, &'a dyn Fn(&str) -> Result<()>);
+/// A name, and a function that harms a host.
+type Case<'a> = (&'a str, &'a dyn Fn(&str) -> Result<()>);
 
 /// Harms the active host in each way. The other one must take over with its traffic, and keep it when the first is back.
-fn ensure_failovers(site: &GroupSite, faults: &[Fault<'_>]) -> Result<()> {
+fn ensure_failovers(site: &GroupSite, faults: &[Case<'_>]) -> Result<()> {
     let (mut active, mut token) = heal(site, |node| start(site, node))?;
     for (name, fault) in faults {
         let (standby, began) = (GroupSite::other(&active), Instant::now());
@@ -95,14 +97,17 @@ fn failures_of_host_and_supervisor_lead_to_a_failover() -> Result<()> {
         };
         let isolate =
             |node: &str| site.lab.partition(&[node], &[GroupSite::other(node), Lab::WITNESS_HOST], Cut::BothWays);
-        let kill = |node: &str| site.lab.kill(node).map(drop);
-        ensure_failovers(site, &[("a stopped supervisor", &stop), ("a partition", &isolate), ("a dead host", &kill)])
+        let cut_power = |node: &str| site.lab.cut_power(node).map(drop);
+        ensure_failovers(
+            site,
+            &[("a stopped supervisor", &stop), ("a partition", &isolate), ("a power cut", &cut_power)],
+        )
     })
 }
 
 #[test]
 fn active_instance_goes_on_while_it_is_cut_off_from_the_leader() -> Result<()> {
-    with_site("cutleader", GroupOptions { has_disks: false, ..OPTIONS }, |site| {
+    with_site("cutleader", OPTIONS, |site| {
         let lab = &site.lab;
         let (mut active, _) = heal(site, |node| start_with(site, node, &["--checkpoints"]))?;
         // One of the two also holds the VIP.
@@ -176,12 +181,12 @@ pub(crate) fn ensure_groups_gather(site: &GroupSite, lease: &str) -> Result<()> 
 
 #[test]
 fn groups_gather_on_one_node_when_the_link_between_the_nodes_fails() -> Result<()> {
-    with_site("cutgroups", GroupOptions { has_disks: false, ..OPTIONS }, |site| ensure_groups_gather(site, "2s"))
+    with_site("cutgroups", OPTIONS, |site| ensure_groups_gather(site, "500ms"))
 }
 
 #[test]
 fn agents_come_and_go_and_only_an_operator_moves_the_instance() -> Result<()> {
-    with_site("planned", GroupOptions { has_disks: false, ..OPTIONS }, |site| {
+    with_site("planned", OPTIONS, |site| {
         let lab = &site.lab;
         wait_for_problem(site, "n1", &["group-down: app", "no supervisor answers on n2"])?;
         let before = heal(site, |node| start(site, node))?;
@@ -223,14 +228,14 @@ fn agents_come_and_go_and_only_an_operator_moves_the_instance() -> Result<()> {
 mod long {
     use std::process::Command;
 
-    use xtask::lab::binary;
+    use lab::testbed::binary;
     use xtask::step;
 
     use super::*;
 
     #[test]
     fn upgrade_switches_over_before_it_restarts_a_node() -> Result<()> {
-        with_site("upgraded", GroupOptions { has_disks: false, ..OPTIONS }, |site| {
+        with_site("upgraded", OPTIONS, |site| {
             heal(site, |node| start(site, node))?;
             let new = site.lab.directory().join("redirector-new");
             step::run(Command::new("strip").arg("-o").arg(&new).arg(binary()?))?;

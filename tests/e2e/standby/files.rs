@@ -1,18 +1,22 @@
 //! The replicated directory, with real mounts on small disks.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io::{self, Write as _};
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::mpsc;
+use std::thread;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
+use lab::testbed::{Disks, GROUP, GroupOptions, GroupSite};
 use rustix::fs::{CWD, Mode, OFlags, RenameFlags, XattrFlags, open, renameat_with, setxattr};
 use rustix::io::Errno;
-use xtask::lab::{GROUP, GroupOptions, GroupSite};
+use rustix::thread::{Pid, gettid};
 use xtask::{setup, step};
 
 use super::{BOTH, heal, run_ok, wait_for_problem, with_site};
+use crate::harness::wait_until;
 
 /// Operations of `fsx` that the directory supports, with their weights.
 const FSX: &str = "flen = 1048576\n[weights]\nclose_open = 2\nread = 10\nwrite = 10\nmapread = 10\nmapwrite = 10\ninvalidate = 1\n\
@@ -29,10 +33,10 @@ pub(super) fn mount(site: &GroupSite, node: &str) -> PathBuf {
 
 /// Returns the directory of a node's plain files.
 pub(super) fn plain(site: &GroupSite, node: &str) -> PathBuf {
-    site.path(node, "data/groups").join(GROUP).join("files")
+    site.storage(node).join("files")
 }
 
-fn start(site: &GroupSite, node: &str) -> Result<()> {
+pub(super) fn start(site: &GroupSite, node: &str) -> Result<()> {
     site.supervise(node, &["--directory", &mount(site, node).display().to_string()], &["sleep", "1000"]).map(drop)
 }
 
@@ -52,7 +56,7 @@ fn fails_with<T>(result: io::Result<T>, code: i32) -> bool {
     result.is_err_and(|error| error.raw_os_error() == Some(code))
 }
 
-fn write_synced(path: &Path, data: &[u8]) -> io::Result<()> {
+pub(super) fn write_synced(path: &Path, data: &[u8]) -> io::Result<()> {
     let mut file = File::create(path)?;
     file.write_all(data)?;
     file.sync_all()
@@ -69,15 +73,74 @@ fn ensure_unsupported_calls_fail(directory: &Path) -> Result<()> {
     Ok(())
 }
 
+/// An open file that was renamed over has no path any more. It still takes a mode, and its successor keeps its own.
+fn ensure_replaced_file_takes_a_mode(directory: &Path) -> Result<()> {
+    let (path, next) = (directory.join("replaced"), directory.join("successor"));
+    let replaced = File::create(&path)?;
+    File::create(&next)?.set_permissions(Permissions::from_mode(0o640))?;
+    fs::rename(&next, &path)?;
+    replaced.set_permissions(Permissions::from_mode(0o604))?;
+    let [old, new] = [replaced.metadata()?, fs::metadata(&path)?].map(|metadata| metadata.permissions().mode() & 0o777);
+    ensure!((old, new) == (0o604, 0o640), "the replaced file has the mode {old:o}, and its successor {new:o}");
+    Ok(())
+}
+
+/// Returns whether a thread of this process sleeps in `fsync`.
+fn is_in_fsync(thread: &Pid) -> bool {
+    let call = fs::read_to_string(format!("/proc/self/task/{}/syscall", thread.as_raw_nonzero()));
+    call.is_ok_and(|call| call.starts_with(&format!("{} ", libc::SYS_fsync)))
+}
+
+/// Lets many `fsync` wait for a frozen standby. Returns whether a lookup has ended while all of them still waited.
+fn lookup_overtakes_fsyncs(site: &GroupSite) -> Result<bool> {
+    let (active, _) = site.wait_until_redundant()?;
+    let (here, standby) = (mount(site, &active), GroupSite::other(&active));
+    let files = (0..16).map(|number| File::create(here.join(format!("waits-{number}"))));
+    let files = files.collect::<io::Result<Vec<File>>>()?;
+    site.lab.freeze(standby)?;
+    files.iter().try_for_each(|file| file.write_all_at(b"data", 0))?;
+
+    let (sender, receiver) = mpsc::channel();
+    thread::scope(|scope| {
+        let sync = |file: &File| {
+            sender.send(gettid())?;
+            anyhow::Ok(file.sync_all()?)
+        };
+        let syncs: Vec<_> = files.iter().map(|file| scope.spawn(move || sync(file))).collect();
+        let threads: Vec<Pid> = receiver.iter().take(files.len()).collect();
+        let waited = wait_until("all threads wait", || {
+            Ok(threads.iter().all(is_in_fsync) || syncs.iter().any(|sync| sync.is_finished()))
+        });
+        // The kernel has no cached answer for this name.
+        let has_overtaken =
+            fails_with(fs::metadata(here.join("missing")), libc::ENOENT) && threads.iter().all(is_in_fsync);
+        site.lab.thaw(standby)?;
+        waited?;
+        syncs.into_iter().try_for_each(|sync| sync.join().expect("no thread panics"))?;
+        Ok(has_overtaken)
+    })
+}
+
+fn ensure_waiting_fsyncs_block_no_lookup(site: &GroupSite) -> Result<()> {
+    // After some seconds, the active host goes on without the frozen one. On a busy machine, that may come first.
+    for _ in 0..3 {
+        if lookup_overtakes_fsyncs(site)? {
+            return Ok(());
+        }
+    }
+    bail!("a lookup has waited for the `fsync` of other files")
+}
+
 #[test]
 fn exerciser_passes_and_both_copies_are_equal() -> Result<()> {
     with_site("fsx", GroupOptions::default(), |site| {
         let (active, _) = heal(site, |node| start(site, node))?;
         let (here, there) = (mount(site, &active), mount(site, GroupSite::other(&active)));
-        let mut fsx = Command::new(setup::find("fsx").context("fsx is missing: run `cargo xtask setup`")?);
+        let mut fsx = Command::new(setup::find("fsx").context("fsx is missing: run `cargo xtask setup --for ci`")?);
         fsx.args(["-N", "3000", "-S", "1", "-f"]).arg(site.lab.write_file("fsx.toml", FSX)?);
         step::read(fsx.arg("-P").arg(site.lab.directory()).arg(here.join("fsx")))?;
         shell(&here, SCRIPT)?;
+        ensure_replaced_file_takes_a_mode(&here)?;
         ensure_equal_copies(site)?;
         ensure!(shell(&there, "stat -c %y z/b/file; cat z/link")?.starts_with("2001-02-03"), "the standby cannot read");
 
@@ -92,31 +155,38 @@ fn exerciser_passes_and_both_copies_are_equal() -> Result<()> {
         ensure!(fails_with(open.write_all(b"late"), libc::EROFS), "a write without the lease");
         ensure!(fs::read(there.join("open"))? == b"not synced", "the switchover has lost a write");
         site.wait_until_redundant()?;
+        ensure_equal_copies(site)?;
+
+        ensure_waiting_fsyncs_block_no_lookup(site)?;
+        site.wait_until_redundant()?;
         ensure_equal_copies(site)
     })
 }
 
 #[test]
 fn returning_host_copies_what_differs_and_full_disks_lose_nothing() -> Result<()> {
-    with_site("resync", GroupOptions { has_disks: true, ..GroupOptions::default() }, |site| {
+    with_site("resync", GroupOptions { disks: Disks::Small, ..GroupOptions::default() }, |site| {
+        // An empty host would wait for the other one.
+        fs::create_dir_all(plain(site, "n1"))?;
+        write_synced(&plain(site, "n1").join("old"), b"old")?;
         start(site, "n1")?;
         let (token, here) = (site.wait_until_active("n1", 0)?, mount(site, "n1"));
         write_synced(&here.join("large"), &(0..8 << 20).map(|at: u32| (at % 251) as u8).collect::<Vec<_>>())?;
-        write_synced(&here.join("old"), b"old")?;
 
         fs::create_dir_all(plain(site, "n2"))?;
         fs::write(plain(site, "n2").join("precious"), "of another application")?;
         start(site, "n2")?;
-        wait_for_problem(site, "n1", &["group-degraded: app", "has other data, which is not overwritten"])?;
-        fs::remove_file(plain(site, "n2").join("precious"))?;
+        wait_for_problem(site, "n1", &["group-degraded: app", "n2 has set aside"])?;
         site.wait_until_redundant()?;
+        let kept = shell(&site.storage("n2"), "cat set-aside/*/precious && rm -r set-aside/*")?;
+        ensure!(kept == "of another application", "{kept:?} was set aside");
 
         site.supervisor("n2")?.kill()?;
         File::options().write(true).open(here.join("large"))?.write_all_at(b"changed", 5 << 20)?;
         fs::rename(here.join("old"), here.join("new"))?;
         heal(site, |node| start(site, node))?;
         let copied = site.group("n1")?.1[1].copied_bytes;
-        ensure!(copied == Some((64 << 10) + 3), "{copied:?} bytes were copied");
+        ensure!(copied == Some((16 << 10) + 3), "{copied:?} bytes were copied");
         ensure_equal_copies(site)?;
 
         site.lab.fill("n2")?;
@@ -133,8 +203,9 @@ fn returning_host_copies_what_differs_and_full_disks_lose_nothing() -> Result<()
         File::open(&here)?.sync_all()?;
         ensure_equal_copies(site)?;
 
-        // The files and their claim to be in sync outlive both supervisors.
-        ["n2", "n1"].iter().try_for_each(|node| site.supervisor(node)?.kill())?;
+        // The files and their claim to be in sync outlive a power cut of both hosts.
+        site.lab.cut_all_power()?;
+        site.lab.heal()?;
         BOTH.iter().try_for_each(|node| start(site, node))?;
         site.wait_for("n1", token, |instance| instance.role == "active")?;
         let (active, _) = site.wait_until_redundant()?;

@@ -1,6 +1,8 @@
 //! Hot standby: `supervise --group` on two nodes with a witness.
 
+mod applications;
 mod checkpoints;
+mod copies;
 mod databases;
 mod example;
 pub(crate) mod failures;
@@ -9,16 +11,16 @@ mod files;
 use std::process::Output;
 
 use anyhow::{Result, ensure};
-use xtask::lab::{GroupOptions, GroupSite};
+use lab::testbed::{GroupOptions, GroupSite};
 
 use crate::harness::examples::with_logs;
 use crate::harness::{output_text, wait_until};
 
 const BOTH: [&str; 2] = ["n1", "n2"];
 
-/// Runs a test in a new lab. Its lease is long, since other tests keep the machine busy.
+/// Runs a test in a new lab.
 pub(crate) fn with_site(name: &str, options: GroupOptions, test: impl FnOnce(&GroupSite) -> Result<()>) -> Result<()> {
-    let site = GroupSite::up(name, GroupOptions { lease: Some("2s"), ..options })?;
+    let site = GroupSite::up(name, options)?;
     with_logs(&site.lab, test(&site))
 }
 

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use xtask::lab::{Config, Json, Topology, binary};
-use xtask::traffic::{HTTP_PORT, fetch};
+use lab::testbed::{Config, Json, Topology, binary};
+use lab::traffic::{HTTP_PORT, fetch};
 
 use crate::harness::{Cluster, REPLY_TIMEOUT, output_text};
 

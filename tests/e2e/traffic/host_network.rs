@@ -5,14 +5,14 @@ use std::fs;
 use std::net::{IpAddr, UdpSocket};
 
 use anyhow::{Context as _, Result, ensure};
+use lab::testbed::{Config, Role, Topology, vip6};
+use lab::traffic::{HTTP_PORT, fetch};
 use redirector::api::view::ProblemKind;
-use redirector::dataplane::maps::address::ip;
 use redirector_base::net::arp_nd::packet::solicited_node;
 use redirector_base::net::interface;
+use redirector_dataplane::maps::address::ip;
 use redirector_ebpf::tables::path::PERMANENT;
-use xtask::lab::{Config, Role, Topology, vip6};
 use xtask::step;
-use xtask::traffic::{HTTP_PORT, fetch};
 
 use crate::harness::backends::{wait_for_port, wait_for_state};
 use crate::harness::views::{paths, problems};

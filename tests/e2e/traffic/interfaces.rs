@@ -5,13 +5,13 @@ use std::net::{SocketAddr, UdpSocket};
 
 use anyhow::{Context as _, Result, ensure};
 use aya::programs::{Xdp, XdpMode};
-use redirector::dataplane::program::load;
-use redirector::health::doctor;
-use redirector::health::doctor::TestMode;
+use lab::testbed::{BackendPath, Config, Topology};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, fetch};
 use redirector_base::bpf::link::Link;
+use redirector_dataplane::program::load;
 use redirector_ebpf::reason::Reason;
-use xtask::lab::{BackendPath, Config, Topology};
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, fetch};
+use redirector_health::doctor;
+use redirector_health::doctor::TestMode;
 
 use crate::harness::servers::set_mtu_probing;
 use crate::harness::{Cluster, REPLY_TIMEOUT, all_service_kinds, targets, wait_until};
@@ -53,7 +53,7 @@ fn attaching_is_all_or_nothing() -> Result<()> {
     let node = cluster.lab.host("n1")?;
     node.ip(&["link add eth1 type veth peer name far1", "link set eth1 up", "link set far1 up"])?;
     // An XDP program of another application. Dropping `other` detaches it.
-    let mut other = aya::Ebpf::load(redirector::OBJECT)?;
+    let mut other = aya::Ebpf::load(redirector_object::OBJECT)?;
     let program: &mut Xdp = other.program_mut("redirector_pass").context("it is in the object")?.try_into()?;
     program.load()?;
     node.run(|| program.attach("eth1", XdpMode::Driver))??;

@@ -3,9 +3,9 @@
 use std::net::UdpSocket;
 
 use anyhow::{Result, ensure};
+use lab::testbed::{Config, Fabric, Topology};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, upload};
 use redirector_ebpf::reason::Reason;
-use xtask::lab::{Config, Fabric, Topology};
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, upload};
 
 use crate::harness::servers::set_mtu_probing;
 use crate::harness::views::paths;

@@ -3,9 +3,9 @@
 use std::net::UdpSocket;
 
 use anyhow::Result;
+use lab::testbed::{Fabric, Role, Topology};
 use redirector_ebpf::abi::FORWARD_PORT;
 use redirector_ebpf::reason::Reason;
-use xtask::lab::{Fabric, Role, Topology};
 
 use crate::harness::requests::{check_datagrams, check_icmp_echo, check_requests, ports_without_service_are_rejected};
 use crate::harness::{Cluster, all_service_kinds, wait_until};
@@ -28,7 +28,7 @@ fn invalid_forward_headers_are_dropped(cluster: &Cluster) -> Result<()> {
     let mut header = Vec::from(*b"RD\x01\x01\x02\0\0\0");
     header.extend(7_u32.to_be_bytes());
     header.extend([0; 12]);
-    header.extend(super::unknown_senders::udp_to(xtask::lab::vip4(2), xtask::traffic::ECHO_PORT));
+    header.extend(super::unknown_senders::udp_to(lab::testbed::vip4(2), lab::traffic::ECHO_PORT));
     for (from, reason) in [("n2", Reason::ForwardBadAuth), ("c1", Reason::ForwardUnknownNode)] {
         let before = cluster.count("n1", reason)?;
         cluster.lab.host(from)?.run(|| -> Result<()> {

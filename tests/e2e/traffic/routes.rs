@@ -1,8 +1,8 @@
 //! Paths that set nothing follow the kernel's routes.
 
 use anyhow::{Context as _, Result, ensure};
-use xtask::lab::{Between, Config, Role, Topology};
-use xtask::traffic::HTTP_PORT;
+use lab::testbed::{Between, Config, Role, Topology};
+use lab::traffic::HTTP_PORT;
 
 use crate::harness::backends::wait_for_backends;
 use crate::harness::traffic::Idle;

@@ -5,8 +5,8 @@ use std::fs;
 use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
-use xtask::lab::Topology;
-use xtask::traffic::{ECHO_PORT, HTTP_PORT, ask, fetch};
+use lab::testbed::Topology;
+use lab::traffic::{ECHO_PORT, HTTP_PORT, ask, fetch};
 
 use crate::harness::requests::{check_datagrams, check_icmp_echo, check_requests, ports_without_service_are_rejected};
 use crate::harness::{Cluster, REPLY_TIMEOUT, all_service_kinds, targets};

@@ -7,11 +7,11 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use aya::maps::{Map, MapData, PerCpuArray};
-use redirector::dataplane::program::load;
+use lab::testbed::{Config, Role, Topology, vip4};
+use lab::traffic::{ECHO_PORT, HTTP_PORT};
+use redirector_dataplane::program::load;
 use redirector_ebpf::abi::GUE_PORT;
 use redirector_ebpf::reason::Reason;
-use xtask::lab::{Config, Role, Topology, vip4};
-use xtask::traffic::{ECHO_PORT, HTTP_PORT};
 
 use crate::harness::{Cluster, raw_frames, wait_until};
 

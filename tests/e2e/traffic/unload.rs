@@ -8,10 +8,10 @@ use std::{fs, io};
 use anyhow::{Context, Result, ensure};
 use aya::maps::{MapInfo, loaded_maps};
 use aya::programs::loaded_programs;
-use redirector::dataplane::program::load;
+use lab::testbed::{Config, Topology, binary};
+use lab::traffic::{HTTP_PORT, fetch};
+use redirector_dataplane::program::load;
 use redirector_ebpf::abi::ABI_VERSION;
-use xtask::lab::{Config, Topology, binary};
-use xtask::traffic::{HTTP_PORT, fetch};
 
 use crate::harness::{Cluster, REPLY_TIMEOUT, output_text, targets, wait_until};
 

@@ -4,10 +4,10 @@ use std::path::Path;
 use std::{env, fs};
 
 use anyhow::{Context as _, Result, ensure};
+use lab::testbed::{Config, Topology, binary};
+use lab::traffic::{HTTP_PORT, upload};
 use redirector::api::view::ProblemKind;
-use xtask::lab::{Config, Topology, binary};
 use xtask::step;
-use xtask::traffic::{HTTP_PORT, upload};
 
 use crate::harness::views::problems;
 use crate::harness::{Cluster, WAIT_TIMEOUT, output_text, wait_until};

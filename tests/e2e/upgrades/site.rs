@@ -1,5 +1,6 @@
 //! A cluster whose hosts have an installed binary that a test can replace, and its clients.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
@@ -7,15 +8,15 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
-use redirector::agent::upgrade::{MemberStep, UpgradeStatus};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use lab::testbed::{Config, Lab, Process, Topology, binary};
+use lab::traffic::{HTTP_PORT, Workload};
 use redirector::api::Client;
-use xtask::lab::{Config, Lab, Process, Topology, binary};
+use redirector_agent::upgrade::{MemberStep, UpgradeStatus};
 use xtask::step;
-use xtask::traffic::HTTP_PORT;
 
-use crate::harness::traffic::{Idle, Traffic, ensure_unbroken};
-use crate::harness::{Cluster, output_text, targets, wait_at_most, wait_until};
+use crate::harness::traffic::ensure_unbroken;
+use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, output_text, targets, wait_at_most, wait_until};
 
 /// What the scripts of [`Site::script`] do instead of running an agent.
 pub(super) const CRASH: &str = "ulimit -c 0; kill -SEGV $$";
@@ -162,34 +163,37 @@ fn ensure_program(process: &Process, program: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Busy and idle connections to all services, and a stream of datagrams.
-pub(super) struct Clients {
-    traffic: Traffic,
-    idle: Idle,
+/// Starts busy and idle connections to all services, and a stream of datagrams.
+pub(super) fn start_clients(cluster: &Cluster) -> Result<Workload> {
+    let mut clients = cluster.start_workload()?;
+    clients.open_idle(&targets(&cluster.config, HTTP_PORT), IDLE_CONNECTIONS, REPLY_TIMEOUT, WAIT_TIMEOUT / 2)?;
+    ensure_idle_on_all_backends(&mut clients)?;
+    wait_until("the connections are busy", || Ok(clients.is_warmed_up()))?;
+    Ok(clients)
 }
 
-impl Clients {
-    pub(super) fn start(cluster: &Cluster) -> Result<Self> {
-        let traffic = Traffic::start(cluster)?;
-        let mut idle = Idle::open(cluster, &targets(&cluster.config, HTTP_PORT), IDLE_CONNECTIONS)?;
-        idle.ensure_on(&["b1", "b2", "b3"])?;
-        wait_until("the connections are busy", || Ok(traffic.is_warmed_up()))?;
-        Ok(Self { traffic, idle })
+fn ensure_idle_on_all_backends(clients: &mut Workload) -> Result<()> {
+    let mut found = BTreeSet::new();
+    for one in clients.collect() {
+        found.insert(one.result.map_err(|error| anyhow!("an idle connection to {} broke: {error}", one.target))?);
     }
+    ensure!(found.iter().eq(["b1", "b2", "b3"]), "the connections are on {found:?}");
+    Ok(())
+}
 
-    pub(super) fn ensure_unbroken(mut self) -> Result<()> {
-        self.idle.ensure_on(&["b1", "b2", "b3"])?;
-        let (stream, long) = self.traffic.finish()?;
-        println!(
-            "{} of {} busy and 0 of {IDLE_CONNECTIONS} idle connections broke; longest wait {} ms; {} of {} datagrams lost",
-            long.broken,
-            long.opened,
-            long.wait_max_us / 1000,
-            stream.lost,
-            stream.sent
-        );
-        ensure_unbroken(&long)?;
-        ensure!(stream.moved == 0 && stream.wrong == 0, "{stream:#?}");
-        Ok(())
-    }
+/// Ends the clients, and checks that no connection broke and no flow changed its backend.
+pub(super) fn ensure_undisturbed(mut clients: Workload) -> Result<()> {
+    ensure_idle_on_all_backends(&mut clients)?;
+    let (stream, long) = clients.finish()?;
+    println!(
+        "{} of {} busy and 0 of {IDLE_CONNECTIONS} idle connections broke; longest wait {} ms; {} of {} datagrams lost",
+        long.broken,
+        long.opened,
+        long.wait_max_us / 1000,
+        stream.lost,
+        stream.sent
+    );
+    ensure_unbroken(&long)?;
+    ensure!(stream.moved == 0 && stream.wrong == 0, "{stream:#?}");
+    Ok(())
 }

@@ -7,9 +7,9 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Result, ensure};
-use redirector::vip::advertise::route::TABLE;
-use xtask::lab::{Config, Fabric, Role, Topology, VIPS4, VIPS6, vip4, vip6};
-use xtask::traffic::{HTTP_PORT, Load};
+use lab::testbed::{Config, Fabric, Role, Topology, VIPS4, VIPS6, vip4, vip6};
+use lab::traffic::{HTTP_PORT, Load};
+use redirector_agent::vip::advertise::route::TABLE;
 
 use crate::harness::bird::{ROUTER, router_bird_config, routes, start_bird, start_bird_with_file, wait_for_next_hops};
 use crate::harness::examples::{SiteFiles, answering_host, kill_nginx, replace_addresses, start_nginx, with_logs};
@@ -150,7 +150,7 @@ fn node_without_data_plane_withdraws_its_routes() -> Result<()> {
     configure(&cluster, "route", &[])?;
     cluster.lab.start_agent("n1")?;
     wait_until("the routes are announced", || Ok(announced(&cluster, "n1")?.len() == 4))?;
-    fs::remove_file(redirector::dataplane::program::load::directory(&cluster.pins("n1")?).join("link-eth0"))?;
+    fs::remove_file(redirector_dataplane::program::load::directory(&cluster.pins("n1")?).join("link-eth0"))?;
     wait_until("the routes are withdrawn", || Ok(announced(&cluster, "n1")?.is_empty()))
 }
 

@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use redirector::config;
-use redirector::vip::plan::HolderPlan;
-use redirector::vip::{held, plan};
+use lab::testbed::{Config, Json, Role, Topology, VIPS4, VIPS6};
+use lab::traffic::{HTTP_PORT, Load, LongConnections};
+use redirector_agent::vip::held;
 use redirector_base::net::arp_nd::packet::{group_mac, solicited_node};
 use redirector_ebpf::reason::Reason;
-use xtask::lab::{Config, Json, Role, Topology, VIPS4, VIPS6};
-use xtask::traffic::{HTTP_PORT, Load, LongConnections};
+use redirector_policy::vip::plan;
+use redirector_policy::vip::plan::HolderPlan;
 
 use crate::harness::vips::{apply, configure, neighbour};
 use crate::harness::{Cluster, WAIT_TIMEOUT, ensure_all_ok, output_text, targets, wait_until};
@@ -120,8 +120,11 @@ fn check_multicast_groups(cluster: &Cluster, vips: &[IpAddr]) -> Result<()> {
 }
 
 fn plan_of(cluster: &Cluster) -> Result<HolderPlan> {
-    let plans =
-        cluster.lab.nodes().into_iter().map(|node| Ok(plan::of(&config::load(&cluster.lab.config_file(&node))?)));
+    let plans = cluster
+        .lab
+        .nodes()
+        .into_iter()
+        .map(|node| Ok(plan::of(&redirector_config::load(&cluster.lab.config_file(&node))?)));
     let plans: Vec<HolderPlan> = plans.collect::<Result<_>>()?;
     ensure!(plans.windows(2).all(|pair| pair[0] == pair[1]), "nodes plan differently: {plans:?}");
     plans.into_iter().next().context("no nodes")

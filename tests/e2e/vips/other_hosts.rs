@@ -5,9 +5,9 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use lab::testbed::{Config, Role, Topology, vip4, vip6};
 use redirector::api::view::ProblemKind;
 use redirector_base::net::arp_nd::packet::solicited_node;
-use xtask::lab::{Config, Role, Topology, vip4, vip6};
 use xtask::step;
 
 use crate::harness::views::{holds_on_all, problems};

@@ -4,9 +4,9 @@ use std::fs;
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, ensure};
-use xtask::lab::{Config, Json, Lab, Pool, Role, Service, Topology, VIPS4, VIPS6, Vip, vip4};
+use lab::testbed::{Config, Json, Lab, Pool, Role, Service, Topology, VIPS4, VIPS6, Vip, vip4};
+use lab::traffic::{HTTP_PORT, fetch};
 use xtask::step;
-use xtask::traffic::{HTTP_PORT, fetch};
 
 use crate::product::{HEARTBEATS, WAIT_TIMEOUT, reasons, wait_until};
 

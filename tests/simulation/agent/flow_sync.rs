@@ -2,16 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use redirector::cluster::flow_sync;
-use redirector::cluster::flow_sync::key::FlowKey;
-use redirector::cluster::flow_sync::receiver::FlowReceiver;
-use redirector::cluster::flow_sync::store::{Flows, Mapped};
-use redirector::cluster::flow_sync::targets::{FlowSync, FlowSyncStatus, SyncInput, SyncTargets};
-use redirector::cluster::flow_sync::wire::Answer;
-use redirector::cluster::flow_sync::{PeerCounters, sender as copying};
-use redirector::dataplane::flows::{Flow, InsertResult};
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
+use redirector_cluster::flow_sync;
+use redirector_cluster::flow_sync::key::FlowKey;
+use redirector_cluster::flow_sync::receiver::FlowReceiver;
+use redirector_cluster::flow_sync::store::{Flows, Mapped};
+use redirector_cluster::flow_sync::targets::{FlowSync, FlowSyncStatus, SyncInput, SyncTargets};
+use redirector_cluster::flow_sync::wire::Answer;
+use redirector_cluster::flow_sync::{PeerCounters, sender as copying};
+use redirector_dataplane::flows::{Flow, InsertResult};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord};
 
 use super::super::data_plane::Plane;

@@ -8,39 +8,41 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use fixtures::node;
+use fixtures::random::Random;
 use flow_sync::FlowReplication;
-use redirector::agent::member::commands;
-use redirector::agent::reconcile::tables::Reconciler;
-use redirector::agent::reconcile::{Part, Parts, tables};
-use redirector::cluster::flow_sync::identity::Identity;
-use redirector::cluster::flow_sync::receiver::FlowReceiver;
-use redirector::cluster::flow_sync::replicated_flows::ReplicatedFlows;
-use redirector::cluster::flow_sync::sender::SendLimits;
-use redirector::cluster::flow_sync::store::Mapped;
-use redirector::cluster::flow_sync::targets::SyncTargets;
-use redirector::cluster::flow_sync::{SyncState, sender as copying};
-use redirector::cluster::peers::{ClusterLiveness, Host as HostInfo, LivenessController, heartbeat_key};
-use redirector::cluster::raft::driver::coordinator::{Coordinator, Effect, PlannerConfig};
-use redirector::cluster::raft::driver::{CommitResult as Done, ProposeError, ROUND, TICK};
-use redirector::cluster::raft::node::{RaftNode, RaftStatus};
-use redirector::cluster::state::{ClusterState, Command, LogIndex};
-use redirector::config::{self, Config, ConfigVersion};
-use redirector::dataplane::desired::DesiredTables;
-use redirector::dataplane::flows::scan::{FlowScan, ScanTask};
-use redirector::dataplane::maps::committed;
-use redirector::dataplane::maps::committed::ClusterTables as _;
-use redirector::dataplane::maps::peers::LivenessTables as _;
-use redirector::health::heartbeat::{HeartbeatScheduler, SelfState};
-use redirector::health::path_frame;
-use redirector::health::path_frame::FrameAddresses;
-use redirector::vip::watch::HolderWatch;
-use redirector::vip::{election as vip, plan};
+use redirector_agent::member::commands;
+use redirector_agent::reconcile::tables::Reconciler;
+use redirector_agent::reconcile::{Part, Parts, tables};
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
+use redirector_cluster::flow_sync::identity::Identity;
+use redirector_cluster::flow_sync::receiver::FlowReceiver;
+use redirector_cluster::flow_sync::replicated_flows::ReplicatedFlows;
+use redirector_cluster::flow_sync::sender::SendLimits;
+use redirector_cluster::flow_sync::store::Mapped;
+use redirector_cluster::flow_sync::targets::SyncTargets;
+use redirector_cluster::flow_sync::{SyncState, sender as copying};
+use redirector_cluster::peers::{Host as HostInfo, LivenessController, heartbeat_key};
+use redirector_cluster::raft::driver::coordinator::{Coordinator, Effect, PlannerConfig};
+use redirector_cluster::raft::driver::{CommitResult as Done, ProposeError, ROUND, TICK};
+use redirector_cluster::raft::node::RaftNode;
+use redirector_config::{Config, ConfigVersion};
+use redirector_dataplane::desired::DesiredTables;
+use redirector_dataplane::flows::scan::{FlowScan, ScanTask};
+use redirector_dataplane::maps::committed;
+use redirector_dataplane::maps::committed::ClusterTables as _;
+use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::packet::headers::Mac;
+use redirector_health::heartbeat::{HeartbeatScheduler, SelfState};
+use redirector_health::path_frame;
+use redirector_health::path_frame::FrameAddresses;
+use redirector_policy::raft_status::RaftStatus;
+use redirector_policy::state::{ClusterState, Command, LogIndex};
+use redirector_policy::vip::liveness::ClusterLiveness;
+use redirector_policy::vip::watch::HolderWatch;
+use redirector_policy::vip::{election as vip, plan};
 use steps::DiskWrite;
-use suite::node;
-use suite::random::Random;
 
 use super::data_plane::Plane;
 use super::disk::SimulatedDisk;
@@ -129,14 +131,14 @@ pub struct Start<'a> {
 fn compile(config: &Config, plane: &Plane) -> DesiredTables {
     let links = node::links(config);
     let key = config.cluster.key.expect("the simulation's configuration has a key").0;
-    redirector::dataplane::desired::compile(config, key, &links, plane.registry()).expect("the configuration is valid")
+    redirector_dataplane::desired::compile(config, key, &links, plane.registry()).expect("the configuration is valid")
 }
 
 impl Agent {
     /// Starts an agent with a new data plane, or with that of an earlier agent.
     pub fn start(start: &Start<'_>, plane: &mut Plane, random: &mut Random) -> Self {
         let Start { text, disk, now, life, boot, bug } = *start;
-        let file = config::parse("file", text).unwrap_or_else(|mistakes| panic!("{mistakes}"));
+        let file = redirector_config::parse("file", text).unwrap_or_else(|mistakes| panic!("{mistakes}"));
         let me = file.node.id;
         let committed = disk.committed();
         let config = match &committed {
@@ -318,10 +320,10 @@ impl Agent {
 
     fn send_heartbeats(&mut self, plane: &mut Plane, now: u64) {
         let Self { scheduler, outputs, .. } = self;
-        let mut send = |link: &redirector::health::heartbeat::LinkPlan,
+        let mut send = |link: &redirector_health::heartbeat::LinkPlan,
                         heartbeat: &redirector_ebpf::heartbeat::Heartbeat| {
             let octets = |word| Mac::from_word(word).0.map(u16::to_ne_bytes).concat().try_into().expect("six bytes");
-            let ip = |address| redirector::dataplane::maps::address::ip(address, false);
+            let ip = |address| redirector_dataplane::maps::address::ip(address, false);
             let (source, target) = (ip(&link.path.local), ip(&link.path.remote));
             let way = FrameAddresses {
                 source_mac: octets(link.mac),

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 
 use anyhow::{Result, ensure};
-use redirector::agent::member::commands;
-use redirector::agent::member::tick::run_tick;
-use redirector::agent::reconcile::tables::Reconciler;
-use redirector::agent::reconcile::{Installed, Node, Part, Parts, reconcile};
-use redirector::cluster::peers::{Host, heartbeat_key};
-use redirector::cluster::state::{ClusterState, LogIndex};
-use redirector::config::{Config, ConfigVersion};
-use redirector::vip::plan;
+use redirector_agent::member::commands;
+use redirector_agent::member::tick::run_tick;
+use redirector_agent::reconcile::tables::Reconciler;
+use redirector_agent::reconcile::{Installed, Node, Part, Parts, reconcile};
 use redirector_base::clock::Time;
+use redirector_cluster::peers::{Host, heartbeat_key};
+use redirector_config::{Config, ConfigVersion};
+use redirector_policy::state::{ClusterState, LogIndex};
+use redirector_policy::vip::plan;
 
 use super::{Agent, compile};
 use crate::MS;

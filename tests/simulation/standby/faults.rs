@@ -1,10 +1,11 @@
 //! Faults of network, processes and disks. They overlap, and each ends by itself.
 
-use redirector::cluster::state::Command;
 use redirector_base::node::NodeId;
-use redirector_standby::lease::{CopyId, Successor};
+use redirector_policy::lease::{Force, Successor};
+use redirector_policy::state::Command;
 
 use super::World;
+use super::application::Hooks;
 use super::host::GROUP;
 use crate::MS;
 
@@ -21,11 +22,23 @@ enum Fault {
     KillSupervisor,
     KillHost,
     LoseDisk,
+    /// The host boots from an older image of the disk with its files.
+    RestoreCopy,
+    EmptyCopy,
+    DamageCopy,
+    /// All hosts lose power. Each may boot with a restored or an emptied copy.
+    PowerCut,
+    /// An operator promotes any host.
+    Force,
     FailApplication,
     Switchover,
+    CrashApplication,
+    FailPromote,
+    FailDemote,
+    FailFence,
 }
 
-const FAULTS: [Fault; 13] = {
+const FAULTS: [Fault; 22] = {
     use Fault::*;
     [
         Isolate,
@@ -39,9 +52,24 @@ const FAULTS: [Fault; 13] = {
         KillSupervisor,
         KillHost,
         LoseDisk,
+        RestoreCopy,
+        EmptyCopy,
+        DamageCopy,
+        PowerCut,
+        Force,
         FailApplication,
         Switchover,
+        CrashApplication,
+        FailPromote,
+        FailDemote,
+        FailFence,
     ]
+};
+
+/// The faults of applications and hooks. Only a fence could make hooks safe against the others.
+const HOOK_FAULTS: [Fault; 5] = {
+    use Fault::*;
+    [FailApplication, Switchover, CrashApplication, FailPromote, FailDemote]
 };
 
 /// What ends a fault.
@@ -54,7 +82,12 @@ pub(super) enum Repair {
 
 impl World {
     pub(super) fn inject_fault(&mut self) {
-        let (fault, index) = (self.random.pick(&FAULTS), self.random.below(self.hosts.len()));
+        let faults: &[Fault] = match self.hosts[0].application.hooks {
+            Hooks::WithoutFence => &HOOK_FAULTS,
+            Hooks::WithFence if self.random.once_in(3) => &HOOK_FAULTS,
+            Hooks::WithFence | Hooks::None => &FAULTS,
+        };
+        let (fault, index) = (self.random.pick(faults), self.random.below(self.hosts.len()));
         let other = self.draw_other(index);
         let (node, other) = (self.hosts[index].id, self.hosts[other].id);
         let longest = self.random.pick(&[300, 1_000, 4_000]);
@@ -69,6 +102,8 @@ impl World {
             Fault::BadNetwork => (self.loss, self.delay) = (self.random.below(50), self.random.number() % (300 * MS)),
             // Raft survives the loss of one disk at a time.
             Fault::LoseDisk if !self.do_all_vote() => return,
+            Fault::DamageCopy | Fault::PowerCut if !self.hosts[index].replica.is_on_disk => return,
+            Fault::PowerCut => self.cut_power(other),
             _ => {
                 self.harm_host(fault, index, other);
                 repair = Repair::Host(index);
@@ -84,13 +119,24 @@ impl World {
         (index + 1 + self.random.below(self.hosts.len() - 1)) % self.hosts.len()
     }
 
+    fn cut_power(&mut self, other: NodeId) {
+        for index in 0..self.hosts.len() {
+            self.harm_host(Fault::KillHost, index, other);
+            let fault = self.random.pick(&[Fault::KillHost, Fault::KillHost, Fault::RestoreCopy, Fault::EmptyCopy]);
+            self.harm_host(fault, index, other);
+            self.note(format!("{fault:?} of {} in a power cut", self.hosts[index].id));
+            self.repairs.push((self.now + self.random.number() % (5_000 * MS), Repair::Host(index)));
+        }
+    }
+
     fn harm_host(&mut self, fault: Fault, index: usize, other: NodeId) {
         let host = &mut self.hosts[index];
         match (fault, &mut host.agent) {
             (Fault::PauseAgent | Fault::PauseHost, Some(agent)) => agent.is_paused = true,
             (Fault::KillAgent | Fault::KillHost | Fault::LoseDisk, agent) => *agent = None,
-            (Fault::Switchover, Some(agent)) => {
-                let successor = Successor { node: other, is_forced: false };
+            (Fault::Switchover | Fault::Force, Some(agent)) => {
+                let forces = if let Fault::Force = fault { [Force::Stale, Force::Damaged] } else { [Force::None; 2] };
+                let successor = Successor { node: other, force: self.random.pick(&forces) };
                 agent.coordinator.propose(&Command::Switchover { group: GROUP.to_owned(), successor }, ());
             }
             _ => {}
@@ -99,13 +145,33 @@ impl World {
             (Fault::PauseSupervisor | Fault::PauseHost, Some(supervisor)) => supervisor.is_paused = true,
             (Fault::FailApplication, Some(supervisor)) => supervisor.is_fit = false,
             (Fault::KillSupervisor | Fault::KillHost | Fault::LoseDisk, supervisor) => *supervisor = None,
+            (Fault::RestoreCopy | Fault::EmptyCopy, supervisor) => *supervisor = None,
             _ => {}
         }
-        if let Fault::LoseDisk = fault {
-            host.disk.lose();
-            host.data.clear();
-            host.copy_on_disk = host.copy_on_disk.map(|_| CopyId(self.random.number() | 1));
+        match fault {
+            Fault::KillHost | Fault::LoseDisk => host.application.power_off(),
+            Fault::CrashApplication => host.application.crash(),
+            Fault::FailPromote => host.application.failing.promote = true,
+            // It fails only if something makes it run.
+            Fault::FailDemote if self.random.once_in(2) => host.application.failing.demote = true,
+            Fault::FailDemote => {
+                host.application.failing.demote = true;
+                host.application.crash();
+            }
+            Fault::FailFence => host.application.failing.fence = true,
+            _ => {}
         }
+        match fault {
+            Fault::LoseDisk => {
+                host.disk.lose();
+                host.replica.empty();
+            }
+            Fault::RestoreCopy => host.replica.restore(self.random.number()),
+            Fault::EmptyCopy => host.replica.empty(),
+            Fault::DamageCopy => host.replica.damage(self.random.pick(&[1, 1000])),
+            _ => return,
+        }
+        self.summary.harmed_copies += 1;
     }
 
     /// Returns whether all agents run, and all are voters.
@@ -127,6 +193,7 @@ impl World {
                 continue;
             };
             let host = &mut self.hosts[index];
+            host.application.failing = Default::default();
             host.start(self.now, &mut self.random);
             host.agent.iter_mut().for_each(|agent| agent.is_paused = false);
             host.supervisor.iter_mut().for_each(|it| (it.is_paused, it.is_fit) = (false, true));

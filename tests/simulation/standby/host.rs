@@ -1,23 +1,25 @@
 //! A simulated host: its clock, its disk, its agent and its supervisor.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use redirector::agent::member::commands;
-use redirector::cluster::groups::{ConsensusTask, GroupVoter};
-use redirector::cluster::raft::driver::coordinator::{Coordinator, Effect};
-use redirector::cluster::raft::driver::{ROUND, TICK};
-use redirector::cluster::raft::node::RaftNode;
-use redirector::cluster::state::Command;
-use redirector::config::{self, Config, ConfigVersion};
+use fixtures::random::Random;
+use redirector_agent::member::commands;
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
-use redirector_standby::lease::{
-    Activity, Answer, Change, CopyId, Duty, GroupRecord, Instance, Local, Report, Request, Step, Token,
+use redirector_cluster::groups::{ConsensusTask, GroupVoter, POLL_INTERVAL};
+use redirector_cluster::raft::driver::coordinator::{Coordinator, Effect};
+use redirector_cluster::raft::driver::{ROUND, TICK};
+use redirector_cluster::raft::node::RaftNode;
+use redirector_config::{Config, ConfigVersion};
+use redirector_policy::lease::{
+    Activity, Answer, Change, CopyId, Duty, GroupRecord, Instance, Local, Origin, Report, Request, Step, Token, View,
 };
-use suite::random::Random;
+use redirector_policy::lifecycle::{Goal, Lifecycle};
+use redirector_policy::state::Command;
 
 use super::Flaw;
+use super::application::{Application, Hooks};
+use super::replica::Replica;
 use super::replication::Source;
 use crate::disk::SimulatedDisk;
 
@@ -36,6 +38,7 @@ pub(super) struct Agent {
     voter: GroupVoter,
     next_tick: Time,
     next_round: Time,
+    next_poll: Time,
     pub(super) is_paused: bool,
 }
 
@@ -43,12 +46,13 @@ pub(super) struct Supervisor {
     instance: Instance,
     pub(super) copy: CopyId,
     is_used: bool,
-    /// Whether the application acts as the active one.
-    is_promoted: bool,
+    lifecycle: Lifecycle,
     pub(super) source: Option<Source>,
     /// The token of the holder that it follows, and a number that changes with it.
     pub(super) following: (Option<Token>, u64),
+    /// Whether its host works, and whether its application could be promoted too.
     pub(super) is_fit: bool,
+    pub(super) can_take_over: bool,
     pub(super) is_paused: bool,
 }
 
@@ -58,11 +62,10 @@ pub(super) struct Host {
     /// Rate of its clock, in thousandths.
     rate: u64,
     pub(super) disk: SimulatedDisk,
-    /// The commits in its copy, and the id of a copy that is on disk.
-    pub(super) data: BTreeSet<u64>,
-    pub(super) copy_on_disk: Option<CopyId>,
+    pub(super) replica: Replica,
     pub(super) agent: Option<Agent>,
     pub(super) supervisor: Option<Supervisor>,
+    pub(super) application: Application,
     pub(super) inbox: Vec<(NodeId, Message)>,
     pub(super) outbox: Vec<(NodeId, Message)>,
 }
@@ -89,9 +92,17 @@ impl Host {
     pub(super) fn cluster(random: &mut Random, flaw: Flaw) -> Vec<Self> {
         let (witnesses, is_on_disk, lease_ms) =
             (random.pick(&[0, 0, 1, 1, 1, 1, 2, 3]), !random.once_in(3), random.pick(&[200, 500, 1500]));
+        let hooks = random.pick(&[
+            Hooks::None,
+            Hooks::None,
+            Hooks::None,
+            Hooks::WithFence,
+            Hooks::WithFence,
+            Hooks::WithoutFence,
+        ]);
         let host = |id: u8| {
-            let mut config =
-                config::parse("file", &text(id, witnesses, lease_ms)).unwrap_or_else(|wrong| panic!("{wrong}"));
+            let mut config = redirector_config::parse("file", &text(id, witnesses, lease_ms))
+                .unwrap_or_else(|wrong| panic!("{wrong}"));
             config.cluster.slots = 16;
             let mut host = Self {
                 id: NodeId(id),
@@ -99,10 +110,10 @@ impl Host {
                 // Two rates differ by up to 9 %.
                 rate: if flaw == Flaw::SlowClock && id == 1 { 500 } else { 955 + random.number() % 86 },
                 disk: SimulatedDisk::default(),
-                data: BTreeSet::new(),
-                copy_on_disk: is_on_disk.then(|| CopyId(random.number() | 1)),
+                replica: Replica::new(is_on_disk),
                 agent: None,
                 supervisor: None,
+                application: Application::new(hooks),
                 inbox: Vec::new(),
                 outbox: Vec::new(),
             };
@@ -116,6 +127,10 @@ impl Host {
         let genesis = commands::genesis_of(first, config, &peers, &[]);
         agent.coordinator.with_node(|node| node.bootstrap(genesis)).expect("its disk is empty");
         hosts
+    }
+
+    pub(super) fn is_witness(&self) -> bool {
+        self.config.is_witness()
     }
 
     /// Returns what its clock shows.
@@ -132,20 +147,28 @@ impl Host {
             let coordinator =
                 Coordinator::new(node, commands::timeouts(config), commands::planner(config, ConfigVersion::FIRST));
             let voter = GroupVoter::new(self.id, time);
-            self.agent = Some(Agent { coordinator, voter, next_tick: time, next_round: time, is_paused: false });
+            self.agent = Some(Agent {
+                coordinator,
+                voter,
+                next_tick: time,
+                next_round: time,
+                next_poll: time,
+                is_paused: false,
+            });
         }
         if self.supervisor.is_none() && !config.is_witness() {
-            if self.copy_on_disk.is_none() {
-                self.data.clear();
+            if !self.replica.is_on_disk {
+                self.replica.empty();
             }
             self.supervisor = Some(Supervisor {
                 instance: Instance::new(self.id, random.number()),
-                copy: self.copy_on_disk.unwrap_or(CopyId(random.number() | 1)),
-                is_used: !self.data.is_empty(),
-                is_promoted: false,
+                copy: CopyId(random.number() | 1),
+                is_used: false,
+                lifecycle: self.application.new_lifecycle(),
                 source: None,
                 following: (None, random.number()),
                 is_fit: true,
+                can_take_over: false,
                 is_paused: false,
             });
         }
@@ -154,6 +177,11 @@ impl Host {
     /// Returns the group's record, as its agent knows it.
     pub(super) fn record(&self) -> Option<&GroupRecord> {
         self.agent.as_ref()?.coordinator.state().groups.get(GROUP)
+    }
+
+    /// Returns the view of its instance.
+    pub(super) fn view(&self) -> Option<&View> {
+        self.supervisor.as_ref()?.instance.view()
     }
 
     /// Proposes this host as the holder of another group, if it has an instance and leads.
@@ -176,7 +204,9 @@ impl Host {
 
     /// Returns whether its application acts as the active one. Only the kernel's timer stops a paused supervisor.
     pub(super) fn may_act(&self, now: u64) -> bool {
-        self.supervisor.as_ref().is_some_and(|it| it.is_promoted && self.time(now) < it.instance.deadlines().end)
+        self.supervisor
+            .as_ref()
+            .is_some_and(|it| it.lifecycle.may_act() && self.time(now) < it.instance.deadlines().end)
     }
 
     /// Returns whether its supervisor runs, and may take changes of its application.
@@ -184,10 +214,10 @@ impl Host {
         self.supervisor.as_ref().is_some_and(|it| !it.is_paused && self.time(now) < it.instance.deadlines().stop)
     }
 
-    /// Runs agent and supervisor once. Returns the token of a promotion.
-    pub(super) fn step(&mut self, now: u64, random: &mut Random, flaw: Flaw) -> Option<Token> {
+    /// Runs agent and supervisor once. Returns the token and the origin of a promotion.
+    pub(super) fn step(&mut self, now: u64, random: &mut Random, flaw: Flaw) -> Option<(Token, Origin)> {
         let time = self.time(now);
-        if self.supervisor.as_ref().is_some_and(|it| it.is_promoted) && !self.may_act(now) {
+        if self.supervisor.as_ref().is_some_and(|it| it.lifecycle.may_act()) && !self.may_act(now) {
             // The kernel's timer has killed it, and the process manager starts it again.
             self.supervisor = None;
             self.start(now, random);
@@ -211,9 +241,12 @@ impl Host {
             agent.step(time, &mut self.outbox);
         }
         let supervisor = self.supervisor.as_mut().filter(|supervisor| !supervisor.is_paused)?;
-        let promoted = supervisor.update(self.id, time, random, flaw);
-        if let Some((renewal, change)) = supervisor.instance.poll(&supervisor.local(), time) {
-            let request = Request { group: GROUP.to_owned(), renewal, change, report: Report::default() };
+        let promoted = supervisor.update(self.id, &mut self.application, &mut self.replica, time, random, flaw);
+        let local = supervisor.local(self.application.hooks, &self.replica, time, flaw);
+        if let Some((renewal, change)) = supervisor.instance.poll(&local, time) {
+            let revision = supervisor.instance.view().map_or(0, |view| view.record.revision);
+            let report = Report { copy: local.copy, files: local.files, revision, ..Report::default() };
+            let request = Request { group: GROUP.to_owned(), renewal, change, report };
             self.outbox.extend(self.config.voters().map(|(voter, _)| (voter, Message::Request(request.clone()))));
         }
         promoted
@@ -223,15 +256,18 @@ impl Host {
 impl Agent {
     fn answer(&mut self, from: NodeId, request: Request, time: Time) -> Option<(NodeId, Message)> {
         let (answer, task) = self.voter.handle(from, request, time)?;
+        task.into_iter().for_each(|task| self.carry_out(task));
+        Some((from, Message::Answer(answer)))
+    }
+
+    fn carry_out(&mut self, task: ConsensusTask) {
         match task {
-            Some(ConsensusTask::Propose(command)) => self.coordinator.propose(&command, ()),
-            Some(ConsensusTask::Forward(command)) => self.coordinator.forward(&command),
-            Some(ConsensusTask::ReplaceLateLeader(ticks)) => {
+            ConsensusTask::Propose(command) => self.coordinator.propose(&command, ()),
+            ConsensusTask::Forward(command) => self.coordinator.forward(&command),
+            ConsensusTask::ReplaceLateLeader(ticks) => {
                 self.coordinator.with_node(|node| node.replace_late_leader(ticks))
             }
-            None => {}
         }
-        Some((from, Message::Answer(answer)))
     }
 
     fn step(&mut self, time: Time, outbox: &mut Vec<(NodeId, Message)>) {
@@ -243,6 +279,10 @@ impl Agent {
             self.next_round = time + ROUND;
             self.coordinator.round(time);
         }
+        if time >= self.next_poll {
+            self.next_poll = time + POLL_INTERVAL;
+            self.voter.poll().into_iter().for_each(|(_, task)| self.carry_out(task));
+        }
         while let Some(effect) = self.coordinator.poll() {
             if let Effect::Send { to, bytes } = effect {
                 outbox.push((to, Message::Raft(bytes)));
@@ -252,23 +292,40 @@ impl Agent {
 }
 
 impl Supervisor {
-    fn local(&self) -> Local {
+    fn local(&self, hooks: Hooks, replica: &Replica, time: Time, flaw: Flaw) -> Local {
+        let activity = match self.lifecycle.activity() {
+            Activity::Stuck if flaw == Flaw::ReleaseWithoutDemotion => Activity::Idle,
+            activity => activity,
+        };
         Local {
             copy: self.copy,
+            files: replica.state(),
             is_used: self.is_used,
-            is_fit: self.is_fit,
+            is_fit: self.is_fit && self.lifecycle.is_fit(time),
             is_ending: false,
-            activity: if self.is_promoted { Activity::Serving } else { Activity::Idle },
+            activity,
+            has_fence: hooks == Hooks::WithFence,
             followers: self.source.as_ref().map(Source::followers).unwrap_or_default(),
             is_flushed: self.source.as_ref().is_some_and(Source::is_flushed),
         }
     }
 
-    /// Follows the instance's duty, in the order of the real supervisor. Returns the token of a promotion.
-    fn update(&mut self, me: NodeId, time: Time, random: &mut Random, flaw: Flaw) -> Option<Token> {
-        self.instance.update(&self.local(), time);
+    /// Follows the instance's duty, in the order of the real supervisor. Returns the token and the origin of a promotion.
+    fn update(
+        &mut self,
+        me: NodeId,
+        application: &mut Application,
+        replica: &mut Replica,
+        time: Time,
+        random: &mut Random,
+        flaw: Flaw,
+    ) -> Option<(Token, Origin)> {
+        let local = self.local(application.hooks, replica, time, flaw);
+        self.instance.update(&local, time);
+        self.can_take_over = local.is_fit && local.is_consistent();
         let (duty, record) = (self.instance.duty(), &self.instance.view()?.record);
-        let upstream = record.holder_node().filter(|node| *node != me && !self.is_promoted).map(|_| record.token);
+        let upstream =
+            record.holder_node().filter(|node| *node != me && local.activity == Activity::Idle).map(|_| record.token);
         if upstream != self.following.0 {
             self.following = (upstream, self.following.1.wrapping_add(1));
         }
@@ -276,17 +333,21 @@ impl Supervisor {
         match duty {
             Duty::Serve(token) if self.source.is_none() => {
                 self.source = Some(Source::new(token, record.in_sync.keys().copied().filter(|node| *node != me)));
-                (self.is_promoted, self.is_used, promoted) = (true, true, Some(token));
+                replica.begin_generation(token, record.origin, random.number());
+                (self.is_used, promoted) = (true, Some((token, record.origin)));
             }
-            Duty::Serve(_) => {}
-            Duty::Leave(_) => self.is_promoted &= !random.once_in(10),
-            Duty::StandBy => {
-                self.source = None;
-                self.is_promoted &= time < self.instance.deadlines().kill;
-            }
+            Duty::Serve(_) | Duty::Leave(_) => {}
+            Duty::StandBy => self.source = None,
         }
+        let goal = match duty {
+            Duty::Serve(token) if application.is_fenced(token, record.to_fence(me)) => Goal::Active(token),
+            _ => Goal::Standby,
+        };
+        // Without the lease, the application stops only when it is killed.
+        application.progress(duty != Duty::StandBy, random);
+        self.lifecycle.step(application, goal, Some(self.instance.deadlines().kill), time);
         if let Some(source) = &mut self.source {
-            source.is_serving = self.is_promoted;
+            source.is_serving = self.lifecycle.may_act();
             source.acks.drop_stale(|node| flaw != Flaw::ActiveGoesOnAlone && self.instance.may_be_in_sync(node));
         }
         promoted

@@ -1,27 +1,31 @@
 //! Simulation of a group: two instances with one to three witnesses, or three instances.
 //!
-//! Raft, the planner, the voters, the instances and the rule for acknowledgements are the product's. The application is a
-//! model: it commits numbers, and stops only when it is killed.
+//! Raft, the planner, the voters, the instances and the rule for acknowledgements are the product's. So are the rules that
+//! start, promote and demote the application. That is a model: it commits numbers, and its hooks may fail.
 //!
 //! | checked | when |
 //! |---|---|
 //! | at most one application acts | at each step |
-//! | tokens rise, and the new instance has every acknowledged commit | at each promotion |
-//! | an instance serves again, if a copy in sync is left | after the faults |
+//! | at most one host has what the hook `promote` gives | at each step |
+//! | tokens rise, and the new instance has every acknowledged commit that faults have left | at each promotion |
+//! | no acknowledged commit is removed from a disk without being set aside | at each resync |
+//! | an instance serves again, unless an operator must choose a copy | after the faults |
 //! | commits go on, though the active host is cut off from one other host | at the end |
 //! | with witnesses, all groups are then active on a host with a majority, so that they get traffic | at the end |
 
+mod application;
 mod faults;
 mod host;
+mod replica;
 mod replication;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use faults::Repair;
+use fixtures::random::Random;
 use host::{Host, Message};
 use redirector_base::node::NodeId;
-use redirector_standby::lease::Token;
-use suite::random::Random;
+use redirector_policy::lease::{Condition, Copies, NoRecovery, Origin, Token, recoverable};
 
 use crate::{Failure, MS, SECOND};
 
@@ -43,12 +47,18 @@ pub enum Flaw {
     SlowClock,
     /// The active instance does not wait until the cluster knows that its standby is stale.
     ActiveGoesOnAlone,
+    /// A copy does not count its syncs, so it cannot tell that it is an older image.
+    PositionIsNotStored,
+    /// An instance releases the lease though its hook `demote` has failed.
+    ReleaseWithoutDemotion,
 }
 
 /// Result of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
     pub faults: usize,
+    /// How often a copy was restored, emptied or damaged.
+    pub harmed_copies: usize,
     pub promotions: usize,
     /// Acknowledged commits.
     pub commits: usize,
@@ -70,7 +80,9 @@ struct World {
     loss: usize,
     delay: u64,
     repairs: Vec<(u64, Repair)>,
-    acknowledged: Vec<u64>,
+    acknowledged: BTreeSet<u64>,
+    /// Those that were lost with their copies, or by an operator's order.
+    given_up: BTreeSet<u64>,
     last_commit: u64,
     last_token: Token,
     summary: Summary,
@@ -94,7 +106,8 @@ pub fn run(seed: u64, flaw: Flaw) -> Result<Summary, Failure> {
         loss: 0,
         delay: 0,
         repairs: Vec::new(),
-        acknowledged: Vec::new(),
+        acknowledged: BTreeSet::new(),
+        given_up: BTreeSet::new(),
         last_commit: 0,
         last_token: Token(0),
         summary: Summary::default(),
@@ -131,13 +144,13 @@ impl World {
         if acting.len() > 1 {
             return Err(format!("two valid leases, on {acting:?}"));
         }
-        Ok(())
+        self.check_resource()
     }
 
     /// Cuts the active host off from one other host, which may be the leader. The rest reach both.
     fn cut_for_good(&mut self) -> Result<(), String> {
         let Some(index) = self.hosts.iter().position(|host| host.may_act(self.now)) else { return Ok(()) };
-        if !self.do_all_vote() {
+        if !self.do_all_vote() || self.summary.has_lost_all_copies {
             return Ok(());
         }
         let other = self.draw_other(index);
@@ -154,8 +167,7 @@ impl World {
             }
             self.step()?;
         }
-        let has_witness = self.hosts.iter().any(|host| host.supervisor.is_none());
-        while has_witness && !self.do_all_groups_get_traffic() {
+        while self.has_witness() && !self.do_all_groups_get_traffic() {
             if self.now >= deadline {
                 return Err(format!("a group gets no traffic while {active} is cut off from {other}"));
             }
@@ -176,11 +188,24 @@ impl World {
         else {
             return false;
         };
-        let copies = || self.hosts.iter().filter_map(|host| Some((host.id, host.supervisor.as_ref()?.copy)));
-        let in_sync = copies().filter(|(node, copy)| record.is_in_sync(*node, *copy)).count();
-        self.summary.has_lost_all_copies = in_sync == 0;
-        in_sync == 0
-            || in_sync == copies().count() && record.is_serving && self.hosts.iter().any(|host| host.may_act(self.now))
+        let instances = || self.hosts.iter().filter_map(|host| Some((host, host.supervisor.as_ref()?.copy)));
+        if instances().any(|(host, _)| host.replica.is_damaged() && !host.replica.knows_damage) {
+            return false;
+        }
+        let is_good = |(host, copy): &(&Host, _)| {
+            let is_consistent = host.replica.state().is_none_or(|files| files.condition == Condition::Consistent);
+            record.is_in_sync(host.id, *copy) && is_consistent
+        };
+        let in_sync = instances().filter(is_good).count();
+
+        let copies: Copies =
+            instances().filter_map(|(host, copy)| Some((host.id, (copy, host.replica.state()?)))).collect();
+        let Some(view) = self.hosts[0].view().filter(|view| view.record == *record) else { return false };
+        let needs_operator = copies.is_empty() || recoverable(view, &copies) == Err(NoRecovery::NeedsOperator);
+        self.summary.has_lost_all_copies = in_sync == 0 && needs_operator;
+        let is_serving =
+            record.is_serving && record.successor.is_none() && self.hosts.iter().any(|host| host.may_act(self.now));
+        self.summary.has_lost_all_copies || in_sync == instances().count() && is_serving
     }
 
     fn note(&mut self, event: String) {
@@ -192,19 +217,18 @@ impl World {
     }
 
     fn step_host(&mut self, index: usize) -> Result<(), String> {
+        let replica = &mut self.hosts[index].replica;
+        if replica.is_on_disk && self.random.once_in(1_000) {
+            replica.save_image();
+        }
+        replica.knows_damage |= replica.is_damaged() && self.random.once_in(100);
         let promoted = self.hosts[index].step(self.now, &mut self.random, self.flaw);
         let from = self.hosts[index].id;
-        if let Some(token) = promoted {
-            self.note(format!("{from} is promoted with {token:?}"));
-            self.summary.promotions += 1;
-            if token <= std::mem::replace(&mut self.last_token, token) {
-                return Err(format!("{token:?} does not rise"));
-            }
-            if let Some(lost) = self.acknowledged.iter().find(|commit| !self.hosts[index].data.contains(commit)) {
-                return Err(format!("{from} lacks the acknowledged commit {lost}"));
-            }
+        if let Some((token, origin)) = promoted {
+            self.check_promotion(index, token, origin)?;
         }
-        self.replicate(index);
+        self.fence_for(index);
+        self.replicate(index)?;
         for (to, message) in std::mem::take(&mut self.hosts[index].outbox) {
             if from == to || self.is_open(from, to) && self.random.below(100) >= self.loss {
                 self.sent += 1;
@@ -213,6 +237,36 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    fn check_promotion(&mut self, index: usize, token: Token, origin: Origin) -> Result<(), String> {
+        let node = self.hosts[index].id;
+        self.note(format!("{node} is promoted with {token:?}, as {origin:?}"));
+        self.summary.promotions += 1;
+        if token <= std::mem::replace(&mut self.last_token, token) {
+            return Err(format!("{token:?} does not rise"));
+        }
+
+        let expected = self.acknowledged.difference(&self.given_up).copied();
+        let missing: Vec<u64> = expected.filter(|it| !self.hosts[index].replica.present.commits.contains(it)).collect();
+        let images = || self.hosts.iter().map(|host| &host.replica.present).filter(|it| !it.history.is_inconsistent);
+        let survives = |commit: &&u64| images().any(|image| image.has(**commit));
+        let lost = match origin {
+            Origin::InSync => missing.first(),
+            // Two older images outvote a third host that is stale and absent. Its files are set aside later.
+            Origin::Recovered if !self.has_witness() && self.summary.harmed_copies >= 2 => None,
+            Origin::Recovered => missing.iter().find(survives),
+            Origin::Forced => None,
+        };
+        if let Some(lost) = lost {
+            return Err(format!("{node} lacks the acknowledged commit {lost}"));
+        }
+        self.given_up.extend(missing);
+        Ok(())
+    }
+
+    fn has_witness(&self) -> bool {
+        self.hosts.iter().any(Host::is_witness)
     }
 
     fn deliver(&mut self) {

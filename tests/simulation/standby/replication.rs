@@ -1,12 +1,13 @@
 //! The application's commits, and the connections that carry them to the standbys.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use redirector_base::node::NodeId;
-use redirector_standby::lease::{Follower, Token};
+use redirector_policy::lease::{Follower, Position, Token};
 use redirector_standby::stream::Acks;
 
-use super::World;
+use super::replica::Image;
+use super::{Flaw, World};
 use crate::MS;
 
 /// A connection ends after this long without an acknowledgement.
@@ -14,9 +15,9 @@ const PATIENCE: u64 = 500 * MS;
 
 enum Operation {
     /// A resync has begun, and the copy is of no use until it ends.
-    Spoil,
-    Replace(BTreeSet<u64>),
-    Commit(u64),
+    Listing(Image),
+    Blocks(Image),
+    Commit(u64, Position),
 }
 
 struct Link {
@@ -65,28 +66,34 @@ impl Source {
 
 impl World {
     /// Lets an active instance commit, and moves its changes.
-    pub(super) fn replicate(&mut self, index: usize) {
+    pub(super) fn replicate(&mut self, index: usize) -> Result<(), String> {
         if !self.hosts[index].may_write(self.now) {
-            return;
+            return Ok(());
         }
-        let Some(mut source) = self.hosts[index].supervisor.as_mut().and_then(|it| it.source.take()) else { return };
+        let Some(mut source) = self.hosts[index].supervisor.as_mut().and_then(|it| it.source.take()) else {
+            return Ok(());
+        };
         if source.is_serving && source.waiting.len() < 8 && self.random.once_in(4) {
             (self.last_commit, source.last) = (self.last_commit + 1, source.last + 1);
-            self.hosts[index].data.insert(self.last_commit);
+            let replica = &mut self.hosts[index].replica;
+            let mut position = replica.present.history.position.expect("its generation has begun");
+            position.syncs += u64::from(self.flaw != Flaw::PositionIsNotStored);
+            replica.commit(self.last_commit, position);
             source.waiting.push_back((source.last, self.last_commit));
             source
                 .links
                 .values_mut()
-                .for_each(|link| link.queue.push_back((source.last, Operation::Commit(self.last_commit))));
+                .for_each(|link| link.queue.push_back((source.last, Operation::Commit(self.last_commit, position))));
         }
         for other in (0..self.hosts.len()).filter(|other| *other != index) {
             self.connect(&mut source, index, other);
-            self.transfer(&mut source, index, other);
+            self.transfer(&mut source, index, other)?;
         }
         while let Some((_, commit)) = source.waiting.pop_front_if(|(number, _)| source.acks.is_replicated(*number)) {
-            self.acknowledged.push(commit);
+            self.acknowledged.insert(commit);
         }
         self.hosts[index].supervisor.as_mut().expect("it has run just now").source = Some(source);
+        Ok(())
     }
 
     fn connect(&mut self, source: &mut Source, index: usize, other: usize) {
@@ -97,10 +104,11 @@ impl World {
             return;
         }
         source.last += 2;
+        let image = &self.hosts[index].replica.present;
         let queue =
-            [(source.last - 1, Operation::Spoil), (source.last, Operation::Replace(self.hosts[index].data.clone()))];
+            [(source.last - 1, Operation::Listing(image.clone())), (source.last, Operation::Blocks(image.clone()))];
         let link = Link {
-            follower: Follower { copy: standby.copy, is_fit: standby.is_fit },
+            follower: Follower { copy: standby.copy, is_fit: standby.can_take_over },
             epoch: standby.following.1,
             queue: queue.into(),
             applied: 0,
@@ -112,27 +120,38 @@ impl World {
         source.acks.add(to, 0);
     }
 
-    fn transfer(&mut self, source: &mut Source, index: usize, other: usize) {
+    fn transfer(&mut self, source: &mut Source, index: usize, other: usize) -> Result<(), String> {
         let (from, to) = (self.hosts[index].id, self.hosts[other].id);
         let (forth, back) = (self.is_open(from, to), self.is_open(to, from));
-        let (Some(link), host) = (source.links.get_mut(&to), &mut self.hosts[other]) else { return };
+        let (Some(link), host) = (source.links.get_mut(&to), &mut self.hosts[other]) else { return Ok(()) };
+        // A standby that knows of damage connects again, and so does one whose resync has failed.
+        let mut has_failed = link.applied >= link.complete_at && host.replica.is_damaged() && host.replica.knows_damage;
         if let Some(standby) = host.supervisor.as_ref().filter(|it| !it.is_paused && it.following.1 == link.epoch) {
             if let Some((number, operation)) = link.queue.pop_front_if(|_| forth && self.random.once_in(2)) {
                 link.applied = number;
                 match operation {
-                    Operation::Spoil => host.data.clear(),
-                    Operation::Replace(data) => host.data = data,
-                    Operation::Commit(commit) => drop(host.data.insert(commit)),
+                    Operation::Listing(image) => {
+                        let destroyed = host.replica.begin_resync(&image);
+                        if let Some(commit) =
+                            destroyed.intersection(&self.acknowledged).next().filter(|_| host.replica.is_on_disk)
+                        {
+                            return Err(format!("a resync destroys the acknowledged commit {commit} on {to}"));
+                        }
+                    }
+                    Operation::Blocks(image) => has_failed = !host.replica.end_resync(&image),
+                    Operation::Commit(commit, position) => host.replica.commit(commit, position),
                 }
             }
-            if forth && back {
-                (link.acknowledged, link.heard_at, link.follower.is_fit) = (link.applied, self.now, standby.is_fit);
+            if forth && back && !has_failed {
+                (link.acknowledged, link.heard_at, link.follower.is_fit) =
+                    (link.applied, self.now, standby.can_take_over);
                 source.acks.acknowledge(to, link.applied);
             }
         }
-        if self.now - link.heard_at > PATIENCE {
+        if has_failed || self.now - link.heard_at > PATIENCE {
             source.links.remove(&to);
             source.acks.disconnect(to);
         }
+        Ok(())
     }
 }

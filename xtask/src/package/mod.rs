@@ -11,6 +11,7 @@ use std::{env, fs};
 use anyhow::{Context as _, Result, bail};
 use tree::{Tree, copy, write};
 
+use crate::build::{Profile, REDIRECTOR};
 use crate::setup::{self, Purpose};
 use crate::{step, user};
 
@@ -31,9 +32,8 @@ pub fn command(args: &Args) -> Result<()> {
     let binary = match env::var_os("REDIRECTOR_BIN") {
         Some(binary) => binary.into(),
         None => {
-            setup::command(Purpose::Build)?;
-            step::run(step::cargo().args(["build", "--release", "--locked", "--package", "redirector"]))?;
-            step::target().join("release/redirector")
+            let built = setup::install_during(Purpose::Build, || Profile::Release.build(&[REDIRECTOR]))?;
+            built.program(REDIRECTOR)?.to_owned()
         }
     };
     let (scratch, output) = (tempfile::tempdir()?, args.output.clone());

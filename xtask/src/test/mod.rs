@@ -1,58 +1,50 @@
-//! Runs all checks for a change.
+//! `cargo xtask test`: builds once, runs the steps of a tier, and says what it left out.
 
-mod built;
+mod logs;
 mod nextest;
-mod rare_cases;
+mod tier;
 mod verdict;
 
 use std::panic::resume_unwind;
-use std::path::PathBuf;
+use std::process::Command;
 use std::{env, fs, thread};
 
-use anyhow::{Context as _, Result};
-use built::Built;
-use clap::{Args as ClapArgs, ValueEnum};
+use anyhow::{Context as _, Result, ensure};
+use clap::ValueEnum;
 use nextest::Runner;
-use rare_cases::RARE_CASES;
+use tier::{PROMISES, Tier};
 
-use crate::kernel::{self, Matrix};
+use crate::build::{Built, LAB, REDIRECTOR, SIM};
 use crate::setup::{self, Purpose};
 use crate::step::{self, Report};
-use crate::{cards, ebpf, sim, user};
+use crate::{sim, user};
 
-/// Seeds of the simulation, besides those that its tests use.
-const SEEDS: u64 = 50;
+/// The tests of the simulation use the seeds before this one.
 const FIRST_SEED: u64 = 5;
-/// Seeds with `--quick`.
-const QUICK_SEEDS: u64 = 10;
 
 /// Filtersets of the steps. Each test is in exactly one.
 const SHORT_TESTS: &str = "not (binary(e2e) or package(simulation))";
 const CLUSTER_TESTS: &str = "binary(e2e) - test(/^alone::/)";
 const ALONE_TESTS: &str = "binary(e2e) & test(/^alone::/)";
 const SIMULATION_TESTS: &str = "package(simulation)";
-/// Tests that take minutes, or build the product again. Most are in a module named `long`.
-const LONG_TESTS: &str =
-    "test(/(^|::)long::/) | test(=known_bugs_are_found) | test(=backends::failover_table::failover_table)";
 
 /// What to check.
-#[derive(ClapArgs, Debug)]
-#[group(multiple = false)]
+#[derive(clap::Args, Debug)]
 pub struct Args {
-    /// Run only the tests whose name contains one of these.
-    #[arg(value_name = "NAME")]
+    /// Run only the tests whose name contains one of these, from any tier.
+    #[arg(value_name = "NAME", conflicts_with_all = ["only", "record"])]
     names: Vec<String>,
-    /// Skip slow steps: tests of the whole cluster, most of the simulation, and other kernels.
-    #[arg(long)]
-    quick: bool,
-    /// Add the long runs: tests that take minutes, all kernels from Linux 6.1, and all emulated network cards.
+    /// Build and run only the unit tests of this crate, such as redirector-policy.
+    #[arg(short, long, value_name = "CRATE", conflicts_with_all = ["only", "record", "full"])]
+    package: Option<String>,
+    /// Run everything: all cluster tests, the long tests, all kernels from Linux 6.1, and all emulated NICs.
     #[arg(long)]
     full: bool,
-    /// Run only this step, at full length.
+    /// Run only this step.
     #[arg(long, value_name = "STEP")]
     only: Option<Step>,
     /// Write the greatest cost of each BPF program on all kernels to `xtask/budget.toml`, and do nothing else.
-    #[arg(long)]
+    #[arg(long, conflicts_with = "only")]
     record: bool,
 }
 
@@ -61,6 +53,8 @@ pub struct Args {
 enum Step {
     /// The code is formatted, and neither the compiler nor clippy warns.
     Lint,
+    /// Licences, duplicates and sources of the dependencies.
+    Deny,
     /// Unit, packet, property, differential and namespace tests.
     Test,
     /// Whole clusters in network namespaces, side by side.
@@ -71,76 +65,133 @@ enum Step {
     Alone,
     /// Every BPF program, and the product, on other kernels.
     Kernel,
-    /// The product with emulated network cards.
+    /// The product with emulated NICs.
     Cards,
 }
 
+impl Step {
+    /// Returns the lowest tier that has this step.
+    fn tier(self) -> Tier {
+        match self {
+            Self::Lint | Self::Test | Self::E2e | Self::Sim => Tier::Default,
+            Self::Alone | Self::Kernel => Tier::Ci,
+            Self::Deny | Self::Cards => Tier::Full,
+        }
+    }
+}
+
 impl Args {
-    fn is_full_length(&self) -> bool {
-        self.full || self.record || self.only.is_some()
+    fn tier(&self) -> Tier {
+        if self.full || self.record {
+            return Tier::Full;
+        }
+        let is_ci = env::var_os("CI").is_some_and(|value| !value.is_empty() && value != "false");
+        let tier = if is_ci { Tier::Ci } else { Tier::Default };
+        self.only.map_or(tier, |step| tier.max(step.tier()))
+    }
+
+    fn selects(&self, step: Step) -> bool {
+        match self.only {
+            Some(only) => only == step,
+            None if self.record => step == Step::Kernel,
+            None => self.names.is_empty() && step.tier() <= self.tier(),
+        }
     }
 
     /// Returns the filterset for the tests of a step.
     fn filter(&self, tests: &str) -> String {
-        if self.is_full_length() {
-            return tests.to_owned();
-        }
-        let rare_cases = RARE_CASES.iter().map(|name| format!("test(={name})")).collect::<Vec<_>>().join(" | ");
-        format!("({tests}) - ({LONG_TESTS}) - ({rare_cases})")
-    }
-
-    fn selects(&self, step: Step) -> bool {
-        let is_ci = env::var_os("CI").is_some_and(|value| !value.is_empty() && value != "false");
-        match (self.only, step) {
-            (Some(only), _) => only == step,
-            _ if self.record => step == Step::Kernel,
-            _ if !self.names.is_empty() => false,
-            (None, Step::Lint | Step::Test | Step::Sim) => true,
-            (None, Step::E2e | Step::Alone) => !self.quick,
-            (None, Step::Kernel) => self.full || is_ci && !self.quick,
-            (None, Step::Cards) => self.full,
-        }
+        format!("({tests}) & {}", self.tier().filter())
     }
 }
 
 /// Runs the steps that the arguments select. Continues after a failed step, and prints a summary.
 pub fn command(args: &Args) -> Result<()> {
     user::become_root(setup::WHY_ROOT)?;
-    setup::command(Purpose::Test)?;
+    if let Some(package) = &args.package {
+        return test_crate(args, package);
+    }
+
+    let tier = args.tier();
     let mut report = Report::default();
-    let Some(built) = report.step("build", "the product and all tests", Built::build) else { return report.finish() };
+    let built = report.step("build", "the product and all tests", || {
+        let mut cargo = tier.profile().cargo(&["build", "--workspace", "--bins", "--tests"]);
+        if tier != Tier::Default {
+            cargo.arg("--bench=*");
+        }
+        setup::install_during(tier.purpose(), || Built::by(&mut cargo))
+    });
+    let Some(built) = built else { return report.finish() };
+
+    let runner = Runner::new(tier, built.program(REDIRECTOR)?)?;
+    if !args.names.is_empty() {
+        report.step("test", &args.names.join(", "), || test_by_name(&args.names, &runner));
+    }
+    lint(args, &built, &mut report);
+    test_on_host(args, &built, &runner, &mut report);
+    test_under_qemu(args, &built, &mut report);
+    note_left_out(args, &runner, &mut report)?;
+    runner.print_summary();
+    report.finish()
+}
+
+/// Runs the unit tests of one crate. The crates that depend on it are not compiled.
+fn test_crate(args: &Args, package: &str) -> Result<()> {
+    let mut cargo = args.tier().profile().cargo(&["test", "--no-run", "--lib", "--package", package]);
+    let built = setup::install_during(Purpose::Build, || Built::by(&mut cargo))?;
+    step::run(Command::new(built.test(&package.replace('-', "_"))?).args(&args.names))
+}
+
+fn test_by_name(names: &[String], runner: &Runner<'_>) -> Result<()> {
+    let filters: Vec<String> = names.iter().map(|name| format!("test(~{name})")).collect();
+    let filter = filters.join(" | ");
+    for (tier, beyond) in [(Tier::Default, Purpose::Ci), (Tier::Ci, Purpose::LongTests)] {
+        if !runner.list(&format!("({filter}) - {}", tier.filter()))?.is_empty() {
+            setup::install_programs(beyond)?;
+        }
+    }
+    runner.run(&filter)
+}
+
+fn lint(args: &Args, built: &Built, report: &mut Report) {
     if args.selects(Step::Lint) {
         report.step("lint", "formatted, and no warnings", || {
             step::run(step::cargo().args(["fmt", "--all", "--check"]))?;
             built.check_warnings()
         });
     }
-    let runner = Runner::new(&built);
-    test_on_host(args, &built, &runner, &mut report);
-    test_under_qemu(args, &built, &mut report);
-    runner.print_summary();
-    report.finish()
+    if args.selects(Step::Deny) {
+        report.step("deny", "licences, duplicates and sources of the dependencies", || {
+            step::run(step::cargo().args(["deny", "--workspace", "check", "licenses", "bans", "sources"]))
+        });
+    }
 }
 
 fn test_on_host(args: &Args, built: &Built, runner: &Runner<'_>, report: &mut Report) {
-    if !args.names.is_empty() {
-        let filters: Vec<String> = args.names.iter().map(|name| format!("test(~{name})")).collect();
-        report.step("test", &args.names.join(", "), || runner.run(&filters.join(" | ")));
-    }
     if args.selects(Step::Test) {
         report.step("test", "unit, packet, property, differential and namespace tests", || {
             runner.run(&args.filter(SHORT_TESTS))
         });
     }
+    let simulate = || {
+        runner.run(&args.filter(SIMULATION_TESTS))?;
+        sim::run(built.program(SIM)?, FIRST_SEED, args.tier().seeds())
+    };
+    let simulate_in_idle_time = || {
+        // On Linux this changes only this thread and its children.
+        rustix::process::nice(19).context("cannot lower the priority of the simulation")?;
+        simulate()
+    };
     thread::scope(|scope| {
-        // The simulation only computes, and clusters mostly wait.
-        let simulation = args.selects(Step::Sim).then(|| scope.spawn(|| simulate(args, built, runner)));
+        // The default tier may run on a busy machine, where a simulation of low priority would starve.
+        let runs_in_background = args.selects(Step::Sim) && args.tier() != Tier::Default;
+        let background = runs_in_background.then(|| scope.spawn(simulate_in_idle_time));
         if args.selects(Step::E2e) {
-            report.step("e2e", "whole clusters in network namespaces", || runner.run(&args.filter(CLUSTER_TESTS)));
+            report.step("e2e", "whole clusters in network namespaces", || test_clusters(args, runner));
         }
-        if let Some(simulation) = simulation {
-            report.step("sim", "five nodes under virtual time and faults", || {
-                simulation.join().unwrap_or_else(|panic| resume_unwind(panic))
+        if args.selects(Step::Sim) {
+            report.step("sim", "five nodes under virtual time and faults", || match background {
+                Some(thread) => thread.join().unwrap_or_else(|panic| resume_unwind(panic)),
+                None => simulate(),
             });
         }
     });
@@ -149,45 +200,53 @@ fn test_on_host(args: &Args, built: &Built, runner: &Runner<'_>, report: &mut Re
     }
 }
 
-/// Runs the simulation. From now on, this thread and its children get only the CPU time that others leave.
-fn simulate(args: &Args, built: &Built, runner: &Runner<'_>) -> Result<()> {
-    // On Linux this changes only this thread.
-    rustix::process::nice(19).context("cannot lower the priority of the simulation")?;
-    if args.quick {
-        return sim::run(built.program("sim")?, FIRST_SEED, QUICK_SEEDS);
+fn test_clusters(args: &Args, runner: &Runner<'_>) -> Result<()> {
+    let filter = args.filter(CLUSTER_TESTS);
+    // A renamed test would leave the default tier unnoticed.
+    let tests = runner.list(&filter)?;
+    for promise in PROMISES {
+        ensure!(tests.iter().any(|test| test == promise), "there is no test {promise}: correct xtask/src/test/tier.rs");
     }
-    runner.run(&args.filter(SIMULATION_TESTS))?;
-    sim::run(built.program("sim")?, FIRST_SEED, SEEDS)
+    runner.run(&filter)
 }
 
 fn test_under_qemu(args: &Args, built: &Built, report: &mut Report) {
     if args.selects(Step::Kernel) {
-        let matrix = if args.is_full_length() { Matrix::All } else { Matrix::OldestAndNewest };
         let skipped = report.step("kernel", "other kernels, under qemu", || {
-            let product = (!args.record).then(|| built.program("redirector")).transpose()?;
-            kernel::check(matrix, built.test("kernel")?, product, args.record)
+            let mut lab = Command::new(built.program(LAB)?);
+            lab.arg("kernels").arg(built.test("kernel")?);
+            lab.args((args.tier() == Tier::Full).then_some("--all"));
+            run_virtual_machines(lab.args(args.record.then_some("--record")), built)
         });
         skipped.into_iter().flatten().for_each(|kernel| report.note(kernel));
     }
     if args.selects(Step::Cards) {
-        let skipped = report.step("cards", "emulated network cards", || cards::check(built.program("redirector")?));
+        let skipped = report.step("cards", "emulated NICs", || {
+            run_virtual_machines(Command::new(built.program(LAB)?).arg("cards"), built)
+        });
         skipped.into_iter().flatten().for_each(|cards| report.note(cards));
     }
 }
 
-/// Builds only the BPF object, and prints its path.
-pub fn build_ebpf() -> Result<()> {
-    println!("{}", build_object(ebpf::OBJECT)?.display());
-    Ok(())
+/// Runs a command of `lab`. Returns a line for each machine that it had to skip.
+fn run_virtual_machines(lab: &mut Command, built: &Built) -> Result<Vec<String>> {
+    let skipped = tempfile::NamedTempFile::new().context("cannot make a temporary file")?;
+    step::run(lab.arg("--skipped").arg(skipped.path()).env("REDIRECTOR_BIN", built.program(REDIRECTOR)?))?;
+    Ok(fs::read_to_string(skipped.path())?.lines().map(str::to_owned).collect())
 }
 
-/// Builds one of the BPF objects and returns its path.
-pub fn build_object(object: &str) -> Result<PathBuf> {
-    let target = step::target();
-    let toolchain = ebpf::Toolchain::find()?;
-    user::with_file_rights(|| {
-        fs::create_dir_all(&target).with_context(|| format!("create {}", target.display()))?;
-        let _lock = ebpf::lock(&target)?;
-        ebpf::build(&toolchain, object, step::workspace(), &target, user::command)
-    })
+fn note_left_out(args: &Args, runner: &Runner<'_>, report: &mut Report) -> Result<()> {
+    if args.only.is_some() || args.record || !args.names.is_empty() {
+        report.note("left out: all other steps and tests".to_owned());
+        return Ok(());
+    }
+    if args.tier() < Tier::Ci {
+        let count = runner.list(&format!("{} - {}", Tier::Ci.filter(), Tier::Default.filter()))?.len();
+        report.note(format!("left out: {count} cluster tests, two kernels, lint of the benches; CI=true adds them"));
+    }
+    if args.tier() < Tier::Full {
+        let count = runner.list(&format!("not {}", Tier::Ci.filter()))?.len();
+        report.note(format!("left out: {count} long tests, more kernels, NICs, cargo-deny; --full adds them"));
+    }
+    Ok(())
 }

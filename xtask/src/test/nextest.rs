@@ -1,14 +1,18 @@
-//! Runs tests with cargo-nextest, and collects their results. `.config/nextest.toml` has groups and time limits.
+//! Runs tests with cargo-nextest, and collects their results. `.config/nextest.toml` has their time limits.
 
 use std::io::{BufRead as _, BufReader};
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 use std::{fmt, fs};
 
 use anyhow::{Context as _, Result, ensure};
 use roxmltree::{Document, Node};
+use serde_json::Value;
+use tempfile::TempDir;
 
-use super::built::{Built, TestKind};
+use super::logs::Logs;
+use super::tier::Tier;
 use super::verdict::Verdict;
 use crate::{setup, step};
 
@@ -25,17 +29,47 @@ struct TestRun {
     verdict: Verdict,
     /// Whether a second run replaces this one.
     is_repeated: bool,
+    /// The logs of its agents, if it has failed.
+    logs: Option<PathBuf>,
 }
 
 /// Runs the built tests, and keeps all results.
 pub(super) struct Runner<'a> {
-    built: &'a Built,
+    tier: Tier,
+    /// The program under test.
+    redirector: &'a Path,
+    /// Directory of the files that describe the build. With them nextest runs no cargo, which root may not have.
+    metadata: TempDir,
+    logs: Logs,
     runs: Mutex<Vec<TestRun>>,
 }
 
 impl<'a> Runner<'a> {
-    pub(super) fn new(built: &'a Built) -> Self {
-        Self { built, runs: Mutex::default() }
+    /// Describes the finished build to nextest.
+    pub(super) fn new(tier: Tier, redirector: &'a Path) -> Result<Self> {
+        let metadata = tempfile::tempdir().context("cannot make a temporary directory")?;
+        let packages = metadata.path().join("cargo.json");
+        fs::write(&packages, step::read(step::cargo().args(["metadata", "--format-version=1", "--no-deps"]))?)?;
+
+        let mut list = tier.profile().cargo(&["nextest", "list", "--workspace", "--tests"]);
+        list.args(["--list-type=binaries-only", "--message-format=json"]);
+        fs::write(metadata.path().join("binaries.json"), step::read(&mut list)?)?;
+        Ok(Self { tier, redirector, metadata, logs: Logs::create()?, runs: Mutex::default() })
+    }
+
+    /// Returns the names of the tests that match a filterset of nextest.
+    pub(super) fn list(&self, filter: &str) -> Result<Vec<String>> {
+        let list = step::read(self.command("list", filter)?.arg("--message-format=json"))?;
+        let list: Value = serde_json::from_str(&list).context("cannot read the list of tests")?;
+        let mut names = Vec::new();
+        for suite in list["rust-suites"].as_object().context("nextest lists no executables")?.values() {
+            for (name, test) in suite["testcases"].as_object().into_iter().flatten() {
+                if test["filter-match"]["status"] == "matches" {
+                    names.push(name.clone());
+                }
+            }
+        }
+        Ok(names)
     }
 
     /// Runs the tests that match a filterset of nextest.
@@ -58,33 +92,48 @@ impl<'a> Runner<'a> {
     }
 
     fn run_once(&self, filter: &str) -> Result<Vec<TestRun>> {
-        let mut runs = self.run_kind(TestKind::Unit, filter)?;
-        runs.extend(self.run_kind(TestKind::Integration, filter)?);
+        // The report goes to a directory of this run, so that root writes nothing to `target`.
+        let store = tempfile::tempdir().context("cannot make a temporary directory")?;
+        let config = store.path().join("nextest.toml");
+        fs::write(&config, self.config(store.path()))?;
+
+        let mut nextest = self.command("run", filter)?;
+        nextest.arg(format!("--tool-config-file=xtask:{}", config.display()));
+        nextest.args(["--no-tests=pass", "--no-input-handler", "--retries=0"]);
+        nextest.args(["--failure-output=immediate", "--final-status-level=none"]);
+        nextest.env("REDIRECTOR_BIN", self.redirector).env("REDIRECTOR_TEST_LOGS", self.logs.path());
+        run_with_progress(&mut nextest)?;
+
+        let report = fs::read_to_string(store.path().join("default/junit.xml")).context("nextest wrote no report")?;
+        let report = Document::parse(&report).context("cannot read the report of nextest")?;
+        let cases = report.descendants().filter(|node| node.has_tag_name("testcase"));
+        let runs = cases.map(|case| read_test_case(case, &self.logs)).collect::<Result<Vec<_>>>()?;
         ensure!(!runs.is_empty(), "no test matches `{filter}`");
         Ok(runs)
     }
 
-    fn run_kind(&self, kind: TestKind, filter: &str) -> Result<Vec<TestRun>> {
-        // The report goes to a directory of this run, so that root writes nothing to `target`.
-        let store = tempfile::tempdir().context("cannot make a temporary directory")?;
-        let config = store.path().join("nextest.toml");
-        fs::write(&config, format!("store.dir = {:?}\nprofile.default.junit.path = 'junit.xml'\n", store.path()))?;
-        let mut nextest = self.command(kind, filter)?;
-        nextest.arg(format!("--tool-config-file=xtask:{}", config.display()));
-        run_with_progress(&mut nextest)?;
-        let report = fs::read_to_string(store.path().join("default/junit.xml")).context("nextest wrote no report")?;
-        let report = Document::parse(&report).context("cannot read the report of nextest")?;
-        report.descendants().filter(|node| node.has_tag_name("testcase")).map(read_test_case).collect()
+    /// Returns the settings that depend on this run and on the number of CPUs.
+    fn config(&self, store: &Path) -> String {
+        let clusters = self.tier.clusters_per_cpu() * step::cpus();
+        let threads = 2 * clusters;
+        // Tests of idle connections only sleep, so they take no place in the group.
+        format!(
+            "store.dir = {store:?}
+            test-groups.'@tool:xtask:clusters'.max-threads = {clusters}
+            [profile.default]
+            junit.path = 'junit.xml'
+            test-threads = {threads}
+            [[profile.default.overrides]]
+            filter = 'binary(e2e) - test(/::idle_connections_/)'
+            test-group = '@tool:xtask:clusters'"
+        )
     }
 
-    fn command(&self, kind: TestKind, filter: &str) -> Result<Command> {
+    fn command(&self, action: &str, filter: &str) -> Result<Command> {
         let mut nextest = Command::new(setup::find("cargo-nextest").context("cargo-nextest is not installed")?);
-        nextest.current_dir(step::workspace()).env("REDIRECTOR_BIN", self.built.program("redirector")?);
-        nextest.args(["nextest", "run", "--no-tests=pass", "--no-input-handler", "--filterset", filter]);
-        // With these files nextest runs no cargo, which root may not have.
-        nextest.arg("--cargo-metadata").arg(self.built.cargo_metadata());
-        nextest.arg("--binaries-metadata").arg(self.built.binaries_metadata(kind));
-        nextest.args(["--retries=0", "--failure-output=immediate", "--final-status-level=none", "--color=never"]);
+        nextest.current_dir(step::workspace()).args(["nextest", action, "--color=never", "--filterset", filter]);
+        nextest.arg("--cargo-metadata").arg(self.metadata.path().join("cargo.json"));
+        nextest.arg("--binaries-metadata").arg(self.metadata.path().join("binaries.json"));
         Ok(nextest)
     }
 
@@ -118,7 +167,10 @@ fn run_with_progress(nextest: &mut Command) -> Result<()> {
         match line.split_whitespace().next() {
             Some("PASS" | "LEAK" | "SLOW") => println!("{line}"),
             Some("FAIL") => println!("{}", line.replacen("    FAIL", "NOT PASS", 1)),
-            Some("Error:") => println!("{line}"),
+            Some("Error:") => {
+                println!("{line}");
+                others += &(line + "\n");
+            }
             _ => others += &(line + "\n"),
         }
     }
@@ -128,8 +180,8 @@ fn run_with_progress(nextest: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// Reads a `testcase` of a JUnit report. Prints it unless it passed.
-fn read_test_case(case: Node<'_, '_>) -> Result<TestRun> {
+/// Reads a `testcase` of a JUnit report. Prints it unless it passed, and keeps its logs if it failed.
+fn read_test_case(case: Node<'_, '_>, logs: &Logs) -> Result<TestRun> {
     let attribute = |name| case.attribute(name).with_context(|| format!("a test in nextest's report has no {name}"));
     let child = |name: &str| case.children().find(|child| child.has_tag_name(name));
     let [stdout, stderr] = ["system-out", "system-err"].map(|name| child(name).and_then(|child| child.text()));
@@ -142,7 +194,11 @@ fn read_test_case(case: Node<'_, '_>) -> Result<TestRun> {
         Some(_) => Verdict::Failed,
     };
     let (executable, name) = (attribute("classname")?.to_owned(), attribute("name")?.to_owned());
-    let run = TestRun { executable, name, seconds: attribute("time")?.parse()?, verdict, is_repeated: false };
+    if !verdict.is_failure() {
+        logs.remove(&name)?;
+    }
+    let logs = logs.of(&name);
+    let run = TestRun { executable, name, seconds: attribute("time")?.parse()?, verdict, is_repeated: false, logs };
     match failure {
         Some(kind) if run.verdict.is_failure() => println!("{run}\n{kind}\n{stdout}{stderr}"),
         Some(_) => println!("{run}"),
@@ -153,7 +209,7 @@ fn read_test_case(case: Node<'_, '_>) -> Result<TestRun> {
 
 impl fmt::Display for TestRun {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { executable, name, seconds, verdict, is_repeated } = self;
+        let Self { executable, name, seconds, verdict, is_repeated, logs } = self;
         let word = match verdict {
             _ if *is_repeated => "ran twice",
             Verdict::Passed => "passed",
@@ -162,9 +218,12 @@ impl fmt::Display for TestRun {
             Verdict::Failed => "FAILED",
         };
         write!(f, "  {word:<9} {seconds:>6.1} s  {executable} {name}")?;
-        match verdict {
-            Verdict::Skipped(reason) | Verdict::TooSlow(reason) => write!(f, ": {reason}"),
-            Verdict::Passed | Verdict::Failed => Ok(()),
+        if let Verdict::Skipped(reason) | Verdict::TooSlow(reason) = verdict {
+            write!(f, ": {reason}")?;
+        }
+        match logs {
+            Some(logs) if !is_repeated => write!(f, "\n            logs: {}", logs.display()),
+            _ => Ok(()),
         }
     }
 }

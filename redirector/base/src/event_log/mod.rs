@@ -200,9 +200,14 @@ impl EventLog {
     /// Waits until everything is on disk, but at most for half a second. Logs how many events are lost if the process
     /// exits now.
     pub fn flush(&self) {
+        self.flush_within(FLUSH_TIMEOUT);
+    }
+
+    /// As [`EventLog::flush`], with another time limit.
+    pub fn flush_within(&self, timeout: Duration) {
         let Some(inputs) = &self.inputs else { return };
         let (done, flushed) = bounded(1);
-        if inputs.try_send(Input::Flush(done)).is_err() || flushed.recv_timeout(FLUSH_TIMEOUT).is_err() {
+        if inputs.try_send(Input::Flush(done)).is_err() || flushed.recv_timeout(timeout).is_err() {
             let Counts { waiting, lost } = &*self.counts;
             let missing = waiting.load(Relaxed) + lost.load(Relaxed);
             tracing::error!("{missing} events are not on disk and are lost if this process exits: check the disk");

@@ -8,6 +8,9 @@ use super::*;
 use crate::breaker::Policy;
 use crate::node::NodeId;
 
+/// Time limit for the thread and the disk, on a busy machine too.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
 fn log(data: &TempDir) -> PathBuf {
     data.path().join("events.log")
 }
@@ -20,17 +23,17 @@ fn messages(data: &TempDir) -> Vec<String> {
     read(data.path()).unwrap().into_iter().map(words).collect()
 }
 
-/// Starts an event log that repeats failed writes quickly.
-fn start(data: &TempDir) -> EventLog {
+/// Returns a circuit breaker that repeats failed writes quickly.
+fn breaker() -> Arc<Breaker> {
     let time = Duration::from_millis(10);
     let policy = Policy { failures: 1, window: time, timeout: time, call_timeout: Duration::from_secs(60) };
-    EventLog::start(data.path(), Arc::new(Breaker::new("event log", policy)))
+    Arc::new(Breaker::new("event log", policy))
 }
 
 fn write_events(data: &TempDir, whats: &[&str]) {
-    let event_log = start(data);
+    let event_log = EventLog::start(data.path(), breaker());
     whats.iter().for_each(|what| event_log.note(Kind::Peer, Some(NodeId(3)), *what));
-    event_log.flush();
+    event_log.flush_within(TIMEOUT);
 }
 
 #[test]
@@ -102,8 +105,9 @@ fn size_is_limited() {
 fn failing_disk_delays_events_and_drops_beyond_the_queue() {
     let data = tempfile::tempdir().unwrap();
     fs::create_dir(log(&data)).unwrap();
-    let event_log = start(&data);
-    let until = Instant::now() + Duration::from_secs(30);
+    let breaker = breaker();
+    let event_log = EventLog::start(data.path(), breaker.clone());
+    let until = Instant::now() + TIMEOUT;
     let wait_until = |what: &str, holds: &dyn Fn() -> bool| {
         while !holds() {
             assert!(Instant::now() < until, "{what}");
@@ -111,12 +115,12 @@ fn failing_disk_delays_events_and_drops_beyond_the_queue() {
         }
     };
     event_log.note(Kind::Own, None, "0");
-    wait_until("the thread does not take the first event", &|| event_log.inputs.as_ref().is_some_and(Sender::is_empty));
+    wait_until("the thread does not try to write the first event", &|| breaker.status().counters.failed > 0);
     (1..QUEUE_LENGTH + 8).for_each(|at| event_log.note(Kind::Own, None, at.to_string()));
     fs::remove_dir(log(&data)).unwrap();
     wait_until("the held events are not written", &|| event_log.counts.waiting.load(Relaxed) == 0);
     event_log.note(Kind::Own, None, "the last");
-    event_log.flush();
+    event_log.flush_within(TIMEOUT);
     let held = (0..=QUEUE_LENGTH).map(|at| at.to_string());
     let expected: Vec<_> = held.chain(["7 events before this one were not stored".into(), "the last".into()]).collect();
     assert_eq!(messages(&data), expected);

@@ -3,7 +3,6 @@
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 
-#[cfg(feature = "tokio")]
 use tokio::io::unix::AsyncFd;
 
 use crate::checked;
@@ -20,7 +19,6 @@ pub fn enable(socket: impl AsFd, level: i32, option: i32) -> io::Result<()> {
 ///
 /// The bounds admit only types that own their descriptor. Do not replace it through
 /// [`AsyncFd::get_mut`].
-#[cfg(feature = "tokio")]
 pub fn register<T: AsFd + AsRawFd + std::os::fd::IntoRawFd>(owner: T) -> io::Result<AsyncFd<T>> {
     // SAFETY: `AsyncFd` owns the owner of the descriptor, so the descriptor stays open.
     Ok(unsafe { AsyncFd::register(owner) }?)

@@ -2,12 +2,13 @@
 
 use std::fmt;
 
+use redirector_agent::ConsensusStatus;
+use redirector_agent::upgrade::UpgradeStatus;
+use redirector_health::heartbeat::LatencySummary;
+
 use super::Views;
 use super::encoder::{Encoder, Histogram, from_ms, from_percent, from_us, word};
-use crate::agent::ConsensusStatus;
-use crate::agent::upgrade::UpgradeStatus;
 use crate::api::view::{FailoverTimes, GroupStatus, Node, Owner, ProblemKind, Summary, TimeHistogram};
-use crate::health::heartbeat::LatencySummary;
 
 pub(super) fn summary(out: &mut Encoder, summary: Option<&Summary>) -> fmt::Result {
     let mut t = out.single(summary);

@@ -5,9 +5,8 @@ use std::fmt;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _, MetricEncoder};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
+use redirector_health::heartbeat::LatencyBuckets;
 use serde::Serialize;
-
-use crate::health::heartbeat::LatencyBuckets;
 
 type Label = (&'static str, String);
 

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use redirector_dataplane::maps::is_loss;
 use redirector_ebpf::reason::{Reason, XdpAction};
 
 use super::encoder::{Encoder, from_ms, from_percent, from_us, word};
 use crate::api::view::{Backend, Canary, Path, Service, Stats, Vip};
-use crate::dataplane::maps::is_loss;
 
 pub(super) fn packets(out: &mut Encoder, stats: Option<&Stats>) -> fmt::Result {
     let Some(stats) = stats else { return Ok(()) };

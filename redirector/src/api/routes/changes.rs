@@ -8,12 +8,14 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Json};
+use redirector_agent::{Answer, Request, Status};
 use redirector_base::node::NodeId;
+use redirector_config::{CONFIRMATION, ConfigVersion};
+use redirector_policy::state::backup::Backup;
 use utoipa_axum::routes;
 
 use super::source::on_worker;
 use super::{JsonBody, Node, Routes, read_body, with_age};
-use crate::agent::{Answer, Request, Status};
 use crate::api::Problem;
 use crate::api::access::Caller;
 use crate::api::types::{
@@ -21,8 +23,6 @@ use crate::api::types::{
     Rollback, Switchover, Version,
 };
 use crate::api::view::{History, Revision};
-use crate::cluster::state::backup::Backup;
-use crate::config::{CONFIRMATION, ConfigVersion};
 
 pub(super) type User = Extension<Caller>;
 pub(super) type Outcome = Result<Json<Changed>, Problem>;
@@ -272,7 +272,8 @@ async fn move_vip(node: Node, user: User, Path(id): Path<NodeId>, JsonBody(vip):
     params(("id" = NodeId, Path)), request_body = Switchover, responses((status = OK, body = Changed))
 )]
 async fn switch_over(node: Node, user: User, Path(id): Path<NodeId>, JsonBody(body): JsonBody<Switchover>) -> Outcome {
-    change(node, user, Request::Switchover { group: body.group, node: id, force: body.force }).await
+    let Switchover { group, force, accept_damage } = body;
+    change(node, user, Request::Switchover { group, node: id, force, accept_damage }).await
 }
 
 /// Read the capacity again that `redirector measure-capacity` has saved.

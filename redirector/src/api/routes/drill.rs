@@ -4,21 +4,21 @@ use std::time::Duration;
 
 use axum::extract::Path;
 use axum::{Extension, Json};
+use redirector_agent::drill::{LEAD_TIME, obstacle};
+use redirector_agent::{Answer, DrillOptions, Request, Status};
 use redirector_base::clock::Time;
 use redirector_base::moment::Moment;
 use redirector_base::node::NodeId;
+use redirector_policy::state::DrillResult;
 use tokio::time::sleep;
 use utoipa_axum::routes;
 
 use super::source::with_source;
 use super::{JsonBody, Node, Routes};
-use crate::agent::drill::{LEAD_TIME, obstacle};
-use crate::agent::{Answer, DrillOptions, Request, Status};
 use crate::api::Problem;
 use crate::api::access::Caller;
 use crate::api::types::DrillReport;
 use crate::api::view::{self, FaultKind, Incident};
-use crate::cluster::state::DrillResult;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 

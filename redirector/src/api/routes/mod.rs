@@ -18,6 +18,8 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use axum::{Extension, Json, Router};
+use redirector_agent::Handle;
+use redirector_config::{Config, NodeConfig};
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 use utoipa::openapi::{ContentBuilder, OpenApi, Ref, ResponseBuilder};
@@ -26,8 +28,6 @@ use utoipa_axum::router::OpenApiRouter;
 use super::access::{Caller, GROUP};
 use super::view::KnownShares;
 use super::{AGE_HEADER, Problem};
-use crate::agent::Handle;
-use crate::config::{Config, NodeConfig};
 
 /// How long the server waits for the header of a request, and for its body.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use redirector_agent::{Answer, PeerAnswer, Status};
 use redirector_base::clock::thread_cpu_time;
 use redirector_base::node::NodeId;
+use redirector_config::Config;
+use redirector_dataplane::flows::FlowCounts;
+use redirector_dataplane::maps::Maps;
+use redirector_dataplane::program::load;
 use tokio::sync::oneshot;
 
 use super::{Node, Served, with_age};
-use crate::agent::{Answer, PeerAnswer, Status};
 use crate::api::Problem;
 use crate::api::view::{KnownShares, LocalMaps, Source};
-use crate::config::{self, Config};
-use crate::dataplane::flows::FlowCounts;
-use crate::dataplane::maps::Maps;
-use crate::dataplane::program::load;
 
 pub(super) type Outcome = Result<Response, Problem>;
 
@@ -75,7 +75,7 @@ impl Source for Inside {
 
     fn config(&self) -> Result<Option<Config>, Problem> {
         // The error would quote the file, which has keys.
-        Ok(config::load(&self.node.file).ok())
+        Ok(redirector_config::load(&self.node.file).ok())
     }
 
     fn node_id(&self) -> Result<Option<NodeId>, Problem> {

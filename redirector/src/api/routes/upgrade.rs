@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
+use redirector_agent::upgrade::UpgradeStatus;
+use redirector_agent::{Answer, Request, Status};
+use redirector_policy::state::{RolloutOptions, RolloutRequest};
 use utoipa_axum::routes;
 
 use super::changes::{Outcome, User, change};
 use super::{JsonBody, Node, Routes};
-use crate::agent::upgrade::UpgradeStatus;
-use crate::agent::{Answer, Request, Status};
 use crate::api::Problem;
 use crate::api::types::{Changed, UpgradeOptions};
-use crate::cluster::state::{RolloutOptions, RolloutRequest};
 
 /// Limits of the times of an upgrade.
 const WATCH: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_secs(86_400);

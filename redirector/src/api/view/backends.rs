@@ -3,15 +3,15 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 
+use redirector_agent::BackendStatus;
+use redirector_dataplane::maps::MapsError;
 use redirector_ebpf::tables::path::alive;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::shares::Share;
 use super::{LocalMaps, Source, sum, while_asking};
-use crate::agent::BackendStatus;
 use crate::api::{Answer, Problem, Status};
-use crate::dataplane::maps::MapsError;
 
 /// A backend of a pool.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]

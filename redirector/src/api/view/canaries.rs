@@ -1,30 +1,15 @@
 //! Canaries, each with both its sides.
 
-use redirector_ebpf::packet::Address;
-use redirector_ebpf::tables::Service as MapService;
-use redirector_ebpf::tables::service::{CANARY_CLIENTS, WHOLE_SHARE};
+use redirector_config::CanaryShare;
+use redirector_ebpf::tables::service::WHOLE_SHARE;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Backend, LocalMaps, Service, Source, all, backends, services};
+use super::{Backend, CanaryRule, Service, Source, backends, services};
 use crate::api::Problem;
-use crate::config::{CanaryShare, Prefix};
-use crate::dataplane::maps::address::ip;
-use crate::dataplane::maps::{MapsError, read};
 
 /// The states in which a backend passes its checks, and gets new flows.
 const HEALTHY_STATES: [&str; 3] = ["alive", "slow-start", "unwatched"];
-
-/// Which new flows of a service go to another pool.
-#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-pub struct CanaryRule {
-    /// Name of that pool.
-    pub pool: String,
-    /// Its share of the new flows, in hundredths of a per cent.
-    pub share_parts: u16,
-    /// Prefixes of the clients whose new flows it gets besides that share.
-    pub clients: Vec<String>,
-}
 
 /// A service with a canary.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
@@ -93,28 +78,4 @@ fn side(pool: &str, share_parts: u16, backends: &[Backend]) -> CanarySide {
         side.bytes += backend.bytes;
     }
     side
-}
-
-/// Reads the canary of a service from the maps.
-pub(super) fn rule(local: &LocalMaps, service: &MapService) -> Result<Option<CanaryRule>, MapsError> {
-    if !service.is_diverted() {
-        return Ok(None);
-    }
-    let diversion = local.maps.diversions.get(&service.id.into(), 0).map_err(read("DIVERSIONS"))?;
-    if diversion.canary_pool == 0 {
-        return Ok(None);
-    }
-    let listed = all(local.maps.clients.iter(), "CLIENTS")?.into_iter().filter_map(|(key, v6)| {
-        let ([list, words @ ..], length) = (key.data(), key.prefix_len().saturating_sub(u32::BITS));
-        let is_listed = list == u32::from(service.id) | CANARY_CLIENTS;
-        is_listed.then(|| Prefix::around(ip(&Address { words }, v6 != 0), length as u8))
-    });
-    let mut clients: Vec<Prefix> = listed.collect();
-    clients.sort_unstable();
-    // After its end, the diversion still names its pool.
-    Ok((diversion.canary_share != 0 || !clients.is_empty()).then(|| CanaryRule {
-        pool: local.names.pool(diversion.canary_pool),
-        share_parts: diversion.canary_share,
-        clients: clients.iter().map(Prefix::to_string).collect(),
-    }))
 }

@@ -1,10 +1,10 @@
 //! Draining backends, how many flows are left on them, and for how long.
 
+use redirector_agent::{BackendStatus, DrainStatus};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{LocalMaps, Source};
-use crate::agent::{BackendStatus, DrainStatus};
 use crate::api::{Answer, Problem, Status};
 
 /// A draining backend.

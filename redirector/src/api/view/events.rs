@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use redirector_base::event_log::{Entry, Follower};
+use redirector_config::NodeConfig;
+use redirector_dataplane::desired::ids::Registry;
+use redirector_dataplane::maps::Maps;
+use redirector_dataplane::program::load;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::Names;
 use crate::api::Problem;
-use crate::config::NodeConfig;
-use crate::dataplane::desired::ids::Registry;
-use crate::dataplane::maps::Maps;
-use crate::dataplane::program::load;
 
 /// How often to look for new events.
 pub(crate) const FOLLOW_INTERVAL: Duration = Duration::from_millis(200);

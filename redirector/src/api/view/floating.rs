@@ -3,16 +3,17 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
+use redirector_agent::vip;
+use redirector_agent::vip::floating::FloatingStatus;
 use redirector_base::node::NodeId;
+use redirector_dataplane::maps::Maps;
+use redirector_policy::vip::floating::FloatingGroup;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::Source;
 use super::names::Names;
 use crate::api::{Answer, Problem, Status};
-use crate::dataplane::maps::Maps;
-use crate::vip;
-use crate::vip::floating::{FloatingGroup, FloatingStatus};
 
 /// Where a floating VIP is.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]

@@ -5,6 +5,11 @@ use std::net::SocketAddr;
 
 use redirector_base::clock::now;
 use redirector_base::node::NodeId;
+use redirector_config::Prefix;
+use redirector_dataplane::desired::DesiredTables;
+use redirector_dataplane::flows::Flow as TrackedFlow;
+use redirector_dataplane::maps::in_memory::MemoryTables;
+use redirector_dataplane::maps::{MapsError, read};
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::pipeline::{owner, path};
 use redirector_ebpf::tables::flow::WAYS;
@@ -17,11 +22,6 @@ use super::names::{protocol, state};
 use super::{LocalMaps, Names, Source, all, ranges};
 use crate::api::Problem;
 use crate::api::types::optional_text;
-use crate::config::Prefix;
-use crate::dataplane::desired::DesiredTables;
-use crate::dataplane::flows::Flow as TrackedFlow;
-use crate::dataplane::maps::in_memory::MemoryTables;
-use crate::dataplane::maps::{MapsError, read};
 
 /// Names of the states of flows.
 const STATES: [&str; 7] = ["syn-sent", "established", "closing", "udp-stream", "udp-new", "midstream", "other"];

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use redirector_agent::diagnosis::{ClusterProblem, Findings, ProblemKind};
+use redirector_cluster::groups::{GroupStatus, InstanceRole, InstanceStatus};
+
 use super::Source;
-use crate::agent::diagnosis::{ClusterProblem, Findings, ProblemKind};
 use crate::api::{Answer, Problem, Status};
-use crate::cluster::groups::{GroupStatus, InstanceRole, InstanceStatus};
 
 /// Returns all groups. It needs the agent.
 pub(crate) fn groups(source: &dyn Source) -> Result<Vec<GroupStatus>, Problem> {
@@ -42,7 +43,11 @@ pub(super) fn join<'a>(findings: impl Iterator<Item = &'a Findings>) -> Vec<Grou
 
 /// Returns the problem of a group, if it has one.
 pub(super) fn problem(group: &GroupStatus) -> Option<ClusterProblem> {
-    let reasons: Vec<String> = group.instances.iter().filter_map(reason).collect();
+    let mut reasons: Vec<String> = group.instances.iter().filter_map(reason).collect();
+    reasons.extend(group.choices.clone());
+    for InstanceStatus { node, .. } in group.instances.iter().filter(|instance| instance.has_set_aside) {
+        reasons.push(format!("{node} has set aside files that a resync replaced: review `set-aside` in its storage"));
+    }
     let (name, reasons, next) = (&group.name, reasons.join("; "), "redirector get groups");
     if group.active().is_some() {
         return (!reasons.is_empty()).then(|| ClusterProblem::new(ProblemKind::GroupDegraded, name, reasons, next));
@@ -59,6 +64,8 @@ fn reason(instance: &InstanceStatus) -> Option<String> {
         (None, InstanceRole::Starting) => format!("the application on {node} is starting"),
         (None, InstanceRole::Syncing) => format!("{node} has synced {} %", synced_percent.unwrap_or(0)),
         (None, InstanceRole::Stale) => format!("{node} may have missed changes"),
+        (None, InstanceRole::Inconsistent) => format!("{node} is inconsistent, since its resync was interrupted"),
+        (None, InstanceRole::Damaged) => format!("the files on {node} are damaged"),
         (None, InstanceRole::Absent) => format!("no supervisor answers on {node}"),
     })
 }

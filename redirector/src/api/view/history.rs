@@ -3,14 +3,15 @@
 use std::path::Path;
 
 use anyhow::Context as _;
+use redirector_agent::change::outcome::HistoryError;
+use redirector_agent::change::store;
+use redirector_agent::change::store::SavedConfig;
+use redirector_config::ConfigVersion;
+use redirector_policy::state::{Content, Origin};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::agent::change::outcome::HistoryError;
-use crate::agent::change::store::{self, SavedConfig};
 use crate::api::Problem;
-use crate::cluster::state::{Content, Origin};
-use crate::config::ConfigVersion;
 
 /// A version, and how it came about.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -1,6 +1,8 @@
 //! Names for the numbers in the maps.
 
 use redirector_base::node::NodeId;
+use redirector_dataplane::desired::ids::{Registry, word};
+use redirector_dataplane::maps::{Maps, MapsError};
 use redirector_ebpf::packet::headers::Mac;
 use redirector_ebpf::packet::protocol as number;
 use redirector_ebpf::tables::flow::FlowState;
@@ -9,8 +11,6 @@ use redirector_ebpf::tables::path::{RESOLVED, kind as carried};
 use redirector_ebpf::tables::service::{echo as ping, unmatched as policy};
 
 use crate::api::Problem;
-use crate::dataplane::desired::ids::{Registry, word};
-use crate::dataplane::maps::{Maps, MapsError};
 
 /// Names of all objects that have a number in the maps.
 #[derive(Debug)]

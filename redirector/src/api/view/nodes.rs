@@ -4,23 +4,23 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use redirector_agent::{ConsensusStatus, LinkStatus, LivenessStatus, MemberStatus, PeerStatus};
 use redirector_base::clock::now;
 use redirector_base::node::NodeId;
+use redirector_dataplane::maps::address::ip;
+use redirector_dataplane::maps::peers::LivenessTables as _;
+use redirector_dataplane::maps::{MapsError, read};
 use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::liveness::{NodeStatus, TrackedPeer, answered_at, slot, state};
 use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::{AliveNodes, Path};
+use redirector_health::heartbeat::{AGENT_SILENT, LatencySummary};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{LocalMaps, Names, Source};
-use crate::agent::{ConsensusStatus, LinkStatus, LivenessStatus, MemberStatus, PeerStatus};
 use crate::api::{Answer, Problem, Status};
-use crate::dataplane::maps::address::ip;
-use crate::dataplane::maps::peers::LivenessTables as _;
-use crate::dataplane::maps::{MapsError, read};
-use crate::health::heartbeat::{AGENT_SILENT, LatencySummary};
 
 /// A node, as this node sees it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]

@@ -1,9 +1,9 @@
 //! Collects what all nodes remember about faults, and puts it on this node's wall clock.
 
+use redirector_agent::history::NodeHistory;
 use redirector_base::moment::Moment;
 
 use super::Source;
-use crate::agent::history::NodeHistory;
 use crate::api::{Answer, Problem, Status};
 
 /// What the nodes remember that have answered.
@@ -62,8 +62,9 @@ pub(super) fn collect(source: &dyn Source) -> Result<ClusterHistory, Problem> {
 pub(super) mod tests {
     use std::collections::BTreeSet;
 
+    use redirector_agent::history::Ledger;
+
     use super::*;
-    use crate::agent::history::Ledger;
 
     /// 2027-01-15T08:00:00Z.
     pub(in crate::api::view) const START_MS: u64 = 1_800_000_000_000;

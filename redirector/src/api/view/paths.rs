@@ -4,16 +4,16 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::net::IpAddr;
 
+use redirector_agent::PathStatus;
+use redirector_dataplane::maps::MapsError;
+use redirector_dataplane::maps::address::ip;
 use redirector_ebpf::tables::path::{alive, kind};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::names::mode;
 use super::{LocalMaps, Source, while_asking};
-use crate::agent::PathStatus;
 use crate::api::{Answer, Problem, Status};
-use crate::dataplane::maps::MapsError;
-use crate::dataplane::maps::address::ip;
 
 /// A path to a backend.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]

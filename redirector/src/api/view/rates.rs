@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use redirector_agent::PeerAnswer;
+use redirector_agent::rates::{Rate, RateSample, ServedRates};
 use redirector_base::node::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{LocalMaps, Source, while_asking};
-use crate::agent::PeerAnswer;
-use crate::agent::rates::{Rate, RateSample, ServedRates};
 use crate::api::{Answer, Problem, Status};
 
 /// Packet rates of the whole cluster.

@@ -2,15 +2,18 @@
 
 use std::collections::BTreeMap;
 
+use redirector_config::Prefix;
+use redirector_dataplane::maps::address::ip;
+use redirector_dataplane::maps::{Maps, MapsError, read};
+use redirector_ebpf::packet::Address;
+use redirector_ebpf::tables::service::CANARY_CLIENTS;
 use redirector_ebpf::tables::{Service as MapService, ServiceKey};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::canaries::{self, CanaryRule};
 use super::names::{class, protocol};
 use super::{LocalMaps, Source, all, sum};
 use crate::api::{Answer, Problem, Status};
-use crate::dataplane::maps::{Maps, MapsError, read};
 
 /// A service on one VIP and protocol.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
@@ -34,6 +37,17 @@ pub struct Service {
     pub is_diverted: bool,
     pub packets: u64,
     pub bytes: u64,
+}
+
+/// Which new flows of a service go to another pool.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct CanaryRule {
+    /// Name of that pool.
+    pub pool: String,
+    /// Its share of the new flows, in hundredths of a per cent.
+    pub share_parts: u16,
+    /// Prefixes of the clients whose new flows it gets besides that share.
+    pub clients: Vec<String>,
 }
 
 /// First and last port.
@@ -69,7 +83,7 @@ pub(crate) fn services(source: &dyn Source) -> Result<Vec<Service>, Problem> {
             stateful: service.is_stateful(),
             is_diverted: service.is_diverted(),
             pool: local.names.pool(service.pool),
-            canary: canaries::rule(&local, &service)?,
+            canary: canary_rule(&local, &service)?,
             is_panic_mode: pool.is_panic_mode != 0,
             packets: traffic.packets,
             bytes: traffic.bytes,
@@ -110,6 +124,30 @@ fn merged(mut ports: Vec<Ports>) -> Vec<String> {
         false => format!("{first}-{last}"),
     };
     ranges.iter().map(text).collect()
+}
+
+/// Reads the canary of a service from the maps.
+fn canary_rule(local: &LocalMaps, service: &MapService) -> Result<Option<CanaryRule>, MapsError> {
+    if !service.is_diverted() {
+        return Ok(None);
+    }
+    let diversion = local.maps.diversions.get(&service.id.into(), 0).map_err(read("DIVERSIONS"))?;
+    if diversion.canary_pool == 0 {
+        return Ok(None);
+    }
+    let listed = all(local.maps.clients.iter(), "CLIENTS")?.into_iter().filter_map(|(key, v6)| {
+        let ([list, words @ ..], length) = (key.data(), key.prefix_len().saturating_sub(u32::BITS));
+        let is_listed = list == u32::from(service.id) | CANARY_CLIENTS;
+        is_listed.then(|| Prefix::around(ip(&Address { words }, v6 != 0), length as u8))
+    });
+    let mut clients: Vec<Prefix> = listed.collect();
+    clients.sort_unstable();
+    // After its end, the diversion still names its pool.
+    Ok((diversion.canary_share != 0 || !clients.is_empty()).then(|| CanaryRule {
+        pool: local.names.pool(diversion.canary_pool),
+        share_parts: diversion.canary_share,
+        clients: clients.iter().map(Prefix::to_string).collect(),
+    }))
 }
 
 #[cfg(test)]

@@ -3,11 +3,11 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use redirector_dataplane::maps::{MapsError, read};
 use redirector_ebpf::tables::MaglevEntry;
 use redirector_ebpf::tables::names::kind;
 
 use super::LocalMaps;
-use crate::dataplane::maps::{MapsError, read};
 
 /// A backend's part of a Maglev table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

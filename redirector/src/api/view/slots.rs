@@ -69,8 +69,9 @@ fn count_by_rank(names: &Names, slots: &[Line]) -> Vec<Owner> {
 
 #[cfg(test)]
 mod tests {
+    use redirector_dataplane::desired::ids::Registry;
+
     use super::*;
-    use crate::dataplane::desired::ids::Registry;
 
     #[test]
     fn slots_are_counted_by_rank() {

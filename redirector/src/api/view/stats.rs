@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use redirector_dataplane::maps::{Maps, MapsError};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::names::kind;
+use redirector_health::doctor::driver_drops;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::names::class;
 use super::{LocalMaps, Names, Source};
 use crate::api::Problem;
-use crate::dataplane::maps::{Maps, MapsError};
-use crate::health::doctor::driver_drops;
 
 /// Packet counters, and how full the flow tables are.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]

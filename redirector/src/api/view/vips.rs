@@ -3,21 +3,22 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
+use redirector_agent::vip;
 use redirector_base::node::NodeId;
+use redirector_config::{ConfigVersion, Prefix};
+use redirector_dataplane::maps::address::ip;
+use redirector_dataplane::maps::{Maps, MapsError};
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::Vip as Line;
 use redirector_ebpf::tables::service::unmatched::PASS;
+use redirector_policy::vip::plan;
+use redirector_policy::vip::plan::HolderPlan;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::names::{echo, unmatched};
 use super::{FloatingVip, LocalMaps, Source, all, floating_vips, ranges};
 use crate::api::{Answer, Problem, Status};
-use crate::config::{ConfigVersion, Prefix};
-use crate::dataplane::maps::address::ip;
-use crate::dataplane::maps::{Maps, MapsError};
-use crate::vip;
-use crate::vip::plan::{self, HolderPlan};
 
 /// A virtual address, or a prefix of them.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]

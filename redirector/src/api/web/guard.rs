@@ -11,9 +11,9 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
+use redirector_config::NodeConfig;
 
 use crate::api::Problem;
-use crate::config::NodeConfig;
 
 /// Headers of all answers. The console loads nothing from other hosts, and runs no script that data could contain.
 const HEADERS: [(HeaderName, &str); 4] = [

@@ -25,13 +25,13 @@ use axum::{Extension, Router, middleware};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use redirector_config::NodeConfig;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::access::Caller;
 use super::routes::{self, Served};
-use crate::config::NodeConfig;
 
 /// Most connections at a time.
 const CONNECTIONS_MAX: usize = 64;

@@ -3,7 +3,11 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
+use redirector_agent::{BackendStatus, PathStatus};
 use redirector_base::node::NodeId;
+use redirector_config::CanaryShare;
+use redirector_dataplane::maps::address::ip;
+use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::abi::PATHS;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::packet::protocol;
@@ -16,17 +20,13 @@ use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::kind as carriage;
 use redirector_ebpf::tables::service::{CANARY_CLIENTS, option};
 use redirector_ebpf::tables::{Backend, BackendState, DenyReason, Path, Slot, Tables};
+use redirector_policy::backend::path_state::PathState as Health;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::query::Query;
-use crate::agent::{BackendStatus, PathStatus};
 use crate::api::view::DeniedPackets;
 use crate::api::view::names::{self, Names, class, mac, mode, state};
-use crate::config::CanaryShare;
-use crate::dataplane::maps::address::ip;
-use crate::dataplane::maps::in_memory::MemoryTables;
-use crate::health::backend::path_state::PathState as Health;
 
 /// Where a flow goes, and why.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]

@@ -4,6 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use clap::ValueEnum;
+use redirector_dataplane::maps::address::address;
+use redirector_dataplane::maps::in_memory::MemoryFrame;
 use redirector_ebpf::packet::headers::{
     Ethernet, Icmp, Ipv4, Ipv6, Mac, Ports, Tcp, Udp, Wire, ethertype, icmp, icmpv6,
 };
@@ -11,8 +13,6 @@ use redirector_ebpf::packet::{Frame as _, Tuple, checksum, protocol, tcp};
 use serde::{Deserialize, Serialize};
 
 use crate::api::Problem;
-use crate::dataplane::maps::address::address;
-use crate::dataplane::maps::in_memory::MemoryFrame;
 
 /// Protocols of flows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]

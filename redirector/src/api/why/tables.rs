@@ -5,6 +5,9 @@ use std::sync::Arc;
 
 use redirector_base::clock::now;
 use redirector_base::node::NodeId;
+use redirector_dataplane::desired::DesiredTables;
+use redirector_dataplane::maps::in_memory::MemoryTables;
+use redirector_dataplane::maps::{Maps, MapsError, read as reading};
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::packet::Packet;
 use redirector_ebpf::pipeline::flow::tuple_index;
@@ -16,9 +19,6 @@ use redirector_ebpf::tables::{LocalNode, Path};
 use super::query::Query;
 use crate::api::view::names::Names;
 use crate::api::view::{ranges, vip_lines};
-use crate::dataplane::desired::DesiredTables;
-use crate::dataplane::maps::in_memory::MemoryTables;
-use crate::dataplane::maps::{Maps, MapsError, read as reading};
 
 /// Copies the tables. Of the flow table, copies only the flow's buckets. Of the pools, copies only the service's.
 pub(super) fn read(maps: &Maps, names: &Names, query: &Query) -> Result<MemoryTables, MapsError> {

@@ -1,7 +1,8 @@
 //! `get bfd`: BFD sessions with routers. The agent answers.
 
+use redirector_health::bfd::BfdStatus;
+
 use crate::cli::output::{Row, ago, cell, name};
-use crate::health::bfd::BfdStatus;
 
 /// Formats a time in microseconds.
 fn time(us: u64) -> String {

@@ -14,7 +14,8 @@ pub(super) fn show(target: &Target, output: Output) -> Result<()> {
         let instances = groups.iter().flat_map(|group| group.instances.iter().map(move |one| (&group.name, one)));
         let problems =
             instances.filter_map(|(group, one)| Some(format!("{group} on {}: {}\n", one.node, one.problem.as_ref()?)));
-        text_table(HEADER, groups.iter().flat_map(rows).collect()) + &problems.collect::<String>()
+        let choices = groups.iter().filter_map(|group| Some(format!("{}: {}\n", group.name, group.choices.as_ref()?)));
+        text_table(HEADER, groups.iter().flat_map(rows).collect()) + &problems.chain(choices).collect::<String>()
     })
 }
 

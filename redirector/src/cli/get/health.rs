@@ -1,8 +1,8 @@
 //! `get health`: this node's metrics with their thresholds, and its load. The agent answers.
 
 use anyhow::Result;
+use redirector_agent::{HealthStatus, LoadStatus};
 
-use crate::agent::{HealthStatus, LoadStatus};
 use crate::api::view;
 use crate::cli::output::{Output, ago, name, text_pairs, text_table, yes};
 use crate::cli::target::Target;

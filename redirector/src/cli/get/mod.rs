@@ -18,12 +18,12 @@ mod vips;
 
 use anyhow::Result;
 use clap::Subcommand;
+use redirector_config::ConfigVersion;
 
 use super::history;
 use super::output::Output;
 use super::target::{Node, Target};
 use crate::api::view;
-use crate::config::ConfigVersion;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Get {

@@ -1,13 +1,13 @@
 //! `get nodes`: state of the nodes, of the links to them, and of the cluster.
 
 use anyhow::Result;
+use redirector_agent::{ConsensusStatus, LinkStatus};
+use redirector_health::heartbeat::LatencySummary;
 use serde::Serialize;
 
-use crate::agent::{ConsensusStatus, LinkStatus};
 use crate::api::view::{self, MeasuredLink, Node, Sender};
 use crate::cli::output::{Format, Output, Row, cell, yes};
 use crate::cli::target::Target;
-use crate::health::heartbeat::LatencySummary;
 
 pub(super) fn show(target: &Target, output: Output) -> Result<()> {
     let nodes = target.view("/v1/nodes", view::nodes)?;

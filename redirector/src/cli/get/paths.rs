@@ -1,9 +1,10 @@
 //! `get paths`: paths to backends, in order of rank.
 
-use crate::agent::{PassiveCheckStatus, PathStatus};
+use redirector_agent::{PassiveCheckStatus, PathStatus};
+use redirector_dataplane::maps::paths::Counts;
+
 use crate::api::view::Path;
 use crate::cli::output::{Row, cell, name, yes};
-use crate::dataplane::maps::paths::Counts;
 
 impl Row for Path {
     const HEADER: &'static str =

@@ -2,12 +2,12 @@
 
 use anyhow::Result;
 use redirector_base::node::NodeId;
+use redirector_cluster::flow_sync::{PeerCounters, SyncState};
 use serde::Serialize;
 
 use crate::api::view;
 use crate::cli::output::{Format, Output, Row};
 use crate::cli::target::Target;
-use crate::cluster::flow_sync::{PeerCounters, SyncState};
 
 #[derive(Serialize)]
 struct Line {

@@ -8,6 +8,15 @@ use aya::Pod;
 use aya::maps::{Array, Map, MapData, MapError, PerCpuArray};
 use redirector_base::clock::now;
 use redirector_base::node::NodeId;
+use redirector_config::CanaryShare;
+use redirector_dataplane::bpf::batch::read_array;
+use redirector_dataplane::desired::ids::word;
+use redirector_dataplane::flows::Flow;
+use redirector_dataplane::maps::address::ip;
+use redirector_dataplane::maps::{Maps, name_text, read};
+use redirector_dataplane::program::load;
+/// Names of all pinned maps.
+pub(super) use redirector_dataplane::program::load::PINNED as NAMES;
 use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::reason::Reason;
@@ -27,15 +36,6 @@ use super::{liveness, paths};
 use crate::api::view::names::{Names, class, echo, mac, mode, protocol, state, unmatched};
 use crate::api::view::{ranges, vip_lines};
 use crate::cli::target::Target;
-use crate::config::CanaryShare;
-use crate::dataplane::bpf::batch::read_array;
-use crate::dataplane::desired::ids::word;
-use crate::dataplane::flows::Flow;
-use crate::dataplane::maps::address::ip;
-use crate::dataplane::maps::{Maps, name_text, read};
-use crate::dataplane::program::load;
-/// Names of all pinned maps.
-pub(super) use crate::dataplane::program::load::PINNED as NAMES;
 
 /// An iterator over decoded entries.
 type Entries<'a> = Box<dyn Iterator<Item = Entry> + 'a>;

@@ -5,12 +5,12 @@ use std::os::fd::{AsFd as _, AsRawFd as _};
 
 use anyhow::{Context as _, Result};
 use aya::maps::{MapData, MapInfo, MapType};
+use redirector_dataplane::program::load;
 use serde::Serialize;
 
 use super::decode::{Decoder, NAMES};
 use crate::cli::output::{Row, cell};
 use crate::cli::target::Target;
-use crate::dataplane::program::load;
 
 #[derive(Serialize)]
 pub(super) struct Line {

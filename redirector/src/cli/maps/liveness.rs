@@ -2,6 +2,8 @@
 
 use redirector_base::clock::now;
 use redirector_base::node::NodeId;
+use redirector_dataplane::maps::MapsError;
+use redirector_dataplane::maps::peers::{LivenessMaps, LivenessTables as _};
 use redirector_ebpf::abi::{INTERFACES_MAX, NODES};
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::tables::AliveNodes;
@@ -10,8 +12,6 @@ use serde_json::{Value, json};
 
 use super::entry::{Entry, entry};
 use crate::api::view::names::Names;
-use crate::dataplane::maps::MapsError;
-use crate::dataplane::maps::peers::{LivenessMaps, LivenessTables as _};
 
 /// Returns the entries of one of these maps. Hides the heartbeat keys, which are secret. The map of the timer has no
 /// readable content.

@@ -1,6 +1,8 @@
 //! Decodes the maps of path monitors and passive checks.
 
 use redirector_base::clock::now;
+use redirector_dataplane::maps::MapsError;
+use redirector_dataplane::maps::paths::{Counts, PathMaps};
 use redirector_ebpf::abi::PATHS;
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::tables::names::kind;
@@ -9,8 +11,6 @@ use serde_json::json;
 
 use super::entry::{Entry, entry};
 use crate::api::view::names::Names;
-use crate::dataplane::maps::MapsError;
-use crate::dataplane::maps::paths::{Counts, PathMaps};
 
 /// Returns the entries of one of these maps. Hides the heartbeat key, which is secret.
 pub(super) fn entries(maps: &PathMaps, names: &Names, name: &str) -> Result<Vec<Entry>, MapsError> {

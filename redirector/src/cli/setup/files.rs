@@ -5,9 +5,8 @@ use std::{fs, io};
 
 use anyhow::{Context as _, Result};
 use redirector_base::file::{self, PUBLIC, SECRET};
+use redirector_config::{CLUSTER_FILE, Config, NodeConfig, text};
 use toml_edit::{ArrayOfTables, DocumentMut, Item, Table, Value};
-
-use crate::config::{self, CLUSTER_FILE, Config, NodeConfig, text};
 
 /// Names of the files beside the node file.
 pub(super) const CA: &str = "ca.crt";
@@ -54,7 +53,11 @@ impl NodeFiles {
     pub(super) fn node(&self) -> Result<NodeConfig> {
         let mut own = self.own.clone();
         own.retain(|name, _| name == "node");
-        Ok(config::parse(&self.path.display().to_string(), &format!("{own}\n[[interface]]\nname = \"any\"\n"))?.node)
+        Ok(redirector_config::parse(
+            &self.path.display().to_string(),
+            &format!("{own}\n[[interface]]\nname = \"any\"\n"),
+        )?
+        .node)
     }
 
     /// Returns whether `[cluster]` has a key.
@@ -101,8 +104,8 @@ impl NodeFiles {
 
     /// Returns the configuration of a node with these shared tables.
     pub(super) fn check(&self, shared: &str) -> Result<Config> {
-        let own = config::parse(&self.path.display().to_string(), &self.own.to_string())?;
-        Ok(config::merge(&self.beside(CLUSTER_FILE).display().to_string(), shared, &own)?)
+        let own = redirector_config::parse(&self.path.display().to_string(), &self.own.to_string())?;
+        Ok(redirector_config::merge(&self.beside(CLUSTER_FILE).display().to_string(), shared, &own)?)
     }
 
     pub(super) fn write_certificate(&self, certificate: &str) -> Result<()> {

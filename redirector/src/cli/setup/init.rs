@@ -3,21 +3,22 @@
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, bail};
+use redirector_agent::change::store;
+use redirector_agent::member::commands::is_alone;
 use redirector_base::netlink::{self, Interface};
+use redirector_config::{CLUSTER_FILE, Config, ConfigVersion, EditAction, NodeConfig, ObjectEdit, ObjectKind, text};
+use redirector_transport::pki;
+use redirector_transport::pki::{Authority, MemberRole, NodeName};
 use toml_edit::DocumentMut;
 
 use super::files::{CA, CA_KEY, NodeFiles, PRIVATE_KEY};
 use super::network::Network;
 use super::service;
 use super::token::{self, Validity};
-use crate::agent::change::store;
-use crate::agent::member::commands::is_alone;
 use crate::api::{Answer, Changed, ClientError, Request, Status};
 use crate::cli::connect::NodeAgent;
 use crate::cli::run::runtime;
 use crate::cli::target::Node;
-use crate::cluster::pki::{self, Authority, MemberRole, NodeName};
-use crate::config::{CLUSTER_FILE, Config, ConfigVersion, EditAction, NodeConfig, ObjectEdit, ObjectKind, text};
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Init {

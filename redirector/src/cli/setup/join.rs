@@ -6,6 +6,10 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use anyhow::{Context as _, Result, ensure};
 use redirector_base::netlink::{self, Destination};
 use redirector_base::node::NodeId;
+use redirector_config::CLUSTER_FILE;
+use redirector_transport::join::{JoinRequest, Welcome};
+use redirector_transport::pki::{Certificate, MemberRole, Token};
+use redirector_transport::{join, pki};
 
 use super::files::{CA, CA_KEY, NodeFiles, PRIVATE_KEY, hex};
 use super::network::Network;
@@ -13,9 +17,6 @@ use super::service;
 use crate::cli::connect::NodeAgent;
 use crate::cli::run::runtime;
 use crate::cli::target::Node;
-use crate::cluster::join::{self, JoinRequest, Welcome};
-use crate::cluster::pki::{self, Certificate, MemberRole, Token};
-use crate::config::CLUSTER_FILE;
 
 /// The default of `agent_port`.
 pub(super) const DEFAULT_PORT: u16 = 4201;

@@ -4,8 +4,7 @@ use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, bail};
 use redirector_base::netlink::Interface;
-
-use crate::dataplane::desired::host_addresses::is_reachable;
+use redirector_dataplane::desired::host_addresses::is_reachable;
 
 /// What is known about this host's address.
 #[derive(Clone, Debug, Default, clap::Args)]

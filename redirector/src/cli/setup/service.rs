@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use redirector_base::clock::Time;
+use redirector_transport::pki::MemberRole;
 
 use crate::api::Status;
 use crate::cli::connect::NodeAgent;
 use crate::cli::target::{CONFIG, Node};
-use crate::cluster::pki::MemberRole;
 
 /// How long an agent may take to start and join. A slow host needs half a minute to verify the BPF programs.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);

@@ -4,12 +4,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use redirector_config::Config;
+use redirector_transport::pki;
+use redirector_transport::pki::{Authority, MemberRole, Token};
 
 use super::join::DEFAULT_PORT;
 use crate::cli::output;
 use crate::cli::target::Node;
-use crate::cluster::pki::{self, Authority, MemberRole, Token};
-use crate::config::Config;
 
 /// Longest validity of a token. A token for a node gives all keys of the cluster.
 const VALIDITY_MAX: Duration = Duration::from_secs(30 * 24 * 3600);

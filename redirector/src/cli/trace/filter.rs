@@ -4,11 +4,10 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use anyhow::{Result, bail};
+use redirector_config::Prefix;
+use redirector_dataplane::maps::address::address;
 use redirector_ebpf::packet::{Address, protocol as number};
 use redirector_ebpf::tables::trace::TraceFilter;
-
-use crate::config::Prefix;
-use crate::dataplane::maps::address::address;
 
 /// A prefix, with or without a port: `10.0.0.0/8`, `10.0.0.1:80`, `2001:db8::1`, `[2001:db8::/32]:443`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -17,14 +17,14 @@ use filter::{AddressFilter, Filter};
 use record::TraceRecord;
 use records::Records;
 use redirector_base::signals::ProcessSignals;
+use redirector_dataplane::maps::{Maps, MapsError, read, written};
+use redirector_dataplane::program::load;
 use redirector_ebpf::tables::trace::{PackedTrace, switch};
 
 use super::output::{Output, Reader};
 use super::run::runtime;
 use super::target::Target;
 use crate::api::view::names::Names;
-use crate::dataplane::maps::{Maps, MapsError, read, written};
-use crate::dataplane::program::load;
 
 /// Interval for reading the ring buffer. It holds 2,000 decisions; more are lost.
 const READ_INTERVAL: Duration = Duration::from_millis(5);

@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use std::time::SystemTime;
 
 use redirector_base::node::NodeId;
+use redirector_dataplane::maps::address::ip;
 use redirector_ebpf::packet::Tuple;
 use redirector_ebpf::reason::XdpAction;
 use redirector_ebpf::tables::trace::PackedTrace;
 use serde::Serialize;
 
 use crate::api::view::names::{Names, protocol};
-use crate::dataplane::maps::address::ip;
 
 /// A decision about one packet.
 #[derive(Debug, Serialize)]
@@ -108,6 +108,7 @@ impl Display for TraceRecord {
 
 #[cfg(test)]
 mod tests {
+    use redirector_dataplane::desired::ids::Registry;
     use redirector_ebpf::packet::{Address, Packet, Tuple, protocol as number};
     use redirector_ebpf::pipeline::PacketContext;
     use redirector_ebpf::reason::{Reason, Verdict};
@@ -115,7 +116,6 @@ mod tests {
     use redirector_ebpf::tables::{ForwardedBy, Service};
 
     use super::*;
-    use crate::dataplane::desired::ids::Registry;
 
     fn context() -> PacketContext {
         let tuple = Tuple {

@@ -9,8 +9,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use aya::Pod;
 use aya::maps::{Map, MapData, RingBuf};
-
-use crate::dataplane::bpf::read_pod;
+use redirector_dataplane::bpf::read_pod;
 
 /// A ring buffer with records of one type.
 pub(super) struct Records<T> {

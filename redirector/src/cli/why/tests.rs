@@ -1,6 +1,9 @@
 use std::sync::Arc;
 
 use redirector_base::node::NodeId;
+use redirector_dataplane::desired::DesiredTables;
+use redirector_dataplane::desired::ids::Registry;
+use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::packet::headers::Ipv6;
 use redirector_ebpf::packet::{Frame as _, protocol};
@@ -15,9 +18,6 @@ use crate::api::view::DeniedPackets;
 use crate::api::view::names::Names;
 use crate::api::why::Explanation;
 use crate::api::why::query::{End, Protocol, Query};
-use crate::dataplane::desired::DesiredTables;
-use crate::dataplane::desired::ids::Registry;
-use crate::dataplane::maps::in_memory::MemoryTables;
 
 const MAC: u64 = 0x0605_0403_0202;
 

@@ -4,9 +4,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use redirector_base::clock::Time;
+use redirector_policy::lease::Token;
 
-use super::processes::TOKEN_VARIABLE;
-use crate::lease::Token;
+use super::program::TOKEN_VARIABLE;
 
 /// The variable with the names of those nodes.
 const NODES_VARIABLE: &str = "REDIRECTOR_FENCE";
@@ -28,6 +28,10 @@ pub(crate) struct Fence {
 impl Fence {
     pub(crate) fn new(script: Option<String>) -> Self {
         Self { script, ..Self::default() }
+    }
+
+    pub(crate) fn exists(&self) -> bool {
+        self.script.is_some()
     }
 
     /// Returns whether these nodes are fenced for a token. Runs the hook again and again until they are.

@@ -1,255 +1,218 @@
-//! The application: starts, promotes, demotes and kills it. Nothing here waits, so the lease is renewed in between.
-//!
-//! ```text
-//! cold:  off ─ start ──────────────────────► promoting ─ healthy ───► active ─ SIGTERM ─► stopping ─► killed ─► off
-//! hot:   off ─ start ─► standby ─ promote ─► promoting ─ confirmed ─► active ─ demote ──► demoting ─► standby
-//! ```
-//!
-//! An exit, a silence or a missed deadline leads from any phase to *killed*.
+//! The supervised application, with and without a group. [`Lifecycle`] decides, and this module has the processes.
 
 pub(crate) mod fence;
+mod keepalive;
 mod processes;
+mod program;
 
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::lchown;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use processes::Processes;
-pub use processes::{Program, StandbyMode};
+use keepalive::KeepaliveListener;
+use processes::{Confinement, Processes};
+pub use program::{Program, StandbyMode};
 use redirector_base::clock::Time;
+use redirector_policy::lease::{Activity, Token};
+use redirector_policy::lifecycle::{Goal, Lifecycle, Promotion, Runner, Timeouts};
+use rustix::process::{getpid, set_child_subreaper};
 
 use crate::checkpoints::Checkpoints;
-use crate::lease::{Activity, Token};
-
-/// The pause after a failure doubles from the first to the longest one. It starts again after a run of that length.
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
-
-/// Time limit for a promotion by hook or event, and for an orderly demotion or stop.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// A hot application is not promoted before it has run this long. Its hooks may need it.
-const WARM_UP: Duration = Duration::from_millis(500);
-
-/// A killed process that still exists after this time waits for a dead disk. It runs no more code.
-const KILL_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::error::Error;
 
 /// What shows that the application is healthy.
 pub trait SignOfLife {
-    /// Returns whether there was a sign since the last call.
-    fn is_seen(&mut self) -> bool;
+    /// Returns whether there was a sign since the last call. `has_keepalive` says whether the application has sent one.
+    fn is_seen(&mut self, has_keepalive: bool) -> bool;
 
     /// Returns the longest time without a sign.
     fn timeout(&self) -> Duration;
+
+    /// Returns whether the application must send keepalives.
+    fn needs_keepalives(&self) -> bool;
+
+    /// Returns why the last failed probe failed.
+    fn failure(&self) -> Option<String>;
 }
 
-/// What the application should be.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Goal {
-    Active(Token),
-    Standby,
-    Off,
+/// An application that is started, watched and restarted.
+pub struct Application {
+    lifecycle: Lifecycle,
+    runner: HostRunner,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
-    Off,
-    Standby,
-    Promoting,
-    Active,
-    Demoting,
-    Stopping,
-    Killed,
-}
-
-pub(crate) struct Application {
+struct HostRunner {
     program: Program,
     sign: Box<dyn SignOfLife>,
-    events: Arc<Checkpoints>,
+    keepalives: KeepaliveListener,
+    group: Option<GroupParts>,
     processes: Option<Processes>,
-    /// The phase, and its start.
-    phase: (Phase, Time),
-    /// Whether it may have been told to be active, and has not confirmed the end.
-    is_promoted: bool,
-    /// When it was started, and its last sign of life since.
-    started_at: Time,
-    seen_at: Option<Time>,
-    /// The last failure, until it is healthy again.
-    failure: Option<String>,
-    pause: Duration,
-    not_before: Time,
+    /// The hook that was started last: `promote` or `demote`.
+    hook: &'static str,
+}
+
+/// What only the application of a group has.
+struct GroupParts {
+    events: Arc<Checkpoints>,
+    /// Exists from a hook `promote` until a hook `demote` has succeeded. The next supervisor finds it.
+    marker: PathBuf,
 }
 
 impl Application {
-    pub(crate) fn new(program: Program, sign: Box<dyn SignOfLife>, events: Arc<Checkpoints>) -> Self {
-        Self {
-            program,
-            sign,
-            events,
-            processes: None,
-            phase: (Phase::Off, Time::ZERO),
-            is_promoted: false,
-            started_at: Time::ZERO,
-            seen_at: None,
-            failure: None,
-            pause: FIRST_PAUSE,
-            not_before: Time::ZERO,
+    /// Creates an application without a group. This needs no privileges. Other children of this process are killed
+    /// whenever the application ends.
+    ///
+    /// # Errors
+    /// Its sockets cannot be opened.
+    pub fn alone(program: Program, sign: Box<dyn SignOfLife>) -> Result<Self, Error> {
+        set_child_subreaper(Some(getpid())).map_err(Into::into).map_err(Error::system("adopt orphans"))?;
+        Self::new(program, sign, None)
+    }
+
+    /// Creates the application of a group. It has its socket at this path.
+    pub(crate) fn in_group(
+        mut program: Program,
+        sign: Box<dyn SignOfLife>,
+        events: Arc<Checkpoints>,
+        socket: &Path,
+    ) -> Result<Self, Error> {
+        program.environment.push((redirector_client::SOCKET_VARIABLE, socket.into()));
+        // It is in the run directory: a boot undoes a promotion, as a fence does, and the loop waits for no disk.
+        let marker = socket.with_file_name("promoted");
+        let is_promoted = fs::exists(&marker).map_err(Error::file(&marker))?;
+        let mut application = Self::new(program, sign, Some(GroupParts { events, marker }))?;
+        if is_promoted {
+            application.lifecycle.inherit_promotion();
         }
+        Ok(application)
     }
 
-    pub(crate) fn activity(&self) -> Activity {
-        match self.phase.0 {
-            Phase::Active => Activity::Serving,
-            _ if self.is_promoted => Activity::Changing,
-            _ => Activity::Idle,
+    fn new(mut program: Program, sign: Box<dyn SignOfLife>, group: Option<GroupParts>) -> Result<Self, Error> {
+        let keepalives = KeepaliveListener::listen(&program.notify_socket, &program.keepalive_socket);
+        let keepalives = keepalives.map_err(Error::system("listen for keepalives"))?;
+        for socket in [&program.notify_socket, &program.keepalive_socket] {
+            lchown(socket, program.user.as_ref().map(|user| user.id), None).map_err(Error::file(socket))?;
         }
-    }
-
-    /// Returns whether it may still do what only the active instance may.
-    pub(crate) fn may_act(&self) -> bool {
-        self.is_promoted && self.phase.0 != Phase::Killed
-    }
-
-    pub(crate) fn is_off(&self) -> bool {
-        self.phase.0 == Phase::Off
-    }
-
-    /// Returns whether it is active, or could be promoted now.
-    pub(crate) fn is_fit(&self, now: Time) -> bool {
-        match self.phase.0 {
-            Phase::Off | Phase::Killed => !self.is_hot() && now >= self.not_before,
-            Phase::Standby => self.seen_at.is_some() && now - self.started_at >= WARM_UP,
-            Phase::Promoting | Phase::Active | Phase::Demoting | Phase::Stopping => true,
+        if sign.needs_keepalives() {
+            program.environment.push(("WATCHDOG_USEC", sign.timeout().as_micros().to_string().into()));
         }
-    }
 
-    /// Returns why it has failed, until it works again or may be tried again.
-    pub(crate) fn failure(&self, now: Time) -> Option<&String> {
-        self.failure.as_ref().filter(|_| !self.is_fit(now))
-    }
-
-    fn is_hot(&self) -> bool {
-        self.program.mode != StandbyMode::Cold
-    }
-
-    /// Takes the steps towards a goal that are possible now. An active application is killed at `kill_at`.
-    pub(crate) fn step(&mut self, goal: Goal, kill_at: Time, now: Time) {
-        if self.sign.is_seen() && self.processes.is_some() {
-            self.seen_at = Some(now);
-        }
-        if self.may_act() && now >= kill_at {
-            tracing::error!("the lease ends, and the application has not stopped: killing it");
-            self.kill(now);
-        }
-        loop {
-            let before = self.phase.0;
-            if let Err(why) = self.check_health(now).and_then(|()| self.advance(goal, now)) {
-                self.fail(why, now);
-            }
-            if self.phase.0 == before {
-                return;
-            }
-        }
-    }
-
-    fn check_health(&mut self, now: Time) -> Result<(), String> {
-        let Some(processes) = &mut self.processes else { return Ok(()) };
-        match (self.phase.0, processes.exit()) {
-            (Phase::Off | Phase::Stopping | Phase::Killed, _) => Ok(()),
-            (_, Some(status)) => Err(format!("the application has ended ({status})")),
-            (_, None) if now - self.seen_at.unwrap_or(self.started_at) > self.sign.timeout() => {
-                Err(format!("the application has shown no sign of life for {:?}", self.sign.timeout()))
-            }
-            (_, None) => Ok(()),
-        }
-    }
-
-    fn advance(&mut self, goal: Goal, now: Time) -> Result<(), String> {
-        let (phase, is_late) = (self.phase.0, now - self.phase.1 >= CHANGE_TIMEOUT);
-        match (phase, goal) {
-            (Phase::Off, Goal::Off) => {}
-            (Phase::Off, _) if now < self.not_before => {}
-            (Phase::Off, _) if self.is_hot() => self.start(None, now)?,
-            (Phase::Off, Goal::Active(token)) => self.start(Some(token), now)?,
-            (Phase::Standby, Goal::Active(token)) if self.is_fit(now) => self.change_role(Some(token), now)?,
-            (Phase::Standby, Goal::Off) => self.stop(now),
-            (Phase::Off | Phase::Standby, _) | (Phase::Active, Goal::Active(_)) => {}
-            (Phase::Promoting, Goal::Active(_)) | (Phase::Demoting, _) => self.finish_change(is_late, now)?,
-            (Phase::Promoting | Phase::Active, _) if !self.is_hot() => self.stop(now),
-            (Phase::Promoting, _) => self.kill(now),
-            (Phase::Active, _) => self.change_role(None, now)?,
-            (Phase::Stopping, _) => {
-                if is_late || self.processes.as_mut().is_none_or(|processes| processes.exit().is_some()) {
-                    self.kill(now);
-                }
-            }
-            (Phase::Killed, _) => {
-                if now - self.phase.1 >= KILL_TIMEOUT || self.processes.as_mut().is_none_or(Processes::have_ended) {
-                    (self.processes, self.is_promoted, self.phase) = (None, false, (Phase::Off, now));
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Starts it. With a token, it is active at once.
-    fn start(&mut self, token: Option<Token>, now: Time) -> Result<(), String> {
-        (self.started_at, self.seen_at, self.is_promoted) = (now, None, token.is_some());
-        self.phase = (if token.is_some() { Phase::Promoting } else { Phase::Standby }, now);
-        self.processes = Some(Processes::start(&self.program, token)?);
-        Ok(())
-    }
-
-    /// Begins to promote a hot application with a token, or to demote it.
-    fn change_role(&mut self, token: Option<Token>, now: Time) -> Result<(), String> {
-        self.is_promoted = true;
-        self.phase = (if token.is_some() { Phase::Promoting } else { Phase::Demoting }, now);
-        self.events.announce(token);
-        match (&self.program.mode, &mut self.processes) {
-            (StandbyMode::Hooks { promote, demote }, Some(processes)) => {
-                processes.start_hook(&self.program, if token.is_some() { promote } else { demote }, token)
-            }
-            _ => Ok(()),
-        }
-    }
-
-    fn finish_change(&mut self, is_late: bool, now: Time) -> Result<(), String> {
-        let is_promotion = self.phase.0 == Phase::Promoting;
-        let what = if is_promotion { "promote" } else { "demote" };
-        let is_done = match self.program.mode {
-            StandbyMode::Cold => self.seen_at.is_some(),
-            StandbyMode::Events => self.events.is_confirmed(),
-            StandbyMode::Hooks { .. } => match self.processes.as_mut().and_then(Processes::hook_exit) {
-                Some(status) if !status.success() => return Err(format!("the hook --{what} has failed ({status})")),
-                status => status.is_some(),
-            },
+        let promotion = match program.mode {
+            StandbyMode::Cold => Promotion::Start,
+            StandbyMode::Events => Promotion::Event,
+            StandbyMode::Hooks { .. } => Promotion::Hook,
         };
-        if is_done {
-            tracing::info!("the application {}", if is_promotion { "serves" } else { "stands by" });
-            self.is_promoted = is_promotion;
-            self.phase = (if is_promotion { Phase::Active } else { Phase::Standby }, now);
-        } else if is_late && self.is_hot() {
-            return Err(format!("the application has not confirmed `{what}` within {CHANGE_TIMEOUT:?}"));
+        let timeouts = Timeouts { start: program.start_timeout, silence: sign.timeout(), stop: program.stop_timeout };
+        let runner = HostRunner { program, sign, keepalives, group, processes: None, hook: "" };
+        Ok(Self { lifecycle: Lifecycle::new(promotion, timeouts), runner })
+    }
+
+    /// Returns its state.
+    pub fn state(&self) -> &Lifecycle {
+        &self.lifecycle
+    }
+
+    /// Takes the steps towards a goal that are possible now, and logs them. An active application is killed at `kill_at`.
+    pub fn step(&mut self, goal: Goal, kill_at: Option<Time>, now: Time) {
+        let before = self.lifecycle.activity();
+        if self.lifecycle.may_act() && kill_at.is_some_and(|kill_at| now >= kill_at) {
+            tracing::error!("the lease ends, and the application has not stopped: killing it");
         }
-        Ok(())
+        if let Some(why) = self.lifecycle.step(&mut self.runner, goal, kill_at, now) {
+            tracing::error!(last_failed_probe = self.runner.sign.failure(), "{why}");
+        }
+        match self.lifecycle.activity() {
+            activity if activity == before => {}
+            Activity::Serving => tracing::info!("the application serves"),
+            Activity::Idle => tracing::info!("the application is no longer active"),
+            Activity::Changing | Activity::Demoting | Activity::Stuck => {}
+        }
+    }
+}
+
+impl HostRunner {
+    fn new_processes(&self) -> Result<Processes, String> {
+        Ok(Processes::new(match self.group {
+            Some(_) => Confinement::namespace()?,
+            None => Confinement::Orphans(Vec::new()),
+        }))
     }
 
-    fn stop(&mut self, now: Time) {
-        self.processes.iter_mut().for_each(Processes::terminate);
-        self.phase = (Phase::Stopping, now);
+    fn announce(&self, token: Option<Token>) {
+        self.group.iter().for_each(|group| group.events.announce(token));
     }
 
-    fn kill(&mut self, now: Time) {
+    fn start_hook(&mut self, name: &'static str, script: &str, token: Option<Token>) -> Result<(), String> {
+        let processes = match self.processes.take().filter(|processes| !processes.is_killed()) {
+            Some(processes) => processes,
+            None => self.new_processes()?,
+        };
+        self.hook = name;
+        self.processes.insert(processes).start_hook(self.program.hook(script, token))
+    }
+}
+
+impl Runner for HostRunner {
+    fn start(&mut self, token: Option<Token>) -> Result<(), String> {
+        let (command, processes) = (self.program.application(token)?, self.new_processes()?);
+        self.processes.insert(processes).start(command)
+    }
+
+    fn promote(&mut self, token: Token) -> Result<(), String> {
+        self.announce(Some(token));
+        let (StandbyMode::Hooks { promote, .. }, Some(GroupParts { marker, .. })) = (&self.program.mode, &self.group)
+        else {
+            return Ok(());
+        };
+        fs::write(marker, "").map_err(|error| format!("cannot create {}: {error}", marker.display()))?;
+        self.start_hook("promote", &promote.clone(), Some(token))
+    }
+
+    fn demote(&mut self) -> Result<(), String> {
+        self.announce(None);
+        let StandbyMode::Hooks { demote, .. } = &self.program.mode else { return Ok(()) };
+        self.start_hook("demote", &demote.clone(), None)
+    }
+
+    fn has_changed(&mut self) -> Result<bool, String> {
+        let Some(GroupParts { events, marker }) = &self.group else { return Ok(true) };
+        if self.program.mode == StandbyMode::Events {
+            return Ok(events.is_confirmed());
+        }
+        let Some(status) = self.processes.as_mut().and_then(Processes::hook_exit) else { return Ok(false) };
+        if !status.success() {
+            return Err(format!("the hook --{} has failed ({status})", self.hook));
+        }
+        if self.hook == "demote"
+            && let Err(error) = fs::remove_file(marker)
+            && error.kind() != ErrorKind::NotFound
+        {
+            tracing::warn!(file = %marker.display(), %error, "cannot remove: the next supervisor runs --demote again");
+        }
+        Ok(true)
+    }
+
+    fn is_seen(&mut self) -> bool {
+        self.sign.is_seen(self.keepalives.heard())
+    }
+
+    fn exit(&mut self) -> Option<String> {
+        self.processes.as_mut()?.describe_exit()
+    }
+
+    fn terminate(&mut self) {
+        self.processes.iter_mut().for_each(|processes| processes.signal(self.program.kill_signal));
+    }
+
+    fn kill(&mut self) {
         self.processes.iter_mut().for_each(Processes::kill);
-        self.events.announce(None);
-        self.phase = (Phase::Killed, now);
+        self.announce(None);
     }
 
-    fn fail(&mut self, why: String, now: Time) {
-        if now - self.started_at >= LONGEST_PAUSE {
-            self.pause = FIRST_PAUSE;
-        }
-        self.kill(now);
-        (self.failure, self.not_before) = (Some(why), now + self.pause);
-        self.pause = LONGEST_PAUSE.min(2 * self.pause);
+    fn have_ended(&mut self) -> bool {
+        self.processes.as_mut().is_none_or(Processes::have_ended)
     }
 }

@@ -1,90 +1,92 @@
-//! The processes of one run of the application. They share a PID namespace with its hooks, and end together.
+//! The processes of one run of the application, with those of its hooks. They end together.
 
-use std::ffi::OsString;
-use std::os::unix::process::CommandExt as _;
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::io;
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::{Child, Command, ExitStatus};
+use std::time::Duration;
 
-use redirector_base::process::run_as;
+use redirector_base::clock::Time;
+use redirector_base::process::kill_with_parent;
 use redirector_base::sandbox::Sandbox;
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, waitpid};
 
-use crate::lease::Token;
+/// An application that exits this early has probably not been able to start.
+const EARLY_EXIT: Duration = Duration::from_secs(2);
 
-/// The variable with the fencing token.
-pub(super) const TOKEN_VARIABLE: &str = "REDIRECTOR_TOKEN";
-
-/// What the application does on a standby.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StandbyMode {
-    /// It does not run.
-    Cold,
-    /// It runs, and follows the events at the socket.
-    Events,
-    /// It runs, and shell commands change its role.
-    Hooks {
-        /// Makes it active.
-        promote: String,
-        /// Makes it stand by.
-        demote: String,
-    },
+/// How the processes are found that have left the application's process group.
+pub(super) enum Confinement {
+    /// They share a PID namespace, so they end even if the supervisor is killed. That needs root.
+    Namespace(Sandbox),
+    /// They become children of the supervisor when their parents end. With those that are killed and not yet reaped.
+    Orphans(Vec<Pid>),
 }
 
-/// How to run the application.
-#[derive(Clone, Debug)]
-pub struct Program {
-    /// The program and its arguments.
-    pub command: Vec<OsString>,
-    /// Further variables for it and its hooks.
-    pub environment: Vec<(&'static str, OsString)>,
-    /// The user and the group as which they run. `None`: those of the supervisor.
-    pub user: Option<(u32, u32)>,
-    /// What it does on a standby.
-    pub mode: StandbyMode,
-}
-
-impl Program {
-    fn prepare(&self, mut command: Command, token: Option<Token>) -> Command {
-        command.stdin(Stdio::null()).process_group(0).env_remove("WATCHDOG_USEC").envs(self.environment.clone());
-        command.envs(token.map(|Token(token)| (TOKEN_VARIABLE, token.to_string())));
-        if let Some((user, group)) = self.user {
-            run_as(&mut command, user, group);
-        }
-        command
+impl Confinement {
+    pub(super) fn namespace() -> Result<Self, String> {
+        Sandbox::new().map(Self::Namespace).map_err(|error| format!("cannot create a PID namespace: {error}"))
     }
-}
 
-pub(super) struct Processes {
-    sandbox: Sandbox,
-    main: Child,
-    hook: Option<Child>,
-}
-
-impl Processes {
-    pub(super) fn start(program: &Program, token: Option<Token>) -> Result<Self, String> {
-        let (name, arguments) = program.command.split_first().ok_or("there is no command")?;
-        let sandbox = Sandbox::new().map_err(|error| format!("cannot create a PID namespace: {error}"))?;
-        let mut command = Command::new(name);
-        command.args(arguments);
-        match sandbox.spawn(program.prepare(command, token)) {
-            Ok(main) => Ok(Self { sandbox, main, hook: None }),
-            Err(error) => {
-                sandbox.close();
-                Err(format!("cannot start {}: {error}", name.display()))
+    fn spawn(&self, mut command: Command) -> io::Result<Child> {
+        match self {
+            Self::Namespace(sandbox) => sandbox.spawn(command),
+            Self::Orphans(_) => {
+                // The next supervisor would start a second application otherwise.
+                kill_with_parent(&mut command);
+                command.spawn()
             }
         }
     }
 
-    pub(super) fn start_hook(&mut self, program: &Program, script: &str, token: Option<Token>) -> Result<(), String> {
-        let mut shell = Command::new("sh");
-        shell.args(["-c", script]);
-        let hook = self.sandbox.spawn(program.prepare(shell, token));
-        self.hook = Some(hook.map_err(|error| format!("cannot start a hook: {error}"))?);
+    /// Returns whether it has processes. The application must have been reaped.
+    fn has_processes(&self) -> bool {
+        match self {
+            Self::Namespace(sandbox) => sandbox.has_processes(),
+            Self::Orphans(_) => !children().is_empty(),
+        }
+    }
+}
+
+pub(super) struct Processes {
+    confinement: Confinement,
+    main: Option<Child>,
+    hook: Option<Child>,
+    started_at: Time,
+    is_killed: bool,
+}
+
+impl Processes {
+    pub(super) fn new(confinement: Confinement) -> Self {
+        Self { confinement, main: None, hook: None, started_at: Time::now(), is_killed: false }
+    }
+
+    pub(super) fn start(&mut self, command: Command) -> Result<(), String> {
+        let name = command.get_program().display().to_string();
+        self.main = Some(self.confinement.spawn(command).map_err(|error| format!("cannot start {name}: {error}"))?);
         Ok(())
     }
 
-    /// Returns how the application has ended, if it has.
-    pub(super) fn exit(&mut self) -> Option<ExitStatus> {
-        self.main.try_wait().ok()?
+    pub(super) fn start_hook(&mut self, command: Command) -> Result<(), String> {
+        self.hook = Some(self.confinement.spawn(command).map_err(|error| format!("cannot start a hook: {error}"))?);
+        Ok(())
+    }
+
+    /// Returns how the application has ended, if it has, and what the user can do about it.
+    pub(super) fn describe_exit(&mut self) -> Option<String> {
+        let (status, lived) = (self.main.as_mut()?.try_wait().ok()??, self.started_at.elapsed());
+        let how = match (status.code(), status.signal()) {
+            (Some(code), _) => format!("exited with status {code}"),
+            (None, Some(signal)) => format!("was ended by signal {signal}"),
+            (None, None) => "ended".to_owned(),
+        };
+        // The processes of a hook are not the application's.
+        let has_left_some = self.hook.is_none() && self.confinement.has_processes();
+        let advice = match has_left_some {
+            true if status.success() => " and left processes behind: it daemonizes, so start it in the foreground",
+            true => " and left processes behind",
+            false if lived < EARLY_EXIT => ": see its own output for the reason",
+            false => "",
+        };
+        Some(format!("the application {how} after {lived:.1?}{advice}"))
     }
 
     /// Returns how the last hook has ended, if it has.
@@ -92,25 +94,59 @@ impl Processes {
         self.hook.as_mut()?.try_wait().ok()?
     }
 
-    pub(super) fn terminate(&mut self) {
-        self.signal(Signal::TERM);
+    /// Sends a signal to the application's process group.
+    pub(super) fn signal(&mut self, signal: Signal) {
+        if let Some(main) = &mut self.main
+            && matches!(main.try_wait(), Ok(None))
+        {
+            // The group's first process is not yet reaped, so its id cannot belong to another group.
+            let _ = kill_process_group(Pid::from_child(main), signal);
+        }
     }
 
     pub(super) fn kill(&mut self) {
-        // The namespace kills the others only when its init process gets a CPU.
+        self.is_killed = true;
+        // A namespace kills the others only when its init process gets a CPU.
         self.signal(Signal::KILL);
-        self.sandbox.kill();
-    }
-
-    pub(super) fn have_ended(&mut self) -> bool {
-        let _reaped = (self.exit(), self.hook_exit());
-        self.sandbox.has_ended()
-    }
-
-    fn signal(&mut self, signal: Signal) {
-        if self.exit().is_none() {
-            // The group's first process is not yet reaped, so its id cannot belong to another group.
-            let _ = kill_process_group(Pid::from_child(&self.main), signal);
+        if let Confinement::Namespace(sandbox) = &mut self.confinement {
+            sandbox.kill();
         }
     }
+
+    pub(super) fn is_killed(&self) -> bool {
+        self.is_killed
+    }
+
+    /// Reaps the killed processes, and returns whether all have ended.
+    pub(super) fn have_ended(&mut self) -> bool {
+        let is_running = |child: &mut Option<Child>| child.as_mut().is_some_and(|it| matches!(it.try_wait(), Ok(None)));
+        if is_running(&mut self.main) | is_running(&mut self.hook) {
+            return false;
+        }
+        match &mut self.confinement {
+            Confinement::Namespace(sandbox) => sandbox.has_ended(),
+            Confinement::Orphans(killed) => kill_orphans(killed),
+        }
+    }
+}
+
+/// Kills the orphans, and reaps those that it has killed before. Returns whether none is left. Each may leave new ones.
+fn kill_orphans(killed: &mut Vec<Pid>) -> bool {
+    for orphan in killed.drain(..) {
+        // One that has not ended yet is found again.
+        let _ = waitpid(Some(orphan), WaitOptions::NOHANG);
+    }
+    *killed = children();
+    for orphan in &*killed {
+        // The child is not yet reaped, so its id cannot belong to another process.
+        let _ = kill_process(*orphan, Signal::KILL);
+    }
+    killed.is_empty()
+}
+
+fn children() -> Vec<Pid> {
+    let own = getpid().as_raw_pid();
+    // A process may end during the walk.
+    let all = procfs::process::all_processes().into_iter().flatten().filter_map(|process| process.ok()?.stat().ok());
+    all.filter(|process| process.ppid == own).filter_map(|process| Pid::from_raw(process.pid)).collect()
 }

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use redirector_client::{Change, Event, Mode};
+use redirector_policy::lease::Token;
 use tokio::sync::Notify;
 
-use crate::lease::Token;
 use crate::stream::operation::{Operation, Section};
 use crate::stream::source::Source;
 use crate::stream::{Epoch, Writer};

@@ -15,13 +15,13 @@ use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use redirector_client::{CHECKSUM_HEADER, Change, Event, Mode};
+use redirector_policy::lease::Token;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixListener;
 use tokio::sync::Semaphore;
 
 use super::{CheckpointError, Checkpoints, present};
-use crate::lease::Token;
 
 /// Longest body of a request, and so of a commit.
 const BODY_MAX: usize = 16 << 20;

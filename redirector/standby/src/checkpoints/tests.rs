@@ -1,13 +1,15 @@
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
+use redirector_policy::lease::CopyId;
 
 use super::*;
-use crate::lease::CopyId;
 use crate::stream::source::Link;
 
 fn active() -> (Checkpoints, Arc<Source>) {
-    let (writer, source) =
-        (Arc::<Writer>::default(), Source::new(Token(1), Time::now() + Duration::from_secs(3600), []));
+    let (writer, source) = (
+        Arc::<Writer>::default(),
+        Source::new(Token(1), Default::default(), Time::now() + Duration::from_secs(3600), []),
+    );
     writer.replace(Some(source.clone()));
     (Checkpoints::new(true, writer), source)
 }

@@ -11,12 +11,14 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use redirector_base::clock::Time;
 
+use super::store;
+
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// A disk that takes longer for one block counts as dead.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A disk with less free space counts as full.
+/// A disk with less room above its reserve counts as full.
 const FULL_BELOW: u64 = 1 << 20;
 
 /// The results of the checks. They end when this is dropped.
@@ -67,7 +69,7 @@ impl DiskCheck {
 
 fn check(file: &File) -> Last {
     let space = rustix::fs::fstatvfs(file);
-    let is_full = space.is_ok_and(|space| space.f_bavail.saturating_mul(space.f_frsize) < FULL_BELOW);
+    let is_full = space.is_ok_and(|space| store::room(&space) < FULL_BELOW);
     match file.write_all_at(&[0; 512], 0).and_then(|()| file.sync_data()) {
         Ok(()) => Last { is_full, ..Last::default() },
         Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {

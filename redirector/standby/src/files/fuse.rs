@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use std::{fs, io, thread};
+use std::{io, thread};
 
 use fuser::{
     BsdFileFlags, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo,
@@ -22,12 +22,14 @@ use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::{UnmountFlags, unmount};
 
-use super::{Files, Inode};
-use crate::stream::operation::{Attributes, EntryKind};
+use super::Files;
+use super::calls::{Inode, since_1970};
+use super::store;
+use crate::stream::operation::{Attributes, EntryKind, Timestamp};
 
 const NAME: &str = "redirector";
 
-/// Requests that are served at the same time. Each `fsync` occupies a thread.
+/// Requests that are served at the same time. One that waits for a sync or for a standby occupies no thread.
 const THREADS: usize = 8;
 
 /// How long the kernel may cache names and attributes on the active instance.
@@ -69,7 +71,7 @@ impl Drop for Mount {
     }
 }
 
-type Listing = Vec<(u64, fs::FileType, OsString)>;
+type Listing = Vec<(u64, EntryKind, OsString)>;
 
 struct Directory {
     files: Arc<Files>,
@@ -138,12 +140,8 @@ fn caching(may_cache: bool) -> FopenFlags {
     if may_cache { FopenFlags::FOPEN_KEEP_CACHE } else { FopenFlags::FOPEN_DIRECT_IO }
 }
 
-fn since_1970(time: TimeOrNow) -> (i64, i64) {
-    let time = if let TimeOrNow::SpecificTime(time) = time { time } else { SystemTime::now() };
-    match time.duration_since(UNIX_EPOCH) {
-        Ok(after) => (after.as_secs() as i64, after.subsec_nanos().into()),
-        Err(before) => (-(before.duration().as_secs() as i64), 0),
-    }
+fn timestamp(time: TimeOrNow) -> Timestamp {
+    since_1970(if let TimeOrNow::SpecificTime(time) = time { time } else { SystemTime::now() })
 }
 
 impl Directory {
@@ -167,8 +165,7 @@ impl Directory {
         if let Some(listing) = self.listings.lock().get(&handle).filter(|_| offset > 0) {
             return Ok(listing.clone());
         }
-        let directory = self.files.inode(number)?.metadata.file_type();
-        let dots = [".", ".."].map(|name| (number, directory, name.into()));
+        let dots = [".", ".."].map(|name| (number, EntryKind::Directory, name.into()));
         let listing = Arc::new(dots.into_iter().chain(self.files.children(number)?).collect());
         self.listings.lock().insert(handle, Arc::clone(&listing));
         Ok(listing)
@@ -203,7 +200,7 @@ impl Filesystem for Directory {
         _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
-        let (mode, modified) = (mode.map(|mode| mode & 0o7777), modified.map(since_1970));
+        let (mode, modified) = (mode.map(|mode| mode & 0o7777), modified.map(timestamp));
         attributes(reply, self.files.set(inode.0, Attributes { size, mode, user, group, modified }));
     }
 
@@ -243,11 +240,11 @@ impl Filesystem for Directory {
     }
 
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        done(reply, self.files.remove(&(parent.0, name.to_owned())));
+        self.files.finish(self.files.remove(&(parent.0, name.to_owned())), |result| done(reply, result));
     }
 
     fn rmdir(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        done(reply, self.files.remove(&(parent.0, name.to_owned())));
+        self.files.finish(self.files.remove(&(parent.0, name.to_owned())), |result| done(reply, result));
     }
 
     fn rename(
@@ -265,7 +262,8 @@ impl Filesystem for Directory {
         if !flags.difference(RenameFlags::RENAME_NOREPLACE).is_empty() {
             return reply.error(Errno::EINVAL);
         }
-        done(reply, self.files.rename(&(parent.0, name.to_owned()), (new_parent.0, new_name.to_owned())));
+        let renamed = self.files.rename(&(parent.0, name.to_owned()), (new_parent.0, new_name.to_owned()));
+        self.files.finish(renamed, |result| done(reply, result));
     }
 
     fn create(
@@ -305,7 +303,7 @@ impl Filesystem for Directory {
     fn read(
         &self,
         _: &Request,
-        _: INodeNo,
+        inode: INodeNo,
         handle: FileHandle,
         offset: u64,
         length: u32,
@@ -313,7 +311,7 @@ impl Filesystem for Directory {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        data(reply, self.files.read(handle.0, offset, length as usize));
+        data(reply, self.files.read(inode.0, handle.0, offset, length.into()));
     }
 
     fn write(
@@ -328,10 +326,10 @@ impl Filesystem for Directory {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        match self.files.write(inode.0, handle.0, offset, data) {
+        self.files.finish(self.files.write(inode.0, handle.0, offset, data), |result| match result {
             Ok(written) => reply.written(written as u32),
             Err(error) => reply.error(error.into()),
-        }
+        });
     }
 
     fn release(
@@ -349,11 +347,11 @@ impl Filesystem for Directory {
     }
 
     fn fsync(&self, _: &Request, inode: INodeNo, handle: FileHandle, is_data_only: bool, reply: ReplyEmpty) {
-        done(reply, self.files.sync(inode.0, Some(handle.0), is_data_only));
+        self.files.finish(self.files.sync(inode.0, Some(handle.0), is_data_only), |result| done(reply, result));
     }
 
     fn fsyncdir(&self, _: &Request, inode: INodeNo, _: FileHandle, is_data_only: bool, reply: ReplyEmpty) {
-        done(reply, self.files.sync(inode.0, None, is_data_only));
+        self.files.finish(self.files.sync(inode.0, None, is_data_only), |result| done(reply, result));
     }
 
     fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
@@ -366,7 +364,11 @@ impl Filesystem for Directory {
             Err(error) => return reply.error(error.into()),
         };
         for (index, (number, kind, name)) in listing.iter().enumerate().skip(offset as usize) {
-            let kind = FileType::from_std(*kind).unwrap_or(FileType::RegularFile);
+            let kind = match kind {
+                EntryKind::File => FileType::RegularFile,
+                EntryKind::Directory => FileType::Directory,
+                EntryKind::Symlink(_) => FileType::Symlink,
+            };
             let is_full = reply.add(INodeNo(*number), index as u64 + 1, kind, name);
             if is_full {
                 break;
@@ -381,12 +383,13 @@ impl Filesystem for Directory {
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
-        match rustix::fs::fstatvfs(self.files.storage.root()) {
+        match self.files.space() {
             Ok(it) => {
                 let [block, name, fragment] = [it.f_bsize, it.f_namemax, it.f_frsize].map(|size| size as u32);
-                reply.statfs(it.f_blocks, it.f_bfree, it.f_bavail, it.f_files, it.f_ffree, block, name, fragment);
+                let available = store::room(&it) / it.f_frsize.max(1);
+                reply.statfs(it.f_blocks, it.f_bfree, available, it.f_files, it.f_ffree, block, name, fragment);
             }
-            Err(error) => reply.error(io::Error::from(error).into()),
+            Err(error) => reply.error(error.into()),
         }
     }
 }

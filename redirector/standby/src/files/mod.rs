@@ -1,39 +1,47 @@
 //! The replicated directory.
 //!
 //! ```text
-//! application ─► FUSE ─► plain files here ─► stream ═══► plain files of each standby
+//! application ─► fuse ─► calls ─► store here ─► stream ═══► store of each standby
 //! ```
 //!
-//! One lock orders all changes, so a standby always has a state that the active instance once had. `fsync` waits for the
-//! disks outside of that lock.
+//! One lock orders all changes, so a standby always has a state that the active instance once had. Nothing waits for a
+//! standby or for an `fsync` of the application while it has that lock.
 
+mod calls;
 pub(crate) mod disk_check;
 pub(crate) mod fuse;
-pub(crate) mod identity;
+mod repair;
 pub(crate) mod resync;
-mod storage;
+pub(crate) mod store;
+mod sync;
 #[cfg(test)]
 mod tests;
 mod tree;
+mod upkeep;
 
 use std::collections::HashMap;
-use std::ffi::OsString;
-use std::fs::{File, Metadata};
+use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt as _;
-use std::path::Path;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, mpsc};
+use std::thread;
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use rustix::fs::OFlags;
+use redirector_base::clock::Time;
 use rustix::io::Errno;
-use storage::Storage;
+use store::{Status, Store};
+use sync::SyncRequest;
 use tokio::runtime::Handle;
 use tree::{Place, Tree};
+use upkeep::Upkeep;
 
-use crate::stream::operation::{Attributes, Entry, EntryKind, FileChange, Operation};
 use crate::stream::source::{NoLease, Source};
 use crate::stream::{Epoch, Writer};
+
+/// A host that could not store a generation leaves the lease to others for this long.
+const FAILURE_TIME: Duration = Duration::from_secs(5);
 
 impl From<NoLease> for io::Error {
     fn from(NoLease: NoLease) -> Self {
@@ -41,18 +49,27 @@ impl From<NoLease> for io::Error {
     }
 }
 
-/// The files of this host. All methods block.
+/// The files of this host. Methods block, unless they say otherwise.
 pub(crate) struct Files {
-    storage: Storage,
     writer: Arc<Writer>,
     runtime: Handle,
     state: Mutex<State>,
+    syncs: mpsc::Sender<SyncRequest>,
+    /// Held while a bad block is fetched.
+    repairing: Mutex<()>,
+    status: Arc<Mutex<Status>>,
+    /// When and why a generation could last not be stored.
+    failure: Mutex<Option<(Time, String)>>,
+    has_set_aside: AtomicBool,
+    needs_scan: AtomicBool,
 }
 
-#[derive(Default)]
 struct State {
-    /// The epoch to which the inode numbers and handles belong.
+    store: Store,
+    /// The epoch to which the other fields belong.
     epoch: Epoch,
+    /// Whether the store has the generation of this epoch's source.
+    has_begun: bool,
     tree: Tree,
     /// The inode number and the file of each handle.
     handles: HashMap<u64, (u64, Arc<File>)>,
@@ -60,12 +77,12 @@ struct State {
 }
 
 impl State {
-    fn path(&self, number: u64) -> io::Result<OsString> {
+    fn path(&self, number: u64) -> io::Result<PathBuf> {
         self.tree.path(number).ok_or_else(|| Errno::STALE.into())
     }
 
-    fn child(&self, (parent, name): &Place) -> io::Result<OsString> {
-        Ok(Path::new(&self.path(*parent)?).join(name).into())
+    fn child(&self, (parent, name): &Place) -> io::Result<PathBuf> {
+        Ok(self.path(*parent)?.join(name))
     }
 
     fn file(&self, handle: u64) -> io::Result<Arc<File>> {
@@ -80,160 +97,81 @@ impl State {
 }
 
 impl Files {
-    pub(crate) fn open(path: &Path, writer: Arc<Writer>, runtime: Handle) -> io::Result<Self> {
-        Ok(Self { storage: Storage::open(path)?, writer, runtime, state: Mutex::default() })
+    /// Opens the copy in a storage directory. Its threads end after it is dropped.
+    pub(crate) fn open(storage: &Path, writer: Arc<Writer>, runtime: Handle) -> io::Result<Arc<Self>> {
+        let (store, (syncs, requests)) = (Store::load(storage)?, mpsc::channel());
+        let status = store.status();
+        let state = State {
+            store,
+            epoch: Epoch::default(),
+            has_begun: false,
+            tree: Tree::default(),
+            handles: HashMap::new(),
+            last_handle: 0,
+        };
+        let files = Arc::new(Self {
+            writer,
+            runtime,
+            state: Mutex::new(state),
+            syncs,
+            repairing: Mutex::default(),
+            status,
+            failure: Mutex::default(),
+            has_set_aside: AtomicBool::new(false),
+            needs_scan: AtomicBool::new(false),
+        });
+
+        let (weak, upkeep) = (Arc::downgrade(&files), Upkeep::new(&files, storage));
+        thread::Builder::new().name("sync".to_owned()).spawn(move || sync::serve(&weak, &requests))?;
+        thread::Builder::new().name("upkeep".to_owned()).spawn(move || upkeep.run())?;
+        Ok(files)
     }
 
-    pub(crate) fn is_empty(&self) -> io::Result<bool> {
-        Ok(self.storage.children("".as_ref())?.is_empty())
+    /// Returns the state of the copy, without blocking.
+    pub(crate) fn status(&self) -> Status {
+        self.status.lock().clone()
+    }
+
+    /// Returns why this host cannot be promoted at present, without blocking.
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.failure.lock().clone().filter(|(at, _)| at.elapsed() < FAILURE_TIME).map(|(_, why)| why)
+    }
+
+    /// Returns whether files are set aside, without blocking.
+    pub(crate) fn has_set_aside(&self) -> bool {
+        self.has_set_aside.load(Relaxed)
+    }
+
+    /// Stores the generation of a new holder.
+    pub(crate) fn begin_generation(&self) {
+        // [`Self::failure`] reports the error.
+        drop(self.lock_active());
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         let (mut state, epoch) = (self.state.lock(), self.writer.epoch());
         if state.epoch != epoch {
-            state.epoch = epoch;
+            (state.epoch, state.has_begun) = (epoch, false);
             state.tree.clear();
             state.handles.clear();
         }
         state
     }
 
-    /// Locks for a change of the application.
+    /// Locks for the work of the active instance. No change comes before its generation is on the disk.
     fn lock_active(&self) -> io::Result<(MutexGuard<'_, State>, Arc<Source>)> {
+        let mut state = self.lock();
         let source = self.writer.source()?;
-        self.runtime.block_on(source.room())?;
-        let state = self.lock();
-        source.check_lease()?;
-        Ok((state, source))
-    }
-
-    /// Makes a change here, and returns its number in the stream.
-    fn change(&self, source: &Source, change: FileChange) -> io::Result<u64> {
-        self.storage.apply(&change)?;
-        Ok(source.send(&Operation::File(change)))
-    }
-
-    /// Returns whether the kernel may cache what it reads. On a standby, files change without its knowledge.
-    fn may_cache(&self, state: &State) -> bool {
-        self.writer.source().is_ok() && self.writer.epoch() == state.epoch
-    }
-
-    fn describe(&self, state: &State, number: u64) -> io::Result<Inode> {
-        let metadata = match state.tree.path(number) {
-            Some(path) => self.storage.metadata(&path)?,
-            None => state.removed(number)?.metadata()?,
-        };
-        Ok(Inode { number, metadata, may_cache: self.may_cache(state) })
-    }
-
-    fn look_up(&self, place: Place) -> io::Result<Inode> {
-        let mut state = self.lock();
-        let metadata = self.storage.metadata(&state.child(&place)?)?;
-        Ok(Inode { number: state.tree.number(place), metadata, may_cache: self.may_cache(&state) })
-    }
-
-    fn inode(&self, number: u64) -> io::Result<Inode> {
-        self.describe(&self.lock(), number)
-    }
-
-    fn create(&self, place: Place, kind: EntryKind, attributes: Attributes) -> io::Result<Inode> {
-        let (mut state, source) = self.lock_active()?;
-        self.change(&source, FileChange::Create(Entry { path: state.child(&place)?, kind, attributes }))?;
-        let number = state.tree.number(place);
-        self.describe(&state, number)
-    }
-
-    fn set(&self, number: u64, attributes: Attributes) -> io::Result<Inode> {
-        let (state, source) = self.lock_active()?;
-        match (state.tree.path(number), attributes.size) {
-            (Some(path), _) => self.change(&source, FileChange::Set { path, attributes }).map(drop)?,
-            (None, Some(size)) => state.removed(number)?.set_len(size)?,
-            (None, None) => {}
-        }
-        self.describe(&state, number)
-    }
-
-    /// Like a rename, it waits for the standbys. Programs such as SQLite commit by either, and may not sync it.
-    fn remove(&self, place: &Place) -> io::Result<()> {
-        let (mut state, source) = self.lock_active()?;
-        let sent = self.change(&source, FileChange::Remove { path: state.child(place)? })?;
-        state.tree.remove(place);
-        drop(state);
-        Ok(self.runtime.block_on(source.replicated(sent))?)
-    }
-
-    fn rename(&self, from: &Place, to: Place) -> io::Result<()> {
-        let (mut state, source) = self.lock_active()?;
-        let sent = self.change(&source, FileChange::Rename { from: state.child(from)?, to: state.child(&to)? })?;
-        state.tree.rename(from, to);
-        drop(state);
-        Ok(self.runtime.block_on(source.replicated(sent))?)
-    }
-
-    /// Returns a handle, and whether the kernel may cache the content.
-    fn open_file(&self, number: u64, is_for_writing: bool) -> io::Result<(u64, bool)> {
-        let mut state = self.lock();
-        let may_cache = self.may_cache(&state);
-        if is_for_writing && !may_cache {
+        if self.writer.epoch() != state.epoch {
             return Err(NoLease.into());
         }
-        // The kernel reads through a handle for writing to fill a page, and writes a mapped page through any handle.
-        let file = self.storage.file(&state.path(number)?, if may_cache { OFlags::RDWR } else { OFlags::RDONLY })?;
-        state.last_handle += 1;
-        let handle = state.last_handle;
-        state.handles.insert(handle, (number, Arc::new(file)));
-        Ok((handle, may_cache))
-    }
-
-    fn close(&self, handle: u64) {
-        self.lock().handles.remove(&handle);
-    }
-
-    fn read(&self, handle: u64, offset: u64, length: usize) -> io::Result<Vec<u8>> {
-        let file = self.lock().file(handle)?;
-        storage::read(&file, offset, length)
-    }
-
-    /// Returns how many bytes were written. A full disk may take only the first ones.
-    fn write(&self, number: u64, handle: u64, offset: u64, data: &[u8]) -> io::Result<usize> {
-        let (state, source) = self.lock_active()?;
-        let written = state.file(handle)?.write_at(data, offset)?;
-        if let Some(path) = state.tree.path(number) {
-            source.send(&Operation::File(FileChange::Write { path, offset, data: data[..written].to_vec() }));
+        if !state.has_begun {
+            if let Err(error) = state.store.begin_generation(source.token, source.origin) {
+                *self.failure.lock() = Some((Time::now(), format!("cannot store the history of the files: {error}")));
+                return Err(error);
+            }
+            state.has_begun = true;
         }
-        Ok(written)
+        Ok((state, source))
     }
-
-    /// Waits until this disk and those of the standbys have a file or directory.
-    fn sync(&self, number: u64, handle: Option<u64>, is_data_only: bool) -> io::Result<()> {
-        let (state, source) = self.lock_active()?;
-        let file = match handle {
-            Some(handle) => state.file(handle)?,
-            None => Arc::new(self.storage.file(&state.path(number)?, OFlags::RDONLY)?),
-        };
-        let path = state.tree.path(number);
-        let sent = path.map(|path| source.send(&Operation::File(FileChange::Sync { path, is_data_only })));
-        drop(state);
-        storage::sync(&file, is_data_only)?;
-        sent.map_or(Ok(()), |sent| Ok(self.runtime.block_on(source.replicated(sent))?))
-    }
-
-    fn link_target(&self, number: u64) -> io::Result<OsString> {
-        let state = self.lock();
-        self.storage.link_target(&state.path(number)?)
-    }
-
-    /// Returns number, type and name of each entry of a directory.
-    fn children(&self, number: u64) -> io::Result<Vec<(u64, std::fs::FileType, OsString)>> {
-        let mut state = self.lock();
-        let children = self.storage.children(&state.path(number)?)?;
-        Ok(children.into_iter().map(|(name, kind)| (state.tree.number((number, name.clone())), kind, name)).collect())
-    }
-}
-
-/// A file, as the kernel gets it.
-struct Inode {
-    number: u64,
-    metadata: Metadata,
-    may_cache: bool,
 }

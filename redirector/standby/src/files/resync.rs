@@ -1,110 +1,121 @@
-//! Makes the files of a standby equal, while the application goes on writing.
+//! Makes the files of a standby equal, while the application goes on writing. Only manifests are compared.
 //!
-//! 1. The standby adopts a listing. From then on, every change of the application applies there too.
-//! 2. Hashes of all blocks follow in the same stream. So both hosts hash a block after the same changes.
-//! 3. The blocks that differ are sent with their content at that later time.
+//! 1. The standby sends a summary, and gets the entries in which it differs. From then on, every change of the
+//!    application applies there too.
+//! 2. It responds with its checksums of the files whose content differs.
+//! 3. It gets each block whose checksum differs by then. A block that is equal by then has the same content there, since
+//!    the same writes have led to it.
 
-use std::ffi::OsStr;
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
-use std::sync::mpsc::Receiver;
+use std::path::Path;
+use std::sync::atomic::Ordering::Relaxed;
 
-use ring::digest::{SHA256, digest};
-use rustix::fs::OFlags;
-
-use super::{Files, storage};
+use super::Files;
+use super::store::checksums::{BLOCK, Checksums};
 use crate::stream::Epoch;
-use crate::stream::operation::{Attributes, BlockHash, EntryKind, FileChange, Operation};
+use crate::stream::operation::{Differences, FileChange, Operation, Summary};
 use crate::stream::source::Link;
 
-const BLOCK: usize = 64 << 10;
+/// Blocks in one step. The application's calls wait while those that differ are read.
+const BLOCKS_PER_STEP: u64 = 64;
 
-/// Blocks in one comparison. The application's writes wait while they are read.
-const BLOCKS: usize = 32;
+/// Inode number and size of each entry in a listing. The number follows a file through renames.
+pub(crate) type Listed = Vec<(u64, u64)>;
 
-/// Inode number and size of each file that must be compared.
-pub(crate) type Unchecked = Vec<(u64, u64)>;
+/// What a standby responds to an operation, besides its acknowledgement.
+pub(crate) enum Response {
+    Differences(Differences),
+    Block(Vec<u8>),
+}
 
 impl Files {
+    /// Returns the summary of a standby that connects.
+    pub(crate) fn summary(&self) -> Summary {
+        self.needs_scan.store(true, Relaxed);
+        self.lock().store.summary()
+    }
+
     /// Opens a link and sends the listing, with no change in between.
     pub(crate) fn begin_resync<T>(
         &self,
+        summary: &Summary,
         open: impl FnOnce() -> io::Result<(Link, T)>,
-    ) -> io::Result<(Link, T, Unchecked)> {
-        let mut state = self.lock();
-        let listing = self.storage.list()?;
-        let files = listing.iter().filter(|entry| entry.kind == EntryKind::File);
-        let files =
-            files.map(|entry| (state.tree.number_of(&entry.path), entry.attributes.size.unwrap_or(0))).collect();
+    ) -> io::Result<(Link, T, Listed)> {
+        self.needs_scan.store(true, Relaxed);
+        let (mut state, _) = self.lock_active()?;
+        let listing = state.store.listing(summary);
+        let entries = listing.entries.iter().map(|listed| &listed.entry);
+        let listed =
+            entries.map(|it| (state.tree.number_of(it.path.as_ref()), it.attributes.size.unwrap_or(0))).collect();
         let (link, queue) = open()?;
         link.send(&Operation::Listing(listing))?;
-        Ok((link, queue, files))
+        Ok((link, queue, listed))
     }
 
-    /// Compares all files, and sends what differs. `answers` has the differing blocks of each comparison.
-    pub(crate) fn resync(&self, link: &Link, files: &Unchecked, answers: &Receiver<Vec<u32>>) -> io::Result<()> {
-        link.count(|progress| progress.total_bytes = files.iter().map(|(_, size)| size).sum())?;
-        for &(number, size) in files {
-            for offset in (0..size).step_by(BLOCK * BLOCKS) {
-                let mut copied = 0;
-                if self.send_hashes(link, number, offset)? {
-                    let blocks = answers.recv().map_err(|_| io::Error::other("the connection has ended"))?;
-                    copied = self.send_blocks(link, number, offset, &blocks)?;
-                }
-                link.count(|progress| {
-                    progress.compared_bytes += (size - offset).min((BLOCK * BLOCKS) as u64);
-                    progress.copied_bytes += copied;
-                })?;
+    /// Sends the blocks that differ, without a wait for each acknowledgement.
+    pub(crate) fn resync(&self, link: &Link, listed: &Listed, differences: &Differences) -> io::Result<()> {
+        let mut files = Vec::new();
+        for (index, checksums) in differences {
+            let file = listed.get(*index as usize).ok_or_else(|| io::Error::other("it names an unlisted file"))?;
+            files.push((*file, checksums));
+        }
+        link.count(|progress| progress.total_bytes = files.iter().map(|((_, size), _)| size).sum())?;
+
+        let mut done = 0;
+        for ((number, size), checksums) in files {
+            let mut next = Some(0);
+            while let Some(block) = next {
+                self.runtime.block_on(link.room())?;
+                next = self.with_repair(|| self.send_blocks(link, number, checksums, block))?;
+                // Later bytes were written after the listing, so the standby has them.
+                next = next.filter(|block| block * BLOCK < size);
+                link.count(|progress| progress.compared_bytes = done + next.map_or(size, |block| block * BLOCK))?;
             }
+            done += size;
         }
         Ok(())
     }
 
-    /// Returns false if the file has been removed.
-    fn send_hashes(&self, link: &Link, number: u64, offset: u64) -> io::Result<bool> {
-        let state = self.lock();
-        let Some(path) = state.tree.path(number) else { return Ok(false) };
-        link.send(&Operation::Compare { hashes: self.hashes(&path, offset)?, path, offset })?;
-        Ok(true)
-    }
+    /// Sends the next blocks of a file that differ, from `from` on. Returns where to go on.
+    fn send_blocks(&self, link: &Link, number: u64, theirs: &Checksums, from: u64) -> io::Result<Option<u64>> {
+        let (mut state, _) = self.lock_active()?;
+        let Some(path) = state.tree.path(number) else { return Ok(None) };
+        let item = state.store.manifest().get(&path)?;
+        let (ours, modified) = (item.checksums(), item.attributes().modified.unwrap_or_default());
+        let Some(first) = ours.next_block(from).into_iter().chain(theirs.next_block(from)).min() else {
+            return Ok(None);
+        };
 
-    /// Returns how many bytes it has sent.
-    fn send_blocks(&self, link: &Link, number: u64, first: u64, blocks: &[u32]) -> io::Result<u64> {
-        let state = self.lock();
-        let Some(path) = state.tree.path(number).filter(|_| !blocks.is_empty()) else { return Ok(0) };
-        let (file, mut sent) = (self.storage.file(&path, OFlags::RDONLY)?, 0);
-        for offset in blocks.iter().map(|block| first + u64::from(*block) * BLOCK as u64) {
-            let data = storage::read(&file, offset, BLOCK)?;
-            sent += data.len() as u64;
-            link.send(&Operation::File(FileChange::Write { path: path.clone(), offset, data }))?;
+        let end = first + BLOCKS_PER_STEP;
+        let differing: Vec<u64> = (first..end).filter(|block| ours.get(*block) != theirs.get(*block)).collect();
+        for run in differing.chunk_by(|block, next| block + 1 == *next) {
+            let offset = run[0] * BLOCK;
+            let data = state.store.read(&path, offset, run.len() as u64 * BLOCK)?;
+            link.count(|progress| progress.copied_bytes += data.len() as u64)?;
+            link.send(&Operation::File(FileChange::Write { path: path.clone().into(), offset, data, modified }))?;
         }
-        let metadata = file.metadata()?;
-        let attributes =
-            Attributes { modified: Some((metadata.mtime(), metadata.mtime_nsec())), ..Attributes::default() };
-        link.send(&Operation::File(FileChange::Set { path, attributes }))?;
-        Ok(sent)
+        Ok(Some(end))
     }
 
-    fn hashes(&self, path: &OsStr, offset: u64) -> io::Result<Vec<BlockHash>> {
-        let data = storage::read(&self.storage.file(path, OFlags::RDONLY)?, offset, BLOCK * BLOCKS)?;
-        let hash = |block| digest(&SHA256, block).as_ref().try_into().expect("SHA-256 has 32 bytes");
-        Ok(data.chunks(BLOCK).map(hash).collect())
-    }
-
-    /// Applies an operation of the active instance. For a comparison, returns the blocks that differ.
-    pub(crate) fn follow(&self, epoch: Epoch, operation: &Operation) -> io::Result<Option<Vec<u32>>> {
-        let state = self.lock();
+    /// Applies an operation of the active instance.
+    pub(crate) fn follow(&self, epoch: Epoch, operation: &Operation) -> io::Result<Option<Response>> {
+        let mut state = self.lock();
         if state.epoch != epoch {
             return Err(io::Error::other("this instance has another role now"));
         }
         match operation {
-            Operation::File(change) => self.storage.apply(change)?,
-            Operation::Listing(entries) => self.storage.adopt(entries)?,
-            Operation::SyncAll => rustix::fs::syncfs(self.storage.root())?,
-            Operation::Compare { path, offset, hashes } => {
-                let own = self.hashes(path, *offset)?;
-                let blocks = (0..).zip(hashes).filter(|(block, hash)| own.get(*block as usize) != Some(hash));
-                return Ok(Some(blocks.map(|(block, _)| block).collect()));
+            Operation::File(change) => state.store.apply(change)?,
+            Operation::Listing(listing) => return Ok(Some(Response::Differences(state.store.adopt(listing)?))),
+            Operation::Sync { targets, position } => {
+                let flush = state.store.flush(targets)?;
+                drop(state);
+                self.complete(&flush, Some(*position))?;
+            }
+            Operation::SyncAll => state.store.end_resync()?,
+            Operation::Fetch { path, block } => {
+                // The active instance checks the block, so it rejects an empty one.
+                let data = state.store.read(Path::new(path), block.saturating_mul(BLOCK), BLOCK);
+                return Ok(Some(Response::Block(data.unwrap_or_default())));
             }
             Operation::Sections(_) | Operation::Commit(_) => {}
         }

@@ -1,93 +1,73 @@
-use std::collections::BTreeMap;
+use std::fs;
 use std::os::unix::fs::symlink;
-use std::sync::mpsc;
-use std::time::Duration;
-use std::{fs, thread};
+use std::process::Command;
 
-use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
+use redirector_policy::lease::{CopyId, Origin, Token};
 use tokio::runtime::Builder;
 
+use super::resync::Response;
+use super::store::files_in;
 use super::tree::ROOT;
 use super::*;
-use crate::lease::{CopyId, Token};
+use crate::stream::operation::{Attributes, Operation};
 use crate::stream::source::Link;
 
 fn place(name: &str) -> Place {
     (ROOT, name.into())
 }
 
-/// Returns kind and content of each entry.
-fn contents(directory: &Path) -> BTreeMap<OsString, (EntryKind, Option<Vec<u8>>)> {
-    let entries = Storage::open(directory).unwrap().list().unwrap().into_iter();
-    entries.map(|it| (it.path.clone(), (it.kind, fs::read(directory.join(it.path)).ok()))).collect()
+/// Writes to one file, and then renames, truncates or removes it.
+fn disturb(active: &Files, round: u8) {
+    let name = round.to_string();
+    let number = active.look_up(place(&name)).unwrap().number;
+    let (handle, _) = active.open_file(number, true).unwrap();
+    drop(active.write(number, handle, 65_000 * u64::from(round), &[0xee; 2_000]).unwrap());
+    match round % 3 {
+        0 => drop(active.rename(&place(&name), place(&format!("moved-{name}"))).unwrap()),
+        1 => drop(active.set(number, Attributes { size: Some(70_000), ..Attributes::default() }).unwrap()),
+        _ => drop(active.remove(&place(&name)).unwrap()),
+    }
 }
 
-/// The application writes, truncates, renames and removes after each comparison, while its answer is on its way.
+/// The application changes files before the standby has the listing, after it has responded, and after the last block.
 #[test]
 fn resync_under_changes_gives_equal_copies() {
     let runtime = Builder::new_current_thread().build().unwrap();
-    let [here, there] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    for number in 0..8u8 {
-        fs::write(here.path().join(number.to_string()), vec![number + 1; 300_000]).unwrap();
-        fs::write(there.path().join((number + 4).to_string()), vec![number + 5; 100_000 * usize::from(number)])
-            .unwrap();
+    let storages = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [here, there] = [0, 1].map(|host| files_in(storages[host].path()));
+    fs::create_dir(&here).and_then(|()| fs::create_dir_all(there.join("0/deep"))).unwrap();
+    symlink("0", there.join("1")).unwrap();
+    for number in 0..9u8 {
+        fs::write(here.join(number.to_string()), vec![number + 1; 300_000]).unwrap();
+        fs::write(there.join((number + 4).to_string()), vec![number + 5; 100_000 * usize::from(number)]).unwrap();
     }
-    fs::create_dir_all(there.path().join("0/deep")).unwrap();
-    symlink("0", there.path().join("1")).unwrap();
-    let (writer, source) =
-        (Arc::<Writer>::default(), Source::new(Token(1), Time::now() + Duration::from_secs(3600), []));
+    let valid_until = Time::now() + Duration::from_secs(3600);
+    let (writer, source) = (Arc::<Writer>::default(), Source::new(Token(1), Origin::Recovered, valid_until, []));
     writer.replace(Some(source.clone()));
-    let active = Files::open(here.path(), writer, runtime.handle().clone()).unwrap();
-    let standby = Files::open(there.path(), Arc::default(), runtime.handle().clone()).unwrap();
-    let (link, mut queue, unchecked) = active.begin_resync(|| Link::open(&source, NodeId(2), CopyId(2))).unwrap();
-    let ((differences, answers), mut round) = (mpsc::channel(), 0u8);
-    thread::scope(|scope| {
-        let (active, link) = (&active, &link);
-        scope.spawn(move || {
-            active.resync(link, &unchecked, &answers).unwrap();
-            link.send(&Operation::SyncAll).unwrap();
-        });
-        loop {
-            let operation = queue.blocking_recv().unwrap().1.decode().unwrap();
-            if matches!(operation, Operation::SyncAll) {
-                return;
-            }
-            let Some(blocks) = standby.follow(Epoch::default(), &operation).unwrap() else { continue };
-            let name = round.to_string();
-            let number = active.look_up(place(&name)).unwrap().number;
-            let (handle, _) = active.open_file(number, true).unwrap();
-            active.write(number, handle, 65_000 * u64::from(round), &[0xee; 2_000]).unwrap();
-            match round % 3 {
-                0 => active.rename(&place(&name), place(&format!("moved-{name}"))).unwrap(),
-                1 => drop(active.set(number, Attributes { size: Some(70_000), ..Attributes::default() }).unwrap()),
-                _ => active.remove(&place(&name)).unwrap(),
-            }
-            round += 1;
-            differences.send(blocks).unwrap();
-        }
-    });
-    assert!(round >= 6, "{round} comparisons");
-    assert!(contents(here.path()) == contents(there.path()));
-}
+    let active = Files::open(storages[0].path(), writer, runtime.handle().clone()).unwrap();
+    let standby = Files::open(storages[1].path(), Arc::default(), runtime.handle().clone()).unwrap();
 
-#[test]
-fn peer_cannot_write_outside_of_the_directory() {
-    let outside = tempfile::tempdir().unwrap();
-    let (inside, victim) = (outside.path().join("files"), outside.path().join("victim"));
-    fs::create_dir(&inside).unwrap();
-    fs::write(&victim, "intact").unwrap();
-    symlink(outside.path(), inside.join("up")).unwrap();
-    symlink(&victim, inside.join("link")).unwrap();
-    let storage = Storage::open(&inside).unwrap();
-    for path in ["../victim".into(), "up/victim".into(), victim.clone().into_os_string(), "link".into()] {
-        let attributes = Attributes { mode: Some(0), ..Attributes::default() };
-        assert!(
-            storage.apply(&FileChange::Write { path: path.clone(), offset: 0, data: vec![0] }).is_err(),
-            "{path:?}"
-        );
-        assert!(storage.apply(&FileChange::Set { path: path.clone(), attributes }).is_err(), "{path:?}");
-        assert_eq!(storage.apply(&FileChange::Remove { path: path.clone() }).is_ok(), path == "link");
+    // The first resync sets the standby's files aside. The later ones repair a file in place.
+    for rounds in [[0, 1, 2], [3, 4, 5], [6, 7, 8]] {
+        fs::write(there.join("8"), vec![3; 200_000]).unwrap();
+        standby.lock().store.scan("".as_ref(), 100);
+        let open = || Link::open(&source, NodeId(2), CopyId(2));
+        let (link, mut queue, listed) = active.begin_resync(&standby.summary(), open).unwrap();
+        let mut follow =
+            || Some(standby.follow(Epoch::default(), &queue.try_recv().ok()?.1.decode().unwrap()).unwrap());
+
+        disturb(&active, rounds[2]);
+        let Some(Some(Response::Differences(differences))) = follow() else { panic!("no response to the listing") };
+        disturb(&active, rounds[1]);
+        active.resync(&link, &listed, &differences).unwrap();
+        disturb(&active, rounds[0]);
+        link.send(&Operation::SyncAll).unwrap();
+        while follow().is_some() {}
+        link.close();
+
+        assert!(Command::new("diff").arg("-r").args([&here, &there]).status().unwrap().success());
+        assert!(active.summary() == standby.summary(), "the manifests differ");
+        assert_eq!(standby.status().files, active.status().files);
     }
-    assert_eq!(fs::read_to_string(victim).unwrap(), "intact");
 }

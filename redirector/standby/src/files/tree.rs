@@ -1,7 +1,7 @@
 //! The inode numbers of the replicated directory. A number follows its file through renames, and is never used again.
 
 use std::collections::HashMap;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 /// FUSE gives the root this number.
@@ -29,19 +29,19 @@ impl Tree {
     }
 
     /// Returns the number of a path that exists.
-    pub(crate) fn number_of(&mut self, path: &OsStr) -> u64 {
-        Path::new(path).iter().fold(ROOT, |parent, name| self.number((parent, name.to_owned())))
+    pub(crate) fn number_of(&mut self, path: &Path) -> u64 {
+        path.iter().fold(ROOT, |parent, name| self.number((parent, name.to_owned())))
     }
 
     /// Returns the present path of a number. `None` if its file was removed.
-    pub(crate) fn path(&self, mut number: u64) -> Option<OsString> {
+    pub(crate) fn path(&self, mut number: u64) -> Option<PathBuf> {
         let mut names = Vec::new();
         while number != ROOT {
             let (parent, name) = self.places.get(&number)?;
             names.push(name);
             number = *parent;
         }
-        Some(names.into_iter().rev().collect::<PathBuf>().into())
+        Some(names.into_iter().rev().collect())
     }
 
     pub(crate) fn remove(&mut self, place: &Place) {

@@ -1,7 +1,7 @@
 //! A standby's end of a connection.
 
 use std::convert::Infallible;
-use std::io;
+use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -10,17 +10,17 @@ use std::time::Duration;
 use quinn::{RecvStream, SendStream};
 use redirector_base::clock::Time;
 use redirector_base::node::{NodeId, name};
+use redirector_policy::lease::Token;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use super::{Directory, Hello, KEEPALIVE, Replica, Reply, Welcome, transport};
-use crate::files::identity::{Identity, files_in};
-use crate::lease::Token;
+use super::{Hello, KEEPALIVE, Replica, Reply, Welcome, transport};
+use crate::files::resync::Response;
 use crate::network::{self, HANDSHAKE_TIMEOUT};
 use crate::stream::Epoch;
 use crate::stream::frame::Frame;
-use crate::stream::operation::Operation;
+use crate::stream::operation::{Operation, Summary};
 
 /// The pause after a failure doubles from the first to the longest one.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
@@ -47,7 +47,7 @@ pub(crate) async fn follow(replica: Arc<Replica>, upstream: Upstream, epoch: Epo
             pause = FIRST_PAUSE;
         }
         // The first attempts may come before the holder has its lease.
-        if pause == LONGEST_PAUSE || error.raw_os_error().is_some() {
+        if pause == LONGEST_PAUSE || error.raw_os_error().is_some() || error.kind() == ErrorKind::StorageFull {
             let problem = format!("cannot replicate from {} at {}: {error}", name(upstream.node), upstream.address);
             *replica.problem.lock() = Some(problem);
         }
@@ -64,7 +64,8 @@ async fn connect_and_apply(replica: &Arc<Replica>, upstream: Upstream, epoch: Ep
     Frame::encode(&Hello { token, copy: replica.copy }).write(0, &mut send).await?;
     let welcome = timeout(HANDSHAKE_TIMEOUT, Frame::read(&mut receive)).await??.1.decode()?;
     let shared = replica.clone();
-    spawn_blocking(move || accept(&shared, &welcome)).await??;
+    let summary = spawn_blocking(move || accept(&shared, &welcome)).await??;
+    Frame::encode(&summary).write(0, &mut send).await?;
 
     let ((frames, waiting), (results, applied)) = (mpsc::channel(QUEUE_LENGTH), mpsc::unbounded_channel());
     let shared = replica.clone();
@@ -79,28 +80,12 @@ async fn connect_and_apply(replica: &Arc<Replica>, upstream: Upstream, epoch: Ep
     Err(ended)
 }
 
-/// Checks that this host may become a copy of the active instance.
-fn accept(replica: &Replica, welcome: &Welcome) -> io::Result<()> {
+/// Checks that this host may become a copy of the active instance. Returns the summary of its files.
+fn accept(replica: &Replica, welcome: &Welcome) -> io::Result<Summary> {
     if welcome.contents != replica.contents() {
         return Err(io::Error::other("start both supervisors with the same --checkpoints and --directory"));
     }
-    let (Some(Directory { files, storage, identity }), Some(lineage)) = (&replica.directory, welcome.lineage) else {
-        return Ok(());
-    };
-    let own = *identity.lock();
-    if own.lineage != lineage {
-        if !files.is_empty()? {
-            let path = files_in(storage);
-            return Err(io::Error::other(format!(
-                "{} has other data, which is not overwritten: empty it",
-                path.display()
-            )));
-        }
-        let adopted = Identity { lineage, ..own };
-        adopted.save(storage)?;
-        *identity.lock() = adopted;
-    }
-    Ok(())
+    Ok(replica.files.as_ref().map(|files| files.summary()).unwrap_or_default())
 }
 
 async fn read(stream: &mut RecvStream, frames: mpsc::Sender<(u64, Frame)>) -> io::Result<Infallible> {
@@ -110,25 +95,36 @@ async fn read(stream: &mut RecvStream, frames: mpsc::Sender<(u64, Frame)>) -> io
     }
 }
 
-/// The number of a change that is applied, and the answer if it was a comparison.
-type Applied = (u64, Option<Vec<u32>>);
+/// A change that the standby has made.
+struct Applied {
+    number: u64,
+    response: Option<Response>,
+    ends_resync: bool,
+}
 
 async fn reply(
     stream: &mut SendStream,
     mut applied: mpsc::UnboundedReceiver<Applied>,
     replica: &Replica,
 ) -> io::Result<Infallible> {
-    let (mut last, mut batch) = (0, Vec::new());
+    let (mut last, mut batch, mut is_synced) = (0, Vec::new(), false);
     loop {
         Frame::encode(&Reply::Acknowledge { is_fit: replica.is_fit.load(Relaxed) }).write(last, stream).await?;
         if timeout(KEEPALIVE, applied.recv_many(&mut batch, usize::MAX)).await == Ok(0) {
             return Err(io::Error::other("a change has failed"));
         }
-        for (number, differences) in batch.drain(..) {
-            last = number;
-            if let Some(blocks) = differences {
-                Frame::encode(&Reply::Differences(blocks)).write(last, stream).await?;
-            }
+        for Applied { number, response, ends_resync } in batch.drain(..) {
+            (last, is_synced) = (number, is_synced || ends_resync);
+            let reply = match response {
+                Some(Response::Differences(differences)) => Reply::Differences(differences),
+                Some(Response::Block(data)) => Reply::Block(data),
+                None => continue,
+            };
+            Frame::encode(&reply).write(last, stream).await?;
+        }
+        // The resync of the next connection repairs it.
+        if let Some(damage) = replica.file_damage().filter(|_| is_synced) {
+            return Err(io::Error::other(damage));
         }
     }
 }
@@ -141,18 +137,18 @@ fn apply_all(
 ) -> io::Result<()> {
     while let Some((number, frame)) = frames.blocking_recv() {
         let operation = frame.decode()?;
-        let is_complete = matches!(operation, Operation::SyncAll);
-        let differences = match (operation, &replica.directory) {
+        let ends_resync = matches!(operation, Operation::SyncAll);
+        let response = match (operation, &replica.files) {
             (Operation::Sections(sections), _) => replica.checkpoints.replace(epoch, sections).map(|()| None)?,
             (Operation::Commit(changes), _) => replica.checkpoints.follow(epoch, &changes).map(|()| None)?,
-            (operation, Some(directory)) => directory.files.follow(epoch, &operation)?,
+            (operation, Some(files)) => files.follow(epoch, &operation)?,
             (_, None) => None,
         };
-        if is_complete {
+        if ends_resync {
             *replica.problem.lock() = None;
         }
         // If the connection has ended, so does the queue.
-        let _ = results.send((number, differences));
+        let _ = results.send(Applied { number, response, ends_resync });
     }
     Ok(())
 }

@@ -1,31 +1,30 @@
 //! Both ends of the connection between the active instance and a standby: one QUIC stream.
 //!
 //! ```text
-//! standby ─ hello ─► active ─ welcome ─► sections, listing, comparisons and live changes ─► … ─► in sync
-//!         ◄──────────────────────────────────────────────────────────────── acknowledgements ┘
+//! standby ─ hello ─► active ─ welcome ─► standby ─ summary ─► active
+//! active ─ sections, listing, blocks that differ, and live changes ─► standby ─ acknowledgements ─► active
 //! ```
 //!
-//! Each connection begins with a full comparison. So no log of missed changes is needed, and no case is rare.
+//! Each connection begins with a comparison of the manifests. So no log of missed changes is needed, and no case is rare.
 
 pub(crate) mod follow;
 pub(crate) mod serve;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use quinn::{TransportConfig, VarInt};
+use redirector_policy::lease::{CopyId, FileState, Token};
+use redirector_transport::quic::SupervisorCredentials;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use crate::checkpoints::Checkpoints;
 use crate::files::Files;
-use crate::files::identity::Identity;
-use crate::lease::{CopyId, Token};
-use crate::network::Credentials;
 use crate::stream::Writer;
+use crate::stream::operation::Differences;
 
 /// A standby acknowledges at least this often, also while its disk is busy.
 const KEEPALIVE: Duration = Duration::from_millis(100);
@@ -38,21 +37,14 @@ pub(crate) struct Replica {
     pub(crate) copy: CopyId,
     pub(crate) writer: Arc<Writer>,
     pub(crate) checkpoints: Arc<Checkpoints>,
-    pub(crate) directory: Option<Directory>,
-    pub(crate) credentials: Arc<dyn Credentials>,
+    pub(crate) files: Option<Arc<Files>>,
+    pub(crate) credentials: Arc<SupervisorCredentials>,
     /// Whether this instance could be promoted.
     pub(crate) is_fit: AtomicBool,
     /// Why the last connection failed, until one works.
     pub(crate) problem: Mutex<Option<String>>,
     /// Wakes the supervisor when a standby comes or goes.
     pub(crate) news: Notify,
-}
-
-/// The replicated directory of this host.
-pub(crate) struct Directory {
-    pub(crate) files: Arc<Files>,
-    pub(crate) storage: PathBuf,
-    pub(crate) identity: Mutex<Identity>,
 }
 
 /// What an instance replicates. All instances of a group must agree.
@@ -64,7 +56,18 @@ struct Contents {
 
 impl Replica {
     fn contents(&self) -> Contents {
-        Contents { has_checkpoints: self.checkpoints.is_enabled, has_files: self.directory.is_some() }
+        Contents { has_checkpoints: self.checkpoints.is_enabled, has_files: self.files.is_some() }
+    }
+
+    /// Returns the state of the replicated directory, without blocking.
+    pub(crate) fn file_state(&self) -> Option<FileState> {
+        let files = self.files.as_ref()?.status().files;
+        Some(FileState { has_checkpoints: self.checkpoints.is_enabled, ..files })
+    }
+
+    /// Returns what is damaged in the replicated directory, without blocking.
+    pub(crate) fn file_damage(&self) -> Option<String> {
+        self.files.as_ref()?.status().damage
     }
 }
 
@@ -80,16 +83,17 @@ struct Hello {
 #[derive(Debug, Serialize, Deserialize)]
 struct Welcome {
     contents: Contents,
-    lineage: Option<u64>,
 }
 
-/// The later frames of a standby. The frame's number is that of the last change that it has applied.
+/// The frames of a standby after its summary. The frame's number is that of the last change that it has applied.
 #[derive(Debug, Serialize, Deserialize)]
 enum Reply {
-    /// The standby accepts the welcome, or has applied changes.
+    /// The standby has applied changes, or is still there.
     Acknowledge { is_fit: bool },
-    /// The blocks that differ in a comparison.
-    Differences(Vec<u32>),
+    /// The response to the listing.
+    Differences(Differences),
+    /// The response to a fetch.
+    Block(Vec<u8>),
 }
 
 fn transport() -> TransportConfig {

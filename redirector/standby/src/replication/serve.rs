@@ -3,21 +3,21 @@
 use std::convert::Infallible;
 use std::future::pending;
 use std::io;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::{Endpoint, RecvStream, SendStream};
 use redirector_base::node::{NodeId, name};
-use tokio::sync::watch;
+use redirector_policy::lease::{CopyId, View};
+use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 
 use super::{Hello, KEEPALIVE, Replica, Reply, Welcome, transport};
-use crate::files::resync::Unchecked;
-use crate::lease::{CopyId, View};
+use crate::files::resync::Listed;
 use crate::network::HANDSHAKE_TIMEOUT;
 use crate::stream::frame::Frame;
-use crate::stream::operation::Operation;
+use crate::stream::operation::{Operation, Summary};
 use crate::stream::source::{Link, Queue, Source};
 
 /// Most connections at a time. A group has at most four standbys.
@@ -41,6 +41,7 @@ pub(crate) async fn listen(endpoint: Endpoint, replica: Arc<Replica>, view: watc
 struct Standby {
     node: NodeId,
     copy: CopyId,
+    summary: Summary,
     source: Arc<Source>,
     streams: (SendStream, RecvStream),
     /// How long it may be silent.
@@ -77,10 +78,9 @@ async fn greet(
     let Hello { token, copy } = Frame::read(&mut receive).await?.1.decode()?;
     let source = replica.writer.source().ok().filter(|source| source.token == token);
     let source = source.ok_or_else(|| io::Error::other("it wants another holder"))?;
-    let lineage = replica.directory.as_ref().map(|directory| directory.identity.lock().lineage);
-    Frame::encode(&Welcome { contents: replica.contents(), lineage }).write(0, &mut send).await?;
-    Frame::read(&mut receive).await?;
-    Ok(Standby { node, copy, source, streams: (send, receive), patience: view.lease.max(5 * KEEPALIVE) })
+    Frame::encode(&Welcome { contents: replica.contents() }).write(0, &mut send).await?;
+    let summary = Frame::read(&mut receive).await?.1.decode()?;
+    Ok(Standby { node, copy, summary, source, streams: (send, receive), patience: view.lease.max(5 * KEEPALIVE) })
 }
 
 /// Closes a link when it is dropped.
@@ -93,13 +93,13 @@ impl Drop for Open {
 }
 
 async fn replicate(standby: Standby, replica: &Arc<Replica>) -> io::Result<Infallible> {
-    let Standby { node, copy, source, streams: (mut send, mut receive), patience } = standby;
+    let Standby { node, copy, summary, source, streams: (mut send, mut receive), patience } = standby;
     source.release(node).await.map_err(io::Error::other)?;
     let shared = replica.clone();
-    let begun = spawn_blocking(move || begin(&shared, &source, node, copy)).await?;
+    let begun = spawn_blocking(move || begin(&shared, &source, node, copy, &summary)).await?;
     *replica.problem.lock() = begun.as_ref().err().map(|error| format!("cannot replicate: {error}"));
-    let (open, mut queue, unchecked) = begun?;
-    let (link, (differences, answers)) = (&open.0, mpsc::channel());
+    let (open, mut queue, listed) = begun?;
+    let (link, (responses, mut differences)) = (&open.0, mpsc::channel(1));
     let write = async {
         while let Some((number, frame)) = queue.recv().await {
             frame.write(number, &mut send).await?;
@@ -113,14 +113,15 @@ async fn replicate(standby: Standby, replica: &Arc<Replica>) -> io::Result<Infal
             match frame.decode()? {
                 Reply::Acknowledge { is_fit } if link.acknowledge(number, is_fit)? => replica.news.notify_one(),
                 Reply::Acknowledge { .. } => {}
-                Reply::Differences(blocks) => differences.send(blocks).map_err(io::Error::other)?,
+                Reply::Differences(files) => responses.try_send(files).map_err(io::Error::other)?,
+                Reply::Block(data) => link.deliver(data)?,
             }
         }
     };
     let sync = async {
-        if let Some(directory) = &replica.directory {
-            let (files, link) = (directory.files.clone(), link.clone());
-            spawn_blocking(move || files.resync(&link, &unchecked, &answers)).await??;
+        if let Some(files) = replica.files.clone() {
+            let (link, differences) = (link.clone(), differences.recv().await.ok_or(io::ErrorKind::BrokenPipe)?);
+            spawn_blocking(move || files.resync(&link, &listed, &differences)).await??;
         }
         // The first sync of the disk may take long, so the application does not wait for it.
         link.acknowledged(link.send(&Operation::SyncAll)?).await?;
@@ -135,7 +136,13 @@ async fn replicate(standby: Standby, replica: &Arc<Replica>) -> io::Result<Infal
 }
 
 /// Opens the link, and queues the present state.
-fn begin(replica: &Replica, source: &Arc<Source>, node: NodeId, copy: CopyId) -> io::Result<(Open, Queue, Unchecked)> {
+fn begin(
+    replica: &Replica,
+    source: &Arc<Source>,
+    node: NodeId,
+    copy: CopyId,
+    summary: &Summary,
+) -> io::Result<(Open, Queue, Listed)> {
     let open = || {
         replica.checkpoints.with_all(|sections| {
             let (link, queue) = Link::open(source, node, copy)?;
@@ -143,9 +150,9 @@ fn begin(replica: &Replica, source: &Arc<Source>, node: NodeId, copy: CopyId) ->
             Ok((link, queue))
         })
     };
-    let (link, queue, unchecked) = match &replica.directory {
-        Some(directory) => directory.files.begin_resync(open)?,
+    let (link, queue, listed) = match &replica.files {
+        Some(files) => files.begin_resync(summary, open)?,
         None => open().map(|(link, queue)| (link, queue, Vec::new()))?,
     };
-    Ok((Open(link), queue, unchecked))
+    Ok((Open(link), queue, listed))
 }

@@ -1,9 +1,13 @@
 //! What the active instance sends to a standby. Paths are relative to the replicated directory.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::sync::Arc;
 
+use redirector_policy::lease::{History, Position};
 use serde::{Deserialize, Serialize};
+
+use crate::files::store::checksums::Checksums;
 
 /// One step of the stream.
 #[derive(Debug, Serialize, Deserialize)]
@@ -12,18 +16,50 @@ pub(crate) enum Operation {
     Sections(Vec<(String, Arc<Section>)>),
     /// Whole commits. `None` deletes a section.
     Commit(Vec<(String, Option<Arc<Section>>)>),
-    /// The directory has exactly these entries, each after its parent. Their content follows.
-    Listing(Vec<Entry>),
-    /// Asks which blocks of a file have other hashes, from an offset on.
-    Compare { path: OsString, offset: u64, hashes: Vec<BlockHash> },
+    /// Begins a resync of the directory. The standby responds with its [`Differences`].
+    Listing(Listing),
     /// A change of the directory.
     File(FileChange),
-    /// Writes all earlier changes to the disk.
+    /// Writes these entries to the disk, and then the position.
+    Sync { targets: Vec<SyncTarget>, position: Position },
+    /// Ends a resync, and writes all earlier changes to the disk.
     SyncAll,
+    /// Requests a block that is damaged on the active instance.
+    Fetch { path: OsString, block: u64 },
 }
 
-/// SHA-256 of a block.
-pub(crate) type BlockHash = [u8; 32];
+/// A digest of each bucket of a standby's manifest.
+pub(crate) type Summary = Vec<u64>;
+
+/// The part of the active instance's manifest in which a standby differs.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Listing {
+    pub(crate) history: History,
+    /// Whether the active instance knows of damage in its own files.
+    pub(crate) is_damaged: bool,
+    pub(crate) buckets: BTreeSet<u16>,
+    /// All entries of these buckets, each after its parent.
+    pub(crate) entries: Vec<ListedEntry>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ListedEntry {
+    pub(crate) entry: Entry,
+    /// A digest of its checksums.
+    pub(crate) content: u64,
+    /// Its size without holes.
+    pub(crate) data_bytes: u64,
+}
+
+/// The files of a listing whose content differs on a standby: the index of each, and the standby's checksums.
+pub(crate) type Differences = Vec<(u32, Checksums)>;
+
+/// One `fsync` or `fdatasync`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SyncTarget {
+    pub(crate) path: OsString,
+    pub(crate) is_data_only: bool,
+}
 
 /// The content of a checkpoint, with the CRC-32C that it came with.
 #[derive(Debug, Serialize, Deserialize)]
@@ -47,6 +83,7 @@ pub(crate) enum FileChange {
         offset: u64,
         #[serde(with = "serde_bytes")]
         data: Vec<u8>,
+        modified: Timestamp,
     },
     Set {
         path: OsString,
@@ -58,11 +95,6 @@ pub(crate) enum FileChange {
     Rename {
         from: OsString,
         to: OsString,
-    },
-    /// `fsync`, or `fdatasync`.
-    Sync {
-        path: OsString,
-        is_data_only: bool,
     },
 }
 
@@ -89,6 +121,8 @@ pub(crate) struct Attributes {
     pub(crate) mode: Option<u32>,
     pub(crate) user: Option<u32>,
     pub(crate) group: Option<u32>,
-    /// Seconds since 1970, and nanoseconds.
-    pub(crate) modified: Option<(i64, i64)>,
+    pub(crate) modified: Option<Timestamp>,
 }
+
+/// Seconds since 1970, and nanoseconds.
+pub(crate) type Timestamp = (i64, i64);

@@ -5,20 +5,24 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
+use redirector_policy::lease::{CopyId, Follower, Origin, Progress, Token};
 use tokio::sync::{Notify, mpsc};
 
 use super::acks::Acks;
 use super::frame::Frame;
 use super::operation::Operation;
-use crate::lease::{CopyId, Follower, Progress, Token};
 
 /// Writers wait while a standby has not acknowledged this many bytes.
 const BACKLOG_MAX: usize = 32 << 20;
+
+/// A resync waits at this many bytes, so that it leaves room for the application.
+const RESYNC_BACKLOG_MAX: usize = 8 << 20;
 
 /// What a change costs in a queue besides its payload, in bytes.
 const OVERHEAD: usize = 128;
@@ -37,6 +41,7 @@ pub(crate) type Queue = mpsc::UnboundedReceiver<(u64, Arc<Frame>)>;
 /// The stream of one token.
 pub(crate) struct Source {
     pub(crate) token: Token,
+    pub(crate) origin: Origin,
     state: Mutex<State>,
     /// Wakes the writers that wait.
     changed: Notify,
@@ -63,6 +68,8 @@ struct LinkState {
     /// It is a follower when it has acknowledged this change.
     complete_at: Option<u64>,
     progress: Progress,
+    /// Who waits for each block that was requested from it.
+    fetches: VecDeque<Sender<Vec<u8>>>,
 }
 
 impl LinkState {
@@ -76,9 +83,14 @@ impl LinkState {
 
 impl Source {
     /// Begins a stream. `in_sync` are the other copies in the record.
-    pub(crate) fn new(token: Token, valid_until: Time, in_sync: impl IntoIterator<Item = NodeId>) -> Arc<Self> {
+    pub(crate) fn new(
+        token: Token,
+        origin: Origin,
+        valid_until: Time,
+        in_sync: impl IntoIterator<Item = NodeId>,
+    ) -> Arc<Self> {
         let state = State { valid_until, last: 0, last_link: 0, acks: Acks::new(in_sync), links: BTreeMap::new() };
-        Arc::new(Self { token, state: Mutex::new(state), changed: Notify::new() })
+        Arc::new(Self { token, origin, state: Mutex::new(state), changed: Notify::new() })
     }
 
     pub(crate) fn check_lease(&self) -> Result<(), NoLease> {
@@ -110,6 +122,18 @@ impl Source {
         state.last += 1;
         state.links.values_mut().for_each(|link| link.push(state.last, &frame, now));
         state.last
+    }
+
+    /// Sends [`Operation::Fetch`] to all standbys. The channel closes when all have responded or are gone.
+    pub(crate) fn fetch(&self, request: &Operation) -> Receiver<Vec<u8>> {
+        let (frame, (sender, blocks)) = (Arc::new(Frame::encode(request)), channel());
+        let state = &mut *self.state.lock();
+        state.last += 1;
+        for link in state.links.values_mut() {
+            link.push(state.last, &frame, Time::now());
+            link.fetches.push_back(sender.clone());
+        }
+        blocks
     }
 
     pub(crate) fn is_replicated(&self, number: u64) -> bool {
@@ -198,6 +222,7 @@ impl Link {
             follower: Follower { copy, is_fit: false },
             complete_at: None,
             progress: Progress::default(),
+            fetches: VecDeque::new(),
         };
         state.links.insert(node, link);
         Ok((Self { source: source.clone(), node, id }, waiting))
@@ -227,6 +252,21 @@ impl Link {
     pub(crate) async fn acknowledged(&self, number: u64) -> io::Result<()> {
         let is_open = |link: &LinkState| link.id == self.id && link.acknowledged.0 < number;
         self.source.wait(|state| !state.links.get(&self.node).is_some_and(is_open)).await.map_err(io::Error::other)
+    }
+
+    /// Waits until a resync may send more, or the link is closed.
+    pub(crate) async fn room(&self) -> io::Result<()> {
+        let is_full = |link: &LinkState| link.id == self.id && link.pending_bytes >= RESYNC_BACKLOG_MAX;
+        self.source.wait(|state| !state.links.get(&self.node).is_some_and(is_full)).await.map_err(io::Error::other)
+    }
+
+    /// Takes the response to the oldest fetch.
+    pub(crate) fn deliver(&self, block: Vec<u8>) -> io::Result<()> {
+        if let Some(waiter) = self.with(|link, _, _| link.fetches.pop_front())? {
+            // Another standby may have been faster.
+            let _ = waiter.send(block);
+        }
+        Ok(())
     }
 
     /// Makes writers wait for this standby. It is a follower when its disk has all earlier changes.

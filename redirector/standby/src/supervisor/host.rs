@@ -1,10 +1,10 @@
 //! What a supervisor sets up on its host: locks, the socket, the mount, and the thread that moves the application's data.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, Permissions};
+use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, chown};
+use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -12,22 +12,24 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use redirector_base::node::NodeId;
+use redirector_base::process::User;
+use redirector_policy::lease::CopyId;
+use redirector_transport::quic::SupervisorCredentials;
 use tokio::net::UnixListener;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
+use super::storage::{lock, take_over_mode};
 use crate::application::Program;
 use crate::checkpoints::{self, Checkpoints, TIMED_INTERVAL};
 use crate::error::Error;
 use crate::files::Files;
 use crate::files::disk_check::DiskCheck;
 use crate::files::fuse::Mount;
-use crate::files::identity::{Identity, files_in};
-use crate::lease::CopyId;
-use crate::network::Credentials;
-use crate::replication::{Directory, Replica};
+use crate::files::store::files_in;
+use crate::replication::Replica;
 use crate::stream::Writer;
 
 /// Time between two checks of all sections against their checksums.
@@ -61,8 +63,6 @@ pub(super) struct Host {
     pub(super) disk: DiskCheck,
     /// The name of a damaged section, by the last check.
     pub(super) damage: Arc<Mutex<Option<String>>>,
-    /// Whether it had files of a group at its start.
-    pub(super) had_files: bool,
     /// The runtime of the replication and the socket.
     pub(super) data: Handle,
     _mount: Option<Mount>,
@@ -81,7 +81,7 @@ impl Drop for Background {
 }
 
 impl Host {
-    pub(super) fn set_up(settings: &Settings, credentials: Arc<dyn Credentials>) -> Result<Self, Error> {
+    pub(super) fn set_up(settings: &Settings, credentials: Arc<SupervisorCredentials>) -> Result<Self, Error> {
         let Settings { storage, has_checkpoints, .. } = settings;
         let disk = DiskCheck::start(storage, lock(storage)?).map_err(Error::system("start a thread"))?;
         let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("replication").enable_all().build();
@@ -89,14 +89,11 @@ impl Host {
         let (data, runtime) = (runtime.handle().clone(), Background(Some(runtime)));
         let writer = Arc::<Writer>::default();
         let mounted = settings.directory.as_ref().map(|path| mount(settings, path, &writer, &data)).transpose()?;
-        let (directory, mount, had_files) = mounted.map_or((None, None, false), |it| (Some(it.0), Some(it.1), it.2));
-        let copy = match &directory {
-            _ if *has_checkpoints => CopyId(random()? | 1),
-            Some(directory) => directory.identity.lock().copy,
-            None => CopyId::NONE,
-        };
+        let (files, mount) = mounted.unzip();
+        let copy = if *has_checkpoints || files.is_some() { CopyId(random()? | 1) } else { CopyId::NONE };
         let checkpoints = Arc::new(Checkpoints::new(*has_checkpoints, writer.clone()));
-        let listener = listen(&settings.socket, settings.program.user, &data).map_err(Error::file(&settings.socket))?;
+        let listener =
+            listen(&settings.socket, settings.program.user.as_ref(), &data).map_err(Error::file(&settings.socket))?;
         let damage = Arc::<Mutex<_>>::default();
         data.spawn(checkpoints::server::serve(listener, checkpoints.clone()));
         if *has_checkpoints {
@@ -104,8 +101,8 @@ impl Host {
             data.spawn(scrub(checkpoints.clone(), damage.clone()));
         }
         let (is_fit, problem, news) = (AtomicBool::new(false), Mutex::default(), Notify::new());
-        let replica = Arc::new(Replica { copy, writer, checkpoints, directory, credentials, is_fit, problem, news });
-        Ok(Self { replica, disk, damage, had_files, data, _mount: mount, _runtime: runtime })
+        let replica = Arc::new(Replica { copy, writer, checkpoints, files, credentials, is_fit, problem, news });
+        Ok(Self { replica, disk, damage, data, _mount: mount, _runtime: runtime })
     }
 }
 
@@ -113,25 +110,8 @@ pub(super) fn random() -> Result<u64, Error> {
     getrandom::u64().map_err(io::Error::from).map_err(Error::system("get random bytes"))
 }
 
-/// Creates the storage directory, and locks it. Returns the file for the check of its disk.
-fn lock(storage: &Path) -> Result<File, Error> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(storage).map_err(Error::file(storage))?;
-    let path = storage.join("lock");
-    let file = File::options().create(true).write(true).truncate(false).open(&path).map_err(Error::file(&path))?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(fs::TryLockError::WouldBlock) => Err(Error::InUse(storage.to_owned())),
-        Err(fs::TryLockError::Error(source)) => Err(Error::File { path, source }),
-    }
-}
-
-/// Mounts the replicated directory. The last value says whether it had files of a group.
-fn mount(
-    settings: &Settings,
-    path: &Path,
-    writer: &Arc<Writer>,
-    data: &Handle,
-) -> Result<(Directory, Mount, bool), Error> {
+/// Mounts the replicated directory.
+fn mount(settings: &Settings, path: &Path, writer: &Arc<Writer>, data: &Handle) -> Result<(Arc<Files>, Mount), Error> {
     Mount::remove_stale(path);
     let path = fs::create_dir_all(path).and_then(|()| path.canonicalize()).map_err(Error::file(path))?;
     let storage = settings.storage.canonicalize().map_err(Error::file(&settings.storage))?;
@@ -139,21 +119,20 @@ fn mount(
         return Err(Error::Nested { mount: path, storage });
     }
     let (plain, is_new) = (files_in(&storage), !files_in(&storage).exists());
-    let (identity, is_known) = Identity::load(&storage).map_err(Error::file(&storage))?;
-    if let Some((user, group)) = settings.program.user.filter(|_| is_new) {
-        chown(&plain, Some(user), Some(group)).map_err(Error::file(&plain))?;
+    fs::create_dir_all(&plain).map_err(Error::file(&plain))?;
+    if is_new {
+        take_over_mode(&path, &plain, settings.program.user.as_ref()).map_err(Error::file(&plain))?;
     }
     if fs::read_dir(&path).map_err(Error::file(&path))?.next().is_some() {
         return Err(Error::NotEmpty { mount: path, files: plain });
     }
-    let files = Arc::new(Files::open(&plain, writer.clone(), data.clone()).map_err(Error::file(&plain))?);
-    let had_files = is_known && !files.is_empty().map_err(Error::file(&plain))?;
+    let files = Files::open(&storage, writer.clone(), data.clone()).map_err(Error::file(&storage))?;
     let mount = Mount::new(&path, files.clone()).map_err(|source| Error::Mount { path, source })?;
-    Ok((Directory { files, storage, identity: Mutex::new(identity) }, mount, had_files))
+    Ok((files, mount))
 }
 
 /// Opens the application's socket, for its user only.
-fn listen(path: &Path, user: Option<(u32, u32)>, data: &Handle) -> io::Result<UnixListener> {
+fn listen(path: &Path, user: Option<&User>, data: &Handle) -> io::Result<UnixListener> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -161,7 +140,7 @@ fn listen(path: &Path, user: Option<(u32, u32)>, data: &Handle) -> io::Result<Un
     let _runtime = data.enter();
     let listener = UnixListener::bind(path)?;
     fs::set_permissions(path, Permissions::from_mode(0o600))?;
-    chown(path, user.map(|(user, _)| user), None)?;
+    chown(path, user.map(|user| user.id), None)?;
     Ok(listener)
 }
 

@@ -5,6 +5,7 @@
 
 mod host;
 mod role;
+mod storage;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -15,20 +16,24 @@ use host::{Host, random};
 use redirector_base::clock::Time;
 use redirector_base::kill_timer::KillTimer;
 use redirector_base::node::{self, NodeId};
+use redirector_base::real_time::be_real_time;
 use redirector_base::signals::ProcessSignals;
-use redirector_client::SOCKET_VARIABLE;
+use redirector_policy::lease::{Activity, Answer, Duty, Instance, Local, Report, Request};
+use redirector_policy::lifecycle::Goal;
+use redirector_transport::quic::SupervisorCredentials;
 use role::Role;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use crate::application::fence::Fence;
-use crate::application::{Application, Goal, SignOfLife};
+use crate::application::{Application, SignOfLife};
 use crate::error::Error;
-use crate::lease::{Activity, Answer, Duty, Instance, Local, Report, Request};
-use crate::network::{Credentials, Voters};
+use crate::network::Voters;
 
-/// Time between two looks at the application while its role changes.
+/// Time between two looks at the application while its role changes. It grows with the time that the change has taken,
+/// since the loop runs at real-time priority.
 const HURRY: Duration = Duration::from_millis(2);
+const HURRY_MAX: Duration = Duration::from_millis(50);
 
 /// How long an ending supervisor tries to release the lease, after its application has stopped.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,17 +64,22 @@ struct Supervisor {
 
 /// Runs an instance of a group until SIGTERM or SIGINT. Then an active one hands over.
 ///
+/// The calling thread gets the priority of the heartbeats, so that a busy application does not end its own lease.
+///
 /// # Errors
 /// The host cannot be set up, or the cluster has no such group.
 pub async fn run(
     settings: Settings,
-    credentials: Arc<dyn Credentials>,
+    credentials: Arc<SupervisorCredentials>,
     sign: Box<dyn SignOfLife>,
 ) -> Result<(), Error> {
     let mut signals = ProcessSignals::listen().map_err(Error::system("listen for signals"))?;
     let (sender, mut answers) = mpsc::channel(ANSWERS_MAX);
     let mut supervisor = Supervisor::new(settings, credentials, sign, sender)?;
     let replica = supervisor.host.replica.clone();
+    if let Err(error) = be_real_time() {
+        tracing::warn!(%error, "lease thread has no real-time priority: a busy host may lose the lease");
+    }
     loop {
         while let Ok((voter, answer)) = answers.try_recv() {
             supervisor.handle_answer(voter, answer)?;
@@ -90,19 +100,18 @@ pub async fn run(
 impl Supervisor {
     fn new(
         settings: Settings,
-        credentials: Arc<dyn Credentials>,
+        credentials: Arc<SupervisorCredentials>,
         sign: Box<dyn SignOfLife>,
         answers: mpsc::Sender<(NodeId, Answer)>,
     ) -> Result<Self, Error> {
         let host = Host::set_up(&settings, credentials.clone())?;
         let mut voters = Voters::new(credentials, answers).map_err(Error::system("open a UDP socket"))?;
         voters.set(&settings.agents);
-        let mut program = settings.program.clone();
-        program.environment.push((SOCKET_VARIABLE, settings.socket.clone().into()));
+        let events = host.replica.checkpoints.clone();
         Ok(Self {
             instance: Instance::new(settings.node, random()?),
             voters,
-            application: Application::new(program, sign, host.replica.checkpoints.clone()),
+            application: Application::in_group(settings.program.clone(), sign, events, &settings.socket)?,
             fence: Fence::new(settings.fence.clone()),
             role: Role::default(),
             timer: KillTimer::new().map_err(Error::system("create a timer"))?,
@@ -141,18 +150,18 @@ impl Supervisor {
         let (duty, deadlines) = (self.instance.duty(), self.instance.deadlines());
         let may_follow = self.host.disk.failure().is_none() && local.activity == Activity::Idle && !self.is_ending;
         self.role.update(&self.host, &self.instance, self.settings.node, may_follow);
-        let goal = self.goal(duty, now);
-        if matches!(goal, Goal::Active(_)) || self.application.may_act() {
+        let goal = self.goal(duty, &local, now);
+        if matches!(goal, Goal::Active(_)) || self.application.state().may_act() {
             self.timer.set(Some(deadlines.end)).map_err(Error::system("set a timer"))?;
         }
-        self.application.step(goal, deadlines.kill, now);
-        if !self.application.may_act() {
+        self.application.step(goal, Some(deadlines.kill), now);
+        if !self.application.state().may_act() {
             self.timer.set(None).map_err(Error::system("set a timer"))?;
         }
         // Starting a process takes time, and a renewal counts from now.
         let now = Time::now();
         let local = self.local(now);
-        self.host.replica.is_fit.store(local.is_fit && !self.is_ending, Relaxed);
+        self.host.replica.is_fit.store(local.is_fit && local.is_consistent() && !self.is_ending, Relaxed);
         if let Some((renewal, change)) = self.instance.poll(&local, now) {
             let report = self.report(now);
             self.voters.send(&Request { group: self.settings.group.clone(), renewal, change, report });
@@ -160,25 +169,30 @@ impl Supervisor {
         Ok(())
     }
 
-    fn goal(&mut self, duty: Duty, now: Time) -> Goal {
+    fn goal(&mut self, duty: Duty, local: &Local, now: Time) -> Goal {
         self.fence.look(now);
         let (Duty::Serve(token), Some(view)) = (duty, self.instance.view()) else {
             return if self.is_ending { Goal::Off } else { Goal::Standby };
         };
-        // An earlier supervisor on this host has ended, and its application with it.
-        let others = view.record.unfenced.iter().filter(|node| **node != self.settings.node);
-        let names: Vec<&str> = others.filter_map(|node| Some(&*view.hosts.get(node)?.name)).collect();
-        if self.fence.is_done(token, &names, now) { Goal::Active(token) } else { Goal::Standby }
+        let others = view.record.to_fence(self.settings.node);
+        let names: Vec<&str> = others.filter_map(|node| Some(&*view.hosts.get(&node)?.name)).collect();
+        if self.fence.is_done(token, &names, now) && local.has_begun(token) {
+            Goal::Active(token)
+        } else {
+            Goal::Standby
+        }
     }
 
     fn local(&mut self, now: Time) -> Local {
-        let activity = self.application.activity();
+        let activity = self.application.state().activity();
         Local {
             copy: self.host.replica.copy,
-            is_used: self.host.had_files || self.role.is_used,
-            is_fit: self.application.is_fit(now) && self.host_failure().is_none(),
+            files: self.host.replica.file_state(),
+            is_used: self.role.is_used,
+            is_fit: self.application.state().is_fit(now) && self.host_failure().is_none(),
             is_ending: self.is_ending,
             activity,
+            has_fence: self.fence.exists(),
             followers: self.role.source.as_ref().map(|source| source.followers()).unwrap_or_default(),
             is_flushed: self.role.is_flushed(&self.host, self.instance.duty(), activity),
         }
@@ -188,16 +202,26 @@ impl Supervisor {
     fn host_failure(&self) -> Option<String> {
         let damage = self.host.damage.lock().clone();
         let damage = damage.map(|name| format!("section {name:?} is damaged in this host's memory"));
-        self.host.disk.failure().or(damage).or_else(|| self.role.failure.clone())
+        let files = self.host.replica.files.as_ref().and_then(|files| files.failure());
+        self.host.disk.failure().or(damage).or(files).or_else(|| self.role.failure.clone())
+    }
+
+    /// Returns why this host cannot replicate. A full disk may be the cause, so both are named.
+    fn replication_problem(&self) -> Option<String> {
+        let full_disk = self.host.disk.warning().filter(|_| self.host.replica.files.is_some());
+        match (full_disk, self.host.replica.problem.lock().clone()) {
+            (Some(full_disk), Some(problem)) => Some(format!("{full_disk}: {problem}")),
+            (full_disk, problem) => full_disk.or(problem),
+        }
     }
 
     fn report(&mut self, now: Time) -> Report {
         let is_alone = now - self.started_at >= START_TIME && !self.instance.has_majority(now);
         let problems = [
             self.host_failure(),
-            self.application.failure(now).or(self.fence.failure(now)).cloned(),
-            self.host.disk.warning().filter(|_| self.host.replica.directory.is_some()),
-            self.host.replica.problem.lock().clone(),
+            self.host.replica.file_damage(),
+            self.application.state().failure(now).or(self.fence.failure(now)).cloned(),
+            self.replication_problem(),
             is_alone.then(|| "it reaches no majority of the voters".to_owned()),
         ];
         let mut problem = problems.into_iter().flatten().next();
@@ -210,8 +234,13 @@ impl Supervisor {
         }
         problem.iter_mut().for_each(|text| text.truncate(text.floor_char_boundary(Report::PROBLEM_BYTES_MAX)));
         let standbys = self.role.source.as_ref().map(|source| source.progress()).unwrap_or_default();
+        let files = self.host.replica.files.as_ref();
         Report {
             copy: self.host.replica.copy,
+            files: self.host.replica.file_state(),
+            revision: self.instance.view().map_or(0, |view| view.record.revision),
+            repairs: files.map_or(0, |files| files.status().repairs),
+            has_set_aside: files.is_some_and(|files| files.has_set_aside()),
             problem,
             checkpoint_bytes: self.host.replica.checkpoints.bytes(),
             standbys,
@@ -220,17 +249,28 @@ impl Supervisor {
 
     /// Returns how long the loop may sleep.
     fn pause(&self, now: Time) -> Duration {
-        let (activity, duty) = (self.application.activity(), self.instance.duty());
-        if self.is_ending || activity == Activity::Changing || matches!(duty, Duty::Leave(_)) {
-            return HURRY;
+        let (activity, duty) = (self.application.state().activity(), self.instance.duty());
+        let mut pause = self.instance.next_request_at() - now;
+        if duty != Duty::StandBy {
+            pause = pause.min(self.instance.deadlines().stop - now);
         }
-        let until_stop = (duty != Duty::StandBy).then(|| self.instance.deadlines().stop - now);
-        until_stop.unwrap_or(Duration::MAX).min(self.instance.next_request_at() - now)
+        if self.application.state().may_act() {
+            pause = pause.min(self.instance.deadlines().kill - now);
+        }
+        if self.is_ending || !matches!(activity, Activity::Idle | Activity::Serving) || matches!(duty, Duty::Leave(_)) {
+            pause = pause.min(((now - self.application.state().changed_at()) / 50).clamp(HURRY, HURRY_MAX));
+        }
+        pause
     }
 
     /// Returns whether a supervisor that must end has stopped its application and released the lease.
     fn has_ended(&mut self, now: Time) -> bool {
-        if !self.is_ending || !self.application.is_off() {
+        if self.is_ending && self.application.state().activity() == Activity::Stuck {
+            // There will be no release. Without a fence, only a supervisor that stays prevents two active hosts.
+            let local = self.local(now);
+            return self.instance.duty() == Duty::StandBy && !self.instance.blocks_promotions(&local);
+        }
+        if !self.is_ending || !self.application.state().is_off() {
             return false;
         }
         let is_late = now - *self.off_since.get_or_insert(now) >= RELEASE_TIMEOUT;

@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use redirector_base::node::NodeId;
+use redirector_policy::lease::{Activity, Duty, Instance, View};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::host::Host;
-use crate::lease::{Activity, Duty, Instance, View};
 use crate::network;
 use crate::replication::follow::{Upstream, follow};
 use crate::replication::serve::listen;
@@ -52,9 +52,14 @@ impl Role {
         let source = self.source.get_or_insert_with(|| {
             tracing::info!(token = view.record.token.0, "this instance has the lease");
             let others = view.record.in_sync.keys().copied().filter(|node| *node != me);
-            let source = Source::new(view.record.token, valid_until, others);
+            let source = Source::new(view.record.token, view.record.origin, valid_until, others);
             host.replica.writer.replace(Some(source.clone()));
             *host.replica.problem.lock() = None;
+            let replica = host.replica.clone();
+            host.data.spawn_blocking(move || {
+                replica.files.iter().for_each(|files| files.begin_generation());
+                replica.news.notify_one();
+            });
             source
         });
         source.renew(valid_until, |node| instance.may_be_in_sync(node));
@@ -91,7 +96,7 @@ impl Role {
             return;
         }
         let _runtime = host.data.enter();
-        match network::endpoint(&*host.replica.credentials, port) {
+        match network::endpoint(&host.replica.credentials, port) {
             Ok(endpoint) => {
                 let mut task = JoinSet::new();
                 task.spawn(listen(endpoint, host.replica.clone(), self.view.subscribe()));
@@ -103,7 +108,9 @@ impl Role {
 
     /// Returns whether the standbys have all changes of an application that has stopped.
     pub(super) fn is_flushed(&mut self, host: &Host, duty: Duty, activity: Activity) -> bool {
-        let (Some(source), Duty::Leave(_), Activity::Idle) = (&self.source, duty, activity) else { return false };
+        let (Some(source), Duty::Leave(_), Activity::Idle | Activity::Stuck) = (&self.source, duty, activity) else {
+            return false;
+        };
         source.is_replicated(*self.flushed_at.get_or_insert_with(|| host.replica.checkpoints.flush(source)))
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
-use xtask::lab::{Container, Role, Topology, vip4, vip6};
+use lab::testbed::{Container, Role, Topology, vip4, vip6};
 
 use super::{INSTALL, Site, prepare_backend, property, wait_for_success, with_journals};
 use crate::harness::wait_until;

@@ -9,10 +9,10 @@ use std::time::Duration;
 use std::{fs, panic, thread};
 
 use anyhow::{Context as _, Result};
+use lab::testbed::{Container, Lab, Topology, VIPS4, binary, vip4, vip6};
+use lab::traffic::{HTTP_PORT, Load, LongConnections, fetch};
 use tempfile::TempDir;
-use xtask::lab::{Container, Lab, Topology, VIPS4, binary, vip4, vip6};
 use xtask::package;
-use xtask::traffic::{HTTP_PORT, Load, LongConnections, fetch};
 
 use crate::harness::traffic::ensure_unbroken;
 use crate::harness::{WAIT_TIMEOUT, ensure_all_ok, output_text, wait_until};

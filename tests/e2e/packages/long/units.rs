@@ -1,7 +1,7 @@
 //! The life of the package on one node and one backend, with files written by hand. All traffic needs that node.
 
 use anyhow::{Result, ensure};
-use xtask::lab::{Container, Role, Topology, vip4, vip6};
+use lab::testbed::{Container, Role, Topology, vip4, vip6};
 
 use super::{INSTALL, Site, prepare_backend, property, wait_for_success, with_journals};
 use crate::harness::wait_until;
@@ -73,6 +73,7 @@ fn package_serves_from_its_installation_to_its_removal() -> Result<()> {
             reinstalling_restarts_nothing(&backend, "redirector-decap")?;
             watchdog_replaces_only_a_hanging_agent(&node)
         })?;
+        template_runs_a_supervisor(&node)?;
         reboot(&site, &mut backend)?;
         reboot(&site, &mut node)?;
         removal_leaves_nothing(&node)?;
@@ -157,6 +158,14 @@ fn watchdog_replaces_only_a_hanging_agent(node: &Container) -> Result<()> {
     node.run(&format!("kill -STOP {pid}"))?;
     wait_for_success(node, &format!("test ! -e /proc/{pid}; systemctl is-active {UNIT}"))?;
     wait_for_success(node, "journalctl | grep 'Watchdog timeout'")
+}
+
+/// The instance stays enabled, so the removal of the package must end it.
+fn template_runs_a_supervisor(node: &Container) -> Result<()> {
+    let file = r#"OPTIONS=--name demo --user nobody\nCOMMAND=sh -c "id -un >/tmp/supervised; exec sleep 1000"\n"#;
+    node.run(&format!("mkdir /etc/redirector/supervise; printf '{file}' >/etc/redirector/supervise/demo.env"))?;
+    node.run("systemctl enable --now redirector-supervise@demo")?;
+    wait_for_success(node, "grep nobody /tmp/supervised")
 }
 
 fn reboot(site: &Site, host: &mut Container) -> Result<()> {

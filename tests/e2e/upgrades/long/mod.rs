@@ -5,12 +5,12 @@ mod next_release;
 use std::net::SocketAddr;
 
 use anyhow::{Context as _, Result, ensure};
-use redirector::agent::upgrade::{MemberStep, UpgradeState};
+use lab::testbed::{Role, Topology, vip4, vip6};
+use lab::traffic::HTTP_PORT;
+use redirector_agent::upgrade::{MemberStep, UpgradeState};
 use redirector_ebpf::abi::ABI_VERSION;
-use xtask::lab::{Role, Topology, vip4, vip6};
-use xtask::traffic::HTTP_PORT;
 
-use super::site::{CRASH, Clients, HANG, Site, upgrade_with};
+use super::site::{CRASH, HANG, Site, ensure_undisturbed, start_clients, upgrade_with};
 use crate::harness::consensus::consensus_status;
 use crate::harness::examples::{SiteFiles, start_nginx, with_logs};
 use crate::harness::traffic::Idle;
@@ -35,7 +35,7 @@ fn ensure_layout(site: &Site, layout: u32) -> Result<()> {
 fn cluster_goes_to_the_next_release_and_back() -> Result<()> {
     let (next, site) = (next_release::build()?, three_nodes("upback")?);
     let run = || {
-        let clients = Clients::start(&site.cluster)?;
+        let clients = start_clients(&site.cluster)?;
         site.install(&next)?;
         let output = site.upgrade("n1", &[])?;
         ensure!(output.contains("`redirector upgrade finish` raises"), "{output}");
@@ -46,7 +46,7 @@ fn cluster_goes_to_the_next_release_and_back() -> Result<()> {
         ensure!(!output.contains("finish"), "{output}");
         site.ensure_all_run(&site.old)?;
         ensure_layout(&site, ABI_VERSION)?;
-        clients.ensure_unbroken()
+        ensure_undisturbed(clients)
     };
     with_logs(&site.cluster.lab, run())
 }
@@ -55,7 +55,7 @@ fn cluster_goes_to_the_next_release_and_back() -> Result<()> {
 fn upgrade_outlives_the_leader_on_which_it_was_started_and_is_finished() -> Result<()> {
     let (next, site) = (next_release::build()?, three_nodes("updeath")?);
     let run = || {
-        let (lab, clients) = (&site.cluster.lab, Clients::start(&site.cluster)?);
+        let (lab, clients) = (&site.cluster.lab, start_clients(&site.cluster)?);
         let leader = lab.leader()?;
         site.install(&next)?;
         site.start(&leader, &upgrade_with(&["--watch", "3s"]))?;
@@ -78,7 +78,7 @@ fn upgrade_outlives_the_leader_on_which_it_was_started_and_is_finished() -> Resu
         site.install(&site.old)?;
         let refusal = site.cluster.run_err(&other, &["upgrade"])?;
         ensure!(refusal.contains("supports only"), "{refusal}");
-        clients.ensure_unbroken()
+        ensure_undisturbed(clients)
     };
     with_logs(&site.cluster.lab, run())
 }
@@ -87,7 +87,7 @@ fn upgrade_outlives_the_leader_on_which_it_was_started_and_is_finished() -> Resu
 fn each_bad_binary_is_caught_at_the_first_node() -> Result<()> {
     let (next, site) = (next_release::build()?, three_nodes("upbad")?);
     let run = || {
-        let (lab, clients) = (&site.cluster.lab, Clients::start(&site.cluster)?);
+        let (lab, clients) = (&site.cluster.lab, start_clients(&site.cluster)?);
         site.ensure_caught(&site.script("crashes", &next, CRASH)?, &[], "has crashed")?;
         site.ensure_caught(&site.script("hangs", &next, HANG)?, &["--timeout", "5s"], "hangs")?;
         site.ensure_caught(&next_release::dropping(&next, lab.directory())?, &[], "test packets")?;
@@ -104,7 +104,7 @@ fn each_bad_binary_is_caught_at_the_first_node() -> Result<()> {
         site.ensure_runs(&victim, &site.old)?;
         site.install(&site.old)?;
         lab.wait_for_voters()?;
-        clients.ensure_unbroken()
+        ensure_undisturbed(clients)
     };
     with_logs(&site.cluster.lab, run())
 }
@@ -117,7 +117,7 @@ fn single_node_changes_its_map_layout_only_by_force() -> Result<()> {
         site.ensure_caught(&next, &[], "this is the only node")?;
         site.upgrade("n1", &["--force"])?;
         site.ensure_all_run(&next)?;
-        Clients::start(&site.cluster)?.ensure_unbroken()
+        ensure_undisturbed(start_clients(&site.cluster)?)
     };
     with_logs(&site.cluster.lab, run())
 }

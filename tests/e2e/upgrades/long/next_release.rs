@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use redirector::cluster::version::SupportedVersions;
 use redirector_ebpf::abi::ABI_VERSION;
+use redirector_policy::version::SupportedVersions;
 use xtask::{step, user};
 
 /// All that cargo needs of the workspace.
@@ -31,10 +31,10 @@ fn edits() -> Vec<Edit> {
         format!("static SWITCH: aya_ebpf::Global<u64> = aya_ebpf::Global::new(u64::from_le_bytes(*b\"{SWITCH}\"));");
     // An example has a file of its own in the target directory, and builds with the features that tests use.
     let example = "[[example]]\nname = \"redirector-next\"\npath = \"src/main.rs\"\n";
-    let mut edits = vec![
+    let edits = vec![
         ("Cargo.toml", version("[workspace.package]\n")),
         ("redirector/Cargo.toml", ["[lints]".into(), format!("{example}[lints]")]),
-        ("redirector/src/cluster/version.rs", [newest, newest + 1].map(|last| format!("Self::new({oldest}, {last});"))),
+        ("redirector/policy/src/version.rs", [newest, newest + 1].map(|last| format!("Self::new({oldest}, {last});"))),
         ("redirector-ebpf/src/abi.rs", [0, 1].map(|more| format!("ABI_VERSION: u32 = {};", ABI_VERSION + more))),
         // Two fields of `LocalNode` change places.
         ("redirector-ebpf/src/tables/mod.rs", ["pub slot_mask: u32,".into(), "pub cluster:  u32,".into()]),
@@ -45,9 +45,6 @@ fn edits() -> Vec<Edit> {
             ["mod trace;".into(), format!("mod trace;\n#[unsafe(no_mangle)]\n{switch}")],
         ),
     ];
-    for package in ["redirector", "redirector-base", "redirector-ebpf", "simulation", "suite", "xtask"] {
-        edits.push(("Cargo.lock", version(&format!("name = \"{package}\"\n"))));
-    }
     edits.into_iter().map(|(file, [old, new])| (file, old, new)).collect()
 }
 
@@ -64,10 +61,7 @@ pub(super) fn build() -> Result<PathBuf> {
     })?;
     let mut cargo = step::cargo();
     cargo.current_dir(&sources).args(["build", "--offline", "--workspace", "--example=redirector-next"]);
-    for package in ["redirector", "redirector-base", "redirector-ebpf"] {
-        cargo.arg(format!("--config=profile.dev.package.{package}.debug=false"));
-    }
-    step::read(cargo.arg("--config=profile.dev.package.redirector-base.opt-level=0").arg("--target-dir").arg(&target))?;
+    step::read(cargo.arg("--target-dir").arg(&target))?;
     Ok(target.join("debug/examples/redirector-next"))
 }
 
@@ -91,6 +85,11 @@ fn copy(path: &Path, sources: &Path, edits: &[Edit]) -> Result<()> {
         let text = String::from_utf8(content)?;
         ensure!(text.matches(old.as_str()).count() == 1, "{file} must have `{old}` once: adapt this test");
         content = text.replace(old.as_str(), new).into_bytes();
+    }
+    if path == Path::new("Cargo.lock") {
+        // Only the workspace's packages have no `source`. Cargo would rewrite the file, and so build the BPF object again.
+        let [old, new] = ["", "-next"].map(|next| format!("\"{}{next}\"\ndependencies", env!("CARGO_PKG_VERSION")));
+        content = String::from_utf8(content)?.replace(&old, &new).into_bytes();
     }
     if fs::read(&to).ok().as_ref() != Some(&content) {
         fs::write(to, content)?;

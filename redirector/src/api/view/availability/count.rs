@@ -2,7 +2,7 @@
 //!
 //! | at some time | the service counts as |
 //! |---|---|
-//! | a node has recorded that its VIP had no holder | down |
+//! | a node has recorded that its VIP had no holder, and no other node had taken it yet | down |
 //! | else: a node saw it up | up: a node that is cut off finds all backends dead |
 //! | else: a node saw it down | down |
 //! | else | unknown |
@@ -11,9 +11,10 @@ use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 use std::time::{Duration, UNIX_EPOCH};
 
+use redirector_agent::history::{OutageCause, RecordedOutage};
+
 use super::intervals::Intervals;
 use super::{Availability, AvailabilityOptions, Outage, Period, ServiceAvailability};
-use crate::agent::history::{OutageCause, RecordedOutage};
 use crate::api::Problem;
 use crate::api::view::past::{ClusterHistory, PlacedHistory};
 use crate::api::view::{FaultKind, Incident};
@@ -22,6 +23,9 @@ const DAY_MS: u64 = 86_400_000;
 
 /// How far the times of an outage and of its incident may differ, in ms.
 const SLACK_MS: u64 = 2000;
+
+/// How far the times may differ at which two nodes have last heard the same holder, in ms.
+const SAME_SILENCE_MS: u64 = 2000;
 
 /// A day, month or year: its name, and its time.
 type CalendarPeriod = (String, Range<u64>);
@@ -98,14 +102,30 @@ fn up_and_down(service: &str, records: &[NodeRecords<'_>], now_ms: u64) -> (Inte
             let outages = node.outages_of(service).iter().filter(move |(_, outage)| outage.cause == cause);
             outages.map(|(time, _)| time.start..time.end.min(now_ms))
         };
-        let own: Intervals = node.observed.within(node.node.place(*since)..now_ms).collect();
-        served.extend(own.without(&times(OutageCause::NoBackend).collect()).ranges());
-        observed.extend(own.ranges());
+        let known = node.node.place(*since)..now_ms;
+        let own: Intervals = node.observed.within(known.clone()).collect();
+        let without_backend: Intervals = times(OutageCause::NoBackend).collect();
+        served.extend(own.without(&without_backend).ranges());
+        // An outage reaches across a stall of the agent.
+        observed.extend(own.ranges().chain(without_backend.within(known)));
         without_holder.extend(times(OutageCause::NoHolder));
     }
+    end_at_first_takeover(&mut without_holder);
     let up = Intervals::from_iter(served).without(&without_holder.iter().cloned().collect());
     let down = observed.into_iter().chain(without_holder).collect::<Intervals>().without(&up);
     (up, down)
+}
+
+/// Ends the reports of the same failed holder at the first takeover. A node whose agent has stalled takes the VIP late, and
+/// does not know that another node has held it since.
+fn end_at_first_takeover(without_holder: &mut [Range<u64>]) {
+    without_holder.sort_by_key(|time| time.start);
+    let is_same_fault =
+        |one: &Range<u64>, next: &Range<u64>| next.start < one.end && next.start <= one.start + SAME_SILENCE_MS;
+    for reports in without_holder.chunk_by_mut(is_same_fault) {
+        let end = reports.iter().map(|time| time.end).min().unwrap_or(0);
+        reports.iter_mut().for_each(|time| time.end = end.max(time.start));
+    }
 }
 
 /// Describes a time in which a service was down.
@@ -188,8 +208,9 @@ fn calendar(date: &str) -> Option<[CalendarPeriod; 3]> {
 
 #[cfg(test)]
 mod tests {
+    use redirector_agent::history::ObservedSpan;
+
     use super::*;
-    use crate::agent::history::ObservedSpan;
     use crate::api::view::past::tests::{at, cluster};
 
     /// Time of the day at which the samples start.
@@ -242,6 +263,27 @@ mod tests {
         let web = count(&history, &[], &options(None, 99.999)).unwrap().services.remove(0);
         let outages: Vec<_> = web.outages.iter().map(|one| (one.cause.as_str(), one.down_ms, one.detect_ms)).collect();
         assert_eq!(outages, [("the holder of its VIP had failed", 700, 200)]);
+    }
+
+    /// Returns start and end of the outages that two nodes with these spans and records add up to.
+    fn outages_of(spans: [&[(u64, u64)]; 2], records: [&[(u64, u64, OutageCause)]; 2]) -> Vec<(u64, u64)> {
+        let mut history = cluster(2, 100_000);
+        (0..2).for_each(|node| record(&mut history.nodes[node], spans[node], records[node]));
+        let web = count(&history, &[], &options(None, 99.999)).unwrap().services.remove(0);
+        let start = |outage: &Outage| outage.started_at_ms - at(0).at_ms;
+        web.outages.iter().map(|outage| (start(outage), start(outage) + outage.down_ms)).collect()
+    }
+
+    #[test]
+    fn stalled_agents_do_not_change_an_outage() {
+        use OutageCause::{NoBackend, NoHolder};
+        let (steady, stalled) = (&[(0, 100_000)][..], &[(0, 20_300), (22_600, 100_000)][..]);
+        let backends = &[(20_000, 26_000, NoBackend)][..];
+        assert_eq!(outages_of([stalled, stalled], [backends, backends]), [(20_000, 26_000)]);
+        let (first, late) = ((20_050, 20_700, NoHolder), (20_000, 22_600, NoHolder));
+        assert_eq!(outages_of([steady, stalled], [&[first], &[late]]), [(20_000, 20_700)]);
+        let next = (21_000, 21_600, NoHolder);
+        assert_eq!(outages_of([steady, steady], [&[first], &[next]]), [(20_050, 20_700), (21_000, 21_600)]);
     }
 
     #[test]

@@ -5,13 +5,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use redirector_agent::history::PastEvent;
 use redirector_base::event_log::{Fact, FactKind};
 
 use super::FaultKind;
-use crate::agent::history::PastEvent;
 
 /// Faults that are noticed within this time have the same cause, in ms. Nodes also report one change within it.
 pub(super) const TOGETHER_MS: u64 = 2000;
+
+/// Longest time by which a stall may delay the first suspicion, in ms. An older sign of life joins no events to a fault.
+const STALL_MAX_MS: u64 = 10_000;
 
 /// How long after a node's return the cluster may still recover from its fault, in ms.
 const AFTERMATH_MS: u64 = 10_000;
@@ -30,8 +33,15 @@ pub(super) struct Seen<'a> {
 /// The same with its fact.
 pub(super) type SeenFact<'a> = (Seen<'a>, &'a Fact);
 
+/// Returns the last sign of life before a fact, or the time of the fact if it has none.
+pub(super) fn sign_of_life_ms((seen, fact): SeenFact<'_>) -> u64 {
+    (seen.at_ms + fact.delay_ms).saturating_sub(fact.silent_ms).min(seen.at_ms)
+}
+
 /// A fault and its events.
 pub(super) struct Fault<'a> {
+    /// The last sign of life before its first fact. If a node stalls, it notices the fault long after that.
+    silent_since_ms: u64,
     noticed_at_ms: u64,
     /// When and where the silence began, if this is a drill.
     pub(super) drill: Option<Seen<'a>>,
@@ -117,8 +127,14 @@ impl<'a> Fault<'a> {
         }
     }
 
+    /// Returns whether a silence, from its last sign of life until it was noticed, is near the one that began this fault.
+    fn began_with(&self, (seen, fact): SeenFact<'_>) -> bool {
+        self.silent_since_ms <= seen.at_ms + TOGETHER_MS
+            && sign_of_life_ms((seen, fact)) <= self.noticed_at_ms + TOGETHER_MS
+    }
+
     fn covers(&self, at_ms: u64, aftermath_ms: u64) -> bool {
-        self.noticed_at_ms <= at_ms + TOGETHER_MS && self.ended_at_ms().is_none_or(|end| at_ms <= end + aftermath_ms)
+        self.silent_since_ms <= at_ms + TOGETHER_MS && self.ended_at_ms().is_none_or(|end| at_ms <= end + aftermath_ms)
     }
 
     /// Returns whether a further failure is part of this fault.
@@ -159,7 +175,7 @@ pub(super) fn find<'a>(facts: &[SeenFact<'a>]) -> Vec<Fault<'a>> {
             FactKind::VipAcquired | FactKind::MajorityLost | FactKind::MajorityBack => {
                 fault.covers(seen.at_ms, AFTERMATH_MS)
             }
-            FactKind::VipSilent => seen.at_ms.abs_diff(fault.noticed_at_ms) <= TOGETHER_MS,
+            FactKind::VipSilent => fault.began_with((seen, fact)),
             _ => fault.covers(seen.at_ms, 0) && fault.names().any(|name| name == seen.node),
         };
         let is_back = subjects(fact).is_some_and(|(_, is_back)| is_back);
@@ -205,7 +221,8 @@ fn group<'a>(facts: impl Iterator<Item = SeenFact<'a>>) -> Vec<Fault<'a>> {
         let index = faults.iter().rposition(|fault| fault.includes((seen, fact), &subjects)).unwrap_or_else(|| {
             let (facts, services, subjects) = Default::default();
             let drill = (fact.kind == FactKind::DrillStarted).then_some(seen);
-            faults.push(Fault { noticed_at_ms: seen.at_ms, drill, facts, services, subjects });
+            let silent_since_ms = sign_of_life_ms((seen, fact)).max(seen.at_ms.saturating_sub(STALL_MAX_MS));
+            faults.push(Fault { silent_since_ms, noticed_at_ms: seen.at_ms, drill, facts, services, subjects });
             faults.len() - 1
         });
         for key in subjects {

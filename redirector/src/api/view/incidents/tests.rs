@@ -1,14 +1,18 @@
+use redirector_agent::history::PastEvent;
 use redirector_base::event_log::FactKind::*;
 use redirector_base::event_log::{Fact, FactKind, Kind};
 
 use super::*;
-use crate::agent::history::PastEvent;
 use crate::api::view::past::tests::{START_MS, at, cluster};
 
 /// Time, the nodes that see it, what they see, and its subjects. Suspicions follow 300 ms of silence.
 type Line<'a> = (u64, &'a [usize], FactKind, &'a str);
 
 fn incidents_of(lines: &[Line<'_>], failing: &str) -> Vec<Incident> {
+    find(&history_of(lines, failing))
+}
+
+fn history_of(lines: &[Line<'_>], failing: &str) -> ClusterHistory {
     let mut history = cluster(3, 1_000_000);
     history.nodes[0].history.failing = failing.split_whitespace().map(str::to_owned).collect();
     for (ms, nodes, kind, subjects) in lines {
@@ -21,7 +25,12 @@ fn incidents_of(lines: &[Line<'_>], failing: &str) -> Vec<Incident> {
             history.nodes[node - 1].history.events.push(event);
         }
     }
-    find(&history)
+    history
+}
+
+/// Lets the first fact of a node follow a longer silence, as after a stall.
+fn set_silence(history: &mut ClusterHistory, node: usize, silent_ms: u64) {
+    history.nodes[node - 1].history.events[0].fact.as_mut().unwrap().silent_ms = silent_ms;
 }
 
 /// Returns title, start and end.
@@ -117,6 +126,37 @@ fn silent_vip_is_an_incident_unless_its_holder_has_died() {
         outline(&incidents),
         [("VIP 192.0.2.1 fell silent", 10_000, Some(20_000)), ("node n3 failed", 30_700, None)]
     );
+}
+
+#[test]
+fn late_suspicion_of_a_stalled_node_is_the_same_step() {
+    let mut history = history_of(&[(10_000, &[1], NodeSuspected, "n3"), (12_300, &[2], NodeSuspected, "n3")], "n3");
+    set_silence(&mut history, 2, 2600);
+    let incidents = find(&history);
+    assert_eq!(outline(&incidents), [("node n3 failed", 9700, None)]);
+    assert_eq!(stages(&incidents[0]), [Stage::LastSignOfLife, Stage::Suspected, Stage::Switched]);
+    assert_eq!(incidents[0].timeline[1].nodes, ["n1", "n2"]);
+}
+
+#[test]
+fn stall_between_silent_vip_and_suspicion_makes_no_second_incident() {
+    for (vip_at_ms, suspected_at_ms, stalled) in [(10_000, 12_300, 2), (12_300, 10_000, 1)] {
+        let lines: [Line<'_>; 2] =
+            [(vip_at_ms, &[1], VipSilent, "192.0.2.1"), (suspected_at_ms, &[2], NodeSuspected, "n3")];
+        let mut history = history_of(&lines, "n3 192.0.2.1");
+        set_silence(&mut history, stalled, 2600);
+        assert_eq!(outline(&find(&history)), [("node n3 failed", 9700, None)], "n{stalled} has stalled");
+    }
+}
+
+#[test]
+fn second_takeover_of_a_vip_does_not_delay_the_recovery() {
+    let lines: [Line<'_>; 3] = [
+        (10_000, &[1, 2], NodeSuspected, "n3"),
+        (10_020, &[1], VipAcquired, "192.0.2.1"),
+        (11_700, &[2], VipAcquired, "192.0.2.1"),
+    ];
+    assert_eq!(incidents_of(&lines, "n3")[0].recover_ms, Some(320));
 }
 
 #[test]

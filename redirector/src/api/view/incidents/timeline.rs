@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use redirector_base::event_log::{FactKind, Kind};
 
-use super::faults::{Fault, Seen, SeenFact, TOGETHER_MS};
+use super::faults::{Fault, Seen, SeenFact, TOGETHER_MS, sign_of_life_ms};
 use super::{FaultKind, Incident, Stage, TimelineEntry};
 
 /// Other events are shown if they are this near to a step, in ms.
@@ -86,9 +86,10 @@ fn moved(outside: &[SeenFact<'_>]) -> Vec<String> {
 fn start(facts: &[SeenFact<'_>]) -> (u64, Option<u64>, Option<TimelineEntry>) {
     let noticed_at_ms = facts.first().map_or(0, |(seen, _)| seen.at_ms);
     let first = facts.iter().take_while(|(seen, _)| seen.at_ms <= noticed_at_ms + TOGETHER_MS);
-    let timed = first.filter(|(_, fact)| fact.silent_ms > 0);
-    let signs =
-        timed.map(|(seen, fact)| ((seen.at_ms + fact.delay_ms).saturating_sub(fact.silent_ms), seen.node, fact.kind));
+    // A node that stalls may suspect the holder of a silent VIP much later.
+    let suspicion = facts.iter().find(|(_, fact)| fact.kind == FactKind::NodeSuspected);
+    let timed = first.chain(suspicion).filter(|(_, fact)| fact.silent_ms > 0);
+    let signs = timed.map(|(seen, fact)| (sign_of_life_ms((*seen, fact)), seen.node, fact.kind));
     let Some((at_ms, node, kind)) = signs.min_by_key(|(at_ms, ..)| *at_ms) else { return (noticed_at_ms, None, None) };
     let message = match kind {
         FactKind::NodeSuspected | FactKind::NodeDown => "the last heartbeat arrived".to_owned(),
@@ -127,14 +128,19 @@ fn steps<'a>(facts: &[SeenFact<'a>], is_inside: impl Fn(&Seen<'a>) -> bool) -> V
     for (seen, fact) in facts {
         let (kind, is_inside) = (fact.kind, is_inside(seen));
         let is_same = |step: &Step<'a>| (step.kind, step.is_inside) == (kind, is_inside);
-        let known = steps.iter().rposition(|step| is_same(step) && seen.at_ms <= step.first_at_ms + TOGETHER_MS);
+        // A node that stalls suspects a peer later than the others, but for the same silence.
+        let at_ms = if kind == FactKind::NodeSuspected { sign_of_life_ms((*seen, fact)) } else { seen.at_ms };
+        let known = steps.iter().rposition(|step| is_same(step) && at_ms <= step.first_at_ms + TOGETHER_MS);
         let index = known.unwrap_or_else(|| {
             let (nodes, subjects) = Default::default();
             steps.push(Step { kind, is_inside, first_at_ms: seen.at_ms, last_at_ms: seen.at_ms, nodes, subjects });
             steps.len() - 1
         });
         let step = &mut steps[index];
-        step.last_at_ms = seen.at_ms;
+        // A VIP is served from its first takeover on, even if a better node takes it later.
+        if kind != FactKind::VipAcquired || fact.subjects.iter().any(|vip| !step.subjects.contains(vip.as_str())) {
+            step.last_at_ms = seen.at_ms;
+        }
         step.subjects.extend(fact.subjects.iter().map(String::as_str));
         add_node(&mut step.nodes, seen.node);
     }

@@ -10,20 +10,20 @@ use std::thread;
 use std::time::Duration;
 
 use peers::Reports;
+use redirector_agent::diagnosis::{ClusterProblem, Findings, Heard, PeerFault, ProblemKind, keep_first};
+use redirector_agent::upgrade::UpgradeStatus;
+use redirector_agent::{ConsensusStatus, PeerAnswer};
+use redirector_cluster::groups::GroupStatus;
+use redirector_config::ConfigVersion;
+use redirector_policy::state::{Drill, DrillResult};
+use redirector_transport::quic::DialFailure;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{
     Backend, Canary, Node, Service, Source, Vip, backends, canaries, groups, nodes, services, vips, while_asking,
 };
-use crate::agent::diagnosis::{ClusterProblem, Findings, Heard, PeerFault, ProblemKind, keep_first};
-use crate::agent::upgrade::UpgradeStatus;
-use crate::agent::{ConsensusStatus, PeerAnswer};
 use crate::api::{Answer, Problem, Status};
-use crate::cluster::groups::GroupStatus;
-use crate::cluster::state::{Drill, DrillResult};
-use crate::cluster::transport::DialFailure;
-use crate::config::ConfigVersion;
 
 /// Most names in a [`StateCount`].
 const NAMES_MAX: usize = 10;

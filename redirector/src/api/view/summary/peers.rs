@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::agent::diagnosis::{ClusterProblem, Findings, Heard, PeerFault, ProblemKind};
-use crate::cluster::transport::DialFailure;
+use redirector_agent::diagnosis::{ClusterProblem, Findings, Heard, PeerFault, ProblemKind};
+use redirector_transport::quic::DialFailure;
 
 /// The findings of the nodes that have answered, by name.
 pub(super) type Reports = BTreeMap<String, Findings>;

@@ -1,0 +1,52 @@
+//! Aborts canaries whose checks fail. The leader proposes that, as an operator would.
+
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_base::event_log::Kind;
+use redirector_config::{ConfigVersion, EditAction, ObjectEdit, ObjectKind};
+use redirector_policy::raft_status::Role;
+
+use super::outcome::Change;
+use crate::Agent;
+
+/// Time until the next proposal for the same version. The last one may still be decided.
+const RETRY: Duration = Duration::from_secs(5);
+
+/// The version for which this node has last proposed an abort, and when.
+pub(crate) type LastAbort = Option<(ConfigVersion, Time)>;
+
+impl Agent {
+    /// On the leader: proposes to remove a canary that fails its checks.
+    pub(crate) async fn check_canaries(&mut self) {
+        let Some((service, failed)) = self.backends.failed_canary(&self.data_plane.desired) else { return };
+        let (service, failed, version) = (service.to_owned(), failed.to_owned(), self.config.saved.version);
+        let status = self.cluster.consensus.as_ref().map(|consensus| consensus.overview().status);
+        let is_pending = self.last_abort.is_some_and(|(tried, at)| tried == version && at.elapsed() < RETRY);
+        if is_pending || !status.is_some_and(|status| status.role == Role::Leader && status.has_quorum) {
+            return;
+        }
+        self.last_abort = Some((version, Time::now()));
+        let action = EditAction::Set(vec!["canary=".to_owned()]);
+        let edits = [ObjectEdit { kind: ObjectKind::Service, name: service.clone(), action }];
+        let change = self.edit(&edits, Some(version), true, &format!("failed check of {failed}")).await;
+        let event_log = self.events.event_log.clone();
+        tokio::spawn(async move {
+            let decided = match change {
+                Ok((Change::Asked(pending), _)) => pending.decide().await,
+                Ok((Change::Done(applied), _)) => Ok(applied),
+                Err(error) => Err(error),
+            };
+            match decided {
+                Ok(_) => {
+                    let what = format!("the canary of {service} is aborted: {failed} fails its checks");
+                    tracing::warn!("{what}");
+                    event_log.note(Kind::Service, None, what);
+                }
+                Err(error) => {
+                    tracing::error!(service, "cannot abort the canary, will retry: {:#}", anyhow::Error::new(error));
+                }
+            }
+        });
+    }
+}

@@ -1,0 +1,60 @@
+//! Samples of the saved configuration, and of the questions between nodes about it.
+
+use std::fs;
+
+use redirector_base::event_log::EventLog;
+use redirector_base::node::NodeId;
+use redirector_config::ConfigVersion;
+use redirector_golden::{Golden, samples};
+use redirector_policy::codec::Kind;
+use redirector_policy::state::{Content, ContentChange};
+
+use super::preflight::{ConfigAnswer, ConfigRequest};
+use super::store::{self, SavedConfig};
+
+#[test]
+fn saved_configuration_keeps_its_format() {
+    let state = samples::state();
+    let saved = SavedConfig {
+        version: state.config.version,
+        file: 4,
+        content: state.config.content,
+        resolved: state.resolved,
+        is_committed: true,
+        history: state.history,
+        heartbeat_keys: state.heartbeat_keys,
+        returned_to: Some(ConfigVersion(2)),
+    };
+    let data = tempfile::tempdir().unwrap();
+    store::write(data.path(), &saved).unwrap();
+    assert_eq!(store::read(data.path(), &EventLog::none()).unwrap(), Some(saved));
+    let mut files: Vec<_> = fs::read_dir(data.path()).unwrap().map(|file| file.unwrap().file_name()).collect();
+    files.sort();
+    let mut golden = Golden::default();
+    for file in files {
+        let bytes = fs::read(data.path().join(&file)).unwrap();
+        match file.as_encoded_bytes().ends_with(b".json") {
+            true => golden.line(format_args!("{} {}", file.display(), String::from_utf8(bytes).unwrap())),
+            false => golden.frame(file.display(), &bytes),
+        }
+    }
+    golden.check("saved-configuration.txt");
+}
+
+#[test]
+fn questions_keep_their_format() {
+    let mut golden = Golden::default();
+    let change = ContentChange::between(&samples::state().config.content, &Content::default());
+    golden.message(Kind::ConfigRequest, &ConfigRequest::Check { base: ConfigVersion(3), change, force: true });
+    golden.message(Kind::ConfigRequest, &ConfigRequest::Version);
+    let answer = ConfigAnswer {
+        version: ConfigVersion(3),
+        problem: Some("a problem".to_owned()),
+        cannot_vote: true,
+        suspects: [NodeId(2)].into(),
+        half_failures: vec!["has a fault".to_owned()],
+        has_unsynced_flows: true,
+    };
+    golden.message(Kind::ConfigAnswer, &answer);
+    golden.check("questions.txt");
+}

@@ -1,0 +1,17 @@
+//! Changes of the configuration: from the operator's request to the version in force.
+
+pub(crate) mod active;
+pub(super) mod canary;
+pub(crate) mod confirm;
+#[cfg(test)]
+mod golden;
+pub mod outcome;
+pub(crate) mod preflight;
+mod propose;
+mod revert;
+pub(crate) mod rollback;
+mod rules;
+pub mod store;
+mod traffic;
+pub(crate) mod warnings;
+mod writer;

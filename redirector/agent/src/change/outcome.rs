@@ -1,0 +1,264 @@
+//! Result of a configuration change: applied, or rejected with a reason.
+
+use std::net::IpAddr;
+
+use redirector_base::netlink;
+use redirector_cluster::raft::driver::ProposeError;
+use redirector_cluster::raft::node::BootstrapError;
+use redirector_config::{ConfigVersion, Diagnostics, EditError};
+use redirector_dataplane::desired::CompileError;
+use redirector_dataplane::maps::MapsError;
+use redirector_dataplane::program::host_setup::HostSetupError;
+use redirector_health::backend::probe::authorities::AuthorityError;
+use redirector_health::doctor::latency_check::LatencyCheckError;
+use redirector_policy::state::CommandError;
+use serde::{Deserialize, Serialize};
+
+use super::preflight::{ConfigPeers, ConfigRequest, LaggingNode};
+use super::writer::ConfigWriter;
+use crate::member::raft_client::{Durability, Proposal};
+
+/// A change that is applied.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Applied {
+    /// The version in force now.
+    pub version: ConfigVersion,
+    /// The changes, one text each.
+    pub changes: Vec<String>,
+    /// Number of voters that have it on disk. `None` if nothing had to be committed.
+    #[serde(default)]
+    pub durability: Option<Durability>,
+    /// Live nodes on which it is not in force.
+    #[serde(default)]
+    pub lagging: Vec<LaggingNode>,
+}
+
+impl Applied {
+    /// The result if nothing had to change.
+    pub(super) fn unchanged(version: ConfigVersion) -> Self {
+        Self { version, changes: Vec::new(), durability: None, lagging: Vec::new() }
+    }
+}
+
+/// The result of a request for a change.
+pub(crate) enum Change {
+    /// The change is applied.
+    Done(Applied),
+    /// The cluster has to decide.
+    Asked(Box<PendingChange>),
+}
+
+impl Change {
+    /// Waits for the decision, and logs it. `what` describes a success.
+    pub(crate) async fn log(self, what: &'static str) {
+        let applied = match self {
+            Self::Done(applied) => Ok(applied),
+            Self::Asked(pending) => pending.decide().await,
+        };
+        match applied {
+            Ok(applied) => tracing::info!(version = %applied.version, changes = applied.changes.len(), "{what}"),
+            Err(error) => {
+                let error = anyhow::Error::new(error);
+                tracing::error!("the change is not applied, keeping the configuration in force: {error:#}");
+            }
+        }
+    }
+}
+
+/// A change that waits for the cluster's decision.
+pub(crate) struct PendingChange {
+    pub(crate) proposal: Proposal,
+    pub(crate) changes: Vec<String>,
+    /// The question whether a new configuration fits, and the nodes that must be able to use it.
+    pub(super) configuration: Option<(ConfigRequest, ConfigPeers)>,
+    /// Tests this host's disk first. Without it, this host could not keep the change.
+    pub(crate) disk: Option<ConfigWriter>,
+}
+
+impl PendingChange {
+    /// A change that is no configuration.
+    pub(crate) fn of(proposal: Proposal, change: String) -> Self {
+        Self { proposal, changes: vec![change], configuration: None, disk: None }
+    }
+
+    /// Waits for the decision. Asks the other nodes before whether they could use a new configuration, and afterwards
+    /// whether they do.
+    pub(crate) async fn decide(mut self) -> Result<Applied, ApplyError> {
+        if let Some(disk) = self.disk {
+            disk.write().await?;
+        }
+        if let Some((request, peers)) = &mut self.configuration {
+            let (unfit, silent) = peers.check(request).await;
+            if let Some(LaggingNode { node, reason, .. }) = unfit {
+                return Err(ApplyError::Unfit { node, reason });
+            }
+            // This node stays too.
+            if peers.removes_voter && silent.len() * 2 > peers.nodes.len() {
+                return Err(ApplyError::LosesMajority(silent.join(" and ")));
+            }
+        }
+        let is_stuck = async {
+            match &mut self.configuration {
+                Some((_, peers)) => peers.until_an_agent_is_dead().await,
+                None => std::future::pending().await,
+            }
+        };
+        let (version, durability, problem) = self.proposal.decide(is_stuck).await?;
+        let own = problem.map(|reason| LaggingNode { node: "this node".to_owned(), reason, is_down: false });
+        let mut lagging: Vec<LaggingNode> = own.into_iter().collect();
+        if let Some((_, peers)) = &mut self.configuration {
+            lagging.extend(peers.wait_for(version).await);
+            lagging.extend(peers.wait_for_removal().await);
+        }
+        Ok(Applied { version, changes: self.changes, durability, lagging })
+    }
+}
+
+/// Returns one of the changes, and the number of others. A removal matters most.
+pub(crate) fn summary(changes: &[String]) -> String {
+    let removal = changes.iter().find(|change| change.starts_with('-'));
+    match (removal.or(changes.first()), changes.len()) {
+        (None, _) => "no changes".to_owned(),
+        (Some(only), 1) => only.clone(),
+        (Some(first), many) => format!("{first}, and {} more", many - 1),
+    }
+}
+
+/// Why a change was not applied. The maps are unchanged, except after a failed write to a map.
+#[derive(Debug, thiserror::Error)]
+pub enum ApplyError {
+    /// The history has no version for the request.
+    #[error(transparent)]
+    History(#[from] HistoryError),
+    /// An operator wants to move another kind of address.
+    #[error("{0} is not a floating VIP: `redirector get vips` lists them")]
+    NotFloating(IpAddr),
+    /// An operator wants to move a floating VIP to a node that may not hold it.
+    #[error("{0} is not among the `nodes` of VIP {1}: add it there first")]
+    NotListed(String, IpAddr),
+    /// The configuration is invalid.
+    #[error(transparent)]
+    Mistakes(#[from] Diagnostics),
+    /// An object cannot be changed.
+    #[error(transparent)]
+    Edit(#[from] EditError),
+    /// Another change came first.
+    #[error("the configuration in force is version {present}, not {expected}: check `redirector diff` again")]
+    Version {
+        /// Version in force.
+        present: ConfigVersion,
+        /// Version that the client expected.
+        expected: ConfigVersion,
+    },
+    /// The configuration would dissolve the cluster.
+    #[error(
+        "the file has no [[member]], but this node is in a cluster: add its members, or start from `redirector get config`"
+    )]
+    NoMembers,
+    /// The configuration has no service left.
+    #[error("the change removes all services: if you intend that, run the command with `--force`")]
+    RemovesAllServices,
+    /// The configuration lacks a service that has traffic.
+    #[error("the change removes services that have traffic ({0}): if you intend that, run the command with `--force`")]
+    RemovesTraffic(String),
+    /// Several nodes would stop to serve at the same time.
+    #[error(
+        "the file has no [[member]] for {0}, which serve: remove one node at a time. After `redirector drain`, several \
+         can be removed at once"
+    )]
+    RemovesNodes(String),
+    /// The configuration would leave the voters without a majority.
+    #[error(
+        "the other voters would have no majority without it, since {0} does not answer: remove that one first, or bring \
+         it back. If several are lost for good, run `redirector unsafe-recover`"
+    )]
+    LosesMajority(String),
+    /// A node that should be lost answers.
+    #[error(
+        "nothing was changed: {0} answers heartbeats, so it is not lost: `redirector get nodes` says what is wrong"
+    )]
+    NotLost(String),
+    /// This node cannot ask the others.
+    #[error("{0}: correct this, and restart the agent")]
+    NoMessaging(String),
+    /// There is a cluster already.
+    #[error(transparent)]
+    Bootstrap(#[from] BootstrapError),
+    /// This node has been removed.
+    #[error("this node is not a member of the cluster any more: run the command on another node")]
+    NotAMember,
+    /// The time limit of the version in force would undo the change.
+    #[error("the version in force awaits its confirmation: run `redirector confirm` or `redirector rollback` first")]
+    Unconfirmed,
+    /// A section that only `run` reads has changed.
+    #[error("`[{0}]` cannot change while the node runs: edit the file that `run` reads, and restart")]
+    Own(&'static str),
+    /// The configuration does not fit this host.
+    #[error(transparent)]
+    Compile(#[from] CompileError),
+    /// The heartbeats need more precise timers than this host has.
+    #[error("`heartbeat` needs precise timers: measure them with `redirector doctor`, or set it to \"fast\"")]
+    Timers(#[from] LatencyCheckError),
+    /// This host lacks a file that a probe needs.
+    #[error(transparent)]
+    Authority(#[from] AuthorityError),
+    /// A map cannot be read or written.
+    #[error(transparent)]
+    Maps(#[from] MapsError),
+    /// The host cannot be prepared for a backend on this node.
+    #[error(transparent)]
+    HostSetup(#[from] HostSetupError),
+    /// The kernel's list of interfaces cannot be read.
+    #[error(transparent)]
+    Netlink(#[from] netlink::Error),
+    /// The data directory cannot be written.
+    #[error("the change is not applied: cannot write it to the data directory")]
+    Disk(#[from] std::io::Error),
+    /// The configuration does not fit another node.
+    #[error("nothing was changed: the configuration does not fit {node}: {reason}")]
+    Unfit {
+        /// Name of the node.
+        node: String,
+        /// Why not.
+        reason: String,
+    },
+    /// The cluster rejected the change, or did not decide.
+    #[error(transparent)]
+    Consensus(#[from] ProposeError),
+    /// Nobody can commit the change.
+    #[error(
+        "this node is not in a cluster yet: run `redirector init` on one of its nodes. If there is a cluster, the \
+         agent's log says why this node cannot join"
+    )]
+    NoCluster,
+}
+
+/// Why the history has no version for a request.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages say it")]
+pub enum HistoryError {
+    #[error("the history has no version {0}: see `redirector history`")]
+    Unknown(ConfigVersion),
+    #[error("the history has no older version that differs from the one in force")]
+    NoOther,
+    #[error(
+        "version {0} is not in force any more, and was never confirmed. To go back, name a version of \
+         `redirector history`"
+    )]
+    NeverConfirmed(ConfigVersion),
+    #[error("{node} does not use version {newest} yet: run `redirector confirm` on another node")]
+    Behind { node: String, newest: ConfigVersion },
+    #[error("version {0} needs no confirmation")]
+    Confirmed(ConfigVersion),
+}
+
+impl ApplyError {
+    /// Returns the version in force, if the client expected another one.
+    pub(crate) fn present(&self) -> Option<ConfigVersion> {
+        match self {
+            Self::Version { present, .. } => Some(*present),
+            Self::Consensus(ProposeError::Rejected(CommandError::Version { present, .. })) => Some(*present),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,331 @@
+//! Asks other nodes about configurations: whether a new one fits them, and which version they have in force.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_base::event_log;
+use redirector_base::event_log::EventLog;
+use redirector_base::node::NodeId;
+use redirector_cluster::raft::driver;
+use redirector_cluster::raft::node::BootstrapError;
+use redirector_config::ConfigVersion;
+use redirector_policy::codec;
+use redirector_policy::codec::{FrameError, Kind};
+use redirector_policy::state::{ClusterState, ContentChange};
+use redirector_transport::quic::{Channel, RequestError, Transport};
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+/// How long a node may take to check a configuration. A silent one does not prevent a change.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// [`ConfigPeers::install_timeout`] of a change that needs no confirmation.
+pub(crate) const INSTALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long removed nodes may take to leave the cluster, before they are reported.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long a running agent may take to acknowledge a request. QUIC delays acknowledgements by at most 25 ms.
+const ACK_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// Why a dead agent does not answer.
+const DEAD: &str = "its agent does not run, and gets the version when it starts";
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Least interval at which a node asks all others for their versions.
+const ASK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The same for each node that answers, so that a large cluster costs an agent no more than a small one.
+const ASK_INTERVAL_PER_NODE: Duration = Duration::from_millis(250);
+
+/// A question to another node.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum ConfigRequest {
+    /// Whether the node could put a change of the committed version `base` in force. `force` allows it to remove services
+    /// that have traffic.
+    Check { base: ConfigVersion, change: ContentChange, force: bool },
+    /// Which version is in force.
+    Version,
+}
+
+/// The answer of a node.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ConfigAnswer {
+    /// The version in force.
+    pub(crate) version: ConfigVersion,
+    /// Why the configuration does not fit, or why a newer version is not in force.
+    pub(crate) problem: Option<String>,
+    /// Whether its vote does not count for changes: it cannot write to its disk, or consensus does not run.
+    pub(crate) cannot_vote: bool,
+    /// Nodes that it does not reach by heartbeats.
+    pub(crate) suspects: BTreeSet<NodeId>,
+    /// Faults that another node, or this one, makes up for. Each continues a sentence that starts with its name.
+    pub(crate) half_failures: Vec<String>,
+    /// Whether some nodes lack flows that it must send them.
+    pub(crate) has_unsynced_flows: bool,
+}
+
+/// A node that has not put a committed version in force.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct LaggingNode {
+    /// Name of the node.
+    pub node: String,
+    /// Why the version is not in force there.
+    pub reason: String,
+    /// Whether the node is down. It gets the version when it is back.
+    #[serde(default)]
+    pub is_down: bool,
+}
+
+impl ConfigRequest {
+    /// Decodes a request.
+    pub(crate) fn open(cluster: u32, bytes: &[u8]) -> Result<Self, FrameError> {
+        codec::open(Kind::ConfigRequest, cluster.into(), bytes)
+    }
+}
+
+impl ConfigAnswer {
+    /// Encodes the answer.
+    pub(crate) fn seal(&self, cluster: u32) -> Vec<u8> {
+        codec::seal(Kind::ConfigAnswer, cluster.into(), self)
+    }
+}
+
+/// The other nodes of a configuration.
+#[derive(Clone, Debug)]
+pub(crate) struct ConfigPeers {
+    pub(crate) transport: Transport,
+    pub(crate) cluster: u32,
+    /// Their names, by id.
+    pub(crate) nodes: BTreeMap<NodeId, String>,
+    /// Those that are down: the cluster has committed it, or they do not reply to heartbeats. Their agents may still
+    /// answer.
+    pub(crate) down: BTreeSet<NodeId>,
+    /// Those whose heartbeats say that their agent is inactive. It may be dead, or only busy.
+    pub(crate) silent_agents: watch::Receiver<BTreeSet<NodeId>>,
+    /// Those whose agent was silent, and did not acknowledge a request either. They are not asked again while it is silent.
+    pub(crate) dead: BTreeSet<NodeId>,
+    /// Whether the configuration lacks a present voter.
+    pub(crate) removes_voter: bool,
+    /// Names of the nodes that the configuration removes as soon as it is in force, by id.
+    pub(crate) leaving: BTreeMap<NodeId, String>,
+    /// The committed state.
+    pub(crate) decisions: watch::Receiver<Arc<ClusterState>>,
+    /// How long a node may take to put the configuration in force, before it is reported.
+    pub(crate) install_timeout: Duration,
+}
+
+impl ConfigPeers {
+    /// Asks all nodes whether a configuration fits them. Returns the first that it does not fit, and the names of those that
+    /// do not answer.
+    pub(super) async fn check(&mut self, request: &ConfigRequest) -> (Option<LaggingNode>, Vec<String>) {
+        let (mut unfit, mut silent) = (None, Vec::new());
+        for (id, answer) in self.ask(self.nodes.keys().copied().collect(), request).await {
+            match answer {
+                Ok(answer) => unfit = unfit.or_else(|| Some(self.lagging(id, answer.problem?))),
+                Err(_) => silent.push(self.nodes[&id].clone()),
+            }
+        }
+        (unfit, silent)
+    }
+
+    /// Checks that no node has a newer version in force.
+    ///
+    /// # Errors
+    /// [`BootstrapError::Outdated`], or those of [`driver::wait_for_peers`].
+    pub(super) async fn check_newest(mut self, version: ConfigVersion) -> Result<(), BootstrapError> {
+        driver::wait_for_peers(&self.transport).await?;
+        for (node, answer) in self.ask(self.nodes.keys().copied().collect(), &ConfigRequest::Version).await {
+            if let Some(newer) = answer.ok().map(|answer| answer.version).filter(|newer| *newer > version) {
+                return Err(BootstrapError::Outdated { node, newer, version });
+            }
+        }
+        Ok(())
+    }
+
+    fn lagging(&self, id: NodeId, reason: String) -> LaggingNode {
+        LaggingNode { node: self.nodes[&id].clone(), reason, is_down: self.down.contains(&id) }
+    }
+
+    /// Waits until a version is in force on all nodes that are not down, and whose agents run. Returns the nodes on
+    /// which it is not.
+    pub(crate) async fn wait_for(&mut self, version: ConfigVersion) -> Vec<LaggingNode> {
+        let deadline = Time::now() + self.install_timeout;
+        let mut waiting: BTreeSet<NodeId> = self.nodes.keys().copied().collect();
+        loop {
+            let mut lagging = Vec::new();
+            for (id, answer) in self.ask(waiting.clone(), &ConfigRequest::Version).await {
+                match reason(answer, version) {
+                    Some(reason) => lagging.push(self.lagging(id, reason)),
+                    None => drop(waiting.remove(&id)),
+                }
+            }
+            if waiting.iter().all(|id| self.down.contains(id) || self.dead.contains(id)) || Time::now() > deadline {
+                return lagging;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until the agent of a node that is not down turns out to be dead. The cluster then cannot finish a migration
+    /// until it marks that node down.
+    pub(super) async fn until_an_agent_is_dead(&mut self) {
+        loop {
+            let is_live = |id: &NodeId| self.nodes.contains_key(id) && !self.down.contains(id);
+            let silent: BTreeSet<NodeId> = self.silent_agents.borrow().iter().copied().filter(is_live).collect();
+            self.ask(silent.clone(), &ConfigRequest::Version).await;
+            if !self.dead.is_disjoint(&silent) {
+                return;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until the removed nodes have left the cluster. Returns those that have not.
+    pub(super) async fn wait_for_removal(&self) -> Vec<LaggingNode> {
+        let mut decisions = self.decisions.clone();
+        let has_left = |state: &Arc<ClusterState>| self.leaving.keys().all(|id| !state.members.contains_key(id));
+        // If the time is over, the state says which nodes are still there.
+        let _ = timeout(REMOVAL_TIMEOUT, decisions.wait_for(has_left)).await;
+        let state = decisions.borrow();
+        let remaining = self.leaving.iter().filter(|(id, _)| state.members.contains_key(id));
+        let reason = "it still votes: let it run until `redirector get nodes` shows no role for it";
+        remaining
+            .map(|(_, node)| LaggingNode { node: node.clone(), reason: reason.to_owned(), is_down: false })
+            .collect()
+    }
+
+    /// Asks nodes at the same time. Does not wait for dead agents.
+    async fn ask(
+        &mut self,
+        nodes: BTreeSet<NodeId>,
+        request: &ConfigRequest,
+    ) -> Vec<(NodeId, Result<ConfigAnswer, String>)> {
+        let request = codec::seal(Kind::ConfigRequest, self.cluster.into(), request);
+        self.dead.retain(|id| self.silent_agents.borrow().contains(id));
+        let mut asked = JoinSet::new();
+        for &node in nodes.difference(&self.dead) {
+            let (peers, request) = (self.clone(), request.clone());
+            asked.spawn(async move { (node, peers.ask_one(node, request).await) });
+        }
+        let mut answers = Vec::new();
+        for (node, answer) in asked.join_all().await {
+            match answer {
+                Some(answer) => answers.push((node, answer)),
+                None => drop(self.dead.insert(node)),
+            }
+        }
+        answers.extend(nodes.intersection(&self.dead).map(|node| (*node, Err(DEAD.to_owned()))));
+        answers
+    }
+
+    /// Sends a sealed request to a node. Returns `None` if its agent is dead.
+    async fn ask_one(&self, node: NodeId, request: Vec<u8>) -> Option<Result<ConfigAnswer, String>> {
+        let is_silent = || self.silent_agents.borrow().contains(&node);
+        let is_dead = async {
+            let received = self.transport.datagrams_from(node);
+            sleep(ACK_TIMEOUT).await;
+            while !is_silent() || self.transport.datagrams_from(node) != received {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        let answer = tokio::select! {
+            answer = self.transport.request(node, Channel::Control, request, CHECK_TIMEOUT) => answer,
+            () = is_dead => return None,
+        };
+        match answer {
+            Ok(bytes) => {
+                Some(codec::open(Kind::ConfigAnswer, self.cluster.into(), &bytes).map_err(|error| error.to_string()))
+            }
+            Err(RequestError::Away(_)) if is_silent() => None,
+            Err(error) => Some(Err(error.to_string())),
+        }
+    }
+}
+
+/// The versions that the other nodes have in force, as they last answered.
+#[derive(Debug, Default)]
+pub(crate) struct PeerVersions {
+    answers: BTreeMap<NodeId, ConfigAnswer>,
+    asked_at: Option<Time>,
+    waiting: Option<oneshot::Receiver<BTreeMap<NodeId, ConfigAnswer>>>,
+}
+
+impl PeerVersions {
+    /// Returns the last answer of a node.
+    pub(crate) fn of(&self, node: NodeId) -> Option<&ConfigAnswer> {
+        self.answers.get(&node)
+    }
+
+    /// Returns whether to ask the nodes again.
+    pub(crate) fn is_due(&self) -> bool {
+        let interval = ASK_INTERVAL.max(ASK_INTERVAL_PER_NODE * self.answers.len() as u32);
+        self.waiting.is_none() && self.asked_at.is_none_or(|at| at.elapsed() >= interval)
+    }
+
+    /// Asks all nodes for their versions.
+    pub(crate) fn ask(&mut self, mut peers: ConfigPeers) {
+        let (answer, waiting) = oneshot::channel();
+        (self.asked_at, self.waiting) = (Some(Time::now()), Some(waiting));
+        tokio::spawn(async move {
+            let answers = peers.ask(peers.nodes.keys().copied().collect(), &ConfigRequest::Version).await.into_iter();
+            // The agent may have stopped.
+            let _ = answer.send(answers.filter_map(|(node, answer)| Some((node, answer.ok()?))).collect());
+        });
+    }
+
+    /// Takes new answers, and logs which nodes cannot use the newest version any more, or can again.
+    pub(crate) fn take_answers(&mut self, event_log: &EventLog) {
+        let Some(waiting) = &mut self.waiting else { return };
+        let answers = match waiting.try_recv() {
+            Err(TryRecvError::Empty) => return,
+            answers => answers.unwrap_or_default(),
+        };
+        self.waiting = None;
+        for (node, answer) in &answers {
+            let had_problem = self.of(*node).is_some_and(|before| before.problem.is_some());
+            let what = match &answer.problem {
+                Some(problem) if !had_problem => format!("it stays at version {}: {problem}", answer.version),
+                None if had_problem => format!("it uses version {} now", answer.version),
+                _ => continue,
+            };
+            event_log.note(event_log::Kind::Change, Some(*node), what);
+        }
+        self.answers = answers;
+    }
+}
+
+/// Returns why a version is not in force on the node that answered. `None` if it is.
+fn reason(answer: Result<ConfigAnswer, String>, version: ConfigVersion) -> Option<String> {
+    match answer {
+        Ok(answer) if answer.version >= version => None,
+        Ok(answer) => Some(answer.problem.unwrap_or_else(|| format!("it still uses version {}", answer.version))),
+        Err(error) => Some(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_lags_until_it_has_the_version() {
+        let answer = |version, problem: Option<&str>| {
+            Ok(ConfigAnswer { version, problem: problem.map(str::to_owned), ..ConfigAnswer::default() })
+        };
+        assert_eq!(reason(answer(ConfigVersion(7), None), ConfigVersion(7)), None);
+        assert_eq!(reason(answer(ConfigVersion(6), None), ConfigVersion(7)).unwrap(), "it still uses version 6");
+        assert_eq!(
+            reason(answer(ConfigVersion(6), Some("no interface `eth9`")), ConfigVersion(7)).unwrap(),
+            "no interface `eth9`"
+        );
+        assert_eq!(reason(Err("no answer".to_owned()), ConfigVersion(7)).unwrap(), "no answer");
+    }
+}

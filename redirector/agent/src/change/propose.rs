@@ -1,0 +1,350 @@
+//! Proposes changes to the cluster: a configuration, and its first, last and draining members. Answers the same questions
+//! of other nodes.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use redirector_base::netlink;
+use redirector_base::node::name;
+use redirector_cluster::peers;
+use redirector_cluster::raft::driver::ProposeError;
+use redirector_cluster::raft::node::{BootstrapError, ProposalError};
+use redirector_config::{Config, ConfigFiles, ConfigVersion, NamedText, ObjectEdit};
+use redirector_dataplane::desired::host_addresses;
+use redirector_dataplane::maps::committed;
+use redirector_ebpf::tables::names::kind;
+use redirector_health::backend::probe::authorities;
+use redirector_health::doctor::latency_check;
+use redirector_health::heartbeat::PeerState;
+use redirector_policy::state::backup::Backup;
+use redirector_policy::state::{Content, ContentChange, History};
+use redirector_transport::quic::Incoming;
+use tokio::sync::oneshot;
+
+use super::active::replaces;
+use super::outcome::{Applied, ApplyError, Change, PendingChange, summary};
+use super::preflight::{ConfigAnswer, ConfigRequest};
+use super::rules;
+use super::store::SavedConfig;
+use super::warnings::Warnings;
+use crate::Agent;
+use crate::member::commands;
+use crate::reconcile::routes;
+
+impl Agent {
+    /// Proposes a configuration to the cluster. All nodes apply it after the decision. They return to the version before
+    /// unless somebody confirms it within the time `confirm`. `force` allows it to remove all services, or some that have
+    /// traffic. `by` says who asked for it.
+    ///
+    /// # Errors
+    /// [`ApplyError`]. The configuration in force stays.
+    pub(crate) async fn apply(
+        &mut self,
+        name: &str,
+        text: &str,
+        expect: Option<ConfigVersion>,
+        confirm: Option<Duration>,
+        force: bool,
+        by: &str,
+    ) -> Result<Change, ApplyError> {
+        let mut next = self.config.parse(name, text)?;
+        next.confirm_within = confirm.unwrap_or_default();
+        let mut change = self.change(&next, text, expect, force, by)?;
+        self.check_fit(&next).await?;
+        if let Change::Asked(pending) = &mut change {
+            pending.disk = Some(self.config.writer.for_test_write(&self.config.saved));
+        }
+        Ok(change)
+    }
+
+    /// Changes objects of the configuration in force. Also returns what an operator should know about the change.
+    ///
+    /// # Errors
+    /// [`ApplyError`]. The configuration in force stays.
+    pub(crate) async fn edit(
+        &mut self,
+        edits: &[ObjectEdit],
+        expect: Option<ConfigVersion>,
+        force: bool,
+        by: &str,
+    ) -> Result<(Change, Warnings), ApplyError> {
+        const NAME: &str = "the changed configuration";
+        let version = self.config.check_version(expect)?;
+        let text = edits.iter().try_fold(self.config.text_to_edit(), |text, edit| edit.apply(&text))?;
+        let (_, warnings) = self.review(NAME, &text).await?;
+        Ok((self.apply(NAME, &text, Some(version), None, force, by).await?, warnings))
+    }
+
+    /// Reads the certificates and the configuration files again.
+    ///
+    /// # Errors
+    /// [`ApplyError`]. The configuration in force stays.
+    pub(crate) async fn reload(&mut self) -> Result<Change, ApplyError> {
+        self.cluster.renew_certificate(&self.config.in_force);
+        let files = ConfigFiles::read(&self.config.node_file)?;
+        self.reload_files(&files).await
+    }
+
+    /// Applies the shared tables in the files of a node without peers, if they were edited since they were last read. In
+    /// a larger cluster, a node's files may be older than the configuration in force, so they are only compared.
+    ///
+    /// # Errors
+    /// [`ApplyError`]. The configuration in force stays.
+    async fn reload_files(&mut self, files: &ConfigFiles) -> Result<Change, ApplyError> {
+        self.config.check_own_files(files)?;
+        let NamedText { name, text } = files.shared();
+        self.config.file = PathBuf::from(name);
+        if replaces(text, &self.config.in_force, &self.config.saved) {
+            files.check_not_empty()?;
+            return self.apply(name, text, None, None, false, &self.config.editor()).await;
+        }
+        let version = self.config.saved.version;
+        let is_alone = commands::is_alone(&self.config.in_force);
+        let differences = if is_alone { 0 } else { self.config.changes_to(&self.config.parse(name, text)?).len() };
+        if differences > 0 {
+            tracing::warn!(
+                file = name,
+                differences,
+                %version,
+                "the file differs from the cluster's configuration, which stays in force: to change that, run \
+                 `redirector apply`"
+            );
+        }
+        Ok(Change::Done(Applied::unchanged(version)))
+    }
+
+    /// Validates a change on this node and prepares its proposal.
+    pub(crate) fn change(
+        &self,
+        next: &Config,
+        text: &str,
+        expected: Option<ConfigVersion>,
+        force: bool,
+        by: &str,
+    ) -> Result<Change, ApplyError> {
+        self.cluster.check_membership()?;
+        let (now, version) = (&self.config.in_force, self.config.saved.version);
+        rules::check_members(now, next, self.cluster.state().as_deref())?;
+        self.cluster.check_remaining_voters(next)?;
+        rules::check_confirmation(now, next, self.config.before_unconfirmed().as_ref())?;
+        self.config.check_own_tables(next)?;
+        if !force {
+            self.check_services(next)?;
+        }
+        let content = Content::of(next, &self.config.shared_text(text));
+        let changes = self.config.changes_to(next);
+        let consensus = self.cluster.consensus.as_ref().filter(|consensus| consensus.state().is_some());
+        let configuration = self.cluster.config_peers(next).map(|peers| (self.check_request(&content, force), peers));
+        let is_known = self.config.saved.is_committed || consensus.is_none();
+        let proposal = if is_known && changes.is_empty() && expected.is_none_or(|expected| expected == version) {
+            let Some(consensus) = consensus else { return Ok(Change::Done(Applied::unchanged(version))) };
+            if !consensus.overview().status.has_quorum {
+                return Err(ProposeError::NotTaken(ProposalError::NoQuorum).into());
+            }
+            consensus.in_force()
+        } else {
+            let origin = commands::origin(next, by, summary(&changes));
+            consensus.ok_or(ApplyError::NoCluster)?.propose(&content, origin, expected)
+        };
+        Ok(Change::Asked(Box::new(PendingChange { proposal, changes, configuration, disk: None })))
+    }
+
+    /// Returns the question whether a new content fits another node.
+    fn check_request(&self, content: &Content, force: bool) -> ConfigRequest {
+        let state = self.cluster.state().unwrap_or_default();
+        let change = ContentChange::between(&state.config.content, content);
+        ConfigRequest::Check { base: state.config.version, change, force }
+    }
+
+    /// Returns what a configuration would change, and what an operator should know before applying it.
+    ///
+    /// # Errors
+    /// The configuration is invalid, or the kernel's list of interfaces cannot be read.
+    pub(crate) async fn review(&self, name: &str, text: &str) -> Result<(Vec<String>, Warnings), ApplyError> {
+        let next = self.config.parse(name, text)?;
+        let interfaces = netlink::interfaces().await?;
+        let addresses: Vec<_> = interfaces.iter().flat_map(|interface| interface.addresses.clone()).collect();
+        let mut warnings = redirector_config::warnings(&next, &addresses);
+        let hops = rules::new_next_hops(&self.config.in_force, &next, &interfaces);
+        warnings.extend(self.backends.panics_after(&next, &self.data_plane.desired));
+        warnings.extend(rules::lost_pools(&self.data_plane.desired, &next));
+        warnings.extend(rules::removals(&self.config.in_force, &next));
+        warnings.extend(self.config.warning_about_file(&next));
+        Ok((self.config.changes_to(&next), Warnings { known: warnings, hops }))
+    }
+
+    /// Checks that a configuration removes neither all services nor one that has traffic on this node.
+    fn check_services(&self, next: &Config) -> Result<(), ApplyError> {
+        let has_traffic = |service: &str| self.config.traffic.has_traffic(&self.data_plane, service);
+        rules::check_services(&self.config.in_force, next, has_traffic)
+    }
+
+    /// Checks a change that another node is about to propose. A node whose log is at another version cannot judge it, and
+    /// does not object.
+    async fn check_for_peer(&self, base: ConfigVersion, change: &ContentChange, force: bool) -> Result<(), ApplyError> {
+        let state = self.cluster.state().filter(|state| state.config.version == base);
+        let Some((content, _)) = state.and_then(|state| change.apply(&state.config.content)) else { return Ok(()) };
+        let next = content.for_node(&self.config.in_force, "the new configuration")?;
+        if !force {
+            self.check_services(&next)?;
+        }
+        self.check_fit(&next).await
+    }
+
+    /// Checks that a configuration fits this host.
+    async fn check_fit(&self, next: &Config) -> Result<(), ApplyError> {
+        host_addresses::check(next, &netlink::interfaces().await?)?;
+        latency_check::judge(next)?;
+        authorities::check(next)?;
+        routes::check(&self.data_plane.unrouted_paths(next).await?)?;
+        self.data_plane.check(&self.config.saved.resolved.add_to(next), self.config.key).await
+    }
+
+    /// Answers another agent's question about this node's configuration.
+    pub(crate) async fn answer_peer(&self, incoming: Incoming) {
+        let Incoming { from, payload, reply: Some(reply) } = incoming else { return };
+        let cluster = self.config.in_force.cluster.id;
+        let mut answer = self.config_answer();
+        match ConfigRequest::open(cluster, &payload) {
+            Ok(ConfigRequest::Version) => {}
+            Ok(ConfigRequest::Check { base, change, force }) => {
+                let checked = self.check_for_peer(base, &change, force).await;
+                answer.problem = checked.err().map(|error| format!("{:#}", anyhow::Error::new(error)));
+            }
+            // A newer version may ask other questions. Without an answer, the peer goes on.
+            Err(error) => return tracing::debug!(from = name(from), %error, "cannot read a peer's question"),
+        }
+        // The peer may have given up.
+        let _ = reply.send(answer.seal(cluster));
+    }
+
+    /// Returns which version this node uses, and why it could not use a newer one.
+    pub(crate) fn config_answer(&self) -> ConfigAnswer {
+        let disk = self.host.disk_problem();
+        let cannot_vote = disk.is_some() || self.cluster.consensus.is_none();
+        let problem = self.parts.problem().cloned().or(disk).or_else(|| self.cluster.problem.clone());
+        let suspects = self.cluster.liveness.controller.peers_in(&[PeerState::Suspect, PeerState::Unknown]).collect();
+        let has_unsynced_flows = self.cluster.has_unsynced_flows(self.config.in_force.node.id);
+        ConfigAnswer {
+            version: self.unchecked_since.unwrap_or(self.config.saved.version_in_force()),
+            problem,
+            cannot_vote,
+            suspects,
+            half_failures: self.half_failures(),
+            has_unsynced_flows,
+        }
+    }
+
+    /// Proposes the configuration file to the cluster, if it was edited since the last commit.
+    pub(crate) fn propose_file(&mut self) {
+        let has_cluster = self.cluster.followed().is_some();
+        let Some(text) = self.config.file_to_propose().filter(|_| has_cluster) else { return };
+        let file = self.config.file.display().to_string();
+        // If the Raft log has lost the version in force, that version still needs its confirmation.
+        let confirm_within = self.config.in_force.confirm_within;
+        let next =
+            self.config.parse(&file, &text).map(|next| Config { confirm_within, ..next }).map_err(ApplyError::from);
+        match next.and_then(|next| self.change(&next, &text, None, false, &self.config.editor())) {
+            Ok(Change::Asked(pending_change)) => {
+                let (answer, pending_proposal) = oneshot::channel();
+                self.config.pending_proposal = Some(pending_proposal);
+                tokio::spawn(async move {
+                    let decided = pending_change.decide().await;
+                    // The agent may have stopped.
+                    let _ = answer.send(decided.is_ok());
+                    match decided {
+                        Ok(Applied { version, .. }) => {
+                            tracing::info!(%version, "the edited configuration file is committed")
+                        }
+                        Err(error) => {
+                            let error = anyhow::Error::new(error);
+                            tracing::error!(file, "cannot commit the edited configuration file, will retry: {error:#}");
+                        }
+                    }
+                });
+            }
+            Ok(Change::Done(_)) => self.config.edited = None,
+            Err(error) => {
+                let error = anyhow::Error::new(error);
+                tracing::error!(file, "invalid configuration file, keeping the configuration in force: {error:#}");
+                self.config.edited = None;
+            }
+        }
+    }
+
+    /// Samples the packet counters of the services, if that is due.
+    pub(crate) fn sample_traffic(&mut self) {
+        self.config.traffic.update(&self.data_plane);
+    }
+
+    /// Proposes changes that are due.
+    pub(crate) fn update_consensus(&mut self) {
+        self.propose_file();
+        if let Some(consensus) = &self.cluster.consensus {
+            consensus.configure(&self.config.in_force);
+        }
+    }
+
+    /// Creates a cluster from this node's configuration and slot table. Alive nodes keep their slots. Migrating Maglev
+    /// entries become final, since no other node knows about the migration.
+    pub(crate) fn bootstrap(
+        &self,
+    ) -> Result<impl Future<Output = Result<(), BootstrapError>> + Send + use<>, ApplyError> {
+        self.cluster.check_messaging()?;
+        let SavedConfig { version, is_committed, .. } = self.config.saved;
+        // After the loss of all Raft logs, the nodes still have what was in force.
+        let is_lost = is_committed && self.cluster.state().is_none();
+        let former = if is_lost { self.cluster.config_peers(&self.config.in_force) } else { None };
+        let desired = &self.data_plane.desired;
+        let sizes = committed::sizes(&self.data_plane.maps, desired)?;
+        let name = |id: u16| desired.registry.name(kind::POOL, u32::from(id)).map(str::to_owned);
+        let sizes = sizes.into_iter().filter_map(|(id, maglev_entries)| Some((name(id)?, maglev_entries))).collect();
+        let (consensus, peers) = (self.cluster.consensus()?, self.cluster.liveness.alive());
+        let begun = self.cluster.liveness.begun_peers();
+        let bootstrap =
+            consensus.bootstrap(&self.config.in_force, &self.config.saved, sizes, &peers, &desired.slots, begun);
+        Ok(async move {
+            if let Some(former) = former {
+                former.check_newest(version).await?;
+            }
+            bootstrap.await
+        })
+    }
+
+    /// Creates a cluster from a backup.
+    pub(crate) async fn restore(
+        &self,
+        backup: &Backup,
+    ) -> Result<impl Future<Output = Result<(), BootstrapError>> + Send + use<>, ApplyError> {
+        self.cluster.check_messaging()?;
+        let next = self.config.merge("the backup", &backup.text)?;
+        // Fails here if the configuration does not fit this host.
+        self.data_plane.compile(&next, self.config.key).await?;
+        let version = backup.version.max(self.config.saved.version).next();
+        let restored = SavedConfig {
+            version,
+            content: Content::of(&next, &backup.text),
+            history: History::default(),
+            ..self.config.saved.clone()
+        };
+        let begun = self.cluster.liveness.begun_peers();
+        Ok(self.cluster.consensus()?.bootstrap(&next, &restored, BTreeMap::new(), &[], &[], begun))
+    }
+
+    /// Proposes to rotate the heartbeat key. The leader then takes each step when all nodes are ready for it.
+    pub(crate) fn rotate_heartbeat_key(&self) -> Result<PendingChange, ApplyError> {
+        self.cluster.check_membership()?;
+        let consensus = self.cluster.consensus()?;
+        let number = |salt| peers::heartbeat_key(self.config.key, salt).number();
+        let current = self.config.saved.heartbeat_keys.current;
+        let mut salt = current;
+        // Receivers tell keys apart by their numbers.
+        while number(salt) == number(current) {
+            let mut random = [0; 16];
+            getrandom::fill(&mut random).map_err(std::io::Error::other)?;
+            salt = u128::from_le_bytes(random);
+        }
+        Ok(PendingChange::of(consensus.rotate_heartbeat_key(salt), "the heartbeat key is rotated".to_owned()))
+    }
+}

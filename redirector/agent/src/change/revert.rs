@@ -1,0 +1,64 @@
+//! Returns from versions that nobody has confirmed in time. `confirm.rs` decides when.
+
+use redirector_base::clock::Time;
+use redirector_policy::raft_status::Role;
+
+use super::confirm::Step;
+use super::outcome::{ApplyError, Change, PendingChange};
+use super::store::SavedConfig;
+use crate::Agent;
+use crate::member::commands;
+
+/// Who asked for a version that undoes one without a confirmation.
+const NOT_CONFIRMED: &str = "missing confirmation";
+
+impl Agent {
+    /// Returns to the version before one that nobody has confirmed in time.
+    pub(crate) async fn check_confirmation(&mut self) {
+        let Some(status) = self.cluster.consensus.as_ref().map(|consensus| consensus.overview().status) else { return };
+        let leads = status.role == Role::Leader;
+        if leads && status.has_quorum {
+            self.propose_returned();
+        }
+        let (version, within) = (self.config.saved.version, self.config.in_force.confirm_within);
+        let step = self.config.confirmation.step(version, within, Time::now(), status.has_quorum, leads);
+        if step == Step::Wait {
+            return;
+        }
+        let Some(before) = self.config.saved.before() else {
+            return tracing::error!(%version, "cannot undo the unconfirmed version: the history has none before it");
+        };
+        tracing::warn!(%version, "nobody has confirmed the version in time: returning to the one before");
+        if step == Step::Propose {
+            let next = self.config.config_of(&before).map_err(ApplyError::from);
+            match next.and_then(|next| self.change(&next, &before.content.text, Some(version), true, NOT_CONFIRMED)) {
+                Ok(change) => drop(tokio::spawn(change.log("the unconfirmed version is undone"))),
+                Err(error) => tracing::error!("cannot propose it: {:#}", anyhow::Error::new(error)),
+            }
+        } else if let Err(error) = self.return_alone(before).await {
+            tracing::error!("cannot put it in force: {:#}", anyhow::Error::new(error));
+        }
+    }
+
+    /// Puts an earlier text in force on this node alone, until the cluster commits another version.
+    async fn return_alone(&mut self, saved: SavedConfig) -> Result<(), ApplyError> {
+        let next = self.config.config_of(&saved)?;
+        self.begin_return(next, saved).await
+    }
+
+    /// Proposes the text in force if this node has returned to it alone. The other nodes have done so too, or will, but a
+    /// new node would get what is committed.
+    fn propose_returned(&mut self) {
+        let (saved, Some(state)) = (&self.config.saved, self.cluster.state()) else { return };
+        let has_returned =
+            saved.returned_to.is_some() && state.config.version == saved.version && state.history.is_unconfirmed();
+        if !has_returned || !saved.is_committed || !self.config.confirmation.may_propose_returned(Time::now()) {
+            return;
+        }
+        let (saved, Ok(consensus)) = (&self.config.saved, self.cluster.consensus()) else { return };
+        let (config, change) = (&self.config.in_force, "- the unconfirmed version".to_owned());
+        let origin = commands::origin(config, NOT_CONFIRMED, change.clone());
+        let change = PendingChange::of(consensus.propose(&saved.content, origin, Some(saved.version)), change);
+        tokio::spawn(Change::Asked(Box::new(change)).log("the unconfirmed version is undone"));
+    }
+}

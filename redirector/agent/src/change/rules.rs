@@ -1,0 +1,212 @@
+//! What a valid configuration must not do to a running cluster.
+
+use std::collections::HashSet;
+use std::net::IpAddr;
+
+use redirector_base::netlink::Interface;
+use redirector_base::node::name;
+use redirector_config::{Config, MemberConfig, ServiceConfig};
+use redirector_dataplane::desired::DesiredTables;
+use redirector_ebpf::tables::names::kind;
+use redirector_policy::state::{ClusterState, MemberState};
+
+use super::outcome::{ApplyError, summary};
+
+/// Checks which members a change removes. `now` is in force.
+///
+/// # Errors
+/// [`ApplyError::NoMembers`], [`ApplyError::RemovesNodes`].
+pub(super) fn check_members(now: &Config, next: &Config, state: Option<&ClusterState>) -> Result<(), ApplyError> {
+    if next.members.is_empty() && !now.members.is_empty() {
+        return Err(ApplyError::NoMembers);
+    }
+    // A removed node goes on alone with its flows. The others take its slots over, but not those of several nodes.
+    let Some(state) = state else { return Ok(()) };
+    let serves = |member: MemberState| matches!(member, MemberState::Up | MemberState::Draining | MemberState::Syncing);
+    let removed = state
+        .members
+        .iter()
+        .filter(|(id, member)| serves(member.state()) && !next.members.iter().any(|member| member.id == **id));
+    let removed: Vec<String> = removed.map(|(&id, _)| state.name(id)).collect();
+    if removed.len() > 1 { Err(ApplyError::RemovesNodes(removed.join(" and "))) } else { Ok(()) }
+}
+
+/// Returns whether a change leaves no service, where there were some.
+pub(super) fn removes_all_services(now: &Config, next: &Config) -> bool {
+    next.services.is_empty() && !now.services.is_empty()
+}
+
+/// Checks that a change removes neither all services nor one that has traffic. A service that only gets another name
+/// is not removed.
+///
+/// # Errors
+/// [`ApplyError::RemovesAllServices`], [`ApplyError::RemovesTraffic`].
+pub(super) fn check_services(
+    now: &Config,
+    next: &Config,
+    has_traffic: impl Fn(&str) -> bool,
+) -> Result<(), ApplyError> {
+    if removes_all_services(now, next) {
+        return Err(ApplyError::RemovesAllServices);
+    }
+    let names: HashSet<&str> = next.services.iter().map(|service| service.name.as_str()).collect();
+    let is_renamed = |old: &ServiceConfig| {
+        next.services.iter().any(|new| (new.vip, new.protocol, &new.ports) == (old.vip, old.protocol, &old.ports))
+    };
+    let is_lost =
+        |old: &&ServiceConfig| !names.contains(old.name.as_str()) && has_traffic(&old.name) && !is_renamed(old);
+    let lost: Vec<String> = now.services.iter().filter(is_lost).map(|service| service.name.clone()).collect();
+    if lost.is_empty() { Ok(()) } else { Err(ApplyError::RemovesTraffic(summary(&lost))) }
+}
+
+/// Returns the next hops of other nodes that a change adds, by interface index and address, with the node's name. It
+/// leaves out those with a `vlan`, for which the host may have no interface.
+pub(super) fn new_next_hops(now: &Config, next: &Config, interfaces: &[Interface]) -> Vec<((u32, IpAddr), String)> {
+    let hop = |member: &MemberConfig| (member.interface.clone(), member.next_hop);
+    let known: Vec<_> = now.members.iter().map(hop).collect();
+    let is_new =
+        |member: &&MemberConfig| member.id != next.node.id && member.vlan == 0 && !known.contains(&hop(member));
+    let of_interface = |member: &MemberConfig| {
+        let interface = interfaces.iter().find(|interface| interface.name == member.interface)?;
+        Some(((interface.index, member.next_hop), name(member.id)))
+    };
+    next.members.iter().filter(is_new).filter_map(of_interface).collect()
+}
+
+/// Returns what an operator has to do for each node that a change removes. A change that removes all is refused.
+pub(super) fn removals(now: &Config, next: &Config) -> Vec<String> {
+    if next.members.is_empty() {
+        return Vec::new();
+    }
+    let removed = now.voters().filter(|(id, _)| next.voters().all(|(next, _)| next != *id));
+    let advice = |(id, _)| {
+        let node = name(id);
+        format!("once {node} has left the cluster, stop its agent, and run `redirector unload` there")
+    };
+    removed.map(advice).collect()
+}
+
+/// Returns a warning for each service that stays, while a change removes the pool with its open connections.
+pub(super) fn lost_pools(now: &DesiredTables, next: &Config) -> Vec<String> {
+    let pools: HashSet<&str> = next.pools.iter().map(|pool| pool.name.as_str()).collect();
+    let warning = |service: &String| {
+        let used = now.pools_with_flows(now.registry.id(kind::SERVICE, service)? as u16);
+        let pool = used.filter_map(|pool| now.registry.name(kind::POOL, pool.into())).find(|it| !pools.contains(it))?;
+        Some(format!(
+            "open connections of service {service} in pool {pool} may end: keep the pool until they are closed"
+        ))
+    };
+    next.services.iter().filter_map(|service| warning(&service.name)).collect()
+}
+
+/// Checks that a version that awaits its confirmation is only confirmed or undone: the deadline would undo any other
+/// change too. `before` is the version before it.
+///
+/// # Errors
+/// [`ApplyError::Unconfirmed`].
+pub(crate) fn check_confirmation(now: &Config, next: &Config, before: Option<&Config>) -> Result<(), ApplyError> {
+    if now.confirm_within.is_zero() {
+        return Ok(());
+    }
+    let is_same = |one: &Config, other: &Config| redirector_config::diff(one, other).is_empty();
+    let confirmed = Config { confirm_within: next.confirm_within, ..now.clone() };
+    let confirms = next.confirm_within.is_zero() && is_same(&confirmed, next);
+    if confirms || is_same(now, next) || before.is_some_and(|before| is_same(before, next)) {
+        return Ok(());
+    }
+    Err(ApplyError::Unconfirmed)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::time::Duration;
+
+    use redirector_base::node::NodeId;
+    use redirector_policy::state::{Member, ServingState};
+
+    use super::*;
+
+    /// Returns the configuration of node 1 with these members.
+    fn config(members: &[NodeId]) -> Config {
+        let files = "ca = \"a\"\ncertificate = \"b\"\nprivate_key = \"c\"\nkey = \"000102030405060708090a0b0c0d0e0f\"";
+        let mut text = format!("[node]\nid = 1\n[cluster]\n{files}\n[[interface]]\nname = \"eth0\"\n");
+        for id in members {
+            text += &format!("[[member]]\nid = {id}\naddress = \"192.0.2.{id}\"\ninterface = \"eth0\"\n");
+        }
+        redirector_config::parse("redirector.toml", &text).unwrap()
+    }
+
+    /// Returns the state of a cluster with these nodes.
+    fn state(nodes: &[(NodeId, ServingState)]) -> ClusterState {
+        let member = |serving_state| Member {
+            address: String::new(),
+            weight: 1,
+            membership: None,
+            serving_state,
+            draining: false,
+            drained: false,
+            incarnation: 1,
+        };
+        let members: BTreeMap<NodeId, Member> =
+            nodes.iter().map(|&(id, serving_state)| (id, member(serving_state))).collect();
+        ClusterState { members, ..ClusterState::default() }
+    }
+
+    #[test]
+    fn only_one_node_that_serves_can_be_removed_at_a_time() {
+        use ServingState::{Down, Up};
+        let all_up = state(&[(NodeId(1), Up), (NodeId(2), Up), (NodeId(3), Up)]);
+        let one_down = state(&[(NodeId(1), Up), (NodeId(2), Down), (NodeId(3), Up)]);
+        let check = |members: &[NodeId], state| {
+            check_members(&config(&[NodeId(1), NodeId(2), NodeId(3)]), &config(members), Some(state))
+        };
+        check(&[NodeId(1), NodeId(2)], &all_up).unwrap();
+        check(&[NodeId(1)], &one_down).unwrap();
+        let rejected = check(&[NodeId(1)], &all_up).unwrap_err().to_string();
+        assert!(rejected.contains("n2 and n3"), "{rejected}");
+        assert!(matches!(check(&[], &all_up), Err(ApplyError::NoMembers)));
+    }
+
+    #[test]
+    fn last_services_and_those_with_traffic_stay() {
+        let with = |services: &[(&str, u16)]| {
+            let mut text = "[[interface]]\nname = \"eth0\"\n[[vip]]\naddress = \"192.0.2.1\"\n[[pool]]\nname = \"p\"\n\
+                            backend = [{ name = \"b\", address = \"10.0.0.1\" }]\n"
+                .to_owned();
+            for (name, port) in services {
+                text += &format!(
+                    "[[service]]\nname = \"{name}\"\nvip = \"192.0.2.1\"\nprotocol = \"tcp\"\nports = {port}\npool = \"p\"\n"
+                );
+            }
+            redirector_config::parse("services", &text).unwrap()
+        };
+        let check = |next: Config| check_services(&with(&[("busy", 80), ("idle", 81)]), &next, |name| name == "busy");
+        check(with(&[("busy", 80)])).unwrap();
+        check(with(&[("renamed", 80)])).unwrap();
+        assert!(matches!(check(with(&[("idle", 81)])), Err(ApplyError::RemovesTraffic(name)) if name == "busy"));
+        assert!(matches!(check(with(&[])), Err(ApplyError::RemovesAllServices)));
+        check_services(&with(&[]), &with(&[]), |_| true).unwrap();
+    }
+
+    #[test]
+    fn unconfirmed_version_can_only_be_confirmed_or_undone() {
+        let before = config(&[NodeId(1), NodeId(2)]);
+        let with = |vip: &str, seconds| {
+            let mut config = before.clone();
+            config.vips =
+                redirector_config::parse("vips", &format!("[[interface]]\nname = \"eth0\"\n{vip}")).unwrap().vips;
+            config.confirm_within = Duration::from_secs(seconds);
+            config
+        };
+        let (first, other) = ("[[vip]]\naddress = \"192.0.2.91\"\n", "[[vip]]\naddress = \"192.0.2.92\"\n");
+        let unconfirmed = with(first, 60);
+        let check = |next: Config| check_confirmation(&unconfirmed, &next, Some(&before));
+        check(with(first, 0)).unwrap();
+        check(before.clone()).unwrap();
+        check(unconfirmed.clone()).unwrap();
+        assert!(matches!(check(with(other, 0)), Err(ApplyError::Unconfirmed)));
+        assert!(matches!(check(with(other, 60)), Err(ApplyError::Unconfirmed)));
+        check_confirmation(&with(first, 0), &with(other, 0), None).unwrap();
+    }
+}

@@ -1,0 +1,410 @@
+//! Files in the data directory: the configuration in force with its version, the last incarnation, and the key of a node
+//! whose configuration has none. Each file is written under a second name and then renamed, and has a checksum. A damaged
+//! file is reported and not used.
+//!
+//! The content of the configuration has a file of its own. So a large one is written once for each version, and not when
+//! only the record changes.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use redirector_base::event_log::{EventLog, Kind};
+use redirector_base::file;
+use redirector_config::{ConfigVersion, ResolvedBackends};
+use redirector_policy::codec;
+use redirector_policy::state::{Content, HeartbeatKeys, History};
+use serde::{Deserialize, Serialize};
+
+/// The configuration in force.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedConfig {
+    /// Increases by one with each change.
+    pub(crate) version: ConfigVersion,
+    /// Digest of the file that `run` last read. Shows whether the file was edited since.
+    pub file: u64,
+    /// Objects and text of the configuration.
+    #[serde(skip)]
+    pub content: Content,
+    /// The backends from DNS. A node needs them when it starts, also while DNS and the cluster do not answer.
+    pub(crate) resolved: ResolvedBackends,
+    /// Whether a cluster has committed it. If so, the version is the cluster's.
+    pub is_committed: bool,
+    /// The committed history up to this content. A node needs it without the cluster to undo an unconfirmed version.
+    pub history: History,
+    /// The heartbeat keys in use. A node needs them before it has read the cluster's state.
+    pub(crate) heartbeat_keys: HeartbeatKeys,
+    /// The earlier version whose content this is, if the node has returned to it by itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) returned_to: Option<ConfigVersion>,
+}
+
+impl SavedConfig {
+    /// Returns the version whose content is in force.
+    pub fn version_in_force(&self) -> ConfigVersion {
+        self.returned_to.unwrap_or(self.version)
+    }
+
+    /// Returns the record of a node that has returned to the version before. `None` if the history has none.
+    pub(crate) fn before(&self) -> Option<Self> {
+        let mut history = self.history.clone();
+        let (version, content) = history.rewind(&self.content)?;
+        Some(Self { content, history, resolved: self.resolved.clone(), returned_to: Some(version), ..*self })
+    }
+
+    /// Returns the content of the version in force, or of an earlier one. `None` if the history does not have it.
+    pub fn content_of(&self, version: ConfigVersion) -> Option<Content> {
+        let mut record = self.clone();
+        while record.version_in_force() > version {
+            record = record.before()?;
+        }
+        (record.version_in_force() == version).then_some(record.content)
+    }
+
+    /// Returns whether the next record has the same committed version, and other backends from DNS.
+    pub(crate) fn differs_by_dns_only(&self, next: &Self) -> bool {
+        self.has_committed(next.version) && self.resolved != next.resolved && self.content == next.content
+    }
+
+    /// Returns whether it has the content that the cluster has committed as this version.
+    pub(crate) fn has_committed(&self, version: ConfigVersion) -> bool {
+        self.is_committed && self.returned_to.is_none() && self.version == version
+    }
+
+    /// Returns whether both put the same configuration in force.
+    pub(crate) fn has_same_content(&self, other: &Self) -> bool {
+        self.content == other.content
+            && self.resolved == other.resolved
+            && self.history.present.confirm_within == other.history.present.confirm_within
+    }
+}
+
+/// File format.
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    format: u32,
+    checksum: u32,
+    /// Names the file with the content.
+    content: u64,
+    record: SavedConfig,
+}
+
+const FORMAT: u32 = 1;
+
+/// File modes: readable by all, or by the owner only.
+const PUBLIC: u32 = 0o644;
+const SECRET: u32 = 0o600;
+
+/// The format field, which all versions can read.
+#[derive(Deserialize)]
+struct Format {
+    format: u32,
+}
+
+fn path(data: &Path) -> PathBuf {
+    data.join("committed.json")
+}
+
+/// Name of the files with contents, before the key.
+const CONTENT: &str = "committed-";
+
+/// Returns the path of a content.
+fn content_path(data: &Path, key: u64) -> PathBuf {
+    data.join(format!("{CONTENT}{key:016x}.bin"))
+}
+
+/// Returns the key of a record's content. The text alone would not do: it has other objects after a default has changed.
+fn content_key(record: &SavedConfig) -> u64 {
+    digest(&record.content.text).wrapping_add(record.version_in_force().0)
+}
+
+fn checksum(content: u64, record: &SavedConfig) -> io::Result<u32> {
+    Ok(crc32c::crc32c(&serde_json::to_vec(&(content, record))?))
+}
+
+/// Replaces a file atomically. After a crash, either the old or the new file is there.
+fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    let directory = path.parent().unwrap_or(Path::new("."));
+    fs::create_dir_all(directory)?;
+    let next = path.with_extension("next");
+    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&next)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    fs::rename(&next, path)?;
+    File::open(directory)?.sync_all()
+}
+
+/// Replaces the text of a file atomically, and keeps its mode and owner. If it is a link, changes the linked file.
+pub(super) fn replace_text(path: &Path, text: &str) -> io::Result<()> {
+    let path = fs::canonicalize(path)?;
+    let before = fs::metadata(&path)?;
+    replace(&path, text.as_bytes(), SECRET)?;
+    // The agent's umask would reduce the mode of a new file.
+    fs::set_permissions(&path, before.permissions())?;
+    std::os::unix::fs::chown(&path, Some(before.uid()), Some(before.gid()))
+}
+
+/// Checks whether [`replace_text`] can write its new file.
+///
+/// # Errors
+/// It cannot.
+pub(super) fn check_replace_text(path: &Path) -> io::Result<()> {
+    file::check_replace(&fs::canonicalize(path)?)
+}
+
+/// Returns the last line of a small file: the checksum of everything before it.
+fn checksum_line(content: &[u8]) -> String {
+    format!("\ncrc32c {:08x}\n", crc32c::crc32c(content))
+}
+
+/// Returns the content of a small file, or `None` if its checksum is missing or wrong.
+fn content(bytes: &[u8]) -> Option<&[u8]> {
+    let (content, line) = bytes.split_at(bytes.len().checked_sub(checksum_line(&[]).len())?);
+    (line == checksum_line(content).as_bytes()).then_some(content)
+}
+
+/// Writes a small file with its checksum.
+fn write_with_checksum(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+    replace(path, &[content, checksum_line(content).as_bytes()].concat(), mode)
+}
+
+/// Returns the digest of a file's text.
+pub fn digest(text: &str) -> u64 {
+    siphasher::sip::SipHasher24::new_with_keys(0, 0).hash(text.as_bytes())
+}
+
+/// Reads the saved configuration. Returns `None` if there is none or it is damaged.
+///
+/// # Errors
+/// Fails if the disk fails, or if a newer version wrote the file. That file stays as it is.
+pub(crate) fn read(data: &Path, event_log: &EventLog) -> io::Result<Option<SavedConfig>> {
+    let path = path(data);
+    let bytes = match fs::read(&path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    let format = serde_json::from_slice::<Format>(&bytes).map_or(FORMAT, |stored| stored.format);
+    if format > FORMAT {
+        let message = format!(
+            "{} is of format {format}, but this version reads formats up to {FORMAT}: upgrade this node",
+            path.display()
+        );
+        return Err(io::Error::new(io::ErrorKind::Unsupported, message));
+    }
+    match valid(data, &bytes) {
+        Some(record) => Ok(Some(record)),
+        None => {
+            let aside = path.with_extension("damaged");
+            tracing::error!(file = %path.display(), moved_to = %aside.display(), "the saved configuration is damaged");
+            event_log.note(Kind::Damage, None, "the saved configuration is damaged and was moved aside");
+            fs::rename(&path, aside)?;
+            // Else the next record of this version would use the damaged file.
+            contents(data)?.into_iter().try_for_each(|file| fs::rename(file, path.with_extension("damaged.bin")))?;
+            Ok(None)
+        }
+    }
+}
+
+/// Reads the saved configuration for a command. An agent may run, and the files stay as they are.
+///
+/// # Errors
+/// There is none, or it is damaged.
+pub fn peek(data: &Path) -> io::Result<SavedConfig> {
+    let path = path(data);
+    let mut bytes = fs::read(&path)?;
+    loop {
+        if let Some(record) = valid(data, &bytes) {
+            return Ok(record);
+        }
+        // The agent removes the content of a record after it has written the next record.
+        let newer = fs::read(&path)?;
+        if newer == bytes {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("{} is damaged", path.display())));
+        }
+        bytes = newer;
+    }
+}
+
+/// Decodes a record, and reads its content. `None` if one of them is damaged.
+fn valid(data: &Path, bytes: &[u8]) -> Option<SavedConfig> {
+    let Stored { format, checksum: expected, content: key, record } = serde_json::from_slice(bytes).ok()?;
+    let is_valid = format == FORMAT && checksum(key, &record).ok()? == expected;
+    let content = codec::open(codec::Kind::Content, key, &fs::read(content_path(data, key)).ok()?).ok()?;
+    is_valid.then_some(SavedConfig { content, ..record })
+}
+
+/// Writes the saved configuration atomically.
+///
+/// # Errors
+/// Fails if the disk fails. The old configuration is still there.
+pub(crate) fn write(data: &Path, record: &SavedConfig) -> io::Result<()> {
+    let key = content_key(record);
+    let content = content_path(data, key);
+    if !content.exists() {
+        file::replace(&content, &codec::seal(codec::Kind::Content, key, &record.content), SECRET)?;
+    }
+    let stored = Stored { format: FORMAT, checksum: checksum(key, record)?, content: key, record: record.clone() };
+    replace(&path(data), &serde_json::to_vec(&stored)?, SECRET)?;
+    let old = |files: Vec<PathBuf>| files.into_iter().filter(|file| *file != content).try_for_each(fs::remove_file);
+    if let Err(error) = contents(data).and_then(old) {
+        tracing::warn!(data = %data.display(), %error, "cannot remove the content of an older configuration");
+    }
+    Ok(())
+}
+
+/// Returns the files with contents.
+fn contents(data: &Path) -> io::Result<Vec<PathBuf>> {
+    let files = fs::read_dir(data)?.collect::<io::Result<Vec<_>>>()?;
+    let is_content = |file: &fs::DirEntry| file.file_name().as_encoded_bytes().starts_with(CONTENT.as_bytes());
+    Ok(files.iter().filter(|file| is_content(file)).map(fs::DirEntry::path).collect())
+}
+
+/// Returns an incarnation greater than all earlier ones of this host. It is the time in seconds, or the last
+/// incarnation plus one if the clock was set back.
+///
+/// # Errors
+/// Fails if the disk fails.
+pub(crate) fn next_incarnation(data: &Path, event_log: &EventLog) -> io::Result<u32> {
+    let path = data.join("incarnation");
+    let parse = |bytes: &[u8]| str::from_utf8(content(bytes)?).ok()?.trim().parse().ok();
+    let last = match fs::read(&path) {
+        Ok(bytes) => parse(&bytes).unwrap_or_else(|| {
+            let what = "the stored incarnation is damaged: the next one depends on the clock alone";
+            tracing::error!(file = %path.display(), "{what}");
+            event_log.note(Kind::Damage, None, what);
+            0
+        }),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => 0u32,
+        Err(error) => return Err(error),
+    };
+    let clock = std::time::UNIX_EPOCH.elapsed().map_or(1, |time| time.as_secs() as u32);
+    let next = clock.max(last.saturating_add(1));
+    write_with_checksum(&path, next.to_string().as_bytes(), PUBLIC)?;
+    Ok(next)
+}
+
+/// Returns the key of a node whose configuration has none. The first call creates it.
+///
+/// # Errors
+/// Fails if the disk fails or the stored key is damaged.
+pub fn own_key(data: &Path) -> io::Result<[u8; 16]> {
+    let path = data.join("key");
+    match fs::read(&path) {
+        Ok(bytes) => content(&bytes).and_then(|key| key.try_into().ok()).ok_or_else(|| {
+            let file = path.display();
+            let message = format!("{file} is damaged: remove it, and run `redirector unload` before the next start");
+            io::Error::new(io::ErrorKind::InvalidData, message)
+        }),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let mut key = [0; 16];
+            getrandom::fill(&mut key).map_err(io::Error::other)?;
+            write_with_checksum(&path, &key, SECRET)?;
+            Ok(key)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record() -> SavedConfig {
+        let heartbeat_keys = HeartbeatKeys { current: u128::MAX, previous: Some(7), ..HeartbeatKeys::default() };
+        SavedConfig {
+            resolved: ResolvedBackends::default(),
+            version: ConfigVersion(3),
+            file: 4,
+            content: Content::of_text("# one"),
+            is_committed: true,
+            history: History::default(),
+            heartbeat_keys,
+            returned_to: None,
+        }
+    }
+
+    #[test]
+    fn saved_configuration_is_read_back() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        assert_eq!(read(data, &EventLog::none()).unwrap(), None);
+        write(data, &record()).unwrap();
+        assert_eq!(read(data, &EventLog::none()).unwrap(), Some(record()));
+    }
+
+    #[test]
+    fn incarnations_increase_after_clock_is_set_back() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        let next = || next_incarnation(data, &EventLog::none()).unwrap();
+        let first = next();
+        assert!(next() > first);
+        write_with_checksum(&data.join("incarnation"), (u32::MAX - 9).to_string().as_bytes(), PUBLIC).unwrap();
+        assert_eq!((next(), next()), (u32::MAX - 8, u32::MAX - 7));
+    }
+
+    #[test]
+    fn newer_format_is_rejected_and_kept() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        write(data, &record()).unwrap();
+        let newer = fs::read_to_string(path(data))
+            .unwrap()
+            .replace(&format!("\"format\":{FORMAT}"), &format!("\"format\":{}", FORMAT + 1));
+        fs::write(path(data), &newer).unwrap();
+        let rejected = read(data, &EventLog::none()).unwrap_err();
+        let expected = format!("is of format {}", FORMAT + 1);
+        assert!(rejected.to_string().contains(&expected) && rejected.to_string().contains("upgrade"), "{rejected}");
+        assert_eq!(fs::read_to_string(path(data)).unwrap(), newer);
+    }
+
+    #[test]
+    fn flipped_bit_is_detected() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        write(data, &record()).unwrap();
+        for path in [path(data), content_path(data, content_key(&record()))] {
+            write(data, &record()).unwrap();
+            let valid = fs::read(&path).unwrap();
+            // Each byte gets another of its bits flipped.
+            for bit in (0..valid.len()).map(|byte| byte * 8 + byte % 8) {
+                write(data, &record()).unwrap();
+                fs::write(&path, flipped(&valid, bit)).unwrap();
+                // The flipped bit may change the format field. That file is not used either.
+                let found = read(data, &EventLog::none()).unwrap_or(None);
+                assert!(found.is_none() || found == Some(record()), "bit {bit} was flipped and {found:?} was read");
+            }
+        }
+    }
+
+    fn flipped(valid: &[u8], bit: usize) -> Vec<u8> {
+        let mut damaged = valid.to_vec();
+        damaged[bit / 8] ^= 1 << (bit % 8);
+        damaged
+    }
+
+    #[test]
+    fn flipped_bit_in_key_or_incarnation_is_detected() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        let key = own_key(data).unwrap();
+        assert_eq!(own_key(data).unwrap(), key);
+        next_incarnation(data, &EventLog::none()).unwrap();
+        for file in ["key", "incarnation"] {
+            let valid = fs::read(data.join(file)).unwrap();
+            for bit in 0..valid.len() * 8 {
+                assert_eq!(content(&flipped(&valid, bit)), None, "bit {bit} of {file}");
+            }
+        }
+        let (path, valid) = (data.join("key"), fs::read(data.join("key")).unwrap());
+        fs::write(&path, flipped(&valid, 3)).unwrap();
+        assert!(own_key(data).unwrap_err().to_string().contains("is damaged"));
+        let path = data.join("incarnation");
+        fs::write(&path, [b"4294967290".as_slice(), b"\ncrc32c 00000000\n"].concat()).unwrap();
+        let next = next_incarnation(data, &EventLog::none()).unwrap();
+        assert!(next < u32::MAX - 9, "a damaged incarnation was used");
+        assert_eq!(content(&fs::read(&path).unwrap()), Some(next.to_string().as_bytes()));
+    }
+}

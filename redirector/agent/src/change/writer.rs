@@ -1,0 +1,203 @@
+//! Writes the saved configuration to disk. A separate thread does it behind a circuit breaker, so that a slow disk does
+//! not block the agent's main task.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use redirector_base::breaker::Breaker;
+use redirector_config::ConfigVersion;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+
+use super::store;
+use super::store::SavedConfig;
+
+/// Time limit for a write.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Writes the saved configuration in a data directory.
+#[derive(Clone)]
+pub(crate) struct ConfigWriter {
+    /// What the disk should hold. Each write takes it from here, so the order of tasks does not matter.
+    wanted: Arc<Mutex<Option<Arc<SavedConfig>>>>,
+    file: Arc<tokio::sync::Mutex<ConfigFile>>,
+}
+
+struct ConfigFile {
+    data: PathBuf,
+    disk: Arc<Breaker>,
+    /// The write in progress. There is only one, so that an older configuration never replaces a newer one.
+    writing: Option<Writing>,
+}
+
+struct Writing {
+    what: SavedConfig,
+    until: Instant,
+    written: oneshot::Receiver<io::Result<()>>,
+}
+
+impl ConfigWriter {
+    /// Creates the writer for a data directory.
+    pub(crate) fn new(data: &Path, disk: Arc<Breaker>) -> Self {
+        let file = ConfigFile { data: data.to_owned(), disk, writing: None };
+        Self { wanted: Arc::default(), file: Arc::new(file.into()) }
+    }
+
+    /// Returns a future that writes a configuration, and ends when that or a later one is on disk.
+    ///
+    /// # Errors
+    /// Fails if the disk fails or its circuit breaker is open. The old file is still there. After the time limit
+    /// ([`io::ErrorKind::TimedOut`]), the result is unknown; a second call with the same configuration returns it once
+    /// it is known.
+    pub(crate) fn commit(&self, committed: &SavedConfig) -> impl Future<Output = io::Result<()>> + Send + use<> {
+        *self.wanted.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(committed.clone()));
+        self.clone().write()
+    }
+
+    /// Returns a writer whose [`Self::write`] tests the disk. It writes `in_force` if nothing was committed before.
+    pub(crate) fn for_test_write(&self, in_force: &SavedConfig) -> Self {
+        self.wanted.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(|| Arc::new(in_force.clone()));
+        self.clone()
+    }
+
+    /// Writes what the disk should hold.
+    ///
+    /// # Errors
+    /// See [`Self::commit`].
+    pub(crate) async fn write(self) -> io::Result<()> {
+        let mut file = self.file.lock().await;
+        let wanted = self.wanted.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        match wanted {
+            Some(wanted) => file.write(&wanted).await,
+            None => Ok(()),
+        }
+    }
+}
+
+impl ConfigFile {
+    async fn write(&mut self, committed: &SavedConfig) -> io::Result<()> {
+        loop {
+            let writing = match &mut self.writing {
+                Some(writing) => writing,
+                none => none.insert(Writing::begin(&self.data, &self.disk, committed)?),
+            };
+            let Ok(written) = timeout_at(writing.until, &mut writing.written).await else {
+                let message = format!(
+                    "the disk did not finish the write within {WRITE_TIMEOUT:?}; the change may still be saved"
+                );
+                return Err(io::Error::new(io::ErrorKind::TimedOut, message));
+            };
+            let is_this = writing.what == *committed;
+            self.writing = None;
+            if is_this {
+                return written
+                    .unwrap_or_else(|_| Err(io::Error::other("the thread that writes the configuration failed")));
+            }
+        }
+    }
+}
+
+impl Writing {
+    fn begin(data: &Path, disk: &Arc<Breaker>, what: &SavedConfig) -> io::Result<Self> {
+        let (tell, written) = oneshot::channel();
+        let (data, disk, record) = (data.to_owned(), disk.clone(), what.clone());
+        std::thread::Builder::new().name("record".into()).spawn(move || {
+            // The agent may have stopped.
+            let _ = tell.send(disk.call(|| store::write(&data, &record)));
+        })?;
+        Ok(Self { what: what.clone(), until: Instant::now() + WRITE_TIMEOUT, written })
+    }
+}
+
+/// A new text for the operator's file.
+pub(crate) struct FileUpdate {
+    pub(super) file: PathBuf,
+    pub(super) version: ConfigVersion,
+    /// The text that it replaces.
+    pub(super) old: String,
+    pub(super) text: String,
+}
+
+impl FileUpdate {
+    /// Writes the file, unless somebody has edited it meanwhile. Returns the digest of its new text. Logs a failure.
+    pub(crate) async fn write(self) -> Option<u64> {
+        let Self { file, version, old, text } = self;
+        let name = file.display().to_string();
+        let writing = tokio::task::spawn_blocking(move || match std::fs::read_to_string(&file)? == old {
+            true => store::replace_text(&file, &text).map(|()| store::digest(&text)),
+            false => Err(io::Error::other("it was edited")),
+        });
+        let written = match timeout_at(Instant::now() + WRITE_TIMEOUT, writing).await {
+            Ok(written) => written.unwrap_or_else(|panic| Err(panic.into())),
+            Err(late) => Err(late.into()),
+        };
+        match &written {
+            Ok(_) => tracing::info!(file = %name, %version, "wrote the new version to the configuration file"),
+            Err(error) => tracing::warn!(
+                file = %name, %version, %error, "cannot write the configuration file: its next edit undoes the version"
+            ),
+        }
+        written.ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, File};
+    use std::process::Command;
+
+    use redirector_base::event_log::EventLog;
+    use redirector_policy::state::Content;
+
+    use super::*;
+    use crate::data_dir::DISK;
+
+    fn version(version: u64) -> SavedConfig {
+        SavedConfig {
+            version: ConfigVersion(version),
+            file: 4,
+            content: Content::of_text("# one"),
+            ..SavedConfig::default()
+        }
+    }
+
+    #[tokio::test]
+    async fn stalled_disk_times_out_and_writes_stay_in_order() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        let record = ConfigWriter::new(data, Arc::new(Breaker::new("disk", DISK)));
+        let on_disk = || store::read(data, &EventLog::none()).unwrap();
+        record.commit(&version(1)).await.unwrap();
+        assert_eq!(on_disk(), Some(version(1)));
+
+        // The next write opens this file first. Opening a pipe blocks until there is a reader.
+        let stalls = data.join("committed.next");
+        assert!(Command::new("mkfifo").arg(&stalls).status().unwrap().success());
+        for _ in 0..2 {
+            let late = record.commit(&version(2)).await.unwrap_err();
+            assert_eq!(late.kind(), io::ErrorKind::TimedOut, "{late}");
+        }
+        let late = record.commit(&version(3)).await.unwrap_err();
+        assert_eq!(late.kind(), io::ErrorKind::TimedOut, "the write before it has not finished: {late}");
+        assert_eq!(on_disk(), Some(version(1)));
+
+        // The write continues, and fails since a pipe cannot be synced.
+        let reader = File::open(&stalls).unwrap();
+        let answered = async {
+            loop {
+                match record.commit(&version(2)).await {
+                    Err(error) if error.kind() == io::ErrorKind::TimedOut => tokio::task::yield_now().await,
+                    other => break other,
+                }
+            }
+        };
+        let failed = tokio::time::timeout(Duration::from_secs(30), answered).await.unwrap();
+        assert!(failed.is_err());
+        drop(reader);
+        fs::remove_file(&stalls).unwrap();
+        record.commit(&version(3)).await.unwrap();
+        assert_eq!(on_disk(), Some(version(3)));
+    }
+}

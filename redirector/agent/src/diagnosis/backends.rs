@@ -1,0 +1,182 @@
+//! Problems of backends. It tells apart the mistakes that all end in "no answer", and those that no check fails for.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+
+use redirector_config::{Advertise, BackendConfig, BackendState, Config, Mode, PathConfig, Prefix, VipConfig};
+use redirector_ebpf::tables::names::kind;
+use redirector_ebpf::tables::path::RESOLVED;
+use redirector_health::backend::checker::faults::FaultyPath;
+
+use super::{ClusterProblem, ProblemKind};
+use crate::Agent;
+
+/// A faulty path with its configuration.
+struct Case<'a> {
+    /// The backend's name with its pool.
+    name: &'a str,
+    mode: Mode,
+    backend: &'a BackendConfig,
+    path: &'a PathConfig,
+    /// The path's interface on this node.
+    interface: &'a str,
+    /// The path's next hop on this node.
+    next_hop: IpAddr,
+    fault: &'a FaultyPath,
+    /// Whether the next hop answers ARP or ND.
+    is_resolved: bool,
+    /// This host's subnets, each with its interface.
+    subnets: &'a [(String, Prefix)],
+}
+
+impl Agent {
+    pub(super) fn backend_problems(&self) -> Vec<ClusterProblem> {
+        let desired = &self.data_plane.desired;
+        let faulty = self.cluster.liveness.paths.faulty(desired);
+        if faulty.is_empty() {
+            return Vec::new();
+        }
+        let config = &*self.config.with_resolved();
+        let backends = config.pools.iter().flat_map(|pool| {
+            pool.backends.iter().map(|backend| ((pool.name.as_str(), backend.name.as_str()), (pool.mode, backend)))
+        });
+        let backends: HashMap<_, _> = backends.collect();
+        let subnets = self.host.links.as_ref().map_or(&[][..], |links| &links.subnets);
+        let advertised = advertised(config);
+        let problems_of = |fault: &FaultyPath| {
+            // A removed backend has no configuration, and is no problem.
+            let name = desired.registry.name(kind::BACKEND, fault.backend.into())?;
+            let &(mode, backend) = backends.get(&name.split_once('/')?)?;
+            let rank = desired.backends.get(&fault.backend)?.paths.iter().position(|path| *path == fault.path)?;
+            let entry = desired.paths.get(&fault.path)?;
+            let (next_hop, interface, is_resolved) = match desired.registry.next_hop(entry.neighbour) {
+                Some((next_hop, interface)) if !entry.ends_on_node() => {
+                    let word = self.data_plane.maps.neighbours.get(&entry.neighbour, 0);
+                    (next_hop, interface, word.is_ok_and(|word| word & RESOLVED != 0))
+                }
+                _ => (backend.address, config.interfaces.first()?.name.as_str(), true),
+            };
+            let path = backend.paths.get(rank)?;
+            let case = Case { name, mode, backend, path, interface, next_hop, fault, is_resolved, subnets };
+            Some(case.problems(&advertised))
+        };
+        // A replica fails the probe that asks for the primary.
+        let is_normal = |problem: &ClusterProblem| {
+            problem.kind == ProblemKind::BackendDown && self.backends.is_standby(&problem.subject)
+        };
+        faulty.iter().filter_map(problems_of).flatten().filter(|problem| !is_normal(problem)).collect()
+    }
+}
+
+/// The VIPs that nodes hold, each with its interface.
+type Advertised<'a> = HashMap<IpAddr, &'a str>;
+
+fn advertised<'a>(config: &'a Config) -> Advertised<'a> {
+    let held = config.vips.iter().filter(|vip| vip.advertise == Advertise::Arp);
+    let interface = |vip: &'a VipConfig| vip.interface.as_deref().unwrap_or(config.first_interface());
+    held.map(|vip| (vip.address.address(), interface(vip))).collect()
+}
+
+impl Case<'_> {
+    fn problem(&self, kind: ProblemKind, cause: String, next: String) -> ClusterProblem {
+        ClusterProblem::new(kind, self.name, cause, next)
+    }
+
+    /// Returns a command that must run on the backend.
+    fn on_backend(&self, command: &str) -> String {
+        format!("{command}   # on {}", self.backend.address)
+    }
+
+    fn problems(&self, advertised: &Advertised<'_>) -> Vec<ClusterProblem> {
+        let mut problems: Vec<ClusterProblem> = self.claim(advertised).into_iter().collect();
+        // An operator may stop a backend that gets no new flows.
+        if self.backend.state == BackendState::Active && self.backend.weight > 0 {
+            problems.extend(self.wrong_source());
+            problems.extend(self.failure());
+        }
+        problems
+    }
+
+    /// Names a claim of a VIP, if clients or routers ask for that VIP on the path's segment.
+    fn claim(&self, advertised: &Advertised<'_>) -> Option<ClusterProblem> {
+        let interface = self.interface;
+        let is_asked_for = |vip: &&IpAddr| {
+            advertised.get(*vip) == Some(&interface)
+                || self.subnets.iter().any(|(name, subnet)| name == interface && subnet.contains(**vip))
+        };
+        let vip = self.fault.claimed_vips.iter().find(is_asked_for)?;
+        let (protocol, fix) = match vip {
+            IpAddr::V4(_) => {
+                ("ARP", "sysctl -w net.ipv4.conf.all.arp_ignore=1 net.ipv4.conf.all.arp_announce=2".to_owned())
+            }
+            IpAddr::V6(_) => ("neighbour discovery", format!("ip address show to {vip}")),
+        };
+        let cause = format!("it answers {protocol} for the VIP {vip}, so clients reach it past the nodes");
+        Some(self.problem(ProblemKind::BackendAnswersArp, cause, self.on_backend(&fix)))
+    }
+
+    fn wrong_source(&self) -> Option<ClusterProblem> {
+        let (service, source) = self.fault.wrong_source?;
+        let cause = format!(
+            "its UDP server replies from {source} instead of {service}, and clients drop that: bind it to the VIP"
+        );
+        let next = self.on_backend(&format!("ss -ulpn sport = :{}", service.port()));
+        Some(self.problem(ProblemKind::BackendWrongSource, cause, next))
+    }
+
+    /// Names the reason why the path does not serve.
+    fn failure(&self) -> Option<ClusterProblem> {
+        let (interface, next_hop) = (self.interface, self.next_hop);
+        let silent_vip = self.fault.silent_vip;
+        let paths = "redirector get paths".to_owned();
+        Some(match (&self.fault.failure, silent_vip) {
+            (None, None) => return None,
+            (Some(failure), _) if self.fault.is_replaced => {
+                let cause = format!("its path by {interface} to {next_hop} is out, and another one serves: {failure}");
+                self.problem(ProblemKind::PathDown, cause, paths)
+            }
+            (Some(_), _) if self.is_behind_router(silent_vip.is_some()) => self.behind_router(),
+            (_, Some(vip)) => self.lacks_vip(vip),
+            (Some(_), None) if !self.is_resolved => {
+                let protocol = if next_hop.is_ipv4() { "ARP" } else { "neighbour discovery" };
+                let cause = format!(
+                    "no host answers {protocol} for {next_hop} on {interface}: the address is wrong, or its host is off"
+                );
+                self.problem(ProblemKind::BackendAddressUnused, cause, format!("ping -c 1 -I {interface} {next_hop}"))
+            }
+            (Some(failure), None) => self.problem(ProblemKind::BackendDown, failure.clone(), paths),
+        })
+    }
+
+    /// Returns whether the backend is in none of this host's subnets, and the path does not cross routers. Either the path
+    /// has no router as its next hop, or the router gets packets to the VIP without a tunnel.
+    fn is_behind_router(&self, next_hop_answers: bool) -> bool {
+        let PathConfig { remote, vlan, .. } = self.path;
+        let is_foreign = *vlan == 0 && !self.subnets.iter().any(|(_, subnet)| subnet.contains(*remote));
+        match self.next_hop == *remote {
+            true => is_foreign && !self.is_resolved,
+            false => is_foreign && self.mode == Mode::L2 && next_hop_answers,
+        }
+    }
+
+    fn behind_router(&self) -> ClusterProblem {
+        let remote = self.path.remote;
+        let fix = match self.mode {
+            Mode::L2 => "mode l2 does not cross routers: use mode gue or ipip",
+            Mode::Ipip | Mode::Gue | Mode::Nat => {
+                "its path needs a route over an [[interface]], or the router as next_hop"
+            }
+        };
+        let cause = format!("{remote} is in no subnet of the node, and {fix}");
+        self.problem(ProblemKind::BackendBehindRouter, cause, format!("ip route get {remote}"))
+    }
+
+    fn lacks_vip(&self, vip: IpAddr) -> ClusterProblem {
+        let (why, command) = match self.mode {
+            Mode::L2 | Mode::Nat => ("a firewall drops it", format!("ip address add {vip} dev lo")),
+            Mode::Ipip | Mode::Gue => ("its tunnel does not work", "redirector decap --check".to_owned()),
+        };
+        let cause = format!("it answers at its own address, but not at {vip}: the VIP is missing on its lo, or {why}");
+        self.problem(ProblemKind::BackendLacksVip, cause, self.on_backend(&command))
+    }
+}

@@ -1,0 +1,133 @@
+//! Problems of certificates, of connections to peers, and of consensus.
+
+use std::collections::BTreeMap;
+use std::time::UNIX_EPOCH;
+
+use redirector_base::node::{NodeId, name};
+use redirector_config::ConfigVersion;
+use redirector_health::heartbeat::{Peer, PeerState};
+use redirector_transport::quic::{CertificateState, DialFailure, Transport};
+use serde::{Deserialize, Serialize};
+
+use super::{ClusterProblem, Findings, ProblemKind};
+use crate::{Agent, ConsensusStatus};
+
+/// What heartbeats say about a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Heard {
+    /// It replies, and its agent is active.
+    Agent,
+    /// It replies, but its agent is silent.
+    DataPlane,
+    /// It does not reply.
+    Nothing,
+    /// There are no heartbeats, since one of the two is a witness.
+    NotAsked,
+}
+
+/// A peer that a node does not hear, or cannot talk to.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct PeerFault {
+    /// Its name.
+    pub name: String,
+    /// What its heartbeats say.
+    pub heard: Heard,
+    /// Why the last attempt to connect has failed. `None` while there is a connection.
+    pub dial_failure: Option<DialFailure>,
+    /// UDP port of the agents.
+    pub port: u16,
+}
+
+impl Findings {
+    /// Returns what the transport and the heartbeats of node `me` show.
+    pub(crate) fn of_transport(me: &str, transport: &Transport, heartbeats: &BTreeMap<NodeId, Peer>) -> Self {
+        let mut peers = Vec::new();
+        for (id, counters) in transport.counters().peers {
+            let heard = match heartbeats.get(&id).map(|peer| peer.state) {
+                Some(PeerState::Alive | PeerState::Syncing) => Heard::Agent,
+                Some(PeerState::AgentSilent) => Heard::DataPlane,
+                Some(PeerState::Suspect | PeerState::Unknown) => Heard::Nothing,
+                Some(PeerState::Disabled) | None => Heard::NotAsked,
+            };
+            if !counters.connected || matches!(heard, Heard::DataPlane | Heard::Nothing) {
+                let dial_failure = counters.dial_failure.filter(|_| !counters.connected);
+                peers.push(PeerFault { name: name(id), heard, dial_failure, port: transport.port() });
+            }
+        }
+        let certificate_expires_at_s = transport.validity().1.duration_since(UNIX_EPOCH).ok().map(|end| end.as_secs());
+        let problems = certificate_problem(me, transport).into_iter().collect();
+        Self { problems, peers, certificate_expires_at_s, ..Self::default() }
+    }
+}
+
+fn certificate_problem(me: &str, transport: &Transport) -> Option<ClusterProblem> {
+    let validity = transport.validity();
+    let [from, until] = [validity.0, validity.1].map(humantime::format_rfc3339_seconds);
+    let renew = match transport.is_renewed_by_agent() {
+        true => format!("redirector events   # on {me}: says why the renewal fails"),
+        false => {
+            format!("redirector pki issue --dir /root/pki --node {}   # copy to {me}, then SIGHUP", transport.own_id())
+        }
+    };
+    let (kind, cause, next) = match transport.certificate_state() {
+        CertificateState::Valid => return None,
+        CertificateState::Expiring => {
+            (ProblemKind::CertificateExpiring, format!("its certificate expires at {until}"), renew)
+        }
+        CertificateState::Expired => {
+            let cause = format!("its certificate expired at {until}: open connections stay, but no new one succeeds");
+            (ProblemKind::CertificateExpired, cause, renew)
+        }
+        CertificateState::NotYetValid => {
+            let cause = format!("its certificate is not valid before {from}: its clock is probably wrong");
+            (ProblemKind::CertificateExpired, cause, format!("date -u   # on {me}"))
+        }
+    };
+    Some(ClusterProblem::new(kind, me, cause, next))
+}
+
+impl Agent {
+    pub(super) fn consensus_problems(&self) -> Vec<ClusterProblem> {
+        let own = self.config_answer();
+        let Some(status) = self.consensus_status(&own) else { return Vec::new() };
+        if let Some(cause) = status.exclusions().into_iter().next() {
+            return vec![self.own_problem(ProblemKind::NotAMember, cause, "redirector get nodes")];
+        }
+        let of_cluster = |kind, cause: String, next: &str| ClusterProblem::new(kind, "cluster", cause, next);
+        if status.version == ConfigVersion::NONE {
+            let cause = "there is no cluster yet, so no change is possible".to_owned();
+            return vec![of_cluster(ProblemKind::NoCluster, cause, "redirector init   # on one node")];
+        }
+        let mut problems = Vec::new();
+        if let Some(problem) = own.problem {
+            let cause = format!("it stays at version {}: {problem}", own.version);
+            problems.push(self.own_problem(ProblemKind::ConfigNotApplied, cause, "redirector events"));
+        }
+        if let Some(seconds) = status.unconfirmed_s {
+            let cause = format!("version {} is undone in {seconds} s", status.version);
+            problems.push(of_cluster(ProblemKind::ChangeUnconfirmed, cause, "redirector confirm"));
+        }
+        if let (Some(member), Some(failure)) = (&status.upgrade.stopped_at, &status.upgrade.failure) {
+            let next = "redirector upgrade resume   # or: redirector upgrade abort";
+            problems.push(ClusterProblem::new(ProblemKind::UpgradeStopped, member, failure, next));
+        }
+        if !status.quorum {
+            let cause = "it reaches no majority of the voters: forwarding continues, but no change is possible";
+            problems.push(self.own_problem(ProblemKind::NoMajority, cause, "redirector get nodes"));
+        } else if let Some(cause) = self.redundancy_gap(&status) {
+            problems.push(of_cluster(ProblemKind::NotRedundant, cause, "redirector get nodes"));
+        }
+        problems
+    }
+
+    /// Returns why the cluster is less redundant than its configuration allows.
+    fn redundancy_gap(&self, status: &ConsensusStatus) -> Option<String> {
+        if status.redundant || status.members.len() < 2 {
+            return None;
+        }
+        let detail = status.single_points_of_failure.iter().chain(&status.half_failures).next().cloned();
+        // A cluster without replication is never redundant, and its operator has chosen that.
+        detail.or_else(|| self.config.in_force.replication.enabled.then(|| status.verdict().to_owned()))
+    }
+}

@@ -1,0 +1,157 @@
+//! Watches counters whose growth is a problem: frames that a driver drops after XDP has sent them, frames that XDP
+//! cannot read, and heartbeats with a wrong key.
+//!
+//! A total says nothing about the present, so they are compared with their last values.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use redirector_base::clock::Time;
+use redirector_dataplane::desired::DesiredTables;
+use redirector_dataplane::maps::Maps;
+use redirector_ebpf::reason::{Reason, XdpAction};
+use redirector_health::doctor::driver_drops;
+use tokio::task::{JoinHandle, spawn_blocking};
+
+use super::{ClusterProblem, ProblemKind};
+
+/// Time between two samples.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// Least share of XDP's frames whose loss is a problem, in per cent. A burst can overflow the ring of any driver.
+const LOSS_PERCENT_MIN: u64 = 1;
+
+/// How long a loss of clients' frames counts while no further ones come. An operator looks only after a request has timed out.
+const LOSS_LIFETIME: Duration = Duration::from_secs(300);
+
+/// Dropped frames by interface.
+type DriverDrops = BTreeMap<String, u64>;
+
+/// The counters at one time.
+#[derive(Debug)]
+struct Sample {
+    dropped: DriverDrops,
+    /// All frames that XDP has sent.
+    sent: u64,
+    /// Those of them that came from clients.
+    served: u64,
+    wrong_heartbeats: u64,
+    not_linear: u64,
+}
+
+/// The last sample, and what the samples have shown.
+#[derive(Debug, Default)]
+pub(crate) struct DropWatch {
+    /// Another thread reads the drivers' statistics, since some take milliseconds.
+    reading: Option<JoinHandle<DriverDrops>>,
+    started_at: Option<Time>,
+    last: Option<Sample>,
+    /// The frames that each lossy interface dropped between two samples, and until when that counts.
+    losses: BTreeMap<String, (u64, Time)>,
+    /// Whether XDP sent clients' frames between the last two samples.
+    had_clients: bool,
+    has_wrong_heartbeats: bool,
+    has_unreadable_frames: bool,
+}
+
+impl DropWatch {
+    /// Starts a sample if one is due, or completes it.
+    pub(crate) fn update(&mut self, desired: &DesiredTables, maps: &Maps) {
+        if let Some(reading) = self.reading.take_if(|reading| reading.is_finished())
+            && let Some(Ok(dropped)) = reading.now_or_never()
+            && let Ok(counts) = maps.all_reasons.sums(|cpus| cpus.iter().sum())
+        {
+            let count = |reason: &Reason| counts.get(*reason as usize).copied().unwrap_or(0);
+            let sent = Reason::ALL.iter().filter(|reason| reason.action() == XdpAction::Transmit).map(count).sum();
+            let served = [Reason::Served, Reason::Forwarded, Reason::ForwardedFinal].iter().map(count).sum();
+            let (wrong_heartbeats, not_linear) = (count(&Reason::HeartbeatBadAuth), count(&Reason::NotLinear));
+            self.compare(Sample { dropped, sent, served, wrong_heartbeats, not_linear }, Time::now());
+        }
+        if self.reading.is_none() && self.started_at.is_none_or(|at| at.elapsed() >= INTERVAL) {
+            let cards = desired.host_interfaces.iter().filter(|(_, link)| link.vlan.is_none());
+            let names: Vec<String> = cards.map(|(name, _)| name.clone()).collect();
+            let read = |name: String| driver_drops(&name).map(|count| (name, count));
+            self.reading = Some(spawn_blocking(move || names.into_iter().filter_map(read).collect()));
+            self.started_at = Some(Time::now());
+        }
+    }
+
+    fn compare(&mut self, sample: Sample, now: Time) {
+        if let Some(last) = &self.last {
+            self.has_wrong_heartbeats = sample.wrong_heartbeats > last.wrong_heartbeats;
+            self.has_unreadable_frames = sample.not_linear > last.not_linear;
+            let sent = sample.sent.saturating_sub(last.sent);
+            // Heartbeats prove nothing: they may take another interface.
+            let has_clients = sample.served > last.served;
+            self.losses.retain(|_, (_, until)| !has_clients && now < *until);
+            // The driver is read a moment before XDP's counters, so a frame's drop may come one sample later.
+            let had_clients = std::mem::replace(&mut self.had_clients, has_clients);
+            let until = if has_clients || had_clients { now + LOSS_LIFETIME } else { now };
+            for (name, count) in &sample.dropped {
+                let dropped = count.saturating_sub(last.dropped.get(name).copied().unwrap_or(*count));
+                if dropped > 0 && dropped * 100 >= sent * LOSS_PERCENT_MIN {
+                    self.losses.insert(name.clone(), (dropped, until));
+                }
+            }
+        }
+        self.last = Some(sample);
+    }
+
+    pub(super) fn has_wrong_heartbeats(&self) -> bool {
+        self.has_wrong_heartbeats
+    }
+
+    /// Returns the losses of the node with this name.
+    pub(super) fn problems(&self, node: &str) -> impl Iterator<Item = ClusterProblem> {
+        let unreadable = self.has_unreadable_frames.then(|| {
+            let cause = "a driver gives XDP frames whose headers it cannot read, so they are not balanced";
+            let fix = "ethtool --set-priv-flags IFACE rx_striding_rq off";
+            ClusterProblem::on_node(ProblemKind::DriverDrops, node, cause, fix)
+        });
+        let losses = self.losses.iter().map(move |(interface, (dropped, _))| {
+            let cause =
+                format!("the driver of {interface} drops the frames that XDP sends: {dropped} within {INTERVAL:?}");
+            ClusterProblem::on_node(ProblemKind::DriverDrops, node, cause, &format!("redirector doctor {interface}"))
+        });
+        losses.chain(unreadable)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn driver_loss_counts_until_frames_pass_again() {
+        let (mut watch, start) = (DropWatch::default(), Time::now());
+        for (label, seconds, served, dropped, is_problem) in [
+            ("old drops", 0, 100, 50, false),
+            ("a burst", 2, 10_100, 60, false),
+            ("all are dropped", 4, 10_103, 63, true),
+            ("only heartbeats are sent", 60, 10_103, 63, true),
+            ("frames pass", 62, 10_105, 63, false),
+            ("one is dropped", 64, 10_106, 64, true),
+            ("long ago", 400, 10_106, 64, false),
+            ("a heartbeat is dropped", 402, 10_106, 70, true),
+            ("the next one is not", 404, 10_106, 70, false),
+            ("the driver restarts its count", 406, 10_107, 0, false),
+        ] {
+            let dropped = [("eth0".to_owned(), dropped)].into();
+            let sample = Sample { dropped, sent: served + seconds, served, wrong_heartbeats: 7, not_linear: 7 };
+            watch.compare(sample, start + Duration::from_secs(seconds));
+            assert_eq!(watch.problems("n1").count() == 1, is_problem, "{label}");
+            assert!(!watch.has_wrong_heartbeats());
+        }
+    }
+
+    #[test]
+    fn unreadable_frames_are_a_problem_while_they_arrive() {
+        let mut watch = DropWatch::default();
+        for (not_linear, is_problem) in [(5, false), (6, true), (6, false)] {
+            let sample = Sample { dropped: DriverDrops::new(), sent: 0, served: 0, wrong_heartbeats: 0, not_linear };
+            watch.compare(sample, Time::now());
+            assert_eq!(watch.problems("n1").any(|problem| problem.cause.contains("cannot read")), is_problem);
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! Finds what is wrong, as far as this node can see it. The view `status` asks each node for its [`Findings`], and joins
+//! them. Only the counters of drops and of replies are read without a question.
+
+mod backends;
+mod cluster;
+mod drops;
+mod problem;
+mod replies;
+mod veths;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+pub use cluster::{Heard, PeerFault};
+pub(super) use drops::DropWatch;
+pub use problem::{ClusterProblem, PROBLEMS_PER_KIND, ProblemKind, keep_first};
+use redirector_cluster::groups::{GroupStatus, Groups};
+use redirector_health::bfd::BfdState;
+use redirector_health::host::Severity;
+use redirector_policy::slots::FULL_SHARE;
+pub(super) use replies::ReplyWatch;
+use serde::{Deserialize, Serialize};
+pub(super) use veths::VethWatch;
+
+use super::{Agent, dns};
+use crate::vip;
+
+/// What one node or witness has found.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Findings {
+    /// The problems that it can name alone.
+    pub problems: Vec<ClusterProblem>,
+    /// The peers that it does not hear, or cannot talk to. What the others see decides which node is at fault.
+    pub peers: Vec<PeerFault>,
+    /// Whether heartbeats with a wrong key arrive.
+    pub has_wrong_heartbeats: bool,
+    /// The VIPs for which it answers ARP or ND.
+    pub held_vips: BTreeSet<IpAddr>,
+    /// The backends in mode `nat` with recent traffic, and whether it has translated replies of each.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub nat_replies: BTreeMap<String, bool>,
+    /// The groups, with what their instances have reported to it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub groups: Vec<GroupStatus>,
+    /// End of the validity of its certificate, in seconds since 1970.
+    pub certificate_expires_at_s: Option<u64>,
+}
+
+impl Agent {
+    /// Returns what this node finds wrong now.
+    pub(super) fn findings(&self) -> Findings {
+        let (me, liveness) = (&self.config.in_force.node.name, &self.cluster.liveness);
+        let mut findings = match &self.cluster.messaging {
+            Some(messaging) => {
+                Findings::of_transport(me, messaging.transport(), liveness.controller.detector().peers())
+            }
+            None => Findings::default(),
+        };
+        findings.has_wrong_heartbeats = self.drops.has_wrong_heartbeats();
+        findings.held_vips = vip::held(&self.data_plane.maps).unwrap_or_default();
+        findings.nat_replies = self.replies.findings(&self.data_plane.desired);
+        let groups = self.cluster.consensus.as_ref().and_then(|consensus| consensus.groups.as_ref());
+        findings.groups = groups.map(Groups::status).unwrap_or_default();
+        let problems = &mut findings.problems;
+        problems.extend(self.consensus_problems());
+        problems.extend(self.interface_problems());
+        problems.extend(self.veths.problem(me));
+        problems.extend(self.drops.problems(me));
+        problems.extend(self.health_problems());
+        problems.extend(self.local_check_problem());
+        problems.extend(self.backend_problems());
+        problems.extend(self.dns_problems());
+        problems.extend(self.vip_conflicts());
+        for service in self.backends.down_services().iter().take(PROBLEMS_PER_KIND) {
+            let cause = "no backend of its pool passes the checks";
+            problems.push(ClusterProblem::new(ProblemKind::ServiceDown, service, cause, "redirector get backends"));
+        }
+        keep_first(problems);
+        findings
+    }
+
+    /// Returns a problem of this node. `command` must run on it.
+    fn own_problem(&self, kind: ProblemKind, cause: impl Into<String>, command: &str) -> ClusterProblem {
+        ClusterProblem::on_node(kind, &self.config.in_force.node.name, cause, command)
+    }
+
+    fn interface_problems(&self) -> Vec<ClusterProblem> {
+        let mut problems = Vec::new();
+        if let Some(names) = self.host.links.as_ref().map(|links| &links.without_carrier)
+            && let Some(first) = names.first()
+        {
+            let cause = format!("there is no carrier on {}", names.join(", "));
+            problems.push(self.own_problem(ProblemKind::InterfaceDown, cause, &format!("ip link show {first}")));
+        }
+        let unattached = (!self.host.is_attached).then_some("XDP is not attached to all of its interfaces");
+        if let Some(cause) = self.host.links.as_ref().and_then(|links| links.port_problem.as_deref()).or(unattached) {
+            problems.push(self.own_problem(ProblemKind::DataPlaneMissing, cause, "redirector doctor"));
+        }
+        let sessions = self.cluster.liveness.sessions();
+        let down: Vec<String> =
+            sessions.iter().filter(|one| one.state != BfdState::Up).map(|one| one.peer.to_string()).collect();
+        if !down.is_empty() {
+            let cause = format!("its BFD session with {} is not up", down.join(", "));
+            problems.push(self.own_problem(ProblemKind::BfdDown, cause, "redirector get bfd"));
+        }
+        problems
+    }
+
+    fn vip_conflicts(&self) -> Vec<ClusterProblem> {
+        let problem = |(vip, mac): (IpAddr, [u8; 6])| {
+            let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
+            let cause =
+                format!("the host with the MAC address {mac} answers for it, and is no node: remove the VIP there");
+            ClusterProblem::new(ProblemKind::VipConflict, vip.to_string(), cause, format!("ip neighbour | grep {mac}"))
+        };
+        self.vips.iter().flat_map(vip::Vips::foreign_hosts).map(problem).collect()
+    }
+
+    /// Only the leader asks DNS, so only it has such problems.
+    fn dns_problems(&self) -> Vec<ClusterProblem> {
+        let problem = |(pool, name, failure): (&str, &str, &str)| {
+            let cause = format!("it keeps its last backends, since {name} has no usable answer: {failure}");
+            let kind = if dns::is_srv(name) { "SRV" } else { "A" };
+            let next = format!("dig {name} {kind}   # on {}", self.config.in_force.node.name);
+            ClusterProblem::new(ProblemKind::DnsFailed, pool, cause, next)
+        };
+        self.dns.failures().map(problem).collect()
+    }
+
+    fn health_problems(&self) -> Vec<ClusterProblem> {
+        let health = self.host.status(&self.config.in_force, false);
+        let mut problems = Vec::new();
+        if health.slot_share < FULL_SHARE {
+            let worse = health.metrics.iter().filter(|metric| metric.severity != Severity::Good);
+            let worse: String = worse.map(|metric| format!("; {} is not good", metric.name)).collect();
+            let (score, share) = (health.score, health.slot_share);
+            let cause = format!("its health score is {score}, and it keeps {share}/{FULL_SHARE} of its slots{worse}");
+            problems.push(self.own_problem(ProblemKind::NodeUnhealthy, cause, "redirector get health"));
+        }
+        if health.load.level > 0 {
+            let cause = format!("it denies new flows by their priority: its shed level is {}", health.load.level);
+            problems.push(self.own_problem(ProblemKind::NodeOverloaded, cause, "redirector get health"));
+        }
+        problems
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use redirector_golden::Golden;
+    use redirector_policy::codec::Kind;
+    use redirector_transport::quic::DialFailure;
+
+    use super::*;
+    use crate::Answer;
+
+    #[test]
+    fn findings_match_their_golden_file() {
+        let dial_failure = Some(DialFailure::NoAnswer);
+        let findings = Findings {
+            problems: vec![ClusterProblem::on_node(ProblemKind::DriverDrops, "n1", "why", "redirector doctor")],
+            peers: vec![PeerFault { name: "n2".to_owned(), heard: Heard::DataPlane, dial_failure, port: 4201 }],
+            has_wrong_heartbeats: true,
+            held_vips: [IpAddr::from([192, 0, 2, 1])].into(),
+            nat_replies: BTreeMap::new(),
+            groups: Vec::new(),
+            certificate_expires_at_s: Some(1_800_000_000),
+        };
+        let mut golden = Golden::default();
+        golden.message(Kind::StatusAnswer, &Answer::Findings { findings: Box::new(findings) });
+        golden.check("findings.txt");
+    }
+}

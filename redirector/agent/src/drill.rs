@@ -1,0 +1,318 @@
+//! Drills: a node falls silent on purpose, so that the others must notice.
+//!
+//! ```text
+//! any agent: checks ═══► the node's agent: checks ─► commit ─► answer ─► deadline into the map ─► silence
+//! ```
+//!
+//! The deadline is all that there is of the silence. XDP, the heartbeat thread, the VIP thread and the transport compare
+//! it with the clock, so nothing has to end a drill.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_base::event_log::{Fact, FactKind, Kind};
+use redirector_base::moment::Moment;
+use redirector_base::node::{NodeId, name};
+use redirector_dataplane::maps::peers::LivenessTables as _;
+use redirector_policy::codec;
+use redirector_policy::state::{Command, Drill, DrillResult, LogIndex};
+use redirector_transport::quic::{Channel, Incoming};
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+use tokio::sync::oneshot::error::TryRecvError;
+
+use super::change::outcome::{ApplyError, PendingChange, summary};
+use super::request::{Answer, Reply, rejected, unavailable, wrong};
+use super::{Agent, ConsensusStatus, LivenessStatus};
+
+/// How long a node can be silent.
+const DURATIONS: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(60);
+
+/// Time from the commit of a drill to its silence. The answer must leave the node before.
+pub const LEAD_TIME: Duration = Duration::from_millis(500);
+
+/// Time limit for the commit. After it, the checks are too old, and another node may take the drill for over.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time limit for another node's answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long after its silence a node without a majority still takes its own view for the drill's effect.
+const RETURN_TIME: Duration = Duration::from_secs(10);
+
+/// What an operator asks of a drill.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct DrillOptions {
+    /// How long the node is silent.
+    pub duration_ms: u64,
+    /// Allow it to break the connections that end on the node: those of floating VIPs, and of backends on it.
+    #[serde(default)]
+    pub force: bool,
+    /// Change nothing, and answer whether it is possible.
+    #[serde(default)]
+    pub only_check: bool,
+}
+
+/// The request to the node that should fall silent.
+#[derive(Serialize, Deserialize)]
+struct DrillRequest {
+    options: DrillOptions,
+    /// Who asks for it.
+    by: String,
+}
+
+/// Why a drill is refused.
+#[derive(Debug, thiserror::Error)]
+enum DrillError {
+    #[error("no drill: it lasts from {0:?} to {1:?}, so that the other nodes notice it")]
+    Duration(Duration, Duration),
+    #[error("no drill: {0}. `redirector status` says more")]
+    NotRedundant(String),
+    #[error("no drill: {0} is not a node that serves")]
+    NotServing(String),
+    #[error("no drill: that of {0} is not over yet")]
+    Running(String),
+    #[error("no drill: {0}. If you accept that, run the command with `--force`")]
+    BreaksConnections(String),
+    #[error(transparent)]
+    Cluster(#[from] ApplyError),
+}
+
+/// What this node knows about drills.
+#[derive(Default)]
+pub(super) struct Drills {
+    /// The last committed drill, and when this agent first saw it.
+    seen: (LogIndex, Time),
+    /// Gets the length of this node's silence, when that must begin.
+    next: Option<oneshot::Receiver<Duration>>,
+    /// Until when this node's view of the others is an effect of its own drill.
+    away_until: Option<Time>,
+}
+
+impl Drills {
+    /// Returns whether this node is silent, or has not found the others again.
+    pub(super) fn is_away(&self) -> bool {
+        self.away_until.is_some()
+    }
+}
+
+/// Returns why no node may fail now. `None`: the cluster is redundant, and no node is on its way in or out.
+pub fn obstacle(consensus: &ConsensusStatus, liveness: &LivenessStatus) -> Option<String> {
+    if !consensus.redundant || !consensus.has_spare_voter {
+        return Some(consensus.verdict().to_owned());
+    }
+    let members = consensus.members.iter().map(|member| (member.node, &member.state));
+    let mut states = members.chain(liveness.peers.iter().map(|peer| (peer.node, &peer.state)));
+    let is_settled = |state: &str| matches!(state, "up" | "drained" | "witness" | "alive" | "disabled");
+    states.find(|(_, state)| !is_settled(state)).map(|(node, state)| format!("{} is {state}", name(node)))
+}
+
+impl Agent {
+    /// Begins a drill of any node. The answer comes [`LEAD_TIME`] before the silence.
+    pub(super) fn start_drill(&mut self, node: NodeId, options: DrillOptions, by: String, answer: Reply) {
+        let started = self.check_drill(node, options).and_then(|()| match node == self.config.in_force.node.id {
+            true => self.start_own_drill(options, by),
+            false => self.forward_drill(node, DrillRequest { options, by }),
+        });
+        tokio::spawn(async move {
+            let outcome = match started {
+                Ok(task) => task.await.unwrap_or_else(wrong),
+                Err(error) => wrong(error),
+            };
+            // The client may have disconnected.
+            let _ = answer.send(outcome);
+        });
+    }
+
+    /// Answers another agent that asks for a drill of this node. Returns any other message.
+    pub(super) fn answer_drill_request(&mut self, incoming: Incoming) -> Option<Incoming> {
+        let cluster = self.config.in_force.cluster.id.into();
+        let Ok(DrillRequest { options, by }) = codec::open(codec::Kind::DrillRequest, cluster, &incoming.payload)
+        else {
+            return Some(incoming);
+        };
+        let (reply, (answer, answered)) = (incoming.reply?, oneshot::channel());
+        self.start_drill(self.config.in_force.node.id, options, by, answer);
+        tokio::spawn(async move {
+            if let Ok(answer) = answered.await {
+                // The peer may have given up.
+                let _ = reply.send(codec::seal(codec::Kind::StatusAnswer, cluster, &answer));
+            }
+        });
+        None
+    }
+
+    /// Proposes the result of the last drill.
+    pub(super) fn report_drill(&self, node: NodeId, result: DrillResult) -> Result<PendingChange, ApplyError> {
+        let proposal = self.cluster.consensus()?.proposal(Some(Command::ReportDrill { node, result }));
+        Ok(PendingChange::of(proposal, format!("keep the result of the drill of {}", name(node))))
+    }
+
+    /// Checks what any node can: the length of the drill, and the state of the cluster.
+    fn check_drill(&mut self, node: NodeId, options: DrillOptions) -> Result<(), DrillError> {
+        let shortest = (2 * self.cluster.liveness.controller.timeout()).max(*DURATIONS.start());
+        if !(shortest..=*DURATIONS.end()).contains(&Duration::from_millis(options.duration_ms)) {
+            return Err(DrillError::Duration(shortest, *DURATIONS.end()));
+        }
+        // The others notice a silent node only after a while.
+        if let Some(Drill { node, duration_ms, result: None, .. }) = self.note_last_drill()
+            && self.drills.seen.1.elapsed() < COMMIT_TIMEOUT + LEAD_TIME + Duration::from_millis(duration_ms)
+        {
+            return Err(DrillError::Running(name(node)));
+        }
+        let status = self.consensus_status(&self.config_answer()).ok_or(ApplyError::NoCluster)?;
+        if let Some(why) = obstacle(&status, &self.cluster.liveness.status()) {
+            return Err(DrillError::NotRedundant(why));
+        }
+        let serves = status.members.iter().any(|member| member.node == node && member.state == "up");
+        if serves { Ok(()) } else { Err(DrillError::NotServing(name(node))) }
+    }
+
+    fn forward_drill(&self, node: NodeId, request: DrillRequest) -> Result<Started, DrillError> {
+        let transport = self.cluster.messaging.as_ref().ok_or(ApplyError::NoCluster)?.transport().clone();
+        let cluster = self.config.in_force.cluster.id.into();
+        let question = codec::seal(codec::Kind::DrillRequest, cluster, &request);
+        Ok(tokio::spawn(async move {
+            match transport.request(node, Channel::Control, question, ANSWER_TIMEOUT).await {
+                Ok(bytes) => codec::open(codec::Kind::StatusAnswer, cluster, &bytes).unwrap_or_else(wrong),
+                Err(error) => unavailable(&format!("{} does not answer, and may fall silent: {error}", name(node))),
+            }
+        }))
+    }
+
+    fn start_own_drill(&mut self, options: DrillOptions, by: String) -> Result<Started, DrillError> {
+        let (node, version) = (self.config.in_force.node.id, self.config.saved.version);
+        let warnings = self.drill_warnings(options.force)?;
+        let done =
+            Answer::Done { node: name(node), version, changes: vec![], warnings, durable: None, lagging: vec![] };
+        if options.only_check {
+            return Ok(tokio::spawn(async { done }));
+        }
+        if self.drills.next.is_some() {
+            return Err(DrillError::Running(name(node)));
+        }
+        let (index, duration_ms) = (self.drills.seen.0, options.duration_ms);
+        let drill = Drill { node, index, started_at_ms: Moment::now().at_ms, duration_ms, result: None };
+        let proposal = self.cluster.consensus()?.proposal(Some(Command::StartDrill(drill)));
+        let ((begin, next), event_log) = (oneshot::channel(), self.events.event_log.clone());
+        self.drills.next = Some(next);
+        Ok(tokio::spawn(async move {
+            match tokio::time::timeout(COMMIT_TIMEOUT, proposal.decide(std::future::ready(()))).await {
+                Ok(Ok(_)) => {}
+                Ok(Err(error)) => return rejected(format!("no drill: {error}")),
+                Err(_) => return unavailable("no drill: the cluster has not committed it in time"),
+            }
+            event_log.note(Kind::Change, None, format!("{by} asked for: a drill of {}", name(node)));
+            tokio::spawn(async move {
+                tokio::time::sleep(LEAD_TIME).await;
+                // The agent may have stopped.
+                let _ = begin.send(Duration::from_millis(duration_ms));
+            });
+            done
+        }))
+    }
+
+    /// Returns what clients will notice if this node falls silent, besides the usual gap.
+    fn drill_warnings(&self, force: bool) -> Result<Vec<String>, DrillError> {
+        let me = name(self.config.in_force.node.id);
+        let held = self.floating_status().into_iter().filter(|floating| floating.is_held);
+        let held: Vec<String> = held.flat_map(|floating| floating.group.vips).map(|vip| vip.to_string()).collect();
+        let mut warnings = Vec::new();
+        if !held.is_empty() {
+            warnings.push(format!("{me} holds the floating VIP {}, whose connections break", summary(&held)));
+        }
+        let state = self.cluster.state().unwrap_or_default();
+        for (group, _) in state.groups_held_by(self.config.in_force.node.id) {
+            warnings.push(format!(
+                "{group} is active on {me}, and gets no traffic: run `redirector switchover {group}` first"
+            ));
+        }
+        if self.data_plane.desired.local_pools().any(|pool| !state.groups.contains_key(pool)) {
+            warnings.push(format!("a backend runs on {me}, and its connections stall or break"));
+        }
+        if !force && !warnings.is_empty() {
+            return Err(DrillError::BreaksConnections(warnings.join("; ")));
+        }
+        let routed = self.config.in_force.vips.iter().filter(|vip| !vip.has_holder());
+        let routed: Vec<String> = routed.map(|vip| vip.address.to_string()).collect();
+        if !routed.is_empty() {
+            let vips = summary(&routed);
+            warnings.push(format!("without BFD, routers send packets for {vips} to {me} during the whole drill"));
+        }
+        Ok(warnings)
+    }
+
+    /// Returns the last committed drill, and notes when it was first seen.
+    fn note_last_drill(&mut self) -> Option<Drill> {
+        let drill = self.cluster.state()?.drill;
+        let index = drill.map_or(LogIndex::NONE, |drill| drill.index);
+        if self.drills.seen.0 != index {
+            self.drills.seen = (index, Time::now());
+        }
+        drill
+    }
+
+    /// Begins this node's silence if it is due, and logs its end. A new agent finds a drill in the map.
+    pub(super) fn update_drill(&mut self) {
+        self.note_last_drill();
+        match self.drills.next.as_mut().map(oneshot::Receiver::try_recv) {
+            Some(Ok(duration)) => self.fall_silent(duration),
+            Some(Err(TryRecvError::Closed)) => self.drills.next = None,
+            Some(Err(TryRecvError::Empty)) | None => {}
+        }
+        let until = Time::from_nanos(self.cluster.liveness.maps.condition().silent_until.load());
+        if until != Time::ZERO {
+            self.drills.away_until = Some(until + RETURN_TIME);
+            self.cluster.messaging.iter().for_each(|peers| peers.transport().set_silent_until(until.as_nanos()));
+            if Time::now() >= until {
+                self.log_end_of_silence(until);
+            }
+        } else if self.drills.away_until.is_some_and(|end| Time::now() >= end || self.has_found_others()) {
+            self.drills.away_until = None;
+        }
+    }
+
+    fn has_found_others(&self) -> bool {
+        self.events.has_quorum() && self.cluster.liveness.others_serve()
+    }
+
+    fn fall_silent(&mut self, duration: Duration) {
+        self.drills.next = None;
+        let condition = self.cluster.liveness.maps.condition();
+        condition.last_loss.store(0);
+        condition.silent_until.store((Time::now() + duration).as_nanos());
+        let what = format!("this node is silent for a drill of {}", humantime::format_duration(duration));
+        self.log_drill(FactKind::DrillStarted, &what, Time::now());
+        tracing::warn!("{what}");
+    }
+
+    fn log_end_of_silence(&self, until: Time) {
+        let condition = self.cluster.liveness.maps.condition();
+        let last_loss = Time::from_nanos(condition.last_loss.load());
+        if last_loss != Time::ZERO {
+            self.log_drill(
+                FactKind::DrillLoss,
+                "the drill has dropped its last packet of a client",
+                last_loss.min(until),
+            );
+        }
+        self.log_drill(FactKind::DrillEnded, "the drill is over: this node answers again", until);
+        tracing::info!("the drill is over");
+        condition.silent_until.store(0);
+    }
+
+    fn log_drill(&self, kind: FactKind, what: &str, at: Time) {
+        let fact = Fact::new(kind, [name(self.config.in_force.node.id)]);
+        self.events.event_log.note_fact(
+            Kind::Own,
+            None,
+            what,
+            Fact { delay_ms: at.elapsed().as_millis() as u64, ..fact },
+        );
+    }
+}
+
+/// The task that answers a request for a drill.
+type Started = tokio::task::JoinHandle<Answer>;

@@ -1,0 +1,247 @@
+//! The event loop: waits for an event, marks the parts that it concerns, and reconciles them.
+//!
+//! The loop awaits only the kernel's answers by netlink. Jobs and other tasks wait for the disk and for the network.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Result;
+use redirector_base::clock::Time;
+use redirector_base::event_log::Kind;
+use redirector_base::netlink::Event;
+use redirector_base::signals::{ProcessSignal, ProcessSignals};
+use redirector_base::{netlink, systemd};
+use redirector_config::{Config, ConfigFiles, XdpMode};
+use redirector_transport::quic::Incoming;
+use tokio::sync::mpsc;
+use tokio::time::{Interval, MissedTickBehavior, interval};
+
+use super::member::connections::PeerMessaging;
+use super::reconcile::{Node as _, Part, reconcile};
+use super::request::{Handle, Snapshot, StatusPeers, answer_peer};
+use super::upgrade::Ending;
+use super::{Agent, data_dir, handle, renewal};
+use crate::vip::Vips;
+
+/// Interval of checks that repair what an event may have missed.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Interval of the agent tick: sends the keepalive to XDP, and checks peers and backends. The peers are also checked as
+/// soon as their alive bit or incarnation changes, and less often while all of them serve.
+pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(40);
+
+/// Interval of audits and checks of counters.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Time limit for closing the connections to peers at the end.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Interval for refreshing next hops that the kernel does not refresh itself.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(20);
+
+/// Runs the agent until it is asked to end, or an upgrade replaces it. `mode` overrides the configured XDP mode.
+/// `serve` gets the agent's handle as soon as it takes requests. Its result is dropped when the agent has stopped.
+///
+/// # Errors
+/// Fails if the agent cannot start, or cannot open its netlink socket again. Other errors are only logged.
+pub async fn run<S>(
+    path: &Path,
+    mode: Option<XdpMode>,
+    serve: impl FnOnce(&Config, Handle) -> Result<S>,
+) -> Result<Ending> {
+    let mut signals = ProcessSignals::listen()?;
+    data_dir::create_private_files();
+    tracing::info!(config = %path.display(), "agent starting");
+    let files = ConfigFiles::read(path)?;
+    let mut watch = netlink::watch()?;
+    let mut node = Agent::start(&files, mode).await?;
+    node.update_drill();
+    // Changes while no agent ran were not reported.
+    node.read_interfaces().await;
+    node.data_plane.read_next_hops().await;
+    let mut sessions = node.cluster.liveness.start_bfd(&node.config.in_force)?;
+    // Before the first state is read, so that no later one is missed.
+    let mut decisions = node.cluster.decisions();
+    node.parts.mark(Part::Configuration);
+    settle(&mut node).await;
+    let mut questions = node.cluster.messaging.as_mut().and_then(PeerMessaging::take_requests);
+    let mut liveness_changes = node.cluster.liveness.changes();
+    node.vips = Some(Vips::start(&node.config.in_force, &node.host.breakers, node.events.event_log.clone())?);
+    node.parts.mark(Part::Vips);
+    settle(&mut node).await;
+    let (snapshot, mut publish_at) = (Snapshot::default(), Time::now());
+    let (mut requests, mut requested) = Handle::new(snapshot.clone());
+    requests.last_scan = node.data_plane.last_scan.clone();
+    let cluster = node.config.in_force.cluster.id;
+    let transport = node.cluster.messaging.as_ref().map(|messaging| messaging.transport().clone());
+    let requests = requests.with_peers(transport.map(|transport| StatusPeers { transport, cluster }));
+    node.start_signing(&requests);
+    let _server = serve(&node.config.in_force, requests.clone())?;
+    let [mut tick, mut checks, mut repair, mut refresh] =
+        [TICK_INTERVAL, CHECK_INTERVAL, REPAIR_INTERVAL, REFRESH_INTERVAL].map(timer);
+    tracing::info!(node = node.config.in_force.node.name, version = %node.config.saved.version, "agent started");
+    node.events.event_log.note(Kind::Agent, None, "the agent has started");
+    systemd::ready();
+
+    let ending = loop {
+        if node.must_restart {
+            break Ending::restart();
+        }
+        // Requests stay in their queues while a change is prepared. Their answers would be outdated at once.
+        let is_settled = !node.is_waiting();
+        tokio::select! {
+            event = watch.next() => match event {
+                Some(event) => handle_netlink_event(&mut node, event).await,
+                None => {
+                    tracing::warn!("the netlink socket failed, opening it again");
+                    watch = netlink::watch()?;
+                    handle_netlink_event(&mut node, Event::Missed).await;
+                }
+            },
+            Some(query) = requested.recv(), if is_settled => {
+                handle::answer(&mut node, query).await;
+                node.parts.mark(Part::Vips);
+            }
+            Some(question) = next_question(&mut questions), if is_settled => {
+                if let Some(question) = answer_peer(&requests, cluster, question)
+                    && let Some(question) = renewal::answer(&node.config.in_force.cluster, question)
+                    && let Some(question) = node.answer_drill_request(question)
+                {
+                    node.answer_peer(question).await;
+                }
+            }
+            Ok(()) = sessions.changed() => node.cluster.liveness.set_sessions(sessions.borrow_and_update().clone()),
+            Ok(()) = decisions.changed() => node.parts.mark(Part::Configuration),
+            Some(finished) = node.jobs.join_next() => node.finish_job(finished).await,
+            Ok(()) = liveness_changes.changed() => node.parts.mark(Part::Peers),
+            _ = checks.tick() => {
+                run_checks(&mut node).await;
+                if let Some(guard) = node.upgrade.restart().filter(|_| is_settled) {
+                    break guard;
+                }
+            }
+            _ = tick.tick() => {
+                node.update_drill();
+                match node.is_quiet() {
+                    true => node.run_quiet_tick(),
+                    false => node.parts.mark(Part::Peers),
+                }
+            }
+            _ = repair.tick(), if is_settled => {
+                node.parts.mark_for_repair();
+                if node.is_unsaved {
+                    node.save();
+                }
+                if Time::now() >= publish_at {
+                    publish_at = handle::publish(&node, &snapshot);
+                }
+            }
+            _ = refresh.tick() => node.data_plane.refresh_next_hops().await,
+            signal = signals.next(), if is_settled => match signal {
+                ProcessSignal::Stop => {
+                    systemd::stopping();
+                    break Ending::Exit;
+                }
+                ProcessSignal::Reload => reload(&mut node).await,
+            },
+        }
+        reconcile(&mut node).await;
+    };
+    if let Some(vips) = node.vips.take() {
+        vips.end().await;
+    }
+    // If this takes too long, peers detect the end of the connection themselves.
+    let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, node.end()).await;
+    node.events.event_log.note(Kind::Agent, None, "the agent stops; the data plane keeps forwarding");
+    node.observer.end();
+    node.events.event_log.flush();
+    tracing::info!("agent stopped; the data plane keeps forwarding");
+    Ok(ending)
+}
+
+/// Waits for a question of another agent. A node without peers gets none.
+async fn next_question(questions: &mut Option<mpsc::Receiver<Incoming>>) -> Option<Incoming> {
+    match questions {
+        Some(questions) => questions.recv().await,
+        None => None,
+    }
+}
+
+/// Returns a timer that does not make up for missed ticks.
+fn timer(period: Duration) -> Interval {
+    let mut timer = interval(period);
+    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    timer
+}
+
+/// Reconciles, and waits for all slow work. Only for the start, when no tick is due yet.
+async fn settle(node: &mut Agent) {
+    reconcile(node).await;
+    while let Some(finished) = node.jobs.join_next().await {
+        node.finish_job(finished).await;
+        reconcile(node).await;
+    }
+}
+
+/// Runs what is due once per [`CHECK_INTERVAL`].
+async fn run_checks(node: &mut Agent) {
+    systemd::watchdog();
+    node.host.breakers.look();
+    // During a change, the maps may have a newer configuration than the state that they are compared with.
+    if !node.is_waiting() {
+        node.audit();
+        node.check_confirmation().await;
+        node.check_canaries().await;
+        node.update_dns().await;
+        if node.data_plane.check_routes(&node.events.event_log).await {
+            node.parts.mark(Part::Interfaces);
+        }
+    }
+    node.update_drains();
+    node.sample_traffic();
+    node.drops.update(&node.data_plane.desired, &node.data_plane.maps);
+    node.replies.update(&node.data_plane.desired, &node.data_plane.maps);
+    node.veths.update(&node.config.in_force, &node.data_plane.desired.host_interfaces, node.data_plane.mode()).await;
+    node.update_flow_scan();
+    node.check_programs().await;
+    node.update_upgrade();
+    node.cluster.update_membership();
+    node.cluster.update_peer_versions(&node.config.in_force, &node.events.event_log);
+    node.log_events(true);
+}
+
+async fn handle_netlink_event(node: &mut Agent, event: Event) {
+    // A node holds floating VIPs only while their interfaces have a carrier.
+    if matches!(event, Event::Link { .. } | Event::Missed) && node.has_floating_vips() {
+        node.parts.mark(Part::Vips);
+    }
+    match event {
+        Event::Neighbour(neighbour) => node.data_plane.neighbour(&neighbour),
+        Event::NeighbourGone { index, address } => node.data_plane.neighbour_gone(index, address),
+        Event::Link { index, carrier: false, .. } => node.interface_changed(index, false),
+        // The kernel deletes managed neighbour entries when the link goes down or the address is removed, and does not
+        // restore them.
+        Event::Link { .. } | Event::AddressesChanged | Event::Missed => {
+            match event {
+                Event::Link { index, .. } => node.interface_changed(index, true),
+                Event::AddressesChanged => {}
+                _ => node.read_interfaces().await,
+            }
+            node.data_plane.distrust_next_hops();
+            node.parts.mark(Part::Interfaces);
+            node.parts.mark(Part::NextHops);
+        }
+        Event::LinkGone { index } => node.interface_gone(index),
+    }
+}
+
+/// Handles `SIGHUP`. Only the log gets the result.
+async fn reload(node: &mut Agent) {
+    match node.reload().await {
+        Ok(change) => drop(tokio::spawn(change.log("configuration reloaded"))),
+        Err(error) => {
+            let error = anyhow::Error::new(error);
+            tracing::error!("cannot apply the files, keeping the configuration in force: {error:#}");
+        }
+    }
+}

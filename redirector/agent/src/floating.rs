@@ -1,0 +1,77 @@
+//! What the agent says about floating VIPs, and their move by an operator.
+
+use std::net::IpAddr;
+
+use redirector_base::node::{NodeId, name};
+use redirector_policy::vip::liveness::Eligibility;
+
+use super::Agent;
+use super::change::outcome::{ApplyError, PendingChange};
+use super::diagnosis::{ClusterProblem, ProblemKind};
+use crate::vip::floating::{FloatingStatus, LocalGroup};
+use crate::vip::{self, Vips};
+
+impl Agent {
+    fn floating_groups(&self) -> &[LocalGroup] {
+        self.vips.as_ref().map_or(&[], Vips::floating_groups)
+    }
+
+    /// Returns the groups that this node may hold.
+    fn own_floating_groups(&self) -> impl Iterator<Item = &LocalGroup> {
+        self.floating_groups().iter().filter(|local| local.group.nodes.contains(&self.config.in_force.node.id))
+    }
+
+    pub(super) fn has_floating_vips(&self) -> bool {
+        !self.floating_groups().is_empty()
+    }
+
+    pub(super) fn floating_status(&self) -> Vec<FloatingStatus> {
+        if !self.has_floating_vips() {
+            return Vec::new();
+        }
+        let held = vip::held(&self.data_plane.maps).unwrap_or_default();
+        let of_node = match self.view().eligibility {
+            Eligibility::Ready => None,
+            Eligibility::LastResort | Eligibility::Draining => Some("it is drained, disabled or unhealthy"),
+            Eligibility::Ineligible => Some("it still syncs, or XDP is not attached"),
+        };
+        let status = |local: &LocalGroup| FloatingStatus {
+            group: local.group.clone(),
+            is_held: held.contains(&local.group.vips[0]),
+            obstacle: local.obstacle().or(of_node.map(str::to_owned)),
+        };
+        self.floating_groups().iter().map(status).collect()
+    }
+
+    /// Returns the first local check that fails. A node has each kind of problem once.
+    pub(super) fn local_check_problem(&self) -> Option<ClusterProblem> {
+        let (vip, why) = self.own_floating_groups().find_map(|one| Some((one.group.vips[0], one.check_failure()?)))?;
+        let (me, cause) = (&self.config.in_force.node.name, format!("it cannot hold {vip}: {why}"));
+        Some(ClusterProblem::new(ProblemKind::LocalCheckFails, me, cause, "redirector get vips -o wide"))
+    }
+
+    /// Describes why floating VIPs may have no second node.
+    pub(super) fn floating_half_failures(&self) -> Vec<String> {
+        let me = self.config.in_force.node.id;
+        let failure = |local: &LocalGroup| {
+            let (vip, view) = (local.group.vips[0], self.view());
+            let has_successor = local.group.nodes.iter().any(|node| *node != me && view.has_vote(*node));
+            match local.obstacle() {
+                Some(why) => Some(format!("cannot hold {vip}: {why}")),
+                None if has_successor || view.members.len() < 2 => None,
+                None => Some(format!("is the only node that can hold {vip}")),
+            }
+        };
+        self.own_floating_groups().filter_map(failure).collect()
+    }
+
+    /// Proposes to move a floating VIP, with its group.
+    pub(super) fn move_vip(&self, vip: IpAddr, node: NodeId) -> Result<PendingChange, ApplyError> {
+        let group = self.floating_groups().iter().map(|local| &local.group).find(|group| group.vips.contains(&vip));
+        let group = group.ok_or(ApplyError::NotFloating(vip))?;
+        if !group.nodes.contains(&node) {
+            return Err(ApplyError::NotListed(name(node), group.vips[0]));
+        }
+        self.cluster.move_vip(group.vips[0], node)
+    }
+}

@@ -1,0 +1,273 @@
+//! Answers requests from the control socket.
+
+use std::net::IpAddr;
+
+use redirector_base::clock::Time;
+use redirector_base::event_log::Kind;
+use redirector_base::moment::Moment;
+use redirector_cluster::raft::driver::ProposeError;
+use redirector_cluster::raft::node::ProposalError;
+use redirector_config::ConfigVersion;
+use redirector_policy::lease::Force;
+use redirector_policy::state::backup::Backup;
+
+use super::Agent;
+use super::change::outcome::{Applied, ApplyError, Change, PendingChange, summary};
+use super::change::warnings::Warnings;
+use super::member::connections::PeerMessaging;
+use super::rates::ServedRates;
+use super::request::{Answer, Query, Reply, Request, Snapshot, Status, rejected, wrong};
+
+/// Pause before the next snapshot, as a multiple of the time that the last one took. So they take half a percent of a core.
+const PUBLISH_PAUSE: u32 = 200;
+
+fn status(node: &Agent, status: Status) -> Answer {
+    let (config, liveness) = (&node.config, &node.cluster.liveness);
+    match status {
+        Status::Version => done(node, config.saved.version, Vec::new()),
+        Status::Configuration => Answer::Configuration {
+            version: config.saved.version_in_force(),
+            text: config.saved.content.text.to_string(),
+        },
+        Status::Nodes => Answer::Nodes {
+            liveness: Some(liveness.status()),
+            consensus: node.consensus_status(&node.config_answer()).map(Box::new),
+        },
+        Status::Replication => match node.cluster.messaging.as_ref().and_then(PeerMessaging::counters) {
+            Some(counters) => Answer::Replication { counters: serde_json::to_value(counters).unwrap_or_default() },
+            None => rejected("this node does not replicate flows".to_owned()),
+        },
+        Status::Health => {
+            Answer::Health { health: node.host.status(&config.in_force, liveness.controller.hands_over()) }
+        }
+        Status::Breakers => Answer::Breakers { breakers: node.host.breakers.statuses() },
+        // The handle adds what takes longer.
+        Status::Rates => Answer::Rates { history: node.host.rates.samples(), served: ServedRates::default() },
+        Status::Findings => Answer::Findings { findings: Box::new(node.findings()) },
+        Status::Bfd => Answer::Bfd { sessions: liveness.sessions() },
+        Status::Paths => Answer::Paths { paths: liveness.path_status() },
+        Status::Services => Answer::Services { down: node.backends.down_services().clone() },
+        Status::Failovers => Answer::Failovers { times: node.events.failover_times.clone() },
+        Status::Floating => Answer::Floating { groups: node.floating_status() },
+        Status::History => Answer::History { history: Box::new(node.history()) },
+        Status::Clock => Answer::Clock { now: Moment::now() },
+        Status::Backends => {
+            let backends = node.backends.status(&node.data_plane.desired, &liveness.paths, &node.drains);
+            Answer::Backends { backends, configured: configured_backends(node) }
+        }
+    }
+}
+
+/// Returns address and weight of the configured backends, by id.
+fn configured_backends(node: &Agent) -> Vec<(u16, (IpAddr, u32))> {
+    let config = node.config.with_resolved();
+    let backends = config.pools.iter().flat_map(|pool| pool.backends.iter().map(move |one| (pool, one)));
+    let id = |pool: &str, backend: &str| node.data_plane.desired.backend_id(pool, backend);
+    backends.filter_map(|(pool, one)| Some((id(&pool.name, &one.name)?, (one.address, one.weight)))).collect()
+}
+
+/// Stores the agent's state, for clients that ask while the agent is busy. Returns when to do that again.
+pub(super) fn publish(node: &Agent, snapshot: &Snapshot) -> Time {
+    let started = Time::now();
+    Status::ALL.into_iter().for_each(|kind| snapshot.store(kind, status(node, kind)));
+    started + started.elapsed() * PUBLISH_PAUSE
+}
+
+fn done(node: &Agent, version: ConfigVersion, changes: Vec<String>) -> Answer {
+    let node = node.config.in_force.node.name.clone();
+    Answer::Done { node, version, changes, warnings: Vec::new(), durable: None, lagging: Vec::new() }
+}
+
+/// Answers a request. If the cluster has to decide, a separate task answers later.
+pub(crate) async fn answer(node: &mut Agent, query: Query) {
+    let Query { request, user, answer } = query;
+    let by = format!("{user} on {}", node.config.in_force.node.name);
+    let version = node.config.saved.version;
+    let cluster = &node.cluster;
+    let now = match request {
+        Request::Get { status: Status::History } => return answer_with_events(node, answer),
+        Request::Get { status: kind } => status(node, kind),
+        Request::Learn => {
+            node.host.load_shedder.learn(&node.config.in_force);
+            done(node, version, Vec::new())
+        }
+        Request::Diff { name, text } => match node.review(&name, &text).await {
+            Ok((changes, warnings)) => {
+                let node = node.config.in_force.node.name.clone();
+                return drop(tokio::spawn(async move {
+                    let warnings = warnings.collect().await;
+                    // The client may have disconnected.
+                    let _ = answer.send(Answer::Done {
+                        node,
+                        version,
+                        changes,
+                        warnings,
+                        durable: None,
+                        lagging: Vec::new(),
+                    });
+                }));
+            }
+            Err(error) => wrong(error),
+        },
+        Request::Apply { name, text, expect, confirm, force } => {
+            let change = node.apply(&name, &text, expect, confirm, force, &by).await;
+            return answer_change(node, change.map(|change| (change, Warnings::default())), by, answer);
+        }
+        Request::Edit { edits, expect, force } => {
+            let change = node.edit(&edits, expect, force, &by).await;
+            return answer_change(node, change, by, answer);
+        }
+        Request::Reload => {
+            let change = node.reload().await;
+            return answer_change(node, change.map(|change| (change, Warnings::default())), by, answer);
+        }
+        Request::Rollback { version, expect, force } => {
+            let change = node.roll_back(version, expect, force, &by).await;
+            return answer_change(node, change, by, answer);
+        }
+        Request::Confirm { expect } => {
+            let change = node.confirm(expect, &by).await;
+            return answer_change(node, change.map(|change| (change, Warnings::default())), by, answer);
+        }
+        Request::Draining { node: id } => match cluster.state() {
+            Some(state) => Answer::Draining { drains: state.members.get(&id).is_some_and(|member| member.draining) },
+            None => wrong(ApplyError::NoCluster),
+        },
+        Request::Drain { unless_last: true, .. } if !cluster.liveness.others_serve() => {
+            rejected("cannot drain the last node: no other node is alive and serves".to_owned())
+        }
+        Request::Drain { node: id, .. } => {
+            return answer_when_committed(node, cluster.drain(id, true), Warnings::default(), by, answer);
+        }
+        Request::Undrain { node: id } => {
+            return answer_when_committed(node, cluster.drain(id, false), Warnings::default(), by, answer);
+        }
+        Request::Upgrade { request } => {
+            return answer_when_committed(node, node.request_upgrade(request), Warnings::default(), by, answer);
+        }
+        Request::FinishUpgrade => {
+            return answer_when_committed(node, node.finish_upgrade(), Warnings::default(), by, answer);
+        }
+        Request::MoveVip { vip, node: id } => {
+            return answer_when_committed(node, node.move_vip(vip, id), Warnings::default(), by, answer);
+        }
+        Request::Switchover { group, node: id, force, accept_damage } => {
+            let force = Force::from_options(force, accept_damage);
+            return answer_when_committed(node, cluster.switch_over(group, id, force), Warnings::default(), by, answer);
+        }
+        Request::Drill { node: id, options } => return node.start_drill(id, options, by, answer),
+        Request::ReportDrill { node: id, result } => {
+            return answer_when_committed(node, node.report_drill(id, result), Warnings::default(), by, answer);
+        }
+        Request::RotateHeartbeatKey => {
+            return answer_when_committed(node, node.rotate_heartbeat_key(), Warnings::default(), by, answer);
+        }
+        Request::Restart => {
+            node.must_restart = true;
+            done(node, version, Vec::new())
+        }
+        Request::Bootstrap => match node.bootstrap() {
+            Ok(bootstrap) => {
+                let mut done = done(node, version, Vec::new());
+                if let Answer::Done { warnings, .. } = &mut done {
+                    warnings.extend(cluster.bootstrap_warning(&node.config.in_force));
+                }
+                return answer_when_done(bootstrap, done, answer);
+            }
+            Err(error) => wrong(error),
+        },
+        Request::Restore { backup } => match node.restore(&backup).await {
+            Ok(restore) => {
+                let version = backup.version.max(version).next();
+                return answer_when_done(restore, done(node, version, Vec::new()), answer);
+            }
+            Err(error) => wrong(error),
+        },
+        Request::Backup => match cluster.state() {
+            Some(state) => Answer::Backup { backup: Backup::of(node.config.in_force.cluster.id, &state) },
+            None => wrong(ApplyError::NoCluster),
+        },
+        Request::Recover { lost, only_check } => match cluster.check_lost(&lost).and_then(|()| cluster.consensus()) {
+            Ok(consensus) => {
+                let recovery = consensus.recover(lost, only_check);
+                return answer_when_done(recovery, done(node, version, Vec::new()), answer);
+            }
+            Err(error) => wrong(error),
+        },
+    };
+    // The client may have disconnected.
+    let _ = answer.send(now);
+}
+
+/// Answers a change of the configuration: at once, or when the cluster has decided.
+fn answer_change(node: &Agent, change: Result<(Change, Warnings), ApplyError>, by: String, answer: Reply) {
+    let now = match change {
+        Ok((Change::Done(applied), _)) => done(node, applied.version, applied.changes),
+        Ok((Change::Asked(asked), warnings)) => return answer_when_committed(node, Ok(*asked), warnings, by, answer),
+        Err(error) => not_applied(error),
+    };
+    // The client may have disconnected.
+    let _ = answer.send(now);
+}
+
+/// Answers with the node's history when its events are read from the disk.
+fn answer_with_events(node: &mut Agent, answer: Reply) {
+    // The observed time must reach until now.
+    node.observe(false);
+    node.observer.answer_with_events(node.history(), answer);
+}
+
+/// Answers when `work` is done.
+fn answer_when_done<E: std::error::Error + Send + Sync + 'static>(
+    work: impl Future<Output = Result<(), E>> + Send + 'static,
+    done: Answer,
+    answer: Reply,
+) {
+    tokio::spawn(async move {
+        // The client may have disconnected.
+        let _ = answer.send(work.await.map_or_else(wrong, |()| done));
+    });
+}
+
+/// Answers when the cluster has decided.
+fn answer_when_committed(
+    node: &Agent,
+    asked: Result<PendingChange, ApplyError>,
+    warnings: Warnings,
+    by: String,
+    answer: Reply,
+) {
+    let (node, event_log) = (node.config.in_force.node.name.clone(), node.events.event_log.clone());
+    tokio::spawn(async move {
+        let warnings = warnings.collect().await;
+        let decided = match asked {
+            Ok(asked) => asked.decide().await,
+            Err(error) => Err(error),
+        };
+        if let Ok(Applied { version, changes, .. }) = &decided {
+            event_log.note(Kind::Change, None, format!("{by} asked for: {}; version {version}", summary(changes)));
+        }
+        // The client may have disconnected.
+        let _ = answer.send(decided.map_or_else(
+            not_applied,
+            |Applied { version, changes, durability: durable, lagging }| Answer::Done {
+                node,
+                version,
+                changes,
+                warnings,
+                durable,
+                lagging,
+            },
+        ));
+    });
+}
+
+fn not_applied(error: ApplyError) -> Answer {
+    let (present, is_unsure) = (error.present(), matches!(error, ApplyError::Consensus(ProposeError::Unknown)));
+    let is_temporary = match error {
+        ApplyError::Consensus(ProposeError::Rejected(_) | ProposeError::NotTaken(ProposalError::TooLong)) => false,
+        ApplyError::Consensus(_) | ApplyError::Disk(_) | ApplyError::Maps(_) | ApplyError::Netlink(_) => true,
+        _ => false,
+    };
+    Answer::Rejected { reason: format!("{:#}", anyhow::Error::new(error)), present, is_unsure, is_temporary }
+}

@@ -1,0 +1,63 @@
+//! Reads the event log for a [`NodeHistory`]. One thread does it, so a disk that hangs holds up no more than that.
+
+use std::path::{Path, PathBuf};
+use std::{io, thread};
+
+use crossbeam::channel::{Sender, bounded};
+use redirector_base::event_log::{self, Entry, Kind, LoggedEvent};
+use redirector_base::node::name;
+
+use super::{NodeHistory, PastEvent};
+use crate::request::{Answer, Reply, unavailable};
+
+/// Most questions that wait. Each node of a large cluster may ask at once.
+const QUESTIONS_MAX: usize = 64;
+
+/// Kinds of events that may explain a fault.
+const CONTEXT: [Kind; 8] =
+    [Kind::Agent, Kind::Peer, Kind::Own, Kind::Bfd, Kind::Role, Kind::Consensus, Kind::DetectionPaused, Kind::Disk];
+
+/// Passes questions to the thread.
+pub(super) struct EventReader(Sender<(NodeHistory, Reply)>);
+
+impl EventReader {
+    pub(super) fn start(data: PathBuf) -> io::Result<Self> {
+        let (questions, waiting) = bounded::<(NodeHistory, Reply)>(QUESTIONS_MAX);
+        thread::Builder::new().name("history".to_owned()).spawn(move || {
+            for (history, reply) in waiting.iter().filter(|(_, reply)| !reply.is_closed()) {
+                // The client may have disconnected.
+                let _ = reply.send(match read_events(&data) {
+                    Ok(events) => Answer::History { history: Box::new(NodeHistory { events, ..history }) },
+                    Err(error) => unavailable(&format!("cannot read the event log in {}: {error}", data.display())),
+                });
+            }
+        })?;
+        Ok(Self(questions))
+    }
+
+    /// Has the events added to a history. Never blocks.
+    pub(super) fn answer(&self, history: NodeHistory, reply: Reply) {
+        // If the queue is full, the client learns that the agent is busy.
+        let _ = self.0.try_send((history, reply));
+    }
+}
+
+fn read_events(data: &Path) -> io::Result<Vec<PastEvent>> {
+    let events = event_log::read(data)?.into_iter().filter_map(|entry| match entry {
+        Entry::Event(event) if is_wanted(&event) => Some(past(event)),
+        _ => None,
+    });
+    Ok(events.collect())
+}
+
+fn is_wanted(event: &LoggedEvent) -> bool {
+    // Other changes name users, and the HTTP listener shows incidents to anybody.
+    let is_new_version = event.kind == Kind::Change && event.message.starts_with("version ");
+    event.fact.is_some() || is_new_version || CONTEXT.contains(&event.kind)
+}
+
+fn past(event: LoggedEvent) -> PastEvent {
+    let text = event.public_message();
+    let message = event.node.map_or_else(|| text.to_owned(), |node| format!("{}: {text}", name(node)));
+    PastEvent { at: event.moment(), kind: event.kind, message, fact: event.fact }
+}

@@ -1,0 +1,142 @@
+//! Measures how long a VIP had no holder. The node that takes it over knows both ends of that time.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use redirector_base::event_log::{Fact, FactKind, Kind};
+use redirector_base::moment::Moment;
+use redirector_base::node::NodeId;
+use redirector_config::{Config, Prefix};
+use redirector_policy::vip::watch::SILENT_AFTER;
+
+use super::ledger::{OutageCause, RecordedOutage};
+use crate::events::EventRecorder;
+use crate::member::Cluster;
+use crate::member::heartbeats::Silence;
+use crate::vip::HolderChange;
+
+/// A takeover later than this after the holder's last heartbeat has another cause, in ms.
+const TAKEOVER_MAX_MS: u64 = 30_000;
+
+/// After this time, a node knows whether it was the one that was cut off when it took a VIP over, in ms.
+const DOUBT_MS: u64 = 3000;
+
+#[derive(Default)]
+pub(super) struct Takeovers {
+    /// Outages that this node has ended, and is not sure about yet.
+    pub(super) in_doubt: Vec<RecordedOutage>,
+    /// VIPs that it took since their holder did not answer for them.
+    pub(super) stood_in: BTreeSet<IpAddr>,
+}
+
+impl Takeovers {
+    /// Notes the outage that a change has ended, if there was one. A planned handover has none.
+    pub(super) fn observe(
+        &mut self,
+        change: HolderChange,
+        now: Moment,
+        config: &Config,
+        cluster: &Cluster,
+        events: &mut EventRecorder,
+    ) {
+        let HolderChange { vip, is_held, is_stand_in, at_ms, .. } = change;
+        if !is_held {
+            if self.stood_in.remove(&vip) {
+                let fact = Fact::new(FactKind::VipBack, [vip.to_string()]);
+                events.event_log.note_fact(
+                    Kind::Takeover,
+                    None,
+                    format!("this node no longer stands in for {vip}"),
+                    fact,
+                );
+            }
+            return;
+        }
+        let unanswered =
+            Silence { heard_at_ms: at_ms.saturating_sub(SILENT_AFTER.as_millis() as u64), suspected_at_ms: at_ms };
+        let Some(silence) = silence_of_holder(&change, config, cluster).or(is_stand_in.then_some(unanswered)) else {
+            return;
+        };
+        let services = config.services.iter().filter(|service| service.vip == Prefix::from(vip));
+        let services: Vec<String> = services.map(|service| service.name.clone()).collect();
+        let length_ms = at_ms - silence.heard_at_ms;
+        events.failover_times.vip_acquired.record(length_ms);
+        self.in_doubt.push(RecordedOutage {
+            start: now.at_uptime(silence.heard_at_ms),
+            length_ms,
+            detect_ms: silence.detect_ms().min(length_ms),
+            is_open: false,
+            cause: OutageCause::NoHolder,
+            services: services.iter().cloned().collect(),
+        });
+        if is_stand_in {
+            self.stood_in.insert(vip);
+            // The suspicion comes before the takeover in a timeline.
+            let delay_ms = now.uptime_ms.saturating_sub(at_ms) + 1;
+            let fact = Fact::new(FactKind::VipSilent, [vip.to_string()]);
+            let fact = Fact { services, silent_ms: length_ms + delay_ms, delay_ms, ..fact };
+            events.event_log.note_fact(
+                Kind::Takeover,
+                None,
+                format!("the holder of {vip} does not answer for it"),
+                fact,
+            );
+        }
+    }
+
+    /// Returns the outages that are sure now. If this node has reached no backend since, the fault was its own, and the
+    /// holder has kept serving.
+    pub(super) fn confirm(&mut self, now: Moment, cut_off_at_ms: Option<u64>) -> Vec<RecordedOutage> {
+        let due = self.in_doubt.extract_if(.., |one| now.uptime_ms >= one.start.uptime_ms + one.length_ms + DOUBT_MS);
+        due.filter(|outage| cut_off_at_ms.is_none_or(|at| at < outage.start.uptime_ms)).collect()
+    }
+}
+
+/// Returns how the last holder fell silent. The votes of the others may move a VIP before this node suspects its holder, so
+/// half a timeout is enough.
+fn silence_of_holder(change: &HolderChange, config: &Config, cluster: &Cluster) -> Option<Silence> {
+    let ranks = cluster.followed()?.vips.get(&change.vip.to_string())?;
+    let ahead = ranks.iter().take_while(|node| **node != config.node.id);
+    let half_timeout_ms = cluster.liveness.controller.timeout().as_millis() as u64 / 2;
+    last_silence(change, ahead.map(|node| (*node, cluster.liveness.silence(*node))), half_timeout_ms)
+}
+
+/// Returns the latest silence among the nodes `ahead` of this one, if all were silent for `least_ms` at the takeover.
+fn last_silence(
+    change: &HolderChange,
+    ahead: impl Iterator<Item = (NodeId, Silence)>,
+    least_ms: u64,
+) -> Option<Silence> {
+    let silent_ms = |silence: &Silence| change.at_ms.saturating_sub(silence.heard_at_ms);
+    // A node without an agent replies, but takes no VIP over. Its agent may be back by now.
+    let is_passed_over =
+        |(node, silence): &(NodeId, Silence)| change.without_agent.is_alive(node.0) && silent_ms(silence) < least_ms;
+    let silences = ahead.filter(|node| !is_passed_over(node)).map(|(_, silence)| silence);
+    let last = silences.max_by_key(|silence| silence.heard_at_ms)?;
+    (least_ms..=TAKEOVER_MAX_MS).contains(&silent_ms(&last)).then_some(last)
+}
+
+#[cfg(test)]
+mod tests {
+    use redirector_ebpf::tables::AliveNodes;
+
+    use super::*;
+
+    #[test]
+    fn takeover_ends_an_outage_if_all_better_nodes_are_silent_or_without_an_agent() {
+        for (label, heard_at_ms, inactive_agent, expected) in [
+            ("both have died", [9000, 9400], None, Some(9400)),
+            ("the second hands over", [9400, 10_020], None, None),
+            ("the agent of the second has stalled", [9400, 10_020], Some(2), Some(9400)),
+            ("the second has died without an agent", [9000, 9400], Some(2), Some(9400)),
+        ] {
+            let mut without_agent = AliveNodes::default();
+            inactive_agent.into_iter().for_each(|node| without_agent.set(node, true));
+            let vip = IpAddr::from([192, 0, 2, 1]);
+            let change = HolderChange { vip, is_held: true, is_stand_in: false, without_agent, at_ms: 10_000 };
+            let silences = heard_at_ms.map(|heard_at_ms| Silence { heard_at_ms, suspected_at_ms: 10_000 });
+            let last = last_silence(&change, [NodeId(1), NodeId(2)].into_iter().zip(silences), 300);
+            assert_eq!(last.map(|silence| silence.heard_at_ms), expected, "{label}");
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! Hooks: programs and URLs that learn of changes. They run on a thread of their own, and the agent never waits for it.
+//!
+//! ```text
+//! observer ─► outbox of each hook ─► task ─► circuit breaker ─► program, or POST
+//! ```
+
+mod deliver;
+mod outbox;
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use std::{io, thread};
+
+use outbox::Outbox;
+use redirector_base::breaker::{Breaker, Breakers, Policy};
+use redirector_base::event_log::{EventLog, Kind};
+use redirector_base::moment::Moment;
+use redirector_config::{Config, HookConfig, HookEvent};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+/// Pause before the first retry. It doubles with each further one.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// Pause before a state is delivered again after all retries have failed. Changes do not wait for it.
+const REPEAT_PAUSE: Duration = Duration::from_secs(10);
+
+/// What a hook gets as JSON.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Notice {
+    /// What has happened.
+    pub event: HookEvent,
+    /// The VIP, node, backend, service or version. Empty for the majority.
+    pub subject: String,
+    /// Name of the node that says so.
+    pub node: String,
+    /// When it learnt this, by its wall clock in ms since 1970.
+    pub at_ms: u64,
+    /// Whether this is the present state, which the hook may know already.
+    pub is_repeat: bool,
+}
+
+/// All hooks of this node.
+pub(super) struct Hooks {
+    node: String,
+    hooks: Vec<Arc<Hook>>,
+    /// Whether the agent has said what the present state is. That includes all changes before.
+    has_state: bool,
+}
+
+struct Hook {
+    config: HookConfig,
+    outbox: Mutex<Outbox>,
+    has_news: Notify,
+    breaker: Arc<Breaker>,
+    event_log: EventLog,
+}
+
+impl Hooks {
+    /// Starts the thread, if there are hooks.
+    pub(super) fn start(config: &Config, breakers: &Breakers, event_log: &EventLog) -> io::Result<Self> {
+        let hook = |config: &HookConfig| Hook {
+            config: config.clone(),
+            outbox: Mutex::default(),
+            has_news: Notify::new(),
+            breaker: breakers.breaker(format!("hook {}", config.name), policy(config.timeout)),
+            event_log: event_log.clone(),
+        };
+        let hooks: Vec<Arc<Hook>> = config.hooks.iter().map(hook).map(Arc::new).collect();
+        if !hooks.is_empty() {
+            let (runtime, hooks) = (tokio::runtime::Builder::new_current_thread().enable_all().build()?, hooks.clone());
+            let run = async { hooks.into_iter().map(Hook::run).collect::<JoinSet<()>>().join_all().await };
+            thread::Builder::new().name("hooks".to_owned()).spawn(move || runtime.block_on(run))?;
+        }
+        Ok(Self { node: config.node.name.clone(), hooks, has_state: false })
+    }
+
+    /// Passes on changes of the same kind.
+    pub(super) fn notify(&self, event: HookEvent, subjects: impl IntoIterator<Item = String>) {
+        for subject in subjects.into_iter().filter(|_| self.has_state) {
+            let notice = self.notice(event, subject);
+            for hook in self.hooks.iter().filter(|hook| hook.config.on.contains(&event)) {
+                hook.outbox().push(notice.clone());
+                hook.has_news.notify_one();
+            }
+            for hook in self.hooks.iter().filter(|hook| !hook.config.on.contains(&event)) {
+                hook.outbox().forget(&notice);
+            }
+        }
+    }
+
+    /// Sets the objects that exist, with their states. Hooks get the states that they have not had yet.
+    pub(super) fn set_present(&mut self, state: Vec<(HookEvent, String)>) {
+        self.has_state = true;
+        let notices: Vec<Notice> = state.into_iter().map(|(event, subject)| self.notice(event, subject)).collect();
+        for hook in &self.hooks {
+            hook.outbox().set_present(notices.iter().filter(|notice| hook.config.on.contains(&notice.event)).cloned());
+            hook.has_news.notify_one();
+        }
+    }
+
+    fn notice(&self, event: HookEvent, subject: String) -> Notice {
+        Notice { event, subject, node: self.node.clone(), at_ms: Moment::now().at_ms, is_repeat: false }
+    }
+}
+
+/// Returns the policy of a hook's circuit breaker. Three calls that run into their time limit open it too.
+fn policy(timeout: Duration) -> Policy {
+    let window = Duration::from_secs(30) + 3 * timeout;
+    Policy { failures: 3, window, timeout: Duration::from_secs(5), call_timeout: 2 * timeout }
+}
+
+impl Hook {
+    fn outbox(&self) -> MutexGuard<'_, Outbox> {
+        self.outbox.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Delivers one notice after the other.
+    async fn run(self: Arc<Self>) {
+        // Only the first of many failures is logged, so that a broken hook does not fill the event log.
+        let mut is_failing = false;
+        loop {
+            let next = self.outbox().pop();
+            let Some(notice) = next else {
+                tokio::select! {
+                    () = self.has_news.notified() => {}
+                    () = sleep(REPEAT_PAUSE), if is_failing => {
+                        is_failing = self.outbox().repeat_missed();
+                    }
+                }
+                continue;
+            };
+            if let Err(why) = self.deliver(&notice).await {
+                self.outbox().note_missed(&notice);
+                if !std::mem::replace(&mut is_failing, true) {
+                    let what = format!("hook {} failed, and gets the present state later: {why}", self.config.name);
+                    tracing::warn!("{what}");
+                    self.event_log.note(Kind::Hook, None, what);
+                }
+            }
+        }
+    }
+
+    /// Delivers a notice, with retries. The time in which the circuit breaker is open uses none of them up.
+    async fn deliver(&self, notice: &Notice) -> Result<(), String> {
+        let mut retries = 0;
+        loop {
+            let permit = match self.breaker.acquire() {
+                Ok(permit) => permit,
+                Err(open) => {
+                    sleep(open.again).await;
+                    continue;
+                }
+            };
+            let result = deliver::once(&self.config, notice).await.map_err(|error| format!("{error:#}"));
+            permit.report_result(&result);
+            // A repeat has its own retries, and must not hold up changes.
+            if result.is_ok() || notice.is_repeat || retries == self.config.retries {
+                return result;
+            }
+            sleep(RETRY_PAUSE * (1 << retries.min(5))).await;
+            retries += 1;
+        }
+    }
+}

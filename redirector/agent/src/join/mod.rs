@@ -1,0 +1,254 @@
+//! Answers hosts that join. It has a thread of its own, and changes the configuration as any client of the agent does.
+//!
+//! Any host can connect, so each step before the check of the token has a limit.
+
+mod place;
+mod refusals;
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use std::{fs, io, thread};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use place::Place;
+use redirector_base::clock::Time;
+use redirector_base::event_log::{EventLog, Kind};
+use redirector_base::node::NodeId;
+use redirector_config::{Config, ConfigVersion, ObjectEdit};
+use redirector_transport::join;
+use redirector_transport::join::{JoinAnswer, JoinRequest, NodeWelcome, REQUEST_BYTES_MAX, Welcome};
+use redirector_transport::pki::{Authority, MemberRole, NodeName, Token};
+use redirector_transport::quic::Transport;
+use refusals::Refusals;
+use socket2::{Domain, Socket, Type};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio::time::sleep;
+
+use super::request::{Answer, Handle, Request, Status};
+
+/// Most connections at a time. It exceeds what [`ACCEPT_PAUSE`] lets in during [`REQUEST_TIMEOUT`], so idle connections
+/// cannot take all places.
+const CONNECTIONS_MAX: usize = 128;
+
+/// Pause after each new connection. It limits the CPU time of handshakes.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// Time limit for the handshake and the request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time limit for sending the answer, which has the whole configuration.
+const SEND_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long a join waits for an election, or for other changes.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
+
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// Name of the configuration in error messages.
+const NAME: &str = "the cluster's configuration";
+
+struct Server {
+    /// This node's configuration at its start. Only its own tables are used.
+    own: Config,
+    ca: PathBuf,
+    ca_key: PathBuf,
+    lifetime: Duration,
+    transport: Transport,
+    agent: Handle,
+    event_log: EventLog,
+    refusals: Mutex<Refusals>,
+}
+
+/// Starts to listen at the agents' port, by TCP.
+///
+/// # Errors
+/// The port is in use, or the thread cannot start.
+pub(super) fn start(config: &Config, transport: &Transport, agent: &Handle, event_log: &EventLog) -> Result<()> {
+    let cluster = &config.cluster;
+    let (Some(files), Some(ca_key), Some(lifetime)) =
+        (&cluster.identity, &cluster.ca_key, cluster.certificate_lifetime)
+    else {
+        bail!("[cluster] has no `ca_key`");
+    };
+    let server = Server {
+        // The services and pools of a large site would stay in memory for good.
+        own: Config { services: Vec::new(), pools: Vec::new(), ..config.clone() },
+        ca: files.ca.clone(),
+        ca_key: ca_key.clone(),
+        lifetime,
+        transport: transport.clone(),
+        agent: agent.clone(),
+        event_log: event_log.clone(),
+        refusals: Mutex::default(),
+    };
+    let port = cluster.agent_port;
+    let listener = bind(port).with_context(|| format!("cannot listen on TCP port {port}"))?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let listener = {
+        let _entered = runtime.enter();
+        TcpListener::from_std(listener)?
+    };
+    thread::Builder::new()
+        .name("join".to_owned())
+        .spawn(move || runtime.block_on(Arc::new(server).accept(listener)))?;
+    Ok(())
+}
+
+/// Listens at all addresses of the host, as the transport does.
+fn bind(port: u16) -> io::Result<std::net::TcpListener> {
+    let (socket, address) = match Socket::new(Domain::IPV6, Type::STREAM, None) {
+        Ok(socket) => {
+            socket.set_only_v6(false)?;
+            (socket, IpAddr::from(Ipv6Addr::UNSPECIFIED))
+        }
+        // The kernel runs without IPv6.
+        Err(_) => (Socket::new(Domain::IPV4, Type::STREAM, None)?, Ipv4Addr::UNSPECIFIED.into()),
+    };
+    socket.set_reuse_address(true)?;
+    socket.set_nonblocking(true)?;
+    socket.bind(&SocketAddr::new(address, port).into())?;
+    socket.listen(CONNECTIONS_MAX as i32)?;
+    Ok(socket.into())
+}
+
+impl Server {
+    async fn accept(self: Arc<Self>, listener: TcpListener) {
+        let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        while let Ok(place) = places.clone().acquire_owned().await {
+            if let Ok((stream, source)) = listener.accept().await {
+                let server = self.clone();
+                tokio::spawn(async move {
+                    if let Err(error) = server.serve(stream, source.ip().to_canonical()).await {
+                        tracing::debug!(%source, "join failed: {error:#}");
+                    }
+                    drop(place);
+                });
+            }
+            sleep(ACCEPT_PAUSE).await;
+        }
+    }
+
+    async fn serve(&self, stream: TcpStream, source: IpAddr) -> Result<()> {
+        // The operator may have replaced the CA.
+        let authority = Authority::read(&self.ca, &self.ca_key)
+            .inspect_err(|error| self.note_refusal(source, &error.to_string()))?;
+        let (chain, key) = authority.join_server(self.own.cluster.id)?;
+        let acceptor = join::acceptor(chain, key)?;
+        let receive = async {
+            let mut stream = acceptor.accept(stream).await?;
+            let request: JoinRequest = join::receive(&mut stream, REQUEST_BYTES_MAX).await?;
+            Ok((stream, request))
+        };
+        let (mut stream, request) = join::within(REQUEST_TIMEOUT, receive).await.inspect_err(|error| {
+            if let Some(rustls::Error::AlertReceived(_)) = join::tls_error(error) {
+                self.note_refusal(
+                    source,
+                    "it does not trust this node: its token names another CA, or a clock is wrong",
+                );
+            }
+        })?;
+        let answer: JoinAnswer = self.answer(&authority, source, &request).await.map_err(|error| format!("{error:#}"));
+        match &answer {
+            Ok(Welcome { id, .. }) => {
+                let what = format!("the host at {source} has got the certificate of {} {id}", request.role);
+                tracing::info!("{what}");
+                self.event_log.note(Kind::Agent, Some(*id), what);
+            }
+            // Further lines may quote the configuration, which not all readers of events may see.
+            Err(why) => self.note_refusal(source, why.lines().next().unwrap_or_default()),
+        }
+        Ok(join::within(SEND_TIMEOUT, join::send(&mut stream, &answer)).await?)
+    }
+
+    fn refusals(&self) -> MutexGuard<'_, Refusals> {
+        self.refusals.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn note_refusal(&self, source: IpAddr, why: &str) {
+        if self.refusals().record(source, Time::now()) {
+            tracing::warn!(%source, why, "join refused");
+            self.event_log.note(Kind::InvalidInput, None, format!("the host at {source} may not join: {why}"));
+        }
+    }
+
+    /// Checks the token, and makes the host a member unless it is one.
+    async fn answer(&self, authority: &Authority, source: IpAddr, request: &JoinRequest) -> Result<Welcome> {
+        let is_blocked = self.refusals().is_blocked(source, Time::now());
+        ensure!(!is_blocked, "too many attempts from {source} were refused: try again in a minute");
+        let token: Token = request.token.parse()?;
+        token.verify(&self.own.node.data_dir)?;
+        ensure!(
+            token.role == MemberRole::Node || request.role == MemberRole::Witness,
+            "the token is for a witness: add `--witness`, or use a token for a node"
+        );
+        let deadline = Time::now() + COMMIT_TIMEOUT;
+        loop {
+            let (version, shared) = self.configuration().await?;
+            let config = redirector_config::merge(NAME, &shared, &self.own)?;
+            let Place { id, edit } = place::find(&config, &self.ids_in_use(), source, request)?;
+            // All that can fail comes before the change.
+            let node = match request.role {
+                MemberRole::Node => Some(self.node_welcome(&shared, request)?),
+                MemberRole::Witness => None,
+            };
+            let name = NodeName { node: id, cluster: config.cluster.id };
+            let certificate = authority.sign(&request.signing_request, name, self.lifetime)?;
+            let Some(edit) = edit else {
+                let (certificate_lifetime_s, slots) = (self.lifetime.as_secs(), config.cluster.slots);
+                let ca = read(&self.ca)?;
+                return Ok(Welcome { id, ca, certificate, certificate_lifetime_s, slots, shared, node });
+            };
+            self.commit(edit, version, source, deadline).await?;
+        }
+    }
+
+    async fn configuration(&self) -> Result<(ConfigVersion, String)> {
+        match self.agent.ask(Request::Get { status: Status::Configuration }, String::new()).await {
+            Answer::Configuration { version, text } => Ok((version, text)),
+            _ => bail!("the agent is stopping: try again"),
+        }
+    }
+
+    /// Returns the ids of all peers, and of removed members that still run.
+    fn ids_in_use(&self) -> BTreeSet<NodeId> {
+        let counters = self.transport.counters();
+        counters.peers.into_keys().chain(counters.unlisted).collect()
+    }
+
+    /// Checks that the host has the interfaces that the configuration names, and returns the keys.
+    fn node_welcome(&self, shared: &str, request: &JoinRequest) -> Result<NodeWelcome> {
+        let mut host = self.own.clone();
+        host.interfaces.retain(|interface| request.interfaces.contains(&interface.name));
+        if host.interfaces != self.own.interfaces {
+            redirector_config::merge(NAME, shared, &host)
+                .context("it lacks an interface that the configuration names")?;
+        }
+        Ok(NodeWelcome {
+            ca_key: read(&self.ca_key)?,
+            key: host.cluster.key.context("[cluster] has no key")?.0,
+            path_heartbeat_key: host.cluster.path_heartbeat_key.map(|key| key.0),
+            interfaces: host.interfaces.into_iter().map(|interface| interface.name).collect(),
+        })
+    }
+
+    /// Asks for the new member. It also succeeds if a later attempt may work: the caller reads the configuration again.
+    async fn commit(&self, edit: ObjectEdit, version: ConfigVersion, source: IpAddr, deadline: Time) -> Result<()> {
+        let request = Request::Edit { edits: vec![edit], expect: Some(version), force: false };
+        if let Answer::Rejected { reason, present, is_unsure, is_temporary } =
+            self.agent.ask(request, format!("a join from {source}")).await
+        {
+            let may_work_later = present.is_some() || is_unsure || is_temporary;
+            ensure!(may_work_later && Time::now() < deadline, "the cluster cannot add it:\n{reason}");
+            sleep(RETRY_PAUSE).await;
+        }
+        Ok(())
+    }
+}
+
+fn read(path: &Path) -> Result<String> {
+    fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
+}

@@ -1,0 +1,153 @@
+//! Decides which member a host becomes.
+//!
+//! The address identifies the host. So a join that is repeated or was interrupted gets the same id, and so does a host
+//! whose `[[member]]` the operator has written before.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use redirector_base::node::NodeId;
+use redirector_config::{Config, EditAction, Forward, ObjectEdit, ObjectKind};
+use redirector_transport::join::JoinRequest;
+use redirector_transport::pki::MemberRole;
+
+/// The member that a host becomes.
+#[derive(Debug)]
+pub(super) struct Place {
+    pub(super) id: NodeId,
+    /// Adds the member. `None` if the configuration has it.
+    pub(super) edit: Option<ObjectEdit>,
+}
+
+/// Why a host with a valid token cannot join.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PlaceError {
+    #[error("{0} is the address of this node: run the command on the new host")]
+    OwnAddress(IpAddr),
+    #[error("{address} is the address of {role} {id}: run `redirector leave {id}` on a node first")]
+    OtherRole { address: IpAddr, role: MemberRole, id: NodeId },
+    #[error(
+        "it has the data of member {0}, which has left or has another address: stop its agent, run `redirector unload`, \
+         remove its data directory, and join again"
+    )]
+    FormerMember(NodeId),
+    #[error(
+        "its address is on {theirs}, but the nodes reach each other by {ours}: interfaces need the same names on all nodes"
+    )]
+    OtherInterface { theirs: String, ours: String },
+    #[error(
+        "routers or VLANs between nodes need a [[member]] first: run `redirector add member {id} address={address} \
+         interface=NAME next_hop=ROUTER forward=udp` on a node, or the same with `vlan=ID`, and join again"
+    )]
+    NeedsMember { id: NodeId, address: IpAddr },
+    #[error("the cluster has no free id")]
+    NoId,
+}
+
+/// Returns the place of the host at `address`. A new member gets none of the ids `in_use`.
+pub(super) fn find(
+    config: &Config,
+    in_use: &BTreeSet<NodeId>,
+    address: IpAddr,
+    request: &JoinRequest,
+) -> Result<Place, PlaceError> {
+    let listed = config.voters().find(|(_, known)| *known == address).map(|(id, _)| id);
+    if let Some(former) = request.id.filter(|id| Some(*id) != listed) {
+        return Err(PlaceError::FormerMember(former));
+    }
+    let Some(id) = listed else {
+        let id = free_id(config, in_use, request.role).ok_or(PlaceError::NoId)?;
+        return Ok(Place { id, edit: Some(addition(config, id, address, request)?) });
+    };
+    let role = if config.node_ids().contains(&id) { MemberRole::Node } else { MemberRole::Witness };
+    if id == config.node.id {
+        return Err(PlaceError::OwnAddress(address));
+    }
+    if role != request.role {
+        return Err(PlaceError::OtherRole { address, role, id });
+    }
+    Ok(Place { id, edit: None })
+}
+
+/// Nodes count up, and witnesses count down. So the certificate of a former witness does not name a later node. Gaps are
+/// used last, since a removed member may come back with its certificate.
+fn free_id(config: &Config, in_use: &BTreeSet<NodeId>, role: MemberRole) -> Option<NodeId> {
+    let mut ids: Vec<NodeId> = NodeId::all().collect();
+    let same_role = match role {
+        MemberRole::Node => config.node_ids(),
+        MemberRole::Witness => {
+            ids.reverse();
+            config.witnesses.iter().map(|witness| witness.id).collect()
+        }
+    };
+    let after_last = ids.iter().rposition(|id| same_role.contains(id)).map_or(0, |last| last + 1);
+    ids.rotate_left(after_last);
+    ids.into_iter().find(|id| !in_use.contains(id) && config.voters().all(|(listed, _)| listed != *id))
+}
+
+/// Returns the change that adds a member.
+fn addition(config: &Config, id: NodeId, address: IpAddr, request: &JoinRequest) -> Result<ObjectEdit, PlaceError> {
+    let edit = |kind, fields| ObjectEdit { kind, name: id.to_string(), action: EditAction::Add(fields) };
+    let address_field = format!("address=\"{address}\"");
+    if request.role == MemberRole::Witness {
+        return Ok(edit(ObjectKind::Witness, vec![address_field]));
+    }
+    // The host cannot know by which router or VLAN the others reach it.
+    let own = config.members.iter().find(|member| member.id == config.node.id);
+    let Some(own) = own.filter(|own| !request.is_routed && own.forward == Forward::L2 && own.vlan == 0) else {
+        return Err(PlaceError::NeedsMember { id, address });
+    };
+    if own.interface != request.interface {
+        return Err(PlaceError::OtherInterface { theirs: request.interface.clone(), ours: own.interface.clone() });
+    }
+    Ok(edit(ObjectKind::Member, vec![address_field, format!("interface={:?}", own.interface)]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: &str = r#"
+        node = { id = 1 }
+        cluster = { key = "000102030405060708090a0b0c0d0e0f", ca = "a", certificate = "b", private_key = "c" }
+        interface = [{ name = "eth0" }]
+        member = [{ id = 1, address = "192.0.2.1", interface = "eth0" }, { id = 3, address = "192.0.2.3", interface = "eth0" }]
+        witness = [{ id = 254, address = "192.0.2.9" }]
+    "#;
+
+    #[test]
+    fn host_keeps_its_place_or_gets_a_new_one() {
+        use MemberRole::{Node, Witness};
+        let config = redirector_config::parse("node.toml", FILE).unwrap();
+        // Last byte of the address, role, id of its data directory, interface, whether it is routed. Then the result.
+        for (last, role, id, interface, is_routed, expected) in [
+            (5, Node, None, "eth0", false, "new 5"),
+            (5, Witness, None, "ens3", true, "new 253"),
+            (3, Node, None, "eth0", true, "same 3"),
+            (3, Node, Some(3), "eth0", false, "same 3"),
+            (9, Witness, None, "eth0", false, "same 254"),
+            (3, Witness, None, "eth0", false, "is the address of node 3"),
+            (9, Node, None, "eth0", false, "is the address of witness 254"),
+            (1, Node, None, "eth0", false, "is the address of this node"),
+            (5, Witness, Some(3), "eth0", false, "has the data of member 3"),
+            (3, Node, Some(2), "eth0", false, "has the data of member 2"),
+            (5, Node, None, "ens3", false, "its address is on ens3"),
+            (5, Node, None, "eth0", true, "redirector add member 5 address=192.0.2.5"),
+        ] {
+            let request = JoinRequest {
+                token: String::new(),
+                role,
+                signing_request: String::new(),
+                id: id.map(NodeId),
+                interface: interface.to_owned(),
+                interfaces: Vec::new(),
+                is_routed,
+            };
+            let found = match find(&config, &[NodeId(4)].into(), [192, 0, 2, last].into(), &request) {
+                Ok(Place { id, edit }) => format!("{} {id}", if edit.is_some() { "new" } else { "same" }),
+                Err(error) => error.to_string(),
+            };
+            assert!(found.contains(expected), "{expected}: {found}");
+        }
+    }
+}

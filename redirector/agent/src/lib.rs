@@ -1,0 +1,322 @@
+//! The agent: one task that owns a node's state and writes its maps. Forwarding does not depend on it.
+//!
+//! ```text
+//! netlink (next hops, links) ─┐
+//! control socket (apply) ─────┼─► agent ─► maps
+//! timers (peers, GC) ──────────┘
+//! ```
+//!
+//! When the agent stops, the data plane keeps forwarding. The next agent adopts it.
+#![deny(missing_docs, unsafe_code)]
+
+mod backends;
+pub mod change;
+mod data_dir;
+pub mod diagnosis;
+mod dns;
+pub mod drill;
+mod event_loop;
+mod events;
+mod floating;
+mod handle;
+pub mod history;
+pub mod hooks;
+mod host;
+mod join;
+pub mod logging;
+pub mod member;
+pub mod rates;
+pub mod reconcile;
+mod renewal;
+pub mod request;
+mod start;
+pub mod upgrade;
+pub mod vip;
+pub mod witness;
+
+use std::time::Duration;
+
+pub use backends::BackendStatus;
+use backends::BackendTracker;
+use backends::drain::BackendDrains;
+pub use backends::drain::DrainStatus;
+use backends::one_active::Voters;
+use change::active::ActiveConfig;
+use change::canary::LastAbort;
+pub(crate) use change::outcome::summary;
+pub use change::outcome::{Applied, ApplyError};
+use change::preflight::ConfigAnswer;
+pub use change::preflight::LaggingNode;
+use diagnosis::{DropWatch, ReplyWatch, VethWatch};
+use dns::DnsWatch;
+pub use drill::DrillOptions;
+use drill::Drills;
+pub use event_loop::run;
+use events::EventRecorder;
+use history::{Observer, services_of_node};
+pub use host::HealthStatus;
+use host::HostHealth;
+use member::Cluster;
+pub use member::heartbeats::{LinkStatus, LivenessStatus, PeerStatus};
+pub use member::invalid_input::InvalidInputStats;
+use member::raft_client::ConsensusClient;
+pub use member::raft_client::Durability;
+pub use member::status::{ConsensusStatus, LogStatus, MemberStatus};
+use reconcile::configuration::{Finished, Prepared};
+use reconcile::installer::DataPlane;
+use reconcile::{Part, Parts};
+use redirector_base::clock::Time;
+use redirector_base::netlink;
+use redirector_config::ConfigVersion;
+use redirector_dataplane::maps::peers::LivenessTables as _;
+use redirector_ebpf::tables::AliveNodes;
+pub use redirector_health::backend::checker::status::PathStatus;
+pub use redirector_health::backend::passive::counters::PassiveCheckStatus;
+pub use redirector_health::shedding::shedder::LoadStatus;
+use redirector_policy::planner::NodeReport;
+use redirector_policy::vip::liveness::ClusterLiveness;
+pub use request::{Answer, Handle, PeerAnswer, Request, Status};
+pub use start::load_alone;
+use tokio::task::JoinSet;
+use upgrade::Upgrade;
+
+/// How often to check the peers while all nodes serve. Changes of alive bits and of the peers' states wake the agent at
+/// once.
+const PEERS_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A running agent.
+struct Agent {
+    config: ActiveConfig,
+    data_plane: DataPlane,
+    host: HostHealth,
+    cluster: Cluster,
+    backends: BackendTracker,
+    drains: BackendDrains,
+    last_abort: LastAbort,
+    drills: Drills,
+    drops: DropWatch,
+    dns: DnsWatch,
+    replies: ReplyWatch,
+    veths: VethWatch,
+    events: EventRecorder,
+    observer: Observer,
+    upgrade: Upgrade,
+    /// When the peers were last checked, and how many changes of paths the leader knew then. `None`: the next tick
+    /// checks the peers.
+    quiet_since: Option<(Time, Option<u64>)>,
+    /// `None` until the maps have the committed state that this node knows at its start.
+    vips: Option<vip::Vips>,
+    parts: Parts,
+    /// Slow work that a change waits for.
+    jobs: JoinSet<Finished>,
+    /// The committed configuration, between the end of its slow work and the next [`reconcile::reconcile`].
+    prepared: Option<Box<Prepared>>,
+    /// The last version that all parts had, while the checks lack a change of the maps.
+    unchecked_since: Option<ConfigVersion>,
+    /// Whether the disk lacks a change of the heartbeat keys, or of the file's digest.
+    is_unsaved: bool,
+    /// Whether a client has asked the agent to start again.
+    must_restart: bool,
+}
+
+impl Agent {
+    /// Runs one agent tick: measures this host, sends the keepalive to XDP, updates the alive bits, reports to the leader,
+    /// and checks the backends. `announces` says whether this node may still announce routes to VIPs.
+    fn run_tick(&mut self, announces: bool) {
+        // Else the first report of an agent would say that all backends are healthy.
+        if self.backends.checked().is_none() {
+            self.update_backends();
+        }
+        self.measure_host();
+        let Self { data_plane, cluster, backends, upgrade, .. } = self;
+        let Cluster { liveness, messaging, consensus, .. } = cluster;
+        // If the maps cannot be read, a VIP may still be there.
+        let holds_none = || vip::held(&data_plane.maps).is_ok_and(|held| held.is_empty());
+        let has_withdrawn = liveness.controller.drains() && !announces && holds_none();
+        let reconciler = consensus.as_mut().map(|consensus| &mut consensus.reconciler);
+        let report = liveness.tick(&data_plane.desired, messaging.as_mut(), reconciler);
+        let (mut is_quiet, reported) = (liveness.controller.all_serve(), backends.checked());
+        if let (Some(consensus), Some(report)) = (consensus, report) {
+            is_quiet &= report.resynced == report.installed;
+            let report = NodeReport { has_withdrawn, turn: upgrade.report(), ..report };
+            is_quiet &= !consensus.report(backends.report(&data_plane.desired, report));
+        }
+        self.quiet_since = is_quiet.then(|| (Time::now(), reported));
+        self.update_backends();
+    }
+
+    /// Returns whether the next agent tick can skip the peers.
+    fn is_quiet(&self) -> bool {
+        let changes = Some(self.cluster.liveness.paths.changes());
+        self.quiet_since.is_some_and(|(at, reported)| at.elapsed() < PEERS_INTERVAL && reported == changes)
+    }
+
+    /// Runs one agent tick without the peers.
+    fn run_quiet_tick(&mut self) {
+        self.measure_host();
+        self.cluster.liveness.update_paths();
+        self.update_backends();
+    }
+
+    fn measure_host(&mut self) {
+        let Self { config, data_plane, host, cluster, backends, .. } = self;
+        let Cluster { liveness, messaging, .. } = cluster;
+        let of_host = host.measure(&config.in_force, data_plane, messaging.as_ref(), || liveness.heard_first());
+        liveness.controller.set_condition(backends.lower_report(of_host, &data_plane.desired, &liveness.paths));
+    }
+
+    /// Checks the backends, and applies their states.
+    fn update_backends(&mut self) {
+        let has_majority = self.cluster.consensus.as_ref().is_some_and(ConsensusClient::has_majority);
+        let (state, paths) = (self.cluster.state(), &self.cluster.liveness.paths);
+        if let Some(state) = &state {
+            let (liveness, me) = (&self.cluster.liveness, self.config.in_force.node.id);
+            let voters = || {
+                let (alive, ahead) =
+                    (liveness.maps.alive(), liveness.controller.ahead(&liveness.maps, Some(state.index)));
+                Voters::new(state, |id| id == me || alive.is_alive(id.0), ahead)
+            };
+            self.backends.contact.observe(has_majority, voters, Time::now());
+        }
+        let DataPlane { desired, maps, .. } = &mut self.data_plane;
+        self.backends.update(desired, paths, state.as_deref(), has_majority, maps, &self.events);
+    }
+
+    /// Returns what this node knows about the cluster, for VIP failover.
+    fn view(&self) -> ClusterLiveness {
+        self.cluster.liveness.view(&self.config.in_force, self.host.is_attached)
+    }
+
+    /// Returns the status of consensus. `own` is what this node answers about its configuration.
+    fn consensus_status(&self, own: &ConfigAnswer) -> Option<ConsensusStatus> {
+        let status = self.cluster.consensus_status(self.config.in_force.node.id, own, &self.view())?;
+        Some(ConsensusStatus { unconfirmed_s: self.config.time_to_confirm().map(|left| left.as_secs()), ..status })
+    }
+
+    /// Describes what works only by a detour or a stand-in. The cluster is not redundant then.
+    fn half_failures(&self) -> Vec<String> {
+        let mut failures = self.floating_half_failures();
+        let unreached = Vec::from_iter(self.backends.unreached());
+        if !unreached.is_empty() {
+            failures.push(format!("does not reach {}", summary(&unreached)));
+        }
+        let (view, me) = (self.view(), self.config.in_force.node.id);
+        let held = vip::held(&self.data_plane.maps).unwrap_or_default();
+        let mut stood_in = Vec::new();
+        for (vip, ranks) in self.cluster.followed().iter().flat_map(|state| &state.vips) {
+            let holder = ranks.iter().find(|node| view.can_take_over(**node));
+            if holder.is_some_and(|holder| *holder != me) && vip.parse().is_ok_and(|vip| held.contains(&vip)) {
+                stood_in.push(vip.clone());
+            }
+        }
+        if !stood_in.is_empty() {
+            failures.push(format!("holds {} until the planned holder answers", summary(&stood_in)));
+        }
+        failures
+    }
+
+    /// Lets the heartbeat thread notify the VIP thread directly.
+    fn notify_vip_thread(&self, vips: vip::Handle) {
+        let mut base = self.view();
+        base.alive = AliveNodes::default();
+        base.alive.set(self.config.in_force.node.id.0, true);
+        self.cluster.liveness.notify_vip_thread(vips, base);
+    }
+
+    /// Records the state of the configured interfaces.
+    fn set_links(&mut self, links: Option<vip::Links>) {
+        // The list has an empty place for each unused interface id.
+        let indices = self.data_plane.desired.interfaces.iter().map(|interface| interface.ifindex);
+        let indices = indices.filter(|index| *index != 0).collect();
+        self.host.set_interfaces(self.config.in_force.interfaces.len(), indices, links);
+    }
+
+    /// Handles a change of an interface: records whether it has a carrier, and checks its XDP program soon.
+    fn interface_changed(&mut self, index: u32, carrier: bool) {
+        if let Some(interface) = self.data_plane.interface_changed(index) {
+            self.cluster.liveness.carrier(interface, carrier);
+            // A new MAC address is announced when the carrier is back.
+            if carrier && self.host.links.as_ref().is_some_and(|links| !links.without_carrier.is_empty()) {
+                self.parts.mark(Part::Vips);
+            }
+        }
+    }
+
+    /// Handles the removal of an interface. Without its program, this node takes no VIPs.
+    fn interface_gone(&mut self, index: u32) {
+        if let Some(interface) = self.data_plane.interface_gone(index) {
+            self.cluster.liveness.carrier(interface, false);
+            self.parts.mark(Part::Vips);
+        }
+    }
+
+    /// Reads the state of all interfaces from the kernel.
+    async fn read_interfaces(&mut self) {
+        match netlink::interfaces().await {
+            Ok(all) => all.iter().for_each(|interface| self.interface_changed(interface.index, interface.carrier)),
+            Err(error) => tracing::error!(%error, "cannot read the kernel's list of interfaces"),
+        }
+    }
+
+    /// Checks whether changed interfaces still run their XDP programs.
+    async fn check_programs(&mut self) {
+        if let Some(frames) = self.host.frames() {
+            self.data_plane.check_programs(&frames, &self.events.event_log).await;
+        }
+    }
+
+    /// Compares the tables with the committed state, and with those of the peers.
+    fn audit(&mut self) {
+        if let Some(consensus) = &self.cluster.consensus {
+            self.data_plane.audit(consensus, &self.cluster.liveness, &self.events.event_log);
+        }
+    }
+
+    /// Updates the progress of draining backends.
+    fn update_drains(&mut self) {
+        let Some(state) = self.cluster.state() else { return };
+        let (alive, messaging) = (self.cluster.liveness.maps.alive(), self.cluster.messaging.as_ref());
+        let (config, desired) = (&self.config.in_force, &self.data_plane.desired);
+        self.drains.update(config, desired, &state, &alive, messaging, &self.events.event_log);
+    }
+
+    /// Uses the result of the last scan of the flow tables, and requests the next one.
+    fn update_flow_scan(&mut self) {
+        let (draining, alive) = (self.drains.countable().collect(), self.cluster.liveness.maps.alive());
+        let is_migrating = self.cluster.consensus.as_ref().is_some_and(ConsensusClient::is_migrating);
+        let Some(scan) = self.data_plane.scan_flows(draining, is_migrating, &alive) else { return };
+        self.quiet_since = None;
+        if let Some(consensus) = &mut self.cluster.consensus
+            && let Err(error) =
+                consensus.reconciler.set_old_flows(&scan, &self.data_plane.maps, &self.data_plane.desired)
+        {
+            tracing::error!("cannot check migrating Maglev entries for old flows: {:#}", anyhow::Error::new(error));
+        }
+        self.backends.diversions.note_scan(&scan, &self.data_plane.desired, Time::now());
+        if self.data_plane.collect_garbage(&scan) {
+            // Removed backends need no checks after their last flow.
+            self.backends.forget();
+            self.parts.mark(Part::Checks);
+        }
+        self.drains.set_served(scan.served);
+    }
+
+    /// Writes changes to the event log, and logs errors of the BPF programs. `all` includes counters that need no check in
+    /// each tick.
+    fn log_events(&mut self, all: bool) {
+        self.data_plane.log.flush();
+        self.events.states(&self.cluster.liveness, |node| services_of_node(&self.config.in_force, &self.cluster, node));
+        self.cluster.log_events(&mut self.events, all);
+        self.data_plane.log_events(&mut self.events, all);
+        self.observe(all);
+    }
+
+    /// Stops load shedding, BFD, consensus and the connections to peers.
+    async fn end(&mut self) {
+        if let Err(error) = self.host.load_shedder.relieve(&self.config.in_force, &mut self.data_plane.maps) {
+            let error = anyhow::Error::new(error);
+            tracing::error!("cannot reset the shed level, the kernel timer will do it: {error:#}");
+        }
+        self.cluster.end().await;
+    }
+}

@@ -1,0 +1,219 @@
+//! Translates a configuration into the terms of consensus: commands, Raft configuration and the first state of a
+//! cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use redirector_base::node::NodeId;
+use redirector_cluster::raft::driver::Genesis;
+use redirector_cluster::raft::driver::coordinator::PlannerConfig;
+use redirector_cluster::raft::node;
+use redirector_config::{BackendState, Config, ConfigVersion, FlowTimeoutsConfig, PoolConfig, PoolHealthConfig};
+use redirector_policy::planner::{PlannerTimeouts, PoolTimers};
+use redirector_policy::slots::Ranks;
+use redirector_policy::state::{
+    ClusterState, Command, ConfigChange, Content, ContentChange, Member, Origin, RaftMembership, ServingState,
+};
+use redirector_policy::version::SupportedVersions;
+use redirector_policy::vip::plan;
+
+/// Number of log entries after which a snapshot replaces them.
+const SNAPSHOT_EVERY: u64 = 1000;
+
+/// Returns the nodes' weights for the distribution of slots.
+fn weights(config: &Config) -> BTreeMap<NodeId, u32> {
+    config.members.iter().map(|member| (member.id, if member.enabled { member.weight } else { 0 })).collect()
+}
+
+fn weight(config: &Config) -> u32 {
+    weights(config).get(&config.node.id).copied().unwrap_or(1)
+}
+
+/// Returns the address of this agent. Without a `[[member]]`, only its port is known.
+fn address(config: &Config) -> String {
+    let own = config.voters().find(|(id, _)| *id == config.node.id);
+    SocketAddr::new(own.map_or(Ipv4Addr::UNSPECIFIED.into(), |(_, own)| own), config.cluster.agent_port).to_string()
+}
+
+/// Returns the other nodes and witnesses in the configuration.
+pub fn others(config: &Config) -> BTreeSet<NodeId> {
+    config.voters().map(|(id, _)| id).filter(|id| *id != config.node.id).collect()
+}
+
+/// Returns whether the cluster has no other voter.
+pub fn is_alone(config: &Config) -> bool {
+    others(config).is_empty()
+}
+
+/// Returns the nodes that should hold each VIP, in order of preference.
+pub fn vips(config: &Config) -> BTreeMap<String, Vec<NodeId>> {
+    plan::of(config).into_iter().map(|(vip, ranks)| (vip.to_string(), ranks)).collect()
+}
+
+/// Returns the planner's part of the configuration. `version` is 0 if it was not committed.
+pub fn planner(config: &Config, version: ConfigVersion) -> PlannerConfig {
+    PlannerConfig {
+        version,
+        allowed_members: others(config),
+        awaits_confirmation: !config.confirm_within.is_zero(),
+        vips: vips(config),
+        service_pools: config.services.iter().map(|service| (service.name.clone(), service.pool.clone())).collect(),
+        times: times(config),
+    }
+}
+
+/// Returns the planner's times and limits for pools: slow start, drain timeout, panic threshold, and the timeout of
+/// flows with a single packet.
+fn times(config: &Config) -> PoolTimers {
+    let of = |time: fn(&PoolHealthConfig) -> Option<Duration>| -> BTreeMap<String, Duration> {
+        let timed = |pool: &Arc<PoolConfig>| Some((pool.name.clone(), time(&pool.health)?));
+        config.pools.iter().filter_map(timed).collect()
+    };
+    let FlowTimeoutsConfig { tcp_syn, udp, generic, .. } = config.flow_timeouts;
+    PoolTimers {
+        new_flows: tcp_syn.max(udp).max(generic),
+        panics: config.pools.iter().map(|pool| (pool.name.clone(), pool.health.panic_threshold)).collect(),
+        slow_starts: of(|health| Some(health.slow_start).filter(|time| !time.is_zero())),
+        drains: of(|health| health.drain_timeout),
+        out: config
+            .pools
+            .iter()
+            .map(|pool| (pool.name.clone(), out(pool)))
+            .filter(|(_, out)| !out.is_empty())
+            .collect(),
+    }
+}
+
+/// Returns the backends that are configured out.
+fn out(pool: &PoolConfig) -> BTreeSet<String> {
+    let out = pool.backends.iter().filter(|backend| backend.state == BackendState::Out);
+    out.map(|backend| backend.name.clone()).collect()
+}
+
+/// Returns the Raft configuration of this node. The seed must differ with each start.
+pub fn machine(config: &Config, incarnation: u64, seed: u128) -> node::RaftConfig {
+    node::RaftConfig {
+        cluster: config.cluster.id,
+        node: config.node.id,
+        name: config.node.name.clone(),
+        peers: others(config).into_iter().collect(),
+        address: address(config),
+        weight: weight(config),
+        witness: config.is_witness(),
+        incarnation,
+        seed,
+        snapshot_every: SNAPSHOT_EVERY,
+        versions: SupportedVersions::OWN,
+    }
+}
+
+/// Returns the planner's timeouts.
+pub fn timeouts(config: &Config) -> PlannerTimeouts {
+    PlannerTimeouts {
+        down: config.liveness.down_after,
+        silent: config.liveness.agent_down_after,
+        ..PlannerTimeouts::default()
+    }
+}
+
+/// Returns the origin of a version that is proposed now. `by` says who asked for it.
+pub(crate) fn origin(config: &Config, by: &str, summary: String) -> Origin {
+    Origin { by: by.to_owned(), at_ms: unix_ms(), summary, confirm_within: config.confirm_within }
+}
+
+/// Returns the time in milliseconds since 1970.
+pub(super) fn unix_ms() -> u64 {
+    UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64)
+}
+
+/// Returns the command that applies a configuration. If `state` has the expected version, the command has only what
+/// differs from it.
+pub fn apply(content: &Content, origin: Origin, expect: Option<ConfigVersion>, state: &ClusterState) -> Command {
+    let content = match expect == Some(state.config.version) {
+        true => ContentChange::between(&state.config.content, content),
+        false => ContentChange::whole(content),
+    };
+    Command::Apply(ConfigChange { expect, origin, content })
+}
+
+/// Returns the first state of a cluster with this node only: its configuration, the version, and the sizes of its
+/// Maglev tables.
+pub fn genesis(
+    config: &Config,
+    text: &str,
+    version: ConfigVersion,
+    sizes: BTreeMap<String, u32>,
+    incarnation: u64,
+) -> Genesis {
+    let (address, weight, content) = (address(config), weight(config), Content::of(config, text));
+    let (me, slots) = (config.node.id, config.cluster.slots);
+    Box::new(move |disk| {
+        let membership = Some(RaftMembership { disk, votes: true });
+        let member = Member {
+            address,
+            weight,
+            membership,
+            serving_state: ServingState::Up,
+            draining: false,
+            drained: false,
+            incarnation,
+        };
+        let mut state = ClusterState::genesis(me, member, slots, content);
+        state.config.version = version;
+        // Another table size would move existing flows to other backends.
+        for (name, pool) in &mut state.pools {
+            let size = pool.size.max(sizes.get(name).copied().unwrap_or(0));
+            Arc::make_mut(pool).size = size;
+        }
+        state
+    })
+}
+
+/// Adds the nodes that already serve together by their own files. Alive `peers`, by id and incarnation, become members
+/// and keep their slots. They get a Raft membership when they join.
+pub fn genesis_of(
+    first: Genesis,
+    config: &Config,
+    peers: &[(NodeId, u64)],
+    slots: &[redirector_ebpf::tables::Slot],
+) -> Genesis {
+    let weights = weights(config);
+    let member = |&(id, incarnation): &(NodeId, u64)| {
+        let (_, address) = config.voters().find(|(voter, _)| *voter == id)?;
+        let address = SocketAddr::new(address, config.cluster.agent_port).to_string();
+        let (weight, serving_state) = (weights.get(&id).copied()?, ServingState::Up);
+        Some((
+            id,
+            Member { address, weight, membership: None, serving_state, draining: false, drained: false, incarnation },
+        ))
+    };
+    let members: Vec<(NodeId, Member)> = peers.iter().filter_map(member).collect();
+    let ranks: Vec<Ranks> = slots.iter().map(|slot| slot.ranks.map(NodeId)).collect();
+    Box::new(move |disk| {
+        let mut state = first(disk);
+        state.members.extend(members);
+        if ranks.len() == state.slots.len() {
+            let ClusterState { members, slots, .. } = &mut state;
+            for (slot, ranks) in slots.iter_mut().zip(ranks) {
+                let present = ranks.into_iter().filter(|id| members.contains_key(id));
+                let mut kept = Ranks::default();
+                kept.iter_mut().zip(present).for_each(|(rank, id)| *rank = id);
+                if kept[0] != NodeId::NONE {
+                    slot.ranks = kept;
+                }
+            }
+        }
+        state
+    })
+}
+
+/// Returns the command that corrects the weights of members, if they differ from the configuration.
+pub(crate) fn shares(config: &Config, state: &ClusterState) -> Option<Command> {
+    let is_other = |(id, weight): &(NodeId, u32)| {
+        state.is_node(*id) && state.members.get(id).is_some_and(|one| one.weight != *weight)
+    };
+    let other: BTreeMap<NodeId, u32> = weights(config).into_iter().filter(is_other).collect();
+    (!other.is_empty()).then_some(Command::SetWeights(other))
+}

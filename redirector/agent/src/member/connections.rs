@@ -1,0 +1,186 @@
+//! Messaging between agents: the transport, and the services that use it.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use redirector_base::netlink;
+use redirector_base::node::NodeId;
+use redirector_base::signals::{ProcessSignal, ProcessSignals};
+use redirector_cluster::flow_sync;
+use redirector_cluster::flow_sync::targets::{FlowSync, FlowSyncStatus, SyncInput, SyncTargets};
+use redirector_cluster::flow_sync::{Counters, Received, Replication, ReplicationSettings};
+use redirector_config::Config;
+use redirector_dataplane::desired::host_addresses;
+use redirector_policy::state::ClusterState;
+use redirector_transport::quic;
+use redirector_transport::quic::{Channel, Identity, Incoming, Transport};
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+
+use crate::backends::drain_counts::{DrainFlowCounts, PeerDrainCounts};
+
+/// How often to check whether this host has its place in the cluster.
+const PLACE_INTERVAL: Duration = Duration::from_millis(200);
+
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Connections to the peers' agents.
+pub(crate) struct PeerMessaging {
+    transport: Transport,
+    replication: Option<Replication>,
+    sync_targets: SyncTargets,
+    consensus: Option<mpsc::Receiver<Incoming>>,
+    drain_counts: PeerDrainCounts,
+    requests: Option<mpsc::Receiver<Incoming>>,
+}
+
+/// Returns the agent addresses of all members. Removed ones count until they have left the cluster, since their votes do.
+pub(crate) fn members(config: &Config, state: Option<&ClusterState>) -> Vec<(NodeId, SocketAddr)> {
+    let configured = config.voters().map(|(id, address)| (id, SocketAddr::new(address, config.cluster.agent_port)));
+    let mut members: BTreeMap<NodeId, SocketAddr> = BTreeMap::new();
+    for (&id, member) in state.into_iter().flat_map(|state| &state.members) {
+        if let (Some(_), Ok(address)) = (member.membership, member.address.parse()) {
+            members.insert(id, address);
+        }
+    }
+    members.extend(configured);
+    members.into_iter().collect()
+}
+
+/// Waits until this host has the address of its member, or another node accepts it at a new address. A copy of another
+/// host gets neither. It would take that node's flows and its vote.
+///
+/// # Errors
+/// The certificate cannot be used, or the agent's port. Or the process was asked to stop.
+pub(crate) async fn wait_for_place(config: &Config) -> Result<()> {
+    let missing = async || anyhow::Ok(host_addresses::check_member(config, &netlink::interfaces().await?).err());
+    let Some(problem) = missing().await?.filter(|_| config.voters().count() > 1) else { return Ok(()) };
+    let Some(identity) = Identity::load(&config.cluster)? else { return Ok(()) };
+    tracing::warn!("{problem}. The agent starts when another node accepts this host, or when it has the address");
+    let port = config.cluster.agent_port;
+    let (transport, _inboxes) = quic::start(identity, config.node.id, port, members(config, None))?;
+    let mut signals = ProcessSignals::listen()?;
+    while transport.connected().is_empty() && missing().await?.is_some() {
+        tokio::select! {
+            () = sleep(PLACE_INTERVAL) => {}
+            signal = signals.next() => if signal == ProcessSignal::Stop { bail!("stopped: {problem}") },
+        }
+    }
+    // If this takes too long, peers detect the end of the connection themselves.
+    let _ = timeout(CLOSE_TIMEOUT, transport.close()).await;
+    Ok(())
+}
+
+impl PeerMessaging {
+    /// Starts the transport and flow replication. Returns `None` without peers, unless hosts can join.
+    ///
+    /// # Errors
+    /// The certificate cannot be used, or the agent's port. Forwarding does not depend on it.
+    pub(crate) fn start(config: &Config, directory: &Path) -> Result<Option<Self>> {
+        let is_member = config.voters().any(|(id, _)| id == config.node.id);
+        if !is_member || config.voters().count() < 2 && !config.accepts_joins() {
+            return Ok(None);
+        }
+        let identity = Identity::load(&config.cluster)?.context("no certificate is configured")?;
+        let (transport, inboxes) =
+            quic::start(identity, config.node.id, config.cluster.agent_port, members(config, None))?;
+        let is_alone = config.members.len() < 2 && !config.accepts_joins();
+        let replication = ReplicationSettings::of(config).filter(|_| !is_alone).and_then(|settings| {
+            match flow_sync::start(settings, directory, transport.clone(), inboxes.flows) {
+                Ok(replication) => Some(replication),
+                Err(error) => {
+                    tracing::error!("cannot start flow replication: {:#}", anyhow::Error::new(error));
+                    None
+                }
+            }
+        });
+        let (drain_counts, requests) = PeerDrainCounts::start(config.cluster.id, inboxes.control);
+        let (sync_targets, consensus) = (SyncTargets::default(), Some(inboxes.consensus));
+        Ok(Some(Self { transport, replication, sync_targets, consensus, drain_counts, requests: Some(requests) }))
+    }
+
+    /// Returns the transport and the inbox for consensus. Returns `None` on the second call.
+    pub(super) fn take_consensus_inbox(&mut self) -> Option<(Transport, mpsc::Receiver<Incoming>)> {
+        Some((self.transport.clone(), self.consensus.take()?))
+    }
+
+    /// Returns the inbox for requests of other agents. Returns `None` on the second call.
+    pub(crate) fn take_requests(&mut self) -> Option<mpsc::Receiver<Incoming>> {
+        self.requests.take()
+    }
+
+    /// Returns the transport.
+    pub(crate) fn transport(&self) -> &Transport {
+        &self.transport
+    }
+
+    /// Returns the peers' flow counts of draining backends.
+    pub(crate) fn drain_counts(&self) -> &PeerDrainCounts {
+        &self.drain_counts
+    }
+
+    /// Sends this node's flow counts of draining backends to all nodes.
+    pub(crate) fn send_drain_counts(&self, config: &Config, counts: &DrainFlowCounts) {
+        let bytes = counts.seal(config.cluster.id);
+        for member in config.members.iter().filter(|member| member.id != config.node.id) {
+            self.transport.send(member.id, Channel::Control, bytes.clone());
+        }
+    }
+
+    /// Connects to the members of a configuration, and of the committed state.
+    pub(crate) fn set_members(&self, config: &Config, state: Option<&ClusterState>) {
+        self.transport.set_members(members(config, state));
+    }
+
+    /// Applies a configuration after its maps are written.
+    pub(crate) fn configure(&mut self) {
+        self.sync_targets.forget();
+        if let Some(replication) = &self.replication {
+            replication.names_changed();
+        }
+    }
+
+    /// Reads the certificate files again.
+    pub(crate) fn renew(&self, config: &Config) {
+        self.transport.renew(&config.cluster);
+    }
+
+    /// Returns the counters of flow replication.
+    pub(crate) fn counters(&self) -> Option<Counters> {
+        self.replication.as_ref().map(Replication::counters)
+    }
+
+    /// Returns the counters of flows from peers.
+    pub(crate) fn received_flows(&self) -> Option<Received> {
+        self.replication.as_ref().map(Replication::received)
+    }
+
+    /// Returns the number of flow events that wait for replication, and the queue's capacity. `None` without
+    /// replication.
+    pub(crate) fn queue(&self) -> Option<(u64, u64)> {
+        self.replication.as_ref().map(Replication::queue)
+    }
+
+    /// Stops, and closes the connections to peers.
+    pub(crate) async fn end(self) {
+        drop(self.replication);
+        self.transport.close().await;
+    }
+}
+
+impl FlowSync for PeerMessaging {
+    fn set_targets(&mut self, input: SyncInput<'_>) {
+        if let (Some(view), Some(replication)) = (self.sync_targets.view(input), &self.replication) {
+            replication.set_view(view);
+        }
+    }
+
+    fn delivered(&self) -> Option<FlowSyncStatus> {
+        let replication = self.replication.as_ref()?;
+        let from = replication.complete_from();
+        Some(replication.read_peers(|peers| FlowSyncStatus::of(peers, from)))
+    }
+}

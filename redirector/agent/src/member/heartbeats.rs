@@ -1,0 +1,342 @@
+//! Connects the [`LivenessController`] with the maps and with the thread that sends heartbeats.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use redirector_base::boot::boot_id;
+use redirector_base::breaker::Breakers;
+use redirector_base::clock::{Time, now};
+use redirector_base::event_log::EventLog;
+use redirector_base::node::NodeId;
+use redirector_cluster::peers;
+use redirector_cluster::peers::{Host, LivenessController};
+use redirector_config::{Config, Key};
+use redirector_dataplane::desired::DesiredTables;
+use redirector_dataplane::maps::peers::{LivenessMaps, LivenessTables};
+use redirector_health::backend::checker::Paths;
+use redirector_health::backend::checker::status::PathStatus;
+use redirector_health::bfd::{BfdStatus, Speaker};
+use redirector_health::heartbeat::{
+    FailureDetector, HeartbeatSender, LatencyBuckets, LatencySummary, PeerState, SelfState,
+};
+use redirector_policy::backend::path_state::CheckResult;
+use redirector_policy::planner::NodeReport;
+use redirector_policy::state::LogIndex;
+use redirector_policy::vip::liveness::ClusterLiveness;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use super::connections::PeerMessaging;
+use super::tick;
+use crate::change::store;
+use crate::reconcile::tables::Reconciler;
+use crate::vip;
+
+/// Liveness of peers and paths.
+pub(crate) struct Liveness {
+    pub(crate) maps: LivenessMaps,
+    sender: HeartbeatSender,
+    pub(crate) controller: LivenessController,
+    pub(crate) paths: Paths,
+    /// The peers that serve although their agent is inactive, for tasks that wait for answers.
+    pub(super) silent_agents: watch::Sender<BTreeSet<NodeId>>,
+    /// The thread that runs BFD sessions, if any is configured.
+    speaker: Option<Speaker>,
+    event_log: EventLog,
+    started: Time,
+    /// Why the checks of backends did not start. The node serves nevertheless, and tries again.
+    pub(crate) start_error: Option<anyhow::Error>,
+}
+
+/// How a peer fell silent, by the monotonic clock.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Silence {
+    pub(crate) heard_at_ms: u64,
+    pub(crate) suspected_at_ms: u64,
+}
+
+impl Silence {
+    /// Returns the time from the last heartbeat to the suspicion.
+    pub(crate) fn detect_ms(self) -> u64 {
+        self.suspected_at_ms.saturating_sub(self.heard_at_ms)
+    }
+}
+
+/// Heartbeat statistics of one link.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct LinkStatus {
+    /// The peer.
+    pub node: NodeId,
+    /// The interface id.
+    pub interface: u8,
+    /// Heartbeats that measured the round trip since the agent started: one in eight.
+    pub sent: u64,
+    /// Replies to them.
+    pub answered: u64,
+    /// Round-trip times, in µs.
+    pub round_trip_us: LatencySummary,
+    /// The same times in buckets.
+    pub round_trips: LatencyBuckets,
+    /// Times between two answers, in µs.
+    pub gap_us: LatencySummary,
+}
+
+/// State of a peer, for `get nodes`.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct PeerStatus {
+    /// Node id.
+    pub node: NodeId,
+    /// Name of the state.
+    pub state: String,
+    /// Time in this state, in ms.
+    pub state_age_ms: u64,
+    /// How often the peer was suspected since the agent started.
+    pub suspicions: u64,
+    /// How often it came back with the same incarnation, so that the suspicion was false.
+    pub false_suspicions: u64,
+}
+
+/// Liveness for `get nodes`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct LivenessStatus {
+    /// State of this node.
+    pub own: String,
+    /// All peers.
+    pub peers: Vec<PeerStatus>,
+    /// All links.
+    pub links: Vec<LinkStatus>,
+    /// How late the heartbeat thread woke up, in µs.
+    pub lateness_us: LatencySummary,
+    /// Heartbeat rounds that were skipped because the thread woke up too late.
+    pub skipped: u64,
+    /// Whether the heartbeat thread has real-time priority.
+    pub real_time: bool,
+    /// Hours since the agent started.
+    pub hours: f64,
+}
+
+impl Liveness {
+    /// Starts sending heartbeats. Keeps the state of peers from an earlier agent's maps.
+    pub(crate) fn start(
+        directory: &Path,
+        config: &Config,
+        keys: &[Key],
+        desired: &DesiredTables,
+        breakers: &Breakers,
+        event_log: &EventLog,
+    ) -> Result<Self> {
+        let maps = LivenessMaps::open(directory)?;
+        let sender = HeartbeatSender::start(directory)?;
+        let paths = Paths::open(directory, breakers)?;
+        let mut liveness = Self {
+            maps,
+            sender,
+            controller: LivenessController::new(config.node.id),
+            paths,
+            silent_agents: watch::Sender::default(),
+            speaker: None,
+            event_log: event_log.clone(),
+            started: Time::now(),
+            start_error: None,
+        };
+        liveness.configure_heartbeats(config, keys, desired)?;
+        liveness.start_error = liveness.configure_paths(config, desired).err();
+        liveness.controller.adopt(&liveness.maps);
+        liveness.maps.condition().agent.store(now());
+        Ok(liveness)
+    }
+
+    /// Applies a configuration.
+    pub(crate) fn configure(&mut self, config: &Config, keys: &[Key], desired: &DesiredTables) -> Result<()> {
+        self.configure_heartbeats(config, keys, desired)?;
+        self.configure_paths(config, desired)
+    }
+
+    fn configure_heartbeats(&mut self, config: &Config, keys: &[Key], desired: &DesiredTables) -> Result<()> {
+        let next_incarnation = || {
+            let data = &config.node.data_dir;
+            store::next_incarnation(data, &self.event_log)
+                .with_context(|| format!("cannot store the incarnation in {}", data.display()))
+        };
+        let host = Host { boot_id: boot_id(), next_incarnation, time: Time::now() };
+        let plan = self.controller.configure(&mut self.maps, config, keys, desired, host)?;
+        self.sender.set_plan(plan);
+        Ok(())
+    }
+
+    fn configure_paths(&mut self, config: &Config, desired: &DesiredTables) -> Result<()> {
+        if let Some(plan) = self.paths.configure(config, desired)? {
+            self.sender.set_far(plan);
+        }
+        Ok(())
+    }
+
+    /// Returns the version of the committed state in the maps.
+    pub(crate) fn applied(&self) -> LogIndex {
+        LogIndex(self.maps.condition().applied.load())
+    }
+
+    /// Returns the incarnation of this node's maps.
+    pub(crate) fn incarnation(&self) -> Result<u64> {
+        Ok(self.maps.watch()?.incarnation.into())
+    }
+
+    /// Returns a receiver that changes with the alive bits and with the peers' view of them.
+    pub(crate) fn changes(&self) -> watch::Receiver<u64> {
+        self.sender.changes()
+    }
+
+    /// Returns whether a heartbeat from this time is still valid.
+    pub(crate) fn hears(&self, at: u64) -> bool {
+        Time::from_nanos(at).elapsed() <= self.controller.timeout()
+    }
+
+    /// Returns the failure detector and the state of this node.
+    pub(crate) fn states(&self) -> (&FailureDetector, SelfState) {
+        (self.controller.detector(), self.controller.own())
+    }
+
+    /// Returns when a suspect peer was last heard, and when the timer suspected it.
+    pub(crate) fn silence(&self, node: NodeId) -> Silence {
+        let links = self.controller.links().iter().filter(|(peer, _)| *peer == node);
+        let heard_at = links.map(|(_, interface)| self.maps.heard(node, *interface).at.load()).max().unwrap_or(0);
+        // The timer does not suspect a peer that falls silent while it syncs. Its latch is older then.
+        let suspected_at = Some(self.maps.latch(node).at.load()).filter(|at| *at >= heard_at).unwrap_or_else(now);
+        let heard_at = if heard_at == 0 { suspected_at } else { heard_at };
+        Silence { heard_at_ms: heard_at / 1_000_000, suspected_at_ms: suspected_at / 1_000_000 }
+    }
+
+    /// Returns the alive peers and their incarnations.
+    pub(crate) fn alive(&self) -> Vec<(NodeId, u64)> {
+        self.controller.alive(&self.maps, Time::now())
+    }
+
+    /// Returns the peers that have applied committed state.
+    pub(crate) fn begun_peers(&self) -> Vec<NodeId> {
+        self.controller.begun_peers(&self.maps, Time::now())
+    }
+
+    /// Among the peers that reply and have several links, returns how many reply on the preferred link, and how many
+    /// there are.
+    pub(crate) fn heard_first(&self) -> (usize, usize) {
+        self.controller.heard_first(&self.maps, Time::now())
+    }
+
+    /// Returns whether a peer is alive and serves.
+    pub(crate) fn others_serve(&self) -> bool {
+        self.controller.serving(&self.maps).next().is_some()
+    }
+
+    /// Records whether an interface has a carrier.
+    pub(crate) fn carrier(&mut self, interface: u8, carrier: bool) {
+        self.paths.carrier(interface, carrier);
+        self.controller.carrier(&self.maps, interface, carrier);
+    }
+
+    /// Starts the configured BFD sessions. Returns a receiver of their states.
+    ///
+    /// # Errors
+    /// Fails if the BFD thread cannot start.
+    pub(crate) fn start_bfd(&mut self, config: &Config) -> Result<watch::Receiver<Vec<CheckResult>>> {
+        if config.bfds.is_empty() {
+            return Ok(watch::channel(Vec::new()).1);
+        }
+        let speaker = Speaker::start(&config.bfds, self.event_log.clone())?;
+        Ok(self.speaker.insert(speaker).results())
+    }
+
+    /// Stops the BFD sessions.
+    pub(super) fn stop_bfd(&mut self) {
+        drop(self.speaker.take());
+    }
+
+    /// Returns the BFD sessions for `get bfd`.
+    pub(crate) fn sessions(&self) -> Vec<BfdStatus> {
+        self.speaker.as_ref().map(Speaker::statuses).unwrap_or_default()
+    }
+
+    /// Applies new states of the BFD sessions.
+    pub(crate) fn set_sessions(&mut self, results: Vec<CheckResult>) {
+        self.paths.set_sessions(results);
+    }
+
+    /// Runs one tick: updates paths, peers and flow sync. Returns the report for the leader.
+    pub(crate) fn tick(
+        &mut self,
+        desired: &DesiredTables,
+        flow_sync: Option<&mut PeerMessaging>,
+        reconciler: Option<&mut Reconciler>,
+    ) -> Option<NodeReport> {
+        self.paths.step();
+        let report = tick::run_tick(&mut self.controller, &self.maps, desired, flow_sync, reconciler, Time::now());
+        self.silent_agents.send_replace(self.controller.peers_in(&[PeerState::AgentSilent]).collect());
+        report
+    }
+
+    /// Sends the keepalive to XDP, and updates the paths.
+    pub(crate) fn update_paths(&mut self) {
+        self.maps.condition().agent.store(now());
+        self.paths.step();
+    }
+
+    /// Returns what this node knows about the cluster, for VIP failover.
+    pub(crate) fn view(&self, config: &Config, attached: bool) -> ClusterLiveness {
+        self.controller.view(&self.maps, config, attached, Time::now())
+    }
+
+    /// Lets the heartbeat thread send changes of the alive bits to the VIP thread directly. `base` has the other fields
+    /// of the view.
+    pub(crate) fn notify_vip_thread(&self, vips: vip::Handle, base: ClusterLiveness) {
+        let (links, timeout) = (self.controller.links().to_vec(), self.controller.timeout());
+        self.sender.set_watcher(Box::new(move |maps| {
+            let seen = peers::voices(maps, &links, timeout, Time::now());
+            let mut view = ClusterLiveness { members: base.members.clone(), eligibility: base.eligibility, ..seen };
+            view.alive.words.iter_mut().zip(base.alive.words).for_each(|(word, own)| *word |= own);
+            vips.view(view);
+        }));
+    }
+
+    /// Returns the paths for `get paths`.
+    pub(crate) fn path_status(&self) -> Vec<PathStatus> {
+        self.paths.status(&self.sender.stats().monitors)
+    }
+
+    /// Returns the state of peers and links for `get nodes`.
+    pub(crate) fn status(&self) -> LivenessStatus {
+        let (stats, time) = (self.sender.stats(), Time::now());
+        let peers = self.controller.detector().peers().iter().map(|(&node, peer)| PeerStatus {
+            node,
+            state: serialized_name(&peer.state),
+            state_age_ms: (time - peer.since).as_millis() as u64,
+            suspicions: peer.suspicions,
+            false_suspicions: peer.false_suspicions,
+        });
+        let links = stats.links.iter().map(|((node, interface), link)| LinkStatus {
+            node: *node,
+            interface: *interface,
+            sent: link.sent,
+            answered: link.answered,
+            round_trip_us: LatencySummary::of(&link.round_trip),
+            round_trips: LatencyBuckets::of(&link.round_trip),
+            gap_us: LatencySummary::of(&link.gap),
+        });
+        LivenessStatus {
+            own: serialized_name(&self.controller.own()),
+            peers: peers.collect(),
+            links: links.collect(),
+            lateness_us: LatencySummary::of(&stats.sender.lateness),
+            skipped: stats.sender.skipped,
+            real_time: stats.sender.real_time,
+            hours: (time - self.started).as_secs_f64() / 3600.0,
+        }
+    }
+}
+
+/// Returns the serialized name of a state.
+fn serialized_name(state: &impl Serialize) -> String {
+    match serde_json::to_value(state) {
+        Ok(serde_json::Value::String(text)) => text,
+        _ => String::new(),
+    }
+}

@@ -1,0 +1,398 @@
+//! The cluster as this node sees it: which nodes are alive, how to reach their agents, what the cluster has committed, and
+//! which configuration each node uses.
+
+pub mod commands;
+pub(crate) mod connections;
+pub(crate) mod heartbeats;
+pub(crate) mod invalid_input;
+pub(crate) mod raft_client;
+mod redundancy;
+pub(crate) mod status;
+pub mod tick;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use anyhow::Result;
+use commands::is_alone;
+use connections::PeerMessaging;
+use heartbeats::Liveness;
+use raft_client::ConsensusClient;
+use redirector_base::event_log::EventLog;
+use redirector_base::node::{NodeId, name};
+use redirector_cluster::flow_sync::targets::FlowSync as _;
+use redirector_config::{Config, ConfigVersion};
+use redirector_dataplane::desired::DesiredTables;
+use redirector_dataplane::maps::peers::LivenessTables as _;
+use redirector_dataplane::program::load;
+use redirector_health::heartbeat::PeerState;
+use redirector_policy::lease::{Force, Successor};
+use redirector_policy::state::{ClusterState, Command, LogIndex, MemberState};
+use redirector_policy::vip::liveness::ClusterLiveness;
+use status::ConsensusStatus;
+use tokio::sync::watch;
+
+use super::change::active::ActiveConfig;
+use super::change::confirm::limit_wait;
+use super::change::outcome::{ApplyError, PendingChange};
+use super::change::preflight::{ConfigAnswer, ConfigPeers, INSTALL_TIMEOUT, PeerVersions};
+use super::events::EventRecorder;
+use super::host::HostHealth;
+use super::reconcile::installer::DataPlane;
+
+/// The cluster as this node sees it.
+pub(super) struct Cluster {
+    pub(crate) liveness: Liveness,
+    /// `None` without peers or without a certificate.
+    pub(crate) messaging: Option<PeerMessaging>,
+    /// `None` if it could not start. Forwarding does not depend on it.
+    pub(crate) consensus: Option<ConsensusClient>,
+    /// Why there is no messaging although there are peers, or no consensus.
+    pub(super) problem: Option<String>,
+    /// Whether the committed configuration lacks this node.
+    is_unlisted: bool,
+    peer_versions: PeerVersions,
+}
+
+impl Cluster {
+    /// Starts the heartbeats, the kernel timer, messaging and consensus.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects the timer, or a thread cannot start.
+    pub(crate) fn start(
+        config: &ActiveConfig,
+        data_plane: &DataPlane,
+        host: &HostHealth,
+        event_log: &EventLog,
+    ) -> Result<Self> {
+        let (in_force, directory) = (&config.in_force, &data_plane.directory);
+        let keys = config.heartbeat_keys();
+        let liveness = Liveness::start(directory, in_force, &keys, &data_plane.desired, &host.breakers, event_log)?;
+        load::start_timer(&mut load::open(directory, in_force, 0)?)?;
+        let (mut messaging, problem) = match PeerMessaging::start(in_force, directory) {
+            Ok(messaging) => (messaging, None),
+            Err(error) => {
+                tracing::error!("cannot talk to other agents: {error:#}");
+                (None, Some(format!("this node cannot talk to other agents: {error:#}")))
+            }
+        };
+        let version = if config.saved.is_committed { config.saved.version } else { ConfigVersion::NONE };
+        let consensus = ConsensusClient::start(in_force, messaging.as_mut(), &liveness, version, host.disk.clone())
+            .map_err(|error| format!("this node takes no part in the cluster: {error:#}"))
+            .inspect_err(|problem| tracing::error!("{problem}"));
+        let problem = problem.or(consensus.as_ref().err().cloned());
+        Ok(Self {
+            liveness,
+            messaging,
+            consensus: consensus.ok(),
+            problem,
+            is_unlisted: false,
+            peer_versions: PeerVersions::default(),
+        })
+    }
+
+    /// Returns consensus.
+    ///
+    /// # Errors
+    /// [`ApplyError::NoCluster`] if it could not start.
+    pub(crate) fn consensus(&self) -> Result<&ConsensusClient, ApplyError> {
+        self.consensus.as_ref().ok_or(ApplyError::NoCluster)
+    }
+
+    /// Checks that this node may still ask for changes.
+    ///
+    /// # Errors
+    /// [`ApplyError::NotAMember`]: it was removed from the cluster.
+    pub(super) fn check_membership(&self) -> Result<(), ApplyError> {
+        if self.liveness.controller.is_removed() { Err(ApplyError::NotAMember) } else { Ok(()) }
+    }
+
+    /// Checks that the voters that a change leaves still have a majority that answers. Without it, nobody could take the
+    /// change back.
+    ///
+    /// # Errors
+    /// [`ApplyError::LosesMajority`].
+    pub(super) fn check_remaining_voters(&self, next: &Config) -> Result<(), ApplyError> {
+        let (Some(consensus), Some(state)) = (&self.consensus, self.state()) else { return Ok(()) };
+        if !consensus.overview().status.has_quorum {
+            // Consensus refuses, and says how to go on.
+            return Ok(());
+        }
+        let staying: Vec<NodeId> = state.voters().filter(|id| next.voters().any(|(next, _)| next == *id)).collect();
+        let (transport, alive) = (consensus.transport(), self.liveness.maps.alive());
+        let answers = |id: NodeId| {
+            let is_connected = transport.peers.get(&id).is_some_and(|peer| peer.connected);
+            id == next.node.id || is_connected && (alive.is_alive(id.0) || !state.is_node(id))
+        };
+        let silent: Vec<String> = staying.iter().filter(|id| !answers(**id)).map(|id| name(*id)).collect();
+        let removes_any = staying.len() < state.voters().count();
+        if removes_any && !silent.is_empty() && silent.len() * 2 >= staying.len() {
+            return Err(ApplyError::LosesMajority(silent.join(" and ")));
+        }
+        Ok(())
+    }
+
+    /// Returns whether some peers do not have all flows of this node, so that its failure would break connections.
+    pub(super) fn has_unsynced_flows(&self, me: NodeId) -> bool {
+        let alive = self.liveness.maps.alive();
+        let delivered = self.messaging.as_ref().and_then(|messaging| messaging.delivered());
+        let is_alive = |id: NodeId| id == me || alive.is_alive(id.0);
+        self.consensus.as_ref().is_some_and(|consensus| !consensus.are_flows_in_sync(is_alive, delivered.as_ref()))
+    }
+
+    /// Checks that this node can ask the others whether there is a cluster.
+    ///
+    /// # Errors
+    /// [`ApplyError::NoMessaging`].
+    pub(super) fn check_messaging(&self) -> Result<(), ApplyError> {
+        self.problem.clone().map_or(Ok(()), |problem| Err(ApplyError::NoMessaging(problem)))
+    }
+
+    /// Returns a warning if no other member of the configuration can be asked whether there is a cluster already.
+    pub(super) fn bootstrap_warning(&self, config: &Config) -> Option<String> {
+        let is_reached = |consensus: &ConsensusClient| consensus.transport().peers.values().any(|peer| peer.connected);
+        let can_ask = is_alone(config) || self.consensus.as_ref().is_some_and(is_reached);
+        let warning = "no other member answers: if they are in a cluster already, there are two now, and `redirector get \
+                       nodes` says so as soon as they answer";
+        (!can_ask).then(|| warning.to_owned())
+    }
+
+    /// Returns the peers that are in a cluster by their heartbeats. Those that have lost their Raft logs ask to join.
+    fn begun_peers(&self) -> Vec<NodeId> {
+        let candidates = self.consensus.as_ref().map(|consensus| consensus.overview().status.candidates);
+        let is_candidate = |id: &NodeId| candidates.as_ref().is_some_and(|candidates| candidates.contains(id));
+        self.liveness.begun_peers().into_iter().filter(|id| !is_candidate(id)).collect()
+    }
+
+    /// Checks that nodes to remove without a majority are really lost.
+    ///
+    /// # Errors
+    /// [`ApplyError::NotAMember`], [`ApplyError::NotLost`].
+    pub(super) fn check_lost(&self, lost: &BTreeSet<NodeId>) -> Result<(), ApplyError> {
+        self.check_membership()?;
+        let alive = self.liveness.alive().into_iter().find(|(node, _)| lost.contains(node));
+        alive.map_or(Ok(()), |(node, _)| Err(ApplyError::NotLost(name(node))))
+    }
+
+    /// Records whether the committed configuration lacks this node.
+    pub(super) fn set_unlisted(&mut self, is_unlisted: bool) {
+        self.is_unlisted = is_unlisted;
+        self.update_membership();
+    }
+
+    /// Finds out whether this node is still a member. If not, it gives up its VIPs, and leadership.
+    pub(super) fn update_membership(&mut self) {
+        let Some(consensus) = &self.consensus else { return };
+        let is_refused = || consensus.transport().peers.values().any(|peer| peer.refuses_this_node);
+        let is_removed = self.is_unlisted || !consensus.overview().status.has_quorum && is_refused();
+        if is_removed && !self.liveness.controller.is_removed() {
+            tracing::warn!("this node is not in the cluster any more: stop its agent, and run `redirector unload`");
+        }
+        self.liveness.controller.set_removed(is_removed);
+        if is_removed {
+            consensus.resign();
+        }
+    }
+
+    /// Returns the committed state, or `None` if this node knows of none.
+    pub(crate) fn state(&self) -> Option<Arc<ClusterState>> {
+        self.consensus.as_ref().and_then(ConsensusClient::state)
+    }
+
+    /// Returns a receiver that changes with the committed state.
+    pub(super) fn decisions(&self) -> watch::Receiver<Arc<ClusterState>> {
+        self.consensus.as_ref().map_or_else(|| watch::channel(Arc::default()).1, ConsensusClient::changes)
+    }
+
+    /// Returns the committed state that the maps follow.
+    pub(super) fn followed(&self) -> Option<&Arc<ClusterState>> {
+        self.consensus.as_ref().and_then(|consensus| consensus.reconciler.followed())
+    }
+
+    /// Returns whether the node keeps an older slot table on purpose.
+    pub(super) fn keeps_old_slots(&self) -> bool {
+        self.consensus.as_ref().is_some_and(|consensus| consensus.reconciler.awaited().is_some())
+    }
+
+    /// Applies a configuration after its maps are written.
+    ///
+    /// # Errors
+    /// The heartbeat configuration cannot be written, or checks of backends cannot start.
+    pub(crate) fn configure(&mut self, config: &ActiveConfig, desired: &DesiredTables) -> Result<()> {
+        self.connect_members(&config.in_force);
+        if let Some(messaging) = &mut self.messaging {
+            messaging.configure();
+        }
+        // Last, since flow sync must know the new tables also if this fails.
+        self.liveness.configure(&config.in_force, &config.heartbeat_keys(), desired)
+    }
+
+    /// Connects to all members, and closes the connections to nodes that have left.
+    pub(super) fn connect_members(&self, config: &Config) {
+        if let Some(messaging) = &self.messaging {
+            messaging.set_members(config, self.state().as_deref());
+        }
+    }
+
+    /// Proposes to drain a node, or to end its drain.
+    pub(super) fn drain(&self, node: NodeId, drains: bool) -> Result<PendingChange, ApplyError> {
+        self.check_membership()?;
+        let action = if drains { "drains" } else { "no longer drains" };
+        Ok(PendingChange::of(self.consensus()?.drain(node, drains), format!("{} {action}", name(node))))
+    }
+
+    /// Proposes to move the group of floating VIPs with this first one.
+    pub(super) fn move_vip(&self, vip: IpAddr, node: NodeId) -> Result<PendingChange, ApplyError> {
+        self.check_membership()?;
+        Ok(PendingChange::of(self.consensus()?.move_vip(vip, node), format!("{vip} moves to {}", name(node))))
+    }
+
+    /// Proposes to make the instance of a group on a node active.
+    pub(super) fn switch_over(&self, group: String, node: NodeId, force: Force) -> Result<PendingChange, ApplyError> {
+        self.check_membership()?;
+        let change =
+            format!("{group} switches over to {}{}", name(node), if force == Force::None { "" } else { ", by force" });
+        let command = Command::Switchover { group, successor: Successor { node, force } };
+        Ok(PendingChange::of(self.consensus()?.proposal(Some(command)), change))
+    }
+
+    /// Returns the other members of a configuration that have joined the cluster. `None` without messaging.
+    pub(super) fn config_peers(&self, next: &Config) -> Option<ConfigPeers> {
+        let transport = self.messaging.as_ref()?.transport().clone();
+        let state = self.state().unwrap_or_default();
+        let others = next.members.iter().map(|member| member.id).filter(|id| *id != next.node.id);
+        // Before there is a cluster, all nodes of the file may be asked.
+        let has_joined = |id: &NodeId| state.index == LogIndex::NONE || state.members.contains_key(id);
+        let nodes: BTreeMap<NodeId, String> = others.filter(has_joined).map(|id| (id, state.name(id))).collect();
+        let suspects: BTreeSet<NodeId> = self.liveness.controller.peers_in(&[PeerState::Suspect]).collect();
+        let is_committed =
+            |id: &NodeId| state.members.get(id).is_some_and(|member| member.state() == MemberState::Down);
+        let down = nodes.keys().copied().filter(|id| suspects.contains(id) || is_committed(id)).collect();
+        let is_missing = |id: &NodeId| next.voters().all(|(next, _)| next != *id);
+        let removes_voter = state.voters().any(|id| is_missing(&id));
+        let leaving = match next.confirm_within.is_zero() {
+            true => state.members.keys().filter(|id| is_missing(id)).map(|id| (*id, state.name(*id))).collect(),
+            false => BTreeMap::new(),
+        };
+        let decisions = self.decisions();
+        let install_timeout = limit_wait(INSTALL_TIMEOUT, next.confirm_within);
+        let cluster = next.cluster.id;
+        let (silent_agents, dead) = (self.liveness.silent_agents.subscribe(), BTreeSet::new());
+        Some(ConfigPeers {
+            transport,
+            cluster,
+            nodes,
+            down,
+            silent_agents,
+            dead,
+            removes_voter,
+            leaving,
+            decisions,
+            install_timeout,
+        })
+    }
+
+    /// Asks the other nodes regularly which version they use.
+    pub(super) fn update_peer_versions(&mut self, config: &Config, event_log: &EventLog) {
+        self.peer_versions.take_answers(event_log);
+        if self.peer_versions.is_due()
+            && let Some(peers) = self.config_peers(config)
+        {
+            self.peer_versions.ask(peers);
+        }
+    }
+
+    /// Returns the status of consensus. `own` is what this node answers about its configuration.
+    pub(crate) fn consensus_status(
+        &self,
+        me: NodeId,
+        own: &ConfigAnswer,
+        view: &ClusterLiveness,
+    ) -> Option<ConsensusStatus> {
+        let alive = self.liveness.maps.alive();
+        let delivered = self.messaging.as_ref().and_then(|messaging| messaging.delivered());
+        let answer = |id| if id == me { Some(own) } else { self.peer_versions.of(id) };
+        let can_vote = |id| answer(id).is_none_or(|answer| !answer.cannot_vote);
+        let is_alive = |id: NodeId| id == me || alive.is_alive(id.0);
+        let Some(consensus) = &self.consensus else {
+            return self
+                .problem
+                .clone()
+                .map(|problem| ConsensusStatus { problem: Some(problem), ..Default::default() });
+        };
+        let mut status = consensus.status(is_alive, delivered.as_ref(), can_vote);
+        let lacks_copies = |id| is_alive(id) && answer(id).is_some_and(|answer| answer.has_unsynced_flows);
+        status.flows_in_sync &= !status.members.iter().any(|member| lacks_copies(member.node));
+        status.redundant &= status.flows_in_sync;
+        // The committed state follows some seconds later.
+        let troubled = [PeerState::Suspect, PeerState::AgentSilent];
+        let is_up = |id: NodeId| status.members.iter().any(|member| member.node == id && member.state == "up");
+        status.redundant &= !self.liveness.controller.peers_in(&troubled).any(is_up);
+        for node in status.members.iter().map(|member| member.node).filter(|id| is_alive(*id)) {
+            let suspects = answer(node).into_iter().flat_map(|answer| &answer.suspects);
+            let suspects = suspects.filter(|id| **id != node && is_alive(**id));
+            status.broken_pairs.extend(suspects.map(|suspect| (name(node), name(*suspect))));
+            let failures = answer(node).into_iter().flat_map(|answer| &answer.half_failures);
+            status.half_failures.extend(failures.map(|failure| format!("{} {failure}", name(node))));
+        }
+        if let Some(state) = self.state().filter(|state| state.members.len() > 1) {
+            status.single_points_of_failure = redundancy::single_points_of_failure(&state, view, me);
+        }
+        status.redundant &= status.half_failures.is_empty() && status.single_points_of_failure.is_empty();
+        // Its heartbeats show a peer's cluster even if its agent cannot be reached.
+        let begun = self.begun_peers().into_iter().map(name).filter(|_| status.version == ConfigVersion::NONE);
+        status.rivals.extend(begun);
+        status.rivals.sort_unstable();
+        status.rivals.dedup();
+        status.problem.clone_from(&self.problem);
+        if status.version == ConfigVersion::NONE && own.cannot_vote {
+            status.disk_problem.clone_from(&own.problem);
+        }
+        for member in &mut status.members {
+            member.config_version = answer(member.node).map(|answer| answer.version);
+            member.problem = answer(member.node).and_then(|answer| answer.problem.clone());
+        }
+        status.redundant &=
+            status.broken_pairs.is_empty() && status.members.iter().all(|member| member.problem.is_none());
+        Some(status)
+    }
+
+    /// Writes changes to the event log. `all` includes counters that need no check in each tick.
+    pub(super) fn log_events(&mut self, events: &mut EventRecorder, all: bool) {
+        events.paused_rounds(self.liveness.maps.pulse().frozen.load());
+        if let Some(consensus) = &mut self.consensus {
+            consensus.events().iter().for_each(|event| events.consensus_event(event));
+            if all {
+                events.consensus(&consensus.overview());
+                events.transport(&consensus.transport());
+                if let Some(groups) = &consensus.groups {
+                    events.group_repairs(groups.own_repairs());
+                }
+            }
+        }
+        if all && let Some(received) = self.messaging.as_ref().and_then(PeerMessaging::received_flows) {
+            events.received_flows(&received);
+        }
+    }
+
+    /// Reads the certificate files again.
+    pub(super) fn renew_certificate(&self, config: &Config) {
+        match (&self.messaging, &self.problem) {
+            (Some(messaging), _) => messaging.renew(config),
+            (None, Some(problem)) => tracing::error!("{problem}; restart the agent after you have corrected this"),
+            (None, None) => {}
+        }
+    }
+
+    /// Stops BFD, consensus and the connections to peers.
+    pub(super) async fn end(&mut self) {
+        self.liveness.stop_bfd();
+        if let Some(consensus) = self.consensus.take() {
+            consensus.end().await;
+        }
+        if let Some(messaging) = self.messaging.take() {
+            messaging.end().await;
+        }
+    }
+}

@@ -1,0 +1,397 @@
+//! The agent's client for consensus: proposes changes, reports to the leader, and records how far this node has applied
+//! the committed state.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use redirector_base::breaker::Breaker;
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+use redirector_cluster::flow_sync::targets::FlowSyncStatus;
+use redirector_cluster::groups::Groups;
+use redirector_cluster::raft::driver::{ConsensusOverview, ConsensusSettings, Handle, ProposeError};
+use redirector_cluster::raft::{driver, node};
+use redirector_config::{BackendConfig, Config, ConfigVersion};
+use redirector_ebpf::tables::Slot;
+use redirector_policy::planner::NodeReport;
+use redirector_policy::raft_status::Role;
+use redirector_policy::state::{ClusterState, Command, Content, LogIndex, MigrationPhase, Origin};
+use redirector_transport::quic::{Counters, Transport};
+use serde::{Deserialize, Serialize};
+use tokio::sync::broadcast::error::TryRecvError;
+use tokio::sync::{broadcast, watch};
+use tokio::time::timeout;
+
+use super::commands;
+use super::connections::PeerMessaging;
+use super::heartbeats::Liveness;
+use super::status::ConsensusStatus;
+use crate::change::confirm::limit_wait;
+use crate::change::store::SavedConfig;
+use crate::reconcile::tables::Reconciler;
+
+/// Time limit for this node to apply a committed change before the client gets its answer.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Interval of equal reports to the leader.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Number of voters that have a change on disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Durability {
+    /// Voters that have it.
+    pub on: usize,
+    /// All voters.
+    pub of: usize,
+}
+
+/// Formats the number of disks that have a change.
+impl std::fmt::Display for Durability {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "durable on {} of {}", self.on, self.of)
+    }
+}
+
+/// Consensus on this node, as the agent uses it.
+pub(crate) struct ConsensusClient {
+    handle: Handle,
+    /// `None` on a node without peers.
+    transport: Option<Transport>,
+    pub(crate) groups: Option<Groups>,
+    state: watch::Receiver<Arc<ClusterState>>,
+    pub(crate) reconciler: Reconciler,
+    progress: watch::Sender<Progress>,
+    events: broadcast::Receiver<node::Event>,
+    /// The last report to the leader, and when it was sent.
+    reported: Option<(NodeReport, Time)>,
+}
+
+/// How far this node has applied what the cluster has committed.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Progress {
+    /// Version of the configuration that it has applied completely, including new backends. 0 if there is none.
+    version: ConfigVersion,
+    /// Version of the configuration in force.
+    in_force: ConfigVersion,
+    /// Why it could not apply the next one.
+    problem: Option<String>,
+}
+
+/// A proposed change, or a committed change that this node is still applying.
+pub(crate) struct Proposal {
+    handle: Handle,
+    command: Option<Command>,
+    version: ConfigVersion,
+    progress: watch::Receiver<Progress>,
+    /// How long to wait until this node has applied it.
+    apply_timeout: Duration,
+}
+
+impl ConsensusClient {
+    /// Starts consensus on this node. `in_force` is the version of the configuration in force; 0 if it was not
+    /// committed.
+    pub(crate) fn start(
+        config: &Config,
+        messaging: Option<&mut PeerMessaging>,
+        liveness: &Liveness,
+        in_force: ConfigVersion,
+        disk: Arc<Breaker>,
+    ) -> Result<Self> {
+        let peers = messaging.and_then(PeerMessaging::take_consensus_inbox);
+        let transport = peers.as_ref().map(|(transport, _)| transport.clone());
+        let mut seed = [0; 16];
+        getrandom::fill(&mut seed)
+            .map_err(|error| anyhow::anyhow!("cannot get random bytes from the kernel: {error}"))?;
+        let incarnation = liveness.incarnation()?;
+        let machine = commands::machine(config, incarnation, u128::from_le_bytes(seed));
+        let (timeouts, planner) = (commands::timeouts(config), commands::planner(config, in_force));
+        let file = config.node.data_dir.join("raft.redb");
+        let settings = ConsensusSettings { machine, file, breaker: disk, timeouts, planner };
+        std::fs::create_dir_all(&config.node.data_dir)?;
+        let handle = driver::start(settings, peers)?;
+        let state = handle.state();
+        let known = Some(state.borrow().clone()).filter(|_| handle.overview().borrow().status.role != Role::Unread);
+        let reconciler = Reconciler::new(config.node.id, incarnation, known.as_deref(), liveness.applied(), in_force);
+        let events = handle.events();
+        let groups = transport.as_ref().map(|transport| Groups::start(transport, handle.clone()));
+        Ok(Self {
+            handle,
+            transport,
+            groups,
+            state,
+            reconciler,
+            progress: watch::Sender::default(),
+            events,
+            reported: None,
+        })
+    }
+
+    /// Returns the events since the last call.
+    pub(crate) fn events(&mut self) -> Vec<node::Event> {
+        let mut events = Vec::new();
+        loop {
+            match self.events.try_recv() {
+                Ok(event) => events.push(event),
+                Err(TryRecvError::Lagged(_)) => {}
+                Err(TryRecvError::Empty | TryRecvError::Closed) => return events,
+            }
+        }
+    }
+
+    /// Gives up leadership, if this node leads. Nodes that the configuration has removed, but which still vote, would pass
+    /// it on again.
+    pub(crate) fn resign(&self) {
+        let state = self.state.borrow().clone();
+        let is_leaving = |id: &NodeId| !state.config.content.objects.lists_member(*id);
+        self.handle.resign(state.voters().filter(is_leaving).collect());
+    }
+
+    /// Fetches the committed state from a node again.
+    pub(crate) fn refetch(&self, from: NodeId) {
+        self.handle.refetch(from);
+    }
+
+    /// Returns whether this node is part of a majority that can commit.
+    pub(crate) fn has_majority(&self) -> bool {
+        self.handle.can_commit()
+    }
+
+    /// Returns the Raft status and the counters.
+    pub(crate) fn overview(&self) -> driver::ConsensusOverview {
+        self.handle.overview().borrow().clone()
+    }
+
+    /// Returns a receiver that changes with the committed state.
+    pub(crate) fn changes(&self) -> watch::Receiver<Arc<ClusterState>> {
+        self.handle.state()
+    }
+
+    /// Returns the committed state, or `None` if this node knows of none.
+    pub(crate) fn state(&self) -> Option<Arc<ClusterState>> {
+        let state = self.state.borrow().clone();
+        (state.index > LogIndex::NONE).then_some(state)
+    }
+
+    /// Resets the reconciler if the log or its end was lost, since the versions before the loss mean nothing. Returns
+    /// whether the log lacks the configuration in force.
+    pub(crate) fn notice_loss(&mut self) -> bool {
+        let overview = self.handle.overview();
+        let ConsensusOverview { status, counters, .. } = &*overview.borrow();
+        let is_alone = self.transport.as_ref().is_none_or(|transport| !transport.has_peers());
+        let (is_lost, lacks_config) = match self.state() {
+            None => (self.reconciler.followed().is_some() || counters.given_up > 0, false),
+            // While its disk fails, a node without peers commits changes that its next start does not find.
+            Some(state) if is_alone && status.role == Role::Leader && status.applied == status.last => {
+                let lacks_config = state.config.version < self.reconciler.in_force();
+                (lacks_config || status.applied < self.reconciler.installed(), lacks_config)
+            }
+            Some(_) => (false, false),
+        };
+        if is_lost {
+            self.reconciler.forget();
+        }
+        lacks_config
+    }
+
+    /// Returns whether Maglev entries migrate.
+    pub(crate) fn is_migrating(&self) -> bool {
+        let followed = self.reconciler.followed();
+        followed.is_some_and(|state| state.pools.values().any(|pool| pool.phase() != MigrationPhase::Settled))
+    }
+
+    /// Answers clients whose change this node has applied completely. `problem` says why it could not apply one.
+    pub(crate) fn publish_progress(&self, problem: Option<&String>) {
+        let (done, in_force) = (self.reconciler.done(), self.reconciler.in_force());
+        self.progress.send_modify(|progress| {
+            progress.version = done.unwrap_or(progress.version);
+            progress.in_force = in_force;
+            progress.problem = problem.cloned();
+        });
+    }
+
+    /// Sends a report to the leader if it has changed, if the last attempt failed, or after [`REPORT_INTERVAL`].
+    /// Returns whether it had to be sent.
+    pub(crate) fn report(&mut self, report: NodeReport) -> bool {
+        let is_known = |(known, at): &(NodeReport, Time)| *known == report && at.elapsed() < REPORT_INTERVAL;
+        if self.reported.as_ref().is_some_and(is_known) {
+            return false;
+        }
+        if self.handle.report(report.clone()) {
+            self.reported = Some((report, Time::now()));
+        }
+        true
+    }
+
+    /// Proposes a configuration.
+    pub(crate) fn propose(&self, content: &Content, origin: Origin, expect: Option<ConfigVersion>) -> Proposal {
+        let apply_timeout = limit_wait(APPLY_TIMEOUT, origin.confirm_within);
+        let state = self.state.borrow().clone();
+        let proposal = self.proposal(Some(commands::apply(content, origin, expect, &state)));
+        Proposal { apply_timeout, ..proposal }
+    }
+
+    /// Proposes to rotate the heartbeat key.
+    pub(crate) fn rotate_heartbeat_key(&self, salt: u128) -> Proposal {
+        self.proposal(Some(Command::RotateHeartbeatKey { salt }))
+    }
+
+    /// Proposes to drain a node, or to end its drain.
+    pub(crate) fn drain(&self, node: NodeId, drains: bool) -> Proposal {
+        self.proposal(Some(if drains { Command::Drain(node) } else { Command::Undrain(node) }))
+    }
+
+    /// Proposes the backends that the DNS names of these pools have given. Only the leader can.
+    pub(crate) fn resolve(&self, version: ConfigVersion, pools: BTreeMap<String, Vec<BackendConfig>>) {
+        let handle = self.handle.clone();
+        tokio::spawn(async move {
+            if let Err(error) = handle.propose(Command::Resolve { version, pools }).await {
+                tracing::warn!(%error, "cannot commit the backends from DNS, will retry");
+            }
+        });
+    }
+
+    /// Proposes to move a group of floating VIPs.
+    pub(crate) fn move_vip(&self, vip: IpAddr, node: NodeId) -> Proposal {
+        self.proposal(Some(Command::MoveVip { vip, node }))
+    }
+
+    /// Waits for the configuration in force, which this node may still be applying.
+    pub(crate) fn in_force(&self) -> Proposal {
+        self.proposal(None)
+    }
+
+    /// Proposes a command. Without one, it only waits for the configuration in force.
+    pub(crate) fn proposal(&self, command: Option<Command>) -> Proposal {
+        let (handle, version) = (self.handle.clone(), self.reconciler.in_force());
+        Proposal { handle, command, version, progress: self.progress.subscribe(), apply_timeout: APPLY_TIMEOUT }
+    }
+
+    /// Creates a cluster with this node as its only voter. `sizes` are the sizes of the Maglev tables. Alive `peers`
+    /// keep their slots and join by themselves. Until then, they use the same heartbeat key as this node.
+    pub(crate) fn bootstrap(
+        &self,
+        config: &Config,
+        saved: &SavedConfig,
+        sizes: BTreeMap<String, u32>,
+        peers: &[(NodeId, u64)],
+        slots: &[Slot],
+        begun: Vec<NodeId>,
+    ) -> impl Future<Output = Result<(), node::BootstrapError>> + Send + use<> {
+        let incarnation = self.reconciler.incarnation();
+        let genesis = commands::genesis(config, &saved.content.text, saved.version, sizes, incarnation);
+        let genesis = commands::genesis_of(genesis, config, peers, slots);
+        let heartbeat_keys = saved.heartbeat_keys.in_new_cluster();
+        // A cluster that has lost all its Raft logs keeps its history.
+        let mut history = saved.history.clone();
+        if history.present.at_ms == 0 {
+            history.present.at_ms = commands::unix_ms();
+        }
+        let resolved = saved.resolved.clone();
+        let genesis = Box::new(move |disk| {
+            let mut state = ClusterState { heartbeat_keys, history, ..genesis(disk) };
+            state.adopt_resolved(&resolved);
+            state
+        });
+        let handle = self.handle.clone();
+        async move { handle.bootstrap(genesis, begun).await }
+    }
+
+    /// Removes the `lost` voters without a majority. With `only_check`, checks whether this is possible.
+    pub(crate) fn recover(
+        &self,
+        lost: BTreeSet<NodeId>,
+        only_check: bool,
+    ) -> impl Future<Output = Result<(), node::RecoverError>> + Send + use<> {
+        let handle = self.handle.clone();
+        async move { handle.recover(lost, only_check).await }
+    }
+
+    /// Applies the list of possible members and the planner's settings. The leader also corrects the members' weights.
+    pub(crate) fn configure(&self, config: &Config) {
+        self.handle.configure(commands::planner(config, self.reconciler.in_force()));
+        let Some(state) = self.state().filter(|_| self.handle.overview().borrow().status.role == Role::Leader) else {
+            return;
+        };
+        if let Some(shares) = commands::shares(config, &state) {
+            let handle = self.handle.clone();
+            tokio::spawn(async move {
+                if let Err(error) = handle.propose(shares).await {
+                    tracing::warn!(%error, "cannot change the nodes' weights, will retry");
+                }
+            });
+        }
+    }
+
+    /// Returns the status. `is_alive` says which nodes this node considers alive, `delivered` which peers are in sync,
+    /// and `can_vote` which nodes can write to their disks.
+    pub(crate) fn status(
+        &self,
+        is_alive: impl Fn(NodeId) -> bool,
+        delivered: Option<&FlowSyncStatus>,
+        can_vote: impl Fn(NodeId) -> bool,
+    ) -> ConsensusStatus {
+        let transport = self.transport();
+        let copied = self.are_flows_in_sync(&is_alive, delivered);
+        let (state, overview) = (self.state.borrow().clone(), self.handle.overview().borrow().clone());
+        let status = ConsensusStatus::of(overview, &state, &transport, is_alive, copied, can_vote);
+        ConsensusStatus { applied: self.reconciler.installed(), ..status }
+    }
+
+    /// Returns whether all alive peers with slots have the flows that this node must send them.
+    pub(super) fn are_flows_in_sync(
+        &self,
+        is_alive: impl Fn(NodeId) -> bool,
+        delivered: Option<&FlowSyncStatus>,
+    ) -> bool {
+        let (state, me) = (self.state.borrow().clone(), self.handle.overview().borrow().me);
+        let has_flows = |id: NodeId| id == me || delivered.is_some_and(|delivered| delivered.to.contains(&id));
+        // A node without slots does not receive flow copies.
+        let needs_flows = |id: NodeId| state.is_up(id) && !state.owns_nothing(id) && is_alive(id);
+        state.members.keys().all(|&id| !needs_flows(id) || has_flows(id))
+    }
+
+    /// Returns the counters of the transport.
+    pub(crate) fn transport(&self) -> Counters {
+        self.transport.as_ref().map(Transport::counters).unwrap_or_default()
+    }
+
+    /// Gives up leadership and stops consensus.
+    pub(crate) async fn end(self) {
+        self.resign();
+        self.handle.end().await;
+    }
+}
+
+impl Proposal {
+    /// Proposes the change, and waits until it is committed and this node has applied it. The last value says why it has
+    /// not. Once `is_stuck` ends, other nodes will not finish their part, so it only waits until the version is in force.
+    pub(crate) async fn decide(
+        mut self,
+        is_stuck: impl Future<Output = ()>,
+    ) -> Result<(ConfigVersion, Option<Durability>, Option<String>), ProposeError> {
+        let (version, durable) = match self.command {
+            None => (self.version, None),
+            Some(command) => {
+                let done = self.handle.propose(command).await?;
+                (done.version, Some(Durability { on: done.durable_on, of: done.of }))
+            }
+        };
+        let applied = async {
+            // An error means that the agent stops.
+            tokio::select! {
+                () = async { drop(self.progress.wait_for(|progress| progress.version >= version).await) } => return,
+                () = is_stuck => {}
+            }
+            drop(self.progress.wait_for(|progress| progress.in_force >= version).await);
+        };
+        let is_late = timeout(self.apply_timeout, applied).await.is_err();
+        let Progress { in_force, problem, .. } = self.progress.borrow().clone();
+        // If only new backends are missing, this node waits for others.
+        let is_missing = is_late && (in_force < version || problem.is_some());
+        let problem = is_missing.then(|| problem.unwrap_or_else(|| "it still applies the change".to_owned()));
+        Ok((version, durable, problem))
+    }
+}

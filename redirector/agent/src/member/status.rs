@@ -1,0 +1,290 @@
+//! The status of consensus, for `get nodes`.
+
+use std::collections::BTreeMap;
+
+use redirector_base::node::{NodeId, name};
+use redirector_cluster::raft::driver::ConsensusOverview;
+use redirector_config::ConfigVersion;
+use redirector_policy::raft_status::Role;
+use redirector_policy::state::{ClusterState, Drill, LogIndex, Member, MemberState};
+use redirector_transport::quic::Counters;
+use serde::{Deserialize, Serialize};
+
+use super::invalid_input::InvalidInputStats;
+use crate::upgrade::UpgradeStatus;
+
+/// A member in the committed state.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct MemberStatus {
+    /// Node id.
+    pub node: NodeId,
+    /// Its name.
+    #[serde(default)]
+    pub name: String,
+    /// `up`, `draining`, `drained`, `syncing`, `down`, or `witness`.
+    pub state: String,
+    /// Address of its agent.
+    #[serde(default)]
+    pub address: String,
+    /// Whether this node is connected to its agent.
+    #[serde(default)]
+    pub is_connected: bool,
+    /// Connections of this node to its agent that failed the certificate check on either side.
+    #[serde(default)]
+    pub rejected_certificates: u64,
+    /// Frames of its agent that were truncated, too long, corrupted, or of an unknown version.
+    #[serde(default)]
+    pub damaged_frames: u64,
+    /// The cluster versions that it supports.
+    pub supported_versions: Vec<u8>,
+    /// The version that its agent and this one have agreed on. `None` without a connection, and for this node itself.
+    pub connection_version: Option<u8>,
+    /// `voter` or `learner`. `None` without a Raft membership.
+    pub raft_role: Option<String>,
+    /// Index up to which it has the log. Only the leader knows it.
+    pub log_index: Option<LogIndex>,
+    /// The version of the configuration that it has in force. `None` if it has not answered.
+    #[serde(default)]
+    pub config_version: Option<ConfigVersion>,
+    /// Why it does not use the newest version, or could not use the next one.
+    #[serde(default)]
+    pub problem: Option<String>,
+}
+
+/// Status of consensus, as this node sees it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ConsensusStatus {
+    /// Raft role of this node.
+    pub role: Role,
+    /// The leader, if there is one.
+    pub leader: Option<NodeId>,
+    /// Raft term.
+    pub term: u64,
+    /// Index of the last committed log entry.
+    pub commit: LogIndex,
+    /// Index of the last log entry that this node's data plane has applied.
+    pub applied: LogIndex,
+    /// Index of the last log entry.
+    pub last_index: LogIndex,
+    /// Version of the committed configuration; 0 without one.
+    pub version: ConfigVersion,
+    /// Version of the formats that the members send and store. `None` outside a cluster.
+    pub cluster_version: Option<u8>,
+    /// The last rolling upgrade.
+    #[serde(default)]
+    pub upgrade: UpgradeStatus,
+    /// Seconds that are left to confirm that version. `None`: it needs no confirmation.
+    #[serde(default)]
+    pub unconfirmed_s: Option<u64>,
+    /// Whether a majority of the voters is reachable, as far as this node knows.
+    pub quorum: bool,
+    /// Whether any one node may fail without an outage or lost flows, as far as this node knows.
+    pub redundant: bool,
+    /// Whether all alive nodes have the flows that this node must send them.
+    #[serde(default)]
+    pub flows_in_sync: bool,
+    /// Pairs of live nodes of which the first suspects the second. They could not serve each other's flows.
+    #[serde(default)]
+    pub broken_pairs: Vec<(String, String)>,
+    /// Faults of live nodes that a detour or a stand-in makes up for, one sentence each.
+    pub half_failures: Vec<String>,
+    /// What would not be served without some node, one sentence for each such node.
+    pub single_points_of_failure: Vec<String>,
+    /// Why this node cannot talk to others, or take part in consensus.
+    #[serde(default)]
+    pub problem: Option<String>,
+    /// Why consensus has stopped on this node.
+    pub stopped: Option<String>,
+    /// Nodes that support none of this node's cluster versions.
+    pub incompatible: Vec<String>,
+    /// Why its disk keeps this node from joining.
+    #[serde(default)]
+    pub disk_problem: Option<String>,
+    /// Nodes that refuse connections, since their cluster has no such member as this node.
+    #[serde(default)]
+    pub refused_by: Vec<String>,
+    /// Nodes that try to connect, but are no members.
+    #[serde(default)]
+    pub unlisted: Vec<String>,
+    /// Nodes in a cluster without this node.
+    #[serde(default)]
+    pub rivals: Vec<String>,
+    /// Whether the voters keep a majority if any one of them fails.
+    #[serde(default)]
+    pub has_spare_voter: bool,
+    /// Damage and repairs of the log since the agent started.
+    #[serde(default)]
+    pub log: LogStatus,
+    /// Invalid input since the agent started.
+    #[serde(default)]
+    pub invalid_input: InvalidInputStats,
+    /// Whether the heartbeat key is being rotated.
+    #[serde(default)]
+    pub rotates_heartbeat_key: bool,
+    /// The last drill.
+    #[serde(default)]
+    pub last_drill: Option<Drill>,
+    /// All members.
+    pub members: Vec<MemberStatus>,
+    /// Nodes that should hold each VIP, in order of preference.
+    #[serde(default)]
+    pub vips: BTreeMap<String, Vec<NodeId>>,
+}
+
+/// Damage and repairs of the log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct LogStatus {
+    /// Number of damaged records.
+    pub damaged: usize,
+    /// How often all damaged records were replaced from peers.
+    pub repaired: usize,
+    /// How often the log was lost, so that this node rejoined as a learner.
+    pub rejoins: usize,
+    /// How often an operator had recovered the cluster without this node, so that it rejoined as a learner.
+    #[serde(default)]
+    pub removed: usize,
+    /// Number of failed writes to disk.
+    pub disk_failures: u64,
+}
+
+impl ConsensusStatus {
+    /// Returns whether the cluster would survive a further fault.
+    pub fn verdict(&self) -> &'static str {
+        match self {
+            Self { quorum: false, refused_by, .. } if !refused_by.is_empty() => {
+                "not a member: to return this node to the cluster, run `redirector add member` on another node"
+            }
+            Self { problem: Some(_), .. } => "not a member: correct this, and restart the agent",
+            Self { disk_problem: Some(_), .. } => {
+                "not a member yet: this node joins by itself, as soon as it can write to its disk"
+            }
+            Self { version: ConfigVersion::NONE, unlisted, .. } if !unlisted.is_empty() => {
+                "not a member yet: add the [[member]] of these nodes to this node's file, and restart the agent"
+            }
+            Self { version: ConfigVersion::NONE, rivals, .. } if !rivals.is_empty() => {
+                "this node joins the cluster by itself, as soon as a majority of the cluster's voters is reachable"
+            }
+            Self { rivals, .. } if !rivals.is_empty() => {
+                "two clusters: on the nodes of the wrong one, stop the agent, run `redirector unload`, remove the data \
+             directory, and start the agent"
+            }
+            Self { version: ConfigVersion::NONE, .. } => "there is no cluster yet: run `redirector init` on one node",
+            Self { quorum: false, .. } => "no majority: forwarding continues, but no change is possible",
+            Self { members, .. } if members.len() == 1 => "not redundant: this is the only node",
+            Self { redundant: true, has_spare_voter: true, .. } => "redundant: any one node may fail",
+            Self { redundant: true, .. } => {
+                "not redundant for changes: any one node may fail without an outage, but no change is possible until it is back"
+            }
+            Self { flows_in_sync: false, .. } => {
+                "not redundant: not all peers have this node's flows, so its failure would break connections"
+            }
+            Self { broken_pairs, .. } if !broken_pairs.is_empty() => {
+                "not redundant: some nodes do not reach each other, so a failure may break connections"
+            }
+            _ => "not redundant: another fault may break connections or prevent changes",
+        }
+    }
+
+    /// Returns what keeps this node and others from being one cluster, one sentence for each reason.
+    pub fn exclusions(&self) -> Vec<String> {
+        let mut reasons: Vec<String> = self.problem.iter().chain(&self.disk_problem).cloned().collect();
+        reasons.extend(self.stopped.iter().map(|why| format!("consensus has stopped on this node: {why}")));
+        for (nodes, what) in [
+            (&self.incompatible, "and this node have no cluster version in common: upgrade the older one"),
+            (&self.refused_by, "does not accept this node as a member"),
+            (&self.unlisted, "tries to connect, but has no [[member]] here"),
+            (&self.rivals, "is in a cluster without this node"),
+        ] {
+            reasons.extend(nodes.iter().map(|node| format!("{node} {what}")));
+        }
+        reasons
+    }
+
+    /// Builds the status from its parts.
+    pub(crate) fn of(
+        overview: ConsensusOverview,
+        state: &ClusterState,
+        transport: &Counters,
+        is_alive: impl Fn(NodeId) -> bool,
+        copied: bool,
+        can_vote: impl Fn(NodeId) -> bool,
+    ) -> Self {
+        let ConsensusOverview { me, status, counters } = overview;
+        let peer = |id: NodeId| transport.peers.get(&id);
+        let is_reached = |id: NodeId| id == me || peer(id).is_some_and(|peer| peer.connected);
+        // The connection to a failed node can stay open for a while.
+        let is_down = |id: NodeId| state.members.get(&id).is_some_and(|member| member.state() == MemberState::Down);
+        let counts = |id: &NodeId| is_reached(*id) && !is_down(*id) && can_vote(*id);
+        let (voters, reachable) = (state.voters().count(), state.voters().filter(counts).count());
+        let refused_by = transport.peers.iter().filter(|(_, peer)| peer.refuses_this_node);
+        let refused_by: Vec<String> = refused_by.map(|(node, _)| name(*node)).collect();
+        let incompatible = transport.peers.iter().filter(|(_, peer)| peer.has_no_common_version);
+        let member = |(&node, member): (&NodeId, &Member)| MemberStatus {
+            node,
+            name: state.name(node),
+            state: match member.state() {
+                MemberState::Up => "up",
+                MemberState::Draining => "draining",
+                MemberState::Drained => "drained",
+                MemberState::Syncing => "syncing",
+                MemberState::Down => "down",
+                MemberState::Witness => "witness",
+            }
+            .to_owned(),
+            address: member.address.clone(),
+            is_connected: is_reached(node),
+            rejected_certificates: peer(node).map_or(0, |peer| peer.rejected_certificates),
+            damaged_frames: peer(node).map_or(0, |peer| peer.damaged_frames),
+            supported_versions: state.supported_by(node).numbers().collect(),
+            connection_version: peer(node).and_then(|peer| peer.version).map(|version| version.0),
+            raft_role: member
+                .membership
+                .map(|membership| if membership.votes { "voter" } else { "learner" }.to_owned()),
+            log_index: status.peers.iter().find(|peer| peer.id == node).and_then(|peer| peer.matched),
+            config_version: None,
+            problem: None,
+        };
+        Self {
+            role: status.role,
+            leader: status.leader,
+            term: status.term,
+            commit: status.commit,
+            applied: status.applied,
+            last_index: status.last,
+            version: state.config.version,
+            unconfirmed_s: None,
+            cluster_version: (!state.members.is_empty()).then_some(state.cluster_version.0),
+            upgrade: UpgradeStatus::of(state),
+            quorum: status.has_quorum,
+            redundant: status.is_redundant
+                && state.has_two_owners_of(is_alive)
+                && copied
+                && status.rivals.is_empty()
+                && refused_by.is_empty(),
+            problem: None,
+            disk_problem: None,
+            stopped: counters.stopped.clone(),
+            incompatible: incompatible.map(|(node, _)| name(*node)).collect(),
+            refused_by,
+            unlisted: transport.unlisted.iter().map(|node| name(*node)).collect(),
+            rivals: status.rivals.iter().map(|node| name(*node)).collect(),
+            flows_in_sync: copied,
+            broken_pairs: Vec::new(),
+            half_failures: Vec::new(),
+            single_points_of_failure: Vec::new(),
+            has_spare_voter: status.has_quorum && reachable.saturating_sub(1) * 2 > voters,
+            log: LogStatus {
+                damaged: counters.damaged,
+                repaired: counters.repaired,
+                rejoins: counters.rejoins,
+                removed: counters.given_up,
+                disk_failures: counters.disk_failures,
+            },
+            invalid_input: InvalidInputStats::of(transport, &counters),
+            rotates_heartbeat_key: state.heartbeat_keys.is_changing(),
+            last_drill: state.drill,
+            members: state.members.iter().map(member).collect(),
+            vips: state.vips.clone(),
+        }
+    }
+}

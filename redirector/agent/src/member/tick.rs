@@ -1,0 +1,41 @@
+//! One agent tick. The order matters: flow sync must get the slot table in force before the controller asks whether
+//! peers are in sync.
+
+use redirector_base::clock::Time;
+use redirector_cluster::flow_sync::targets::{CommittedView, FlowSync, SyncInput, spare_services};
+use redirector_cluster::peers::LivenessController;
+use redirector_dataplane::desired::DesiredTables;
+use redirector_dataplane::maps::peers::LivenessTables;
+use redirector_policy::planner::NodeReport;
+
+use crate::reconcile::tables::Reconciler;
+
+/// Runs one tick: sends the agent's keepalive to XDP, updates flow sync, and updates the alive bits. Returns the report
+/// for the leader, if there is a cluster.
+pub fn run_tick(
+    controller: &mut LivenessController,
+    maps: &impl LivenessTables,
+    desired: &DesiredTables,
+    mut flow_sync: Option<&mut impl FlowSync>,
+    reconciler: Option<&mut Reconciler>,
+    time: Time,
+) -> Option<NodeReport> {
+    let committed = reconciler.as_ref().map_or(CommittedView::Nothing, |reconciler| reconciler.committed());
+    if let Some(flow_sync) = &mut flow_sync {
+        let awaited = reconciler.as_ref().and_then(|reconciler| reconciler.awaited());
+        // A node that returns from isolation is in no rank of its table for flow sync.
+        let spare_services = if awaited.is_some() { Default::default() } else { spare_services(committed, desired) };
+        let (slots, digest, committed) =
+            awaited.unwrap_or_else(|| (&desired.slots, maps.condition().slots.load(), committed));
+        flow_sync.set_targets(SyncInput { slots, digest, alive: maps.alive(), committed, spare_services });
+    }
+    maps.condition().agent.store(time.as_nanos());
+    let mut delivered = flow_sync.and_then(|flow_sync| flow_sync.delivered());
+    if let (Some(delivered), Some(reconciler)) = (&mut delivered, &reconciler) {
+        let ahead = controller.ahead(maps, reconciler.known());
+        delivered.to.retain(|peer| !reconciler.blocks_new_peers() && !ahead.contains(peer));
+    }
+    controller.update_relays(maps, desired, delivered.as_ref(), committed, time);
+    controller.step(maps, delivered.as_ref(), committed, time);
+    reconciler.map(|reconciler| reconciler.report(controller, delivered.as_ref(), time))
+}

@@ -1,0 +1,227 @@
+//! Packet rates of this node, for the console. Counters of several nodes cannot be added up: nodes come and go.
+//!
+//! The agent samples a few totals all the time, so that a console has a past when it opens. Services and backends are
+//! many, so they are measured only while a client asks.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread;
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_dataplane::maps::{Maps, MapsError, is_loss};
+use redirector_ebpf::reason::Reason;
+use redirector_ebpf::tables::Traffic;
+use redirector_ebpf::tables::names::kind;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// Interval of the samples.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Samples that are kept: five minutes.
+const SAMPLES_MAX: usize = 150;
+
+/// Shortest time between the two readings of a rate.
+const SPAN_MIN: Duration = Duration::from_millis(500);
+
+/// An older reading would give an average, not the present rate.
+const SPAN_MAX: Duration = Duration::from_secs(20);
+
+/// Most services, and most backends, in an answer. A console adds up those of all nodes.
+const BUSIEST_MAX: usize = 1000;
+
+/// What a node did during two seconds. Rates are per second.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct RateSample {
+    /// Time since the end of these seconds.
+    pub age_ms: u64,
+    /// Packets sent to backends.
+    pub served: f32,
+    /// Packets lost in XDP.
+    pub dropped: f32,
+    /// Flows inserted in the flow table.
+    pub new_flows: f32,
+    /// Load in per cent.
+    pub load: u8,
+}
+
+/// Traffic per second.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct Rate {
+    pub packets: f32,
+    pub bytes: f32,
+}
+
+/// What goes to backends now.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ServedRates {
+    /// By service.
+    pub services: BTreeMap<String, Rate>,
+    /// By backend, as `pool/name`.
+    pub backends: BTreeMap<String, Rate>,
+    /// Whether all others have no traffic. Each node lists only its 1,000 busiest services and backends.
+    pub is_complete: bool,
+}
+
+/// The last samples.
+#[derive(Default)]
+pub(crate) struct RateHistory {
+    /// Served, dropped and new flows at the last sample.
+    last: Option<(Time, [u64; 3])>,
+    samples: VecDeque<(Time, RateSample)>,
+}
+
+impl RateHistory {
+    /// Adds a sample if one is due. If the map cannot be read, the next sample covers this time too.
+    pub(crate) fn update(&mut self, maps: &Maps, load: u8) {
+        if self.last.is_some_and(|(at, _)| at.elapsed() < SAMPLE_INTERVAL) {
+            return;
+        }
+        let Ok(counts) = maps.all_reasons.sums(|cpus| cpus.iter().sum()) else { return };
+        let count = |reason: Reason| counts.get(reason as usize).copied().unwrap_or(0);
+        let dropped = Reason::ALL.iter().copied().filter(|reason| is_loss(*reason)).map(count).sum();
+        self.record(
+            Time::now(),
+            [count(Reason::Served) + count(Reason::Delivered), dropped, count(Reason::FlowInserted)],
+            load,
+        );
+    }
+
+    fn record(&mut self, now: Time, totals: [u64; 3], load: u8) {
+        let Some((at, before)) = self.last.replace((now, totals)) else { return };
+        let [served, dropped, new_flows] = std::array::from_fn(|one| per_second(totals[one], before[one], now - at));
+        if self.samples.len() == SAMPLES_MAX {
+            self.samples.pop_front();
+        }
+        self.samples.push_back((now, RateSample { age_ms: 0, served, dropped, new_flows, load }));
+    }
+
+    /// Returns the samples, the oldest first.
+    pub(crate) fn samples(&self) -> Vec<RateSample> {
+        let now = Time::now();
+        self.samples
+            .iter()
+            .map(|(at, sample)| RateSample { age_ms: (now - *at).as_millis() as u64, ..*sample })
+            .collect()
+    }
+}
+
+/// Returns a counter's rate, rounded to a tenth. A counter starts again when its id gets a new object.
+fn per_second(count: u64, before: u64, span: Duration) -> f32 {
+    (count.saturating_sub(before) as f32 * 10.0 / span.as_secs_f32()).round() / 10.0
+}
+
+/// The counters of all services and backends, by id.
+struct Reading {
+    at: Time,
+    services: Vec<Traffic>,
+    backends: Vec<Traffic>,
+}
+
+impl Reading {
+    fn of(maps: &Maps) -> Result<Self, MapsError> {
+        let add =
+            |sum: Traffic, one: &Traffic| Traffic { packets: sum.packets + one.packets, bytes: sum.bytes + one.bytes };
+        let total = |counts: &[Traffic]| counts.iter().fold(Traffic::default(), add);
+        let sent =
+            |cpus: &[[Traffic; 4]]| cpus.iter().flat_map(|[by_path @ .., _]| by_path).fold(Traffic::default(), add);
+        let backends = maps.backend_traffic.sums(|cpus| [sent(cpus); 4])?;
+        let services = maps.all_service_traffic.sums(total)?;
+        Ok(Self { at: Time::now(), services, backends: backends.into_iter().map(|[all, ..]| all).collect() })
+    }
+}
+
+/// Returns the rates of the counters that have grown, by id.
+fn rates(counts: &[Traffic], before: &[Traffic], span: Duration) -> Vec<(u16, Rate)> {
+    let grown = (0..=u16::MAX).zip(counts.iter().zip(before)).filter(|(_, (now, before))| now.packets > before.packets);
+    let rate = |now: &Traffic, before: &Traffic| Rate {
+        packets: per_second(now.packets, before.packets, span),
+        bytes: per_second(now.bytes, before.bytes, span),
+    };
+    grown.map(|(id, (now, before))| (id, rate(now, before))).collect()
+}
+
+/// A service also counts the packets that this node forwards, and their owner counts them again. So the services of a pool
+/// share what its backends got from this node, by their counts.
+fn keep_served(services: &mut [(u16, Rate)], pool_of: &HashMap<u16, u16>, served: &HashMap<u16, f32>) {
+    let mut counted: HashMap<Option<&u16>, f32> = HashMap::new();
+    services.iter().for_each(|(id, rate)| *counted.entry(pool_of.get(id)).or_default() += rate.packets);
+    for (id, rate) in services {
+        let pool = pool_of.get(id);
+        let part = (pool.and_then(|pool| served.get(pool)).unwrap_or(&0.0) / counted[&pool]).min(1.0);
+        *rate = Rate { packets: rate.packets * part, bytes: rate.bytes * part };
+    }
+}
+
+/// Measures services and backends between two questions.
+#[derive(Clone, Default)]
+pub(super) struct RateMeter(Arc<Mutex<Option<(Reading, ServedRates)>>>);
+
+impl RateMeter {
+    /// Returns the present rates. It blocks: without a recent reading, it waits for a second one.
+    pub(super) fn measure(&self, maps: &Maps) -> Result<ServedRates, MapsError> {
+        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, rates)) = last.as_ref().filter(|(reading, _)| reading.at.elapsed() < SPAN_MIN) {
+            return Ok(rates.clone());
+        }
+        let before = match last.take() {
+            Some((reading, _)) if reading.at.elapsed() < SPAN_MAX => reading,
+            _ => Reading::of(maps).inspect(|_| thread::sleep(SPAN_MIN))?,
+        };
+        let now = Reading::of(maps)?;
+        let rates = between(&before, &now, maps)?;
+        *last = Some((now, rates.clone()));
+        Ok(rates)
+    }
+}
+
+fn between(before: &Reading, now: &Reading, maps: &Maps) -> Result<ServedRates, MapsError> {
+    let (span, registry) = (now.at - before.at, maps.registry()?);
+    let mut services = rates(&now.services, &before.services, span);
+    let backends = rates(&now.backends, &before.backends, span);
+    let mut served: HashMap<u16, f32> = HashMap::new();
+    for (id, rate) in &backends {
+        if let Some(backend) = registry.backends.get(id) {
+            *served.entry(backend.pool).or_default() += rate.packets;
+        }
+    }
+    let pool_of = maps.services()?.into_iter().map(|service| (service.id, service.pool)).collect();
+    keep_served(&mut services, &pool_of, &served);
+    let is_complete = services.len().max(backends.len()) <= BUSIEST_MAX;
+    let busiest = |kind: u32, mut rates: Vec<(u16, Rate)>| {
+        rates.sort_by(|(_, one), (_, other)| other.packets.total_cmp(&one.packets));
+        let named = |(id, rate): (u16, Rate)| Some((registry.name(kind, id.into())?.to_owned(), rate));
+        rates.into_iter().take(BUSIEST_MAX).filter_map(named).collect()
+    };
+    Ok(ServedRates {
+        services: busiest(kind::SERVICE, services),
+        backends: busiest(kind::BACKEND, backends),
+        is_complete,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn history_keeps_the_last_rates() {
+        let (mut history, start) = (RateHistory::default(), Time::now());
+        for step in 0..200 {
+            history.record(start + Duration::from_secs(2 * step), [100 * step, step, 0], step as u8);
+        }
+        let samples = history.samples();
+        assert_eq!((samples.len(), samples[0].load), (SAMPLES_MAX, 50));
+        assert!(samples.iter().all(|sample| (sample.served, sample.dropped, sample.new_flows) == (50.0, 0.5, 0.0)));
+    }
+
+    #[test]
+    fn forwarded_packets_count_for_no_service() {
+        let rate = |packets| Rate { packets, bytes: packets * 100.0 };
+        let mut services = [(1, rate(30.0)), (2, rate(10.0)), (3, rate(8.0)), (4, rate(5.0))];
+        keep_served(&mut services, &[(1, 7), (2, 7), (3, 8), (4, 9)].into(), &[(7, 20.0), (8, 8.0)].into());
+        assert_eq!(services, [(1, rate(15.0)), (2, rate(5.0)), (3, rate(8.0)), (4, rate(0.0))]);
+    }
+}

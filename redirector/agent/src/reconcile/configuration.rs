@@ -1,0 +1,296 @@
+//! Puts a configuration in force. The slow steps run in the background, so that the agent ticks meanwhile.
+//!
+//! ```text
+//! read, compile ─► job: write to disk, resolve new next hops ─► write the maps
+//! ```
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use redirector_base::clock::now;
+use redirector_base::event_log::Kind;
+use redirector_base::netlink;
+use redirector_cluster::raft::node::BootstrapError;
+use redirector_config::Config;
+use redirector_dataplane::desired::{DesiredTables, NextHop, host_addresses};
+use redirector_policy::state::ClusterState;
+use tokio::task::JoinError;
+use tokio::time::timeout;
+
+use super::{Installed, Part, next_hops};
+use crate::Agent;
+use crate::backends::{diversions, one_active};
+use crate::change::outcome::{ApplyError, summary};
+use crate::change::store::SavedConfig;
+use crate::member::commands;
+
+/// How long the agent waits for the first write to the Raft log.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The result of slow work.
+pub(crate) enum Finished {
+    /// The attempt to create a cluster of one has ended.
+    Bootstrap,
+    /// The configuration in force was written to disk again.
+    Saved(io::Result<()>),
+    /// A committed configuration is ready for the maps.
+    Committed(Box<Prepared>),
+    /// The configuration to which this node returns alone is ready for the maps.
+    Returned(Box<Prepared>),
+}
+
+/// A configuration after the slow steps.
+pub(crate) struct Prepared {
+    saved: SavedConfig,
+    /// `None` if the maps have its content already.
+    compiled: Option<Compiled>,
+    /// The new next hops that the agent must refresh itself, or why the configuration is not on disk.
+    result: io::Result<Vec<NextHop>>,
+    /// Digest of the operator's file, if it has got the configuration.
+    written_file: Option<u64>,
+}
+
+/// A configuration with its tables.
+struct Compiled {
+    config: Config,
+    desired: DesiredTables,
+    /// Number of changes of the registry from which the tables were computed.
+    registry: u64,
+}
+
+impl Agent {
+    /// Turns the committed configuration into this node's, and into its record on disk. `None`: it is in force already,
+    /// as in a new cluster, which starts with the configuration of its first node.
+    fn read_committed(&self, state: &ClusterState) -> Result<(Option<Config>, SavedConfig), ApplyError> {
+        let mut saved = self.config.record_of(state);
+        if saved.has_same_content(&self.config.saved) {
+            return Ok((None, saved));
+        }
+        let next = self.config.config_of(&saved)?;
+        saved.file = self.config.digest_of_known_file(&next, &saved.content.text).unwrap_or(saved.file);
+        Ok((Some(next), saved))
+    }
+
+    /// Takes the next step with the committed configuration: starts the slow work, or uses its result.
+    pub(super) async fn install_committed(&mut self, state: &ClusterState) -> Result<Installed> {
+        // The cluster may have committed another version, or other backends from DNS, during the slow work.
+        let is_current =
+            |saved: &SavedConfig| saved.version == state.config.version && saved.resolved == state.resolved;
+        let prepared = self.prepared.take().filter(|prepared| is_current(&prepared.saved));
+        let installed = match prepared {
+            Some(prepared) => self.finish_committed(*prepared, state).await,
+            None => self.begin_committed(state).await.map(|()| Installed::Later),
+        };
+        if matches!(installed, Ok(Installed::Later)) {
+            return Ok(Installed::Later);
+        }
+        let me = self.config.in_force.node.id;
+        let is_removed = installed.is_err() && !state.config.content.objects.lists_member(me);
+        self.cluster.set_unlisted(is_removed);
+        if is_removed {
+            bail!("the cluster's configuration has no [[member]] for it");
+        }
+        Ok(installed?)
+    }
+
+    async fn begin_committed(&mut self, state: &ClusterState) -> Result<(), ApplyError> {
+        let (next, saved) = self.read_committed(state)?;
+        if let Some(next) = &next {
+            // Peers could not reach this node any more, so it would get no further version either.
+            host_addresses::check_member(next, &netlink::interfaces().await?)?;
+        }
+        self.prepare(next, saved, Finished::Committed).await
+    }
+
+    async fn finish_committed(&mut self, prepared: Prepared, state: &ClusterState) -> Result<Installed, ApplyError> {
+        let Prepared { saved, compiled, result, written_file } = prepared;
+        let (refreshed, version) = (result?, saved.version);
+        let Some(compiled) = compiled else {
+            self.config.saved = saved;
+            return Ok(Installed::Unchanged);
+        };
+        let (next, mut desired) = self.current_tables(compiled, &saved).await?;
+        if let Some(consensus) = &self.cluster.consensus {
+            consensus.reconciler.add_committed(state, &self.data_plane.desired, &mut desired);
+        }
+        let (changes, cause) = match self.config.saved.differs_by_dns_only(&saved) {
+            true => (self.changes_by_dns(&saved.resolved), "backends have changed in DNS".to_owned()),
+            false => (self.config.changes_to(&next), format!("version {version} is in force")),
+        };
+        self.put_in_force(next, desired, saved, refreshed).await?;
+        tracing::info!(%version, changes = changes.len(), "committed configuration applied");
+        let message = format!("{cause}: {}", summary(&changes));
+        self.events.event_log.note(Kind::Change, None, message);
+        if let Some(file) = written_file {
+            self.config.saved.file = file;
+            self.save();
+        }
+        Ok(Installed::Changed)
+    }
+
+    /// Starts to put an earlier configuration in force on this node alone.
+    pub(crate) async fn begin_return(&mut self, next: Config, saved: SavedConfig) -> Result<(), ApplyError> {
+        self.prepare(Some(next), saved, Finished::Returned).await
+    }
+
+    async fn finish_return(&mut self, prepared: Prepared) -> Result<(), ApplyError> {
+        let Prepared { saved, compiled, result, .. } = prepared;
+        let (refreshed, Some(compiled)) = (result?, compiled) else { return Ok(()) };
+        let (next, mut desired) = self.current_tables(compiled, &saved).await?;
+        desired.slots.clone_from(&self.data_plane.desired.slots);
+        self.put_in_force(next, desired, saved, refreshed).await?;
+        self.parts.mark(Part::Checks);
+        self.parts.mark(Part::Vips);
+        let message = "cut off by an unconfirmed version: this node uses the one before it";
+        self.events.event_log.note(Kind::Change, None, message);
+        Ok(())
+    }
+
+    /// Computes the tables of a configuration, and starts its slow steps. It goes to disk before the maps get it, so that
+    /// a restart never returns to an older one.
+    async fn prepare(
+        &mut self,
+        next: Option<Config>,
+        saved: SavedConfig,
+        finished: fn(Box<Prepared>) -> Finished,
+    ) -> Result<(), ApplyError> {
+        let (mut compiled, mut hops, mut file_update) = (None, Vec::new(), None);
+        if let Some(config) = next {
+            if saved.returned_to.is_none() && !self.config.saved.differs_by_dns_only(&saved) {
+                file_update = self.config.file_update(&config, &saved);
+            }
+            let desired = self.data_plane.compile(&saved.resolved.add_to(&config), self.config.key).await?;
+            hops = next_hops::added(&self.data_plane.desired.neighbours, &desired.neighbours);
+            compiled = Some(Compiled { config, desired, registry: self.data_plane.desired.registry.changes() });
+        }
+        let written = self.config.writer.commit(&saved);
+        self.jobs.spawn(async move {
+            let result = match written.await {
+                Ok(()) => Ok(next_hops::resolve(&hops).await),
+                Err(error) => Err(error),
+            };
+            let written_file = match file_update {
+                Some(update) if result.is_ok() => update.write().await,
+                _ => None,
+            };
+            finished(Box::new(Prepared { saved, compiled, result, written_file }))
+        });
+        Ok(())
+    }
+
+    /// Returns a configuration with its tables. Computes them again if ids were released during the slow steps.
+    async fn current_tables(
+        &self,
+        compiled: Compiled,
+        saved: &SavedConfig,
+    ) -> Result<(Config, DesiredTables), ApplyError> {
+        let Compiled { config, mut desired, registry } = compiled;
+        if registry != self.data_plane.desired.registry.changes() {
+            desired = self.data_plane.compile(&saved.resolved.add_to(&config), self.config.key).await?;
+        }
+        Ok((config, desired))
+    }
+
+    /// Writes the configuration in force to disk again, in the background.
+    pub(crate) fn save(&mut self) {
+        // This write replaces a prepared configuration on disk.
+        self.prepared = None;
+        let written = self.config.writer.commit(&self.config.saved);
+        self.jobs.spawn(async move { Finished::Saved(written.await) });
+    }
+
+    /// Starts to make a node without peers a cluster of one.
+    pub(super) fn form_cluster_of_one(&mut self) {
+        if !commands::is_alone(&self.config.in_force) {
+            return;
+        }
+        let Ok(bootstrap) = self.bootstrap() else { return };
+        self.jobs.spawn(async move {
+            match timeout(BOOTSTRAP_TIMEOUT, bootstrap).await {
+                Ok(Ok(()) | Err(BootstrapError::Begun)) => {}
+                Ok(Err(error)) => {
+                    tracing::error!("no backend can be taken out yet, will retry: {:#}", anyhow::Error::new(error));
+                }
+                Err(_) => tracing::error!("no backend can be taken out yet: the disk does not answer"),
+            }
+            Finished::Bootstrap
+        });
+    }
+
+    /// Takes the result of slow work, and marks the parts that have waited for it.
+    pub(crate) async fn finish_job(&mut self, finished: Result<Finished, JoinError>) {
+        match finished {
+            // Nobody aborts a job, so it has panicked.
+            Err(error) => std::panic::resume_unwind(error.into_panic()),
+            // The next attempt waits for the repair timer.
+            Ok(Finished::Bootstrap) if self.cluster.state().is_none() => return,
+            Ok(Finished::Bootstrap) => {}
+            Ok(Finished::Saved(result)) => {
+                if let (Err(error), false) = (&result, self.is_unsaved) {
+                    tracing::error!(%error, "cannot save the configuration in force, will retry");
+                }
+                self.is_unsaved = result.is_err();
+            }
+            Ok(Finished::Committed(prepared)) => self.prepared = Some(prepared),
+            Ok(Finished::Returned(prepared)) => {
+                if let Err(error) = self.finish_return(*prepared).await {
+                    tracing::error!("cannot put the version before in force: {:#}", anyhow::Error::new(error));
+                }
+            }
+        }
+        self.parts.mark(Part::Configuration);
+    }
+
+    /// Computes the tables again if this host's addresses or routes have changed. Returns whether they have.
+    pub(super) async fn install_for_changed_interfaces(&mut self) -> Result<bool, ApplyError> {
+        let Some(addresses) = self.data_plane.changed_interfaces(&self.config.in_force).await? else {
+            return Ok(false);
+        };
+        if addresses.is_empty() {
+            tracing::info!("this host's interfaces or routes have changed");
+        } else {
+            let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+            let addresses = addresses.join(", ");
+            tracing::warn!(addresses, "VIPs cover addresses of this host, which gets their packets itself");
+        }
+        let mut desired = self.data_plane.compile(&self.config.with_resolved(), self.config.key).await?;
+        desired.slots.clone_from(&self.data_plane.desired.slots);
+        desired.committed_entries = Some(BTreeMap::new());
+        let hops = next_hops::added(&self.data_plane.desired.neighbours, &desired.neighbours);
+        let refreshed = next_hops::keep(hops.iter()).await;
+        self.put_in_force(self.config.in_force.clone(), desired, self.config.saved.clone(), refreshed).await?;
+        if self.data_plane.attach_new_interfaces(&self.events.event_log).await? {
+            // Their carriers were reported before the tables had their indices.
+            self.read_interfaces().await;
+        }
+        self.parts.mark(Part::Vips);
+        Ok(true)
+    }
+
+    /// Writes a saved configuration to the maps. [`Part::Checks`] must follow. `refreshed` are its new next hops that the
+    /// kernel does not keep resolved.
+    async fn put_in_force(
+        &mut self,
+        next: Config,
+        mut desired: DesiredTables,
+        saved: SavedConfig,
+        refreshed: Vec<NextHop>,
+    ) -> Result<(), ApplyError> {
+        let shed_level = self.host.load_shedder.level(&next);
+        desired.node.shed_level = shed_level;
+        let before = &self.data_plane.desired;
+        diversions::carry_over(&mut desired, before, &before.services_on_backup(), now());
+        one_active::carry_over(&mut desired, before);
+        if let Some(state) = self.cluster.state() {
+            self.backends.decide(&mut desired, &state);
+        }
+        self.data_plane.install(desired, refreshed).await?;
+        self.host.load_shedder.was_written(shed_level);
+        self.backends.forget();
+        self.unchecked_since.get_or_insert(self.config.saved.version_in_force());
+        (self.config.in_force, self.config.saved) = (next, saved);
+        Ok(())
+    }
+}

@@ -1,0 +1,497 @@
+//! The data plane of this host: its maps, the tables that they should hold, and its XDP programs.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::fs::File;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use redirector_base::bpf::link::Mode;
+use redirector_base::clock::{Time, now};
+use redirector_base::event_log::{EventLog, Kind};
+use redirector_base::netlink;
+use redirector_base::netlink::Neighbour;
+use redirector_config::{Config, Prefix, XdpMode};
+use redirector_dataplane::bpf::pin_lock;
+use redirector_dataplane::desired;
+use redirector_dataplane::desired::routes::RouteError;
+use redirector_dataplane::desired::{DesiredTables, HostInterface, Links, NextHop, Vlan, host_addresses};
+use redirector_dataplane::flows::scan::{ScanResult, ScanTask};
+use redirector_dataplane::flows::scan_thread::{FlowScanner, LastScan};
+use redirector_dataplane::maps::install::GcStats;
+use redirector_dataplane::maps::{Maps, install};
+use redirector_dataplane::program::log::BpfLog;
+use redirector_dataplane::program::{attach, host_setup, load, offloads};
+use redirector_ebpf::abi::EVERY_INTERFACE;
+use redirector_ebpf::pipeline::owner::first_alive;
+use redirector_ebpf::reason::Reason;
+use redirector_ebpf::tables::AliveNodes;
+use redirector_ebpf::tables::names::kind;
+use redirector_health::host::{Neighbours, Unresolved};
+
+use super::audit::AuditLoop;
+use super::reattach::{Attachments, Programs};
+use super::routes::{RouteWatch, Routed};
+use super::{next_hops, routes, tables};
+use crate::backends::{diversions, one_active};
+use crate::change::outcome::ApplyError;
+use crate::events::EventRecorder;
+use crate::member::heartbeats::Liveness;
+use crate::member::raft_client::ConsensusClient;
+
+/// The data plane of this host. It continues without this value.
+pub(crate) struct DataPlane {
+    pub(crate) maps: Maps,
+    /// What the maps should hold.
+    pub(crate) desired: DesiredTables,
+    /// Whether the last change was written only in part.
+    is_incomplete: bool,
+    /// The tables of the last configuration that was checked.
+    checked: Mutex<Option<Checked>>,
+    /// Directory of the pinned maps and programs.
+    pub(crate) directory: PathBuf,
+    /// State of the next hops in the kernel's neighbour table.
+    neighbours: Neighbours,
+    /// Next hops that the kernel does not keep resolved.
+    refreshed_by_agent: Vec<NextHop>,
+    /// Whether the kernel may have deleted its entries of next hops.
+    may_lack_next_hops: bool,
+    routes: RouteWatch,
+    programs: Programs,
+    attachments: Attachments,
+    pub(crate) log: BpfLog,
+    audit: AuditLoop,
+    flow_scanner: Option<FlowScanner>,
+    pub(crate) last_scan: LastScan,
+    /// Keeps other agents from the directory.
+    _lock: File,
+}
+
+/// A configuration that fits this host, with its tables and what they were computed from.
+struct Checked {
+    config: Config,
+    links: Links,
+    /// Number of changes of the registry.
+    registry: u64,
+    desired: DesiredTables,
+}
+
+/// Computes the desired tables of a configuration that replaces the one of `before`.
+fn compile(config: &Config, key: [u8; 16], links: &Links, before: &DesiredTables) -> Result<DesiredTables, ApplyError> {
+    let desired = desired::compile_after(config, key, links, before)?;
+    install::check_map_sizes(&desired)?;
+    Ok(desired)
+}
+
+/// Returns the interfaces of this host as the desired tables need them.
+pub(crate) fn links(interfaces: Vec<netlink::Interface>) -> Links {
+    let link = |interface: &netlink::Interface| {
+        let vlan = interface.below_vlan(&interfaces).zip(interface.vlan);
+        let link = HostInterface {
+            index: interface.index,
+            mac: interface.mac,
+            mtu: interface.mtu,
+            addresses: interface.addresses.iter().map(|(address, _)| *address).collect(),
+            is_reachable: host_addresses::is_reachable(interface),
+            vlan: vlan.map(|(card, id)| Vlan { card: card.name.clone(), id }),
+        };
+        (interface.name.clone(), link)
+    };
+    interfaces.iter().map(link).collect()
+}
+
+/// Returns the interfaces that need a program. Several VLANs may share one.
+fn cards<'a>(config: &Config, all: &'a [netlink::Interface]) -> Vec<(&'a netlink::Interface, XdpMode)> {
+    let mut cards: Vec<(&netlink::Interface, XdpMode)> = Vec::new();
+    for configured in &config.interfaces {
+        let Some(card) = all.iter().find(|it| it.name == configured.name).map(|it| it.card(all)) else { continue };
+        match cards.iter_mut().find(|(known, _)| known.index == card.index) {
+            Some((_, mode @ XdpMode::Auto)) => *mode = configured.mode,
+            Some(_) => {}
+            None => cards.push((card, configured.mode)),
+        }
+    }
+    cards
+}
+
+impl DataPlane {
+    /// Loads or adopts the data plane, and attaches it. With `committed` state, slots, Maglev entries and the states of
+    /// backends in the maps stay until this node learns the current state.
+    ///
+    /// # Errors
+    /// Fails if another agent manages the data plane, or if it cannot be loaded.
+    pub(crate) async fn load(config: &Config, key: [u8; 16], committed: bool) -> Result<Self> {
+        let directory = load::prepare(&config.node.pin_dir)?;
+        let lock = pin_lock::hold(&directory)?;
+        let is_first = std::fs::read_dir(&directory).is_ok_and(|mut pin_dir| pin_dir.next().is_none());
+        let loaded = Self::load_locked(config, key, committed, directory, lock).await;
+        if loaded.is_err() && is_first {
+            // Unused maps would only occupy memory.
+            attach::unload(&config.node.pin_dir)?;
+        }
+        loaded
+    }
+
+    /// Changes maps only after all interfaces have accepted a program and the kernel has loaded the data plane's. So if
+    /// this fails, a running data plane continues unchanged.
+    async fn load_locked(
+        config: &Config,
+        key: [u8; 16],
+        committed: bool,
+        directory: PathBuf,
+        lock: File,
+    ) -> Result<Self> {
+        // Creates or opens the maps. The programs are loaded below.
+        let log =
+            BpfLog::open(load::open(&directory, config, 0)?).context("cannot open the log of the BPF programs")?;
+        let mut maps = Maps::open(&directory)?;
+        let (present, on_backup) = diversions::read_present(&maps)?;
+        let all = routes::interfaces(config, &present).await?;
+        host_addresses::check_ports(config, &all)?;
+        let routed = RouteWatch::default().complete(config, &all, &present).await?;
+        // A route may have changed since the configuration was committed. That must not stop this node.
+        if !committed {
+            routes::check(&routed.errors)?;
+        }
+        let mut desired = compile(&routed.config, key, &links(all.clone()), &present)?;
+        desired.routes = routed.routes;
+        let wanted = cards(config, &all);
+        let claim = attach::claim(&directory, &wanted)?;
+        if !attach::is_attached(&directory)? {
+            load::remove_program_array(&directory)?;
+        }
+        let mode = claim.mode();
+        load::shared_programs(&mut load::open_in(mode, &directory, config, EVERY_INTERFACE)?)?;
+        let mut programs = Vec::new();
+        for (interface, _) in &wanted {
+            let number = desired.interface_id(&interface.name);
+            let number = number.with_context(|| format!("interface {} has no id", interface.name))?;
+            let mut ebpf = load::open_in(mode, &directory, config, u32::from(number))?;
+            programs.push((interface.name.clone(), load::fast_path(&mut ebpf)?));
+        }
+        tables::adopt(committed, &mut desired, maps.slots()?, &mut maps.liveness)?;
+        diversions::carry_over(&mut desired, &present, &on_backup, now());
+        // Only committed state can have taken a backend out, or made it the active one.
+        let adopted = if desired.committed_entries.is_some() { &present } else { &DesiredTables::default() };
+        desired.backend_states.clone_from(&adopted.backend_states);
+        one_active::carry_over(&mut desired, adopted);
+        let refreshed_by_agent = next_hops::resolve(&next_hops::added(&BTreeMap::new(), &desired.neighbours)).await;
+        next_hops::learn(&mut maps, &desired, &BTreeMap::new()).await;
+        host_setup::keep_local_vips(&directory, &desired.local_vips())?;
+        install::install(&mut maps, &desired)?;
+        desired.forget_old_names();
+        claim.hand_over(&directory, &programs)?;
+        let interfaces: Vec<&str> = config.interfaces.iter().map(|interface| interface.name.as_str()).collect();
+        tracing::info!(interfaces = interfaces.join(", "), %mode, "attached");
+        attach::detach_others(&directory, &wanted.iter().map(|(interface, _)| *interface).collect::<Vec<_>>())?;
+        let data_plane = Self {
+            maps,
+            desired,
+            is_incomplete: false,
+            checked: Mutex::default(),
+            directory,
+            neighbours: Neighbours::default(),
+            refreshed_by_agent,
+            may_lack_next_hops: false,
+            routes: RouteWatch::default(),
+            programs: Programs::default(),
+            attachments: Attachments::new(mode, wanted.iter().map(|(interface, _)| *interface)),
+            log,
+            audit: AuditLoop::default(),
+            flow_scanner: None,
+            last_scan: LastScan::default(),
+            _lock: lock,
+        };
+        data_plane.keep_vlan_tags().await;
+        Ok(data_plane)
+    }
+
+    /// Computes the desired tables of a configuration, which may replace the present ones.
+    ///
+    /// # Errors
+    /// The configuration does not fit this host.
+    pub(crate) async fn compile(&self, config: &Config, key: [u8; 16]) -> Result<DesiredTables, ApplyError> {
+        let interfaces = routes::interfaces(config, &self.desired).await?;
+        let Routed { config, routes, .. } = self.routes.complete(config, &interfaces, &self.desired).await?;
+        let links = links(interfaces.clone());
+        let is_same = |checked: &Checked| {
+            checked.registry == self.desired.registry.changes() && checked.links == links && checked.config == *config
+        };
+        let checked = self.checked.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let desired = match checked.filter(is_same) {
+            Some(checked) => checked.desired,
+            None => compile(&config, key, &links, &self.desired)?,
+        };
+        Ok(DesiredTables { routes, ..desired })
+    }
+
+    /// Checks that a configuration fits this host. Keeps its tables, since it will probably be committed.
+    ///
+    /// # Errors
+    /// It does not fit.
+    pub(crate) async fn check(&self, config: &Config, key: [u8; 16]) -> Result<(), ApplyError> {
+        let interfaces = routes::interfaces(config, &self.desired).await?;
+        let config = self.routes.complete(config, &interfaces, &self.desired).await?.config.into_owned();
+        let (links, registry) = (links(interfaces), self.desired.registry.changes());
+        let desired = compile(&config, key, &links, &self.desired)?;
+        let checked = Checked { config, links, registry, desired };
+        *self.checked.lock().unwrap_or_else(PoisonError::into_inner) = Some(checked);
+        Ok(())
+    }
+
+    /// Returns the new paths of a configuration that have no usable route.
+    ///
+    /// # Errors
+    /// The kernel cannot be asked.
+    pub(crate) async fn unrouted_paths(&self, config: &Config) -> Result<Vec<RouteError>, netlink::Error> {
+        let interfaces = routes::interfaces(config, &self.desired).await?;
+        Ok(self.routes.complete(config, &interfaces, &self.desired).await?.errors)
+    }
+
+    /// Compares some routes to backends with the kernel's, and learns their MTUs. Returns whether the tables must be
+    /// computed again.
+    pub(crate) async fn check_routes(&mut self, event_log: &EventLog) -> bool {
+        let has_new_mtu = self.routes.mtus.update(&self.desired, event_log);
+        self.routes.has_changed |= has_new_mtu;
+        has_new_mtu || self.routes.check(&self.desired.routes).await
+    }
+
+    /// Returns the addresses of this host that VIPs cover, if the host's interfaces or routes have changed since the tables
+    /// were computed: their MAC and IP addresses are in the tables.
+    ///
+    /// # Errors
+    /// The kernel's list of interfaces cannot be read.
+    pub(super) async fn changed_interfaces(&self, config: &Config) -> Result<Option<BTreeSet<Prefix>>, netlink::Error> {
+        let all = routes::interfaces(config, &self.desired).await?;
+        let has_new = all.iter().any(|interface| self.attachments.is_new(interface));
+        let now = links(all);
+        let own = desired::own_addresses(config, &now);
+        let known = self.desired.vips.iter().filter(|(_, vip)| vip.id == 0).map(|(address, _)| *address);
+        let has_changed = |(name, known): (&String, &HostInterface)| now.get(name).is_some_and(|link| link != known);
+        let is_same = known.eq(own.iter().copied()) && !self.desired.host_interfaces.iter().any(has_changed);
+        Ok((!is_same || has_new || self.routes.has_changed || self.desired.lacks_vlan(&now)).then_some(own))
+    }
+
+    /// Replaces the desired tables, and writes them to the maps. `refreshed_by_agent` are the new next hops that the
+    /// kernel does not keep resolved.
+    ///
+    /// # Errors
+    /// The maps cannot be written.
+    pub(crate) async fn install(
+        &mut self,
+        mut desired: DesiredTables,
+        refreshed_by_agent: Vec<NextHop>,
+    ) -> Result<(), ApplyError> {
+        self.routes.mtus.lower_peers(&mut desired);
+        next_hops::learn(&mut self.maps, &desired, &self.desired.neighbours).await;
+        let is_used: HashSet<&NextHop> = desired.neighbours.values().collect();
+        self.refreshed_by_agent.retain(|hop| is_used.contains(hop));
+        self.refreshed_by_agent.extend(refreshed_by_agent);
+        // Until the maps have changed, packets for the earlier VIPs pass too.
+        let (local_vips, earlier) = (desired.local_vips(), self.desired.local_vips());
+        if !local_vips.is_subset(&earlier) {
+            host_setup::keep_local_vips(&self.directory, &(&local_vips | &earlier))?;
+        }
+        // After a failed write, nobody knows what the maps hold.
+        let before =
+            if std::mem::replace(&mut self.is_incomplete, true) { &DesiredTables::default() } else { &self.desired };
+        install::install_after(&mut self.maps, &desired, before)?;
+        self.is_incomplete = false;
+        if !earlier.is_subset(&local_vips) {
+            host_setup::keep_local_vips(&self.directory, &local_vips)?;
+        }
+        desired.forget_old_names();
+        if self.desired.backends.keys().ne(desired.backends.keys()) {
+            self.audit.forget();
+        }
+        next_hops::release(&self.desired.neighbours, &desired.neighbours).await;
+        self.desired = desired;
+        self.routes.has_changed = false;
+        self.keep_vlan_tags().await;
+        self.read_next_hops().await;
+        Ok(())
+    }
+
+    /// Switches off VLAN stripping on interfaces where a path uses a VLAN, or the host has a VLAN interface.
+    async fn keep_vlan_tags(&self) {
+        let all = match netlink::interfaces().await {
+            Ok(all) => all,
+            Err(error) => {
+                tracing::warn!(%error, "cannot check the interfaces for VLAN stripping");
+                return;
+            }
+        };
+        let has_vlan = |index| {
+            let is_above =
+                |other: &netlink::Interface| other.kind.as_deref() == Some("vlan") && other.lower == Some(index);
+            self.desired.has_vlans(index) || all.iter().any(is_above)
+        };
+        let needs_tags =
+            |interface: &&netlink::Interface| self.interface(interface.index).is_some() && has_vlan(interface.index);
+        for interface in all.iter().filter(needs_tags) {
+            if let Err(error) = offloads::keep_vlan_tags(&self.directory, &interface.name, interface.index) {
+                tracing::warn!(interface = interface.name, %error, "cannot switch off VLAN stripping");
+            }
+        }
+    }
+
+    /// Returns the place of an interface in the desired tables, by its ifindex.
+    fn interface(&self, index: u32) -> Option<usize> {
+        // The list has an empty place for each unused interface id.
+        self.desired.interfaces.iter().position(|interface| interface.ifindex == index && index != 0)
+    }
+
+    /// Records that the kernel may have deleted its entries of next hops. [`Self::read_next_hops`] adds them again.
+    pub(crate) fn distrust_next_hops(&mut self) {
+        self.may_lack_next_hops = true;
+    }
+
+    /// Refreshes the next hops that the kernel does not keep resolved.
+    pub(crate) async fn refresh_next_hops(&self) {
+        for hop in &self.refreshed_by_agent {
+            if let Err(error) = netlink::keep_neighbour(hop.interface, hop.address).await {
+                tracing::debug!(next_hop = %hop.address, %error, "cannot refresh the next hop");
+            }
+        }
+    }
+
+    /// Copies the next hops' MAC addresses from the kernel's neighbour table.
+    pub(crate) async fn read_next_hops(&mut self) {
+        if std::mem::take(&mut self.may_lack_next_hops) {
+            self.refreshed_by_agent = next_hops::keep(self.desired.neighbours.values()).await;
+        }
+        let time = Time::now();
+        next_hops::read(&mut self.maps, &self.desired, &mut self.neighbours, time).await;
+    }
+
+    /// Handles a changed entry of the neighbour table.
+    pub(crate) fn neighbour(&mut self, neighbour: &Neighbour) {
+        next_hops::take_over(&mut self.maps, &self.desired, neighbour);
+        let (index, address, time) = (neighbour.index, neighbour.address, Time::now());
+        self.neighbours.observe(index, address, Some(neighbour.state), time);
+    }
+
+    /// Handles a deleted entry of the neighbour table.
+    pub(crate) fn neighbour_gone(&mut self, index: u32, address: IpAddr) {
+        // The kernel has not resolved this next hop so far.
+        self.may_lack_next_hops |= next_hops::is_permanent(&self.maps, &self.desired, index, address);
+        self.neighbours.observe(index, address, None, Time::now());
+    }
+
+    /// Returns the unresolved next hops, for the health score.
+    pub(crate) fn unresolved_next_hops(&self, config: &Config, time: Time) -> Unresolved {
+        self.neighbours.judge(&next_hops::judged(config, &self.desired), time)
+    }
+
+    /// Checks an interface's program soon: after a change, the driver may no longer run it. Returns the interface's place
+    /// in the desired tables.
+    pub(crate) fn interface_changed(&mut self, index: u32) -> Option<u8> {
+        let interface = self.interface(index)?;
+        self.programs.changed(index);
+        Some(interface as u8)
+    }
+
+    /// Returns the XDP mode of all interfaces.
+    pub(crate) fn mode(&self) -> Mode {
+        self.attachments.mode
+    }
+
+    /// Records that an interface is gone. Returns its place in the desired tables.
+    pub(crate) fn interface_gone(&mut self, index: u32) -> Option<u8> {
+        self.attachments.forget(index);
+        self.interface(index).map(|interface| interface as u8)
+    }
+
+    /// Attaches the programs of interfaces that were created again. Returns whether there were any.
+    pub(super) async fn attach_new_interfaces(&mut self, event_log: &EventLog) -> Result<bool, netlink::Error> {
+        Ok(self.attachments.attach_new(&self.directory, &netlink::interfaces().await?, event_log))
+    }
+
+    /// Checks whether changed interfaces still run their programs, and attaches the programs again where they do not.
+    /// `frames` are the received frames by ifindex.
+    pub(crate) async fn check_programs(&mut self, frames: &BTreeMap<u32, u64>, event_log: &EventLog) {
+        if self.programs.is_idle() {
+            return;
+        }
+        let all = match netlink::interfaces().await {
+            Ok(all) => all,
+            Err(error) => {
+                tracing::warn!(%error, "cannot check whether the XDP programs still run");
+                return;
+            }
+        };
+        let find = |index| all.iter().find(|interface| interface.index == index);
+        let lost = self.programs.observe(frames, |index| attach::run_count(&self.directory, find(index)?));
+        for interface in lost.into_iter().filter_map(find) {
+            let name = &interface.name;
+            match attach::reattach(&self.directory, interface, self.attachments.mode) {
+                Ok(()) => {
+                    let what = format!("{name}: the driver no longer ran the XDP program, attached it again");
+                    tracing::warn!("{what}");
+                    event_log.note(Kind::Repair, None, what);
+                }
+                Err(error) => tracing::error!("{name}: the driver no longer runs the XDP program: {error}"),
+            }
+        }
+    }
+
+    /// Writes changes to the event log: when packets to a peer use another of its links, and with `all`, when heartbeats
+    /// of an unknown version were dropped.
+    pub(crate) fn log_events(&self, events: &mut EventRecorder, all: bool) {
+        for (&node, first) in &self.desired.peers {
+            if self.desired.ways.range((node, 0)..=(node, u8::MAX)).nth(1).is_none() {
+                continue;
+            }
+            // If the map cannot be read, the next check reads it.
+            let Ok(selected) = self.maps.ways.get(&u32::from(node.0), 0) else { continue };
+            let name = self.desired.registry.name(kind::INTERFACE, selected as u32 + 1).unwrap_or("another interface");
+            events.peer_interface(node, name, selected == u64::from(first.interface));
+        }
+        if all && let Ok(unknown) = self.maps.reasons.get(&(Reason::HeartbeatBadVersion as u32), 0) {
+            events.heartbeats(unknown.iter().sum());
+        }
+    }
+
+    /// Compares the maps with the committed state, and with the peers' digests.
+    pub(crate) fn audit(&mut self, consensus: &ConsensusClient, liveness: &Liveness, event_log: &EventLog) {
+        self.audit.run(consensus, liveness, &mut self.desired, &mut self.maps, event_log);
+    }
+
+    /// Returns the result of the last scan of the flow tables, and requests the next one. It counts the flows of
+    /// `draining` backends in slots that this node serves while the nodes in `alive` are alive.
+    pub(crate) fn scan_flows(
+        &mut self,
+        draining: BTreeSet<u16>,
+        is_migrating: bool,
+        alive: &AliveNodes,
+    ) -> Option<ScanResult> {
+        if self.flow_scanner.as_ref().is_none_or(FlowScanner::has_ended) {
+            match FlowScanner::start(&self.directory, self.last_scan.clone()) {
+                Ok(scanner) => self.flow_scanner = Some(scanner),
+                Err(error) => {
+                    tracing::error!("cannot scan the flow tables, will retry: {error:#}");
+                    return None;
+                }
+            }
+        }
+        // Some seconds do not matter to a migration of minutes or hours.
+        let is_short = self.desired.pools.values().any(|pool| pool.settle < Duration::from_secs(30));
+        let is_urgent = is_migrating && is_short || !draining.is_empty();
+        let is_served = |slot| [0, self.desired.node.id].contains(&first_alive(slot, alive));
+        let task = || ScanTask::new(&self.desired, draining, self.desired.slots.iter().map(is_served).collect());
+        self.flow_scanner.as_ref()?.exchange(is_urgent, task)
+    }
+
+    /// Deletes what the last scan found to be unused. Returns whether fewer paths need checks.
+    pub(crate) fn collect_garbage(&mut self, scan: &ScanResult) -> bool {
+        let checked = self.desired.watched.len();
+        match install::collect_garbage(&mut self.maps, &mut self.desired, scan) {
+            Ok(GcStats { deleted: 0, released: 0 }) => {}
+            Ok(done) => tracing::debug!(flows = done.deleted, ids = done.released, "garbage collected"),
+            Err(error) => tracing::error!("garbage collection failed, will retry: {:#}", anyhow::Error::new(error)),
+        }
+        self.desired.watched.len() < checked
+    }
+}

@@ -1,0 +1,191 @@
+//! MAC addresses of next hops. The kernel resolves them, and the agent copies them to the maps.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_base::netlink;
+use redirector_base::netlink::{Kept, Neighbour, NeighbourState};
+use redirector_config::Config;
+use redirector_dataplane::desired::{DesiredTables, NextHop};
+use redirector_dataplane::maps::address::mac_word;
+use redirector_dataplane::maps::{Maps, install};
+use redirector_ebpf::tables::path::PERMANENT;
+use redirector_health::host::{Hop, Neighbours};
+use tokio::sync::Mutex;
+
+/// Time limit for resolving next hops during a configuration change.
+const RESOLVE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Held while a task adds entries to the kernel's neighbour table and waits for them. Otherwise [`silent`] could delete an
+/// entry that a new configuration needs.
+static ASKING: Mutex<()> = Mutex::const_new(());
+
+/// Returns the next hops of `next` that `known` lacks, or has under another id.
+pub(super) fn added(known: &BTreeMap<u32, NextHop>, next: &BTreeMap<u32, NextHop>) -> Vec<NextHop> {
+    next.iter().filter(|(id, hop)| known.get(id) != Some(hop)).map(|(_, hop)| hop.clone()).collect()
+}
+
+/// Asks the kernel to keep next hops resolved, and waits for their answers. Returns those that the agent must refresh
+/// itself.
+pub(super) async fn resolve(hops: &[NextHop]) -> Vec<NextHop> {
+    if hops.is_empty() {
+        return Vec::new();
+    }
+    let _asking = ASKING.lock().await;
+    let by_agent = keep(hops.iter()).await;
+    wait_for_answers(hops.iter().map(|hop| (hop.interface, hop.address)).collect()).await;
+    by_agent
+}
+
+/// Waits until the kernel has resolved these hosts. Returns those that it has not resolved in time.
+async fn wait_for_answers(mut hosts: BTreeSet<(u32, IpAddr)>) -> BTreeSet<(u32, IpAddr)> {
+    let deadline = Time::now() + RESOLVE_TIMEOUT;
+    loop {
+        for neighbour in kernel_table().await.iter().filter(|neighbour| neighbour.state.is_usable()) {
+            hosts.remove(&(neighbour.index, neighbour.address));
+        }
+        if hosts.is_empty() || Time::now() > deadline {
+            return hosts;
+        }
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+/// Copies the MAC addresses of the next hops that are not in `known` to the maps, before XDP uses them.
+pub(super) async fn learn(maps: &mut Maps, desired: &DesiredTables, known: &BTreeMap<u32, NextHop>) {
+    let new: BTreeMap<u32, &NextHop> =
+        desired.neighbours.iter().filter(|(id, hop)| known.get(id) != Some(hop)).map(|(id, hop)| (*id, hop)).collect();
+    if !new.is_empty() {
+        take_over_all(maps, &new, &kernel_table().await);
+    }
+}
+
+/// Asks the kernel to keep next hops resolved. Returns those that it does not keep.
+pub(crate) async fn keep(hops: impl Iterator<Item = &NextHop>) -> Vec<NextHop> {
+    let mut by_agent = Vec::new();
+    for hop in hops {
+        match netlink::keep_neighbour(hop.interface, hop.address).await {
+            Ok(Kept::NotKept) => by_agent.push(hop.clone()),
+            Ok(_) => {}
+            // The agent asks again when the interface is back.
+            Err(netlink::Error::Rejected { source, .. }) if source.raw_os_error() == Some(libc::ENODEV) => {}
+            Err(error) => {
+                tracing::warn!(next_hop = %hop.address, %error, "the kernel does not keep this next hop resolved");
+                by_agent.push(hop.clone());
+            }
+        }
+    }
+    by_agent
+}
+
+/// Returns those of these hosts, with the indices of their interfaces, that do not answer ARP or neighbour discovery.
+pub(crate) async fn silent(hosts: BTreeSet<(u32, IpAddr)>) -> BTreeSet<(u32, IpAddr)> {
+    if hosts.is_empty() {
+        return hosts;
+    }
+    let _asking = ASKING.lock().await;
+    let place = |neighbour: &Neighbour| (neighbour.index, neighbour.address);
+    let kept: BTreeSet<_> = kernel_table().await.iter().filter(|neighbour| neighbour.managed).map(place).collect();
+    let mut asked = Vec::new();
+    for &(interface, address) in &hosts {
+        match netlink::keep_neighbour(interface, address).await {
+            Ok(Kept::ByOperator) => {}
+            Ok(_) => asked.extend((!kept.contains(&(interface, address))).then_some((interface, address))),
+            Err(error) => tracing::debug!(%address, %error, "cannot ask this next hop"),
+        }
+    }
+    let hosts = wait_for_answers(hosts).await;
+    // The configuration may never come in force.
+    for (interface, address) in asked {
+        if let Err(error) = netlink::drop_neighbour(interface, address).await {
+            tracing::debug!(%address, %error, "cannot delete this neighbour entry");
+        }
+    }
+    hosts
+}
+
+/// Deletes the kernel's entries of next hops that are no longer used. Otherwise it would resolve them forever.
+pub(super) async fn release(before: &BTreeMap<u32, NextHop>, now: &BTreeMap<u32, NextHop>) {
+    let addresses = |hops: &BTreeMap<u32, NextHop>| -> BTreeSet<_> {
+        hops.values().map(|hop| (hop.interface, hop.address)).collect()
+    };
+    let unused: BTreeSet<_> = addresses(before).difference(&addresses(now)).copied().collect();
+    if unused.is_empty() {
+        return;
+    }
+    // An operator's permanent entry is not managed, and stays.
+    for Neighbour { index, address, managed, .. } in kernel_table().await {
+        if managed
+            && unused.contains(&(index, address))
+            && let Err(error) = netlink::drop_neighbour(index, address).await
+        {
+            tracing::warn!(next_hop = %address, %error, "the kernel keeps this unused next hop resolved");
+        }
+    }
+}
+
+/// Copies the MAC addresses of all next hops from the kernel's neighbour table.
+pub(crate) async fn read(maps: &mut Maps, desired: &DesiredTables, neighbours: &mut Neighbours, now: Time) {
+    let all = kernel_table().await;
+    take_over_all(maps, &desired.neighbours.iter().map(|(id, hop)| (*id, hop)).collect(), &all);
+    let hops = desired.neighbours.values().map(|hop| (hop.interface, hop.address));
+    neighbours.read(hops, all.iter(), now);
+}
+
+/// Returns the kernel's neighbour table.
+async fn kernel_table() -> Vec<Neighbour> {
+    netlink::neighbours().await.unwrap_or_else(|error| {
+        tracing::error!(%error, "cannot read the kernel's neighbour table");
+        Vec::new()
+    })
+}
+
+/// Returns all next hops for the health score, and whether each is a cluster node.
+pub(crate) fn judged(config: &Config, desired: &DesiredTables) -> Vec<Hop> {
+    let links = config.members.iter().flat_map(|member| member.links.iter().map(|link| link.address));
+    let members: BTreeSet<IpAddr> = config.members.iter().map(|member| member.address).chain(links).collect();
+    let hop = |hop: &NextHop| {
+        let name =
+            desired.host_interfaces.iter().find(|(_, link)| link.index == hop.interface).map(|(name, _)| &**name);
+        Hop {
+            interface: hop.interface,
+            name: name.unwrap_or("an interface that no longer exists").to_owned(),
+            address: hop.address,
+            is_peer: hop.peer.is_some() || members.contains(&hop.address),
+        }
+    };
+    desired.neighbours.values().map(hop).collect()
+}
+
+/// Returns whether the maps have the operator's MAC address for a next hop.
+pub(super) fn is_permanent(maps: &Maps, desired: &DesiredTables, index: u32, address: IpAddr) -> bool {
+    let mut hops = desired.neighbours.iter().filter(|(_, hop)| hop.interface == index && hop.address == address);
+    hops.any(|(id, _)| maps.neighbours.get(id, 0).is_ok_and(|word| word & PERMANENT != 0))
+}
+
+/// Copies the MAC address of one neighbour entry to the maps.
+pub(super) fn take_over(maps: &mut Maps, desired: &DesiredTables, neighbour: &Neighbour) {
+    let fits = |hop: &NextHop| hop.interface == neighbour.index && hop.address == neighbour.address;
+    let hops = desired.neighbours.iter().filter(|(_, hop)| fits(hop)).map(|(id, hop)| (*id, hop)).collect();
+    take_over_all(maps, &hops, std::slice::from_ref(neighbour));
+}
+
+/// Copies the MAC addresses of next hops from neighbour entries to the maps. An unresolved next hop
+/// keeps its last address, since path monitors decide whether a path is alive.
+fn take_over_all(maps: &mut Maps, hops: &BTreeMap<u32, &NextHop>, neighbours: &[Neighbour]) {
+    let usable = neighbours.iter().filter(|neighbour| neighbour.state.is_usable());
+    let word = |neighbour: &Neighbour| {
+        let flag = if neighbour.state == NeighbourState::Permanent { PERMANENT } else { 0 };
+        Some(((neighbour.index, neighbour.address), mac_word(neighbour.mac?) | flag))
+    };
+    let words: HashMap<(u32, IpAddr), u64> = usable.filter_map(word).collect();
+    for (&id, hop) in hops {
+        let Some(word) = words.get(&(hop.interface, hop.address)) else { continue };
+        if let Err(error) = install::set_neighbour(maps, id, *word, hop.peer) {
+            let error = anyhow::Error::new(error);
+            tracing::error!("cannot write the MAC address of {}: {error:#}", hop.address);
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! Finds XDP programs that a driver no longer runs although they are attached, and attaches them again.
+//!
+//! vmxnet3 loses its XDP program when the card is reset: after `ip link set down` and `up`, or a new MTU. The BPF link
+//! still shows the program, but packets for VIPs go to the kernel. So after each change of an interface, and when the
+//! agent starts, this module checks that the program runs while frames arrive.
+//!
+//! ```text
+//! interface changed ─► Idle ─(frames arrive)─► Counting ─┬─(the program runs)─► done
+//!                                                 ▲       └─(it does not)──────► attach again ─► Paused
+//!                                                 └──────────────────(a minute later)──────────────┘
+//! ```
+//!
+//! An interface that was deleted and created again has no program. [`Attachments`] gives it the one that it had.
+
+use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+use aya::sys::{Stats, enable_stats};
+use redirector_base::bpf::link::Mode;
+use redirector_base::event_log::{EventLog, Kind};
+use redirector_base::netlink::Interface;
+use redirector_dataplane::program::attach;
+
+/// Frames without a run of the program after which it counts as lost.
+const FRAMES_MIN: u64 = 8;
+
+/// Observations to wait until an interface may be attached again, at two per second. Attaching resets some cards.
+const REATTACH_PAUSE: u32 = 120;
+
+/// The result of an observation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    Wait,
+    /// The program runs.
+    Done,
+    AttachAgain,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Check {
+    /// Waits for frames. Holds the number of frames before.
+    Idle(Option<u64>),
+    /// The kernel counts the program's runs. Holds frames and runs at the start.
+    Counting(Option<(u64, u64)>),
+    /// The program was attached again. Holds the observations left to wait.
+    Paused(u32),
+}
+
+impl Check {
+    /// Advances the check with the interface's received frames, and its program's runs, which were read a little later.
+    fn observe(&mut self, frames: u64, runs: u64) -> Step {
+        *self = match *self {
+            Self::Idle(None) => Self::Idle(Some(frames)),
+            Self::Idle(Some(before)) if frames == before => return Step::Wait,
+            Self::Idle(Some(_)) => Self::Counting(None),
+            // These frames may have arrived before the kernel counted runs.
+            Self::Counting(None) => Self::Counting(Some((frames, runs))),
+            Self::Counting(Some((_, before))) if runs != before => return Step::Done,
+            Self::Counting(Some((before, _))) if frames.saturating_sub(before) < FRAMES_MIN => return Step::Wait,
+            Self::Counting(Some(_)) => {
+                *self = Self::Paused(REATTACH_PAUSE);
+                return Step::AttachAgain;
+            }
+            Self::Paused(0) => Self::Idle(Some(frames)),
+            Self::Paused(remaining) => Self::Paused(remaining - 1),
+        };
+        Step::Wait
+    }
+}
+
+/// Checks of the interfaces that have changed, by index.
+#[derive(Debug, Default)]
+pub(super) struct Programs {
+    checks: BTreeMap<u32, Check>,
+    /// While this is open, the kernel counts the runs of all BPF programs. This costs some nanoseconds per run.
+    counting: Option<OwnedFd>,
+}
+
+impl Programs {
+    /// Starts a check, because the interface has changed.
+    pub(crate) fn changed(&mut self, index: u32) {
+        let check = self.checks.entry(index).or_insert(Check::Idle(None));
+        if !matches!(check, Check::Paused(_)) {
+            *check = Check::Idle(None);
+        }
+    }
+
+    /// Returns whether no check is in progress.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.checks.is_empty()
+    }
+
+    /// Advances all checks with the received frames by interface. `runs` returns how often an interface's program has
+    /// run. Returns the interfaces whose program must be attached again.
+    pub(crate) fn observe(&mut self, frames: &BTreeMap<u32, u64>, runs: impl Fn(u32) -> Option<u64>) -> Vec<u32> {
+        let mut lost = Vec::new();
+        self.checks.retain(|index, check| {
+            // The interface no longer exists, or has no program of the data plane.
+            let Some((&frames, runs)) = frames.get(index).zip(runs(*index)) else { return false };
+            match check.observe(frames, runs) {
+                Step::Wait => true,
+                Step::Done => false,
+                Step::AttachAgain => {
+                    lost.push(*index);
+                    true
+                }
+            }
+        });
+        self.count_runs(self.checks.values().any(|check| matches!(check, Check::Counting(_))));
+        lost
+    }
+
+    fn count_runs(&mut self, wanted: bool) {
+        if wanted == self.counting.is_some() {
+            return;
+        }
+        self.counting = match wanted {
+            true => enable_stats(Stats::RunTime)
+                .inspect_err(|error| tracing::debug!(%error, "cannot count the runs of BPF programs"))
+                .ok(),
+            false => None,
+        };
+        if wanted && self.counting.is_none() {
+            // Without counts, every program would look lost.
+            self.checks.clear();
+        }
+    }
+}
+
+/// Where the programs are attached.
+#[derive(Debug)]
+pub(super) struct Attachments {
+    pub(super) mode: Mode,
+    /// The index of each configured interface when it got its program. `None`: it was deleted since.
+    indices: BTreeMap<String, Option<u32>>,
+}
+
+impl Attachments {
+    pub(super) fn new<'a>(mode: Mode, interfaces: impl Iterator<Item = &'a Interface>) -> Self {
+        Self { mode, indices: interfaces.map(|interface| (interface.name.clone(), Some(interface.index))).collect() }
+    }
+
+    /// Records that an interface is gone. It may return with the same index, from another network namespace.
+    pub(super) fn forget(&mut self, index: u32) {
+        self.indices.values_mut().filter(|known| **known == Some(index)).for_each(|known| *known = None);
+    }
+
+    /// Returns whether an interface has a configured name, and has not got its program.
+    pub(super) fn is_new(&self, interface: &Interface) -> bool {
+        self.indices.get(&interface.name).is_some_and(|known| *known != Some(interface.index))
+    }
+
+    /// Attaches the programs of new interfaces. Returns whether there were any. After an error, the next call tries again.
+    pub(super) fn attach_new(&mut self, directory: &Path, all: &[Interface], event_log: &EventLog) -> bool {
+        let new: Vec<&Interface> = all.iter().filter(|interface| self.is_new(interface)).collect();
+        for interface in &new {
+            let name = &interface.name;
+            if let Err(error) = attach::reattach(directory, interface, self.mode) {
+                tracing::error!("{name} was created again and has no XDP program, will retry: {error}");
+                continue;
+            }
+            self.indices.insert(name.clone(), Some(interface.index));
+            let what = format!("{name} was created again: attached its XDP program");
+            tracing::warn!("{what}");
+            event_log.note(Kind::Repair, None, what);
+        }
+        !new.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Simulates an interface that receives `frames` between observations. The program handles each frame if it `runs`.
+    fn steps(check: &mut Check, frames: u64, runs: bool, count: u64) -> Vec<Step> {
+        let step = |at| check.observe(at * frames, if runs { at * frames } else { 7 });
+        (1..=count).map(step).filter(|step| *step != Step::Wait).collect()
+    }
+
+    #[test]
+    fn running_program_is_not_attached_again() {
+        assert_eq!(steps(&mut Check::Idle(None), 1, true, 4), [Step::Done]);
+    }
+
+    #[test]
+    fn check_waits_until_frames_arrive() {
+        let mut check = Check::Idle(None);
+        assert_eq!(steps(&mut check, 0, false, 1000), []);
+        assert_eq!(check, Check::Idle(Some(0)));
+    }
+
+    #[test]
+    fn lost_program_is_attached_once_a_minute() {
+        assert_eq!(steps(&mut Check::Idle(None), 1, false, 20), [Step::AttachAgain]);
+        assert_eq!(steps(&mut Check::Idle(None), 1000, false, 120), [Step::AttachAgain]);
+        assert_eq!(steps(&mut Check::Idle(None), 1000, false, 240), [Step::AttachAgain; 2]);
+    }
+
+    #[test]
+    fn new_change_does_not_shorten_the_pause() {
+        let mut programs = Programs::default();
+        programs.checks.insert(3, Check::Paused(5));
+        programs.changed(3);
+        assert_eq!(programs.checks[&3], Check::Paused(5));
+        assert!(programs.observe(&BTreeMap::new(), |_| Some(1)).is_empty(), "the interface no longer exists");
+        assert!(programs.is_idle());
+    }
+}

@@ -1,0 +1,100 @@
+//! Asks the kernel for the routes to backends, and notices when they change.
+//!
+//! The agent asks again in turn, and does not subscribe to changes: with BGP, those of other routes never end.
+
+use std::borrow::Cow;
+use std::ops::Bound;
+
+use redirector_base::netlink;
+use redirector_base::netlink::{Destination, Interface};
+use redirector_config::Config;
+use redirector_dataplane::desired::routes::{HostNetwork, Obstacle, RouteError, Routes, order_addresses};
+use redirector_dataplane::desired::{CompileError, DesiredTables};
+
+use super::path_mtus::PathMtus;
+use crate::change::outcome::ApplyError;
+
+/// Most routes that one check asks for. So a large site does not delay the agent's loop.
+const ROUTES_PER_CHECK: usize = 64;
+
+/// A configuration whose paths follow this host's routes.
+pub(crate) struct Routed<'a> {
+    pub(crate) config: Cow<'a, Config>,
+    pub(crate) routes: Routes,
+    /// The paths without a usable route.
+    pub(crate) errors: Vec<RouteError>,
+}
+
+/// Compares the routes in the tables with the kernel's.
+#[derive(Default)]
+pub(crate) struct RouteWatch {
+    /// The last route that was compared. `None`: the next check begins with the first one.
+    last: Option<Destination>,
+    /// Whether the tables lack a change of the routes or of their MTUs.
+    pub(super) has_changed: bool,
+    pub(super) mtus: PathMtus,
+}
+
+impl RouteWatch {
+    /// Compares the next routes. Returns whether this finds the first change since the tables were written.
+    pub(super) async fn check(&mut self, routes: &Routes) -> bool {
+        if self.has_changed {
+            return false;
+        }
+        let rest = routes.range((self.last.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+        let (destinations, known): (Vec<_>, Vec<_>) =
+            rest.take(ROUTES_PER_CHECK).map(|(destination, route)| (*destination, *route)).unzip();
+        self.last = destinations.last().copied().filter(|_| destinations.len() == ROUTES_PER_CHECK);
+        match netlink::look_up_routes(&destinations).await {
+            Ok(now) => self.has_changed = now != known,
+            Err(error) => tracing::warn!(%error, "cannot check the routes to backends"),
+        }
+        self.has_changed
+    }
+
+    /// Completes the paths of a configuration that replaces the one of `before`.
+    ///
+    /// # Errors
+    /// The kernel cannot be asked.
+    pub(super) async fn complete<'a>(
+        &self,
+        config: &'a Config,
+        interfaces: &'a [Interface],
+        before: &DesiredTables,
+    ) -> Result<Routed<'a>, netlink::Error> {
+        let network = HostNetwork::new(config, interfaces);
+        let (mut routes, mut unknown) = (Routes::new(), Vec::new());
+        for destination in network.destinations() {
+            match before.routes.get(&destination) {
+                Some(route) if !self.has_changed => drop(routes.insert(destination, *route)),
+                _ => unknown.push(destination),
+            }
+        }
+        let found = netlink::look_up_routes(&unknown).await?;
+        routes.extend(unknown.into_iter().zip(found));
+        let (mut config, errors) = network.complete(&routes, &before.registry);
+        self.mtus.lower_backends(&mut config, interfaces);
+        Ok(Routed { config, routes, errors })
+    }
+}
+
+/// Returns this host's interfaces, with their addresses in the order of preference.
+///
+/// # Errors
+/// The kernel cannot be asked.
+pub(super) async fn interfaces(config: &Config, before: &DesiredTables) -> Result<Vec<Interface>, netlink::Error> {
+    let mut interfaces = netlink::interfaces().await?;
+    order_addresses(&mut interfaces, config, before);
+    Ok(interfaces)
+}
+
+/// Rejects a new path whose route cannot carry its packets. A path without any route is accepted, and `status` names it.
+///
+/// # Errors
+/// [`CompileError::Route`].
+pub(crate) fn check(errors: &[RouteError]) -> Result<(), ApplyError> {
+    match errors.iter().find(|error| error.obstacle != Obstacle::NoRoute) {
+        Some(error) => Err(CompileError::Route(error.clone()).into()),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,159 @@
+//! The steps of [`reconcile`](super::reconcile) on a real host.
+
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result};
+use redirector_base::clock::Time;
+use redirector_base::node;
+use redirector_dataplane::maps::install;
+use redirector_dataplane::maps::peers::LivenessTables as _;
+use redirector_policy::state::ClusterState;
+
+use super::installer::DataPlane;
+use super::tables::Reconciler;
+use super::{Installed, Node, Parts};
+use crate::member::raft_client::ConsensusClient;
+use crate::{Agent, vip};
+
+impl Node for Agent {
+    fn parts(&mut self) -> &mut Parts {
+        &mut self.parts
+    }
+
+    fn reconciler(&mut self) -> Option<&mut Reconciler> {
+        self.cluster.consensus.as_mut().map(|consensus| &mut consensus.reconciler)
+    }
+
+    fn is_waiting(&self) -> bool {
+        !self.jobs.is_empty()
+    }
+
+    fn committed(&mut self) -> Option<Arc<ClusterState>> {
+        self.quiet_since = None;
+        if self.cluster.consensus.as_mut().is_some_and(ConsensusClient::notice_loss) {
+            self.config.propose_again();
+        }
+        let Some(state) = self.cluster.state() else {
+            self.form_cluster_of_one();
+            return None;
+        };
+        let (committed, here) = (state.slots.len(), self.config.in_force.cluster.slots);
+        if committed != here as usize {
+            tracing::error!(
+                committed,
+                here,
+                "the cluster has another number of slots: set `slots` in [cluster] to the cluster's number, and restart"
+            );
+            return None;
+        }
+        Some(state)
+    }
+
+    fn use_members(&mut self, state: &ClusterState) -> bool {
+        let DataPlane { maps, desired, .. } = &mut self.data_plane;
+        if let Err(error) = install::node_names(maps, &mut desired.registry, &state.names) {
+            tracing::error!("cannot write the names of nodes: {:#}", anyhow::Error::new(error));
+        }
+        node::set_names(&state.names);
+        self.cluster.connect_members(&self.config.in_force);
+        if state.heartbeat_keys == self.config.saved.heartbeat_keys {
+            return false;
+        }
+        self.config.saved.heartbeat_keys = state.heartbeat_keys;
+        if self.config.saved.is_committed {
+            self.save();
+        }
+        true
+    }
+
+    fn should_defer(&mut self, state: &Arc<ClusterState>) -> bool {
+        let (kept_before, alive) = (self.cluster.keeps_old_slots(), self.cluster.liveness.maps.alive());
+        let Some(consensus) = &mut self.cluster.consensus else { return false };
+        let keeps = consensus.reconciler.should_defer(state, &self.data_plane.desired.slots, &alive, Time::now());
+        if keeps && !kept_before {
+            tracing::warn!("node was isolated: keeping the current slot table until peers have its flows");
+        }
+        keeps
+    }
+
+    fn keeps_own_file(&mut self, state: &ClusterState) -> bool {
+        self.config.check_edited_file(state);
+        self.config.has_uncommitted_file(&state.config.content.text)
+    }
+
+    fn has_old_dns_answers(&self, state: &ClusterState) -> bool {
+        self.config.saved.has_committed(state.config.version) && self.config.saved.resolved != state.resolved
+    }
+
+    async fn install(&mut self, state: &ClusterState) -> Result<Installed> {
+        self.install_committed(state).await
+    }
+
+    fn configure_checks(&mut self) -> Result<()> {
+        self.cluster.configure(&self.config, &self.data_plane.desired)?;
+        self.unchecked_since = None;
+        Ok(())
+    }
+
+    fn write_slots(&mut self, state: &Arc<ClusterState>, is_complete: bool) -> Result<()> {
+        self.update_backends();
+        let Some(consensus) = &mut self.cluster.consensus else { return Ok(()) };
+        let (DataPlane { maps, desired, .. }, liveness) = (&mut self.data_plane, &self.cluster.liveness.maps);
+        let written = consensus.reconciler.apply_state(state, is_complete, desired, maps, liveness);
+        written.context("cannot write slots and Maglev entries")?;
+        consensus.publish_progress(self.parts.problem().filter(|_| !is_complete));
+        self.propose_file();
+        Ok(())
+    }
+
+    async fn update_interfaces(&mut self) -> bool {
+        match self.install_for_changed_interfaces().await {
+            Ok(has_changed) => has_changed,
+            Err(error) => {
+                let error = anyhow::Error::new(error);
+                tracing::error!("cannot use the changed interfaces of this host, will retry: {error:#}");
+                false
+            }
+        }
+    }
+
+    async fn read_next_hops(&mut self) {
+        self.data_plane.read_next_hops().await;
+    }
+
+    fn configure_planner(&mut self) {
+        self.update_consensus();
+    }
+
+    async fn configure_vips(&mut self) {
+        self.set_links(vip::links(&self.config.in_force).await);
+        if let Some(vips) = &mut self.vips {
+            let committed = self.cluster.followed().map(|state| &**state);
+            vips.configure(&self.config.in_force, committed, self.host.links.as_ref()).await;
+            if let Some(links) = &self.host.links {
+                vips.follow_interfaces(&self.data_plane.desired.host_interfaces, links);
+            }
+        }
+    }
+
+    fn update_peers(&mut self) {
+        // Peers must not count on this node before its VIP thread runs.
+        if let Some(vips) = &self.vips {
+            self.run_tick(vips.announces());
+        }
+    }
+
+    async fn update_vip_view(&mut self) {
+        self.log_events(false);
+        if let Some(vips) = &mut self.vips {
+            vips.follow_services(&self.config.in_force, self.backends.down_services(), &self.events.event_log).await;
+            vips.follow_pause(&self.config.in_force, self.backends.is_paused()).await;
+        }
+        let view = self.view();
+        let Some(handle) = self.vips.as_ref().filter(|vips| vips.is_news(&view)).map(vip::Vips::handle) else { return };
+        self.notify_vip_thread(handle);
+        if let Some(vips) = &mut self.vips {
+            vips.view(view).await;
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! The [`Handle`] by which clients and peers reach an agent or a witness.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use redirector_base::moment::Moment;
+use redirector_dataplane::flows::scan_thread::LastScan;
+use redirector_policy::codec;
+use redirector_policy::codec::Kind;
+use redirector_transport::quic::Incoming;
+use tokio::sync::{mpsc, oneshot};
+
+use super::peers::{PeerAnswer, StatusPeers};
+use super::{Answer, Query, Request, Snapshot, Status, unavailable};
+use crate::rates::{RateMeter, ServedRates};
+
+/// Most requests that wait for the agent.
+const QUEUE_MAX: usize = 16;
+
+/// How long a status request waits for the agent, before it gets the last known status.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Passes requests to a running agent or witness, from any thread.
+#[derive(Clone)]
+pub struct Handle {
+    queries: mpsc::Sender<Query>,
+    snapshot: Snapshot,
+    peers: Option<StatusPeers>,
+    /// Stays empty on a witness.
+    pub last_scan: LastScan,
+    meter: RateMeter,
+}
+
+impl Handle {
+    /// Returns a handle, and the queue of its requests.
+    pub fn new(snapshot: Snapshot) -> (Self, mpsc::Receiver<Query>) {
+        let (queries, queue) = mpsc::channel(QUEUE_MAX);
+        (Self { queries, snapshot, peers: None, last_scan: LastScan::default(), meter: RateMeter::default() }, queue)
+    }
+
+    /// Lets the handle ask other agents.
+    pub(crate) fn with_peers(self, peers: Option<StatusPeers>) -> Self {
+        Self { peers, ..self }
+    }
+
+    /// Asks all other nodes and witnesses for a part of their state, within two seconds. It does not wait for this agent.
+    /// A witness asks nobody, and neither does a node without a certificate.
+    pub async fn ask_peers(&self, status: Status) -> Vec<PeerAnswer> {
+        match &self.peers {
+            Some(peers) => peers.ask(status).await,
+            None => Vec::new(),
+        }
+    }
+
+    /// Sends a request in the name of a user, and waits for the answer.
+    pub async fn ask(&self, request: Request, user: String) -> Answer {
+        let (answer, answered) = oneshot::channel();
+        // If this fails, the channel for the answer closes.
+        let _ = self.queries.send(Query { request, user, answer }).await;
+        answered.await.unwrap_or_else(|_| unavailable("the agent is stopping"))
+    }
+
+    /// Returns a part of the agent's state. If the agent is busy, returns the last known one and its age.
+    pub async fn status(&self, status: Status) -> (Arc<Answer>, Option<Duration>) {
+        let (answer, answered) = oneshot::channel();
+        // The queue is full only if the agent is busy. Then the channel for the answer closes at once.
+        let _ = self.queries.try_send(Query { request: Request::Get { status }, user: String::new(), answer });
+        let answer = match tokio::time::timeout(STATUS_TIMEOUT, answered).await {
+            Ok(Ok(Answer::Rates { history, .. })) => Answer::Rates { history, served: self.served_rates().await },
+            Ok(Ok(answer)) => answer,
+            _ => return self.last_status(status),
+        };
+        (Arc::new(answer), None)
+    }
+
+    /// Measures on another thread. Without a measurement, the result is marked as incomplete.
+    async fn served_rates(&self) -> ServedRates {
+        let (meter, scan) = (self.meter.clone(), self.last_scan.get());
+        let measured = tokio::task::spawn_blocking(move || meter.measure(&scan?.maps).ok());
+        measured.await.ok().flatten().unwrap_or_default()
+    }
+
+    /// Returns the last known part of the agent's state and its age, without asking the agent.
+    pub fn last_status(&self, status: Status) -> (Arc<Answer>, Option<Duration>) {
+        match self.snapshot.last(status) {
+            Some((answer, age)) => (answer, Some(age)),
+            None => (Arc::new(unavailable("the agent is busy")), None),
+        }
+    }
+}
+
+/// Starts a task that answers a peer's question for a status. Returns any other message.
+pub(crate) fn answer_peer(agent: &Handle, cluster: u32, incoming: Incoming) -> Option<Incoming> {
+    let Ok(status) = codec::open::<Status>(Kind::StatusRequest, cluster.into(), &incoming.payload) else {
+        return Some(incoming);
+    };
+    let (agent, reply) = (agent.clone(), incoming.reply?);
+    if status == Status::Clock {
+        // Each further step would blur the time. The peer may have given up.
+        let _ = reply.send(codec::seal(Kind::StatusAnswer, cluster.into(), &Answer::Clock { now: Moment::now() }));
+        return None;
+    }
+    tokio::spawn(async move {
+        let (answer, _) = agent.status(status).await;
+        // The answer of a large site has megabytes, and the agent's loop runs on this thread.
+        tokio::task::spawn_blocking(move || {
+            // The peer may have given up.
+            let _ = reply.send(codec::seal(Kind::StatusAnswer, cluster.into(), Arc::as_ref(&answer)));
+        });
+    });
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn status_of_a_busy_agent_is_the_last_known_one() {
+        let snapshot = Snapshot::default();
+        let (handle, mut waiting) = Handle::new(snapshot.clone());
+        let (answer, age) = handle.status(Status::Version).await;
+        assert!(format!("{answer:?}").contains("the agent is busy") && age.is_none());
+        snapshot.store(Status::Version, Answer::Draining { drains: true });
+        let (answer, age) = handle.status(Status::Version).await;
+        assert!(matches!(*answer, Answer::Draining { drains: true }));
+        assert!(age.unwrap() >= STATUS_TIMEOUT);
+        waiting.try_recv().unwrap();
+    }
+}

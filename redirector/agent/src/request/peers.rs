@@ -1,0 +1,107 @@
+//! Asks all other agents for a part of their state. Views of the whole cluster use it.
+//!
+//! ```text
+//! view ─► Handle::ask_peers ─► QUIC ═══► the peer's loop ─► task ─► its Handle::status
+//! ```
+
+use std::time::Duration;
+
+use redirector_base::clock::now;
+use redirector_base::node::{NodeId, name};
+use redirector_policy::codec;
+use redirector_policy::codec::Kind;
+use redirector_transport::quic::{Channel, Transport};
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::{Answer, Status};
+
+/// How long a peer may take to answer. A busy agent sends its last known state after one second.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a peer may take to acknowledge the question. The connection to a dead agent stays open for some seconds.
+const ACK_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Most questions for a peer's clock, and the round trip after which no further one is needed.
+const CLOCK_SAMPLES: usize = 8;
+const GOOD_ROUND_TRIP: Duration = Duration::from_millis(2);
+
+/// What another node or a witness has answered.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct PeerAnswer {
+    /// Its id.
+    pub node: NodeId,
+    /// Its name.
+    pub name: String,
+    /// Its answer, or why there is none. A witness rejects most questions.
+    pub answer: Result<Answer, String>,
+    /// This host's monotonic time halfway between question and answer, in ms. It relates the two clocks.
+    pub midway_ms: u64,
+}
+
+/// The other members of a cluster.
+#[derive(Clone, Debug)]
+pub(crate) struct StatusPeers {
+    pub(crate) transport: Transport,
+    pub(crate) cluster: u32,
+}
+
+impl StatusPeers {
+    /// Asks all at the same time. Returns one entry for each, sorted by id.
+    pub(super) async fn ask(&self, status: Status) -> Vec<PeerAnswer> {
+        let mut asked = JoinSet::new();
+        for node in self.transport.counters().peers.into_keys() {
+            let peers = self.clone();
+            asked.spawn(async move {
+                match status {
+                    Status::Clock => peers.read_clock(node).await,
+                    _ => peers.ask_timed(node, status).await.0,
+                }
+            });
+        }
+        let mut answers = asked.join_all().await;
+        answers.sort_by_key(|answer| answer.node);
+        answers
+    }
+
+    /// Returns the quickest of several answers. A clock is only known to within half of the round trip.
+    async fn read_clock(&self, node: NodeId) -> PeerAnswer {
+        let (mut best, mut least) = self.ask_timed(node, Status::Clock).await;
+        for _ in 1..CLOCK_SAMPLES {
+            if best.answer.is_err() || least <= GOOD_ROUND_TRIP {
+                break;
+            }
+            match self.ask_timed(node, Status::Clock).await {
+                (PeerAnswer { answer: Err(_), .. }, _) => break,
+                (answer, round_trip) if round_trip < least => (best, least) = (answer, round_trip),
+                _ => {}
+            }
+        }
+        best
+    }
+
+    /// Returns an answer, and how long it took.
+    async fn ask_timed(&self, node: NodeId, status: Status) -> (PeerAnswer, Duration) {
+        let asked_at = now();
+        let answer = self.ask_one(node, status).await;
+        let answered_at = now();
+        let midway_ms = asked_at.midpoint(answered_at) / 1_000_000;
+        (PeerAnswer { node, name: name(node), answer, midway_ms }, Duration::from_nanos(answered_at - asked_at))
+    }
+
+    async fn ask_one(&self, node: NodeId, status: Status) -> Result<Answer, String> {
+        let question = codec::seal(Kind::StatusRequest, self.cluster.into(), &status);
+        let received = self.transport.datagrams_from(node);
+        let is_dead = async {
+            sleep(ACK_TIMEOUT).await;
+            self.transport.datagrams_from(node) == received
+        };
+        let bytes = tokio::select! {
+            answer = self.transport.request(node, Channel::Control, question, ANSWER_TIMEOUT) => answer,
+            true = is_dead => return Err("its agent does not run, or cannot be reached".to_owned()),
+        };
+        let bytes = bytes.map_err(|error| error.to_string())?;
+        codec::open(Kind::StatusAnswer, self.cluster.into(), &bytes).map_err(|error| error.to_string())
+    }
+}

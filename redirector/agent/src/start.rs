@@ -1,0 +1,139 @@
+//! Starts the parts of the agent in their order.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, bail};
+use redirector_base::breaker::{Breaker, Breakers};
+use redirector_base::event_log::{EventLog, Kind};
+use redirector_base::netlink;
+use redirector_config::{ConfigFiles, XdpMode};
+use redirector_dataplane::desired::host_addresses;
+use redirector_health::doctor::latency_check;
+use tokio::task::JoinSet;
+
+use super::backends::BackendTracker;
+use super::backends::drain::BackendDrains;
+use super::change::active::ActiveConfig;
+use super::change::store;
+use super::data_dir::{self, DISK};
+use super::diagnosis::{DropWatch, ReplyWatch, VethWatch};
+use super::dns::DnsWatch;
+use super::drill::Drills;
+use super::events::EventRecorder;
+use super::history::Observer;
+use super::host::HostHealth;
+use super::member::{Cluster, connections};
+use super::reconcile::installer::DataPlane;
+use super::reconcile::{Part, Parts};
+use super::upgrade::Upgrade;
+use super::{Agent, Handle, join, renewal};
+
+impl Agent {
+    /// Starts a node from its configuration files. If there is a committed configuration, a node with peers
+    /// uses that instead, and a node without peers does unless the file was edited since. `mode` overrides the XDP mode.
+    ///
+    /// # Errors
+    /// Fails if the data plane cannot be loaded, or a thread cannot start.
+    pub(crate) async fn start(files: &ConfigFiles, mode: Option<XdpMode>) -> Result<Self> {
+        let breakers = Breakers::default();
+        let disk = breakers.breaker("data directory", DISK);
+        let (config, data_plane, event_log) = load(files, mode, &breakers, &disk).await?;
+        let host = HostHealth::start(&config.in_force, breakers, disk)?;
+        let mut cluster = Cluster::start(&config, &data_plane, &host, &event_log)?;
+        let mut parts = Parts::default();
+        parts.record(Part::Checks, cluster.liveness.start_error.take().map_or(Ok(()), Err));
+        let observer = Observer::start(&config.in_force, &host.breakers, &event_log)?;
+        let upgrade = Upgrade::start(Path::new(files.node_file()), &config.in_force.node, &event_log);
+        Ok(Self {
+            config,
+            data_plane,
+            host,
+            cluster,
+            backends: BackendTracker::default(),
+            drains: BackendDrains::default(),
+            last_abort: None,
+            drills: Drills::default(),
+            drops: DropWatch::default(),
+            dns: DnsWatch::default(),
+            replies: ReplyWatch::default(),
+            veths: VethWatch::default(),
+            events: EventRecorder::new(event_log),
+            observer,
+            upgrade,
+            quiet_since: None,
+            vips: None,
+            parts,
+            jobs: JoinSet::new(),
+            prepared: None,
+            unchecked_since: None,
+            is_unsaved: false,
+            must_restart: false,
+        })
+    }
+
+    /// Starts to renew this node's certificate, and to answer hosts that join, if its configuration asks for that.
+    pub(super) fn start_signing(&self, requests: &Handle) {
+        let Some(messaging) = &self.cluster.messaging else { return };
+        let (config, transport, event_log) = (&self.config.in_force, messaging.transport(), &self.events.event_log);
+        renewal::start(&config.cluster, transport, event_log);
+        if config.accepts_joins()
+            && let Err(error) = join::start(config, transport, requests, event_log)
+        {
+            // Forwarding does not depend on it.
+            let what = format!("no host can join through this node: {error:#}");
+            tracing::error!("{what}");
+            event_log.note(Kind::Agent, None, what);
+        }
+    }
+}
+
+/// Loads the data plane of a configuration without an agent.
+///
+/// # Errors
+/// Fails if the data plane cannot be loaded.
+pub async fn load_alone(path: &Path, mode: Option<XdpMode>) -> Result<()> {
+    let breakers = Breakers::default();
+    let disk = breakers.breaker("data directory", DISK);
+    load(&ConfigFiles::read(path)?, mode, &breakers, &disk).await.map(drop)
+}
+
+/// Selects the configuration, and loads its data plane.
+async fn load(
+    files: &ConfigFiles,
+    mode: Option<XdpMode>,
+    breakers: &Breakers,
+    disk: &Arc<Breaker>,
+) -> Result<(ActiveConfig, DataPlane, EventLog)> {
+    let parsed = files.parse()?;
+    if parsed.is_witness() {
+        let (id, name) = (parsed.node.id, &files.shared().name);
+        bail!("node {id} is a [[witness]] in {name}, which has no data plane: start it with `redirector witness`");
+    }
+    let data = parsed.node.data_dir.clone();
+    data_dir::prepare(&data).with_context(|| format!("cannot prepare the data directory {}", data.display()))?;
+    let event_log = EventLog::start(&data, breakers.breaker("event log", DISK));
+    let on_disk = store::read(&data, &event_log)
+        .with_context(|| format!("cannot read what is committed in {}", data.display()))?;
+    let was_committed = on_disk.as_ref().is_some_and(|on_disk| on_disk.is_committed);
+    let config = ActiveConfig::start(parsed, files, on_disk.clone(), mode, disk.clone())?;
+    if was_committed {
+        connections::wait_for_place(&config.in_force).await?;
+    } else {
+        // With another node's file, it would take that node's place in the cluster.
+        host_addresses::check_member(&config.in_force, &netlink::interfaces().await?)
+            .with_context(|| format!("{} is not the file of this host", files.node_file()))?;
+    }
+    latency_check::judge(&config.in_force)
+        .map_err(|error| anyhow::anyhow!("{error}; {}", latency_check::fix(&config.in_force, files.node_file())))?;
+    let data_plane = DataPlane::load(&config.with_resolved(), config.key, was_committed).await?;
+    // An edited file is saved when it is committed. Until then, a restart finds the same situation.
+    if !was_committed
+        && on_disk.as_ref() != Some(&config.saved)
+        && let Err(error) = config.writer.commit(&config.saved).await
+    {
+        // Forwarding does not depend on the disk. The next start gets the same result.
+        tracing::error!(data = %data.display(), %error, "cannot save the configuration in force: free disk space");
+    }
+    Ok((config, data_plane, event_log))
+}

@@ -1,0 +1,140 @@
+//! The check of a new binary, before anything changes. The old agent starts it, and the new binary does it.
+
+use std::fs::File;
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use redirector_base::net::reserved_port::BLOCK;
+use redirector_dataplane::program::load;
+use redirector_ebpf::abi::ABI_VERSION;
+use redirector_health::backend::test_packets::{PacketTest, Reaches};
+use redirector_policy::version::{ClusterVersion, SupportedVersions};
+use serde::{Deserialize, Serialize};
+use tokio::process::Command;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use super::process;
+use super::store::{Digest, OWN_BINARY, Store, digest};
+use crate::change::store as saved_config;
+
+/// Time limit of the check. The kernel's verifier needs half a minute on a slow CPU.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// What a binary says about itself after its check.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Build {
+    pub(super) release: String,
+    pub(super) cluster_versions: SupportedVersions,
+    pub(super) map_layout: u32,
+}
+
+impl Build {
+    pub(super) fn own() -> Self {
+        let release = env!("CARGO_PKG_VERSION").to_owned();
+        Self { release, cluster_versions: SupportedVersions::OWN, map_layout: ABI_VERSION }
+    }
+}
+
+/// Checks that this binary can run the member with this configuration file. Nothing that runs is touched.
+///
+/// # Errors
+/// It cannot read the files or the configuration in force, or the kernel rejects its programs.
+pub fn check_own_binary(file: &Path) -> Result<Build> {
+    let mut config = redirector_config::load(file)?;
+    if !config.is_witness() {
+        match saved_config::peek(&config.node.data_dir) {
+            Ok(saved) => config = saved.content.for_node(&config, "the configuration in force")?,
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) => return Err(error).context("cannot read the configuration in force"),
+        }
+        load::verify(&config)?;
+    }
+    Ok(Build::own())
+}
+
+/// A new binary that has passed its check.
+#[derive(Clone, Debug)]
+pub(super) struct Checked {
+    pub(super) digest: Digest,
+    pub(super) build: Build,
+    /// How far test packets come with the old binary.
+    pub(super) reaches: Reaches,
+}
+
+/// The check of a new binary, as the old agent starts it.
+pub(super) struct Check {
+    pub(super) store: Store,
+    /// The member's configuration file.
+    pub(super) file: PathBuf,
+    /// The path that the operator has named.
+    pub(super) binary: Option<PathBuf>,
+    pub(super) cluster_version: ClusterVersion,
+    pub(super) packet_test: Option<PacketTest>,
+}
+
+impl Check {
+    /// Copies the new binary, and lets the copy check itself. Returns `None` if this agent runs that binary already.
+    pub(super) async fn run(self) -> Result<Option<Checked>> {
+        let Self { store, file, binary, cluster_version, packet_test } = self;
+        let path = binary.clone().unwrap_or_else(process::installed);
+        let copies = store.clone();
+        let Some(digest) = spawn_blocking(move || copy_unless_own(&copies, binary.as_deref())).await?? else {
+            return Ok(None);
+        };
+        let advice = format!("run `{} upgrade check` there to see why", path.display());
+        let build = ask(&store.binary(&digest), &file).await;
+        let build = build.map_err(|error| anyhow::anyhow!("the new binary fails its check ({error:#}): {advice}"))?;
+        ensure!(
+            build.cluster_versions.contains(cluster_version),
+            "the cluster version is {cluster_version}, but release {} supports only {}",
+            build.release,
+            build.cluster_versions
+        );
+        let reaches = spawn_blocking(move || packet_test.map(|test| test.run(BLOCK)).transpose()).await?;
+        let reaches = reaches.context("cannot send test packets")?.unwrap_or_default();
+        Ok(Some(Checked { digest, build, reaches }))
+    }
+}
+
+fn copy_unless_own(store: &Store, named: Option<&Path>) -> Result<Option<Digest>> {
+    let path = named.map_or_else(process::installed, Path::to_owned);
+    let mut binary = File::open(&path).with_context(|| format!("cannot open {}", path.display()))?;
+    if named.is_some() {
+        check_trust(&path, &binary)?;
+    }
+    let new =
+        store.keep(&mut binary).with_context(|| format!("cannot copy {} to the data directory", path.display()))?;
+    Ok((new != digest(Path::new(OWN_BINARY)).context("cannot read the running binary")?).then_some(new))
+}
+
+/// Checks a path that has come through the cluster. It must not let another host run any program here.
+pub(super) fn check_trust(path: &Path, binary: &File) -> Result<()> {
+    let has_name = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"redirector"));
+    ensure!(path.is_absolute() && has_name, "{} is no absolute path of a file `redirector…`", path.display());
+    let metadata = binary.metadata()?;
+    let is_owned = [0, rustix::process::geteuid().as_raw()].contains(&metadata.uid());
+    ensure!(
+        metadata.is_file() && is_owned && metadata.mode() & 0o022 == 0,
+        "other users can change {0}: run `chown root {0}` and `chmod go-w {0}`",
+        path.display()
+    );
+    Ok(())
+}
+
+/// Runs the check of a binary. Its errors go to this agent's log only, since they may quote keys.
+async fn ask(binary: &Path, file: &Path) -> Result<Build> {
+    let mut command = Command::new(binary);
+    command.args(["upgrade", "check", "--config"]).arg(file).stdin(Stdio::null()).kill_on_drop(true);
+    let Ok(output) = timeout(CHECK_TIMEOUT, command.output()).await else { bail!("no result in {CHECK_TIMEOUT:?}") };
+    let output = output.with_context(|| format!("cannot run {}", binary.display()))?;
+    if !output.status.success() {
+        tracing::error!("the new binary fails its check: {}", String::from_utf8_lossy(&output.stderr).trim());
+        bail!("{}", output.status);
+    }
+    serde_json::from_slice(&output.stdout).context("unknown output")
+}

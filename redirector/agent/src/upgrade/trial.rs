@@ -1,0 +1,198 @@
+//! The steps of an agent on trial. It validates itself, and asks its guard to keep it or to bring the old binary back.
+
+use std::io::{self, Write as _};
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_health::backend::test_packets::{PacketTest, Reach, Reaches};
+use redirector_policy::planner::{TurnOutcome, TurnReport};
+use redirector_policy::state::{ClusterState, Step, Turn};
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio::sync::oneshot::{self, Receiver};
+
+use super::process::ToGuard;
+use super::store::Trial;
+use super::{Condition, PacketCounts};
+
+/// How long a failed binary waits for its drain. There may be no majority to commit it.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Test packets for each service in a round, and the time between two good rounds. Passive checks count their resets,
+/// so they must stay few.
+const TEST_PACKETS: u16 = 4;
+const TEST_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Bad rounds in a row after which the binary has failed. A backend or a peer that dies causes fewer.
+const BAD_ROUNDS_MAX: u32 = 8;
+
+/// The binary has failed if it drops more than this share of clients' packets, and at least this many.
+const DROPS_PERCENT_MAX: u64 = 1;
+const DROPS_MIN: u64 = 20;
+
+/// What an agent on trial knows.
+#[derive(Clone, Debug)]
+pub(super) struct Observation {
+    /// `None`: the turn is over.
+    pub(super) step: Option<Step>,
+    /// Whether the node has no slots and VIPs to hand over first.
+    pub(super) is_relieved: bool,
+    /// Why it does not work fully now. That may pass.
+    pub(super) flaw: Option<String>,
+    /// Why it has failed.
+    pub(super) fault: Option<String>,
+}
+
+/// Decides about a trial, without I/O.
+#[derive(Debug)]
+pub(super) struct TrialStateMachine {
+    watch: Duration,
+    timeout: Duration,
+    flawed_since: Option<Time>,
+    /// The step, and when the agent was first without a flaw in it.
+    watched_since: Option<(Step, Time)>,
+    failure: Option<(String, Time)>,
+}
+
+impl TrialStateMachine {
+    pub(super) fn new(watch: Duration, timeout: Duration) -> Self {
+        Self { watch, timeout, flawed_since: None, watched_since: None, failure: None }
+    }
+
+    /// Returns what the guard and the leader must know.
+    pub(super) fn advance(&mut self, seen: Observation, now: Time) -> (ToGuard, TurnOutcome) {
+        self.flawed_since = seen.flaw.is_some().then(|| self.flawed_since.unwrap_or(now));
+        if self.failure.is_none() {
+            self.failure = self.find_failure(&seen, now).map(|reason| (reason, now));
+        }
+        if let Some((reason, since)) = &self.failure {
+            let must_wait = !seen.is_relieved && now - *since < DRAIN_TIMEOUT;
+            let message = if must_wait { ToGuard::Keepalive } else { ToGuard::GiveUp(reason.clone()) };
+            return (message, TurnOutcome::Failed(reason.clone()));
+        }
+        let outcome = match (seen.step, seen.flaw) {
+            (Some(Step::Keeping), _) => return (ToGuard::Keep, TurnOutcome::Working),
+            (_, Some(flaw)) => TurnOutcome::Waiting(flaw),
+            (Some(step @ (Step::Watching | Step::Serving)), None) => {
+                let since = self.watched_since.filter(|(watched, _)| *watched == step).map_or(now, |(_, since)| since);
+                self.watched_since = Some((step, since));
+                if now - since >= self.watch { TurnOutcome::Done } else { TurnOutcome::Working }
+            }
+            (_, None) => TurnOutcome::Done,
+        };
+        (ToGuard::Keepalive, outcome)
+    }
+
+    fn find_failure(&self, seen: &Observation, now: Time) -> Option<String> {
+        let is_late = self.flawed_since.is_some_and(|since| now - since >= self.timeout);
+        match (seen.step, &seen.flaw) {
+            (None | Some(Step::RollingBack), _) => Some("the upgrade was stopped".to_owned()),
+            (_, Some(flaw)) if is_late && seen.fault.is_none() => {
+                Some(format!("the new binary does not work after {:?}: {flaw}", self.timeout))
+            }
+            _ => seen.fault.clone(),
+        }
+    }
+}
+
+/// Describes the first service whose test packets come less far than `before`.
+pub(super) fn first_loss(before: &Reaches, now: &Reaches) -> Option<String> {
+    let (service, reach) = now.iter().find(|(name, reach)| before.get(*name).is_some_and(|before| *reach < before))?;
+    Some(match reach {
+        Reach::Dropped => format!("its data plane drops test packets of service {service}"),
+        Reach::Passed => format!("its data plane passes test packets of service {service} to the kernel"),
+        Reach::Sent | Reach::Answered => format!("no backend answers the test packets of service {service}"),
+    })
+}
+
+/// Describes the drops between two readings of the counters, if they are too many.
+pub(super) fn excessive_drops(before: PacketCounts, now: PacketCounts) -> Option<String> {
+    let dropped = now.dropped.saturating_sub(before.dropped);
+    let all = dropped + now.forwarded.saturating_sub(before.forwarded);
+    let is_excessive = dropped >= DROPS_MIN && dropped * 100 > all * DROPS_PERCENT_MAX;
+    is_excessive.then(|| format!("its data plane has dropped {dropped} of {all} packets"))
+}
+
+/// Sends rounds of test packets on another thread.
+#[derive(Default)]
+struct Rounds {
+    running: Option<Receiver<io::Result<Reaches>>>,
+    next_at: Time,
+    /// What was wrong in the last round.
+    loss: Option<String>,
+    bad_in_a_row: u32,
+    has_passed: bool,
+}
+
+impl Rounds {
+    fn update(&mut self, test: Option<PacketTest>, required: &Reaches, now: Time) {
+        if let Some(result) = self.running.as_mut().map(Receiver::try_recv) {
+            self.loss = match result {
+                Err(TryRecvError::Empty) => return,
+                Err(TryRecvError::Closed) => Some("it cannot send test packets".to_owned()),
+                Ok(Err(error)) => Some(format!("it cannot send test packets: {error}")),
+                Ok(Ok(reaches)) => first_loss(required, &reaches),
+            };
+            self.running = None;
+            match self.loss {
+                Some(_) => self.bad_in_a_row += 1,
+                None => (self.bad_in_a_row, self.has_passed, self.next_at) = (0, true, now + TEST_INTERVAL),
+            }
+        }
+        if let Some(test) = test.filter(|_| now >= self.next_at) {
+            let (result, running) = oneshot::channel();
+            tokio::task::spawn_blocking(move || drop(result.send(test.run(TEST_PACKETS))));
+            self.running = Some(running);
+        }
+    }
+
+    fn flaw(&self) -> Option<String> {
+        self.loss.clone().or_else(|| (!self.has_passed).then(|| "it sends test packets".to_owned()))
+    }
+
+    fn fault(&self) -> Option<String> {
+        self.loss.clone().filter(|_| self.bad_in_a_row >= BAD_ROUNDS_MAX)
+    }
+}
+
+/// Does the steps of an agent on trial.
+pub(super) struct OnTrial {
+    trial: Trial,
+    machine: TrialStateMachine,
+    rounds: Rounds,
+    /// The counters when test packets first passed. Earlier drops are normal while new maps are filled.
+    counted: Option<PacketCounts>,
+}
+
+impl OnTrial {
+    pub(super) fn new(trial: Trial) -> Self {
+        let machine = TrialStateMachine::new(trial.watch, trial.timeout);
+        Self { trial, machine, rounds: Rounds::default(), counted: None }
+    }
+
+    pub(super) fn update(&mut self, state: &ClusterState, turn: Option<Turn>, now: Condition) -> Option<TurnReport> {
+        let turn = turn.filter(|turn| turn.id == self.trial.turn);
+        let mut seen = self.observe(state, turn, now);
+        if state.index < self.trial.asked_at {
+            seen.step = Some(Step::Restarting);
+            seen.flaw = Some("it does not get the committed state".to_owned());
+        }
+        let (message, outcome) = self.machine.advance(seen, Time::now());
+        // If the guard has ended, the kernel ends this process too.
+        let _ = serde_json::to_string(&message).map(|line| writeln!(io::stdout(), "{line}"));
+        turn.map(|turn| TurnReport { turn: turn.id, step: turn.step, outcome })
+    }
+
+    fn observe(&mut self, state: &ClusterState, turn: Option<Turn>, condition: Condition) -> Observation {
+        let Condition { mut flaw, packet_test, packets, has_data_plane, .. } = condition;
+        let mut fault = None;
+        if has_data_plane {
+            self.rounds.update(packet_test, &self.trial.reaches, Time::now());
+            self.counted = self.counted.or(self.rounds.has_passed.then_some(packets));
+            flaw = flaw.or_else(|| self.rounds.flaw());
+            fault = self.rounds.fault().or_else(|| excessive_drops(self.counted?, packets));
+        }
+        let drained_by_turn = turn.filter(|turn| turn.drains).and_then(|turn| state.members.get(&turn.node));
+        let is_relieved = drained_by_turn.is_none_or(|member| member.drained);
+        Observation { step: turn.map(|turn| turn.step), is_relieved, flaw, fault }
+    }
+}

@@ -1,0 +1,224 @@
+//! The steps of an agent without a guard. The old agent checks the new binary and starts the guard. The agent after the
+//! guard reports the verdict.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use redirector_base::event_log::{EventLog, Kind};
+use redirector_ebpf::abi::ABI_VERSION;
+use redirector_policy::planner::{TurnOutcome, TurnReport};
+use redirector_policy::state::{ClusterState, LogIndex, RolloutOptions, Step, Turn};
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio::sync::oneshot::{self, Receiver};
+use tokio::task::spawn_blocking;
+
+use super::check::{Build, Check, Checked};
+use super::store::{OWN_BINARY, Store, Trial, Verdict};
+use super::{Condition, process};
+
+const INTERRUPTED: &str = "its agent or its host was restarted before the new binary was kept";
+
+/// How far this member is in a turn.
+#[derive(Clone, Debug, Default)]
+pub(super) enum Attempt {
+    #[default]
+    NotBegun,
+    /// The agent runs the new binary already.
+    Unchanged,
+    /// The new binary cannot be tried.
+    Refused(String),
+    Checked(Checked),
+    /// The trial is on disk, and the guard is at this path.
+    Prepared(PathBuf),
+    /// The trial is over.
+    Ended(Verdict),
+}
+
+/// What the agent does next.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    Check,
+    Prepare,
+    Restart,
+    Report(TurnOutcome),
+}
+
+/// Decides what to do in a step.
+pub(super) fn next_action(step: Step, attempt: &Attempt, condition: &Condition, force: bool) -> Action {
+    use Step::{Checking, Draining, Keeping, Restarting, RollingBack, Serving, Watching};
+    use TurnOutcome::{Done, Failed, Ready, RolledBack, Unchanged, Waiting};
+    Action::Report(match (step, attempt) {
+        (_, Attempt::Ended(Verdict::RolledBack(reason))) => RolledBack(reason.clone()),
+        (Keeping, Attempt::Ended(Verdict::Kept)) => condition.flaw.clone().map_or(Done, Waiting),
+        (Watching | Serving | Keeping | RollingBack, _) | (_, Attempt::Ended(_)) => RolledBack(INTERRUPTED.to_owned()),
+        // Test packets of a node with a flaw would ask too little of the new binary.
+        (_, Attempt::NotBegun) => match &condition.flaw {
+            Some(flaw) => Waiting(flaw.clone()),
+            None => return Action::Check,
+        },
+        (_, Attempt::Unchanged) => Unchanged { release: Build::own().release },
+        (_, Attempt::Refused(reason)) => Failed(reason.clone()),
+        (_, Attempt::Prepared(_)) => return Action::Restart,
+        (Checking | Draining | Restarting, Attempt::Checked(Checked { build, .. })) => {
+            match (step, needs_drain(build, condition, force)) {
+                (_, Err(reason)) => Failed(reason),
+                (Restarting, Ok(_)) => return Action::Prepare,
+                (Draining, Ok(_)) => Done,
+                (_, Ok(needs_drain)) => {
+                    let shortage = condition.shortage.clone().filter(|_| needs_drain);
+                    let ready = Ready { release: build.release.clone(), needs_drain };
+                    condition.flaw.clone().or(shortage).map_or(ready, Waiting)
+                }
+            }
+        }
+    })
+}
+
+fn changes_layout(build: &Build, condition: &Condition) -> bool {
+    condition.has_data_plane && build.map_layout != ABI_VERSION
+}
+
+/// Returns whether the node is drained first. With the same maps, it need not be: a restart of an agent loses nothing.
+///
+/// # Errors
+/// Why connections would break.
+fn needs_drain(build: &Build, condition: &Condition, force: bool) -> Result<bool, String> {
+    if !changes_layout(build, condition) {
+        return Ok(condition.can_drain && condition.drain_harm.is_none());
+    }
+    match condition.drain_harm.as_ref().or(condition.unload_harm.as_ref()) {
+        Some(harm) if !force => Err(format!(
+            "connections would break: release {} has another map layout, so the data plane must be unloaded, and \
+             {harm}. `redirector upgrade --force` accepts that",
+            build.release
+        )),
+        _ => Ok(condition.can_drain),
+    }
+}
+
+/// Does the steps of an agent without a guard.
+pub(super) struct OwnTurn {
+    /// The member's configuration file.
+    file: PathBuf,
+    store: Store,
+    event_log: EventLog,
+    /// The turn that the attempt belongs to.
+    turn: Option<LogIndex>,
+    /// States before this one are ignored.
+    asked_at: LogIndex,
+    attempt: Attempt,
+    /// Slow work, and the attempt that follows from it. There is one at a time, since each uses the store.
+    job: Option<Receiver<Attempt>>,
+    must_restart: bool,
+}
+
+impl OwnTurn {
+    pub(super) fn new(file: &Path, store: Store, trial: Option<Trial>, event_log: EventLog) -> Self {
+        let turn = trial.as_ref().map(|trial| trial.turn);
+        let asked_at = trial.as_ref().map_or(LogIndex::NONE, |trial| trial.asked_at);
+        let verdict = trial.map(|trial| trial.verdict.unwrap_or_else(|| Verdict::RolledBack(INTERRUPTED.to_owned())));
+        match &verdict {
+            Some(Verdict::Kept) => event_log.note(Kind::Agent, None, "upgrade: the new binary stays"),
+            Some(Verdict::RolledBack(reason)) => {
+                event_log.note(Kind::Agent, None, format!("upgrade: the old binary runs again: {reason}"));
+            }
+            None => {}
+        }
+        let attempt = verdict.map_or(Attempt::NotBegun, Attempt::Ended);
+        Self { file: file.to_owned(), store, event_log, turn, asked_at, attempt, job: None, must_restart: false }
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.turn.is_none() && self.job.is_none()
+    }
+
+    /// Returns the binary of the guard, if that must start now.
+    pub(super) fn guard(&self) -> Option<&Path> {
+        match &self.attempt {
+            Attempt::Prepared(guard) if self.must_restart => Some(guard),
+            _ => None,
+        }
+    }
+
+    pub(super) fn update(&mut self, state: &ClusterState, turn: Option<Turn>, now: Condition) -> Option<TurnReport> {
+        self.must_restart = false;
+        if state.index < self.asked_at || self.is_working() {
+            return None;
+        }
+        if self.turn.is_some() && self.turn != turn.map(|turn| turn.id) {
+            self.end_turn();
+            return None;
+        }
+        let (turn, options) = (turn?, &state.rollout.as_ref()?.options);
+        self.turn = Some(turn.id);
+        match next_action(turn.step, &self.attempt, &now, options.force) {
+            Action::Check => self.check(state, options, now),
+            Action::Prepare => self.prepare(state, turn, options, &now),
+            Action::Restart => self.must_restart = true,
+            Action::Report(outcome) => return Some(TurnReport { turn: turn.id, step: turn.step, outcome }),
+        }
+        None
+    }
+
+    /// Takes the result of the job. Returns whether there is none yet.
+    fn is_working(&mut self) -> bool {
+        match self.job.as_mut().map(Receiver::try_recv) {
+            Some(Err(TryRecvError::Empty)) => return true,
+            Some(Err(TryRecvError::Closed)) => self.attempt = Attempt::Refused("its agent has failed".to_owned()),
+            Some(Ok(attempt)) => self.attempt = attempt,
+            None => {}
+        }
+        self.job = None;
+        false
+    }
+
+    fn start_job(&mut self, work: impl Future<Output = Result<Attempt>> + Send + 'static) {
+        let (result, job) = oneshot::channel();
+        tokio::spawn(async move {
+            // The agent may have stopped.
+            let _ = result.send(work.await.unwrap_or_else(|error| Attempt::Refused(format!("{error:#}"))));
+        });
+        self.job = Some(job);
+    }
+
+    fn check(&mut self, state: &ClusterState, options: &RolloutOptions, condition: Condition) {
+        let check = Check {
+            store: self.store.clone(),
+            file: self.file.clone(),
+            binary: options.binary.as_ref().map(PathBuf::from),
+            cluster_version: state.cluster_version,
+            packet_test: condition.packet_test,
+        };
+        self.start_job(async move { Ok(check.run().await?.map_or(Attempt::Unchanged, Attempt::Checked)) });
+    }
+
+    /// Copies the running binary, and stores the trial. From then on, a reboot returns to that copy.
+    fn prepare(&mut self, state: &ClusterState, turn: Turn, options: &RolloutOptions, condition: &Condition) {
+        let Attempt::Checked(Checked { digest: new, build, reaches }) = self.attempt.clone() else { return };
+        self.event_log.note(Kind::Agent, None, format!("upgrade: the agent restarts with release {}", build.release));
+        let (store, asked_at, changes_layout) = (self.store.clone(), state.index, changes_layout(&build, condition));
+        let (turn, watch, timeout) = (turn.id, options.watch, options.timeout);
+        let prepare = move || {
+            let old = store.keep(&mut File::open(OWN_BINARY)?)?;
+            let trial =
+                Trial { turn, asked_at, old: old.clone(), new, changes_layout, watch, timeout, reaches, verdict: None };
+            store.choose(trial, &old, &process::installed()).map(|_| store.binary(&old))
+        };
+        self.start_job(async move {
+            let guard = spawn_blocking(prepare).await?.context("cannot copy the old binary to the data directory")?;
+            Ok(Attempt::Prepared(guard))
+        });
+    }
+
+    fn end_turn(&mut self) {
+        let store = self.store.clone();
+        self.turn = None;
+        self.start_job(async move {
+            if let Ok(Err(error)) = spawn_blocking(move || store.end_turn()).await {
+                tracing::warn!(%error, "cannot remove the files of an upgrade from the data directory");
+            }
+            Ok(Attempt::NotBegun)
+        });
+    }
+}

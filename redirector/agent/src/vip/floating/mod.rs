@@ -1,0 +1,123 @@
+//! Floating VIPs: one node's own stack gets all their packets, as with VRRP.
+//!
+//! ```text
+//! agent:       groups, carriers, moves, local checks ─► FloatingSettings
+//!                                                            │
+//! VIP thread:  views, answers to probes ─► a state machine for each group ─► addresses on lo, HELD4, HELD6, frames
+//! ```
+//!
+//! They are not in the [`HolderPlan`](redirector_policy::vip::plan::HolderPlan): a move breaks all their connections, so they stay where
+//! they are.
+
+mod holder;
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::Arc;
+
+pub(super) use holder::FloatingHolder;
+use redirector_base::breaker::Breakers;
+use redirector_config::{Config, VipConfig};
+use redirector_dataplane::desired::checks::Target;
+use redirector_health::backend::probe::{ProbeResults, Prober};
+use redirector_policy::backend::path_state::CheckResult;
+use redirector_policy::state::VipMove;
+use redirector_policy::vip::floating::{Fitness, FloatingGroup, floating_vips};
+use serde::{Deserialize, Serialize};
+
+/// What a node says about a group.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct FloatingStatus {
+    /// The group.
+    pub group: FloatingGroup,
+    /// Whether the node holds it.
+    pub is_held: bool,
+    /// Why the node does not take it now.
+    pub obstacle: Option<String>,
+}
+
+/// A group, and what its fitness on this host depends on.
+#[derive(Clone, Debug)]
+pub(crate) struct LocalGroup {
+    pub(crate) group: FloatingGroup,
+    /// The local checks. `None` for one that could not start.
+    checks: Vec<Option<Arc<ProbeResults>>>,
+    /// An interface of the group without a carrier.
+    pub(crate) without_carrier: Option<String>,
+}
+
+impl LocalGroup {
+    fn fitness(&self) -> Fitness {
+        let result =
+            |check: &Option<Arc<ProbeResults>>| check.as_ref().map_or(CheckResult::Unknown, |one| one.check_result());
+        let any_is = |wanted| self.checks.iter().any(|check| result(check) == wanted);
+        if self.without_carrier.is_some() || any_is(CheckResult::Unhealthy) {
+            Fitness::Unfit
+        } else if any_is(CheckResult::Unknown) {
+            Fitness::Pending
+        } else {
+            Fitness::Fit
+        }
+    }
+
+    /// Returns why a local check fails, if one does.
+    pub(crate) fn check_failure(&self) -> Option<String> {
+        let failed = self.checks.iter().flatten().find(|check| check.check_result() == CheckResult::Unhealthy)?;
+        failed.failure().map(|failure| failure.to_string())
+    }
+
+    /// Returns why this host cannot serve the group now.
+    pub(crate) fn obstacle(&self) -> Option<String> {
+        if let Some(interface) = &self.without_carrier {
+            return Some(format!("{interface} has no carrier"));
+        }
+        match self.check_failure() {
+            Some(why) => Some(format!("its local check fails: {why}")),
+            None => (self.fitness() != Fitness::Fit).then(|| "its local check has no result yet".to_owned()),
+        }
+    }
+}
+
+/// What the VIP thread needs to know about floating VIPs.
+#[derive(Clone, Debug, Default)]
+pub(super) struct FloatingSettings {
+    pub(super) groups: Vec<LocalGroup>,
+    /// The last move of each group, by its first VIP. `None` while the node knows no committed state.
+    pub(super) moves: Option<BTreeMap<IpAddr, VipMove>>,
+}
+
+/// Runs the local checks of floating VIPs. Its thread starts with the first one.
+pub(super) struct LocalChecks {
+    prober: Prober,
+    breakers: Breakers,
+}
+
+impl LocalChecks {
+    pub(super) fn new(pins: &Path, breakers: &Breakers) -> Self {
+        Self { prober: Prober::new(pins), breakers: breakers.clone() }
+    }
+
+    /// Runs the checks of a configuration, and returns its groups. A check that stays the same keeps its result.
+    pub(super) fn configure(&mut self, config: &Config, without_carrier: &[String]) -> Vec<LocalGroup> {
+        let vips: HashMap<IpAddr, (u16, &VipConfig)> =
+            (0..=u16::MAX).zip(floating_vips(config)).map(|(id, vip)| (vip.address.address(), (id, vip))).collect();
+        let target = |(address, (id, vip)): (&IpAddr, &(u16, &VipConfig))| {
+            Some((*id, Target::local(vip.probe.clone()?, address.is_ipv6(), &config.node.check_user)))
+        };
+        let results = self.prober.configure(vips.iter().filter_map(target).collect(), &self.breakers);
+        let results = results.unwrap_or_else(|error| {
+            tracing::error!("cannot start the local checks of VIPs, will retry: {:#}", anyhow::Error::new(error));
+            BTreeMap::new()
+        });
+        let local = |group: FloatingGroup| {
+            let members: Vec<(u16, &VipConfig)> = group.vips.iter().filter_map(|vip| vips.get(vip).copied()).collect();
+            let checked = members.iter().filter(|(_, vip)| vip.probe.is_some());
+            let mut interfaces = members.iter().map(|(_, vip)| vip.interface_on(config));
+            let down = interfaces.find(|name| without_carrier.iter().any(|other| other == name));
+            let checks = checked.map(|(id, _)| results.get(id).cloned()).collect();
+            LocalGroup { group, checks, without_carrier: down.map(str::to_owned) }
+        };
+        FloatingGroup::of(config).into_iter().map(local).collect()
+    }
+}

@@ -1,0 +1,291 @@
+//! VIPs: which node holds each one, and how the network learns about it.
+//!
+//! ```text
+//!                      committed members and VIPs ─► plan
+//!                                                     │
+//! liveness: views ─► Handle::view ─► thread: machine ─┴─► HELD4, HELD6 (XDP answers ARP and ND)
+//!                                       ▲    │
+//!                       answers to probes    └─► announcements, probes (packet sockets)
+//!      eligibility ─► Vips::view ─► routes, for BIRD or FRR
+//! ```
+//!
+//! How the agent uses it:
+//!
+//! - [`Vips::start`] after the data plane is attached,
+//! - [`Vips::view`] when the alive nodes, the peers' views or this node's eligibility change, *before* the peers learn
+//!   about that eligibility,
+//! - [`Vips::configure`] after each applied configuration,
+//! - [`Vips::end`] when the agent stops.
+//!
+//! The liveness thread sends its views directly to a [`Handle`], which is faster. If the agent is killed, VIPs and
+//! routes stay as they are.
+//!
+//! [`floating`] VIPs have a state machine of their own, on the same thread.
+//!
+//! This module never decides which node is alive.
+
+pub mod advertise;
+pub mod floating;
+mod foreign;
+mod paused;
+mod thread;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use advertise::own_addresses::OwnAddresses;
+use advertise::route;
+use anyhow::{Context as _, Result};
+use crossbeam::channel::{Receiver, unbounded};
+use floating::{FloatingSettings, LocalChecks, LocalGroup};
+use redirector_base::breaker::{Breaker, Breakers, Policy};
+use redirector_base::event_log::{EventLog, Kind};
+use redirector_base::net::arp_nd::packet::Mac;
+use redirector_base::netlink::AttachedMode;
+use redirector_base::{net, netlink};
+use redirector_config::{Config, Prefix, XdpMode};
+use redirector_dataplane::desired;
+use redirector_dataplane::program::host_setup;
+use redirector_policy::state::ClusterState;
+use redirector_policy::vip::liveness::{ClusterLiveness, Eligibility};
+pub use thread::{Handle, HolderChange, VipSettings, held};
+
+/// Circuit breaker for the kernel's routing table. It is checked every few seconds, and when the alive nodes change.
+const ROUTING: Policy = Policy {
+    failures: 3,
+    window: Duration::from_secs(60),
+    timeout: Duration::from_secs(4),
+    call_timeout: Duration::from_secs(10),
+};
+
+/// All VIPs of a node.
+pub struct Vips {
+    handle: Handle,
+    changes: Receiver<HolderChange>,
+    routed: BTreeSet<Prefix>,
+    /// The routed VIPs that have no route, since their services are down.
+    withdrawn: BTreeSet<Prefix>,
+    /// The VIPs that this node neither holds nor announces, since it has paused their pools.
+    unserved: BTreeSet<Prefix>,
+    view: ClusterLiveness,
+    routing: Arc<Breaker>,
+    /// Whether the kernel may have routes to VIPs.
+    announces: bool,
+    local_checks: LocalChecks,
+    floating: Vec<LocalGroup>,
+    own_addresses: OwnAddresses,
+    /// Whether the last attempt to join the multicast groups has failed.
+    lacks_groups: bool,
+}
+
+impl Vips {
+    /// Starts with a configuration whose data plane is attached. Needs a tokio runtime.
+    ///
+    /// # Errors
+    /// The maps cannot be opened, or the thread cannot be started.
+    pub(crate) fn start(config: &Config, breakers: &Breakers, event_log: EventLog) -> Result<Self> {
+        let (changed, changes) = unbounded();
+        let settings = VipSettings::of(config, &BTreeMap::new());
+        let mut local_checks = LocalChecks::new(&settings.pins, breakers);
+        let floating = local_checks.configure(config, &[]);
+        let handle =
+            thread::start(settings, FloatingSettings { groups: floating.clone(), moves: None }, event_log, changed)
+                .context("cannot start the VIP thread")?;
+        let routing = breakers.breaker("routing", ROUTING);
+        let routed = route::announced(config);
+        Ok(Self {
+            handle,
+            changes,
+            routed,
+            withdrawn: BTreeSet::new(),
+            unserved: BTreeSet::new(),
+            view: ClusterLiveness::default(),
+            routing,
+            announces: true,
+            local_checks,
+            floating,
+            own_addresses: OwnAddresses::default(),
+            lacks_groups: false,
+        })
+    }
+
+    /// Returns a handle to the thread that holds VIPs.
+    pub(crate) fn handle(&self) -> Handle {
+        self.handle.clone()
+    }
+
+    /// Returns the VIPs that this node has acquired or released since the last call, in order.
+    pub(crate) fn changes(&self) -> impl Iterator<Item = HolderChange> {
+        self.changes.try_iter()
+    }
+
+    /// Returns the VIPs for which a host outside the cluster answers, each with its MAC address.
+    pub(crate) fn foreign_hosts(&self) -> Vec<(IpAddr, Mac)> {
+        self.handle.claims.lasting()
+    }
+
+    /// Returns whether a view differs from the last one.
+    pub(crate) fn is_news(&self, view: &ClusterLiveness) -> bool {
+        self.view != *view
+    }
+
+    /// Updates what this node knows about the cluster. A draining node withdraws its routes at once, because the routes
+    /// of the other nodes already exist.
+    pub(crate) async fn view(&mut self, view: ClusterLiveness) {
+        self.view.clone_from(&view);
+        self.handle.view(view);
+        self.update_routes().await;
+    }
+
+    /// Withdraws the routes of VIPs that ask for it while their services are down, and restores the others.
+    pub(crate) async fn follow_services(
+        &mut self,
+        config: &Config,
+        down_services: &BTreeSet<String>,
+        event_log: &EventLog,
+    ) {
+        let withdrawn = route::withdrawn(config, down_services);
+        if withdrawn == self.withdrawn {
+            return;
+        }
+        for vip in withdrawn.symmetric_difference(&self.withdrawn) {
+            let what =
+                if withdrawn.contains(vip) { "withdrawn: all its services are down" } else { "no longer withdrawn" };
+            event_log.note(Kind::Takeover, None, format!("route to VIP {vip} {what}"));
+        }
+        self.withdrawn = withdrawn;
+        self.update_routes().await;
+    }
+
+    /// Gives up the VIPs that have only pools with `one_active` while these are paused, and takes them again afterwards.
+    pub(crate) async fn follow_pause(&mut self, config: &Config, is_paused: bool) {
+        let unserved = if is_paused { paused::unserved(config) } else { BTreeSet::new() };
+        if unserved == self.unserved {
+            return;
+        }
+        self.handle.set_unserved(unserved.iter().map(|vip| vip.address()).collect());
+        self.unserved = unserved;
+        self.update_routes().await;
+    }
+
+    /// Returns the groups of floating VIPs, with their local checks.
+    pub(crate) fn floating_groups(&self) -> &[LocalGroup] {
+        &self.floating
+    }
+
+    /// Applies a configuration, the committed plan and moves, and the state of the interfaces.
+    pub(crate) async fn configure(&mut self, config: &Config, committed: Option<&ClusterState>, links: Option<&Links>) {
+        self.floating = self.local_checks.configure(config, links.map_or(&[], |links| &links.without_carrier));
+        let (no_plan, moves) = (BTreeMap::new(), committed.map(|state| state.vip_moves.clone()));
+        let settings = VipSettings::of(config, committed.map_or(&no_plan, |state| &state.vips));
+        self.join_groups(&settings);
+        self.handle.change(settings, FloatingSettings { groups: self.floating.clone(), moves });
+        self.routed = route::announced(config);
+        self.update_routes().await;
+    }
+
+    /// Keeps this host in the multicast groups of all IPv6 VIPs with a holder. Without that, a switch with MLD snooping
+    /// sends no solicitations to a holder whose agent is dead.
+    fn join_groups(&mut self, settings: &VipSettings) {
+        let (mut indices, mut groups) = (BTreeMap::new(), BTreeSet::new());
+        for (vip, name) in &settings.interfaces {
+            if let IpAddr::V6(vip) = vip
+                && let Some(index) = *indices.entry(name).or_insert_with(|| net::interface::index(name).ok())
+            {
+                groups.insert((index, *vip));
+            }
+        }
+        let result = host_setup::keep_multicast_groups(&settings.pins, &groups);
+        if let (false, Err(error)) = (std::mem::replace(&mut self.lacks_groups, result.is_err()), result) {
+            tracing::warn!("cannot join the multicast groups of VIPs, will retry: {:#}", anyhow::Error::new(error));
+        }
+    }
+
+    /// Announces this host's addresses and its VIPs again if an interface has another MAC address, or was created again.
+    /// The maps must have `interfaces`.
+    pub(crate) fn follow_interfaces(&mut self, interfaces: &desired::Links, links: &Links) {
+        if self.own_addresses.update(interfaces, &links.without_carrier) {
+            self.handle.reopen_interfaces();
+        }
+    }
+
+    /// Stops and withdraws the routes. The node keeps its VIPs, because XDP still answers for them.
+    pub(crate) async fn end(mut self) {
+        self.view.eligibility = Eligibility::Ineligible;
+        self.update_routes().await;
+    }
+
+    /// Returns whether the kernel may have routes to VIPs.
+    pub(crate) fn announces(&self) -> bool {
+        self.announces
+    }
+
+    async fn update_routes(&mut self) {
+        let mut wanted = if self.view.should_serve() { &self.routed - &self.withdrawn } else { BTreeSet::new() };
+        wanted.retain(|vip| !self.unserved.contains(vip));
+        let any = !wanted.is_empty();
+        self.announces |= any;
+        let permit = match self.routing.acquire() {
+            Ok(permit) => permit,
+            Err(open) => return tracing::debug!(%open, "routes to VIPs not checked"),
+        };
+        let held = route::hold(&wanted).await;
+        permit.report_result(&held);
+        match held {
+            Ok((0, 0)) => {}
+            Ok((added, removed)) => tracing::info!(added, removed, "routes to VIPs changed"),
+            Err(error) => return tracing::error!("cannot update the routes to VIPs: {:#}", anyhow::Error::new(error)),
+        }
+        self.announces = any;
+    }
+}
+
+/// State of the configured interfaces.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Links {
+    /// Interfaces with a carrier.
+    pub carried: usize,
+    /// Interfaces with XDP in the configured mode.
+    pub attached: usize,
+    /// Whether all interfaces have XDP, in any mode.
+    pub is_attached: bool,
+    /// Names of the interfaces without a carrier.
+    pub without_carrier: Vec<String>,
+    /// Why an interface is not usable, if it has become a port of a bridge or of a bond.
+    pub port_problem: Option<String>,
+    /// The subnets of the interfaces, each with its interface's name.
+    pub subnets: Vec<(String, Prefix)>,
+}
+
+/// Returns the state of the configured interfaces, or `None` if the kernel does not list them.
+pub(crate) async fn links(config: &Config) -> Option<Links> {
+    let all = match netlink::interfaces().await {
+        Ok(all) => all,
+        Err(error) => {
+            tracing::warn!(%error, "cannot read the interfaces: it is unknown whether XDP is attached");
+            return None;
+        }
+    };
+    let port_problem = desired::host_addresses::check_ports(config, &all).err().map(|error| error.to_string());
+    let mut links = Links { is_attached: true, port_problem, ..Links::default() };
+    for interface in &config.interfaces {
+        let found = all.iter().find(|found| found.name == interface.name);
+        let fits = |mode| match interface.mode {
+            XdpMode::Auto => true,
+            XdpMode::Native => mode != AttachedMode::Generic,
+            XdpMode::Generic => mode == AttachedMode::Generic,
+        };
+        match found.is_some_and(|found| found.carrier) {
+            true => links.carried += 1,
+            false => links.without_carrier.push(interface.name.clone()),
+        }
+        let subnet = |(address, length): &(_, u8)| (interface.name.clone(), Prefix::around(*address, *length));
+        links.subnets.extend(found.iter().flat_map(|found| &found.addresses).map(subnet));
+        let card = found.map(|found| found.card(&all));
+        links.attached += usize::from(card.is_some_and(|card| card.xdp.iter().any(|xdp| fits(xdp.mode))));
+        links.is_attached &= card.is_some_and(|card| !card.xdp.is_empty());
+    }
+    Some(links)
+}

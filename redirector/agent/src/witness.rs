@@ -1,0 +1,227 @@
+//! Runs a witness: a voter without a data plane. It stores the log, votes, and answers commands. It sees no packets,
+//! sends no heartbeats, and has no slots or VIPs. With a witness, two nodes still have a majority when one of them
+//! fails.
+//!
+//! A witness runs on any host, without root. It takes the list of members from the committed configuration.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use redirector_base::breaker::Breakers;
+use redirector_base::event_log::{EventLog, Kind};
+use redirector_base::signals::{ProcessSignal, ProcessSignals};
+use redirector_base::{node, systemd};
+use redirector_cluster::groups::Groups;
+use redirector_cluster::raft::driver;
+use redirector_cluster::raft::driver::{ConsensusSettings, Handle};
+use redirector_config::{Config, ConfigVersion};
+use redirector_policy::planner::NodeReport;
+use redirector_policy::state::backup::Backup;
+use redirector_policy::state::{ClusterState, SharedConfig};
+use redirector_transport::quic;
+use redirector_transport::quic::{Identity, Incoming, Transport};
+use tokio::sync::mpsc;
+use tokio::time::interval;
+
+use super::data_dir::{self, DISK};
+use super::diagnosis::Findings;
+use super::events::EventRecorder;
+use super::member::commands;
+use super::member::connections::members;
+use super::member::status::ConsensusStatus;
+use super::renewal;
+use super::request::{self, Answer, Reply, Request, Snapshot, Status, answer_peer, rejected};
+use super::upgrade::{Condition, Ending, Upgrade};
+
+/// Interval of checks for new events.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Time limit for the shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+struct Witness {
+    config: Config,
+    handle: Handle,
+    transport: Transport,
+    groups: Groups,
+    breakers: Breakers,
+    /// Version of the configuration in use.
+    version: ConfigVersion,
+}
+
+/// Runs the witness of a configuration file until it receives SIGINT or SIGTERM. `serve` is as in [`super::run`].
+///
+/// # Errors
+/// Fails if the witness cannot start. Later errors are only logged.
+pub async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Handle) -> Result<S>) -> Result<Ending> {
+    let mut signals = ProcessSignals::listen()?;
+    data_dir::create_private_files();
+    let config = redirector_config::load(path)?;
+    let (name, id) = (path.display(), config.node.id);
+    if !config.is_witness() {
+        bail!("node {id} is not a [[witness]] in {name}: start it with `redirector run`");
+    }
+    let Some(identity) = Identity::load(&config.cluster)? else {
+        bail!(
+            "{name}: a witness needs `ca`, `certificate` and `private_key` in [cluster]: create them with \
+             `redirector join --witness`, or `redirector pki issue --node {id}`"
+        );
+    };
+    let data = &config.node.data_dir;
+    data_dir::prepare(data).with_context(|| format!("cannot prepare the data directory {}", data.display()))?;
+    let (handle, mut queries) = request::Handle::new(Snapshot::default());
+    let _server = serve(&config, handle.clone())?;
+    let breakers = Breakers::default();
+    let mut recorder = EventRecorder::new(EventLog::start(&config.node.data_dir, breakers.breaker("event log", DISK)));
+    let mut upgrade = Upgrade::start(path, &config.node, &recorder.event_log);
+    let (mut witness, mut questions) = Witness::start(config, identity, breakers)?;
+    renewal::start(&witness.config.cluster, &witness.transport, &recorder.event_log);
+    let mut events = witness.handle.events();
+    let mut decisions = witness.handle.state();
+    let mut checks = interval(CHECK_INTERVAL);
+    tracing::info!(witness = witness.config.node.name, "voting");
+    recorder.event_log.note(Kind::Agent, None, "the witness votes");
+    systemd::ready();
+    let ending = loop {
+        tokio::select! {
+            Some(query) = queries.recv() => witness.handle_request(query.request, query.answer),
+            Some(question) = questions.recv() => drop(answer_peer(&handle, witness.config.cluster.id, question)),
+            Ok(()) = decisions.changed() => witness.apply_members(),
+            Ok(event) = events.recv() => recorder.consensus_event(&event),
+            _ = checks.tick() => {
+                systemd::watchdog();
+                witness.breakers.look();
+                recorder.consensus(&witness.handle.overview().borrow());
+                recorder.transport(&witness.transport.counters());
+                witness.update_upgrade(&mut upgrade);
+                if let Some(guard) = upgrade.restart() {
+                    break guard;
+                }
+            }
+            signal = signals.next() => match signal {
+                ProcessSignal::Stop => {
+                    systemd::stopping();
+                    break Ending::Exit;
+                }
+                ProcessSignal::Reload => witness.transport.renew(&witness.config.cluster),
+            },
+        }
+    };
+    // If this takes too long, peers detect the end of the connection themselves.
+    let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, witness.end()).await;
+    recorder.event_log.note(Kind::Agent, None, "the witness stops");
+    recorder.event_log.flush();
+    tracing::info!("witness stopped");
+    Ok(ending)
+}
+
+impl Witness {
+    /// Returns the witness, and the inbox for questions of other agents.
+    fn start(config: Config, identity: Identity, breakers: Breakers) -> Result<(Self, mpsc::Receiver<Incoming>)> {
+        let members = members(&config, None);
+        ensure!(members.iter().any(|(id, _)| *id == config.node.id), "the configuration does not list this witness");
+        let (transport, inboxes) = quic::start(identity, config.node.id, config.cluster.agent_port, members)?;
+        let mut seed = [0; 16];
+        getrandom::fill(&mut seed)
+            .map_err(|error| anyhow::anyhow!("cannot get random bytes from the kernel: {error}"))?;
+        let settings = ConsensusSettings {
+            machine: commands::machine(&config, 0, u128::from_le_bytes(seed)),
+            file: config.node.data_dir.join("raft.redb"),
+            breaker: breakers.breaker("data directory", DISK),
+            timeouts: commands::timeouts(&config),
+            planner: commands::planner(&config, ConfigVersion::NONE),
+        };
+        let handle = driver::start(settings, Some((transport.clone(), inboxes.consensus)))?;
+        let groups = Groups::start(&transport, handle.clone());
+        let mut witness = Self { config, handle, transport, groups, breakers, version: ConfigVersion::NONE };
+        witness.apply_members();
+        Ok((witness, inboxes.control))
+    }
+
+    /// Applies the members of the committed configuration.
+    fn apply_members(&mut self) {
+        let state = self.state();
+        let SharedConfig { version, content } = &state.config;
+        if *version == ConfigVersion::NONE {
+            return;
+        }
+        node::set_names(&state.names);
+        if *version != self.version {
+            self.version = *version;
+            match content.for_node(&self.config, &format!("version {version}")) {
+                Ok(mut next) => {
+                    next.confirm_within = state.history.present.confirm_within;
+                    self.handle.configure(commands::planner(&next, *version));
+                    self.config = next;
+                }
+                Err(mistakes) => {
+                    tracing::error!(%version, %mistakes, "invalid committed configuration, keeping the last one");
+                }
+            }
+        }
+        self.transport.set_members(members(&self.config, Some(&state)));
+    }
+
+    /// Takes the next step of a rolling upgrade, and reports it to the leader.
+    fn update_upgrade(&self, upgrade: &mut Upgrade) {
+        let state = self.state();
+        if upgrade.is_due(&state) {
+            let has_majority = self.handle.overview().borrow().status.has_quorum;
+            upgrade.update(&state, Condition::of_witness(has_majority));
+            // If the queue is full, the next call repeats the report.
+            self.handle.report(NodeReport { turn: upgrade.report(), ..NodeReport::default() });
+        }
+    }
+
+    fn state(&self) -> Arc<ClusterState> {
+        self.handle.state().borrow().clone()
+    }
+
+    fn status(&self) -> ConsensusStatus {
+        let overview = self.handle.overview().borrow().clone();
+        ConsensusStatus::of(overview, &self.state(), &self.transport.counters(), |_| true, true, |_| true)
+    }
+
+    fn handle_request(&self, request: Request, answer: Reply) {
+        let name = self.config.node.name.clone();
+        if matches!(request, Request::Reload) {
+            self.transport.renew(&self.config.cluster);
+        }
+        let now = match request {
+            Request::Get { status: Status::Version } | Request::Reload => Answer::Done {
+                node: name,
+                version: self.version,
+                changes: Vec::new(),
+                warnings: Vec::new(),
+                durable: None,
+                lagging: Vec::new(),
+            },
+            Request::Get { status: Status::Nodes } => {
+                Answer::Nodes { liveness: None, consensus: Some(Box::new(self.status())) }
+            }
+            Request::Get { status: Status::Findings } => Answer::Findings {
+                findings: Box::new(Findings {
+                    groups: self.groups.status(),
+                    ..Findings::of_transport(&name, &self.transport, &BTreeMap::new())
+                }),
+            },
+            Request::Get { status: Status::Breakers } => Answer::Breakers { breakers: self.breakers.statuses() },
+            Request::Backup if self.version == ConfigVersion::NONE => {
+                rejected(format!("{name} has not joined a cluster yet: there is nothing to back up"))
+            }
+            Request::Backup => Answer::Backup { backup: Backup::of(self.config.cluster.id, &self.state()) },
+            _ => rejected(format!("{name} is a witness, which only votes: run this on a node")),
+        };
+        // The client may have disconnected.
+        let _ = answer.send(now);
+    }
+
+    async fn end(&self) {
+        self.handle.resign(BTreeSet::new());
+        self.handle.end().await;
+        self.transport.close().await;
+    }
+}

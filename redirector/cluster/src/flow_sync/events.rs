@@ -1,0 +1,94 @@
+//! Reads flow events from the ring buffer of XDP into a queue, and counts the lost ones.
+
+use std::path::Path;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
+use aya::maps::{Map, MapData, PerCpuArray, RingBuf};
+use redirector_base::waker::WakingSender;
+use redirector_dataplane::flows::read_event;
+use redirector_dataplane::maps::MapsError;
+use redirector_ebpf::reason::Reason;
+
+use super::key::FlowKey;
+
+/// A flow that XDP has reported.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Changed {
+    pub(super) key: FlowKey,
+    pub(super) backend: u16,
+    /// Time of the change, monotonic, in ns.
+    pub(super) time: u64,
+}
+
+/// Counts the events that were read and lost. The reader writes it, and the sender reads it.
+#[derive(Debug, Default)]
+pub(super) struct Heard {
+    pub(super) events: AtomicU64,
+    pub(super) lost: AtomicU64,
+    /// Set when events were lost. The sender clears it when it starts a full sync.
+    pub(super) loss: AtomicBool,
+}
+
+impl Heard {
+    pub(super) fn count_lost(&self, count: u64) {
+        self.lost.fetch_add(count, Relaxed);
+        self.loss.store(true, Relaxed);
+    }
+}
+
+/// The ring buffer, and XDP's counter of events that did not fit into it.
+pub(super) struct Ring {
+    ring: RingBuf<MapData>,
+    reasons: PerCpuArray<MapData, u64>,
+    lost: u64,
+}
+
+impl Ring {
+    /// Opens both maps. Drops old events, because a full sync follows anyway.
+    pub(super) fn open(directory: &Path) -> Result<Self, MapsError> {
+        let open = |name: &'static str| {
+            let error = move |source| MapsError::Open { directory: directory.to_owned(), name, source };
+            (MapData::from_pin(directory.join(name)), error)
+        };
+        let (ring, error) = open("FLOW_EVENTS");
+        let mut ring = ring.and_then(|map| RingBuf::try_from(Map::RingBuf(map))).map_err(error)?;
+        while ring.next().is_some() {}
+        let (reasons, error) = open("REASONS");
+        let reasons = reasons.and_then(|map| PerCpuArray::try_from(Map::PerCpuArray(map))).map_err(error)?;
+        let mut ring = Self { ring, reasons, lost: 0 };
+        ring.newly_lost();
+        Ok(ring)
+    }
+
+    /// Returns how many events XDP has lost since the last call.
+    fn newly_lost(&mut self) -> u64 {
+        let values = self.reasons.get(&(Reason::FlowEventLost as u32), 0);
+        let lost = values.map_or(self.lost, |values| values.iter().sum());
+        lost.saturating_sub(std::mem::replace(&mut self.lost, lost))
+    }
+
+    /// Moves all waiting events into the queue. Returns whether there were any.
+    pub(super) fn drain(&mut self, queue: &WakingSender<Changed>, heard: &Heard) -> bool {
+        let (mut events, mut lost) = (0, 0);
+        while let Some(bytes) = self.ring.next() {
+            events += 1;
+            // Another program version may emit events that we cannot read. A scan of the flow table finds these flows.
+            let queued = read_event(&bytes).is_some_and(|event| {
+                let key = FlowKey::new(&event.tuple(), event.v6 != 0);
+                queue.try_send(Changed { key, backend: event.backend, time: event.time }).is_ok()
+            });
+            lost += u64::from(!queued);
+        }
+        if events == 0 {
+            // XDP loses events only if the ring is full, so an empty ring needs no check.
+            return false;
+        }
+        heard.events.fetch_add(events, Relaxed);
+        lost += self.newly_lost();
+        if lost > 0 {
+            heard.count_lost(lost);
+        }
+        true
+    }
+}

@@ -1,0 +1,311 @@
+//! Decides which nodes need a copy of a flow, and which of two conflicting claims on a flow wins. Pure functions.
+
+use std::collections::BTreeSet;
+
+use redirector_base::node::NodeId;
+use redirector_ebpf::abi::RANKS;
+use redirector_ebpf::pipeline::owner::first_alive;
+use redirector_ebpf::tables::{AliveNodes, Slot};
+
+/// Seconds by which two nodes' times for the same last packet may differ. Each node truncates its clock to seconds.
+pub(super) const SKEW: u64 = 3;
+
+/// A flow is in use if the node saw a packet within this many seconds. Its choice of a backend then wins.
+pub(super) const RECENT: u64 = 5;
+
+/// Slot table and alive nodes, as the agent last applied them.
+#[derive(Clone, Debug, Default)]
+pub struct View {
+    /// The slots. Their number is a power of two, or zero.
+    pub slots: Vec<Slot>,
+    /// Alive nodes. If one is missing here, the next rank gets copies of its flows and keeps them until they expire. So
+    /// the agent should not remove a node on every suspicion.
+    pub alive: AliveNodes,
+    /// Whether all ranks of a slot need its flows, instead of the first two. While slots move, a later rank may need
+    /// them to become the owner.
+    pub to_all_ranks: bool,
+    /// Services whose flows also go to nodes outside the ranks, as spare copies. A node that hears no owner serves all
+    /// packets itself, and the Maglev tables do not tell the backends of these flows.
+    pub spare_services: BTreeSet<u16>,
+}
+
+impl View {
+    /// Returns the log index of the last change of the slot table.
+    pub fn version(&self) -> u64 {
+        self.slots.iter().map(|slot| slot.version).max().unwrap_or(0)
+    }
+
+    /// Returns whether a slot has all its owners without `node`. Its copies of the slot's flows are spare copies.
+    pub(crate) fn is_outside(&self, slot: u32, node: NodeId) -> bool {
+        let Some(slot) = self.slots.get(slot as usize) else { return false };
+        slot.previous != node.0 && slot.ranks.iter().all(|rank| ![0, node.0].contains(rank))
+    }
+
+    /// Returns whether a full sync of `node` includes the spare copy of a flow. One sender is enough.
+    pub(crate) fn sends_spare(&self, node: NodeId, slot: u32, service: u16) -> bool {
+        self.spare_services.contains(&service) && self.owner(slot) == node
+    }
+
+    /// Returns the first live owner of a slot; 0 if it has none.
+    pub(crate) fn owner(&self, slot: u32) -> NodeId {
+        self.slots.get(slot as usize).map_or(NodeId::NONE, |slot| NodeId(first_alive(slot, &self.alive)))
+    }
+
+    /// Returns how many live ranks of a slot need its flows.
+    pub(crate) fn copies(&self) -> usize {
+        if self.to_all_ranks { RANKS } else { 2 }
+    }
+}
+
+/// Returns whether `peer` needs this node's flows of a slot: it is one of the first `copies` live ranks. This node and
+/// the peer always count as alive, because a syncing peer's alive bit is off until it has its flows.
+pub(super) fn needs_copy(slot: &Slot, alive: &AliveNodes, copies: usize, me: NodeId, peer: NodeId) -> bool {
+    let counts_as_alive = |node: NodeId| node != NodeId::NONE && (node == me || node == peer || alive.is_alive(node.0));
+    let mut owners = slot.ranks[..RANKS].iter().copied().map(NodeId).filter(|node| counts_as_alive(*node)).take(copies);
+    peer != me && owners.any(|node| node == peer)
+}
+
+/// A set of slots.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct SlotSet(Vec<u64>);
+
+impl SlotSet {
+    /// Returns the slots whose flows `peer` needs from this node.
+    pub(super) fn wanted(view: &View, me: NodeId, peer: NodeId) -> Self {
+        let mut words = vec![0; view.slots.len().div_ceil(64)];
+        let is_wanted = |slot: &Slot| needs_copy(slot, &view.alive, view.copies(), me, peer);
+        for (index, _) in view.slots.iter().enumerate().filter(|(_, slot)| is_wanted(slot)) {
+            words[index / 64] |= 1 << (index % 64);
+        }
+        Self(words)
+    }
+
+    /// Returns whether the set contains a slot.
+    pub(super) fn holds(&self, slot: u32) -> bool {
+        self.0.get(slot as usize / 64).is_some_and(|word| word >> (slot % 64) & 1 == 1)
+    }
+
+    /// Returns whether the set contains a slot that `other` lacks.
+    pub(super) fn exceeds(&self, other: &Self) -> bool {
+        self.0.iter().enumerate().any(|(at, word)| word & !other.0.get(at).copied().unwrap_or(0) != 0)
+    }
+}
+
+/// A node's claim on a flow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct FlowClaim {
+    /// Backend id on this node.
+    pub backend: u16,
+    /// Seconds since the last packet.
+    pub idle: u64,
+    /// Version of the slot when the flow was recorded. 0 if the node does not own the slot and could not reach an
+    /// owner.
+    pub version: u32,
+    /// Node that makes the claim.
+    pub node: NodeId,
+    /// Node that chose the backend.
+    pub origin: NodeId,
+    /// Whether this is a copy, and the node `origin` can answer for itself. A copy may miss the flow's last packets.
+    pub is_copy: bool,
+    /// Whether the connection was closed.
+    pub is_over: bool,
+}
+
+/// What to do with another node's claim on a flow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum MergeDecision {
+    /// It is the newer state of the same connection: store it.
+    Update,
+    /// This node's state is newer: ignore the claim.
+    Keep,
+    /// It is unclear which state is newer: ask the peer to send the flow again.
+    Unclear,
+    /// Two nodes chose different backends while isolated from each other. The other node's choice wins.
+    ConflictLost,
+    /// As before, but this node's choice wins.
+    ConflictWon,
+}
+
+/// Compares another node's claim on a flow with this node's claim. Both nodes reach the same result.
+///
+/// If the same node chose both backends, its own claim is the newer one: the ports serve a new connection, or the first
+/// backend has failed.
+///
+/// If two nodes chose different backends, the first of these rules that makes a difference decides:
+///
+/// 1. A flow in use wins, see [`RECENT`].
+/// 2. The choice under the later slot table wins.
+/// 3. The choice of the node with the lower id wins.
+///
+/// A copy does not decide, unless its flow is in use. The node that chose the backend decides, and then sends the
+/// result to the nodes with copies. A copy on this node yields to a flow in use, because this node may be the owner.
+pub(super) fn merge(mine: &FlowClaim, theirs: &FlowClaim) -> MergeDecision {
+    // Version 0 means a choice without contact to an owner. The node may have restarted and forgotten its earlier
+    // choice, so the two count as different choices.
+    let is_same_choice = mine.origin == theirs.origin && (mine.version == 0) == (theirs.version == 0);
+    if mine.backend != theirs.backend && is_same_choice {
+        if theirs.node == theirs.origin {
+            return MergeDecision::Update;
+        }
+        if mine.node == mine.origin {
+            return MergeDecision::Keep;
+        }
+    }
+    if mine.backend == theirs.backend || is_same_choice {
+        return match (mine.is_over, theirs.is_over) {
+            // A connection closes only once. Later packets belong to a new one.
+            (false, true) if theirs.idle <= mine.idle + SKEW => MergeDecision::Update,
+            (true, false) if theirs.idle + SKEW >= mine.idle => MergeDecision::Unclear,
+            _ if theirs.idle <= mine.idle => MergeDecision::Update,
+            _ => MergeDecision::Keep,
+        };
+    }
+    let decides = |claim: &FlowClaim| !claim.is_copy || claim.idle <= RECENT;
+    match (decides(mine), decides(theirs)) {
+        (false, _) if theirs.node == mine.origin => return MergeDecision::Update,
+        // If our copy's choice is in use too, the node that made it learns about the conflict and sends the flow again.
+        (false, true) if theirs.idle <= RECENT => return MergeDecision::ConflictLost,
+        (true, true) => {}
+        _ => return MergeDecision::Keep,
+    }
+    let strength = |claim: &FlowClaim| (claim.idle <= RECENT, claim.version, std::cmp::Reverse(claim.origin));
+    if strength(theirs) > strength(mine) { MergeDecision::ConflictLost } else { MergeDecision::ConflictWon }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn slot(ranks: [u8; 4]) -> Slot {
+        Slot { ranks, ..Slot::default() }
+    }
+
+    fn alive(nodes: &[u8]) -> AliveNodes {
+        let mut alive = AliveNodes::default();
+        nodes.iter().for_each(|node| alive.set(*node, true));
+        alive
+    }
+
+    #[test]
+    fn first_two_live_ranks_need_copies() {
+        let everyone = [1, 2, 3, 4, 5];
+        // Ranks, alive nodes, sender, and the nodes that need a copy.
+        for (ranks, living, me, copies) in [
+            ([1, 2, 3, 4], &everyone[..], 1, &[2][..]),
+            ([1, 2, 3, 4], &everyone, 2, &[1]),
+            ([1, 2, 3, 4], &everyone, 3, &[1, 2]),
+            ([1, 2, 3, 4], &everyone, 5, &[1, 2]),
+            ([1, 2, 0, 0], &everyone, 5, &[1, 2]),
+            ([1, 0, 0, 0], &everyone, 1, &[]),
+            // A node that is not alive still needs copies, because it may be syncing.
+            ([1, 2, 3, 4], &[1, 3, 4], 1, &[2, 3]),
+            ([1, 2, 3, 4], &[3, 4], 3, &[1, 2, 4]),
+            ([1, 2, 3, 4], &[1, 2], 1, &[2]),
+        ] {
+            let of = |peer: &u8| needs_copy(&slot(ranks), &alive(living), 2, NodeId(me), NodeId(*peer));
+            let got: Vec<u8> = everyone.iter().copied().filter(of).collect();
+            assert_eq!(got, copies, "{ranks:?}, alive {living:?}, from {me}");
+        }
+    }
+
+    #[test]
+    fn slot_set_contains_exactly_the_wanted_slots() {
+        let ranks = |at: u8| if at.is_multiple_of(3) { [1, 2, 3, 0] } else { [3, 1, 2, 0] };
+        let mut view =
+            View { slots: (0..200).map(|at| slot(ranks(at))).collect(), alive: alive(&[1, 2, 3]), ..View::default() };
+        let before = SlotSet::wanted(&view, NodeId(1), NodeId(2));
+        assert!((0..200).all(|at| before.holds(at) == at.is_multiple_of(3)) && !before.holds(200));
+        view.alive.set(3, false);
+        let after = SlotSet::wanted(&view, NodeId(1), NodeId(2));
+        assert!(after.exceeds(&before) && !before.exceeds(&after) && !after.exceeds(&after));
+        assert!(after.holds(199));
+    }
+
+    fn claim(backend: u16, idle: u64, version: u32, origin: NodeId) -> FlowClaim {
+        FlowClaim { backend, idle, version, node: origin, origin, is_copy: false, is_over: false }
+    }
+
+    #[test]
+    fn conflict_is_decided_by_activity_then_version_then_node() {
+        let mine = claim(1, 6, 10, NodeId(2));
+        for (theirs, becomes) in [
+            (claim(1, 6, 0, NodeId(3)), MergeDecision::Update),
+            (claim(1, 7, 99, NodeId(3)), MergeDecision::Keep),
+            (claim(2, 0, 11, NodeId(2)), MergeDecision::Update),
+            (claim(2, 6, 0, NodeId(2)), MergeDecision::ConflictWon),
+            (claim(2, 5, 0, NodeId(9)), MergeDecision::ConflictLost),
+            (claim(2, 6, 11, NodeId(9)), MergeDecision::ConflictLost),
+            (claim(2, 6, 10, NodeId(1)), MergeDecision::ConflictLost),
+            (claim(2, 6, 10, NodeId(3)), MergeDecision::ConflictWon),
+            (claim(2, 6, 9, NodeId(1)), MergeDecision::ConflictWon),
+        ] {
+            assert_eq!(merge(&mine, &theirs), becomes, "{theirs:?}");
+        }
+    }
+
+    #[test]
+    fn closed_flow_is_not_reopened_by_older_claim() {
+        let over = |claim| FlowClaim { is_over: true, ..claim };
+        let at = |idle| claim(1, idle, 1, NodeId(2));
+        for (mine, theirs, becomes) in [
+            (at(1), over(at(3)), MergeDecision::Update),
+            (at(1), over(at(5)), MergeDecision::Keep),
+            (over(at(1)), at(1), MergeDecision::Unclear),
+            (over(at(3)), at(0), MergeDecision::Unclear),
+            (over(at(4)), at(0), MergeDecision::Update),
+            (over(at(2)), over(at(2)), MergeDecision::Update),
+            (over(at(2)), over(at(3)), MergeDecision::Keep),
+        ] {
+            assert_eq!(merge(&mine, &theirs), becomes, "{mine:?} {theirs:?}");
+        }
+    }
+
+    #[test]
+    fn new_choice_of_the_same_node_replaces_its_earlier_one() {
+        let over = |claim| FlowClaim { is_over: true, ..claim };
+        let copy = |claim| FlowClaim { node: NodeId(3), ..claim };
+        let (old, new) = (claim(1, 0, 1, NodeId(2)), claim(2, 0, 1, NodeId(2)));
+        for old in [copy(old), over(copy(old))] {
+            assert_eq!(merge(&new, &old), MergeDecision::Keep, "{old:?}");
+            assert_eq!(merge(&old, &new), MergeDecision::Update, "{old:?}");
+        }
+    }
+
+    #[test]
+    fn copy_yields_to_the_node_that_chose() {
+        let copy = |claim| FlowClaim { is_copy: true, node: NodeId(7), ..claim };
+        let (mine, theirs) = (claim(1, 30, 10, NodeId(2)), claim(2, 30, 11, NodeId(9)));
+        for (mine, theirs, from, becomes) in [
+            (mine, copy(theirs), 8, MergeDecision::Keep),
+            (copy(mine), theirs, 9, MergeDecision::Keep),
+            (copy(mine), copy(theirs), 8, MergeDecision::Keep),
+            // The node that chose has yielded to another choice.
+            (copy(mine), copy(theirs), 2, MergeDecision::Update),
+            // A flow in use wins, even if only a copy reports it.
+            (mine, copy(claim(2, 1, 0, NodeId(9))), 8, MergeDecision::ConflictLost),
+            (copy(mine), claim(2, 1, 0, NodeId(9)), 9, MergeDecision::ConflictLost),
+            (copy(mine), copy(claim(2, 1, 0, NodeId(9))), 8, MergeDecision::ConflictLost),
+            (copy(claim(1, 1, 0, NodeId(2))), theirs, 9, MergeDecision::ConflictWon),
+            (copy(claim(1, 1, 0, NodeId(2))), copy(theirs), 2, MergeDecision::Keep),
+        ] {
+            let theirs = FlowClaim { node: NodeId(from), ..theirs };
+            assert_eq!(merge(&mine, &theirs), becomes, "{mine:?}, {theirs:?}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn both_nodes_resolve_a_conflict_alike(
+            mine in (0..20u64, 0..3u32, 1..=9u8),
+            theirs in (0..20u64, 0..3u32, 1..=9u8),
+        ) {
+            prop_assume!(mine.2 != theirs.2);
+            let (mine, theirs) = (claim(1, mine.0, mine.1, NodeId(mine.2)), claim(2, theirs.0, theirs.1, NodeId(theirs.2)));
+            let here = merge(&mine, &theirs) == MergeDecision::ConflictWon;
+            let there = merge(&theirs, &mine) == MergeDecision::ConflictWon;
+            prop_assert!(here != there);
+        }
+    }
+}

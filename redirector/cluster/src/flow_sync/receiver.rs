@@ -1,0 +1,293 @@
+//! Receives flows from peers, without I/O. Inputs are batches and the time; flows go into the flow table, and outputs
+//! are answers.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+use redirector_dataplane::desired::ids::Registry;
+use redirector_dataplane::flows::{Flow, InsertResult};
+use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
+use redirector_ebpf::tables::names::kind;
+use redirector_policy::codec::FrameError;
+
+use super::counters::Received;
+use super::identity::Identity;
+use super::key::FlowKey;
+use super::placement::{FlowClaim, MergeDecision, View, merge, needs_copy};
+use super::replicated_flows::{PeerCopy, ReplicatedFlows};
+use super::store::Flows;
+use super::wire::{Answer, Batch, BatchError, BatchStatus, FlowCopy, Header};
+
+const SECOND: u64 = 1_000_000_000;
+/// Packet times in flow entries are seconds modulo this.
+const STAMPS: u64 = 8192;
+
+/// A flow for which this node and a peer had chosen different backends. The conflict is resolved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ResolvedConflict {
+    /// The flow.
+    pub key: FlowKey,
+    /// Peer that sent the other choice.
+    pub teller: NodeId,
+}
+
+/// Result of a received batch.
+#[derive(Clone, Debug)]
+pub struct BatchOutcome {
+    /// Encoded answer for the sender.
+    pub answer: Vec<u8>,
+    /// Conflicts that this node has resolved. The peers with copies must get the result.
+    pub decided: Vec<ResolvedConflict>,
+    /// Why the batch was rejected, if it was.
+    pub rejected: Option<BatchError>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Sender {
+    incarnation: u64,
+    sequence: u64,
+    /// Version of the slot table for which this node has all flows that it needs from the sender.
+    complete: Option<u64>,
+}
+
+/// Receives flows from peers.
+pub struct FlowReceiver {
+    own: Identity,
+    live: Arc<ReplicatedFlows>,
+    senders: BTreeMap<NodeId, Sender>,
+    connected: BTreeSet<NodeId>,
+    view: View,
+    /// Counters of received flows.
+    pub counters: Received,
+}
+
+enum FlowOutcome {
+    Accepted,
+    ConflictResolved,
+    Missed,
+}
+
+impl FlowReceiver {
+    /// Creates a receiver that knows no senders.
+    pub fn new(own: Identity, live: Arc<ReplicatedFlows>) -> Self {
+        let (senders, connected, view, counters) = Default::default();
+        Self { own, live, senders, connected, view, counters }
+    }
+
+    /// Returns the peers from which this node has all flows that it needs, for slot table `version` or later.
+    pub fn complete_from(&self, version: u64) -> BTreeSet<NodeId> {
+        let complete = |sender: &Sender| sender.complete.is_some_and(|as_of| as_of >= version);
+        self.senders.iter().filter(|(_, sender)| complete(sender)).map(|(id, _)| *id).collect()
+    }
+
+    /// Applies a slot table and the alive nodes.
+    pub fn handle_view(&mut self, view: View) {
+        self.view = view;
+    }
+
+    /// Updates which peers are connected. Flows from disconnected peers may be missing.
+    pub fn handle_connected(&mut self, connected: &[NodeId]) {
+        if !self.connected.iter().eq(connected) {
+            self.connected = connected.iter().copied().collect();
+        }
+        for (_, sender) in self.senders.iter_mut().filter(|(id, _)| !connected.contains(id)) {
+            sender.complete = None;
+        }
+    }
+
+    /// Stores the flows of a batch in the flow table. An invalid batch changes nothing.
+    pub fn handle_batch(
+        &mut self,
+        from: NodeId,
+        bytes: &[u8],
+        flows: &impl Flows,
+        names: &Registry,
+        now: Time,
+    ) -> BatchOutcome {
+        let batch = match Batch::read(bytes, self.own.cluster) {
+            Ok(batch) if batch.header.sender == from => batch,
+            Ok(_) => return self.reject(BatchError::Absurd("sender")),
+            Err(rejected) => return self.reject(rejected),
+        };
+        let header = batch.header;
+        if let Some(&Sender { incarnation, sequence, .. }) = self.senders.get(&from)
+            && incarnation == header.incarnation
+            && header.sequence <= sequence
+        {
+            self.counters.stale += 1;
+            let answer = self.answer(BatchStatus::Stale, sequence, Vec::new());
+            return BatchOutcome { answer, decided: Vec::new(), rejected: None };
+        }
+        self.live.note_incarnation(from, header.incarnation);
+        let id = |kind, name: &String| names.id(kind, name).map(|id| id as u16);
+        let services: Vec<_> = batch.services.iter().map(|name| id(kind::SERVICE, name)).collect();
+        let backends: Vec<_> = batch.backends.iter().map(|name| id(kind::BACKEND, name)).collect();
+        let (mut missed, mut decided) = (Vec::new(), Vec::new());
+        let refuses_spares = self.refuses_spares(&header, flows);
+        for (place, copy) in batch.flows.iter().enumerate() {
+            let names = (services[usize::from(copy.service)], backends[usize::from(copy.backend)]);
+            let outcome = match names {
+                _ if refuses_spares && self.is_new_spare(copy, flows) => FlowOutcome::Missed,
+                (Some(service), Some(backend)) => self.apply_flow(from, copy, service, backend, flows, now),
+                _ => {
+                    self.counters.unknown_names += 1;
+                    FlowOutcome::Missed
+                }
+            };
+            match outcome {
+                FlowOutcome::Accepted => {}
+                FlowOutcome::ConflictResolved => decided.push(ResolvedConflict { key: copy.key, teller: from }),
+                FlowOutcome::Missed => missed.push(place as u16),
+            }
+        }
+        self.counters.batches += 1;
+        let complete = (header.complete && header.receiver == self.own.incarnation).then_some(header.as_of);
+        self.senders.insert(from, Sender { incarnation: header.incarnation, sequence: header.sequence, complete });
+        BatchOutcome { answer: self.answer(BatchStatus::Taken, header.sequence, missed), decided, rejected: None }
+    }
+
+    /// Returns whether this node needs the rest of its flow table for its own slots. Only with the sender's slot table
+    /// does it know which those are.
+    fn refuses_spares(&self, header: &Header, flows: &impl Flows) -> bool {
+        !self.view.spare_services.is_empty()
+            && self.live.len() as u64 > flows.places() / 4
+            && header.as_of == self.view.version()
+    }
+
+    fn is_new_spare(&self, copy: &FlowCopy, flows: &impl Flows) -> bool {
+        self.view.is_outside(self.slot(copy), self.own.node) && flows.find(&copy.key).is_none()
+    }
+
+    fn slot(&self, copy: &FlowCopy) -> u32 {
+        copy.key.slot(&self.own.hash_key, (self.view.slots.len() as u32).saturating_sub(1))
+    }
+
+    fn reject(&mut self, rejected: BatchError) -> BatchOutcome {
+        let verdict = if rejected == BatchError::Frame(FrameError::Damaged) {
+            self.counters.damaged += 1;
+            BatchStatus::Damaged
+        } else {
+            self.counters.rejected += 1;
+            BatchStatus::Rejected
+        };
+        BatchOutcome { answer: self.answer(verdict, 0, Vec::new()), decided: Vec::new(), rejected: Some(rejected) }
+    }
+
+    fn answer(&self, verdict: BatchStatus, sequence: u64, missed: Vec<u16>) -> Vec<u8> {
+        let Identity { node, cluster, incarnation, .. } = self.own;
+        Answer { verdict, node, cluster, incarnation, sequence, missed }.write()
+    }
+
+    /// Stores one flow. `service` and `backend` are ids on this node.
+    fn apply_flow(
+        &mut self,
+        from: NodeId,
+        copy: &FlowCopy,
+        service: u16,
+        backend: u16,
+        flows: &impl Flows,
+        now: Time,
+    ) -> FlowOutcome {
+        // Both clocks are truncated to seconds. Adding one second keeps a flow from looking younger each time it is
+        // sent on.
+        let idle = u64::from(copy.idle) + 1;
+        if idle > u64::from(flows.idle()[copy.state as usize & 7]) {
+            self.counters.kept += 1;
+            return FlowOutcome::Accepted;
+        }
+        let since = now.as_nanos().saturating_sub(u64::from(copy.age) * SECOND);
+        let record = FlowRecord { tuple: copy.key.tuple(), service, since, version: copy.version };
+        // Adding the wrap-around period keeps the time positive shortly after boot.
+        let last = now.as_nanos() + STAMPS * SECOND - idle * SECOND;
+        let entry =
+            |tag| FlowEntry::first(tag, backend, copy.state, false, now.as_nanos()).refreshed(copy.state, true, last);
+        let theirs = FlowClaim {
+            backend,
+            idle: u64::from(copy.idle),
+            version: copy.version,
+            node: from,
+            origin: copy.origin,
+            is_copy: self.is_copy_of_present_origin(copy.origin, from, self.own.node, copy),
+            is_over: copy.state == FlowState::Closing,
+        };
+        let my_origin = self.live.origin(&copy.key);
+        let is_my_copy = self.is_copy_of_present_origin(my_origin, self.own.node, from, copy);
+        // The flow table calls `takes` only if it has the flow already.
+        let merged = Cell::new(MergeDecision::Update);
+        let takes = |flow: &Flow| {
+            let mine = FlowClaim { node: self.own.node, origin: my_origin, is_copy: is_my_copy, ..claim_of(flow, now) };
+            merged.set(weigh(&mine, flow, &theirs));
+            matches!(merged.get(), MergeDecision::Update | MergeDecision::ConflictLost)
+        };
+        match flows.put(&record, copy.key.v6(), now, &entry, &takes) {
+            InsertResult::Full => {
+                self.counters.full += 1;
+                return FlowOutcome::Missed;
+            }
+            InsertResult::Inserted | InsertResult::Updated => {
+                self.counters.applied += 1;
+                self.live.learned(copy.key, backend, copy.origin);
+                if merged.get() == MergeDecision::ConflictLost {
+                    self.counters.conflicts += 1;
+                    self.counters.conflicts_lost += 1;
+                }
+            }
+            InsertResult::Kept => {
+                self.counters.kept += 1;
+                self.counters.conflicts += u64::from(merged.get() == MergeDecision::ConflictWon);
+                if merged.get() == MergeDecision::Unclear {
+                    return FlowOutcome::Missed;
+                }
+            }
+        }
+        let held = PeerCopy { backend, state: copy.state as u8, stamp: (last / SECOND % STAMPS) as u16 };
+        // The record of a node outside the ranks would replace that of an owner.
+        if !self.view.is_outside(self.slot(copy), from) {
+            self.live.holds(&copy.key, from, held);
+        }
+        if matches!(merged.get(), MergeDecision::ConflictWon | MergeDecision::ConflictLost) {
+            FlowOutcome::ConflictResolved
+        } else {
+            FlowOutcome::Accepted
+        }
+    }
+}
+
+impl FlowReceiver {
+    /// Returns whether node `at` has only a copy of the flow, while the node that chose the backend can decide for
+    /// itself. That is so if `origin` is connected and gets this flow from `other`, the node with the other claim.
+    fn is_copy_of_present_origin(&self, origin: NodeId, at: NodeId, other: NodeId, copy: &FlowCopy) -> bool {
+        let is_present = origin == self.own.node || self.connected.contains(&origin);
+        if origin == at || !is_present || self.view.slots.is_empty() {
+            return false;
+        }
+        let mask = self.view.slots.len() as u32 - 1;
+        let slot = &self.view.slots[copy.key.slot(&self.own.hash_key, mask) as usize];
+        origin == other || needs_copy(slot, &self.view.alive, self.view.copies(), other, origin)
+    }
+}
+
+/// Returns this node's claim from its flow table.
+fn claim_of(flow: &Flow, now: Time) -> FlowClaim {
+    let entry = flow.entry;
+    // The unit is seconds for assured flows, else milliseconds.
+    let idle = if entry.is_assured() { entry.idle(now.as_nanos()) } else { entry.idle(now.as_nanos()) / 1000 };
+    let is_over = entry.state() == FlowState::Closing;
+    FlowClaim {
+        backend: entry.backend(),
+        idle,
+        version: flow.record.version,
+        node: NodeId::NONE,
+        origin: NodeId::NONE,
+        is_copy: false,
+        is_over,
+    }
+}
+
+/// Compares a peer's claim with this node's flow. An unassured flow with the same backend is always updated.
+fn weigh(mine: &FlowClaim, flow: &Flow, theirs: &FlowClaim) -> MergeDecision {
+    if !flow.entry.is_assured() && mine.backend == theirs.backend { MergeDecision::Update } else { merge(mine, theirs) }
+}

@@ -1,0 +1,284 @@
+//! Records which copy of each flow every peer has. So the sender can skip flows that a peer already has, for example
+//! because it sent them.
+//!
+//! Sender and receiver use this map at the same time, so it consists of parts with their own locks.
+
+use std::array;
+use std::hash::BuildHasher as _;
+use std::sync::atomic::{AtomicU8, AtomicU16, AtomicU64, Ordering};
+
+use dashmap::DashMap;
+use foldhash::fast::RandomState;
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+use redirector_ebpf::tables::flow::{FlowEntry, stamps_between};
+
+use super::key::FlowKey;
+
+/// Nodes per flow whose copies are recorded: the other owners of its slot.
+const MAX_COPIES: usize = 3;
+
+/// Shards of each of [`ReplicatedFlows::PARTS`]. A shard is locked while it grows, so it must stay small. With the
+/// default number of shards and a million flows, this lock delayed flows.
+const SHARDS: usize = 16;
+
+/// A node's copy of a flow: the part of the flow entry that is equal on all nodes after ids are translated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PeerCopy {
+    /// Backend id on this node.
+    pub backend: u16,
+    /// Number of the flow state.
+    pub state: u8,
+    /// Time of the flow's last packet by this node's clock, in seconds modulo 8192.
+    pub stamp: u16,
+}
+
+impl PeerCopy {
+    /// Creates the copy that a node with this assured entry has.
+    pub(crate) fn of(entry: FlowEntry, now: Time) -> Self {
+        let stamp = (now.as_nanos() / 1_000_000_000).wrapping_sub(entry.idle(now.as_nanos())) & 0x1fff;
+        Self { backend: entry.backend(), state: entry.state_bits(), stamp: stamp as u16 }
+    }
+
+    /// Returns the seconds since the flow's last packet.
+    pub(crate) fn idle(&self, now: Time) -> u64 {
+        stamps_between(u64::from(self.stamp), now.as_nanos() / 1_000_000_000)
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct NodeCopy {
+    node: NodeId,
+    state: u8,
+    backend: u16,
+    stamp: u16,
+    /// Value of [`ReplicatedFlows::generation`] for the node. If the current value differs, this copy is outdated.
+    epoch: u16,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Flow {
+    /// The oldest record first.
+    copies: [NodeCopy; MAX_COPIES],
+    /// Backend that `origin` chose.
+    backend: u16,
+    /// Node that chose the backend.
+    origin: NodeId,
+    /// Round in which the flow was last seen in the flow table.
+    round: u8,
+}
+
+/// Memory per flow in this map, in bytes: key, value and a control byte. The table doubles when it is 7/8 full, so it
+/// is at least 7/16 full.
+pub(crate) const FLOW_BYTES: usize = (size_of::<(FlowKey, Flow)>() + 1) * 16 / 7;
+
+/// All flows that need copies. Each flow needs several lookups, so this uses a hash that is faster than the standard
+/// library's. Each process draws its own seed.
+pub struct ReplicatedFlows {
+    me: NodeId,
+    parts: [DashMap<FlowKey, Flow, RandomState>; Self::PARTS],
+    /// Chooses the part for a flow.
+    hash: RandomState,
+    epochs: [AtomicU16; 256],
+    incarnations: [AtomicU64; 256],
+    round: AtomicU8,
+}
+
+impl ReplicatedFlows {
+    /// Number of parts. [`ReplicatedFlows::collect_garbage`] cleans one part at a time. Sender and receiver wait while
+    /// it does, so parts are small.
+    pub(crate) const PARTS: usize = 64;
+
+    /// Creates an empty map on node `me`.
+    pub fn new(me: NodeId) -> Self {
+        Self {
+            me,
+            parts: array::from_fn(|_| DashMap::with_hasher_and_shard_amount(RandomState::default(), SHARDS)),
+            hash: RandomState::default(),
+            epochs: [const { AtomicU16::new(0) }; 256],
+            incarnations: [const { AtomicU64::new(0) }; 256],
+            round: AtomicU8::new(0),
+        }
+    }
+
+    /// Returns the number of flows.
+    pub(crate) fn len(&self) -> usize {
+        self.parts.iter().map(DashMap::len).sum()
+    }
+
+    /// Returns whether there are no flows.
+    #[cfg(test)]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.parts.iter().all(DashMap::is_empty)
+    }
+
+    fn part(&self, key: &FlowKey) -> &DashMap<FlowKey, Flow, RandomState> {
+        &self.parts[self.hash.hash_one(key) as usize % Self::PARTS]
+    }
+
+    fn new_flow(&self, backend: u16, origin: NodeId) -> Flow {
+        Flow { copies: [NodeCopy::default(); MAX_COPIES], backend, origin, round: self.round.load(Ordering::Relaxed) }
+    }
+
+    /// Records that the flow is in this node's flow table with this backend. If the backend differs from the recorded
+    /// one, this node chose it.
+    pub(crate) fn seen(&self, key: FlowKey, backend: u16) {
+        let mut flow = self.part(&key).entry(key).or_insert_with(|| self.new_flow(backend, self.me));
+        if flow.backend != backend {
+            (flow.backend, flow.origin) = (backend, self.me);
+        }
+        flow.round = self.round.load(Ordering::Relaxed);
+    }
+
+    /// Records that the flow was inserted into this node's flow table, with a backend that `origin` chose.
+    pub(crate) fn learned(&self, key: FlowKey, backend: u16, origin: NodeId) {
+        let mut flow = self.part(&key).entry(key).or_insert_with(|| self.new_flow(backend, origin));
+        (flow.backend, flow.origin) = (backend, origin);
+        flow.round = self.round.load(Ordering::Relaxed);
+    }
+
+    /// Returns the node that chose the flow's backend. This node, unless a peer sent the flow.
+    pub(crate) fn origin(&self, key: &FlowKey) -> NodeId {
+        self.part(key).get(key).map_or(self.me, |flow| flow.origin)
+    }
+
+    /// Returns the copy that `node` has, if it is known.
+    pub(crate) fn held(&self, key: &FlowKey, node: NodeId) -> Option<PeerCopy> {
+        self.known(key, node).0
+    }
+
+    /// Returns the results of [`ReplicatedFlows::held`] and [`ReplicatedFlows::origin`] with one lookup.
+    pub(crate) fn known(&self, key: &FlowKey, node: NodeId) -> (Option<PeerCopy>, NodeId) {
+        let epoch = self.generation(node);
+        let Some(flow) = self.part(key).get(key) else { return (None, self.me) };
+        let copy = flow.copies.iter().find(|copy| copy.node == node && copy.epoch == epoch);
+        let held = copy.map(|copy| PeerCopy { backend: copy.backend, state: copy.state, stamp: copy.stamp });
+        (held, flow.origin)
+    }
+
+    /// Records the copy that `node` has. If too many nodes have copies, the oldest record is dropped, and that node may
+    /// get the flow once more. So records of nodes that need no copy soon make room for those of the owners.
+    pub(crate) fn holds(&self, key: &FlowKey, node: NodeId, held: PeerCopy) {
+        let epoch = self.generation(node);
+        let Some(mut flow) = self.part(key).get_mut(key) else { return };
+        let earlier = flow.copies.iter().position(|copy| copy.node == node);
+        let unused =
+            flow.copies.iter().position(|copy| copy.node == NodeId::NONE || copy.epoch != self.generation(copy.node));
+        flow.copies[earlier.or(unused).unwrap_or(0)..].rotate_left(1);
+        flow.copies[MAX_COPIES - 1] =
+            NodeCopy { node, state: held.state, backend: held.backend, stamp: held.stamp, epoch };
+    }
+
+    /// Returns a counter that changes when the copies of `node` are forgotten. The full sync of that node must then
+    /// start again.
+    pub(crate) fn generation(&self, node: NodeId) -> u16 {
+        self.epochs[usize::from(node)].load(Ordering::Relaxed)
+    }
+
+    /// Forgets all copies of `node`, because it may have lost them.
+    pub(crate) fn renew(&self, node: NodeId) {
+        self.epochs[usize::from(node)].fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Records the incarnation of `node`. If it has changed, all copies of the node are forgotten.
+    pub(crate) fn note_incarnation(&self, node: NodeId, incarnation: u64) {
+        let before = self.incarnations[usize::from(node)].swap(incarnation, Ordering::Relaxed);
+        if before != 0 && before != incarnation {
+            self.renew(node);
+        }
+    }
+
+    /// Ends a scan of the flow table. Flows that it did not find have ended.
+    pub(crate) fn end_round(&self) {
+        self.round.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Removes ended flows from one part. `part` wraps at [`ReplicatedFlows::PARTS`]. Call it for each part once a
+    /// round.
+    pub(crate) fn collect_garbage(&self, part: usize) {
+        let round = self.round.load(Ordering::Relaxed);
+        self.parts[part % Self::PARTS].retain(|_, flow| round.wrapping_sub(flow.round) <= 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use redirector_ebpf::packet::Tuple;
+    use redirector_ebpf::tables::flow::{FlowRecord4, FlowRecord6};
+
+    use super::*;
+
+    fn key(port: u16) -> FlowKey {
+        FlowKey::new(&Tuple { sport: port, protocol: 6, ..Tuple::default() }, false)
+    }
+
+    const HELD: PeerCopy = PeerCopy { backend: 4, state: 2, stamp: 100 };
+
+    #[test]
+    fn replicated_flow_needs_less_than_256_bytes() {
+        let tables = |record: usize| (size_of::<u64>() + record) * 3 / 2;
+        for record in [size_of::<FlowRecord4>(), size_of::<FlowRecord6>()] {
+            let bytes = tables(record) + FLOW_BYTES;
+            println!("{} bytes in the tables, {bytes} in all", tables(record));
+            assert!(bytes < 256, "{bytes} bytes");
+        }
+    }
+
+    #[test]
+    fn renew_forgets_copies_of_one_node() {
+        let live = ReplicatedFlows::new(NodeId(1));
+        live.seen(key(1), 4);
+        live.holds(&key(1), NodeId(2), HELD);
+        live.holds(&key(1), NodeId(3), HELD);
+        assert_eq!((live.held(&key(1), NodeId(2)), live.held(&key(1), NodeId(3))), (Some(HELD), Some(HELD)));
+        live.renew(NodeId(2));
+        assert_eq!((live.held(&key(1), NodeId(2)), live.held(&key(1), NodeId(3))), (None, Some(HELD)));
+        assert_eq!(live.held(&key(2), NodeId(3)), None);
+    }
+
+    #[test]
+    fn oldest_record_is_dropped_when_full() {
+        let live = ReplicatedFlows::new(NodeId(1));
+        live.seen(key(1), 4);
+        let known_after = |nodes: &[NodeId]| {
+            nodes.iter().for_each(|node| live.holds(&key(1), *node, HELD));
+            [2, 3, 4, 5].map(NodeId).map(|node| live.held(&key(1), node).is_some())
+        };
+        assert_eq!(known_after(&[2, 3, 4, 2, 5].map(NodeId)), [true, false, true, true]);
+        assert_eq!(known_after(&[5, 5].map(NodeId)), [true, false, true, true]);
+        assert_eq!(known_after(&[NodeId(3)]), [true, true, false, true]);
+    }
+
+    #[test]
+    fn flows_missing_in_a_round_are_removed() {
+        let live = ReplicatedFlows::new(NodeId(1));
+        (0..10).for_each(|port| live.seen(key(port), 4));
+        let round = || {
+            live.end_round();
+            (0..ReplicatedFlows::PARTS).for_each(|part| live.collect_garbage(part));
+        };
+        round();
+        assert_eq!(live.len(), 10, "all flows were seen in the round that has ended");
+        (0..5).for_each(|port| live.seen(key(port), 4));
+        live.learned(key(20), 7, NodeId(3));
+        round();
+        assert_eq!(live.len(), 6);
+        assert_eq!((live.origin(&key(0)), live.origin(&key(20))), (NodeId(1), NodeId(3)));
+        live.seen(key(20), 7);
+        assert_eq!(live.origin(&key(20)), NodeId(3));
+        live.seen(key(20), 8);
+        assert_eq!(live.origin(&key(20)), NodeId(1));
+    }
+
+    #[test]
+    fn idle_time_survives_wrapped_stamps() {
+        let now = 9_000 * 1_000_000_000;
+        let entry = FlowEntry::first(1, 4, redirector_ebpf::tables::flow::FlowState::UdpStream, false, 0).refreshed(
+            redirector_ebpf::tables::flow::FlowState::UdpStream,
+            true,
+            now - 7_000_000_000,
+        );
+        let held = PeerCopy::of(entry, Time::from_nanos(now));
+        assert_eq!((held.idle(Time::from_nanos(now)), held.idle(Time::from_nanos(now + 3_000_000_000))), (7, 10));
+    }
+}

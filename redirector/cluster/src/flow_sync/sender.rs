@@ -1,0 +1,439 @@
+//! Sends flows to peers, without I/O. Inputs are events, answers and the time; outputs are batches.
+//!
+//! A changed flow waits in the queue of each peer that needs it. The batch gets the flow's state from the flow table
+//! when it is written. [`ReplicatedFlows`] records what each peer has acknowledged. A scan of the flow table finds what
+//! a peer lacks, so lost messages only cause a delay.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+use redirector_dataplane::desired::ids::Registry;
+use redirector_dataplane::flows::Flow;
+use redirector_ebpf::tables::names::kind;
+
+use super::counters::{PeerCounters, SyncState};
+use super::identity::Identity;
+use super::key::FlowKey;
+use super::peer::{InFlightBatch, Peer, Pending, keepalive_interval};
+use super::placement::{SlotSet, View};
+use super::receiver::ResolvedConflict;
+use super::replicated_flows::{PeerCopy, ReplicatedFlows};
+use super::store::Flows;
+use super::wire::{Answer, BatchStatus, BatchWriter, FlowCopy, Header, NotWritten};
+
+/// Flow table positions that one tick scans per peer.
+const PLACES_A_TICK: u64 = 1 << 14;
+/// An active flow is sent again after this part (1/4) of its idle timeout.
+const REFRESH_PART: u64 = 4;
+
+/// Limits for sending.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SendLimits {
+    /// Longest time that a change waits before it is sent.
+    pub flush_interval: Duration,
+    /// Flows per second that a full sync sends to a peer.
+    pub flows_per_second: u32,
+    /// Most flows that may wait for one peer.
+    pub pending: usize,
+    /// Largest batch, in bytes.
+    pub batch_bytes: usize,
+}
+
+/// A batch to send to a peer.
+#[derive(Clone, Debug)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct Outgoing {
+    pub to: NodeId,
+    /// Sequence number, counted per peer.
+    pub sequence: u64,
+    pub bytes: Vec<u8>,
+}
+
+/// Sends this node's flows to its peers.
+pub struct FlowSender {
+    own: Identity,
+    resync_rate: SendLimits,
+    view: View,
+    as_of: u64,
+    live: Arc<ReplicatedFlows>,
+    peers: BTreeMap<NodeId, Peer>,
+    /// Interval of empty batches to each peer.
+    keepalive: Duration,
+    /// Next flow table position to check in this refresh round.
+    place: u64,
+    /// Remainder of the division that turns elapsed time into positions.
+    place_remainder: u64,
+    /// Parts of [`ReplicatedFlows`] that were cleaned in this round.
+    cleaned_parts: usize,
+    last_tick: Option<Time>,
+}
+
+impl FlowSender {
+    /// Creates a sender without peers.
+    pub fn new(own: Identity, resync_rate: SendLimits, live: Arc<ReplicatedFlows>) -> Self {
+        let view = View::default();
+        Self {
+            own,
+            resync_rate,
+            view,
+            as_of: 0,
+            live,
+            peers: BTreeMap::new(),
+            keepalive: keepalive_interval(0),
+            place: 0,
+            place_remainder: 0,
+            cleaned_parts: 0,
+            last_tick: None,
+        }
+    }
+
+    fn mask(&self) -> u32 {
+        (self.view.slots.len() as u32).saturating_sub(1)
+    }
+
+    fn slot(&self, key: &FlowKey) -> u32 {
+        key.slot(&self.own.hash_key, self.mask())
+    }
+
+    /// Applies a slot table and the alive nodes. Starts a full sync of each peer that now needs more flows.
+    pub fn handle_view(&mut self, view: View) {
+        self.as_of = view.version();
+        let has_more_spares = !view.spare_services.is_subset(&self.view.spare_services);
+        for (&id, peer) in &mut self.peers {
+            let wanted = SlotSet::wanted(&view, self.own.node, id);
+            let before = std::mem::replace(&mut peer.wanted, wanted);
+            if has_more_spares || peer.wanted.exceeds(&before) {
+                peer.resynchronise();
+            }
+        }
+        self.view = view;
+    }
+
+    /// Updates which peers are connected.
+    pub fn handle_connected(&mut self, connected: &[NodeId]) {
+        self.keepalive = keepalive_interval(connected.len());
+        for (_, peer) in self.peers.iter_mut().filter(|(id, peer)| peer.is_connected() && !connected.contains(id)) {
+            peer.disconnect();
+        }
+        for &id in connected.iter().filter(|id| **id != self.own.node) {
+            let new = || Peer::new(SlotSet::wanted(&self.view, self.own.node, id), self.resync_rate.pending);
+            let peer = self.peers.entry(id).or_insert_with(new);
+            if !peer.is_connected() {
+                self.live.renew(id);
+                peer.epoch = self.live.generation(id);
+                peer.connect();
+            }
+        }
+    }
+
+    /// Sends a peer its sync status at once: it has a new connection, which may lead to a restarted agent.
+    pub(crate) fn handle_new_connection(&mut self, id: NodeId) {
+        if let Some(peer) = self.peers.get_mut(&id) {
+            peer.repeat_status();
+        }
+    }
+
+    /// Queues a flow that changed at time `changed`.
+    pub fn handle_event(&mut self, key: FlowKey, backend: u16, changed: Time, now: Time) {
+        let slot = self.slot(&key);
+        self.live.seen(key, backend);
+        // The flow's service is not known before its batch is written.
+        let may_need = |peer: &Peer| peer.wanted.holds(slot) || !self.view.spare_services.is_empty();
+        for peer in self.peers.values_mut().filter(|peer| peer.is_connected() && may_need(peer)) {
+            peer.push(Pending { key, changed: Some(changed), queued: now, is_correction: false });
+        }
+    }
+
+    /// Sends the result of a conflict: two nodes had chosen different backends for a flow. All peers with a copy get
+    /// it. So does the peer that sent the other choice, because it would keep using it.
+    pub fn handle_decided(&mut self, decided: ResolvedConflict, now: Time) {
+        let ResolvedConflict { key, teller } = decided;
+        let slot = self.slot(&key);
+        let needs_result = |id: NodeId, peer: &Peer| peer.is_connected() && (id == teller || peer.wanted.holds(slot));
+        for (&id, peer) in self.peers.iter_mut().filter(|(id, peer)| needs_result(**id, peer)) {
+            peer.push(Pending { key, changed: None, queued: now, is_correction: id == teller });
+        }
+    }
+
+    /// Returns whether no flow waits and no full sync runs.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.peers.values().all(|peer| peer.pending.is_empty() && peer.full_sync.is_none())
+    }
+
+    /// Starts a full sync of all peers after events were lost. It is unknown which flows they were about.
+    pub(crate) fn handle_loss(&mut self) {
+        self.peers.values_mut().for_each(Peer::resynchronise);
+    }
+
+    /// Handles the answer to a batch. `None` means that no answer came.
+    pub fn handle_answer(&mut self, from: NodeId, sequence: u64, answer: Option<Answer>, now: Time) {
+        let Some(peer) = self.peers.get_mut(&from) else { return };
+        let Some(flight) = peer.finish_batch(sequence) else { return };
+        let Some(answer) = answer.filter(|answer| answer.node == from) else {
+            peer.put_back(flight);
+            // The peer is not in sync until the waiting flows have reached it.
+            peer.resynchronise();
+            peer.back_off(now);
+            return;
+        };
+        peer.incarnation = answer.incarnation;
+        self.live.note_incarnation(from, answer.incarnation);
+        self.restart_outdated_syncs();
+        let mask = self.mask();
+        let Some(peer) = self.peers.get_mut(&from) else { return };
+        if answer.verdict == BatchStatus::Taken && answer.sequence == sequence {
+            peer.batch_delivered(flight.sync_status, now);
+            let missed: HashSet<u16> = answer.missed.into_iter().collect();
+            for (place, (flow, held)) in flight.flows.iter().enumerate() {
+                if missed.contains(&(place as u16)) {
+                    peer.counters.missed += 1;
+                    continue;
+                }
+                // A record of a spare copy would replace that of an owner.
+                if flow.is_correction || peer.wanted.holds(flow.key.slot(&self.own.hash_key, mask)) {
+                    self.live.holds(&flow.key, from, *held);
+                }
+                peer.acknowledge(flow, now);
+            }
+            return peer.finish_sync_if_delivered();
+        }
+        peer.put_back(flight);
+        match answer.verdict {
+            BatchStatus::Taken => {}
+            BatchStatus::Damaged => peer.counters.damaged += 1,
+            BatchStatus::Stale => peer.sequence = peer.sequence.max(answer.sequence),
+            BatchStatus::Rejected => return peer.pause(now),
+        }
+        peer.back_off(now);
+    }
+
+    /// Restarts the full sync of peers whose recorded copies were forgotten.
+    fn restart_outdated_syncs(&mut self) {
+        for (&id, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.is_connected()) {
+            let epoch = self.live.generation(id);
+            if std::mem::replace(&mut peer.epoch, epoch) != epoch {
+                peer.restart();
+            }
+        }
+    }
+
+    /// Sets how many flows per second a full sync sends to a peer.
+    pub(crate) fn set_pace(&mut self, flows_per_second: u32) {
+        self.resync_rate.flows_per_second = flows_per_second;
+    }
+
+    /// Continues the full syncs and the refresh round, as far as time and limits allow.
+    pub fn handle_tick(&mut self, flows: &impl Flows, now: Time) {
+        self.restart_outdated_syncs();
+        self.refresh_copies(flows, now);
+        let (own, pace, live, mask) = (self.own, self.resync_rate, &self.live, self.mask());
+        for (&id, peer) in &mut self.peers {
+            let Some(mut full_sync) = peer.full_sync.filter(|full_sync| full_sync.is_scanning()) else { continue };
+            full_sync.add_credit(now);
+            let end = (full_sync.place + PLACES_A_TICK).min(flows.places());
+            while full_sync.place < end && peer.pending.len() < pace.pending / 2 {
+                if let Some((key, flow)) = find_assured(flows, full_sync.place, now)
+                    && let slot = key.slot(&own.hash_key, mask)
+                    && (peer.wanted.holds(slot) || self.view.sends_spare(own.node, slot, flow.record.service))
+                {
+                    live.seen(key, flow.entry.backend());
+                    if needs_update(flows, &flow, live.held(&key, id), now) {
+                        if !full_sync.take_credit(pace.flows_per_second) {
+                            break;
+                        }
+                        peer.push(Pending { key, changed: None, queued: now, is_correction: false });
+                    }
+                }
+                full_sync.place += 1;
+            }
+            peer.full_sync = Some(full_sync);
+            if full_sync.place >= flows.places() {
+                peer.end_walk();
+            }
+        }
+    }
+
+    /// Checks part of the flow table, so that each flow is checked a few times within the shortest idle timeout. Sends
+    /// active flows again before peers drop them, and removes ended flows from [`ReplicatedFlows`].
+    fn refresh_copies(&mut self, flows: &impl Flows, now: Time) {
+        let elapsed = now - self.last_tick.replace(now).unwrap_or(now);
+        let shortest_idle = flows.idle().iter().copied().filter(|idle| *idle > 0).min().unwrap_or(30);
+        let round_ns = (u64::from(shortest_idle) * 1_000_000_000 / REFRESH_PART).max(1_000_000_000);
+        // Positions to check now: places * elapsed / round_ns. The remainder counts next time.
+        let dividend = elapsed.as_nanos() * u128::from(flows.places()) + u128::from(self.place_remainder);
+        self.place_remainder = (dividend % u128::from(round_ns)) as u64;
+        let positions = (dividend / u128::from(round_ns)).min(u128::from(flows.places())) as u64;
+        for _ in 0..positions {
+            if let Some((key, flow)) = find_assured(flows, self.place, now) {
+                self.refresh_flow(flows, key, &flow, now);
+            }
+            self.place += 1;
+            if self.place >= flows.places() {
+                self.collect_garbage_until(ReplicatedFlows::PARTS);
+                (self.place, self.cleaned_parts) = (0, 0);
+                self.live.end_round();
+            }
+        }
+        // Cleaning keeps pace with the scan of the flow table.
+        self.collect_garbage_until(
+            (u128::from(self.place) * ReplicatedFlows::PARTS as u128 / u128::from(flows.places().max(1))) as usize,
+        );
+    }
+
+    /// Queues a flow for the owners whose copies are outdated. Its spare copies are as old as theirs.
+    fn refresh_flow(&mut self, flows: &impl Flows, key: FlowKey, flow: &Flow, now: Time) {
+        let slot = self.slot(&key);
+        if !self.peers.values().any(|peer| peer.wanted.holds(slot)) {
+            return;
+        }
+        self.live.seen(key, flow.entry.backend());
+        let is_outside = self.view.is_outside(slot, self.own.node);
+        if is_outside && self.live.origin(&key) != self.own.node {
+            return;
+        }
+        // A flow's record has room for three copies. So a node outside the ranks leaves the other owners to the first.
+        let owner = self.view.owner(slot);
+        let is_refreshed = |id: NodeId, peer: &Peer| peer.state() == SyncState::InSync && (!is_outside || id == owner);
+        let pending = || Pending { key, changed: None, queued: now, is_correction: false };
+        let mut is_outdated = false;
+        for (&id, peer) in self.peers.iter_mut().filter(|(id, peer)| is_refreshed(**id, peer)) {
+            if peer.wanted.holds(slot) && needs_update(flows, flow, self.live.held(&key, id), now) {
+                peer.push(pending());
+                is_outdated = true;
+            }
+        }
+        if is_outdated && self.view.spare_services.contains(&flow.record.service) {
+            for peer in self.peers.values_mut().filter(|peer| peer.is_connected() && !peer.wanted.holds(slot)) {
+                peer.push(pending());
+            }
+        }
+    }
+
+    fn collect_garbage_until(&mut self, part: usize) {
+        (self.cleaned_parts..part).for_each(|part| self.live.collect_garbage(part));
+        self.cleaned_parts = self.cleaned_parts.max(part);
+    }
+
+    /// Returns the batches to send now.
+    pub fn poll_batches(&mut self, flows: &impl Flows, names: &Registry, now: Time) -> Vec<Outgoing> {
+        let mut peers = std::mem::take(&mut self.peers);
+        let free = peers.iter_mut().filter(|(_, peer)| peer.is_free(now));
+        let batches = free.filter_map(|(&to, peer)| self.batch(to, peer, flows, names, now)).collect();
+        self.peers = peers;
+        batches
+    }
+
+    fn batch(&self, to: NodeId, peer: &mut Peer, flows: &impl Flows, names: &Registry, now: Time) -> Option<Outgoing> {
+        // An IPv4 flow needs a little less than 24 bytes.
+        let full = self.resync_rate.batch_bytes / 24;
+        if !peer.needs_status(self.sync_status(peer), self.keepalive, now)
+            && !peer.is_batch_due(now, self.resync_rate.flush_interval, full)
+        {
+            return None;
+        }
+        // A peer that reports a wrong sequence harms only itself.
+        peer.sequence = peer.sequence.saturating_add(1);
+        let (sequence, receiver) = (peer.sequence, peer.incarnation);
+        let Identity { cluster, node: sender, incarnation, .. } = self.own;
+        let header = Header { cluster, sender, incarnation, sequence, receiver, complete: false, as_of: self.as_of };
+        let mut writer = BatchWriter::new(header, self.resync_rate.batch_bytes);
+        let sent = self.fill(to, peer, &mut writer, flows, names, now);
+        // The batch may have emptied the peer's queue, which changes the status.
+        let sync_status = self.sync_status(peer);
+        if sent.is_empty() && !peer.needs_status(sync_status, self.keepalive, now) {
+            return None;
+        }
+        writer.complete(sync_status.0);
+        let bytes = writer.finish();
+        peer.counters.sent += sent.len() as u64;
+        peer.counters.batches += 1;
+        peer.counters.bytes += bytes.len() as u64;
+        peer.flight = Some(InFlightBatch { sequence, flows: sent, sync_status });
+        Some(Outgoing { to, sequence, bytes })
+    }
+
+    /// Returns what the batch header says about the peer: whether it is in sync, and for which slot table version.
+    fn sync_status(&self, peer: &Peer) -> (bool, u64) {
+        (peer.state() == SyncState::InSync && !self.view.slots.is_empty(), self.as_of)
+    }
+
+    /// Moves waiting flows into a batch, and returns them.
+    fn fill(
+        &self,
+        to: NodeId,
+        peer: &mut Peer,
+        writer: &mut BatchWriter,
+        flows: &impl Flows,
+        names: &Registry,
+        now: Time,
+    ) -> Vec<(Pending, PeerCopy)> {
+        let mut sent = Vec::new();
+        while let Some(waiting) = peer.pending.pop_front() {
+            let key = waiting.key;
+            let Some(flow) = flows.find(&key).filter(|flow| is_replicated(flows, flow, now)) else { continue };
+            let wanted = waiting.is_correction
+                || peer.wanted.holds(self.slot(&key))
+                || self.view.spare_services.contains(&flow.record.service);
+            let (held, origin) = self.live.known(&key, to);
+            if !wanted || !needs_update(flows, &flow, held, now) {
+                continue;
+            }
+            let service = names.name(kind::SERVICE, u32::from(flow.record.service)).unwrap_or_default();
+            let backend = names.name(kind::BACKEND, u32::from(flow.entry.backend())).unwrap_or_default();
+            match writer.push(&copy_of(key, &flow, origin, now), service, backend) {
+                Ok(()) => sent.push((waiting, PeerCopy::of(flow.entry, now))),
+                // The next refresh round finds flows again whose names are not known yet.
+                Err(NotWritten::Name | NotWritten::State) => peer.counters.missed += 1,
+                Err(NotWritten::Full) => {
+                    peer.pending.push_front(waiting);
+                    break;
+                }
+            }
+        }
+        if sent.is_empty() {
+            peer.finish_sync_if_delivered();
+        }
+        sent
+    }
+
+    /// Returns the counters of each peer.
+    pub fn counters(&mut self, now: Time) -> BTreeMap<NodeId, PeerCounters> {
+        self.peers.iter_mut().map(|(&id, peer)| (id, peer.snapshot(now))).collect()
+    }
+}
+
+/// Returns the flow at a flow table position, if it is replicated.
+fn find_assured(flows: &impl Flows, place: u64, now: Time) -> Option<(FlowKey, Flow)> {
+    let flow = flows.at(place).filter(|flow| is_replicated(flows, flow, now))?;
+    Some((FlowKey::new(&flow.record.tuple, flow.v6), flow))
+}
+
+/// Returns whether a flow needs copies: it is assured and has not expired.
+fn is_replicated(flows: &impl Flows, flow: &Flow, now: Time) -> bool {
+    flow.entry.is_assured() && !flow.entry.expired(flows.idle(), now.as_nanos())
+}
+
+/// Returns whether a peer with this copy needs the flow again.
+fn needs_update(flows: &impl Flows, flow: &Flow, held: Option<PeerCopy>, now: Time) -> bool {
+    let Some(held) = held else { return true };
+    let limit = u64::from(flows.idle()[usize::from(flow.entry.state_bits() & 7)]);
+    let behind = held.idle(now).saturating_sub(flow.entry.idle(now.as_nanos()));
+    (held.backend, held.state) != (flow.entry.backend(), flow.entry.state_bits())
+        || behind >= (limit / REFRESH_PART).max(1)
+}
+
+fn copy_of(key: FlowKey, flow: &Flow, origin: NodeId, now: Time) -> FlowCopy {
+    FlowCopy {
+        key,
+        state: flow.state(),
+        service: flow.record.service,
+        backend: flow.entry.backend(),
+        idle: flow.entry.idle(now.as_nanos()) as u16,
+        age: (now - Time::from_nanos(flow.record.since)).as_secs().min(u64::from(u32::MAX)) as u32,
+        version: flow.record.version,
+        origin,
+    }
+}

@@ -1,0 +1,220 @@
+//! Thread that sends flows: it feeds [`FlowSender`] and passes its batches to the transport.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use crossbeam::channel::{Receiver, bounded};
+use redirector_base::clock::Time;
+use redirector_base::node::{NodeId, name};
+use redirector_base::waker::{ThreadWaker, WakingSender};
+use redirector_health::shedding::work;
+use redirector_health::shedding::work::Work;
+use redirector_transport::quic::Channel;
+use tokio::runtime::Handle;
+
+use super::events::Changed;
+use super::receiver::ResolvedConflict;
+use super::sender::{FlowSender, Outgoing, SendLimits};
+use super::shared::{Shared, lock};
+use super::wire::Answer;
+
+/// How long a peer may take to answer a batch.
+const TIMEOUT: Duration = Duration::from_secs(1);
+/// Capacity of the answer queue. Each peer sends at most one answer.
+const ANSWERS: usize = 256;
+/// Interval for checking connections and publishing counters.
+const SLOW_TICK: Duration = Duration::from_millis(50);
+/// Tick interval while no flow waits.
+const IDLE_TICK: Duration = Duration::from_millis(25);
+/// Most events to handle before other work.
+const EVENTS_AT_ONCE: usize = 255;
+/// Interval for reading the connections again without a change: a peer's last batch may arrive after its connection has
+/// ended.
+const CONNECTIONS: Duration = Duration::from_secs(1);
+/// Interval for reading names and idle timeouts again without a notice of change.
+const NAMES: Duration = Duration::from_secs(10);
+
+/// At shed level 3, a full sync is this many times slower.
+const SHED_PACE: u32 = 8;
+
+/// Shortest interval between two equal warnings.
+const WARNING: Duration = Duration::from_secs(10);
+
+/// Result of a batch; no answer means that it failed.
+struct Answered {
+    from: NodeId,
+    sequence: u64,
+    answer: Option<Answer>,
+}
+
+pub(super) struct Worker {
+    shared: Arc<Shared>,
+    machine: FlowSender,
+    runtime: Handle,
+    changed: Receiver<Changed>,
+    decided: Receiver<ResolvedConflict>,
+    answers: WakingSender<Answered>,
+    answered: Receiver<Answered>,
+    waker: ThreadWaker,
+    /// The connected peers, and how many connections each had made.
+    connections: Vec<(NodeId, u64)>,
+    /// The transport's number of changes when they were read, and the time.
+    connections_read: Option<(u64, Time)>,
+    last_slow_tick: Time,
+    names_read: Time,
+    last_warning: Option<Time>,
+}
+
+impl Worker {
+    pub(super) fn new(
+        shared: Arc<Shared>,
+        pace: SendLimits,
+        runtime: Handle,
+        changed: Receiver<Changed>,
+        decided: Receiver<ResolvedConflict>,
+        waker: ThreadWaker,
+    ) -> Self {
+        let (answers, answered) = bounded(ANSWERS);
+        let machine = FlowSender::new(shared.own, pace, shared.live.clone());
+        let now = Time::now();
+        Self {
+            shared,
+            machine,
+            runtime,
+            changed,
+            decided,
+            answers: WakingSender::new(answers, waker.clone()),
+            answered,
+            waker,
+            connections: Vec::new(),
+            connections_read: None,
+            last_slow_tick: now,
+            names_read: now,
+            last_warning: None,
+        }
+    }
+
+    pub(super) fn run(mut self) {
+        let tick = self.shared.settings.tick();
+        let mut next = Time::now();
+        self.waker.answer();
+        while !self.shared.is_stopping() {
+            let (event, answered) = (self.changed.try_recv(), self.answered.try_recv());
+            let is_idle = event.is_err() && answered.is_err();
+            if let Ok(event) = event {
+                self.handle(event);
+                next = next.min(Time::now() + tick);
+            }
+            if let Ok(Answered { from, sequence, answer }) = answered {
+                self.machine.handle_answer(from, sequence, answer, Time::now());
+                self.send();
+            }
+            if is_idle {
+                self.waker.wait(next);
+            }
+            if Time::now() >= next {
+                self.tick();
+                next = Time::now() + if self.machine.is_idle() { IDLE_TICK } else { tick };
+            }
+        }
+    }
+
+    /// Handles an event and those that wait behind it. With many events, selecting between queues costs more than
+    /// handling them.
+    fn handle(&mut self, event: Changed) {
+        let now = Time::now();
+        let behind = self.changed.try_iter().take(EVENTS_AT_ONCE);
+        for Changed { key, backend, time } in std::iter::once(event).chain(behind) {
+            self.machine.handle_event(key, backend, Time::from_nanos(time), now);
+        }
+    }
+
+    fn tick(&mut self) {
+        if let Some(view) = lock(&self.shared.next_view).take() {
+            lock(&self.shared.receiver).handle_view(view.clone());
+            self.machine.handle_view(view);
+        }
+        if self.last_slow_tick.elapsed() >= SLOW_TICK {
+            self.slow_tick();
+        }
+        self.decided.try_iter().for_each(|decided| self.machine.handle_decided(decided, Time::now()));
+        if self.shared.heard.loss.swap(false, Relaxed) {
+            if self.last_warning.is_none_or(|at| at.elapsed() > WARNING) {
+                self.last_warning = Some(Time::now());
+                tracing::warn!("flow events lost: starting a full sync");
+            }
+            self.machine.handle_loss();
+        }
+        let known = self.shared.known();
+        self.machine.set_pace(match work::is_due(Work::Resynchronisation) {
+            true => self.shared.settings.resync_rate,
+            false => self.shared.settings.resync_rate / SHED_PACE,
+        });
+        self.machine.handle_tick(&self.shared.flows(&known), Time::now());
+        self.send();
+    }
+
+    /// Updates what changes slowly: connections, counters, names.
+    fn slow_tick(&mut self) {
+        self.last_slow_tick = Time::now();
+        let changes = self.shared.transport.connection_changes();
+        let is_same = |(known, at): (u64, Time)| known == changes && at.elapsed() < CONNECTIONS;
+        if !self.connections_read.is_some_and(is_same) {
+            self.connections_read = Some((changes, Time::now()));
+            self.update_connections();
+        }
+        // The counters do not match a slot table that is not applied yet.
+        let next = lock(&self.shared.next_view);
+        if next.is_none() {
+            lock(&self.shared.counters).peers = self.machine.counters(Time::now());
+        }
+        drop(next);
+        if self.names_read.elapsed() >= NAMES || self.shared.renamed.swap(false, Relaxed) {
+            self.names_read = Time::now();
+            self.shared.look_up();
+        }
+    }
+
+    fn update_connections(&mut self) {
+        // Without the lock, the list could be older than the last batch, and its peer would count as disconnected.
+        let mut receiver = lock(&self.shared.receiver);
+        let connections = self.shared.transport.connections();
+        let connected: Vec<NodeId> = connections.iter().map(|(id, _)| *id).collect();
+        receiver.handle_connected(&connected);
+        drop(receiver);
+        self.machine.handle_connected(&connected);
+        for connection in &connections {
+            if !self.connections.contains(connection) {
+                self.machine.handle_new_connection(connection.0);
+            }
+        }
+        self.connections = connections;
+    }
+
+    fn send(&mut self) {
+        let known = self.shared.known();
+        let flows = self.shared.flows(&known);
+        for Outgoing { to, sequence, bytes } in self.machine.poll_batches(&flows, &known.names, Time::now()) {
+            let (transport, cluster) = (self.shared.transport.clone(), self.shared.own.cluster);
+            let answers = self.answers.clone();
+            drop(self.runtime.spawn(async move {
+                let answer = match transport.request(to, Channel::Flows, bytes, TIMEOUT).await {
+                    Ok(answer) => match Answer::read(&answer, cluster) {
+                        Ok(answer) => Some(answer),
+                        Err(error) => {
+                            tracing::warn!(to = name(to), %error, "cannot read a peer's answer to a flow batch");
+                            None
+                        }
+                    },
+                    Err(error) => {
+                        tracing::debug!(to = name(to), %error, "flow batch failed, will retry");
+                        None
+                    }
+                };
+                // The queue has room, because each peer sends at most one answer.
+                let _ = answers.try_send(Answered { from: to, sequence, answer });
+            }));
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! State that the threads of replication share.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::Duration;
+
+use aya::maps::{Array, HashMap, Map, MapData, MapError};
+use redirector_config::Config;
+use redirector_dataplane::desired::ids::Registry;
+use redirector_dataplane::flows::FlowTables;
+use redirector_dataplane::maps::{MapsError, name_text, read};
+use redirector_ebpf::tables::LocalNode;
+use redirector_ebpf::tables::names::{Name, NameKey};
+use redirector_transport::quic::Transport;
+
+use super::counters::Counters;
+use super::events::Heard;
+use super::identity::Identity;
+use super::placement::View;
+use super::receiver::FlowReceiver;
+use super::replicated_flows::ReplicatedFlows;
+use super::store::Mapped;
+
+/// Settings of replication.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReplicationSettings {
+    /// Longest time that a change waits before it is sent.
+    pub flush_interval: Duration,
+    /// Flows per second that a full sync sends to a peer.
+    pub resync_rate: u32,
+}
+
+impl ReplicationSettings {
+    /// Reads the settings from the configuration. `None` if replication is off.
+    pub fn of(config: &Config) -> Option<Self> {
+        let replication = &config.replication;
+        replication
+            .enabled
+            .then_some(Self { flush_interval: replication.flush_interval, resync_rate: replication.resync_rate })
+    }
+
+    /// Interval of the threads while flows change.
+    pub(super) fn tick(&self) -> Duration {
+        (self.flush_interval / 10).clamp(Duration::from_millis(1), Duration::from_millis(5))
+    }
+
+    /// Interval of the threads while nothing happens. The first change is found a little later, well within the allowed
+    /// lag.
+    pub(super) fn idle_tick(&self) -> Duration {
+        (self.flush_interval / 4).clamp(Duration::from_millis(1), Duration::from_millis(12))
+    }
+}
+
+/// Settings from the maps: names and idle timeouts.
+pub(super) struct Known {
+    pub(super) names: Registry,
+    pub(super) idle: [u16; 8],
+}
+
+pub(super) struct Shared {
+    pub(super) own: Identity,
+    pub(super) settings: ReplicationSettings,
+    pub(super) transport: Transport,
+    pub(super) live: Arc<ReplicatedFlows>,
+    pub(super) heard: Heard,
+    pub(super) receiver: Mutex<FlowReceiver>,
+    /// A new slot table that the sender has not applied yet.
+    pub(super) next_view: Mutex<Option<View>>,
+    /// Version of the slot table that was set last.
+    pub(super) view_version: Mutex<u64>,
+    pub(super) counters: Mutex<Counters>,
+    /// Set when names may have changed.
+    pub(super) renamed: AtomicBool,
+    pub(super) known: RwLock<Arc<Known>>,
+    pub(super) tables: Arc<FlowTables>,
+    pub(super) directory: PathBuf,
+    pub(super) stopping: AtomicBool,
+}
+
+/// Locks a mutex, even if a thread failed while holding it.
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Shared {
+    pub(super) fn is_stopping(&self) -> bool {
+        self.stopping.load(Relaxed)
+    }
+
+    pub(super) fn known(&self) -> Arc<Known> {
+        self.known.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns the flow tables with the current idle timeouts.
+    pub(super) fn flows(&self, known: &Known) -> Mapped {
+        Mapped { tables: self.tables.clone(), hash_key: self.own.hash_key, idle: known.idle }
+    }
+
+    pub(super) fn look_up(&self) {
+        match look_up(&self.directory) {
+            Ok((known, _)) => *self.known.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(known),
+            Err(error) => {
+                tracing::error!(
+                    "cannot read names and idle flow_timeouts from the maps: {:#}",
+                    anyhow::Error::new(error)
+                );
+            }
+        }
+    }
+}
+
+/// Reads names, idle timeouts and the description of this node from the maps.
+pub(super) fn look_up(directory: &Path) -> Result<(Known, LocalNode), MapsError> {
+    fn open<T: TryFrom<Map, Error = MapError>>(
+        directory: &Path,
+        name: &'static str,
+        wrap: fn(MapData) -> Map,
+    ) -> Result<T, MapsError> {
+        let error = |source| MapsError::Open { directory: directory.to_owned(), name, source };
+        MapData::from_pin(directory.join(name)).and_then(|map| T::try_from(wrap(map))).map_err(error)
+    }
+    let node: Array<MapData, LocalNode> = open(directory, "LOCAL_NODE", Map::Array)?;
+    let node = node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
+    let names: HashMap<MapData, NameKey, Name> = open(directory, "NAMES", Map::HashMap)?;
+    let named = names.iter().map(|entry| entry.map(|(key, name)| (key, name_text(&name))));
+    let named = named.collect::<Result<Vec<_>, _>>().map_err(read("NAMES"))?;
+    Ok((Known { names: Registry::new(named), idle: node.idle }, node))
+}

@@ -1,0 +1,80 @@
+//! Access to the flow tables for replication. Tests use their own implementation.
+
+use std::sync::Arc;
+
+use redirector_base::clock::Time;
+use redirector_dataplane::flows::{Flow, FlowInsert, FlowTables, InsertResult};
+use redirector_ebpf::flow_hash::HashKey;
+use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord};
+
+use super::key::FlowKey;
+
+/// Flow tables of a node.
+pub trait Flows {
+    /// Number of positions, including empty ones.
+    fn places(&self) -> u64;
+
+    /// Returns the flow at a position.
+    fn at(&self, place: u64) -> Option<Flow>;
+
+    /// Returns the flow with this key.
+    fn find(&self, key: &FlowKey) -> Option<Flow>;
+
+    /// Inserts a flow. `entry` builds the flow entry from the flow's tag. If the flow exists, it is replaced only if
+    /// `takes` returns true.
+    fn put(
+        &self,
+        record: &FlowRecord,
+        v6: bool,
+        now: Time,
+        entry: &dyn Fn(u32) -> FlowEntry,
+        takes: &dyn Fn(&Flow) -> bool,
+    ) -> InsertResult;
+
+    /// Idle timeouts in seconds, indexed by the number of the flow state.
+    fn idle(&self) -> &[u16; 8];
+}
+
+/// The pinned flow tables, and the settings of this node that they need.
+pub struct Mapped {
+    /// Memory-mapped tables.
+    pub tables: Arc<FlowTables>,
+    /// Key of the flow hash.
+    pub hash_key: HashKey,
+    /// Idle timeouts in seconds, by flow state.
+    pub idle: [u16; 8],
+}
+
+impl Flows for Mapped {
+    fn places(&self) -> u64 {
+        self.tables.places()
+    }
+
+    fn at(&self, place: u64) -> Option<Flow> {
+        self.tables.at(&self.hash_key, place)
+    }
+
+    fn find(&self, key: &FlowKey) -> Option<Flow> {
+        self.tables.find(&self.hash_key, &key.tuple(), key.v6())
+    }
+
+    fn put(
+        &self,
+        record: &FlowRecord,
+        v6: bool,
+        now: Time,
+        entry: &dyn Fn(u32) -> FlowEntry,
+        takes: &dyn Fn(&Flow) -> bool,
+    ) -> InsertResult {
+        self.tables.insert(
+            &self.hash_key,
+            &FlowInsert { record, v6, idle: &self.idle, now: now.as_nanos() },
+            entry,
+            takes,
+        )
+    }
+
+    fn idle(&self) -> &[u16; 8] {
+        &self.idle
+    }
+}

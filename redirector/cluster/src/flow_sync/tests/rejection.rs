@@ -1,0 +1,161 @@
+//! Tests for rejected batches and rejected flows.
+
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+use redirector_ebpf::tables::flow::FlowState;
+use redirector_policy::codec::FrameError;
+
+use super::world::{CLUSTER, Node, SECOND, World, key};
+use crate::flow_sync::Received;
+use crate::flow_sync::receiver::BatchOutcome;
+use crate::flow_sync::wire::{Answer, BatchError, BatchStatus, BatchWriter, FlowCopy, Header};
+
+const HEADER: Header =
+    Header { cluster: CLUSTER, sender: NodeId(1), incarnation: 9, sequence: 5, receiver: 2, complete: true, as_of: 1 };
+
+fn flow(port: u16) -> FlowCopy {
+    FlowCopy {
+        key: key(port),
+        state: FlowState::Established,
+        service: 0,
+        backend: 0,
+        idle: 3,
+        age: 60,
+        version: 4,
+        origin: NodeId(1),
+    }
+}
+
+fn batch(header: Header, flows: &[FlowCopy], backend: &str) -> Vec<u8> {
+    let mut writer = BatchWriter::new(header, 10_000);
+    flows.iter().for_each(|flow| writer.push(flow, "web", backend).expect("there is room"));
+    writer.finish()
+}
+
+/// Node 2 receives a batch. It has no flows before.
+fn receive(world: &mut World, from: NodeId, bytes: &[u8]) -> BatchOutcome {
+    let now = world.now;
+    let Node { receiver, flows, names, .. } = world.node_mut(NodeId(2));
+    receiver.handle_batch(from, bytes, flows, names, Time::from_nanos(now))
+}
+
+fn verdict(outcome: &BatchOutcome) -> (BatchStatus, u64) {
+    let answer = Answer::read(&outcome.answer, CLUSTER).expect("a valid answer");
+    (answer.verdict, answer.sequence)
+}
+
+#[test]
+fn rejected_batch_has_no_effect() {
+    let mut world = World::new(2);
+    let valid = batch(HEADER, &[flow(1)], "pool/b1");
+    let mut damaged = valid.clone();
+    damaged[60] ^= 1;
+    for (bytes, from, rejected, answered) in [
+        (damaged, 1, BatchError::Frame(FrameError::Damaged), BatchStatus::Damaged),
+        (valid[..50].to_vec(), 1, BatchError::Frame(FrameError::Damaged), BatchStatus::Damaged),
+        (valid.clone(), 3, BatchError::Absurd("sender"), BatchStatus::Rejected),
+        (
+            batch(Header { cluster: 8, ..HEADER }, &[], ""),
+            1,
+            BatchError::Frame(FrameError::Foreign),
+            BatchStatus::Rejected,
+        ),
+        (vec![0; 300 << 10], 1, BatchError::Absurd("length"), BatchStatus::Rejected),
+    ] {
+        let outcome = receive(&mut world, NodeId(from), &bytes);
+        assert_eq!((outcome.rejected, verdict(&outcome).0), (Some(rejected), answered));
+    }
+    let node = world.node(NodeId(2));
+    assert!(node.flows.is_empty() && node.live.is_empty() && world.complete(NodeId(2)).is_empty());
+    assert_eq!(node.receiver.counters, Received { damaged: 2, rejected: 3, ..Received::default() });
+    assert_eq!(verdict(&receive(&mut world, NodeId(1), &valid)), (BatchStatus::Taken, 5));
+    assert_eq!(world.node(NodeId(2)).flows.len(), 1);
+    assert!(world.complete(NodeId(2)).contains(&NodeId(1)));
+}
+
+#[test]
+fn overtaken_batch_has_no_effect() {
+    let mut world = World::new(2);
+    let closing = FlowCopy { state: FlowState::Closing, ..flow(1) };
+    receive(&mut world, NodeId(1), &batch(Header { sequence: 6, ..HEADER }, &[closing], "pool/b1"));
+    let late = batch(HEADER, &[flow(1), flow(2)], "pool/b1");
+    assert_eq!(verdict(&receive(&mut world, NodeId(1), &late)), (BatchStatus::Stale, 6));
+    assert_eq!(world.node(NodeId(2)).flow(1).map(|flow| flow.state()), Some(FlowState::Closing));
+    assert!(world.node(NodeId(2)).flow(2).is_none());
+    // A new incarnation of the sender starts its sequence again.
+    let restarted = batch(Header { incarnation: 10, ..HEADER }, &[flow(2)], "pool/b1");
+    assert_eq!(verdict(&receive(&mut world, NodeId(1), &restarted)), (BatchStatus::Taken, 5));
+}
+
+#[test]
+fn batch_for_an_earlier_incarnation_does_not_complete_the_sync() {
+    let mut world = World::new(2);
+    receive(&mut world, NodeId(1), &batch(Header { receiver: 3, ..HEADER }, &[], ""));
+    assert!(world.complete(NodeId(2)).is_empty());
+    receive(&mut world, NodeId(1), &batch(Header { sequence: 6, as_of: 0, ..HEADER }, &[], ""));
+    assert!(world.complete(NodeId(2)).is_empty(), "the slot table is older");
+    receive(&mut world, NodeId(1), &batch(Header { sequence: 7, ..HEADER }, &[], ""));
+    assert!(world.complete(NodeId(2)).contains(&NodeId(1)));
+}
+
+#[test]
+fn expired_flows_and_unknown_names_are_not_stored() {
+    let mut world = World::new(2);
+    let unknown = receive(&mut world, NodeId(1), &batch(HEADER, &[flow(1), flow(2)], "pool/nobody"));
+    assert_eq!(Answer::read(&unknown.answer, CLUSTER).unwrap().missed, [0, 1]);
+    let over = FlowCopy { state: FlowState::Closing, idle: 40, ..flow(3) };
+    let outcome = receive(&mut world, NodeId(1), &batch(Header { sequence: 6, ..HEADER }, &[over], "pool/b1"));
+    assert!(Answer::read(&outcome.answer, CLUSTER).unwrap().missed.is_empty());
+    assert!(world.node(NodeId(2)).flows.is_empty());
+    let counters = world.node(NodeId(2)).receiver.counters;
+    assert_eq!((counters.unknown_names, counters.kept, counters.applied), (2, 1, 0));
+}
+
+/// After any false answer, the flows stay queued and are sent again.
+#[test]
+fn false_answers_acknowledge_nothing() {
+    let mut world = World::new(2);
+    world.record(NodeId(1), 1, 1, FlowState::Established);
+    let now = world.now + SECOND;
+    let Node { machine, flows, names, .. } = world.node_mut(NodeId(1));
+    machine.handle_connected(&[NodeId(2)]);
+    machine.handle_tick(flows, Time::from_nanos(now));
+    machine.handle_tick(flows, Time::from_nanos(now + SECOND));
+    let mut at = now + SECOND;
+    let valid = Answer {
+        verdict: BatchStatus::Taken,
+        node: NodeId(2),
+        cluster: CLUSTER,
+        incarnation: 7,
+        sequence: 0,
+        missed: Vec::new(),
+    };
+    for false_answer in [
+        Answer { sequence: 4_711, ..valid.clone() },
+        Answer { node: NodeId(3), ..valid.clone() },
+        Answer { verdict: BatchStatus::Stale, sequence: u64::MAX, ..valid.clone() },
+        Answer { verdict: BatchStatus::Stale, sequence: 0, ..valid.clone() },
+        Answer { verdict: BatchStatus::Rejected, ..valid.clone() },
+        Answer { incarnation: 8, missed: (0..=u16::MAX).collect(), ..valid },
+    ] {
+        at += 10 * SECOND;
+        machine.handle_tick(flows, Time::from_nanos(at));
+        let batches = machine.poll_batches(flows, names, Time::from_nanos(at));
+        assert_eq!(batches.len(), 1);
+        machine.handle_answer(NodeId(2), batches[0].sequence, Some(false_answer), Time::from_nanos(at));
+        assert_eq!(machine.counters(Time::from_nanos(at))[&NodeId(2)].acknowledged, 0);
+    }
+}
+
+#[test]
+fn received_flow_keeps_its_age_and_idle_time() {
+    let mut world = World::new(2);
+    receive(&mut world, NodeId(1), &batch(HEADER, &[flow(1)], "pool/b2"));
+    let flow = world.node(NodeId(2)).flow(1).expect("the flow was stored");
+    assert!(
+        flow.entry.is_assured() && flow.entry.idle(world.now) == 4,
+        "one second is added, because clocks are truncated"
+    );
+    assert_eq!((flow.record.since, flow.record.version), (world.now - 60 * SECOND, 4));
+    assert_eq!((world.backend(NodeId(2), 1), flow.record.service), (Some("pool/b2"), 102));
+}

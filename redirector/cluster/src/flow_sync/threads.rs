@@ -1,0 +1,218 @@
+//! Runs replication: three threads (ring buffer, sender, inbox) and their shared state.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, RwLock};
+use std::thread::{self, JoinHandle};
+
+use crossbeam::channel::{self, Sender, bounded};
+use redirector_base::clock::Time;
+use redirector_base::node::{NodeId, name};
+use redirector_base::waker::{ThreadWaker, WakingSender};
+use redirector_dataplane::flows::FlowTables;
+use redirector_dataplane::maps::MapsError;
+use redirector_transport::quic::{Incoming, Transport};
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, oneshot};
+
+use super::counters::{Counters, FlowBytes, PeerCounters, Received, outdate};
+use super::events::{Changed, Heard, Ring};
+use super::identity::Identity;
+use super::placement::View;
+use super::receiver::{FlowReceiver, ResolvedConflict};
+use super::replicated_flows::ReplicatedFlows;
+use super::sender::SendLimits;
+use super::sender_thread::Worker;
+use super::shared::{ReplicationSettings, Shared, lock, look_up};
+
+const EVENTS: usize = 1 << 16;
+const DECIDED: usize = 1 << 12;
+/// Most flows that may wait for one peer.
+const PENDING: usize = 1 << 17;
+/// Largest batch, in bytes: about 3,000 flows.
+const BATCH_BYTES: usize = 64 << 10;
+
+/// Replication cannot start.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages say it")]
+pub enum StartError {
+    #[error(transparent)]
+    Maps(#[from] MapsError),
+    #[error("cannot start a thread for replication")]
+    Thread(#[source] std::io::Error),
+    #[error("cannot get a random number from the kernel")]
+    Random(#[from] getrandom::Error),
+}
+
+/// Running replication. Dropping it stops the threads. Flows and their copies stay.
+pub struct Replication {
+    shared: Arc<Shared>,
+    threads: Vec<JoinHandle<()>>,
+    inbox_ends: Option<oneshot::Sender<()>>,
+    /// The sender's event queue. It is here only to read its length.
+    waiting: channel::Receiver<Changed>,
+}
+
+/// Starts replication. `directory` has the pinned maps. `inbox` is the transport's inbox for flows.
+pub fn start(
+    settings: ReplicationSettings,
+    directory: &Path,
+    transport: Transport,
+    inbox: mpsc::Receiver<Incoming>,
+) -> Result<Replication, StartError> {
+    let runtime = transport.runtime().clone();
+    let (known, node) = look_up(directory)?;
+    // Zero means that the incarnation is unknown.
+    let incarnation = getrandom::u64()? | 1;
+    let own = Identity { node: NodeId(node.id), cluster: node.cluster, incarnation, hash_key: node.hash_key };
+    let live = Arc::new(ReplicatedFlows::new(NodeId(node.id)));
+    let mut ring = Ring::open(directory)?;
+    let shared = Arc::new(Shared {
+        own,
+        settings,
+        transport,
+        live: live.clone(),
+        heard: Heard::default(),
+        receiver: Mutex::new(FlowReceiver::new(own, live)),
+        next_view: Mutex::default(),
+        view_version: Mutex::default(),
+        counters: Mutex::default(),
+        renamed: AtomicBool::new(false),
+        known: RwLock::new(Arc::new(known)),
+        tables: Arc::new(FlowTables::open(directory)?),
+        directory: directory.to_owned(),
+        stopping: AtomicBool::new(false),
+    });
+    let ((events, changed), waker) = (bounded(EVENTS), ThreadWaker::default());
+    let events = WakingSender::new(events, waker.clone());
+    let (deciding, decided) = bounded(DECIDED);
+    let (ending, ended) = oneshot::channel();
+    let ReplicationSettings { flush_interval, resync_rate: flows_per_second } = settings;
+    let pace = SendLimits { flush_interval, flows_per_second, pending: PENDING, batch_bytes: BATCH_BYTES };
+    let waiting = changed.clone();
+    let worker = Worker::new(shared.clone(), pace, runtime.clone(), changed, decided, waker);
+    let thread = |name: &str, work: Box<dyn FnOnce() + Send>| {
+        thread::Builder::new().name(name.to_owned()).spawn(work).map_err(StartError::Thread)
+    };
+    let mut replication =
+        Replication { shared: shared.clone(), threads: Vec::new(), inbox_ends: Some(ending), waiting };
+    let ring_shared = shared.clone();
+    replication.threads.push(thread(
+        "flow-events",
+        Box::new(move || {
+            while !ring_shared.is_stopping() {
+                let settings = ring_shared.settings;
+                let any = ring.drain(&events, &ring_shared.heard);
+                thread::sleep(if any { settings.tick() } else { settings.idle_tick() });
+            }
+        }),
+    )?);
+    replication.threads.push(thread("flow-copies", Box::new(move || worker.run()))?);
+    replication
+        .threads
+        .push(thread("flow-inbox", Box::new(move || receive_batches(&shared, &runtime, inbox, ended, &deciding)))?);
+    Ok(replication)
+}
+
+/// Receives batches until replication or the transport stops.
+fn receive_batches(
+    shared: &Shared,
+    runtime: &Handle,
+    mut inbox: mpsc::Receiver<Incoming>,
+    mut ended: oneshot::Receiver<()>,
+    deciding: &Sender<ResolvedConflict>,
+) {
+    let mut next = || {
+        runtime.block_on(async {
+            tokio::select! {
+                _ = &mut ended => None,
+                incoming = inbox.recv() => incoming,
+            }
+        })
+    };
+    while let Some(Incoming { from, payload, reply }) = next() {
+        let known = shared.known();
+        let flows = shared.flows(&known);
+        let outcome = lock(&shared.receiver).handle_batch(from, &payload, &flows, &known.names, Time::now());
+        if let Some(error) = outcome.rejected {
+            tracing::warn!(from = name(from), %error, "flow batch rejected");
+        }
+        for decided in outcome.decided {
+            if deciding.try_send(decided).is_err() {
+                // A full sync sends these flows too.
+                shared.heard.loss.store(true, Relaxed);
+            }
+        }
+        if let Some(reply) = reply {
+            // The peer may have disconnected. It then sends the batch again.
+            let _ = reply.send(outcome.answer);
+        }
+    }
+}
+
+impl Replication {
+    /// Applies a slot table and the alive nodes. Peers that need more slots get a full sync.
+    pub fn set_view(&self, view: View) {
+        *lock(&self.shared.view_version) = view.version();
+        let mut next = lock(&self.shared.next_view);
+        outdate(&mut lock(&self.shared.counters).peers);
+        *next = Some(view);
+    }
+
+    /// Reports that names of services or backends may have changed.
+    pub fn names_changed(&self) {
+        self.shared.renamed.store(true, Relaxed);
+    }
+
+    /// Returns the connected peers from which this node has all flows that it needs, for the current slot table.
+    pub fn complete_from(&self) -> BTreeSet<NodeId> {
+        let version = *lock(&self.shared.view_version);
+        lock(&self.shared.receiver).complete_from(version)
+    }
+
+    /// Calls `read` with the counters of each peer, without copying them.
+    pub fn read_peers<T>(&self, read: impl FnOnce(&BTreeMap<NodeId, PeerCounters>) -> T) -> T {
+        read(&lock(&self.shared.counters).peers)
+    }
+
+    /// Returns the counters of received flows.
+    pub fn received(&self) -> Received {
+        lock(&self.shared.receiver).counters
+    }
+
+    /// Returns all counters. Those of peers are up to 100 ms old.
+    pub fn counters(&self) -> Counters {
+        let heard = &self.shared.heard;
+        Counters {
+            events: heard.events.load(Relaxed),
+            events_lost: heard.lost.load(Relaxed),
+            flows: self.shared.live.len() as u64,
+            flow_bytes: FlowBytes::default(),
+            received: self.received(),
+            peers: lock(&self.shared.counters).peers.clone(),
+        }
+    }
+
+    /// Returns how many flow events wait for the sender, and the queue's capacity.
+    pub fn queue(&self) -> (u64, u64) {
+        (self.waiting.len() as u64, EVENTS as u64)
+    }
+
+    /// Stops replication, and waits until no thread uses the maps. Dropping it does the same.
+    pub fn stop(self) {}
+}
+
+impl Drop for Replication {
+    fn drop(&mut self) {
+        self.shared.stopping.store(true, Relaxed);
+        // The inbox thread waits for this signal.
+        drop(self.inbox_ends.take());
+        for thread in self.threads.drain(..) {
+            if thread.join().is_err() {
+                tracing::error!("a replication thread panicked");
+            }
+        }
+    }
+}

@@ -1,0 +1,281 @@
+//! Flow batches and their answers, encoded with `postcard` in a [`frame`] whose key is the cluster's id.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+
+use postcard::ser_flavors::Size;
+use redirector_base::node::NodeId;
+use redirector_ebpf::packet::protocol;
+use redirector_ebpf::tables::flow::FlowState;
+use redirector_policy::codec;
+use redirector_policy::codec::{FrameError, Kind};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::key::FlowKey;
+
+/// Longest batch that is accepted, in bytes.
+pub(crate) const BATCH_BYTES_MAX: usize = 256 << 10;
+/// Longest name in bytes, limited by the map of names.
+pub(crate) const NAME_BYTES_MAX: usize = 135;
+/// Most bytes of a batch without names and flows.
+const BATCH_OVERHEAD: usize = 80;
+/// Longest idle time in seconds. Packet times in flow entries wrap here.
+const IDLE_MAX: u16 = 8191;
+
+/// Why a batch or an answer was rejected. A rejected message has no effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the error messages describe them")]
+pub enum BatchError {
+    #[error(transparent)]
+    Frame(#[from] FrameError),
+    #[error("invalid {0}")]
+    Absurd(&'static str),
+}
+
+/// Header of a batch.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Header {
+    /// Cluster id.
+    #[serde(skip)]
+    pub cluster: u32,
+    /// Sender's node id.
+    pub sender: NodeId,
+    /// Sender's incarnation.
+    pub incarnation: u64,
+    /// Sequence number, counted per receiver.
+    pub sequence: u64,
+    /// Receiver's incarnation, 0 if unknown.
+    pub receiver: u64,
+    /// Whether the receiver has all flows that it needs from the sender, for the slot table version `as_of`.
+    pub complete: bool,
+    /// Version of the sender's slot table.
+    pub as_of: u64,
+}
+
+/// A flow in a batch. Ids of services and backends differ between nodes, so a batch contains their names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FlowCopy {
+    /// Key of the flow.
+    pub key: FlowKey,
+    /// Flow state.
+    #[serde(serialize_with = "write_state", deserialize_with = "read_state")]
+    pub state: FlowState,
+    /// Index into [`Batch::services`].
+    pub service: u16,
+    /// Index into [`Batch::backends`].
+    pub backend: u16,
+    /// Seconds since the last packet.
+    pub idle: u16,
+    /// Seconds since the flow was recorded.
+    pub age: u32,
+    /// Version of its slot at that time.
+    pub version: u32,
+    /// Node that chose the backend.
+    pub origin: NodeId,
+}
+
+/// A batch of flows.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Batch {
+    /// Header.
+    pub header: Header,
+    /// Names of services.
+    pub services: Vec<String>,
+    /// Names of backends, `pool/backend`.
+    pub backends: Vec<String>,
+    /// The flows.
+    pub flows: Vec<FlowCopy>,
+}
+
+/// What the receiver did with a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BatchStatus {
+    /// It stored the flows, except those listed in the answer.
+    Taken,
+    /// The batch was damaged: send it again.
+    Damaged,
+    /// A later batch arrived first: send the flows again, with their current state.
+    Stale,
+    /// The batch is invalid, or of another version or cluster. Sending it again does not help.
+    Rejected,
+}
+
+/// Answer to a batch.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Answer {
+    /// What the receiver did with the batch.
+    pub verdict: BatchStatus,
+    /// Node id of the receiver.
+    pub node: NodeId,
+    /// Cluster id.
+    #[serde(skip)]
+    pub cluster: u32,
+    /// Incarnation of the receiver.
+    pub incarnation: u64,
+    /// Sequence number of the batch. For a stale batch, that of the last accepted one.
+    pub sequence: u64,
+    /// Positions of the flows that were not stored, because a name was unknown or the flow table was full.
+    pub missed: Vec<u16>,
+}
+
+fn write_state<S: Serializer>(state: &FlowState, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_u8(*state as u8)
+}
+
+fn read_state<'a, D: Deserializer<'a>>(deserializer: D) -> Result<FlowState, D::Error> {
+    u8::deserialize(deserializer).map(FlowState::from_bits)
+}
+
+fn is_node(id: NodeId) -> bool {
+    id.is_valid()
+}
+
+fn is_name(name: &str) -> bool {
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains('\0')
+}
+
+impl FlowCopy {
+    /// Returns whether an assured flow of this protocol can have this state.
+    fn has_valid_state(&self) -> bool {
+        let transport = self.key.tuple().protocol;
+        match self.state {
+            FlowState::Established | FlowState::Closing | FlowState::Reset => transport == protocol::TCP,
+            FlowState::UdpStream => transport == protocol::UDP,
+            FlowState::Other => !matches!(transport, protocol::TCP | protocol::UDP),
+            FlowState::SynSent | FlowState::UdpNew | FlowState::Midstream => false,
+        }
+    }
+}
+
+impl Batch {
+    /// Decodes a batch of this cluster, and checks all values. The peer may be faulty.
+    pub fn read(bytes: &[u8], cluster: u32) -> Result<Self, BatchError> {
+        if bytes.len() > BATCH_BYTES_MAX {
+            return Err(BatchError::Absurd("length"));
+        }
+        let mut batch: Self = codec::open(Kind::Flows, cluster.into(), bytes)?;
+        batch.header.cluster = cluster;
+        let (services, backends) = (batch.services.len(), batch.backends.len());
+        let mut flows = batch.flows.iter();
+        for (is_valid, what) in [
+            (is_node(batch.header.sender), "node id"),
+            (batch.services.iter().chain(&batch.backends).all(|name| is_name(name)), "name"),
+            (flows.clone().all(FlowCopy::has_valid_state), "state"),
+            (flows.clone().all(|flow| usize::from(flow.service) < services), "service"),
+            (flows.clone().all(|flow| usize::from(flow.backend) < backends), "backend"),
+            (flows.clone().all(|flow| flow.idle <= IDLE_MAX), "idle time"),
+            (flows.all(|flow| is_node(flow.origin)), "origin"),
+        ] {
+            if !is_valid {
+                return Err(BatchError::Absurd(what));
+            }
+        }
+        Ok(batch)
+    }
+}
+
+impl Answer {
+    /// Decodes an answer of this cluster.
+    pub fn read(bytes: &[u8], cluster: u32) -> Result<Self, BatchError> {
+        let answer: Self = codec::open(Kind::FlowsAnswer, cluster.into(), bytes)?;
+        if is_node(answer.node) { Ok(Self { cluster, ..answer }) } else { Err(BatchError::Absurd("node id")) }
+    }
+
+    /// Encodes the answer.
+    pub(crate) fn write(&self) -> Vec<u8> {
+        codec::seal(Kind::FlowsAnswer, self.cluster.into(), self)
+    }
+}
+
+/// Builds a batch.
+pub struct BatchWriter {
+    header: Header,
+    services: Names,
+    backends: Names,
+    flows: Vec<FlowCopy>,
+    size: usize,
+    limit: usize,
+}
+
+/// Names in a batch, with their positions by id on this node.
+#[derive(Default)]
+struct Names {
+    places: HashMap<u16, u16>,
+    names: Vec<String>,
+}
+
+impl Names {
+    /// Returns the position of a name, and how many bytes it adds to the batch.
+    fn place(&self, id: u16, name: &str) -> (u16, usize) {
+        match self.places.get(&id) {
+            Some(&place) => (place, 0),
+            None => (self.names.len() as u16, name.len() + 2),
+        }
+    }
+
+    fn add(&mut self, id: u16, name: &str) {
+        self.places.entry(id).or_insert_with(|| {
+            self.names.push(name.to_owned());
+            self.names.len() as u16 - 1
+        });
+    }
+}
+
+/// Why a flow was not added to a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NotWritten {
+    /// The batch is full.
+    Full,
+    /// A name is empty or too long.
+    Name,
+    /// The state does not fit the protocol. The receiver would reject the whole batch.
+    State,
+}
+
+impl BatchWriter {
+    /// Creates an empty batch of at most `limit` bytes.
+    pub fn new(header: Header, limit: usize) -> Self {
+        let (services, backends, flows) = Default::default();
+        Self { header, services, backends, flows, size: BATCH_OVERHEAD, limit: limit.min(BATCH_BYTES_MAX) }
+    }
+
+    /// Sets whether the receiver is in sync.
+    pub(crate) fn complete(&mut self, complete: bool) {
+        self.header.complete = complete;
+    }
+
+    /// Adds a flow. `flow.service` and `flow.backend` are ids on this node; `service` and `backend` are their names.
+    ///
+    /// # Errors
+    /// [`NotWritten`]. The batch is then unchanged.
+    pub fn push(&mut self, flow: &FlowCopy, service: &str, backend: &str) -> Result<(), NotWritten> {
+        if !is_name(service) || !is_name(backend) {
+            return Err(NotWritten::Name);
+        }
+        if !flow.has_valid_state() {
+            return Err(NotWritten::State);
+        }
+        let (service_place, service_size) = self.services.place(flow.service, service);
+        let (backend_place, backend_size) = self.backends.place(flow.backend, backend);
+        let copy = FlowCopy { service: service_place, backend: backend_place, ..*flow };
+        let flow_size = postcard::serialize_with_flavor(&copy, Size::default()).expect("flows have a known length");
+        let size = self.size + flow_size + service_size + backend_size;
+        if size > self.limit {
+            return Err(NotWritten::Full);
+        }
+        self.services.add(flow.service, service);
+        self.backends.add(flow.backend, backend);
+        self.flows.push(copy);
+        self.size = size;
+        Ok(())
+    }
+
+    /// Returns the encoded batch.
+    pub fn finish(self) -> Vec<u8> {
+        let Self { header, services, backends, flows, .. } = self;
+        let batch = Batch { header, services: services.names, backends: backends.names, flows };
+        codec::seal(Kind::Flows, header.cluster.into(), &batch)
+    }
+}

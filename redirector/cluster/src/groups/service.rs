@@ -1,0 +1,119 @@
+//! Connects the [`GroupVoter`] to the transport and to consensus.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use quinn::Connection;
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+use redirector_policy::lease::Request;
+use redirector_transport::quic::Transport;
+use tokio::sync::broadcast::error::RecvError;
+use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, interval};
+
+use super::status::GroupStatus;
+use super::voter::{ConsensusTask, GroupVoter, POLL_INTERVAL};
+use crate::raft::driver::Handle;
+
+/// Answers supervisors until it is dropped.
+pub struct Groups {
+    shared: Arc<Shared>,
+    _task: JoinSet<()>,
+}
+
+struct Shared {
+    consensus: Handle,
+    voter: Mutex<GroupVoter>,
+    /// The groups with a proposal in progress.
+    proposing: Mutex<BTreeSet<String>>,
+}
+
+impl Groups {
+    /// Starts to answer, on the transport's thread.
+    pub fn start(transport: &Transport, consensus: Handle) -> Self {
+        let voter = Mutex::new(GroupVoter::new(transport.own_id(), Time::now()));
+        let (mut decisions, mut supervisors) = (consensus.state(), transport.supervisors());
+        let shared = Arc::new(Shared { consensus, voter, proposing: Mutex::default() });
+        let (own, mut task, mut connections) = (shared.clone(), JoinSet::new(), JoinSet::new());
+        let serve = async move {
+            let mut polls = interval(POLL_INTERVAL);
+            polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            loop {
+                // The voter must see each change of the voters, also while no supervisor asks.
+                drop(own.voter());
+                tokio::select! {
+                    Ok(()) = decisions.changed() => {}
+                    _ = polls.tick() => {
+                        let tasks = own.voter().poll();
+                        tasks.into_iter().for_each(|(group, task)| own.carry_out(group, task));
+                    }
+                    Some(_) = connections.join_next() => {}
+                    accepted = supervisors.recv() => match accepted {
+                        Ok((node, connection)) => drop(connections.spawn(own.clone().answer(node, connection))),
+                        Err(RecvError::Lagged(_)) => {}
+                        Err(RecvError::Closed) => return,
+                    },
+                }
+            }
+        };
+        task.spawn_on(serve, transport.runtime());
+        Self { shared, _task: task }
+    }
+
+    /// Returns all groups, as this member sees them.
+    pub fn status(&self) -> Vec<GroupStatus> {
+        self.shared.voter().status(Time::now())
+    }
+
+    /// Returns how often the instances on this node have repaired damaged files, by group.
+    pub fn own_repairs(&self) -> BTreeMap<String, u32> {
+        self.shared.voter().own_repairs()
+    }
+}
+
+impl Shared {
+    /// Returns the voter, with the present state.
+    fn voter(&self) -> MutexGuard<'_, GroupVoter> {
+        let mut voter = self.voter.lock().unwrap_or_else(PoisonError::into_inner);
+        // Consensus publishes its state before its status.
+        let status = self.consensus.overview().borrow().status.clone();
+        let state = self.consensus.state().borrow().clone();
+        voter.follow(&status, &state, Time::now());
+        voter
+    }
+
+    async fn answer(self: Arc<Self>, node: NodeId, connection: Connection) {
+        while let Ok(datagram) = connection.read_datagram().await {
+            let Some(request) = Request::decode(&datagram) else { continue };
+            let group = request.group.clone();
+            let Some((answer, task)) = self.voter().handle(node, request, Time::now()) else { continue };
+            // The supervisor asks again.
+            let _ = connection.send_datagram(answer.encode().into());
+            if let Some(task) = task {
+                self.carry_out(group, task);
+            }
+        }
+    }
+
+    fn carry_out(self: &Arc<Self>, group: String, task: ConsensusTask) {
+        match task {
+            ConsensusTask::Propose(command) if self.proposing().insert(group.clone()) => {
+                let shared = self.clone();
+                tokio::spawn(async move {
+                    if let Err(error) = shared.consensus.propose_here(command).await {
+                        tracing::debug!(group, %error, "the change of a group has failed");
+                    }
+                    shared.proposing().remove(&group);
+                });
+            }
+            ConsensusTask::Forward(command) => self.consensus.forward(command),
+            ConsensusTask::ReplaceLateLeader(ticks) => self.consensus.replace_late_leader(ticks),
+            ConsensusTask::Propose(_) => {}
+        }
+    }
+
+    fn proposing(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.proposing.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

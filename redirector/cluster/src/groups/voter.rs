@@ -1,0 +1,188 @@
+//! Answers supervisors from the committed state, without I/O. The simulation runs the same code.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+use redirector_policy::lease::{Answer, Change, Copies, Renewal, Request, Step, View, Voter};
+use redirector_policy::raft_status::{RaftStatus, Role};
+use redirector_policy::state::{ClusterState, Command};
+
+use super::status::{GroupStatus, LastRequest, copies};
+use crate::raft::driver::TICK;
+
+/// A change that has waited this long is forwarded to the leader, and again after each such time.
+const FORWARD_AFTER: Duration = Duration::from_millis(100);
+
+/// Time between two calls of [`GroupVoter::poll`].
+pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A supervisor finds its own agent within this time, also after a restart of the agent.
+const CONNECT_TIME: Duration = Duration::from_secs(5);
+
+/// What a request needs from consensus.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ConsensusTask {
+    /// Propose this command.
+    Propose(Command),
+    /// Send this command to the leader. Its instance may be cut off from the leader, while both reach this member.
+    Forward(Command),
+    /// This node's own instance waits for a change, and reaches a majority. So it is safe to replace a leader that has
+    /// been silent for this many ticks.
+    ReplaceLateLeader(usize),
+}
+
+/// One member's part in all groups.
+pub struct GroupVoter {
+    me: NodeId,
+    voter: Voter,
+    state: Arc<ClusterState>,
+    views: BTreeMap<String, View>,
+    role: Role,
+    leader: Option<NodeId>,
+    /// Whether it has caught up since it became a voter. Before that, its state may be older than one that it has acted on.
+    is_current: bool,
+    /// The last request of each instance, by group.
+    requests: BTreeMap<String, BTreeMap<NodeId, LastRequest>>,
+    /// The instances that wait for a change, by group and node, and when to forward it.
+    forward_at: BTreeMap<(String, NodeId), Time>,
+    /// The groups that this node serves, and the polls since their supervisor's last request. Polls are counted, since
+    /// an agent that was paused has heard nothing for a long time.
+    silent_polls: BTreeMap<String, u32>,
+}
+
+impl GroupVoter {
+    /// Creates the part of a member that has just started.
+    pub fn new(me: NodeId, now: Time) -> Self {
+        let (state, views, requests, forward_at) = Default::default();
+        Self {
+            me,
+            voter: Voter::new(now),
+            state,
+            views,
+            role: Role::Unread,
+            leader: None,
+            is_current: false,
+            requests,
+            forward_at,
+            silent_polls: BTreeMap::new(),
+        }
+    }
+
+    /// Takes the status of Raft, and a committed state that is at least as new.
+    pub fn follow(&mut self, status: &RaftStatus, state: &Arc<ClusterState>, now: Time) {
+        if !Arc::ptr_eq(&self.state, state) {
+            (self.state, self.views) = (state.clone(), state.group_views());
+            self.voter.set_voters(state.voters().collect(), now);
+            self.requests.retain(|group, _| self.views.contains_key(group));
+            self.forward_at.retain(|(group, _), _| self.views.contains_key(group));
+        }
+        let votes = matches!(status.role, Role::Follower | Role::Candidate | Role::Leader);
+        self.is_current = votes && (self.is_current || status.has_quorum && status.applied >= status.last);
+        (self.role, self.leader) = (status.role, status.leader);
+    }
+
+    /// Answers the supervisor on a node. Without a state that could have its group, there is no answer.
+    pub fn handle(&mut self, from: NodeId, request: Request, now: Time) -> Option<(Answer, Option<ConsensusTask>)> {
+        let Request { group, renewal, change, report } = request;
+        if from == self.me {
+            self.silent_polls.remove(&group);
+        }
+        let (index, is_current) = (self.state.index.0, self.is_current);
+        let mut answer =
+            Answer { index, view: None, grant: None, is_holder_silent: false, is_current, copies: Copies::new() };
+        let Some(view) = self.views.get(&group) else { return is_current.then_some((answer, None)) };
+        answer.view = Some(view.clone());
+        if !view.hosts.contains_key(&from) {
+            return Some((answer, None));
+        }
+        let change = change.filter(|change| view.record.clone().apply(0, from, change).is_ok());
+        let rival = change.as_ref().and_then(|change| self.rival(&group, view, from, &change.step, now));
+        if is_current {
+            let must_yield = rival.is_some() && rival == self.leader && self.state.withholds_grants(self.me);
+            // The holder may know of a longer lease before this member does. A refusal could end its lease.
+            let renewal = renewal.map(|it| Renewal { lease: it.lease.min(view.record.longest_lease()), ..it });
+            answer.grant = renewal.filter(|it| !must_yield && self.voter.grants(&group, view, from, *it, now));
+            answer.is_holder_silent = self.voter.is_holder_silent(&group, view, now);
+        }
+        let requests = self.requests.entry(group.clone()).or_default();
+        requests.insert(from, LastRequest { report, renews: renewal.is_some(), at: now });
+        if view.record.holder.is_none() || answer.is_holder_silent {
+            answer.copies = copies(view, requests, now);
+        }
+        let lease = view.lease;
+        let Some(change) = change.filter(|_| rival.is_none()) else {
+            self.forward_at.remove(&(group, from));
+            return Some((answer, None));
+        };
+        Some((answer, self.task(group, from, change, lease, now)))
+    }
+
+    /// Returns what ends the traffic of groups whose supervisor on this node has ended. A standby would do that, but all
+    /// supervisors may have ended.
+    pub fn poll(&mut self) -> Vec<(String, ConsensusTask)> {
+        let before = std::mem::take(&mut self.silent_polls);
+        let mut tasks = Vec::new();
+        for (group, View { record, lease, .. }) in &self.views {
+            if !self.is_current || !record.is_serving || record.holder_node() != Some(self.me) {
+                continue;
+            }
+            let polls = before.get(group).map_or(1, |polls| polls.saturating_add(1));
+            self.silent_polls.insert(group.clone(), polls);
+            if POLL_INTERVAL * polls <= *lease + CONNECT_TIME {
+                continue;
+            }
+            let change = Change { revision: record.revision, step: Step::Withdraw };
+            let command = Command::ChangeGroup { group: group.clone(), node: self.me, change };
+            let task = if self.role == Role::Leader { ConsensusTask::Propose } else { ConsensusTask::Forward };
+            tasks.push((group.clone(), task(command)));
+        }
+        tasks
+    }
+
+    /// Returns the [rival](ClusterState::rival) of an instance, if this member hears the rival's instance.
+    fn rival(&self, group: &str, view: &View, from: NodeId, step: &Step, now: Time) -> Option<NodeId> {
+        let rival = self.state.rival(self.me, &view.record, from, step)?;
+        (now - self.requests.get(group)?.get(&rival)?.at < view.lease / 2).then_some(rival)
+    }
+
+    /// Returns how this member helps to commit a change. An instance repeats its request until it sees the result.
+    fn task(
+        &mut self,
+        group: String,
+        node: NodeId,
+        change: Change,
+        lease: Duration,
+        now: Time,
+    ) -> Option<ConsensusTask> {
+        let command = Command::ChangeGroup { group: group.clone(), node, change };
+        if self.role == Role::Leader {
+            return Some(ConsensusTask::Propose(command));
+        }
+        if node == self.me {
+            // A leader that has died with the holder has been silent for most of a lease.
+            return Some(ConsensusTask::ReplaceLateLeader((lease * 2 / 3).div_duration_f32(TICK) as usize));
+        }
+        let forward_at = self.forward_at.entry((group, node)).or_insert(now + FORWARD_AFTER);
+        if now < *forward_at {
+            return None;
+        }
+        *forward_at = now + FORWARD_AFTER;
+        Some(ConsensusTask::Forward(command))
+    }
+
+    /// Returns how often the instances on this node have repaired damaged files, by group.
+    pub(crate) fn own_repairs(&self) -> BTreeMap<String, u32> {
+        let own = self.requests.iter().filter_map(|(group, requests)| Some((group, requests.get(&self.me)?)));
+        own.map(|(group, request)| (group.clone(), request.report.repairs)).collect()
+    }
+
+    /// Returns all groups, with what their instances have reported to this member.
+    pub(crate) fn status(&self, now: Time) -> Vec<GroupStatus> {
+        let none = BTreeMap::new();
+        let status = |(name, view)| GroupStatus::of(name, view, self.requests.get(name).unwrap_or(&none), now);
+        self.views.iter().map(|(name, view)| status((name.as_str(), view))).collect()
+    }
+}

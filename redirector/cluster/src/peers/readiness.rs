@@ -1,0 +1,190 @@
+//! Decides when this node may serve, and when peers may mark it alive again.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+use redirector_dataplane::maps::peers::LivenessTables;
+use redirector_ebpf::tables::AliveNodes;
+use redirector_ebpf::tables::liveness::{LinkRx, NodeStatus};
+use redirector_health::heartbeat::{AGENT_SILENT, SelfState};
+use redirector_policy::state::{ClusterState, LogIndex, ServingState};
+
+use super::{CommittedView, LivenessController};
+use crate::flow_sync::targets::FlowSyncStatus;
+
+/// Time limit for flow sync. After it, a syncing node serves without the missing flows.
+pub(super) const FLOWS: Duration = Duration::from_secs(10);
+
+/// How long a node keeps its slots and VIPs although it gets no new committed state, while a peer does.
+const OUTDATED_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Memory of the decisions between calls.
+#[derive(Debug, Default)]
+pub(super) struct Readiness {
+    /// When the agent sent its first heartbeat with new maps.
+    pub(super) starting_since: Option<Time>,
+    /// Whether the node could serve at the last call, also of an earlier agent.
+    pub(super) served: bool,
+    /// Since when the node has waited to learn the committed state.
+    unaware_since: Option<Time>,
+    /// Since when the node has waited for flows of its peers.
+    owed_since: Option<Time>,
+    /// Index of the applied state while a peer has a newer one, and since when.
+    outdated: Option<(LogIndex, Time)>,
+    /// The same of peers with an older state than this node.
+    outdated_peers: BTreeMap<NodeId, (LogIndex, Time)>,
+}
+
+impl LivenessController {
+    /// Returns two flags: this node must not serve yet; peers that suspect it must not mark it alive yet.
+    ///
+    /// The second is also set if other nodes may have served its flows in the meantime. The node needs these flows
+    /// first. While the cluster lists it as `up`, it still serves packets that reach it.
+    pub(super) fn missing_before_serving(
+        &mut self,
+        maps: &impl LivenessTables,
+        delivered: Option<&FlowSyncStatus>,
+        committed: CommittedView<'_>,
+        time: Time,
+    ) -> (bool, bool) {
+        let needs_flows = self.waits_for_flows(maps, delivered, time);
+        let has_begun = self.has_begun(maps, time);
+        if !has_begun || !matches!(committed, CommittedView::Unknown) {
+            self.readiness.unaware_since = None;
+        }
+        let must_wait = match committed {
+            CommittedView::On(state) => {
+                let serves = is_up_as(state, self.me, self.incarnation);
+                !serves && (self.is_starting(time) || self.hears_serving_peer(maps, state, time))
+            }
+            CommittedView::Unknown if has_begun => self.waits_to_know(maps, time),
+            CommittedView::Unknown | CommittedView::Nothing => self.is_starting(time) || needs_flows,
+        };
+        self.readiness.served = !must_wait;
+        (must_wait, needs_flows)
+    }
+
+    /// Returns whether a peer that serves has applied newer committed state for long, while this node's tables stay the
+    /// same. Then its agent cannot reach the others.
+    pub(super) fn is_outdated(&mut self, maps: &impl LivenessTables, time: Time) -> bool {
+        let applied = LogIndex(maps.condition().applied.load());
+        let ahead = self.ahead(maps, Some(applied));
+        if applied == LogIndex::NONE || !self.serving(maps).any(|(node, _)| ahead.contains(&node)) {
+            self.readiness.outdated = None;
+            return false;
+        }
+        let since = match self.readiness.outdated {
+            Some((index, since)) if index == applied => since,
+            _ => time,
+        };
+        self.readiness.outdated = Some((applied, since));
+        time - since >= OUTDATED_TIMEOUT
+    }
+
+    /// Updates which peers have applied older state than this node.
+    pub(super) fn watch_peer_versions(&mut self, maps: &impl LivenessTables, time: Time) {
+        let own = LogIndex(maps.condition().applied.load());
+        if self.heard(maps, time).all(|(_, heard)| heard.applied.load() >= own.0) {
+            return self.readiness.outdated_peers.clear();
+        }
+        let mut applied: BTreeMap<NodeId, LogIndex> = BTreeMap::new();
+        for (node, heard) in self.heard(maps, time) {
+            let index = applied.entry(node).or_default();
+            *index = LogIndex(heard.applied.load()).max(*index);
+        }
+        applied.retain(|_, index| *index < own);
+        let known = std::mem::take(&mut self.readiness.outdated_peers);
+        let since = |node, index| known.get(&node).filter(|(known, _)| *known == index).map_or(time, |(_, at)| *at);
+        let outdated = applied.into_iter().map(|(node, index)| (node, (index, since(node, index))));
+        self.readiness.outdated_peers = outdated.collect();
+    }
+
+    /// Returns the peers whose agents have got no new state for long, and so cannot send their flows either.
+    pub fn outdated_peers(&self, time: Time) -> impl Iterator<Item = NodeId> + '_ {
+        let is_old = move |since: Time| time - since >= OUTDATED_TIMEOUT;
+        self.readiness.outdated_peers.iter().filter(move |(_, (_, since))| is_old(*since)).map(|(&node, _)| node)
+    }
+
+    /// Returns the loads of the peers that serve, in per cent.
+    pub fn serving_loads(&self, maps: &impl LivenessTables) -> Vec<u8> {
+        self.serving(maps).filter_map(|(node, _)| Some(self.node_status.get(&node)?.load)).collect()
+    }
+
+    /// Returns whether the maps are new and peers had no time to reply yet.
+    fn is_starting(&mut self, time: Time) -> bool {
+        let timeout = self.timeout;
+        let since = &mut self.readiness.starting_since;
+        *since = since.filter(|since| time - *since <= timeout);
+        since.is_some() && !self.links.is_empty()
+    }
+
+    /// Returns whether this node or a peer has applied committed state.
+    pub(super) fn has_begun(&self, maps: &impl LivenessTables, time: Time) -> bool {
+        maps.condition().applied.load() != 0 || !self.begun_peers(maps, time).is_empty()
+    }
+
+    /// Returns the reachable peers that have applied committed state.
+    pub fn begun_peers(&self, maps: &impl LivenessTables, time: Time) -> Vec<NodeId> {
+        let mut begun: Vec<NodeId> =
+            self.heard(maps, time).filter(|(_, heard)| heard.applied.load() != 0).map(|(node, _)| node).collect();
+        begun.dedup();
+        begun
+    }
+
+    /// Returns whether a peer that serves is reachable, or a peer that has applied a newer state. This node's state may
+    /// be old. If there is no such peer, this node serves.
+    fn hears_serving_peer(&self, maps: &impl LivenessTables, state: &ClusterState, time: Time) -> bool {
+        let serves = |node, heard: &LinkRx| is_up_as(state, node, heard.incarnation.load() as u32);
+        self.heard(maps, time).any(|(node, heard)| serves(node, heard) || heard.applied.load() > state.index.0)
+    }
+
+    /// Returns whether this node must wait until it knows the committed state.
+    fn waits_to_know(&mut self, maps: &impl LivenessTables, time: Time) -> bool {
+        let since = *self.readiness.unaware_since.get_or_insert(time);
+        let is_soon = time - since < FLOWS;
+        let is_from_file = maps.condition().applied.load() == 0;
+        match (is_from_file, self.readiness.served) {
+            // When a cluster begins, its nodes go on until they have joined. But the file may be old.
+            (true, served) => !served || !is_soon,
+            // It served under an earlier agent.
+            (false, true) => false,
+            (false, false) => is_soon,
+        }
+    }
+
+    /// Returns whether a reachable peer does not consider this node alive, and this node does not have all flows yet.
+    /// If all peers consider it alive, it has missed no flows, even with a new agent.
+    fn waits_for_flows(&mut self, maps: &impl LivenessTables, delivered: Option<&FlowSyncStatus>, time: Time) -> bool {
+        let has_agent =
+            |heard: &LinkRx| u128::from(NodeStatus::of(heard.node_status.load()).agent_age) < AGENT_SILENT.as_millis();
+        let voters = || self.heard(maps, time).filter(|(_, heard)| has_agent(heard));
+        let counts = |heard: &LinkRx| {
+            let view = AliveNodes { words: std::array::from_fn(|word| heard.view[word].load()) };
+            view.is_alive(self.me.0)
+        };
+        let is_out = voters().any(|(_, heard)| !counts(heard));
+        let missing = |delivered: &FlowSyncStatus| voters().any(|(node, _)| !delivered.from.contains(&node));
+        if !is_out || !delivered.is_some_and(missing) {
+            self.readiness.owed_since = None;
+            return false;
+        }
+        let since = *self.readiness.owed_since.get_or_insert(time);
+        if time - since < FLOWS {
+            return true;
+        }
+        if self.own == SelfState::Syncing {
+            tracing::warn!("flow sync took longer than {FLOWS:?}: serving without the missing flows");
+        }
+        false
+    }
+}
+
+/// Returns whether the committed state lists a node as up, with this incarnation. With a newer incarnation, it has lost
+/// its flows.
+pub(super) fn is_up_as(committed: &ClusterState, node: NodeId, incarnation: u32) -> bool {
+    let member = committed.members.get(&node);
+    member
+        .is_some_and(|member| member.serving_state == ServingState::Up && member.incarnation == u64::from(incarnation))
+}

@@ -1,0 +1,58 @@
+//! Decides when peers without an agent must [relay](redirector_ebpf::pipeline::relay) their packets.
+
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_base::node::name;
+use redirector_dataplane::desired::DesiredTables;
+use redirector_dataplane::maps::peers::LivenessTables;
+use redirector_health::heartbeat::AGENT_SILENT;
+use redirector_policy::state::LogIndex;
+
+use super::readiness::FLOWS;
+use super::{CommittedView, LivenessController};
+use crate::flow_sync::targets::FlowSyncStatus;
+
+impl LivenessController {
+    /// Asks for a relay when a peer without an agent may use a failed backend. The request ends when the peer's agent is
+    /// back, and has the committed state and the flows of this node.
+    pub fn update_relays(
+        &mut self,
+        maps: &impl LivenessTables,
+        desired: &DesiredTables,
+        delivered: Option<&FlowSyncStatus>,
+        committed: CommittedView<'_>,
+        time: Time,
+    ) {
+        let before = std::mem::take(&mut self.relays);
+        let alive = maps.alive();
+        for (&node, status) in self.node_status.iter().filter(|(node, _)| alive.is_alive(node.0)) {
+            let is_away = Duration::from_millis(status.agent_age.into()) >= AGENT_SILENT;
+            if !is_away && !before.contains_key(&node) {
+                continue;
+            }
+            let heard = self.heard(maps, time).filter(|(peer, _)| *peer == node);
+            let applied = heard.map(|(_, heard)| heard.applied.load()).max().unwrap_or(0);
+            let has_caught_up = applied >= maps.condition().applied.load()
+                && delivered.is_none_or(|delivered| delivered.to.contains(&node));
+            let last_away = match before.get(&node) {
+                Some(_) if is_away => time,
+                Some(&at) if !has_caught_up && time - at < FLOWS => at,
+                Some(_) => continue,
+                None if !may_use_failed_backend(LogIndex(applied), desired, committed) => continue,
+                None => {
+                    tracing::warn!(node = name(node), "a backend has failed: the node without an agent must relay");
+                    time
+                }
+            };
+            self.relays.insert(node, last_away);
+        }
+    }
+}
+
+/// Returns whether tables from the log index `applied` may send new flows to a backend that this node avoids.
+fn may_use_failed_backend(applied: LogIndex, desired: &DesiredTables, committed: CommittedView<'_>) -> bool {
+    let has_substitutes = desired.diversions.values().any(|diversion| diversion.substitutes[0] != 0);
+    let has_changed = matches!(committed, CommittedView::On(state) if state.has_failure_since(applied));
+    has_changed || has_substitutes || !desired.services_on_backup().is_empty()
+}

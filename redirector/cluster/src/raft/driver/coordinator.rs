@@ -1,0 +1,284 @@
+//! Runs consensus on one node, without I/O, threads or clocks. Feeds the Raft node and the planner, sends this node's
+//! report to the leader, and returns each result to its proposer. The thread carries inputs and outputs.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+use redirector_config::ConfigVersion;
+use redirector_policy::codec;
+use redirector_policy::codec::Kind;
+use redirector_policy::planner::{NodeReport, Planner, PlannerInput, PlannerTimeouts, PoolTimers, ProposalKind};
+use redirector_policy::raft_status::{RaftStatus, Role};
+use redirector_policy::state::{ClusterState, Command};
+
+use super::{CommitResult, ConsensusOverview, ProposeError};
+use crate::raft::log::disk::Disk;
+use crate::raft::node::{Action, Event, ProposalId, RaftNode};
+
+/// An output of the coordinator. `A` identifies the proposer that waits for an answer.
+#[expect(missing_docs, reason = "the names say it")]
+pub enum Effect<A> {
+    /// Send a message to a node, if it is reachable.
+    Send {
+        to: NodeId,
+        bytes: Vec<u8>,
+    },
+    Answer(A, Result<CommitResult, ProposeError>),
+    LogEvent(Event),
+    /// Publish state and status, since they may have changed.
+    Publish,
+}
+
+/// Time between a witness's attempts to pass leadership to a node.
+const YIELD: Duration = Duration::from_millis(10_000);
+
+/// Time between equal reports to the same leader. It is well below the time for which reports are valid.
+const REPORT: Duration = Duration::from_millis(200);
+
+/// What the planner takes from the configuration.
+#[derive(Clone, Debug, Default)]
+pub struct PlannerConfig {
+    /// Version of the configuration; 0 if it was not committed.
+    pub version: ConfigVersion,
+    /// Nodes that may become members.
+    pub allowed_members: BTreeSet<NodeId>,
+    /// Whether the version awaits its confirmation. Until then, nobody joins or leaves.
+    pub awaits_confirmation: bool,
+    /// Desired holders of each VIP, in order of rank.
+    pub vips: BTreeMap<String, Vec<NodeId>>,
+    /// The pool of each service.
+    pub service_pools: BTreeMap<String, String>,
+    /// Times for slow start and drains.
+    pub times: PoolTimers,
+}
+
+enum Waiting<A> {
+    Proposer(A),
+    Planner(ProposalKind),
+}
+
+/// The Raft node and the planner of this node, with their inputs and outputs.
+pub struct Coordinator<D: Disk, A> {
+    machine: RaftNode<D>,
+    planner: Planner,
+    waiting: BTreeMap<ProposalId, Waiting<A>>,
+    /// Used while this node leads.
+    pub config: PlannerConfig,
+    report: NodeReport,
+    /// The leader that got the current report last, and when.
+    reported: Option<(NodeId, Time)>,
+    node: NodeId,
+    cluster: u32,
+    /// When this node, as a leading witness, last tried to pass leadership on.
+    yielded_at: Option<Time>,
+    outputs: VecDeque<Effect<A>>,
+}
+
+impl<D: Disk, A> Coordinator<D, A> {
+    /// Creates a coordinator. All its times are in ms of any monotonic clock.
+    pub fn new(machine: RaftNode<D>, timeouts: PlannerTimeouts, config: PlannerConfig) -> Self {
+        let (node, cluster) = (machine.config().node, machine.config().cluster);
+        let (incarnation, name) = (machine.config().incarnation, machine.config().name.clone());
+        let report = NodeReport { incarnation, name, versions: machine.config().versions, ..NodeReport::default() };
+        let mut coordinator = Self {
+            machine,
+            planner: Planner::new(timeouts),
+            waiting: BTreeMap::new(),
+            config,
+            report,
+            reported: None,
+            node,
+            cluster,
+            yielded_at: None,
+            outputs: VecDeque::new(),
+        };
+        coordinator.act();
+        coordinator
+    }
+
+    /// Handles a message from another node's coordinator.
+    pub fn handle_message(&mut self, from: NodeId, payload: &[u8], now: Time) {
+        if codec::says(payload, Kind::Report) {
+            match NodeReport::open(self.cluster, payload) {
+                Ok(report) => {
+                    if self.machine.admit(from, report.versions) {
+                        self.planner.handle_report(from, report, now);
+                    }
+                }
+                Err(error) => self.machine.reject(from, error),
+            }
+            self.act();
+            return self.plan_early(now);
+        }
+        if codec::says(payload, Kind::Ask) {
+            self.propose_forwarded(from, payload);
+        } else {
+            self.machine.handle_message(from, payload);
+        }
+        self.act();
+    }
+
+    /// Sends the change of a group to the leader, which proposes it. There is no answer.
+    pub fn forward(&mut self, command: &Command) {
+        if let Some(leader) = self.machine.status().leader.filter(|leader| *leader != self.node) {
+            let bytes = codec::seal(Kind::Ask, self.cluster.into(), command);
+            self.outputs.push_back(Effect::Send { to: leader, bytes });
+        }
+    }
+
+    /// Proposes the change of a group that a voter has forwarded. That voter could commit the same as the leader.
+    fn propose_forwarded(&mut self, from: NodeId, payload: &[u8]) {
+        let is_voter = self.machine.state().voters().any(|voter| voter == from);
+        match codec::open(Kind::Ask, self.cluster.into(), payload) {
+            Ok(command @ Command::ChangeGroup { .. }) if is_voter => {
+                self.machine.propose(&command);
+            }
+            Ok(_) => self.outputs.push_back(Effect::LogEvent(Event::Refused(from))),
+            Err(error) => self.machine.reject(from, error),
+        }
+    }
+
+    /// Proposes a command. The proposer gets exactly one answer.
+    pub fn propose(&mut self, command: &Command, proposer: A) {
+        let proposal = self.machine.propose(command);
+        self.waiting.insert(proposal, Waiting::Proposer(proposer));
+        self.act();
+    }
+
+    /// Sets this node's report. It stays valid until the next call.
+    pub fn handle_report(&mut self, report: NodeReport, now: Time) {
+        let config = self.machine.config();
+        let report = NodeReport { name: config.name.clone(), versions: config.versions, ..report };
+        if report != self.report {
+            self.report = report;
+            self.reported = None;
+            self.send_report(&self.machine.status(), now);
+            self.plan_early(now);
+        }
+    }
+
+    /// Plans at once if clients wait for the decision.
+    fn plan_early(&mut self, now: Time) {
+        if self.planner.take_news(self.machine.state()) {
+            self.round(now);
+        }
+    }
+
+    /// Calls the Raft node and handles its output.
+    pub fn with_node<T>(&mut self, call: impl FnOnce(&mut RaftNode<D>) -> T) -> T {
+        let result = call(&mut self.machine);
+        self.act();
+        result
+    }
+
+    /// Advances Raft by one tick.
+    pub fn tick(&mut self) {
+        self.with_node(RaftNode::tick);
+    }
+
+    /// Sends the report to the leader. If this node leads, also proposes the planner's steps. Call it periodically.
+    pub fn round(&mut self, now: Time) {
+        let status = self.machine.status();
+        self.send_report(&status, now);
+        self.yield_leadership(&status, now);
+        let state = self.machine.state();
+        let PlannerConfig { version, allowed_members, awaits_confirmation, vips, service_pools, times } = &self.config;
+        // Another version may list more members.
+        let may_leave = *version == state.config.version && !awaits_confirmation;
+        let is_removed = |id: &&NodeId| may_leave && **id != self.node && !allowed_members.contains(id);
+        let view = PlannerInput {
+            state,
+            removed_members: state.members.keys().filter(is_removed).copied().collect(),
+            status: &status,
+            strangers: self.machine.strangers().collect(),
+            allowed_members: if *awaits_confirmation { &BTreeSet::new() } else { allowed_members },
+            vips,
+            service_pools: (*version == state.config.version).then_some(service_pools),
+            times,
+        };
+        for (concern, command) in self.planner.plan(&view, now) {
+            let proposal = self.machine.propose(&command);
+            self.waiting.insert(proposal, Waiting::Planner(concern));
+        }
+        self.act();
+        self.outputs.push_back(Effect::Publish);
+    }
+
+    /// Returns the next output, if there is one.
+    pub fn poll(&mut self) -> Option<Effect<A>> {
+        self.outputs.pop_front()
+    }
+
+    /// Returns the committed state, as far as this node knows it.
+    pub fn state(&self) -> &Arc<ClusterState> {
+        self.machine.state()
+    }
+
+    /// Returns the status of consensus on this node.
+    pub fn overview(&self) -> ConsensusOverview {
+        ConsensusOverview { me: self.node, status: self.machine.status(), counters: self.machine.counters().clone() }
+    }
+
+    fn act(&mut self) {
+        let actions = self.machine.poll();
+        // Publish first, so that a proposer sees the effect of its command when it gets the answer.
+        if actions.iter().any(|action| matches!(action, Action::StateChanged)) {
+            self.outputs.push_back(Effect::Publish);
+        }
+        for action in actions {
+            match action {
+                Action::Send { to, bytes } => self.outputs.push_back(Effect::Send { to, bytes }),
+                Action::Applied { index, outcome, .. } => tracing::debug!(%index, ?outcome, "committed"),
+                Action::Done { proposal, result } => self.answer(proposal, result),
+                Action::StateChanged => {}
+                Action::Event(event) => self.outputs.push_back(Effect::LogEvent(event)),
+            }
+        }
+    }
+
+    fn answer(&mut self, proposal: ProposalId, answer: Result<CommitResult, ProposeError>) {
+        match self.waiting.remove(&proposal) {
+            Some(Waiting::Proposer(proposer)) => self.outputs.push_back(Effect::Answer(proposer, answer)),
+            Some(Waiting::Planner(concern)) => {
+                if let Err(error) = answer {
+                    tracing::debug!(?concern, %error, "planned step failed");
+                }
+                self.planner.finished(concern);
+            }
+            None => {}
+        }
+    }
+
+    /// A witness passes leadership to a node as soon as it can, since it has no data plane to report for the planner.
+    /// It first applies its whole log: the records of groups decide which node gets the lead.
+    fn yield_leadership(&mut self, status: &RaftStatus, now: Time) {
+        if !self.machine.config().witness || status.role != Role::Leader {
+            self.yielded_at = None;
+        } else if status.applied >= status.last && self.yielded_at.is_none_or(|at| now - at >= YIELD) {
+            self.yielded_at = Some(now);
+            self.machine.resign(&BTreeSet::new());
+        }
+    }
+
+    /// Sends the report to the leader, unless the leader got the same one less than [`REPORT`] ago. The leader may be
+    /// this node.
+    fn send_report(&mut self, status: &RaftStatus, now: Time) {
+        if self.reported.is_some_and(|(to, at)| Some(to) == status.leader && now - at < REPORT) {
+            return;
+        }
+        self.reported = status.leader.map(|leader| (leader, now));
+        match status.leader {
+            Some(leader) if leader == self.node && status.role == Role::Leader => {
+                self.planner.handle_report(self.node, self.report.clone(), now);
+            }
+            Some(leader) => {
+                let bytes = self.report.seal(self.cluster);
+                self.outputs.push_back(Effect::Send { to: leader, bytes });
+            }
+            None => {}
+        }
+    }
+}

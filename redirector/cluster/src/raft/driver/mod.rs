@@ -1,0 +1,375 @@
+//! Runs the coordinator in a thread of its own, since disk writes may block, and gives the agent a handle to it.
+//!
+//! ```text
+//! transport ─► inbox ─┐                          ┌─► transport
+//! handle ─────────────┼─► thread ─► coordinator ─┼─► disk
+//! 20 ms ticks ────────┘                          └─► state, status, events ─► handle
+//! ```
+
+pub mod coordinator;
+mod thread;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use coordinator::{Coordinator, PlannerConfig};
+use crossbeam::atomic::AtomicCell;
+use crossbeam::channel::{TrySendError, bounded};
+use redirector_base::breaker::Breaker;
+use redirector_base::clock::Time;
+use redirector_base::node::{NodeId, name};
+use redirector_base::waker::{ThreadWaker, WakingSender};
+use redirector_policy::codec;
+use redirector_policy::codec::Kind;
+use redirector_policy::planner::{NodeReport, PlannerTimeouts};
+use redirector_policy::raft_status::RaftStatus;
+use redirector_policy::state::{ClusterState, Command, LogIndex, ServingState};
+use redirector_transport::quic;
+use redirector_transport::quic::{Channel, Incoming, Transport};
+use thread::{Call, Thread};
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
+use tokio::time::sleep;
+
+use super::log::OpenError;
+use super::log::disk::BreakerDisk;
+use super::log::redb::File;
+use super::node::{BootstrapError, Counters, Event, ProposalError, RaftConfig, RaftNode, RecoverError};
+pub use super::node::{CommitResult, ProposeError};
+
+/// Consensus has stalled after this time without progress. By then, a node that has lost its link has found that out.
+const STALL: Duration = Duration::from_millis(750);
+
+/// Length of a Raft tick.
+pub const TICK: Duration = Duration::from_millis(20);
+
+/// Time between two reports, and between two runs of the planner.
+pub const ROUND: Duration = Duration::from_millis(100);
+
+const QUEUE_LENGTH: usize = 1024;
+
+/// How long a proposal waits for a leader before it fails.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long the leader may take to answer a proposal.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// How long peers may take to answer whether they are members of a cluster.
+const HELLO_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// How long peers may take to accept a connection, or to refuse it, before a new cluster is created without their answer.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long members may take to answer before an unsafe recovery counts them as lost.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
+
+const RETRY: Duration = Duration::from_millis(100);
+
+/// Creates the first state of a cluster, from the UUID of the first node's disk.
+pub type Genesis = Box<dyn FnOnce(u128) -> ClusterState + Send>;
+
+/// Settings for [`start`].
+pub struct ConsensusSettings {
+    /// Configuration of the Raft node.
+    pub machine: RaftConfig,
+    /// File of the Raft log.
+    pub file: PathBuf,
+    /// Circuit breaker for that file's disk.
+    pub breaker: Arc<Breaker>,
+    /// Timeouts of the planner.
+    pub timeouts: PlannerTimeouts,
+    /// The planner's part of the configuration.
+    pub planner: PlannerConfig,
+}
+
+/// Status of consensus on this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct ConsensusOverview {
+    pub me: NodeId,
+    pub status: RaftStatus,
+    pub counters: Counters,
+}
+
+/// The agent's handle to the consensus thread. Cheap to clone.
+#[derive(Clone)]
+pub struct Handle {
+    calls: WakingSender<Call>,
+    /// `None` on a node without peers.
+    transport: Option<Transport>,
+    cluster: u32,
+    state: watch::Receiver<Arc<ClusterState>>,
+    overview: watch::Receiver<ConsensusOverview>,
+    events: broadcast::Sender<Event>,
+    progress: Arc<AtomicCell<Time>>,
+    /// Events since the start, for the first caller of [`Handle::events`].
+    first: Arc<Mutex<Option<broadcast::Receiver<Event>>>>,
+}
+
+/// Starts the consensus thread. It stops when all handles and the transport are dropped, or by [`Handle::end`]. `peers`
+/// is `None` on a node without peers.
+///
+/// [`OpenError`]: the log cannot be used, and is left as it is.
+pub fn start(
+    settings: ConsensusSettings,
+    peers: Option<(Transport, mpsc::Receiver<Incoming>)>,
+) -> Result<Handle, OpenError> {
+    let ConsensusSettings { machine: config, file, breaker, timeouts, planner } = settings;
+    let (me, cluster) = (config.node, config.cluster);
+    let machine = RaftNode::new(config, BreakerDisk::new(File::new(file), breaker, peers.is_some()))?;
+    let (transport, inbox) = peers.unzip();
+    let ((calls, waiting), waker) = (bounded(QUEUE_LENGTH), ThreadWaker::default());
+    let (publish_state, state) = watch::channel(Arc::clone(machine.state()));
+    let overview = ConsensusOverview { me, status: machine.status(), counters: machine.counters().clone() };
+    let (publish_overview, overview) = watch::channel(overview);
+    let (events, first) = broadcast::channel(64);
+    let progress = Arc::new(AtomicCell::new(Time::now()));
+    let thread = Thread {
+        coordinator: Coordinator::new(machine, timeouts, planner),
+        transport: transport.clone(),
+        state: publish_state,
+        overview: publish_overview,
+        events: events.clone(),
+        progress: Arc::clone(&progress),
+        ended: None,
+    };
+    let calls = WakingSender::new(calls, waker.clone());
+    std::thread::Builder::new().name("consensus".to_owned()).spawn(move || thread.run(&waiting, &waker))?;
+    let first = Arc::new(Mutex::new(Some(first)));
+    let handle = Handle { calls, transport, cluster, state, overview, events, progress, first };
+    if let (Some(inbox), Some(transport)) = (inbox, &handle.transport) {
+        transport.runtime().spawn(receive(inbox, handle.clone()));
+    }
+    Ok(handle)
+}
+
+/// Passes messages from the transport to the thread. If the queue is full, messages are dropped; Raft allows that.
+async fn receive(mut inbox: mpsc::Receiver<Incoming>, handle: Handle) {
+    while let Some(Incoming { from, payload, reply }) = inbox.recv().await {
+        if let Some(reply) = reply {
+            tokio::spawn(propose_for(handle.clone(), from, payload, reply));
+            continue;
+        }
+        let call = move |thread: &mut Thread| {
+            thread.coordinator.handle_message(from, &payload, Time::now());
+        };
+        match handle.calls.try_send(Box::new(call)) {
+            Ok(()) => {}
+            Err(TrySendError::Full(_)) => tracing::debug!(from = name(from), "consensus queue full: message dropped"),
+            Err(TrySendError::Disconnected(_)) => return,
+        }
+    }
+}
+
+/// Proposes a command that another node has forwarded, and sends it the result.
+async fn propose_for(handle: Handle, from: NodeId, payload: Vec<u8>, reply: oneshot::Sender<Vec<u8>>) {
+    let cluster = handle.cluster.into();
+    let result = match codec::open(Kind::Ask, cluster, &payload) {
+        Ok(command) if may_ask(&handle.state.borrow(), from, &command) => handle.propose_here(command).await,
+        Ok(_) => {
+            // Fails if nobody records events.
+            let _ = handle.events.send(Event::Refused(from));
+            Err(ProposeError::NotTaken(ProposalError::NotAllowed))
+        }
+        Err(error) => return tracing::warn!(from = name(from), %error, "cannot decode a forwarded proposal"),
+    };
+    // The requester may have gone.
+    let _ = reply.send(codec::seal(Kind::Answer, cluster, &result));
+}
+
+/// Returns whether a member may have this command proposed: a node passes on what an operator asked for. A witness only
+/// votes.
+fn may_ask(state: &ClusterState, from: NodeId, command: &Command) -> bool {
+    let is_witness = state.members.get(&from).is_some_and(|member| member.serving_state == ServingState::Witness);
+    command.is_of_operator() && !is_witness
+}
+
+impl Handle {
+    /// Returns whether the cluster can decide, and this node learns of it. That takes a majority with disks that work.
+    pub fn can_commit(&self) -> bool {
+        self.progress.load().elapsed() < STALL
+    }
+
+    /// Returns the committed state, with all changes.
+    pub fn state(&self) -> watch::Receiver<Arc<ClusterState>> {
+        self.state.clone()
+    }
+
+    /// Returns the status, with all changes.
+    pub fn overview(&self) -> watch::Receiver<ConsensusOverview> {
+        self.overview.clone()
+    }
+
+    /// Returns the events. The first caller also gets those since the start.
+    pub fn events(&self) -> broadcast::Receiver<Event> {
+        let first = self.first.lock().unwrap_or_else(PoisonError::into_inner).take();
+        first.unwrap_or_else(|| self.events.subscribe())
+    }
+
+    /// Proposes a change, on any node: the proposal is forwarded to the leader.
+    pub async fn propose(&self, command: Command) -> Result<CommitResult, ProposeError> {
+        let until = Time::now() + LEADER_TIMEOUT;
+        loop {
+            let mut answer = self.propose_here(command.clone()).await;
+            if let Err(ProposeError::NotTaken(ProposalError::NotLeader(leader))) = answer {
+                answer = self.propose_at(leader, &command).await;
+            }
+            let why = match answer {
+                Err(ProposeError::NotTaken(why)) if why.may_pass() && Time::now() < until => why,
+                Err(ProposeError::NotTaken(ProposalError::NotLeader(_))) => {
+                    return Err(ProposeError::NotTaken(ProposalError::NoQuorum));
+                }
+                answer => return answer,
+            };
+            tracing::debug!(%why, "proposal failed, retrying");
+            sleep(RETRY).await;
+        }
+    }
+
+    /// Proposes a change if this node leads.
+    pub(crate) async fn propose_here(&self, command: Command) -> Result<CommitResult, ProposeError> {
+        let (answer, answered) = oneshot::channel();
+        match self.calls.try_send(Box::new(move |thread| thread.coordinator.propose(&command, answer))) {
+            Ok(()) => answered.await.unwrap_or(Err(ProposeError::Unknown)),
+            Err(TrySendError::Full(_)) => Err(ProposeError::NotTaken(ProposalError::Busy)),
+            Err(TrySendError::Disconnected(_)) => Err(ProposeError::Ended),
+        }
+    }
+
+    async fn propose_at(&self, leader: NodeId, command: &Command) -> Result<CommitResult, ProposeError> {
+        use redirector_transport::quic::RequestError::{Away, Busy, Oversized, Unknown};
+        let Some(transport) = &self.transport else {
+            return Err(ProposeError::NotTaken(ProposalError::NotLeader(leader)));
+        };
+        let ask = codec::seal(Kind::Ask, self.cluster.into(), command);
+        match transport.request(leader, Channel::Consensus, ask, ANSWER_TIMEOUT).await {
+            Ok(answer) => codec::open(Kind::Answer, self.cluster.into(), &answer).unwrap_or(Err(ProposeError::Unknown)),
+            Err(Away(_) | Busy(_) | Unknown(_)) => Err(ProposeError::NotTaken(ProposalError::NotLeader(leader))),
+            Err(Oversized(_)) => Err(ProposeError::NotTaken(ProposalError::TooLong)),
+            Err(error) => {
+                tracing::warn!(leader = name(leader), %error, "leader did not answer a proposal");
+                Err(ProposeError::Unknown)
+            }
+        }
+    }
+
+    /// Makes a call on the consensus thread. Returns `false` if its queue is full.
+    fn call(&self, call: impl FnOnce(&mut Thread) + Send + 'static) -> bool {
+        self.calls.try_send(Box::new(call)).is_ok()
+    }
+
+    /// Calls the Raft node, and returns the result after its effects are published.
+    async fn ask<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&mut RaftNode<BreakerDisk<File>>) -> T + Send + 'static,
+    ) -> io::Result<T> {
+        let (answer, answered) = oneshot::channel();
+        self.call(|thread| {
+            let result = thread.coordinator.with_node(call);
+            thread.act();
+            // The caller may have gone.
+            let _ = answer.send(result);
+        });
+        answered.await.map_err(|_| io::Error::other("consensus is not running on this node"))
+    }
+
+    /// Sets this node's report for the leader. It stays valid until the next one. Returns `false` if the queue is full:
+    /// then the leader still has an older report, and the caller should try again soon.
+    pub fn report(&self, report: NodeReport) -> bool {
+        self.call(|thread| {
+            thread.coordinator.handle_report(report, Time::now());
+        })
+    }
+
+    /// Replaces the planner's part of the configuration.
+    pub fn configure(&self, config: PlannerConfig) {
+        if !self.call(|thread| thread.coordinator.config = config) {
+            tracing::warn!("consensus queue full: the planner uses the previous configuration until the next update");
+        }
+    }
+
+    /// Creates a cluster with this node as its only member, unless a peer is already a member of one. `begun` are peers
+    /// that are in a cluster by their heartbeats. Those that have lost their Raft logs ask to join one.
+    pub async fn bootstrap(&self, genesis: Genesis, begun: Vec<NodeId>) -> Result<(), BootstrapError> {
+        if let Some(transport) = &self.transport {
+            wait_for_peers(transport).await?;
+            self.ask(RaftNode::send_hello).await?;
+            sleep(HELLO_TIMEOUT).await;
+        }
+        self.ask(move |node| {
+            let joins = |id: &NodeId| node.strangers().any(|(candidate, _)| candidate == *id);
+            match begun.into_iter().find(|id| node.state().index == LogIndex::NONE && !joins(id)) {
+                Some(other) => Err(BootstrapError::Elsewhere(other)),
+                None => node.bootstrap(genesis),
+            }
+        })
+        .await?
+    }
+
+    /// Makes this node the only voter, and removes the nodes in `lost`. Their agents must not answer, and those of all
+    /// other members must. With `only_check`, checks whether this is possible.
+    ///
+    /// # Errors
+    /// [`RecoverError`]; nothing has changed then.
+    pub async fn recover(&self, lost: BTreeSet<NodeId>, only_check: bool) -> Result<(), RecoverError> {
+        self.ask(RaftNode::query_members).await?;
+        sleep(SURVEY_TIMEOUT).await;
+        self.ask(move |node| if only_check { node.check_recovery(&lost) } else { node.recover(&lost) }).await?
+    }
+
+    /// Replaces the committed state by that of another node, because the audit found a difference.
+    pub fn refetch(&self, from: NodeId) {
+        // If the queue is full, the audit repeats the request.
+        self.call(move |thread| thread.coordinator.with_node(|node| node.refetch(from)));
+    }
+
+    /// Passes leadership to another node, if this one leads, but not to one that is `leaving`. Call it before a stop or an
+    /// upgrade.
+    pub fn resign(&self, leaving: BTreeSet<NodeId>) {
+        // If the queue is full, the others elect a leader after their timeout.
+        self.call(move |thread| thread.coordinator.with_node(|node| node.resign(&leaving)));
+    }
+
+    /// See [`Coordinator::forward`].
+    pub(crate) fn forward(&self, command: Command) {
+        // If the queue is full, the instance asks again.
+        self.call(move |thread| thread.coordinator.forward(&command));
+    }
+
+    /// See [`RaftNode::replace_late_leader`].
+    pub(crate) fn replace_late_leader(&self, ticks: usize) {
+        // If the queue is full, the election timeout still runs.
+        self.call(move |thread| thread.coordinator.with_node(|node| node.replace_late_leader(ticks)));
+    }
+
+    /// Stops the consensus thread and closes the log.
+    pub async fn end(&self) {
+        let (answer, ended) = oneshot::channel();
+        self.call(|thread| thread.ended = Some(answer));
+        // Fails if the thread has stopped already.
+        let _ = ended.await;
+    }
+}
+
+/// Waits until each peer is connected or has had time for it.
+///
+/// # Errors
+/// A peer does not know this node, or this node does not know one of its cluster. Then there may be a cluster already.
+pub async fn wait_for_peers(transport: &Transport) -> Result<(), BootstrapError> {
+    let deadline = Time::now() + CONNECT_TIMEOUT;
+    loop {
+        let quic::Counters { peers, unlisted, .. } = transport.counters();
+        if let Some(&node) = unlisted.first() {
+            return Err(BootstrapError::Unlisted(node));
+        }
+        if let Some((&peer, _)) = peers.iter().find(|(_, counters)| counters.refuses_this_node) {
+            return Err(BootstrapError::Refused(peer));
+        }
+        if peers.values().all(|counters| counters.connected) || Time::now() > deadline {
+            return Ok(());
+        }
+        sleep(RETRY).await;
+    }
+}

@@ -1,0 +1,138 @@
+//! Reads and checks the log on a disk at start.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::io;
+
+use redirector_base::node::NodeId;
+use redirector_policy::codec;
+use redirector_policy::codec::{FrameError, Kind};
+
+use super::disk::{Batch, Disk, Key, key};
+use super::{Damage, EntryChecksum, Identity, Log, Position};
+use crate::raft::message::Entry;
+
+/// Content of a disk.
+pub enum OpenedLog<D> {
+    /// The disk cannot be read at present, for example because it is full and its file needs repair first.
+    Unreadable(D, io::Error),
+    /// The disk is empty.
+    Empty(D),
+    /// A log, with the records that are damaged. Repair these before you give the log to Raft.
+    Loaded(Box<Log<D>>, Damage),
+    /// There was a log, but its vote or acknowledgements are lost.
+    Lost(D, String),
+}
+
+/// Why a disk cannot be used. It is left unchanged.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages say it")]
+pub enum OpenError {
+    #[error("cannot start consensus")]
+    Io(#[from] io::Error),
+    #[error("cannot read the {what} in the Raft log: {error}")]
+    Newer { what: &'static str, error: FrameError },
+    #[error(
+        "the Raft log is that of node {} of cluster {}: give this node its own `data_dir`",
+        .0.node,
+        .0.cluster
+    )]
+    Foreign(Identity),
+}
+
+impl<D: Disk> OpenedLog<D> {
+    /// Reads and checks a disk.
+    pub(crate) fn of(mut disk: D, cluster: u32, node: NodeId) -> Result<Self, OpenError> {
+        let records = match disk.read() {
+            Ok(records) => records,
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => return Ok(Self::Lost(disk, error.to_string())),
+            Err(error) => return Ok(Self::Unreadable(disk, error)),
+        };
+        if records.is_empty() {
+            return Ok(Self::Empty(disk));
+        }
+        let lost = |what: &str| format!("its {what} is missing or damaged");
+        let Some(identity) = record::<Identity>(&records, Kind::Identity, 0, "identity")? else {
+            return Ok(Self::Lost(disk, lost("identity")));
+        };
+        if (identity.cluster, identity.node) != (cluster, node) {
+            return Err(OpenError::Foreign(identity));
+        }
+        let Some(position) = record::<Position>(&records, Kind::Position, 0, "vote")? else {
+            return Ok(Self::Lost(disk, lost("vote")));
+        };
+        if !position.is_sound() {
+            return Ok(Self::Lost(disk, lost("vote")));
+        }
+        let mut log = Log {
+            disk,
+            identity,
+            position,
+            sealed: Vec::new(),
+            snapshot: None,
+            entries: BTreeMap::new(),
+            needs_newer: Cell::new(false),
+        };
+        let mut damage = Damage::default();
+        if position.snapshot.0 > 0 {
+            log.snapshot = record(&records, Kind::Snapshot, position.snapshot.0, "snapshot")?;
+            match &log.snapshot {
+                Some(snapshot) => log.sealed = snapshot.seal(),
+                None => damage.snapshot = Some(position.snapshot.0),
+            }
+        }
+        let mut repair = Batch::default();
+        for index in position.base.0 + 1..=position.last {
+            let entry = record::<Entry>(&records, Kind::Entry, index, "entry")?;
+            match (entry, record::<EntryChecksum>(&records, Kind::Mark, index, "mark")?) {
+                (Some(entry), mark) => {
+                    let own = EntryChecksum::of(&entry);
+                    if mark != Some(own) {
+                        repair.puts.push((key(Kind::Mark, index), codec::seal(Kind::Mark, index, &own)));
+                    }
+                    log.entries.insert(index, entry.into());
+                }
+                (None, Some(mark)) => drop(damage.entries.insert(index, mark)),
+                (None, None) => return Ok(Self::Lost(log.disk, lost(&format!("entry {index}")))),
+            }
+        }
+        if !repair.puts.is_empty() {
+            // If this write fails, the next start repeats the repair.
+            let written = log.disk.write(&repair).is_ok();
+            tracing::warn!(
+                marks = repair.puts.len(),
+                written,
+                "damaged checksums in the Raft log rebuilt from the entries"
+            );
+        }
+        log.drop_covered(&mut damage);
+        Ok(Self::Loaded(Box::new(log), damage))
+    }
+}
+
+/// Decodes a record. Returns `None` if it is missing or damaged.
+fn record<T: serde::de::DeserializeOwned>(
+    records: &BTreeMap<Key, Vec<u8>>,
+    kind: Kind,
+    index: u64,
+    what: &'static str,
+) -> Result<Option<T>, OpenError> {
+    match records.get(&key(kind, index)).map(|bytes| codec::open(kind, index, bytes)) {
+        Some(Ok(record)) => Ok(Some(record)),
+        Some(Err(error @ FrameError::Newer { .. })) => Err(OpenError::Newer { what, error }),
+        Some(Err(FrameError::Damaged | FrameError::Foreign)) | None => Ok(None),
+    }
+}
+
+impl<D> Log<D> {
+    /// Drops damaged entries that the snapshot covers, and all entries before them. The new position is written to disk
+    /// with the next write.
+    fn drop_covered(&mut self, damage: &mut Damage) {
+        let Some(snapshot) = &self.snapshot else { return };
+        let Some((&base, &mark)) = damage.entries.range(..=snapshot.index()).next_back() else { return };
+        self.position.base = (base, mark.term);
+        self.entries = self.entries.split_off(&(base + 1));
+        damage.entries = damage.entries.split_off(&(base + 1));
+        tracing::warn!(index = base, "damaged log entries dropped: the snapshot covers them");
+    }
+}

@@ -1,0 +1,178 @@
+//! Applies committed entries, takes snapshots and compacts the log.
+
+use std::sync::Arc;
+
+use raft::Storage as _;
+use raft::eraftpb::{self, EntryType};
+use redirector_base::node::NodeId;
+use redirector_policy::codec;
+use redirector_policy::codec::FrameError;
+use redirector_policy::state::{ClusterState, Command, CommandError, LogIndex};
+
+use super::conf_change::conf_change;
+use super::running::{Pending, Running};
+use super::{Action, CommitResult, Event, NodeCommon, ProposalError, ProposeError};
+use crate::raft::log::disk::Disk;
+use crate::raft::message::{Body, Snapshot, node_of};
+
+impl<D: Disk> Running<D> {
+    /// Applies committed entries and reports the results of this node's proposals.
+    pub(super) fn apply(&mut self, own: &mut NodeCommon, entries: Vec<eraftpb::Entry>) {
+        for entry in entries {
+            if self.stopped.is_some() {
+                return;
+            }
+            let outcome = self.apply_one(own, &entry);
+            if let Some(Pending { term, proposal, .. }) = self.pending.remove(&entry.index) {
+                let result = match outcome {
+                    Some(outcome) if term == entry.term => outcome.map_err(ProposeError::Rejected),
+                    _ => Err(ProposeError::NotTaken(ProposalError::Dropped)),
+                };
+                let result = result.map(|()| CommitResult {
+                    version: own.state.config.version,
+                    index: LogIndex(entry.index),
+                    durable_on: self.count_durable(entry.index),
+                    of: self.voters.len(),
+                });
+                own.out.push(Action::Done { proposal, result });
+            }
+        }
+    }
+
+    /// Applies an entry. Returns `None` if it has no command.
+    fn apply_one(&mut self, own: &mut NodeCommon, entry: &eraftpb::Entry) -> Option<Result<(), CommandError>> {
+        let changes_membership = entry.get_entry_type() != EntryType::EntryNormal;
+        let bytes = if changes_membership { &entry.context } else { &entry.data };
+        if bytes.is_empty() {
+            Arc::make_mut(&mut own.state).skip(LogIndex(entry.index));
+            return None;
+        }
+        let command = match Command::open(bytes) {
+            Ok(command) => command,
+            Err(error) => {
+                self.stopped = Some(format!("cannot apply log entry {}: {}", entry.index, explain(error)));
+                return None;
+            }
+        };
+        let change = conf_change(&own.state, &command);
+        let outcome = replay(Arc::make_mut(&mut own.state), LogIndex(entry.index), &command, changes_membership);
+        if let (Ok(()), Some(change)) = (&outcome, change) {
+            match self.raw.apply_conf_change(&change) {
+                Ok(conf_state) => {
+                    (self.voters, self.learners) = (conf_state.voters, conf_state.learners);
+                    self.voters.sort_unstable();
+                    self.learners.sort_unstable();
+                    // The commit index must not wait for the next write. After a restart of all nodes, they would
+                    // count the old voters, of which too few may be left.
+                    let is_written = self.raw.mut_store().persist(None, &[], None).is_ok();
+                    own.counters.disk_failures += u64::from(!is_written);
+                }
+                Err(error) => self.stopped = Some(format!("log entry {}: {error}", entry.index)),
+            }
+        }
+        own.out.push(Action::Applied { index: LogIndex(entry.index), command, outcome: outcome.clone() });
+        own.out.push(Action::StateChanged);
+        Some(outcome)
+    }
+
+    /// Requests the committed state from the node given to [`RaftNode::refetch`](super::RaftNode::refetch).
+    pub(super) fn ask_for_state(&mut self, own: &mut NodeCommon) {
+        if let Some((from, left)) = own.refetch {
+            own.refetch = if left > 0 { Some((from, left - 1)) } else { None };
+            let body = Body::Fetch { entries: Vec::new(), snapshot: Some(own.state.index.0) };
+            own.send(from, self.log().identity.disk, body);
+        }
+    }
+
+    /// Replaces the committed state by that of another node, after applying this node's log up to its own index. Voters
+    /// and learners are Raft's and stay.
+    pub(super) fn take_state(&mut self, own: &mut NodeCommon, from: NodeId, sealed: &[u8]) {
+        let opened = codec::key(sealed).and_then(|index| Snapshot::open(index, sealed).ok());
+        let Some(Snapshot { mut state, .. }) = opened.filter(|theirs| theirs.index() <= own.state.index.0) else {
+            return;
+        };
+        for index in state.index.0 + 1..=own.state.index.0 {
+            match self.log().entry(index).map(|entry| replay_entry(&mut state, entry)) {
+                Some(Ok(())) => {}
+                _ => return,
+            }
+        }
+        own.refetch = None;
+        if state == *own.state {
+            return;
+        }
+        own.state = Arc::new(state);
+        if let Some(snapshot) = self.snapshot(&own.state)
+            && let Err(error) = self.raw.mut_store().compact(snapshot)
+        {
+            own.disk_fails(&error);
+        }
+        own.out.push(Action::Event(Event::Refetched { from, index: own.state.index }));
+        own.out.push(Action::StateChanged);
+    }
+
+    /// Returns how many voters are known to have a committed entry on disk: at least a majority.
+    fn count_durable(&self, index: u64) -> usize {
+        let has =
+            |membership: &&u64| self.raft().prs().get(**membership).is_some_and(|progress| progress.matched >= index);
+        let known = self.voters.iter().filter(has).count();
+        known.max(self.voters.len() / 2 + 1)
+    }
+
+    pub(super) fn snapshot(&self, state: &Arc<ClusterState>) -> Option<Snapshot> {
+        let term = self.log().term(state.index.0).ok().filter(|&term| term > 0)?;
+        let (voters, learners) = (self.voters.clone(), self.learners.clone());
+        (!voters.is_empty()).then(|| Snapshot { term, voters, learners, state: ClusterState::clone(state) })
+    }
+
+    /// Takes a snapshot when one is due, and drops the entries well before it.
+    pub(super) fn compact(&mut self, own: &mut NodeCommon) {
+        let kept = self.log().snapshot().map_or(0, |(snapshot, _)| snapshot.index());
+        let is_due = own.state.index.0 >= kept + own.config.snapshot_every
+            || self.log().needs_newer.get() && own.state.index.0 > kept;
+        if self.held.is_some() || self.stopped.is_some() || !is_due {
+            return;
+        }
+        if let Some(snapshot) = self.snapshot(&own.state)
+            && let Err(error) = self.raw.mut_store().compact(snapshot)
+        {
+            own.disk_fails(&error);
+        }
+    }
+}
+
+pub(super) fn replay_entry(state: &mut ClusterState, entry: &eraftpb::Entry) -> Result<(), FrameError> {
+    let changes_membership = entry.get_entry_type() != EntryType::EntryNormal;
+    let bytes = if changes_membership { &entry.context } else { &entry.data };
+    if bytes.is_empty() {
+        state.skip(LogIndex(entry.index));
+    } else {
+        // An invalid command changes nothing, on every node.
+        drop(replay(state, LogIndex(entry.index), &Command::open(bytes)?, changes_membership));
+    }
+    Ok(())
+}
+
+/// Applies an entry's command to a state.
+fn replay(
+    state: &mut ClusterState,
+    index: LogIndex,
+    command: &Command,
+    changes_membership: bool,
+) -> Result<(), CommandError> {
+    match (conf_change(state, command), changes_membership) {
+        // The node became a voter or learner after the proposal, so Raft does not know of its removal.
+        (Some(change), false) => {
+            state.skip(index);
+            Err(CommandError::Stale(node_of(change.changes[0].node_id)))
+        }
+        _ => state.apply(index, command),
+    }
+}
+
+fn explain(error: FrameError) -> String {
+    match error {
+        FrameError::Damaged => "damaged, restart this node to fetch it from a peer".to_owned(),
+        error => error.to_string(),
+    }
+}

@@ -1,0 +1,141 @@
+//! Functions of a Raft node that do not depend on its phase.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use redirector_base::node::NodeId;
+use redirector_policy::state::LogIndex;
+
+use super::repair::Repair;
+use super::running::Running;
+use super::{AGAIN, Action, Event, NodeCommon, Phase, ProposalError, ProposalId, ProposeError};
+use crate::raft::log::disk::Disk;
+use crate::raft::log::{Damage, Identity, Log, OpenError, OpenedLog};
+use crate::raft::message::{Body, Envelope};
+
+impl NodeCommon {
+    /// Returns a node that recently said it is a member of a cluster.
+    pub(super) fn begun_elsewhere(&self) -> Option<NodeId> {
+        self.begun.iter().find(|(_, (at, _))| self.tick - at <= 8 * AGAIN).map(|(&node, _)| node)
+    }
+
+    /// Returns whether a node votes or learns in this node's cluster. Others may be members by the configuration only.
+    pub(super) fn has_joined(&self, node: NodeId) -> bool {
+        self.state.members.get(&node).is_some_and(|member| member.membership.is_some())
+    }
+
+    /// Returns whether a node has joined this node's cluster with this disk.
+    pub(super) fn is_disk_of(&self, node: NodeId, disk: u128) -> bool {
+        let membership = self.state.members.get(&node).and_then(|member| member.membership);
+        membership.is_some_and(|membership| membership.disk == disk)
+    }
+
+    /// Returns the nodes that are in a cluster without this node. Their disks are not those that have joined here.
+    pub(super) fn rivals(&self) -> BTreeSet<NodeId> {
+        let current = self.begun.iter().filter(|(_, (at, _))| self.tick - at <= 8 * AGAIN);
+        current.filter(|(node, (_, disk))| !self.is_disk_of(**node, *disk)).map(|(&node, _)| node).collect()
+    }
+
+    /// Handles a node's message that it is a member of a cluster. If this node is in a cluster without it, there are
+    /// two clusters.
+    pub(super) fn hears_of_a_cluster(&mut self, node: NodeId, disk: u128) {
+        self.begun.insert(node, (self.tick, disk));
+        if self.state.index > LogIndex::NONE && self.rivals().contains(&node) && self.reported_rivals.insert(node) {
+            self.out.push(Action::Event(Event::OtherCluster(node)));
+        }
+    }
+
+    pub(super) fn open<D: Disk>(&mut self, disk: D) -> Result<Phase<D>, OpenError> {
+        let phase = match OpenedLog::of(disk, self.config.cluster, self.config.node)? {
+            OpenedLog::Unreadable(disk, error) => {
+                self.disk_fails(&error);
+                return Ok(Phase::Unread(disk));
+            }
+            OpenedLog::Empty(disk) => Phase::Blank { disk, has_remains: false },
+            OpenedLog::Lost(disk, why) => self.rejoin(disk, why),
+            OpenedLog::Loaded(log, damage) => self.begin(*log, damage),
+        };
+        self.disk_works();
+        Ok(phase)
+    }
+
+    /// Sets the log aside after its vote or acknowledgements are lost. The node joins again.
+    pub(super) fn rejoin<D: Disk>(&mut self, disk: D, why: String) -> Phase<D> {
+        self.counters.rejoins += 1;
+        self.out.push(Action::Event(Event::Rejoining { why }));
+        self.state = Arc::default();
+        Phase::Blank { disk, has_remains: true }
+    }
+
+    /// Creates an empty log with a new disk UUID.
+    pub(super) fn blank<D: Disk>(&mut self, mut disk: D, has_remains: bool) -> Phase<D> {
+        if has_remains && let Err(error) = disk.set_aside() {
+            self.disk_fails(&error);
+            return Phase::Blank { disk, has_remains };
+        }
+        let identity = Identity { cluster: self.config.cluster, node: self.config.node, disk: self.draws.uuid() };
+        match Log::create(disk, identity) {
+            Ok(log) => self.begin(log, Damage::default()),
+            Err((disk, error)) => {
+                self.disk_fails(&error);
+                // An earlier attempt may have left a file that cannot be opened.
+                Phase::Blank { disk, has_remains: error.kind() == std::io::ErrorKind::InvalidData }
+            }
+        }
+    }
+
+    /// Starts Raft on a log, or the repair of its damaged records.
+    pub(super) fn begin<D: Disk>(&mut self, log: Log<D>, damage: Damage) -> Phase<D> {
+        if let Some((snapshot, _)) = log.snapshot() {
+            self.state = Arc::new(snapshot.state.clone());
+        }
+        if damage.is_empty() {
+            return match Running::start(self, log) {
+                Ok(running) => Phase::Running(Box::new(running)),
+                Err(why) => {
+                    self.counters.stopped = Some(why.clone());
+                    self.out.push(Action::Event(Event::Stopped(why)));
+                    Phase::Stopped
+                }
+            };
+        }
+        let (entries, snapshots) = (damage.entries.len(), usize::from(damage.snapshot.is_some()));
+        self.counters.damaged += entries + snapshots;
+        self.out.push(Action::Event(Event::Damaged { entries, snapshots }));
+        if self.peers().is_empty() {
+            return self.rejoin(log.disk, "records are damaged, and there is no peer to fetch them from".to_owned());
+        }
+        Phase::Repairing(Box::new(Repair::new(log, damage)))
+    }
+
+    /// Returns all other known nodes.
+    pub(super) fn peers(&self) -> Vec<NodeId> {
+        let known = self.config.peers.iter().chain(self.state.members.keys()).copied();
+        let peers: BTreeSet<NodeId> = known.filter(|&id| id != self.config.node).collect();
+        peers.into_iter().collect()
+    }
+
+    pub(super) fn send(&mut self, to: NodeId, disk: u128, body: Body) {
+        let bytes = Envelope { disk, body }.seal(self.config.cluster);
+        self.out.push(Action::Send { to, bytes });
+    }
+
+    pub(super) fn reject(&mut self, proposal: ProposalId, why: ProposalError) {
+        self.out.push(Action::Done { proposal, result: Err(ProposeError::NotTaken(why)) });
+    }
+
+    pub(super) fn disk_fails(&mut self, error: &std::io::Error) {
+        self.counters.disk_failures += 1;
+        if !self.disk_fails {
+            self.disk_fails = true;
+            self.out.push(Action::Event(Event::DiskFails(error.to_string())));
+        }
+    }
+
+    pub(super) fn disk_works(&mut self) {
+        if self.disk_fails {
+            self.disk_fails = false;
+            self.out.push(Action::Event(Event::DiskWorks));
+        }
+    }
+}

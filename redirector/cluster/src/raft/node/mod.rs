@@ -1,0 +1,449 @@
+//! A Raft node without sockets, clocks or threads.
+//!
+//! ```text
+//! handle_message(from, bytes) ─┐                ┌─► Send: a message to a node
+//! propose(command) ────────────┼─► Raft node ───┼─► Applied: a command was committed, on every node
+//! tick() ──────────────────────┘    │   ▲       ├─► Done: the result of a proposal
+//!                                   ▼   │       └─► Event: an event for the event log
+//!                                   disk
+//! ```
+//!
+//! How a Raft node starts depends on its disk:
+//!
+//! | disk | start |
+//! |---|---|
+//! | empty | It asks its peers until the leader adds it as a learner. Only [`RaftNode::bootstrap`] creates a cluster. |
+//! | intact log | It continues where it stopped. |
+//! | damaged entries or snapshot | It fetches them from peers first. Until then it acts as if it were down. |
+//! | vote lost, or no peer has the damaged records | The log is set aside. The node joins again with a new disk UUID. |
+//! | unreadable at present, such as a full disk | It tries again until the disk is readable. |
+//!
+//! If a majority of the voters is lost for good, [`RaftNode::unsafe_recover`] lets one of the others continue alone.
+//!
+//! While the disk fails or is full, the node neither votes nor acknowledges. It continues when writes succeed.
+//!
+//! The same inputs give the same outputs: time is counted in ticks, and random numbers come from the seed.
+
+mod action;
+mod commit;
+mod common;
+mod conf_change;
+mod repair;
+mod rng;
+mod running;
+mod status;
+mod unsafe_recover;
+mod validate;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+pub use action::{
+    Action, BootstrapError, CommitResult, Event, ProposalError, ProposalId, ProposeError, RaftConfig, RecoverError,
+};
+use redirector_base::node::NodeId;
+use redirector_policy::codec::FrameError;
+use redirector_policy::raft_status::JoinCandidate;
+use redirector_policy::state::{ClusterState, Command, LogIndex};
+use redirector_policy::version::SupportedVersions;
+use repair::{Done, Repair};
+use rng::SeededRng;
+use running::Running;
+pub use status::Counters;
+
+use super::log::disk::Disk;
+use super::log::{Damage, Identity, Log, OpenError};
+use super::message::{Body, Envelope, Snapshot, number};
+
+/// Ticks between a leader's Raft heartbeats.
+pub(crate) const HEARTBEAT: usize = 5;
+
+/// Ticks without a leader before a node may start an election. Each timeout is a random value between this and twice as
+/// many.
+pub(crate) const ELECTION: usize = 25;
+
+/// Ticks between retries, for example with a full disk or an unreachable peer.
+const AGAIN: u64 = 25;
+
+/// Ticks after which a proposal that is neither committed nor replaced gets the result unknown.
+const PROPOSAL_TIMEOUT: u64 = 250;
+
+/// Attempts to fetch the committed state from another node. An answer is useless if its index is newer than this
+/// node's.
+const REFETCH_ATTEMPTS: u32 = 20;
+
+/// Ticks between two events about the same peer's newer format: a minute.
+const NEWER_FORMAT_INTERVAL: u64 = 3000;
+
+/// Maximum length of a command in bytes. It fits into a message with room to spare.
+const COMMAND_BYTES: usize = 8 << 20;
+
+/// A Raft node.
+pub struct RaftNode<D: Disk> {
+    own: NodeCommon,
+    phase: Phase<D>,
+}
+
+/// State of a Raft node that does not depend on its phase.
+#[derive(Default)]
+struct NodeCommon {
+    config: RaftConfig,
+    draws: SeededRng,
+    tick: u64,
+    state: Arc<ClusterState>,
+    /// Whether every slot has two live owners in this state. Cached, since the check visits all slots.
+    two_owners_each: RefCell<(Arc<ClusterState>, bool)>,
+    out: Vec<Action>,
+    counters: Counters,
+    proposals: u64,
+    heard: BTreeMap<NodeId, u64>,
+    strangers: BTreeMap<NodeId, JoinCandidate>,
+    disk_fails: bool,
+    /// Nodes that said that they are members of a cluster, when, and their disks.
+    begun: BTreeMap<NodeId, (u64, u128)>,
+    /// Nodes in other clusters that were reported already.
+    reported_rivals: BTreeSet<NodeId>,
+    /// The node to fetch the committed state from, and the number of attempts left.
+    refetch: Option<(NodeId, u32)>,
+    /// Nodes that answered a survey: term and index of their last entry, and the tick of the answer.
+    surveyed: BTreeMap<NodeId, ((u64, u64), u64)>,
+    /// Peers reported for a newer format: the format, and the tick of the report.
+    newer: BTreeMap<NodeId, (u8, u64)>,
+}
+
+enum Phase<D: Disk> {
+    /// The disk cannot be read yet.
+    Unread(D),
+    /// The disk will get an empty log.
+    Blank {
+        disk: D,
+        /// Whether its present content must be set aside first.
+        has_remains: bool,
+    },
+    Repairing(Box<Repair<D>>),
+    Running(Box<Running<D>>),
+    Stopped,
+}
+
+impl<D: Disk> Phase<D> {
+    fn has_quorum(&self, own: &NodeCommon) -> bool {
+        matches!(self, Self::Running(running) if running.has_quorum(own))
+    }
+}
+
+impl<D: Disk> RaftNode<D> {
+    /// Opens the log on a disk.
+    ///
+    /// [`OpenError`]: the disk cannot be used, and is left as it is.
+    pub fn new(config: RaftConfig, disk: D) -> Result<Self, OpenError> {
+        let mut own = NodeCommon { draws: SeededRng::new(config.seed), config, ..NodeCommon::default() };
+        let phase = own.open(disk)?;
+        let mut machine = Self { own, phase };
+        machine.try_blank();
+        machine.check_stopped();
+        Ok(machine)
+    }
+
+    /// Creates a cluster with this node as its only member. `genesis` creates the state from the UUID of this node's
+    /// disk.
+    pub fn bootstrap(&mut self, genesis: impl FnOnce(u128) -> ClusterState) -> Result<(), BootstrapError> {
+        self.try_blank();
+        if self.own.state.index == LogIndex::NONE
+            && let Some(node) = self.own.begun_elsewhere()
+        {
+            return Err(BootstrapError::Elsewhere(node));
+        }
+        match std::mem::replace(&mut self.phase, Phase::Stopped) {
+            Phase::Running(running) if running.log().snapshot().is_none() && running.raft().term == 0 => {
+                let mut log = running.into_log();
+                let identity = log.identity;
+                let voters = vec![number(identity.node, identity.disk)];
+                let snapshot = Snapshot { term: 1, voters, learners: Vec::new(), state: genesis(identity.disk) };
+                let written = log.persist(Some(snapshot), &[], None);
+                self.phase = self.own.begin(log, Damage::default());
+                Ok(written?)
+            }
+            blank @ (Phase::Blank { .. } | Phase::Unread(_)) => {
+                self.phase = blank;
+                Err(BootstrapError::Io(std::io::ErrorKind::StorageFull.into()))
+            }
+            phase => {
+                self.phase = phase;
+                Err(BootstrapError::Begun)
+            }
+        }
+    }
+
+    /// Counts a rejected message. A newer format is also reported as an event, but not for each message.
+    pub(crate) fn reject(&mut self, from: NodeId, error: FrameError) {
+        let Self { own, .. } = self;
+        own.counters.reject(error);
+        if let FrameError::Newer { found, known } = error {
+            let is_reported =
+                own.newer.get(&from).is_some_and(|&(of, at)| of == found && own.tick - at < NEWER_FORMAT_INTERVAL);
+            if !is_reported {
+                own.newer.insert(from, (found, own.tick));
+                own.out.push(Action::Event(Event::Newer { from, found, known }));
+            }
+        }
+    }
+
+    /// Handles a message. The transport has authenticated the sender.
+    pub(crate) fn handle_message(&mut self, from: NodeId, bytes: &[u8]) {
+        let letter = match Envelope::open(self.own.config.cluster, bytes) {
+            Ok(letter) if from != self.own.config.node => letter,
+            rejected => return self.reject(from, rejected.err().unwrap_or(FrameError::Foreign)),
+        };
+        self.own.heard.insert(from, self.own.tick);
+        if self.own.state.given_up.contains(&letter.disk) {
+            let disk = self.log().map_or(0, |log| log.identity.disk);
+            self.own.send(from, disk, Body::Removed(letter.disk));
+            return;
+        }
+        let tick = self.own.tick;
+        let disk = self.log().map(|log| log.identity.disk);
+        match (letter.body, &mut self.phase) {
+            (Body::Hello { incarnation, address, weight, versions }, _) => {
+                let disk = letter.disk;
+                self.handle_hello(
+                    from,
+                    versions,
+                    JoinCandidate { disk, incarnation, address, weight, witness: false, tick },
+                );
+            }
+            (Body::Witness { address, versions }, _) => {
+                let disk = letter.disk;
+                self.handle_hello(
+                    from,
+                    versions,
+                    JoinCandidate { disk, incarnation: 0, address, weight: 0, witness: true, tick },
+                );
+            }
+            (Body::Survey, Phase::Running(running)) => {
+                let (disk, (term, last)) = (running.log().identity.disk, running.end_of_log());
+                self.own.send(from, disk, Body::Surveyed { term, last });
+            }
+            (Body::Surveyed { term, last }, _) => {
+                // A member that has lost its disk has no vote.
+                if self.own.is_disk_of(from, letter.disk) {
+                    self.own.surveyed.insert(from, ((term, last), tick));
+                }
+            }
+            // A node of another cluster cannot remove a member of this one.
+            (Body::Removed(lost), phase)
+                if disk == Some(lost) && (self.own.has_joined(from) || !phase.has_quorum(&self.own)) =>
+            {
+                self.rejoin_as_new(from);
+            }
+            (Body::Unsupported(version), Phase::Running(running))
+                if self.own.state.members.is_empty() || self.own.is_disk_of(from, letter.disk) =>
+            {
+                running.require(&self.own, version);
+            }
+            (Body::Begun, _) => self.own.hears_of_a_cluster(from, letter.disk),
+            (Body::Raft(step), Phase::Running(running)) => running.handle(&mut self.own, from, letter.disk, step),
+            (Body::Fetch { entries, snapshot }, Phase::Running(running)) => {
+                let commit = running.raft().raft_log.committed;
+                let now = || running.snapshot(&self.own.state);
+                let body = repair::answer(running.log(), commit, &entries, snapshot, now);
+                self.own.send(from, running.log().identity.disk, body);
+            }
+            (Body::Fetch { entries, snapshot }, Phase::Repairing(repair)) => {
+                let (disk, body) = repair.answer(&entries, snapshot);
+                self.own.send(from, disk, body);
+            }
+            (Body::Fetched { snapshot: Some(snapshot), .. }, Phase::Running(running))
+                if self.own.refetch.is_some_and(|(source, _)| source == from) =>
+            {
+                running.take_state(&mut self.own, from, &snapshot);
+            }
+            (Body::Fetched { entries, commit, snapshot }, Phase::Repairing(repair)) => {
+                let done = repair.take(&mut self.own, from, entries, commit, snapshot);
+                self.end_repair(done);
+            }
+            _ => self.own.counters.out_of_turn += 1,
+        }
+        self.check_stopped();
+    }
+
+    /// Proposes a command. Exactly one action reports the result.
+    pub(crate) fn propose(&mut self, command: &Command) -> ProposalId {
+        self.own.proposals += 1;
+        let proposal = ProposalId(self.own.proposals);
+        match &mut self.phase {
+            Phase::Running(running) => running.propose(&mut self.own, proposal, command),
+            _ => self.own.reject(proposal, ProposalError::NotJoined),
+        }
+        self.check_stopped();
+        proposal
+    }
+
+    /// Returns whether a node with these versions can be in this node's cluster. If not, it is told so and stops.
+    pub(crate) fn admit(&mut self, node: NodeId, versions: SupportedVersions) -> bool {
+        let version = self.own.state.cluster_version;
+        if self.own.state.members.is_empty() || versions.contains(version) {
+            return true;
+        }
+        let disk = self.log().map_or(0, |log| log.identity.disk);
+        self.own.send(node, disk, Body::Unsupported(version));
+        false
+    }
+
+    /// Remembers a join candidate, and answers if this node is a member of a cluster.
+    fn handle_hello(&mut self, from: NodeId, versions: SupportedVersions, stranger: JoinCandidate) {
+        if !self.admit(from, versions) {
+            self.own.strangers.remove(&from);
+            return;
+        }
+        self.own.strangers.insert(from, stranger);
+        if let (Phase::Running(running), 1..) = (&self.phase, self.own.state.index.0) {
+            let disk = running.log().identity.disk;
+            self.own.send(from, disk, Body::Begun);
+        }
+    }
+
+    /// Asks all peers whether they are members of a cluster.
+    pub(crate) fn send_hello(&mut self) {
+        if let Phase::Running(running) = &self.phase {
+            running.send_hello(&mut self.own);
+        }
+    }
+
+    /// Replaces the committed state by that of another node. The caller knows that most nodes have a different state.
+    pub(crate) fn refetch(&mut self, from: NodeId) {
+        if let Phase::Running(running) = &mut self.phase {
+            self.own.refetch = Some((from, REFETCH_ATTEMPTS));
+            running.ask_for_state(&mut self.own);
+        }
+    }
+
+    /// Changes the committed state without the log, to test that the audit finds it.
+    #[cfg(test)]
+    pub(super) fn corrupt(&mut self, change: impl FnOnce(&mut ClusterState)) {
+        change(Arc::make_mut(&mut self.own.state));
+    }
+
+    /// Passes leadership to another voter that is not `leaving`, if this node leads.
+    pub(crate) fn resign(&mut self, leaving: &BTreeSet<NodeId>) {
+        if let Phase::Running(running) = &mut self.phase {
+            running.resign(&mut self.own, leaving);
+        }
+    }
+
+    /// Starts an election if the leader has been silent for this many ticks. The caller must know that a majority is
+    /// reachable from this host: an isolated node would depose a healthy leader when it returns.
+    pub fn replace_late_leader(&mut self, ticks: usize) {
+        if let Phase::Running(running) = &mut self.phase {
+            running.replace_late_leader(&mut self.own, ticks);
+        }
+    }
+
+    /// Advances time by one tick.
+    pub(crate) fn tick(&mut self) {
+        self.own.tick += 1;
+        match &mut self.phase {
+            Phase::Unread(_) if self.own.tick.is_multiple_of(AGAIN) => self.read_again(),
+            Phase::Blank { .. } if self.own.tick.is_multiple_of(AGAIN) => self.try_blank(),
+            Phase::Running(running) => running.tick(&mut self.own),
+            Phase::Repairing(repair) => repair.tick(&mut self.own),
+            Phase::Unread(_) | Phase::Blank { .. } | Phase::Stopped => {}
+        }
+        self.check_stopped();
+    }
+
+    fn read_again(&mut self) {
+        let Phase::Unread(disk) = std::mem::replace(&mut self.phase, Phase::Stopped) else { return };
+        match self.own.open(disk) {
+            Ok(phase) => self.phase = phase,
+            Err(error) => {
+                self.own.out.push(Action::Event(Event::Stopped(error.to_string())));
+                self.own.counters.stopped = Some(error.to_string());
+            }
+        }
+        self.try_blank();
+    }
+
+    /// Returns the actions since the last call.
+    pub(crate) fn poll(&mut self) -> Vec<Action> {
+        std::mem::take(&mut self.own.out)
+    }
+
+    /// Returns the configuration.
+    pub(crate) fn config(&self) -> &RaftConfig {
+        &self.own.config
+    }
+
+    /// Returns the committed state, as far as this node knows it.
+    pub(crate) fn state(&self) -> &Arc<ClusterState> {
+        &self.own.state
+    }
+
+    /// Returns the join candidates heard recently, by node.
+    pub(crate) fn strangers(&self) -> impl Iterator<Item = (NodeId, &JoinCandidate)> {
+        let is_one = |(id, stranger): &(&NodeId, &JoinCandidate)| {
+            let membership = self.own.state.members.get(id).and_then(|member| member.membership);
+            membership.is_none_or(|membership| membership.disk != stranger.disk)
+                && self.own.tick - stranger.tick <= 4 * AGAIN
+        };
+        self.own.strangers.iter().filter(is_one).map(|(&id, stranger)| (id, stranger))
+    }
+
+    /// Returns the disk, so that tests can damage it.
+    #[cfg(test)]
+    pub(crate) fn disk_mut(&mut self) -> Option<&mut D> {
+        match &mut self.phase {
+            Phase::Unread(disk) | Phase::Blank { disk, .. } => Some(disk),
+            Phase::Repairing(repair) => Some(&mut repair.log.disk),
+            Phase::Running(running) => Some(&mut running.raw.mut_store().disk),
+            Phase::Stopped => None,
+        }
+    }
+
+    /// Returns the log, if it is readable.
+    fn log(&self) -> Option<&Log<D>> {
+        match &self.phase {
+            Phase::Running(running) => Some(running.log()),
+            Phase::Repairing(repair) => Some(&repair.log),
+            Phase::Unread(_) | Phase::Blank { .. } | Phase::Stopped => None,
+        }
+    }
+
+    /// Creates an empty log if the disk has none.
+    fn try_blank(&mut self) {
+        match std::mem::replace(&mut self.phase, Phase::Stopped) {
+            Phase::Blank { disk, has_remains } => self.phase = self.own.blank(disk, has_remains),
+            phase => self.phase = phase,
+        }
+    }
+
+    fn end_repair(&mut self, done: Done) {
+        if done == Done::NotYet {
+            return;
+        }
+        match std::mem::replace(&mut self.phase, Phase::Stopped) {
+            Phase::Repairing(repair) => {
+                let Repair { log, damage, .. } = *repair;
+                self.phase = match done {
+                    Done::GaveUp => self.own.rejoin(log.disk, "no peer has the damaged records".to_owned()),
+                    _ => self.own.begin(log, damage),
+                };
+                self.try_blank();
+            }
+            phase => self.phase = phase,
+        }
+    }
+
+    fn check_stopped(&mut self) {
+        let Phase::Running(running) = &mut self.phase else { return };
+        if !self.own.state.members.is_empty() {
+            running.require(&self.own, self.own.state.cluster_version);
+        }
+        if let Some(why) = running.stopped.take() {
+            running.expire_proposals(&mut self.own, 0);
+            self.own.out.push(Action::Event(Event::Stopped(why.clone())));
+            self.own.counters.stopped = Some(why);
+            self.phase = Phase::Stopped;
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! Fetches damaged records from peers, before Raft reads the log. Until the log is complete the node neither votes nor
+//! acknowledges. So its earlier votes and acknowledgements stay valid.
+
+use std::collections::BTreeMap;
+
+use redirector_base::node::NodeId;
+use redirector_policy::codec;
+
+use super::{AGAIN, Action, Event, NodeCommon};
+use crate::raft::log::disk::Disk;
+use crate::raft::log::{Damage, EntryChecksum, Log};
+use crate::raft::message::{Body, Entry, Snapshot};
+
+const MAX_ENTRIES: usize = 256;
+
+/// Maximum bytes of entries per answer. With a snapshot they still fit into a message.
+const MAX_ANSWER_BYTES: usize = 8 << 20;
+
+/// After this many useless answers a peer counts as having none of the damaged records. If that is true for more than
+/// half of the peers, the repair fails.
+const MAX_USELESS: u32 = 8;
+
+pub(super) struct Repair<D> {
+    pub(super) log: Log<D>,
+    pub(super) damage: Damage,
+    useless_answers: BTreeMap<NodeId, u32>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Done {
+    NotYet,
+    Whole,
+    GaveUp,
+}
+
+impl<D: Disk> Repair<D> {
+    pub(super) fn new(log: Log<D>, damage: Damage) -> Self {
+        Self { log, damage, useless_answers: BTreeMap::new() }
+    }
+
+    pub(super) fn tick(&self, own: &mut NodeCommon) {
+        if own.tick.is_multiple_of(AGAIN) {
+            let entries: Vec<u64> = self.damage.entries.keys().take(MAX_ENTRIES).copied().collect();
+            for peer in own.peers() {
+                let body = Body::Fetch { entries: entries.clone(), snapshot: self.damage.snapshot };
+                own.send(peer, self.log.identity.disk, body);
+            }
+        }
+    }
+
+    pub(super) fn take(
+        &mut self,
+        own: &mut NodeCommon,
+        from: NodeId,
+        entries: Vec<Entry>,
+        commit: u64,
+        snapshot: Option<Vec<u8>>,
+    ) -> Done {
+        let before = self.damage.clone();
+        let opened = snapshot.and_then(|sealed| Snapshot::open(codec::key(&sealed)?, &sealed).ok());
+        let written = match opened.filter(|snapshot| self.wants(snapshot)) {
+            Some(snapshot) => self.log.adopt(snapshot, &mut self.damage),
+            None => Ok(()),
+        };
+        let written = written.and_then(|()| entries.into_iter().try_for_each(|entry| self.put(entry, commit)));
+        if let Err(error) = written {
+            own.disk_fails(&error);
+            return Done::NotYet;
+        }
+        own.disk_works();
+        if self.damage.is_empty() {
+            own.counters.repaired += 1;
+            own.out.push(Action::Event(Event::Repaired { from }));
+            return Done::Whole;
+        }
+        if self.damage == before {
+            *self.useless_answers.entry(from).or_default() += 1;
+        }
+        let without = self.useless_answers.values().filter(|&&count| count >= MAX_USELESS).count();
+        if without * 2 > own.peers().len() { Done::GaveUp } else { Done::NotYet }
+    }
+
+    /// Answers a peer's request. Records that are damaged there may be intact here.
+    pub(super) fn answer(&self, wanted: &[u64], snapshot: Option<u64>) -> (u128, Body) {
+        let kept = || self.log.snapshot().map(|(snapshot, _)| snapshot.clone());
+        (self.log.identity.disk, answer(&self.log, self.log.commit(), wanted, snapshot, kept))
+    }
+
+    /// Returns whether a snapshot replaces damaged records.
+    fn wants(&self, snapshot: &Snapshot) -> bool {
+        let oldest = self.damage.snapshot.or(self.log.snapshot().map(|(own, _)| own.index())).unwrap_or(0);
+        let holds_a_damaged_entry = self.damage.entries.keys().next().is_some_and(|&index| index <= snapshot.index());
+        snapshot.index() >= oldest && (self.damage.snapshot.is_some() || holds_a_damaged_entry)
+    }
+
+    /// Restores an entry that equals the damaged one. If a committed entry of another term has this index, the damaged
+    /// entry and all later ones were never committed, and are dropped.
+    fn put(&mut self, entry: Entry, commit: u64) -> std::io::Result<()> {
+        let index = entry.index;
+        match self.damage.entries.get(&index) {
+            Some(&mark) if mark == EntryChecksum::of(&entry) => {
+                self.log.restore(entry)?;
+                self.damage.entries.remove(&index);
+            }
+            Some(mark) if mark.term != entry.term && index <= commit && self.log.is_open(index) => {
+                self.log.truncate(index)?;
+                self.damage.entries.split_off(&index);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+/// Answers a peer's request for records. `now` creates a snapshot of the present state.
+pub(super) fn answer<D: Disk>(
+    log: &Log<D>,
+    commit: u64,
+    wanted: &[u64],
+    snapshot: Option<u64>,
+    now: impl FnOnce() -> Option<Snapshot>,
+) -> Body {
+    let mut bytes = 0;
+    let fits = |entry: &&raft::eraftpb::Entry| {
+        bytes += entry.data.len() + entry.context.len();
+        bytes <= MAX_ANSWER_BYTES
+    };
+    let entries = wanted.iter().take(MAX_ENTRIES).filter_map(|&index| log.entry(index)).take_while(fits);
+    let entries: Vec<Entry> = entries.map(Entry::from).collect();
+    let kept_from = raft::Storage::first_index(log).unwrap_or(0);
+    let needs_snapshot = snapshot.is_some() || wanted.iter().any(|&index| index < kept_from);
+    let snapshot = needs_snapshot.then(now).flatten().map(|snapshot| snapshot.seal());
+    Body::Fetched { entries, commit, snapshot }
+}

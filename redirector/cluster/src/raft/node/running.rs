@@ -1,0 +1,459 @@
+//! Runs raft-rs: passes messages, ticks and proposals to it, and handles its output.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use raft::eraftpb::{self, MessageType};
+use raft::{ProgressState, Raft, RawNode, Ready, SnapshotStatus, StateRole};
+use redirector_base::node::NodeId;
+use redirector_policy::raft_status::{Peer, Role};
+use redirector_policy::state::{Command, LogIndex};
+use redirector_policy::version::ClusterVersion;
+
+use super::conf_change::{conf_change, ends_vote};
+use super::{
+    AGAIN, Action, COMMAND_BYTES, ELECTION, Event, HEARTBEAT, NodeCommon, PROPOSAL_TIMEOUT, ProposalError, ProposalId,
+    ProposeError, validate,
+};
+use crate::raft::log::Log;
+use crate::raft::log::disk::Disk;
+use crate::raft::message::{Body, RaftMessage, Snapshot, node_of, number};
+
+const MESSAGE_BYTES: u64 = 1 << 20;
+
+/// Ticks after which the leader is late with a Raft heartbeat.
+const LATE: usize = HEARTBEAT + 3;
+
+/// Ticks after which an unacknowledged snapshot is sent again.
+const SNAPSHOT_AGAIN: u64 = 4 * AGAIN;
+
+/// raft-rs with its log, and what this node remembers for it.
+pub(super) struct Running<D: Disk> {
+    pub(super) raw: RawNode<Log<D>>,
+    /// Raft's output that the disk failed to write. Raft gets no input until it is written.
+    pub(super) held: Option<Box<Ready>>,
+    pub(super) voters: Vec<u64>,
+    pub(super) learners: Vec<u64>,
+    timeout: usize,
+    timeout_drawn_for: (u64, StateRole, usize),
+    pub(super) pending: BTreeMap<u64, Pending>,
+    snapshots_sent: BTreeMap<u64, u64>,
+    pub(super) stopped: Option<String>,
+    published_role: (Role, u64, Option<NodeId>),
+}
+
+/// A proposal of this node in the log.
+pub(super) struct Pending {
+    pub(super) term: u64,
+    pub(super) proposal: ProposalId,
+    since: u64,
+}
+
+impl<D: Disk> Running<D> {
+    pub(super) fn start(own: &mut NodeCommon, log: Log<D>) -> Result<Self, String> {
+        let identity = log.identity;
+        let (applied, voters, learners) = match log.snapshot() {
+            Some((snapshot, _)) => (snapshot.index(), snapshot.voters.clone(), snapshot.learners.clone()),
+            None => (0, Vec::new(), Vec::new()),
+        };
+        let config = raft::Config {
+            id: number(identity.node, identity.disk),
+            election_tick: ELECTION,
+            heartbeat_tick: HEARTBEAT,
+            applied,
+            max_size_per_msg: MESSAGE_BYTES,
+            check_quorum: true,
+            pre_vote: true,
+            ..raft::Config::default()
+        };
+        // raft-rs's own log messages only help to debug raft-rs. Events report what matters.
+        let logger = slog::Logger::root(slog::Discard, slog::o!());
+        let raw = RawNode::new(&config, log, &logger).map_err(|error| error.to_string())?;
+        let mut running = Self {
+            raw,
+            held: None,
+            voters,
+            learners,
+            timeout: ELECTION + own.draws.below(ELECTION),
+            timeout_drawn_for: (0, StateRole::Follower, 0),
+            pending: BTreeMap::new(),
+            snapshots_sent: BTreeMap::new(),
+            stopped: None,
+            published_role: (Role::Blank, 0, None),
+        };
+        running.set_election_timeout(own);
+        running.pump(own);
+        if running.voters == [config.id] && running.held.is_none() {
+            // This node is the only voter. If this fails, the next election timeout tries again.
+            let _ = running.raw.campaign();
+            running.set_election_timeout(own);
+            running.pump(own);
+        }
+        Ok(running)
+    }
+
+    pub(super) fn raft(&self) -> &Raft<Log<D>> {
+        &self.raw.raft
+    }
+
+    pub(super) fn log(&self) -> &Log<D> {
+        self.raw.store()
+    }
+
+    pub(super) fn into_log(self) -> Log<D> {
+        self.raw.raft.r.raft_log.store
+    }
+
+    pub(super) fn end_of_log(&self) -> (u64, u64) {
+        (self.raft().raft_log.last_term(), self.raft().raft_log.last_index())
+    }
+
+    /// Returns the leader. raft-rs never forgets the last one on a learner, which starts no elections. So there, only a
+    /// leader that was heard lately counts.
+    pub(super) fn leader(&self) -> Option<NodeId> {
+        let is_lost = self.raft().state != StateRole::Leader && self.raft().pass_election_timeout();
+        Some(node_of(self.raft().leader_id)).filter(|&node| node != NodeId::NONE && !is_lost)
+    }
+
+    pub(super) fn role(&self) -> Role {
+        match self.raft().state {
+            StateRole::Leader => Role::Leader,
+            StateRole::Candidate | StateRole::PreCandidate => Role::Candidate,
+            StateRole::Follower if self.voters.contains(&self.raft().id) => Role::Follower,
+            StateRole::Follower => Role::Learner,
+        }
+    }
+
+    pub(super) fn peers(&self, own: &NodeCommon) -> Vec<Peer> {
+        let leads = self.raft().state == StateRole::Leader;
+        let peer = |&membership: &u64, votes| Peer {
+            id: node_of(membership),
+            votes,
+            matched: self.raft().prs().get(membership).filter(|_| leads).map(|progress| LogIndex(progress.matched)),
+            is_heard: own.hears(node_of(membership)),
+        };
+        let voters = self.voters.iter().map(|membership| peer(membership, true));
+        voters.chain(self.learners.iter().map(|membership| peer(membership, false))).collect()
+    }
+
+    /// Returns whether a majority of the voters is reachable. A leader knows. Other nodes assume it while there is a
+    /// leader, which check-quorum ensures.
+    pub(super) fn has_quorum(&self, own: &NodeCommon) -> bool {
+        let heard = self.voters.iter().filter(|&&membership| own.hears(node_of(membership))).count();
+        match self.raft().state {
+            StateRole::Leader => heard * 2 > self.voters.len(),
+            _ => self.leader().is_some(),
+        }
+    }
+
+    pub(super) fn handle(&mut self, own: &mut NodeCommon, from: NodeId, disk: u128, step: RaftMessage) {
+        if step.from != number(from, disk) || step.to != self.raft().id {
+            own.counters.wrong_membership += 1;
+            return;
+        }
+        let message = step.into_raft().filter(|message| validate::is_plausible(self.raft(), message));
+        match message {
+            None => own.counters.implausible += 1,
+            Some(_) if self.held.is_some() => own.counters.out_of_turn += 1,
+            Some(message) => {
+                let has_lost_leader = message.get_msg_type() == MessageType::MsgRequestPreVote;
+                // Raft rejects messages it has no use for, such as an answer from a removed voter.
+                let _ = self.raw.step(message);
+                self.set_election_timeout(own);
+                self.pump(own);
+                if has_lost_leader && self.should_lead_for(own, from) {
+                    self.replace_leader(own);
+                }
+            }
+        }
+    }
+
+    /// Returns whether this is a witness that should take the lead, and pass it to a node that has lost the leader.
+    fn should_lead_for(&self, own: &NodeCommon, node: NodeId) -> bool {
+        // After this time, the witness grants pre-votes, and a second candidate would split the votes.
+        let hears_leader = self.raft().election_elapsed < ELECTION;
+        hears_leader && self.leader().is_some_and(|leader| own.state.should_take_lead(own.config.node, leader, node))
+    }
+
+    pub(super) fn tick(&mut self, own: &mut NodeCommon) {
+        self.expire_proposals(own, PROPOSAL_TIMEOUT);
+        if self.held.is_some() {
+            if own.tick.is_multiple_of(AGAIN) {
+                self.pump(own);
+            }
+            return;
+        }
+        self.raw.tick();
+        self.set_election_timeout(own);
+        self.resend_snapshots(own.tick);
+        if own.tick.is_multiple_of(2 * AGAIN) {
+            self.send_hello(own);
+            self.announce_cluster(own);
+        }
+        if own.tick.is_multiple_of(AGAIN) {
+            self.ask_for_state(own);
+        }
+        self.pump(own);
+    }
+
+    pub(super) fn propose(&mut self, own: &mut NodeCommon, proposal: ProposalId, command: &Command) {
+        if let Err(why) = self.try_propose(own, proposal, command) {
+            own.reject(proposal, why);
+        }
+    }
+
+    fn try_propose(
+        &mut self,
+        own: &mut NodeCommon,
+        proposal: ProposalId,
+        command: &Command,
+    ) -> Result<(), ProposalError> {
+        if self.held.is_some() {
+            return Err(ProposalError::Disk);
+        }
+        if self.voters.is_empty() || self.has_left(own) {
+            return Err(ProposalError::NotJoined);
+        }
+        if self.raft().state != StateRole::Leader {
+            return Err(self.leader().map_or(ProposalError::NoQuorum, ProposalError::NotLeader));
+        }
+        if !self.has_quorum(own) {
+            return Err(ProposalError::NoQuorum);
+        }
+        let (needed, present) = (command.needed_version(), own.state.cluster_version);
+        if needed > present {
+            return Err(ProposalError::TooNew { needed, present });
+        }
+        let sealed = command.seal();
+        if sealed.len() > COMMAND_BYTES {
+            return Err(ProposalError::TooLong);
+        }
+        let proposed = match conf_change(&own.state, command) {
+            Some(change) if ends_vote(&change, self.raft().id) && self.voters.len() > 1 => {
+                self.resign(own, &BTreeSet::new());
+                return Err(ProposalError::Leads);
+            }
+            Some(_) if self.raft().has_pending_conf() => return Err(ProposalError::Busy),
+            Some(change) => self.raw.propose_conf_change(sealed, change),
+            None => self.raw.propose(Vec::new(), sealed),
+        };
+        proposed.map_err(|_| ProposalError::Dropped)?;
+        let (index, term) = (self.raft().raft_log.last_index(), self.raft().term);
+        self.pending.insert(index, Pending { term, proposal, since: own.tick });
+        self.pump(own);
+        Ok(())
+    }
+
+    /// Passes leadership to the reachable voter with the longest log, but to a witness only if no other node is
+    /// reachable, and never to a node that is `leaving`. A witness prefers the node whose groups need the lead most.
+    pub(super) fn resign(&mut self, own: &mut NodeCommon, leaving: &BTreeSet<NodeId>) {
+        let may_lead = |node: NodeId| own.hears(node) && !leaving.contains(&node);
+        let others =
+            self.voters.iter().filter(|&&membership| membership != self.raft().id && may_lead(node_of(membership)));
+        let matched = |membership: u64| self.raft().prs().get(membership).map_or(0, |progress| progress.matched);
+        let worth = |membership: u64| {
+            let node = node_of(membership);
+            let needs_lead = own.config.witness.then(|| own.state.need_for_lead(node));
+            (own.state.is_node(node), needs_lead, matched(membership), membership)
+        };
+        if self.raft().state == StateRole::Leader
+            && self.held.is_none()
+            && let Some(&successor) = others.max_by_key(|&&membership| worth(membership))
+        {
+            self.raw.transfer_leader(successor);
+            self.pump(own);
+        }
+    }
+
+    /// Starts an election if the leader is silent for `ticks`, and late with a Raft heartbeat.
+    pub(super) fn replace_late_leader(&mut self, own: &mut NodeCommon, ticks: usize) {
+        if self.raft().election_elapsed >= ticks.max(LATE) {
+            self.replace_leader(own);
+        }
+    }
+
+    /// Starts an election, if this node follows a leader. Like one after a resignation, it has no pre-vote, and the other
+    /// voters do not wait for their own timeouts.
+    fn replace_leader(&mut self, own: &mut NodeCommon) {
+        let raft = self.raft();
+        if self.role() != Role::Follower || raft.leader_id == 0 || self.held.is_some() {
+            return;
+        }
+        let mut message = eraftpb::Message::default();
+        (message.msg_type, message.from, message.to, message.term) =
+            (MessageType::MsgTimeoutNow, raft.leader_id, raft.id, raft.term);
+        // If this fails, the election timeout still runs.
+        let _ = self.raw.step(message);
+        self.set_election_timeout(own);
+        self.pump(own);
+    }
+
+    /// raft-rs draws election timeouts from its own random source. This replaces them after each step, so that they
+    /// depend on the seed.
+    fn set_election_timeout(&mut self, own: &mut NodeCommon) {
+        let raft = &mut self.raw.raft;
+        let (term, role, elapsed) = (raft.term, raft.state, raft.election_elapsed);
+        let (old_term, old_role, old_elapsed) = self.timeout_drawn_for;
+        if (term, role) != (old_term, old_role) || elapsed < old_elapsed {
+            self.timeout = ELECTION + own.draws.below(ELECTION);
+        }
+        self.timeout_drawn_for = (term, role, elapsed);
+        raft.set_randomized_election_timeout(self.timeout);
+    }
+
+    /// Handles Raft's output until there is none, or until the disk fails.
+    fn pump(&mut self, own: &mut NodeCommon) {
+        while self.stopped.is_none() {
+            let ready = match self.held.take() {
+                Some(ready) => ready,
+                None if self.raw.has_ready() => {
+                    let mut ready = self.raw.ready();
+                    // A leader may send messages before its own write.
+                    self.send(own, ready.take_messages());
+                    Box::new(ready)
+                }
+                None => break,
+            };
+            if let Err(ready) = self.complete(own, ready) {
+                self.held = Some(ready);
+                break;
+            }
+        }
+        self.compact(own);
+        let now = (self.role(), self.raft().term, self.leader());
+        if self.published_role != now {
+            if (self.published_role.0, self.published_role.1) != (now.0, now.1) {
+                own.out.push(Action::Event(Event::Role { role: now.0, term: now.1 }));
+            }
+            self.published_role = now;
+            own.out.push(Action::StateChanged);
+        }
+    }
+
+    /// Writes Raft's output, then applies committed entries and sends messages. Returns the output if the write fails.
+    fn complete(&mut self, own: &mut NodeCommon, mut ready: Box<Ready>) -> Result<(), Box<Ready>> {
+        let mut snapshot = None;
+        if !ready.snapshot().is_empty() {
+            let index = ready.snapshot().get_metadata().index;
+            match Snapshot::open(index, ready.snapshot().get_data()) {
+                Ok(opened) => snapshot = Some(opened),
+                Err(error) => {
+                    self.stopped = Some(format!("cannot read the leader's snapshot at index {index}: {error}"));
+                    return Ok(());
+                }
+            }
+        }
+        if ready.must_sync() {
+            if let Err(error) = self.raw.mut_store().persist(snapshot.clone(), ready.entries(), ready.hs()) {
+                own.disk_fails(&error);
+                return Err(ready);
+            }
+            own.disk_works();
+        } else if let Some(hard_state) = ready.hs() {
+            self.raw.mut_store().set_commit(hard_state.commit);
+        }
+        if let Some(snapshot) = snapshot {
+            (self.voters, self.learners) = (snapshot.voters, snapshot.learners);
+            own.state = Arc::new(snapshot.state);
+            own.out.push(Action::StateChanged);
+        }
+        let messages = ready.take_persisted_messages();
+        self.apply(own, ready.take_committed_entries());
+        self.send(own, messages);
+        let mut light = self.raw.advance_append(*ready);
+        if let Some(commit) = light.commit_index() {
+            self.raw.mut_store().set_commit(commit);
+        }
+        self.send(own, light.take_messages());
+        self.apply(own, light.take_committed_entries());
+        self.raw.advance_apply();
+        Ok(())
+    }
+
+    fn send(&mut self, own: &mut NodeCommon, messages: Vec<eraftpb::Message>) {
+        let disk = self.log().identity.disk;
+        let is_second_heartbeat = own.tick / HEARTBEAT as u64 % 2 == 1;
+        for message in messages {
+            // Learners start no elections, so every second heartbeat is enough for them.
+            if message.get_msg_type() == MessageType::MsgHeartbeat
+                && is_second_heartbeat
+                && self.learners.contains(&message.to)
+            {
+                continue;
+            }
+            if message.get_msg_type() == MessageType::MsgSnapshot {
+                self.snapshots_sent.insert(message.to, own.tick);
+            }
+            if let Some(step) = RaftMessage::of(&message) {
+                own.send(node_of(message.to), disk, Body::Raft(step));
+            }
+        }
+    }
+
+    /// Reports old unacknowledged snapshots as failed, since Raft would wait for them forever.
+    fn resend_snapshots(&mut self, tick: u64) {
+        let old: Vec<u64> =
+            self.snapshots_sent.iter().filter(|&(_, &at)| tick - at >= SNAPSHOT_AGAIN).map(|(&to, _)| to).collect();
+        for to in old {
+            self.snapshots_sent.remove(&to);
+            if self.raft().prs().get(to).is_some_and(|progress| progress.state == ProgressState::Snapshot) {
+                self.raw.report_snapshot(to, SnapshotStatus::Failure);
+            }
+        }
+    }
+
+    /// Stops this node unless it supports a cluster version.
+    pub(super) fn require(&mut self, own: &NodeCommon, version: ClusterVersion) {
+        if let Err(error) = own.config.versions.check(version) {
+            self.stopped = Some(error.to_string());
+        }
+    }
+
+    /// Returns whether this node was a member and was removed.
+    fn has_left(&self, own: &NodeCommon) -> bool {
+        own.state.index > LogIndex::NONE && !own.state.members.contains_key(&own.config.node)
+    }
+
+    /// Informs configured nodes that are not members that there is a cluster.
+    fn announce_cluster(&self, own: &mut NodeCommon) {
+        if own.state.index == LogIndex::NONE || self.has_left(own) {
+            return;
+        }
+        let rivals = own.rivals();
+        let is_missing = |peer: &NodeId| !own.has_joined(*peer) || rivals.contains(peer);
+        for peer in own.config.peers.clone().into_iter().filter(is_missing).collect::<Vec<_>>() {
+            own.send(peer, self.log().identity.disk, Body::Begun);
+        }
+    }
+
+    /// Asks peers to add this disk, while it is neither voter nor learner. If the node has left, they tell it to join
+    /// with a new log.
+    pub(super) fn send_hello(&self, own: &mut NodeCommon) {
+        let id = self.raft().id;
+        if self.voters.contains(&id) || self.learners.contains(&id) {
+            return;
+        }
+        let (incarnation, weight, versions) = (own.config.incarnation, own.config.weight, own.config.versions);
+        for peer in own.peers() {
+            let address = own.config.address.clone();
+            let body = match own.config.witness {
+                true => Body::Witness { address, versions },
+                false => Body::Hello { incarnation, address, weight, versions },
+            };
+            own.send(peer, self.log().identity.disk, body);
+        }
+    }
+
+    /// Reports the result unknown for proposals older than `max_age` ticks.
+    pub(super) fn expire_proposals(&mut self, own: &mut NodeCommon, max_age: u64) {
+        let tick = own.tick;
+        let out = &mut own.out;
+        self.pending.retain(|_, pending| {
+            let keeps = tick - pending.since < max_age;
+            if !keeps {
+                out.push(Action::Done { proposal: pending.proposal, result: Err(ProposeError::Unknown) });
+            }
+            keeps
+        });
+    }
+}

@@ -1,0 +1,109 @@
+//! Status and counters of a Raft node.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use redirector_base::node::NodeId;
+use redirector_policy::codec::FrameError;
+use redirector_policy::raft_status::{RaftStatus, Role};
+use redirector_policy::state::LogIndex;
+
+use super::{ELECTION, Phase, RaftNode};
+use crate::raft::log::disk::Disk;
+
+/// Rejected input and failures since the start.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct Counters {
+    pub bad_checksums: u64,
+    pub newer_formats: u64,
+    /// Messages of another cluster, or that cannot be decoded.
+    pub foreign: u64,
+    /// Messages with a wrong Raft id as sender or receiver.
+    pub wrong_membership: u64,
+    /// Messages that no correct peer can have sent.
+    pub implausible: u64,
+    /// Messages that this node cannot handle in its present phase.
+    pub out_of_turn: u64,
+    pub damaged: usize,
+    pub repaired: usize,
+    /// Times that the log was lost and set aside.
+    pub rejoins: usize,
+    /// Times that an operator had removed this disk.
+    pub given_up: usize,
+    pub disk_failures: u64,
+    pub stopped: Option<String>,
+}
+
+impl Counters {
+    pub(super) fn reject(&mut self, error: FrameError) {
+        match error {
+            FrameError::Damaged => self.bad_checksums += 1,
+            FrameError::Newer { .. } => self.newer_formats += 1,
+            FrameError::Foreign => self.foreign += 1,
+        }
+    }
+}
+
+impl<D: Disk> RaftNode<D> {
+    /// Returns the status.
+    pub(crate) fn status(&self) -> RaftStatus {
+        let applied = self.own.state.index;
+        let still = |role| RaftStatus {
+            role,
+            term: 0,
+            leader: None,
+            commit: applied,
+            applied,
+            last: applied,
+            peers: Vec::new(),
+            rivals: BTreeSet::new(),
+            candidates: BTreeSet::new(),
+            has_quorum: false,
+            is_redundant: false,
+        };
+        let running = match &self.phase {
+            Phase::Unread(_) => return still(Role::Unread),
+            Phase::Blank { .. } => return still(Role::Blank),
+            Phase::Repairing(_) => return still(Role::Repairing),
+            Phase::Stopped => return still(Role::Stopped),
+            Phase::Running(running) => running,
+        };
+        let raft = running.raft();
+        let has_quorum = running.has_quorum(&self.own);
+        RaftStatus {
+            role: running.role(),
+            term: raft.term,
+            leader: running.leader(),
+            commit: LogIndex(raft.raft_log.committed),
+            applied,
+            last: LogIndex(raft.raft_log.last_index()),
+            has_quorum,
+            is_redundant: has_quorum && self.own.has_two_owners_each(),
+            peers: running.peers(&self.own),
+            rivals: self.own.rivals(),
+            candidates: self.strangers().map(|(id, _)| id).collect(),
+        }
+    }
+
+    /// Returns the counters.
+    pub(crate) fn counters(&self) -> &Counters {
+        &self.own.counters
+    }
+}
+
+impl super::NodeCommon {
+    /// Returns whether every slot has two owners that serve.
+    fn has_two_owners_each(&self) -> bool {
+        let mut known = self.two_owners_each.borrow_mut();
+        if !Arc::ptr_eq(&known.0, &self.state) {
+            *known = (self.state.clone(), self.state.has_two_owners_each());
+        }
+        known.1
+    }
+
+    /// Returns whether a node was heard within the shortest election timeout.
+    pub(super) fn hears(&self, node: NodeId) -> bool {
+        node == self.config.node || self.heard.get(&node).is_some_and(|&at| self.tick - at <= ELECTION as u64)
+    }
+}

@@ -1,0 +1,141 @@
+//! Unsafe recovery: after the loss of a majority, an operator lets one voter continue alone.
+//!
+//! This node cannot know whether silent nodes are dead or only unreachable. So recovery never starts by itself.
+//!
+//! - All entries in this node's log count as committed. So a change that the lost majority reported as done is kept, if
+//!   this node has it.
+//! - The node continues with a new disk UUID. The committed state lists the UUIDs of all other disks as removed.
+//! - A node with a removed disk learns this from any member. It sets its log aside and joins again.
+//! - So if the old majority returns, it finds no voter here to agree with.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use redirector_base::node::NodeId;
+use redirector_policy::state::{ClusterState, LogIndex};
+
+use super::commit::replay_entry;
+use super::{Action, Damage, Event, Identity, Phase, RaftNode, RecoverError};
+use crate::raft::log::disk::Disk;
+use crate::raft::message::{Body, Snapshot, number};
+
+/// Ticks for which an answer to a survey is valid.
+const FRESH: u64 = 100;
+
+/// The log continues this many indexes later. So versions still only grow, even if the lost nodes committed more
+/// entries.
+const GAP: u64 = 1 << 20;
+
+impl<D: Disk> RaftNode<D> {
+    /// Asks all members whether they are reachable and how long their logs are. The answers arrive as messages.
+    pub(crate) fn query_members(&mut self) {
+        self.own.surveyed.clear();
+        let Some(disk) = self.log().map(|log| log.identity.disk) else { return };
+        for peer in self.own.peers() {
+            self.own.send(peer, disk, Body::Survey);
+        }
+    }
+
+    /// Checks whether [`Self::recover`] is possible.
+    ///
+    /// [`RecoverError`].
+    pub(crate) fn check_recovery(&self, lost: &BTreeSet<NodeId>) -> Result<(), RecoverError> {
+        self.state_to_recover(lost).map(drop)
+    }
+
+    /// Makes this node the only voter, and removes the nodes in `lost`. All other members must have answered a survey
+    /// within `FRESH` ticks.
+    ///
+    /// [`RecoverError`]. Then nothing has changed.
+    pub(crate) fn recover(&mut self, lost: &BTreeSet<NodeId>) -> Result<(), RecoverError> {
+        let mut state = self.state_to_recover(lost)?;
+        // Always so: the check needs this phase too.
+        let Phase::Running(mut running) = std::mem::replace(&mut self.phase, Phase::Stopped) else {
+            return Err(RecoverError::NotReady);
+        };
+        running.expire_proposals(&mut self.own, 0);
+        let term = running.raft().term + 1;
+        let mut log = running.into_log();
+        let identity = Identity { disk: self.own.draws.uuid(), ..log.identity };
+        state.recover(LogIndex(state.index.0 + GAP), identity.node, identity.disk, lost);
+        let voters = vec![number(identity.node, identity.disk)];
+        let written = log.begin_again(identity, Snapshot { term, voters, learners: Vec::new(), state });
+        self.phase = self.own.begin(log, Damage::default());
+        written?;
+        self.own.strangers.clear();
+        self.own.refetch = None;
+        self.own.out.push(Action::Event(Event::Recovered(lost.iter().copied().collect())));
+        self.own.out.push(Action::StateChanged);
+        Ok(())
+    }
+
+    /// Checks the conditions, and returns the state after all entries of the log.
+    fn state_to_recover(&self, lost: &BTreeSet<NodeId>) -> Result<ClusterState, RecoverError> {
+        let Phase::Running(running) = &self.phase else { return Err(RecoverError::NotReady) };
+        let (me, state) = (self.own.config.node, &self.own.state);
+        if state.index == LogIndex::NONE || !state.members.contains_key(&me) {
+            return Err(RecoverError::NotBegun);
+        }
+        if state.members[&me].is_witness() {
+            return Err(RecoverError::Witness);
+        }
+        if lost.contains(&me) {
+            return Err(RecoverError::Oneself(me));
+        }
+        if let Some(&id) = lost.iter().find(|id| !state.members.contains_key(id)) {
+            return Err(RecoverError::Unknown(id));
+        }
+        let is_fresh = |id: &NodeId| self.own.surveyed.get(id).is_some_and(|(_, at)| self.own.tick - at <= FRESH);
+        let voters: Vec<NodeId> = state.voters().collect();
+        let reachable: Vec<NodeId> = voters.iter().copied().filter(|id| *id == me || is_fresh(id)).collect();
+        if reachable.len() * 2 > voters.len() {
+            return Err(RecoverError::Majority(reachable));
+        }
+        if let Some(&id) = lost.iter().find(|id| is_fresh(id)) {
+            return Err(RecoverError::Answers(id));
+        }
+        let others = || state.members.keys().copied().filter(|id| *id != me && !lost.contains(id));
+        if let Some(id) = others().find(|id| !is_fresh(id)) {
+            return Err(RecoverError::Silent(id));
+        }
+        let own = running.end_of_log();
+        if let Some(id) = others().find(|id| self.own.surveyed[id].0 > own) {
+            return Err(RecoverError::Ahead(id));
+        }
+        // Two operators may run it on two nodes at the same time.
+        let is_first = |id: &NodeId| *id < me && !state.members[id].is_witness() && self.own.surveyed[id].0 == own;
+        if let Some(id) = others().find(is_first) {
+            return Err(RecoverError::Same(id));
+        }
+        if running.held.is_some() {
+            return Err(RecoverError::NotReady);
+        }
+        let mut recovered = ClusterState::clone(state);
+        for index in state.index.0 + 1..=own.1 {
+            let entry = running.log().entry(index).ok_or(RecoverError::NotReady)?;
+            replay_entry(&mut recovered, entry).map_err(|_| RecoverError::Newer(index))?;
+        }
+        Ok(recovered)
+    }
+
+    /// Sets the log aside and joins again, since an operator has removed this disk.
+    pub(super) fn rejoin_as_new(&mut self, from: NodeId) {
+        let disk = match std::mem::replace(&mut self.phase, Phase::Stopped) {
+            Phase::Running(mut running) => {
+                running.expire_proposals(&mut self.own, 0);
+                running.into_log().disk
+            }
+            Phase::Repairing(repair) => repair.log.disk,
+            phase => {
+                self.phase = phase;
+                return;
+            }
+        };
+        self.own.out.push(Action::Event(Event::Removed(from)));
+        self.own.counters.given_up += 1;
+        self.own.state = Arc::default();
+        self.own.out.push(Action::StateChanged);
+        self.phase = Phase::Blank { disk, has_remains: true };
+        self.try_blank();
+    }
+}

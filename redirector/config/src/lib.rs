@@ -1,0 +1,180 @@
+//! The configuration: parsed from TOML, checked as a whole, and compared with another one.
+//!
+//! This crate owns the file's schema, its defaults and its rules. It uses no map, no socket and no network. It reports
+//! all errors of a file at once, each with its place and its fix.
+//!
+//! ```text
+//! text ─ toml (recovers from syntax errors, keeps spans) ─ Reader (types, ranges, unknown fields) ─ Config
+//!                                                             │                                       │
+//!                                                           Notes ◄──────────── rules (whole file) ◄──┘
+//! ```
+//!
+//! `sections` replaces a wrong or missing field by a placeholder and reports the error. `validate` then checks the
+//! whole. It skips fields that already have an error, so each error is reported once.
+#![deny(missing_docs, unsafe_code)]
+
+mod diff;
+mod edit;
+mod known_pools;
+mod model;
+mod objects;
+pub mod parse;
+mod resolved;
+#[cfg(test)]
+mod tests;
+pub mod text;
+mod validate;
+mod version;
+
+use std::fs::File;
+use std::io::Read as _;
+use std::path::Path as FilePath;
+
+pub use diff::{Change, Kind, What, diff};
+pub use edit::{EditAction, EditError, ObjectEdit, ObjectKind};
+pub use known_pools::read_changes;
+pub use model::bfd::{BfdAuthKind, BfdConfig, BfdKey, KEY_MAX};
+pub use model::canary::{CanaryConfig, CanaryShare};
+pub use model::checks::{DownAction, PassiveCheckMode, PoolHealthConfig, ServiceCheckTiming};
+use model::decap;
+pub use model::decap::DecapConfig;
+pub use model::group::{GroupConfig, LEASE_MAX};
+pub use model::hook::{HookAction, HookConfig, HookEvent};
+pub use model::host::{DenyAction, HealthConfig, SheddingConfig};
+pub use model::node::*;
+pub use model::prefix::Prefix;
+pub use model::probe::{
+    Bytes, ProbeConfig, ProbeKind, ProbeTarget, QueryType, ResponseCode, StatusRange, Statuses, TcpStep,
+};
+pub use model::service::*;
+pub use model::thresholds::{Area, Metric, Thresholds};
+pub use objects::{ObjectChanges, Objects};
+use parse::diagnostic::DiagnosticCollector;
+pub use parse::diagnostic::{Diagnostic, Diagnostics};
+pub use parse::files::{CLUSTER_FILE, ConfigFiles, NamedText};
+use parse::reader::Reader;
+use parse::sections;
+pub use resolved::{DnsRecord, ResolvedBackends, backends_of_records};
+use toml::de::DeTable;
+pub use validate::detection_time::detection_times;
+pub use validate::warnings::warnings;
+pub use version::ConfigVersion;
+
+/// Largest configuration that is read, in bytes. 32,767 backends with three paths each need half of it.
+const TEXT_BYTES_MAX: u64 = 64 << 20;
+
+/// Reads and checks the configuration of a node, from its own file and the cluster file beside it.
+pub fn load(path: &FilePath) -> Result<Config, Diagnostics> {
+    ConfigFiles::read(path)?.parse()
+}
+
+/// Reads only `[node]` of a node's own file. Commands need no more to find its agent and its maps. An error in another
+/// table must not keep an operator from looking, and thousands of services in the same file must not delay it.
+pub fn load_node(path: &FilePath) -> Result<NodeConfig, Diagnostics> {
+    let text = text_of(path)?;
+    let read = |text: &str| checked(&path.display().to_string(), text, |mut root, _, _| sections::node(&mut root));
+    match text::table_alone(&text, "node").map(read) {
+        Some(Ok(node)) => Ok(node),
+        // Errors must name the line in the whole file.
+        _ => read(&text),
+    }
+}
+
+/// Checks a node's configuration given as text. `name` is the file's name in error messages. Besides `text`, this reads
+/// only the file that `cluster.key_file` names. A relative path starts at the directory of `name`.
+pub fn parse(name: &str, text: &str) -> Result<Config, Diagnostics> {
+    checked(name, text, |mut root, notes, is_complete| {
+        let config = sections::config(&mut root, FilePath::new(name).parent());
+        root.done();
+        if is_complete {
+            validate::check(&config, notes);
+        }
+        config
+    })
+}
+
+/// Reads a node's configuration, or one with the shared tables only, which those of `own` complete. Returns whether it has
+/// only these.
+pub fn parse_any(name: &str, text: &str, own: &Config) -> Result<(Config, bool), Diagnostics> {
+    checked(name, text, |mut root, notes, is_complete| {
+        let is_shared = !text::OWN.iter().any(|table| root.has(table));
+        let config = match is_shared {
+            true => sections::shared(&mut root, own),
+            false => sections::config(&mut root, FilePath::new(name).parent()),
+        };
+        root.done();
+        if is_complete {
+            validate::check(&config, notes);
+        }
+        (config, is_shared)
+    })
+}
+
+/// Reads the settings that all nodes share from any node's configuration, and replaces those of `own`: members,
+/// witnesses, VIPs, services, pools, limits, timeouts, replication, shedding and health. Ignores the tables of a single
+/// node in `text`, so it reads no file. Checks the result as a whole.
+pub fn merge(name: &str, text: &str, own: &Config) -> Result<Config, Diagnostics> {
+    checked(name, text, |mut root, notes, is_complete| {
+        let config = sections::shared(&mut root, own);
+        root.done();
+        if is_complete {
+            validate::check(&config, notes);
+        }
+        config
+    })
+}
+
+/// Reads `[decap]`. A backend's file needs nothing else. It may contain the tables of a node, which are not checked.
+pub fn load_decap(path: &FilePath) -> Result<DecapConfig, Diagnostics> {
+    parse_decap(&path.display().to_string(), &text_of(path)?)
+}
+
+/// Like [`load_decap`], from text.
+pub(crate) fn parse_decap(name: &str, text: &str) -> Result<DecapConfig, Diagnostics> {
+    checked(name, text, |mut root, _, _| {
+        let decap = decap::decap_alone(&mut root);
+        root.done();
+        decap
+    })
+}
+
+/// Reads a check of this host itself, from an inline table with the fields of `[pool.probe]`.
+pub fn parse_local_probe(name: &str, table: &str) -> Result<Option<ProbeConfig>, Diagnostics> {
+    checked(name, &format!("probe = {table}"), |mut root, _, _| {
+        let probe = model::probe::local(&mut root);
+        root.done();
+        probe
+    })
+}
+
+/// Runs `sections` over the parsed text. Returns its value only if there is no error. The flag that `read` gets is true
+/// if the syntax is valid, so that `read` sees the whole file.
+fn checked<T>(
+    name: &str,
+    text: &str,
+    read: impl FnOnce(Reader<'_>, &DiagnosticCollector, bool) -> T,
+) -> Result<T, Diagnostics> {
+    let (table, errors) = DeTable::parse_recoverable(text);
+    let notes = DiagnosticCollector::new(text, table.get_ref(), &errors);
+    let value = read(Reader::root(table.get_ref(), &notes), &notes, errors.is_empty());
+    let mistakes = notes.into_mistakes();
+    if mistakes.is_empty() { Ok(value) } else { Err(Diagnostics::new(name, text, mistakes)) }
+}
+
+fn text_of(path: &FilePath) -> Result<String, Diagnostics> {
+    let name = path.display().to_string();
+    let failure = |message: String, fix: &str| Diagnostics::unread(&name, message, fix);
+    let mut bytes = Vec::new();
+    File::open(path)
+        .and_then(|file| file.take(TEXT_BYTES_MAX + 1).read_to_end(&mut bytes))
+        .map_err(|error| failure(format!("cannot read the file: {error}"), "check the path and its permissions"))?;
+    if bytes.len() as u64 > TEXT_BYTES_MAX {
+        let message = format!("the file is larger than {} MiB", TEXT_BYTES_MAX >> 20);
+        return Err(failure(message, "give the path of a configuration file"));
+    }
+    String::from_utf8(bytes).map_err(|error| {
+        let place = error.utf8_error().valid_up_to();
+        let line = error.as_bytes()[..place].iter().filter(|&&byte| byte == b'\n').count() + 1;
+        failure(format!("line {line} is not UTF-8 text"), "save the file as UTF-8")
+    })
+}

@@ -1,0 +1,91 @@
+//! The canary of a service: another pool that gets some of its new flows.
+
+use std::fmt;
+use std::str::FromStr;
+
+use redirector_ebpf::tables::service::WHOLE_SHARE;
+use serde::{Deserialize, Serialize};
+
+use super::text_form;
+use crate::Prefix;
+use crate::parse::reader::Reader;
+use crate::parse::values;
+use crate::parse::values::InvalidValue;
+
+/// Which new flows of a service go to another pool.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CanaryConfig {
+    /// Name of that pool.
+    pub pool: String,
+    /// Its share of the new flows.
+    pub share: CanaryShare,
+    /// Clients whose new flows it gets besides that share.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub clients: Vec<Prefix>,
+}
+
+/// A share of new flows, in hundredths of a per cent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CanaryShare(pub u16);
+
+impl CanaryShare {
+    /// Returns it in per cent.
+    pub fn percent(self) -> f64 {
+        f64::from(self.0) / 100.0
+    }
+}
+
+impl fmt::Display for CanaryShare {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}%", self.percent())
+    }
+}
+
+impl FromStr for CanaryShare {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        share(text).map_err(|invalid| format!("{}: {}", invalid.message, invalid.fix))
+    }
+}
+
+text_form::implement!(CanaryShare, share);
+
+fn share(text: &str) -> Result<CanaryShare, InvalidValue> {
+    let parts = text.strip_suffix('%').and_then(|number| number.trim_end().parse::<f64>().ok()).map(|it| it * 100.0);
+    match parts.filter(|parts| (0.0..=f64::from(WHOLE_SHARE)).contains(parts) && (parts - parts.round()).abs() < 1e-6) {
+        Some(parts) => Ok(CanaryShare(parts.round() as u16)),
+        None => Err(InvalidValue::new(format!("{text:?} is not a share"), "write \"0.01%\" to \"100%\", as in \"5%\"")),
+    }
+}
+
+/// Reads `[service.canary]`.
+pub(crate) fn canary(mut r: Reader<'_>) -> CanaryConfig {
+    let pool = r.parsed("pool", values::name);
+    let fix = "write a list of prefixes, as in clients = [\"192.0.2.0/24\"]";
+    let clients = r.item("clients").and_then(|item| item.list(fix, |prefix| prefix.parsed(values::prefix)));
+    let canary = CanaryConfig {
+        pool: r.must("pool", pool, String::new(), "add the name of a [[pool]]"),
+        share: r.parsed("share", share).unwrap_or_default(),
+        clients: clients.unwrap_or_default(),
+    };
+    r.done();
+    canary
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_share_is_read_as_it_is_written() {
+        for share in (0..=WHOLE_SHARE).map(CanaryShare) {
+            assert_eq!(share.to_string().parse(), Ok(share));
+        }
+        assert_eq!(CanaryShare(500).to_string(), "5%");
+        for wrong in ["5", "0.05", "101%", "-1%", "0.001%", "NaN%", "%"] {
+            assert!(wrong.parse::<CanaryShare>().is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! Health settings of a pool: how its paths are checked, and what happens to the flows of a backend that is down.
+
+use std::fmt;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+
+use super::text_form;
+use crate::HeartbeatTiming;
+use crate::parse::reader::Reader;
+use crate::parse::values;
+use crate::parse::values::InvalidValue;
+
+/// Range of the drain timeout. Within a second no flow ends by itself, and after a week nobody remembers the drain.
+const DRAIN: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(7 * 24 * 3600);
+
+/// The settings of `[pool.health]`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PoolHealthConfig {
+    /// Timing of the heartbeats to the ends of its paths. `None`: the same as between nodes.
+    pub heartbeat: Option<HeartbeatTiming>,
+    /// Consecutive replies after which a silent path is used again.
+    pub rise: u32,
+    /// Shortest time before a path that is back is used again. It damps flapping paths.
+    #[serde(with = "text_form::duration")]
+    pub hold_down: Duration,
+    /// If less than this share of the weight is healthy, in per cent, all backends are used. 0: never; a pool without
+    /// a healthy backend rejects clients.
+    pub panic_threshold: u8,
+    /// Whether a path is unusable while the BFD session with its next hop or far end is down.
+    pub follow_bfd: bool,
+    /// What happens to the established flows of a backend that is down.
+    pub on_down: DownAction,
+    /// How long a backend must be silent until [`DownAction::Auto`] resets its connections.
+    #[serde(with = "text_form::duration")]
+    pub reset_after: Duration,
+    /// When the services are checked through the paths. `None`: never.
+    pub service_check: Option<ServiceCheckTiming>,
+    /// What a failed passive check does.
+    pub passive_check: PassiveCheckMode,
+    /// How long a backend that is back takes to get its full weight. Zero: it gets it at once.
+    #[serde(with = "text_form::duration")]
+    pub slow_start: Duration,
+    /// How long a draining backend keeps its established flows. `None`: until they end.
+    #[serde(with = "text_form::optional_duration")]
+    pub drain_timeout: Option<Duration>,
+    /// What happens to them then: [`DownAction::Rehash`] or [`DownAction::Reset`]. Without a timeout,
+    /// [`DownAction::Keep`].
+    pub on_drain_timeout: DownAction,
+}
+
+/// When a path's services are checked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct ServiceCheckTiming {
+    /// Time between two checks.
+    pub interval: Duration,
+    /// Consecutive failures after which the path is unhealthy.
+    pub fall: u32,
+}
+
+impl ServiceCheckTiming {
+    /// Finds a dead host within a second. So a client's first TCP retransmission reaches another one.
+    pub const DEFAULT: Self = Self { interval: Duration::from_millis(500), fall: 3 };
+
+    /// The default for backends on nodes. A site of two servers has no third to which a client could turn.
+    pub const ON_NODES: Self = Self { interval: Duration::from_millis(150), fall: 3 };
+
+    /// Greatest number of checks that a node sends per second.
+    const MAX_PER_SECOND: f64 = 5000.0;
+
+    /// Returns the time for an answer. A failed check is repeated then.
+    pub fn retry(&self) -> Duration {
+        self.interval.min(Duration::from_millis(150))
+    }
+
+    /// Returns the shortest and the longest time after which a backend without an answer is noticed.
+    pub fn detection_time(&self) -> (Duration, Duration) {
+        let checks = self.retry() * self.fall;
+        (checks, self.interval + checks)
+    }
+
+    /// Returns the least time between two checks of a path, if a node checks this many: 0.7 s for 1,000 paths, and twice as
+    /// long for four times as many. So the cost grows more slowly than the site.
+    pub fn least_interval(paths: usize) -> Duration {
+        let paths = paths as f64;
+        Duration::from_secs_f64((paths.sqrt() / 45.0).max(paths / Self::MAX_PER_SECOND))
+    }
+}
+
+impl fmt::Display for ServiceCheckTiming {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} x {}", humantime::format_duration(self.interval), self.fall)
+    }
+}
+
+text_form::implement!(ServiceCheckTiming, timing);
+
+/// Parses `off`, or a timing.
+fn service_check(text: &str) -> Result<Option<ServiceCheckTiming>, InvalidValue> {
+    if text == "off" { Ok(None) } else { timing(text).map(Some) }
+}
+
+/// Parses the interval of service checks and the number of failures.
+fn timing(text: &str) -> Result<ServiceCheckTiming, InvalidValue> {
+    let fix = "write \"off\", or 100ms to 1m and 1 to 10 failures, as in \"500ms x 3\"";
+    let wrong = || InvalidValue::new(format!("{text:?} is not the timing of service checks"), fix);
+    let (interval, fall) = text.split_once('x').ok_or_else(wrong)?;
+    let interval = humantime::parse_duration(interval.trim()).map_err(|_| wrong())?;
+    let fall = fall.trim().parse().map_err(|_| wrong())?;
+    let fits = (Duration::from_millis(100)..=Duration::from_secs(60)).contains(&interval) && (1..=10).contains(&fall);
+    if fits { Ok(ServiceCheckTiming { interval, fall }) } else { Err(wrong()) }
+}
+
+/// What happens if flows fail on a path that answers heartbeats and probes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum PassiveCheckMode {
+    /// Flows are not checked.
+    Off,
+    /// `get paths` shows it.
+    Warn,
+    /// The path is not used while its backend has another path that is alive.
+    Eject,
+}
+
+/// What happens to established flows if their backend is down, or if its drain times out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum DownAction {
+    /// It depends on why the backend is down. If nothing answers, as with `reset`. If its host is alive, TCP flows stay,
+    /// since the host resets them itself; other flows move if the application has ended.
+    Auto,
+    /// They stay on the backend: it may come back, or only its probes may fail.
+    Keep,
+    /// They move to the backends that get its new flows.
+    Rehash,
+    /// TCP clients get a RST and connect again. Other flows move to the backends that get the new flows.
+    Reset,
+}
+
+impl Default for PoolHealthConfig {
+    fn default() -> Self {
+        Self {
+            heartbeat: None,
+            rise: 3,
+            hold_down: Duration::from_millis(250),
+            panic_threshold: 50,
+            follow_bfd: true,
+            on_down: DownAction::Auto,
+            reset_after: Duration::from_secs(5),
+            service_check: Some(ServiceCheckTiming::DEFAULT),
+            passive_check: PassiveCheckMode::Warn,
+            slow_start: Duration::ZERO,
+            drain_timeout: None,
+            on_drain_timeout: DownAction::Keep,
+        }
+    }
+}
+
+/// Reads `[pool.health]`.
+pub(crate) fn health(mut r: Reader<'_>) -> PoolHealthConfig {
+    let default = PoolHealthConfig::default();
+    let on_down = r.choice("on_down").unwrap_or(default.on_down);
+    let (drain_timeout, on_drain_timeout) = deadline(&mut r, on_down);
+    let health = PoolHealthConfig {
+        heartbeat: r.parsed("heartbeat", values::heartbeats),
+        rise: r.number("rise", 1..=15).unwrap_or(default.rise),
+        hold_down: r.duration("hold_down", Duration::ZERO..=Duration::from_secs(3600)).unwrap_or(default.hold_down),
+        panic_threshold: r.number("panic_threshold", 0..=100).unwrap_or(default.panic_threshold),
+        follow_bfd: r.flag("follow_bfd").unwrap_or(default.follow_bfd),
+        on_down,
+        reset_after: r
+            .duration("reset_after", Duration::ZERO..=Duration::from_secs(3600))
+            .unwrap_or(default.reset_after),
+        service_check: r.parsed("service_check", service_check).unwrap_or(default.service_check),
+        passive_check: r.choice("passive_check").unwrap_or(default.passive_check),
+        slow_start: r.duration("slow_start", Duration::ZERO..=Duration::from_secs(3600)).unwrap_or(default.slow_start),
+        drain_timeout,
+        on_drain_timeout,
+    };
+    r.done();
+    health
+}
+
+/// Reads the drain timeout and its action. The default is a reset, unless the flows of a backend that is down always
+/// move.
+fn deadline(r: &mut Reader<'_>, on_down: DownAction) -> (Option<Duration>, DownAction) {
+    let after = r.duration("drain_timeout", DRAIN);
+    let action = r.choice("on_drain_timeout");
+    if action.is_some() && !r.has("drain_timeout") {
+        r.wrong(
+            "on_drain_timeout",
+            InvalidValue::new("there is no drain timeout", "add drain_timeout = \"10m\", or remove this line"),
+        );
+    }
+    if matches!(action, Some(DownAction::Keep | DownAction::Auto)) {
+        let fix = "write \"rehash\" or \"reset\", or remove the timeout: then flows stay until they end";
+        r.wrong("on_drain_timeout", InvalidValue::new("flows cannot stay on the backend after the drain timeout", fix));
+    }
+    let default = if on_down == DownAction::Rehash { DownAction::Rehash } else { DownAction::Reset };
+    (after, if after.is_some() { action.unwrap_or(default) } else { DownAction::Keep })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checks_of_many_paths_are_rarer() {
+        let cases = [(1, 0.0..0.5), (500, 0.4..0.5), (1_000, 0.7..0.71), (4_000, 1.4..1.41), (50_000, 9.9..10.1)];
+        for (paths, seconds) in cases {
+            let least = ServiceCheckTiming::least_interval(paths).as_secs_f64();
+            assert!(seconds.contains(&least), "{paths} paths: {least} s");
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! The settings of `[pool.group]`: the pool's backends are the instances of one application, and one of them is active.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::text_form;
+use crate::parse::reader::Reader;
+
+/// The longest lease.
+pub const LEASE_MAX: Duration = Duration::from_secs(30);
+
+/// A shorter lease would end during an ordinary pause of a busy host.
+const LEASE_MIN: Duration = Duration::from_millis(100);
+
+/// Default leases with the standard heartbeat, and with one that finds a dead node within [`LEASE_MIN`].
+const STANDARD_LEASE: Duration = Duration::from_millis(500);
+const FAST_LEASE: Duration = Duration::from_millis(200);
+
+/// The settings of `[pool.group]`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GroupConfig {
+    /// UDP port at which the supervisors listen for each other.
+    pub port: u16,
+    /// Length of the lease. `None`: it follows the heartbeats.
+    #[serde(with = "text_form::optional_duration")]
+    pub lease: Option<Duration>,
+}
+
+impl GroupConfig {
+    /// Most instances of a group. A voter's answer names all of them in one datagram.
+    pub(crate) const INSTANCES_MAX: usize = 5;
+
+    /// Returns the length of the lease in a cluster whose heartbeats have this timeout.
+    pub fn lease(&self, heartbeat_timeout: Duration) -> Duration {
+        self.lease.unwrap_or(if heartbeat_timeout <= LEASE_MIN { FAST_LEASE } else { STANDARD_LEASE })
+    }
+}
+
+pub(crate) fn group(mut r: Reader<'_>) -> GroupConfig {
+    let port = r.number("port", 1..=u16::MAX).unwrap_or(4203);
+    let lease = r.duration("lease", LEASE_MIN..=LEASE_MAX);
+    r.done();
+    GroupConfig { port, lease }
+}

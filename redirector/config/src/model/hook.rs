@@ -1,0 +1,115 @@
+//! Hooks: programs and URLs that learn of changes.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::ValueEnum;
+use http::Uri;
+use serde::{Deserialize, Serialize};
+
+use super::probe::{absolute, command};
+use super::text_form;
+use crate::parse::reader::Reader;
+use crate::parse::values;
+use crate::parse::values::InvalidValue;
+
+/// The authorities that Debian and its relatives trust.
+const SYSTEM_CA: &str = "/etc/ssl/certs/ca-certificates.crt";
+
+/// The settings of a `[[hook]]`.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct HookConfig {
+    /// Its name in logs, and that of its circuit breaker.
+    pub name: String,
+    /// The events that it gets.
+    pub on: Vec<HookEvent>,
+    /// How it gets them.
+    #[serde(flatten)]
+    pub action: HookAction,
+    /// Time limit of one attempt.
+    #[serde(with = "text_form::duration")]
+    pub timeout: Duration,
+    /// Further attempts after a failed one.
+    pub retries: u8,
+}
+
+/// How a hook gets its events.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[serde(untagged)]
+pub enum HookAction {
+    /// The agent runs a program.
+    Run {
+        /// Its absolute path, and its arguments.
+        command: Vec<String>,
+    },
+    /// The agent sends JSON by POST.
+    Post {
+        /// HTTP or HTTPS.
+        url: String,
+        /// File with the authorities for HTTPS.
+        ca: PathBuf,
+    },
+}
+
+/// A change that hooks can get.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+#[expect(missing_docs, reason = "the names say it")]
+pub enum HookEvent {
+    VipAcquired,
+    VipReleased,
+    ServiceDown,
+    ServiceUp,
+    MajorityLost,
+    MajorityBack,
+    NodeDown,
+    NodeUp,
+    VersionInstalled,
+    // A large site has many backends. The present state comes in this order, so they are last.
+    BackendDown,
+    BackendUp,
+}
+
+/// Reads a `[[hook]]`.
+pub(crate) fn hook(mut r: Reader<'_>) -> HookConfig {
+    let name = r.parsed("name", values::name);
+    let name = r.must("name", name, String::new(), "add a name, as in name = \"pager\"");
+    let fix = "write a list of events, as in [\"service-down\", \"service-up\"]";
+    let on = r.item("on").and_then(|item| item.list(fix, |event| event.choice()));
+    let hook = HookConfig {
+        name,
+        on: on.unwrap_or_else(|| HookEvent::value_variants().to_vec()),
+        action: action(&mut r),
+        timeout: r
+            .duration("timeout", Duration::from_millis(100)..=Duration::from_secs(300))
+            .unwrap_or(Duration::from_secs(10)),
+        retries: r.number("retries", 0..=100).unwrap_or(3),
+    };
+    r.done();
+    hook
+}
+
+fn action(r: &mut Reader<'_>) -> HookAction {
+    let url = r.parsed("url", url);
+    if r.has("command") {
+        if r.has("url") {
+            r.wrong("url", InvalidValue::new("a hook has a command or a URL", "write a [[hook]] for each"));
+        }
+        return HookAction::Run { command: command(r) };
+    }
+    r.item("command");
+    let url = r.must("url", url, String::new(), "add url = \"https://…\", or command = [\"/path/of/program\"]");
+    HookAction::Post { url, ca: r.parsed("ca", absolute).unwrap_or_else(|| SYSTEM_CA.into()) }
+}
+
+fn url(text: &str) -> Result<String, InvalidValue> {
+    let fix = "write a URL as in \"https://example.org/alerts\"";
+    let url: Uri = text.parse().map_err(|error| InvalidValue::new(format!("this is no URL: {error}"), fix))?;
+    match url.authority() {
+        Some(host) if host.as_str().contains('@') => {
+            Err(InvalidValue::new("the URL has a user", "for a password, write a command that runs curl"))
+        }
+        Some(_) if matches!(url.scheme_str(), Some("http" | "https")) => Ok(text.to_owned()),
+        _ => Err(InvalidValue::new("the URL does not start with http:// or https://", fix)),
+    }
+}

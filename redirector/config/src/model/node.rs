@@ -1,0 +1,462 @@
+//! The settings of a node and its cluster. Names are those of the file, and `example.toml` explains each.
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::ValueEnum;
+use redirector_base::node::NodeId;
+use serde::{Deserialize, Serialize};
+
+use super::text_form;
+use crate::parse::values;
+use crate::{BfdConfig, DecapConfig, HealthConfig, HookConfig, PoolConfig, ServiceConfig, SheddingConfig, VipConfig};
+
+/// Time limit for the confirmation of a version. An operator needs some seconds to look at the result.
+pub const CONFIRMATION: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(3600);
+
+/// A node's whole configuration.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Config {
+    /// This node's identity and directories.
+    pub node: NodeConfig,
+    /// Identity and keys of the cluster, as this node has them.
+    pub cluster: ClusterConfig,
+    /// Sizes of the BPF maps.
+    pub map_sizes: MapSizesConfig,
+    /// When a silent node is suspect and down.
+    pub liveness: LivenessConfig,
+    /// Rate limits.
+    pub limits: LimitsConfig,
+    /// Idle times after which flow entries expire.
+    pub flow_timeouts: FlowTimeoutsConfig,
+    /// Replication of flows to the other owners of their slots.
+    pub replication: ReplicationConfig,
+    /// When new flows are denied because of load, and how.
+    pub shedding: SheddingConfig,
+    /// How this node reacts to its own health.
+    pub health: HealthConfig,
+    /// Interfaces on which XDP receives packets.
+    #[serde(rename = "interface")]
+    pub interfaces: Vec<InterfaceConfig>,
+    /// BFD sessions with routers.
+    #[serde(rename = "bfd")]
+    pub bfds: Vec<BfdConfig>,
+    /// Programs and URLs that learn of changes.
+    #[serde(rename = "hook")]
+    pub hooks: Vec<HookConfig>,
+    /// Every node of the cluster, including this one. Empty for a cluster of one.
+    #[serde(rename = "member")]
+    pub members: Vec<MemberConfig>,
+    /// Voters without a data plane.
+    #[serde(rename = "witness")]
+    pub witnesses: Vec<WitnessConfig>,
+    /// Virtual addresses.
+    #[serde(rename = "vip")]
+    pub vips: Vec<VipConfig>,
+    /// Services at these addresses.
+    #[serde(rename = "service")]
+    pub services: Vec<ServiceConfig>,
+    /// Backends of the services.
+    #[serde(rename = "pool")]
+    pub pools: Vec<Arc<PoolConfig>>,
+    /// The cluster returns to the version before this one unless it is confirmed within this time. Zero: it is confirmed.
+    /// No file has it: it comes from `apply --confirm`.
+    #[serde(skip)]
+    pub confirm_within: Duration,
+    /// Settings for `redirector decap` on a backend.
+    pub decap: Option<DecapConfig>,
+}
+
+/// This node's identity and directories.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct NodeConfig {
+    /// 1 to 254, unique in the cluster.
+    pub id: NodeId,
+    /// Name in logs and output. Default: the host's name.
+    pub name: String,
+    /// Directory on a BPF file system for pinned maps and BPF links.
+    pub pin_dir: PathBuf,
+    /// Directory for state that must survive a reboot.
+    pub data_dir: PathBuf,
+    /// Directory of the control socket.
+    pub run_dir: PathBuf,
+    /// Address of the read-only HTTP listener. `None`: it is off.
+    pub http: Option<SocketAddr>,
+    /// Host names under which that listener answers, besides addresses, `localhost` and the node's name.
+    pub http_names: Vec<String>,
+    /// Programs that `command` probes may run on this node, by path.
+    pub check_commands: Vec<String>,
+    /// The user as which they run.
+    pub check_user: String,
+    /// Format of the log on standard error. It is read at the start.
+    pub log_format: LogFormat,
+}
+
+/// Formats of the log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum LogFormat {
+    /// For people.
+    #[default]
+    Text,
+    /// One JSON object in a line.
+    Json,
+}
+
+/// Identity and keys of the cluster, as this node has them.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct ClusterConfig {
+    /// Distinguishes clusters on one network.
+    pub id: u32,
+    /// Secret of heartbeats and forwarded packets. A cluster of one does not need it.
+    pub key: Option<Key>,
+    /// Number of ownership slots, a power of two.
+    pub slots: u32,
+    /// Whether to use heartbeats faster than `fast` on a host that `doctor` has not approved.
+    pub skip_latency_check: bool,
+    /// Key of the heartbeats to the ends of paths. Without it, none are sent.
+    pub path_heartbeat_key: Option<Key>,
+    /// Certificate files of this node's agent. Without them, agents do not connect to each other.
+    #[serde(flatten)]
+    pub identity: Option<IdentityFiles>,
+    /// File with the CA's key. With it, the agent signs certificates, and lets hosts with a token join.
+    pub ca_key: Option<PathBuf>,
+    /// Validity of new certificates. The agent renews its own after half of this time. `None`: the operator renews it.
+    #[serde(with = "text_form::optional_duration")]
+    pub certificate_lifetime: Option<Duration>,
+    /// Port of the agents, the same on every node. They talk by UDP, and hosts join by TCP.
+    pub agent_port: u16,
+}
+
+/// When a silent node is suspect and down.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LivenessConfig {
+    /// Heartbeat timing between nodes. It decides how fast a failure is detected.
+    pub heartbeat: HeartbeatTiming,
+    /// A node is marked down when a majority has suspected it for this long.
+    #[serde(with = "text_form::duration")]
+    pub down_after: Duration,
+    /// A node's slots move to other nodes when a majority has received nothing from its agent for this long, although
+    /// its data plane replies.
+    #[serde(with = "text_form::duration")]
+    pub agent_down_after: Duration,
+}
+
+impl Default for LivenessConfig {
+    fn default() -> Self {
+        Self {
+            heartbeat: HeartbeatTiming::STANDARD,
+            down_after: Duration::from_secs(10),
+            agent_down_after: Duration::from_secs(30),
+        }
+    }
+}
+
+/// Timing of heartbeats between two nodes. Clusters commit the names of the presets, so their values must not change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HeartbeatTiming {
+    /// Time between two requests to a peer on a link.
+    pub interval: Duration,
+    /// Unanswered requests on each link after which a peer is suspect.
+    pub multiplier: u32,
+}
+
+impl HeartbeatTiming {
+    /// For any host.
+    pub(crate) const STANDARD: Self = Self { interval: Duration::from_millis(100), multiplier: 3 };
+    /// For hosts with dedicated CPUs.
+    pub const FAST: Self = Self { interval: Duration::from_millis(10), multiplier: 3 };
+    /// For hosts that `doctor` has approved.
+    pub const EXTREME: Self = Self { interval: Duration::from_millis(3), multiplier: 3 };
+
+    /// Returns how long a peer may be silent before it is suspect.
+    pub fn timeout(&self) -> Duration {
+        self.interval * self.multiplier
+    }
+}
+
+impl fmt::Display for HeartbeatTiming {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::STANDARD => f.write_str("standard"),
+            Self::FAST => f.write_str("fast"),
+            Self::EXTREME => f.write_str("extreme"),
+            Self { interval, multiplier } => {
+                write!(f, "{} x {multiplier}", humantime::format_duration(interval))
+            }
+        }
+    }
+}
+
+text_form::implement!(HeartbeatTiming, values::heartbeats);
+
+/// Paths of the PEM files that identify a node. They differ on each node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct IdentityFiles {
+    /// CA certificates that peers are checked against: one, or several while the CA changes.
+    pub ca: PathBuf,
+    /// This node's certificate, followed by intermediate ones.
+    pub certificate: PathBuf,
+    /// Its private key.
+    pub private_key: PathBuf,
+}
+
+/// The cluster's secret. Output and serialisation show a fingerprint instead.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Key(
+    /// The secret itself.
+    pub [u8; 16],
+);
+
+impl Key {
+    /// Returns the key as the two words that authentication tags are computed with.
+    pub fn words(&self) -> [u64; 2] {
+        let [low, high] = [&self.0[..8], &self.0[8..]];
+        [low, high].map(|half| half.iter().rev().fold(0u64, |word, byte| word << 8 | u64::from(*byte)))
+    }
+
+    /// Returns the key number that heartbeats carry, 1 to 255. It is a hash of the key.
+    pub fn number(&self) -> u8 {
+        let digest = siphasher::sip::SipHasher24::new_with_key(&self.0).hash(b"redirector heartbeat key number");
+        (digest % 255) as u8 + 1
+    }
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let digest = siphasher::sip::SipHasher24::new_with_key(&self.0).hash(b"redirector cluster key");
+        write!(f, "fingerprint {:08x}", digest >> 32)
+    }
+}
+
+impl fmt::Debug for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Key({self})")
+    }
+}
+
+impl Serialize for Key {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+/// Sizes of the maps in entries, powers of two. They are fixed when the maps are created.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[expect(missing_docs, reason = "each is the size of the map that it names")]
+pub struct MapSizesConfig {
+    pub flows4: u32,
+    pub flows6: u32,
+    pub fragments: u32,
+    pub services: u32,
+    pub backends: u32,
+    pub vips: u32,
+    pub pools: u32,
+}
+
+impl Default for MapSizesConfig {
+    fn default() -> Self {
+        Self {
+            flows4: 1 << 20,
+            flows6: 1 << 18,
+            fragments: 1 << 13,
+            services: 1 << 14,
+            backends: 1 << 13,
+            vips: 1 << 12,
+            pools: 1 << 10,
+        }
+    }
+}
+
+/// Rate limits of this node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LimitsConfig {
+    /// New flows per second and CPU. 0: no limit.
+    pub new_flows_per_second: u32,
+    /// New flows per second and source prefix (/24, /56). 0: no limit.
+    pub new_flows_per_source: u32,
+    /// ICMP errors that this node sends per second and CPU.
+    pub replies_per_second: u32,
+    /// Flow entries that each CPU inserts per second. 0: no limit.
+    pub flow_inserts_per_second: u32,
+    /// Lowest shed level at any load, 0 to 3.
+    pub min_shed_level: u8,
+}
+
+impl Default for LimitsConfig {
+    fn default() -> Self {
+        Self {
+            new_flows_per_second: 0,
+            new_flows_per_source: 0,
+            replies_per_second: 100,
+            flow_inserts_per_second: 0,
+            min_shed_level: 0,
+        }
+    }
+}
+
+/// Idle times after which a flow entry expires, by protocol and state.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "each is the idle time of the state that it names")]
+#[serde(deny_unknown_fields)]
+pub struct FlowTimeoutsConfig {
+    #[serde(with = "text_form::duration")]
+    pub tcp_syn: Duration,
+    #[serde(with = "text_form::duration")]
+    pub tcp_established: Duration,
+    #[serde(with = "text_form::duration")]
+    pub tcp_close: Duration,
+    #[serde(with = "text_form::duration")]
+    pub udp: Duration,
+    #[serde(with = "text_form::duration")]
+    pub udp_stream: Duration,
+    #[serde(with = "text_form::duration")]
+    pub generic: Duration,
+}
+
+impl Default for FlowTimeoutsConfig {
+    fn default() -> Self {
+        Self {
+            tcp_syn: Duration::from_secs(60),
+            // Longer than TCP's usual keepalive (RFC 5382, REQ-5: 2 h 4 min).
+            tcp_established: Duration::from_secs(125 * 60),
+            tcp_close: Duration::from_secs(30),
+            udp: Duration::from_secs(30),
+            udp_stream: Duration::from_secs(3 * 60),
+            generic: Duration::from_secs(30),
+        }
+    }
+}
+
+/// Replication of flows to the other owners of their slots.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ReplicationConfig {
+    /// Whether flows are replicated. If not, the failure of a node breaks the connections that it served.
+    pub enabled: bool,
+    /// Longest time that a flow change waits to be sent.
+    #[serde(with = "text_form::duration")]
+    pub flush_interval: Duration,
+    /// Flows per second that are sent to a node that misses many.
+    pub resync_rate: u32,
+}
+
+impl Default for ReplicationConfig {
+    fn default() -> Self {
+        Self { enabled: true, flush_interval: Duration::from_millis(50), resync_rate: 50_000 }
+    }
+}
+
+/// An interface on which XDP receives packets.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct InterfaceConfig {
+    /// Name in the kernel.
+    pub name: String,
+    /// How the XDP program is attached.
+    pub mode: XdpMode,
+}
+
+/// How an XDP program is attached to an interface.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum XdpMode {
+    /// Native if the driver supports it, else generic.
+    Auto,
+    /// In the driver only.
+    Native,
+    /// In the kernel's network stack.
+    Generic,
+}
+
+/// A node of the cluster, as its peers reach it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MemberConfig {
+    /// Node id.
+    pub id: NodeId,
+    /// Address at which peers reach it.
+    pub address: IpAddr,
+    /// Interface through which this node reaches it.
+    pub interface: String,
+    /// Next hop: frames to the node carry its MAC address.
+    pub next_hop: IpAddr,
+    /// VLAN on that interface; 0 is untagged.
+    pub vlan: u16,
+    /// How packets are forwarded to it.
+    pub forward: Forward,
+    /// Share of the slots, relative to the other nodes.
+    pub weight: u32,
+    /// Whether the node is used at all. If so, heartbeats decide whether it is alive.
+    pub enabled: bool,
+    /// Further links to it. Heartbeats use all links. Packets use one of these while the first link is silent.
+    #[serde(rename = "link")]
+    pub links: Vec<MemberLinkConfig>,
+}
+
+/// A voter without a data plane.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct WitnessConfig {
+    /// Id. No node has the same one.
+    pub id: NodeId,
+    /// Address of its agent.
+    pub address: IpAddr,
+}
+
+impl Config {
+    /// Returns the ids of the nodes, in the order of the file. Without members, this node is the only one.
+    pub fn node_ids(&self) -> Vec<NodeId> {
+        if self.members.is_empty() { vec![self.node.id] } else { self.members.iter().map(|member| member.id).collect() }
+    }
+
+    /// Returns whether this is the configuration of a witness.
+    pub fn is_witness(&self) -> bool {
+        self.witnesses.iter().any(|witness| witness.id == self.node.id)
+    }
+
+    /// Returns whether hosts can join through this node. Peers may then appear at any time, also while it is alone.
+    pub fn accepts_joins(&self) -> bool {
+        self.cluster.ca_key.is_some() && self.members.iter().any(|member| member.id == self.node.id)
+    }
+
+    /// Returns the name of the interface that VIPs and paths use unless they name another.
+    pub fn first_interface(&self) -> &str {
+        self.interfaces.first().map_or("", |interface| &interface.name)
+    }
+
+    /// Returns the ids of all voters and the addresses of their agents.
+    pub fn voters(&self) -> impl Iterator<Item = (NodeId, IpAddr)> {
+        let nodes = self.members.iter().map(|member| (member.id, member.address));
+        nodes.chain(self.witnesses.iter().map(|witness| (witness.id, witness.address)))
+    }
+}
+
+/// A further link to a node, over another interface.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MemberLinkConfig {
+    /// Address of the node on this link.
+    pub address: IpAddr,
+    /// Interface through which this node reaches it.
+    pub interface: String,
+    /// Next hop: frames to the node carry its MAC address.
+    pub next_hop: IpAddr,
+    /// VLAN on that interface; 0 is untagged.
+    pub vlan: u16,
+}
+
+/// How packets are forwarded between nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum Forward {
+    /// By MAC address, within one network segment.
+    L2,
+    /// In UDP behind a forward header, across routers.
+    Udp,
+}

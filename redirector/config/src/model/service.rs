@@ -1,0 +1,316 @@
+//! The settings of VIPs, services and pools. Names are those of the file, and `example.toml` explains each.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use clap::ValueEnum;
+use redirector_base::node::NodeId;
+use serde::{Deserialize, Serialize};
+
+use super::text_form;
+use crate::parse::values;
+use crate::{CanaryConfig, Config, GroupConfig, PoolHealthConfig, Prefix, ProbeConfig};
+
+/// A virtual address, or a prefix of virtual addresses.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct VipConfig {
+    /// The address or prefix.
+    pub address: Prefix,
+    /// What happens to packets that match no service.
+    pub default_action: DefaultAction,
+    /// What happens to echo requests if the VIP has no ICMP service.
+    pub icmp_echo: Echo,
+    /// How the network sends its packets to the nodes.
+    pub advertise: Advertise,
+    /// Interface on which the VIP holder answers ARP or neighbour discovery. `None`: the node's first one.
+    pub interface: Option<String>,
+    /// The nodes that may hold a floating VIP, the preferred one first. Empty: all members, in their order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<NodeId>,
+    /// Whether a better node takes a floating VIP back. With `Arp`: whether the cluster takes it from a foreign host.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub preempt: bool,
+    /// Whether a node withdraws the route while all services of the VIP are down.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub withdraw_when_down: bool,
+    /// The floating VIP with which this one moves.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub follows: Option<Prefix>,
+    /// The check that a node must pass to hold a floating VIP. It goes to the node itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub probe: Option<ProbeConfig>,
+}
+
+impl VipConfig {
+    /// Returns whether one node holds it, and answers ARP or neighbour discovery.
+    pub fn has_holder(&self) -> bool {
+        matches!(self.advertise, Advertise::Arp | Advertise::Floating)
+    }
+
+    /// Returns the interface on which its holder answers.
+    pub fn interface_on<'a>(&'a self, config: &'a Config) -> &'a str {
+        self.interface.as_deref().unwrap_or(config.first_interface())
+    }
+}
+
+/// How the network sends the packets of a VIP to the nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum Advertise {
+    /// By routes that are configured elsewhere.
+    None,
+    /// One node holds the VIP and answers ARP or neighbour discovery. If it fails, another node takes over.
+    Arp,
+    /// Every node that is ready installs a route, which BIRD or FRR announces.
+    Route,
+    /// As `Arp`, but nothing is balanced: the holder's own stack gets all packets.
+    Floating,
+}
+
+/// What happens to packets to a VIP that match no service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum DefaultAction {
+    /// Dropped.
+    Drop,
+    /// Answered by a TCP RST or an ICMP error.
+    Reject,
+    /// Passed to the kernel.
+    Pass,
+}
+
+/// What happens to echo requests to a VIP without an ICMP service. An ICMP service serves them in any case.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum Echo {
+    /// Answered by the node.
+    Answer,
+    /// Passed to the kernel, whatever the default action is.
+    Pass,
+    /// Dropped.
+    Drop,
+}
+
+/// A protocol and ports of a VIP, served by a pool.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ServiceConfig {
+    /// Unique name.
+    pub name: String,
+    /// Its VIP, written as in the `[[vip]]`.
+    pub vip: Prefix,
+    /// The protocol.
+    pub protocol: Protocol,
+    /// Ports in ascending order, without overlaps. [`PortRange::ANY`] alone for ICMP.
+    pub ports: Vec<PortRange>,
+    /// Its priority under load.
+    pub priority: Priority,
+    /// Whether the DSCP of a packet, if it implies a priority, overrides this one.
+    pub priority_from_dscp: bool,
+    /// Whether the owner of a flow's slot tracks it. Otherwise, any node serves a packet by its Maglev entry alone.
+    pub stateful: bool,
+    /// The parts of a flow by which a backend is chosen.
+    pub hash: HashBy,
+    /// Number of bits of an IPv6 address that count as the client, with [`HashBy::Client`].
+    pub client_prefix: u8,
+    /// The prefixes of the clients that may use it. Empty: all may.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub clients: Vec<Prefix>,
+    /// Name of the pool.
+    pub pool: String,
+    /// Another pool that gets some of its new flows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub canary: Option<CanaryConfig>,
+}
+
+/// The parts of a flow by which a service chooses a backend. Flows that are equal in these parts reach the same one, also
+/// those of other services with the same pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum HashBy {
+    /// Both addresses and ports, and the protocol.
+    Flow,
+    /// The client's address.
+    Client,
+    /// The client's address and port.
+    ClientPort,
+    /// The service's port.
+    ServicePort,
+}
+
+/// The protocol of a service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+#[expect(missing_docs, reason = "the names say it")]
+pub enum Protocol {
+    Tcp,
+    Udp,
+    /// ICMP of the VIP's family.
+    Icmp,
+}
+
+/// A range of ports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PortRange {
+    /// The first port.
+    pub first: u16,
+    /// The last port, not less than the first.
+    pub last: u16,
+}
+
+impl PortRange {
+    /// Every port.
+    pub(crate) const ANY: Self = Self { first: 0, last: u16::MAX };
+
+    /// Returns whether the ranges have a port in common.
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
+        self.first <= other.last && other.first <= self.last
+    }
+}
+
+impl fmt::Display for PortRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::ANY => f.write_str("any"),
+            Self { first, last } if first == last => write!(f, "{first}"),
+            Self { first, last } => write!(f, "{first}-{last}"),
+        }
+    }
+}
+
+text_form::implement!(PortRange, values::ports);
+
+/// Priorities, the most important first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+#[expect(missing_docs, reason = "the names say it")]
+pub enum Priority {
+    Critical,
+    High,
+    Normal,
+    Low,
+}
+
+/// A set of weighted backends.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PoolConfig {
+    /// Unique name.
+    pub name: String,
+    /// How packets reach its backends.
+    pub mode: Mode,
+    /// Shortest time for which a Maglev entry migrates. `None`: as long as a connection of its services may be idle.
+    #[serde(with = "text_form::optional_duration")]
+    pub min_migration_time: Option<Duration>,
+    /// How long after a change unknown flows of protocols other than TCP count as old flows.
+    #[serde(with = "text_form::duration")]
+    pub udp_migration_time: Duration,
+    /// How its paths and backends are checked.
+    pub health: PoolHealthConfig,
+    /// Active check of the paths' ends. `None`: heartbeats only.
+    pub probe: Option<ProbeConfig>,
+    /// Name of the pool that serves while none of its backends is healthy.
+    pub backup: Option<String>,
+    /// Whether only one of its backends gets packets at a time.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub one_active: bool,
+    /// Set if supervisors decide which backend that is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<GroupConfig>,
+    /// DNS name of further backends. A name that starts with `_` has SRV records, any other one A and AAAA records.
+    pub dns: Option<String>,
+    /// Its configured backends. At least one is active, unless it has a DNS name.
+    #[serde(rename = "backend")]
+    pub backends: Vec<BackendConfig>,
+}
+
+/// How packets reach backends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum Mode {
+    /// XDP rewrites the MAC addresses. The backend has the VIP as a local address.
+    L2,
+    /// IP in IP. Inner and outer address family may differ.
+    Ipip,
+    /// Generic UDP encapsulation.
+    Gue,
+    /// XDP translates the destination. The backend routes its replies through a node, which translates them back.
+    Nat,
+}
+
+impl Mode {
+    /// Returns whether packets get outer headers.
+    pub(crate) fn is_tunnel(self) -> bool {
+        matches!(self, Self::Ipip | Self::Gue)
+    }
+}
+
+/// A host that serves flows.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BackendConfig {
+    /// Unique in the pool. The Maglev table is computed from the names.
+    pub name: String,
+    /// Its address. With that of a member, it runs on that node.
+    pub address: IpAddr,
+    /// Its port in mode `nat`. `None`: that of the service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
+    /// Share of the Maglev entries, relative to the other backends.
+    pub weight: u32,
+    /// Whether it gets new flows.
+    pub state: BackendState,
+    /// One to three paths to it, best first.
+    #[serde(rename = "path")]
+    pub paths: Vec<PathConfig>,
+}
+
+/// Whether a backend gets new flows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum BackendState {
+    /// It gets new flows.
+    Active,
+    /// It keeps its flows and gets no new ones.
+    Draining,
+    /// It gets no new flows, and its flows are reset at once.
+    Out,
+}
+
+/// A path to a backend.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PathConfig {
+    /// Interface that packets leave by. `None`: that of each node's route, or else its first one.
+    pub interface: Option<String>,
+    /// Next hop: frames carry its MAC address. `None`: that of each node's route, or else `remote`.
+    pub next_hop: Option<IpAddr>,
+    /// VLAN on that interface; 0 is untagged.
+    pub vlan: u16,
+    /// Remote address of the tunnel. In mode `l2`, the backend's address.
+    pub remote: IpAddr,
+    /// Local address of the tunnel. In mode `ipip` also a prefix, whose host bits vary with the flow. `None`: that of each
+    /// node's route, or else the first address of the interface in the remote end's family.
+    pub source: Option<Prefix>,
+    /// Largest packet. `None`: the interface's MTU.
+    pub mtu: Option<u16>,
+}
+
+impl PathConfig {
+    /// The path of a backend that names none: by the route to the backend's address.
+    pub fn direct(backend: IpAddr) -> Self {
+        Self { interface: None, next_hop: None, vlan: 0, remote: backend, source: None, mtu: None }
+    }
+
+    /// Returns its next hop, unless a route gives it another one.
+    pub fn next_hop(&self) -> IpAddr {
+        self.next_hop.unwrap_or(self.remote)
+    }
+
+    /// Returns the name of its interface on the node with this configuration, unless a route gives it another one.
+    pub fn interface_on<'a>(&'a self, config: &'a Config) -> &'a str {
+        self.interface.as_deref().unwrap_or_else(|| config.first_interface())
+    }
+}

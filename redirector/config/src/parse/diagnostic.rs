@@ -1,0 +1,209 @@
+//! Errors in a configuration: where they are, and how they are printed.
+//!
+//! `annotate-snippets` prints them, as it does for rustc and cargo, so readers know the format. It takes spans as byte
+//! ranges, as `toml` gives them. It escapes control characters of the file, and works without colour too.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::fmt;
+use std::ops::Range;
+
+use annotate_snippets::{AnnotationKind, Level, Renderer, Snippet};
+use serde::Serialize;
+use toml::de::DeTable;
+
+/// Further errors are counted but not printed: nobody reads them, and printing each one scans the whole text.
+const DRAWN_MAX: usize = 50;
+
+/// One error in a configuration.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Diagnostic {
+    /// Bytes of the text that are wrong. If something is missing from a table, the table's header.
+    pub span: Range<usize>,
+    /// Line at which the span starts, from 1. 0 if the error has no place in the text.
+    pub line: usize,
+    /// Column at which the span starts, in characters from 1. 0 if the error has no place in the text.
+    pub column: usize,
+    /// Path of the field, such as `pool[0].backend[2].weight`. Elements count from 0. Empty for syntax errors.
+    pub field: String,
+    /// What is wrong.
+    pub message: String,
+    /// How to fix it.
+    pub fix: String,
+}
+
+/// All errors in a configuration, in the order of the text.
+#[derive(Debug)]
+pub struct Diagnostics {
+    file: String,
+    text: String,
+    list: Vec<Diagnostic>,
+}
+
+impl std::error::Error for Diagnostics {}
+
+impl fmt::Display for Diagnostics {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.render(false))
+    }
+}
+
+impl Diagnostics {
+    pub(crate) fn new(file: &str, text: &str, mut list: Vec<Diagnostic>) -> Self {
+        list.sort_by(|a, b| (a.span.start, &a.field).cmp(&(b.span.start, &b.field)));
+        Self { file: file.to_owned(), text: text.to_owned(), list }
+    }
+
+    /// Returns the error for a file that could not be read.
+    pub(crate) fn unread(file: &str, message: String, fix: &str) -> Self {
+        let mistake = Diagnostic { span: 0..0, line: 0, column: 0, field: String::new(), message, fix: fix.to_owned() };
+        Self { file: file.to_owned(), text: String::new(), list: vec![mistake] }
+    }
+
+    /// The errors. There is at least one.
+    pub fn list(&self) -> &[Diagnostic] {
+        &self.list
+    }
+
+    /// Formats all errors for a terminal, with the lines that they are in.
+    pub fn render(&self, colour: bool) -> String {
+        let renderer = if colour { Renderer::styled() } else { Renderer::plain() };
+        let mut drawn: Vec<String> =
+            self.list.iter().take(DRAWN_MAX).map(|mistake| self.draw(mistake, &renderer)).collect();
+        drawn.push(match (self.list.len(), self.list.len().saturating_sub(DRAWN_MAX)) {
+            (1, _) => format!("1 error in {}", self.file),
+            (all, 0) => format!("{all} errors in {}", self.file),
+            (all, more) => format!("{all} errors in {}, the last {more} not shown", self.file),
+        });
+        drawn.join("\n\n")
+    }
+
+    fn draw(&self, mistake: &Diagnostic, renderer: &Renderer) -> String {
+        let title = Level::ERROR.primary_title(&mistake.message);
+        let fix = Level::HELP.message(&mistake.fix);
+        if mistake.line == 0 {
+            return renderer.render(&[title.element(fix)]);
+        }
+        let place = AnnotationKind::Primary.span(mistake.span.clone()).label(&mistake.field);
+        let source = Snippet::source(&self.text).path(&self.file).annotation(place);
+        renderer.render(&[title.element(source).element(fix)])
+    }
+}
+
+/// Collects errors while a text is read.
+pub(crate) struct DiagnosticCollector<'a> {
+    /// The whole text, to find the places of fields. Only errors need them, and a large file has many fields.
+    root: &'a DeTable<'a>,
+    /// Byte offsets at which lines start.
+    lines: Vec<usize>,
+    text: String,
+    mistakes: RefCell<HashMap<String, Diagnostic>>,
+    syntax: Vec<Diagnostic>,
+}
+
+impl<'a> DiagnosticCollector<'a> {
+    pub(crate) fn new(text: &str, root: &'a DeTable<'a>, errors: &[toml::de::Error]) -> Self {
+        let lines = std::iter::once(0).chain(text.match_indices('\n').map(|(at, _)| at + 1)).collect();
+        let (text, mistakes) = (text.to_owned(), RefCell::default());
+        let mut notes = Self { root, lines, text, mistakes, syntax: Vec::new() };
+        notes.syntax = errors.iter().map(|error| notes.syntax_mistake(error)).collect();
+        notes
+    }
+
+    fn syntax_mistake(&self, error: &toml::de::Error) -> Diagnostic {
+        let message = error.message().lines().collect::<Vec<_>>().join(", ");
+        let fix = match message.as_str() {
+            m if m.contains("duplicate key") => "keep one of the two; a list of tables is written [[name]]",
+            m if m.contains("string") || m.contains("quote") => "put text between double quotes, on one line",
+            _ => "correct the TOML syntax here: key = value, [table] or [[list of tables]]",
+        };
+        self.mistake(error.span().unwrap_or(0..0), "", message, fix)
+    }
+
+    fn mistake(
+        &self,
+        span: Range<usize>,
+        field: &str,
+        message: impl Into<String>,
+        fix: impl Into<String>,
+    ) -> Diagnostic {
+        let (line, column) = self.line_and_column(span.start);
+        Diagnostic { span, line, column, field: field.to_owned(), message: message.into(), fix: fix.into() }
+    }
+
+    fn line_and_column(&self, at: usize) -> (usize, usize) {
+        let line = self.lines.partition_point(|&start| start <= at);
+        let start = self.lines[line - 1];
+        let column = self.text.get(start..at).map_or(1, |before| before.chars().count() + 1);
+        (line, column)
+    }
+
+    /// Returns the span of a field, or of the nearest table around it that is in the text.
+    fn place(&self, field: &str) -> Range<usize> {
+        let (mut table, mut span) = (Some(self.root), 0..0);
+        for part in field.split('.') {
+            let (name, index) = part.split_once('[').unwrap_or((part, ""));
+            let Some(mut value) = table.and_then(|table| table.get(name)) else { break };
+            if let Ok(index) = index.trim_end_matches(']').parse::<usize>() {
+                let Some(element) = value.get_ref().as_array().and_then(|array| array.get(index)) else { break };
+                value = element;
+            }
+            (table, span) = (value.get_ref().as_table(), value.span());
+        }
+        span
+    }
+
+    /// Returns the line of a field, for messages that refer to a second place.
+    pub(crate) fn line(&self, field: &str) -> usize {
+        self.line_and_column(self.place(field).start).0
+    }
+
+    /// Returns whether any field has an error.
+    pub(crate) fn has_mistakes(&self) -> bool {
+        !self.mistakes.borrow().is_empty()
+    }
+
+    /// Returns whether a field, or a table around it, has an error.
+    pub(crate) fn is_wrong(&self, field: &str) -> bool {
+        let mistakes = self.mistakes.borrow();
+        let around = field.match_indices('.').map(|(dot, _)| &field[..dot]);
+        around.chain([field]).any(|name| mistakes.contains_key(name))
+    }
+
+    /// Reports an error at a field, unless the field has one already.
+    pub(crate) fn report(&self, field: &str, message: impl Into<String>, fix: impl Into<String>) {
+        self.report_at(self.place(field), field, message, fix);
+    }
+
+    /// As [`DiagnosticCollector::report`], at another place than the field's value.
+    pub(super) fn report_at(
+        &self,
+        span: Range<usize>,
+        field: &str,
+        message: impl Into<String>,
+        fix: impl Into<String>,
+    ) {
+        if !self.is_wrong(field) {
+            let mistake = self.mistake(span, field, message, fix);
+            self.mistakes.borrow_mut().insert(field.to_owned(), mistake);
+        }
+    }
+
+    /// Reports a missing field. Does nothing after a syntax error, because the parser may have dropped the field.
+    pub(super) fn report_missing(&self, field: &str, message: String, fix: &str) {
+        if self.syntax.is_empty() {
+            self.report(field, message, fix);
+        }
+    }
+
+    /// Returns all errors. If there are syntax errors, leaves out their consequences: errors on the same line, and
+    /// errors at places that the parser made up.
+    pub(crate) fn into_mistakes(self) -> Vec<Diagnostic> {
+        let mut list = self.syntax;
+        let broken: Vec<usize> = list.iter().map(|mistake| mistake.line).collect();
+        let is_independent =
+            |mistake: &Diagnostic| broken.is_empty() || !mistake.span.is_empty() && !broken.contains(&mistake.line);
+        list.extend(self.mistakes.into_inner().into_values().filter(is_independent));
+        list
+    }
+}

@@ -1,0 +1,124 @@
+//! The configuration files of a node.
+
+use std::path::Path;
+
+use crate::{Config, Diagnostics, merge, parse, text, text_of};
+
+/// Name of the cluster file, which lies beside the node file.
+pub const CLUSTER_FILE: &str = "cluster.toml";
+
+/// The node file, and the cluster file with the tables that all nodes share. The node file may have these tables too.
+/// Then there is no cluster file.
+#[derive(Clone, Debug)]
+pub struct ConfigFiles {
+    node: NamedText,
+    cluster: Option<NamedText>,
+}
+
+/// A file's path, as error messages name it, and its text.
+#[derive(Clone, Debug)]
+pub struct NamedText {
+    /// The path.
+    pub name: String,
+    /// The text.
+    pub text: String,
+}
+
+impl ConfigFiles {
+    /// Reads the node file, and the cluster file beside it if there is one.
+    ///
+    /// # Errors
+    /// A file cannot be read.
+    pub fn read(path: &Path) -> Result<Self, Diagnostics> {
+        let read = |path: &Path| Ok(NamedText { name: path.display().to_string(), text: text_of(path)? });
+        let (node, beside) = (read(path)?, path.with_file_name(CLUSTER_FILE));
+        let is_split = text::is_of_node(&node.text) && beside.exists();
+        let cluster = if is_split { Some(read(&beside)?) } else { None };
+        Ok(Self { node, cluster })
+    }
+
+    /// Checks both files.
+    ///
+    /// # Errors
+    /// All errors of the first file that has any.
+    pub fn parse(&self) -> Result<Config, Diagnostics> {
+        let own = parse(&self.node.name, &self.node.text)?;
+        match &self.cluster {
+            Some(cluster) => merge(&cluster.name, &cluster.text, &own),
+            None => Ok(own),
+        }
+    }
+
+    /// Checks that the files have shared tables. An editor, a copy that failed or a missing mount can leave none.
+    ///
+    /// # Errors
+    /// The cluster file is missing or empty, and the node file has no shared table either.
+    pub fn check_not_empty(&self) -> Result<(), Diagnostics> {
+        let NamedText { name, text } = self.shared();
+        if !text::is_of_node(text) {
+            return Ok(());
+        }
+        let message = match self.cluster {
+            None if !text.trim().is_empty() => format!("{name} has no shared tables, and {CLUSTER_FILE} is missing"),
+            _ => format!("{name} is empty"),
+        };
+        Err(Diagnostics::unread(name, message, "restore the file: `redirector get config` prints what is in force"))
+    }
+
+    /// Returns the path of the node file.
+    pub fn node_file(&self) -> &str {
+        &self.node.name
+    }
+
+    /// Returns the file with the tables that all nodes share.
+    pub fn shared(&self) -> &NamedText {
+        self.cluster.as_ref().unwrap_or(&self.node)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn node_is_found_although_another_table_has_an_error() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("node.toml");
+        for (text, id) in [
+            ("[node]\nid = 7\n[liveness]\ntypo = \n", Some(7)),
+            ("[[pool]]\nname = \"web\"\n[node]\nid = 7\n[[pool", Some(7)),
+            ("node = { id = 7 }\n[liveness]\ntypo = \n", None),
+            ("[liveness]\ntypo = \n", None),
+            ("[node]\nid = \n", None),
+            ("node = { id = 7 }\n", Some(7)),
+            ("[[vip]]\naddress = \"192.0.2.1\"\n", Some(1)),
+        ] {
+            fs::write(&file, text).unwrap();
+            assert_eq!(crate::load_node(&file).ok().map(|node| node.id.0), id, "{text}");
+        }
+    }
+
+    #[test]
+    fn cluster_file_counts_unless_the_node_file_has_its_tables() {
+        let directory = tempfile::tempdir().unwrap();
+        let (node, cluster) = (directory.path().join("node.toml"), directory.path().join(CLUSTER_FILE));
+        let (own, vip) =
+            ("[[interface]]\nname = \"eth0\"\n", |last| format!("[[vip]]\naddress = \"192.0.2.{last}\"\n"));
+        let vips = || ConfigFiles::read(&node).unwrap().parse().unwrap().vips.len();
+        fs::write(&node, own).unwrap();
+        assert_eq!(vips(), 0);
+        fs::write(&cluster, vip(1) + &vip(2)).unwrap();
+        assert_eq!(
+            (vips(), ConfigFiles::read(&node).unwrap().shared().name.clone()),
+            (2, cluster.display().to_string())
+        );
+        fs::write(&node, own.to_owned() + &vip(3)).unwrap();
+        assert_eq!(vips(), 1);
+        fs::write(&node, own).unwrap();
+        fs::write(&cluster, "[[vip]]\naddress = 7\n").unwrap();
+        let errors = ConfigFiles::read(&node).unwrap().parse().unwrap_err();
+        assert!(errors.to_string().contains(CLUSTER_FILE), "{errors}");
+    }
+}

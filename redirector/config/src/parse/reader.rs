@@ -1,0 +1,351 @@
+//! Typed reading of TOML. Reports errors and reads on.
+//!
+//! A [`Reader`] reads one table. Each getter also records the name of its field, so [`Reader::done`] knows which fields
+//! are unknown without a second list of names. In tests the getters also record their types, for the guide.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::ops::RangeInclusive;
+use std::rc::Rc;
+use std::time::Duration;
+
+use clap::ValueEnum;
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
+
+use super::diagnostic::DiagnosticCollector;
+#[cfg(test)]
+use super::recorder::{self, ValueKind};
+use super::values::{self, InvalidValue};
+
+/// One table being read.
+pub(crate) struct Reader<'a> {
+    table: &'a DeTable<'a>,
+    /// Its full path, such as `pool[0]`.
+    path: Rc<str>,
+    known: Vec<&'static str>,
+    notes: &'a DiagnosticCollector<'a>,
+}
+
+/// One value being read.
+pub(crate) struct Item<'a> {
+    value: &'a DeValue<'a>,
+    /// Path of the table around it.
+    table: Rc<str>,
+    name: &'static str,
+    /// Its index, if it is an element of a list.
+    index: Option<usize>,
+    notes: &'a DiagnosticCollector<'a>,
+}
+
+impl<'a> Reader<'a> {
+    pub(crate) fn root(table: &'a DeTable<'a>, notes: &'a DiagnosticCollector<'a>) -> Self {
+        Self { table, path: Rc::from(""), known: Vec::new(), notes }
+    }
+
+    /// Returns the full path of a field, such as `pool[0].name`.
+    pub(crate) fn path(&self, name: &str) -> String {
+        path(&self.path, name)
+    }
+
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.table.get(name).is_some()
+    }
+
+    #[cfg(test)]
+    fn record(&self, name: &'static str, kind: Option<ValueKind>) {
+        recorder::note(|| header(&self.path), name, kind, self.has(name));
+    }
+
+    /// Returns a field, if it exists.
+    pub(crate) fn item(&mut self, name: &'static str) -> Option<Item<'a>> {
+        #[cfg(test)]
+        self.record(name, None);
+        self.known.push(name);
+        let value = self.table.get(name)?.get_ref();
+        Some(Item { value, table: self.path.clone(), name, index: None, notes: self.notes })
+    }
+
+    /// Returns a table, if it exists.
+    pub(crate) fn table(&mut self, name: &'static str) -> Option<Self> {
+        #[cfg(test)]
+        self.record(name, Some(ValueKind::Table));
+        let item = self.item(name)?;
+        item.table(|| format!("write [{}] on a line of its own", item.header()))
+    }
+
+    /// Returns a list of tables. It is empty if the field does not exist.
+    pub(crate) fn tables(&mut self, name: &'static str) -> Vec<Self> {
+        #[cfg(test)]
+        self.record(name, Some(ValueKind::Tables));
+        let Some(item) = self.item(name) else { return Vec::new() };
+        let fix = || format!("write [[{}]] above each one", item.header());
+        let Some(array) = item.value.as_array() else { return item.not_a("a list", &fix()).unwrap_or_default() };
+        (0..).zip(array).filter_map(|(index, value)| item.element(index, value).table(fix)).collect()
+    }
+
+    pub(crate) fn parsed<T>(
+        &mut self,
+        name: &'static str,
+        read: impl Fn(&str) -> Result<T, InvalidValue>,
+    ) -> Option<T> {
+        #[cfg(test)]
+        self.record(name, Some(ValueKind::text::<T>()));
+        self.item(name)?.parsed(read)
+    }
+
+    pub(crate) fn number<T>(&mut self, name: &'static str, range: RangeInclusive<T>) -> Option<T>
+    where
+        T: TryFrom<i128> + PartialOrd + Display,
+    {
+        #[cfg(test)]
+        self.record(name, Some(ValueKind::range("number", &range)));
+        self.item(name)?.number(range)
+    }
+
+    /// Reads a map's size and rounds it up to a power of two.
+    pub(crate) fn size(&mut self, name: &'static str, range: RangeInclusive<u32>) -> Option<u32> {
+        self.number(name, range).map(u32::next_power_of_two)
+    }
+
+    pub(crate) fn choice<T: ValueEnum>(&mut self, name: &'static str) -> Option<T> {
+        #[cfg(test)]
+        self.record(name, Some(ValueKind::choice::<T>()));
+        self.item(name)?.choice()
+    }
+
+    pub(crate) fn flag(&mut self, name: &'static str) -> Option<bool> {
+        #[cfg(test)]
+        self.record(name, Some(ValueKind::Plain("boolean".to_owned())));
+        let item = self.item(name)?;
+        item.value.as_bool().or_else(|| item.not_a("true or false", "write true or false, without quotes"))
+    }
+
+    pub(crate) fn duration(&mut self, name: &'static str, range: RangeInclusive<Duration>) -> Option<Duration> {
+        #[cfg(test)]
+        self.record(name, Some(ValueKind::duration(&range)));
+        self.item(name)?.parsed(|text| match values::duration(text)? {
+            duration if range.contains(&duration) => Ok(duration),
+            _ => {
+                let least = humantime::format_duration(*range.start());
+                let most = humantime::format_duration(*range.end());
+                let message = format!("{text:?} is not within {least} to {most}");
+                Err(InvalidValue::new(message, format!("write a duration from \"{least}\" to \"{most}\"")))
+            }
+        })
+    }
+
+    /// Reports a required field if it is missing. Returns the value that was read, or else the placeholder, so that
+    /// reading goes on.
+    pub(crate) fn must<T>(&self, name: &str, value: Option<T>, placeholder: T, fix: &str) -> T {
+        if value.is_none() && !self.has(name) {
+            self.notes.report_missing(&self.path(name), format!("{name:?} is missing"), fix);
+        }
+        value.unwrap_or(placeholder)
+    }
+
+    /// Reports an error at one of this table's fields.
+    pub(crate) fn wrong(&self, name: &str, wrong: InvalidValue) {
+        self.notes.report(&self.path(name), wrong.message, wrong.fix);
+    }
+
+    /// Reports the fields that no getter has read.
+    pub(crate) fn done(self) {
+        for (key, _) in self.table.iter().filter(|(key, _)| !self.known.contains(&key.get_ref().as_ref())) {
+            let path = self.path(key.get_ref());
+            let fix = match nearest(key.get_ref(), &self.known) {
+                Some(name) => format!("did you mean {name:?}?"),
+                None => {
+                    let tables = tables_for(key.get_ref(), &header(&self.path));
+                    let elsewhere: String = tables.iter().map(|table| format!("move it to {table}, or ")).collect();
+                    // Two getters may read the same field.
+                    let mut listed = BTreeSet::new();
+                    let known: Vec<&str> = self.known.iter().copied().filter(|name| listed.insert(*name)).collect();
+                    format!("{elsewhere}remove it; valid fields: {}", known.join(", "))
+                }
+            };
+            self.notes.report_at(key.span(), &path, format!("unknown field {:?}", key.get_ref()), fix);
+        }
+    }
+}
+
+impl<'a> Item<'a> {
+    /// Returns its full path, such as `service[0].ports[1]`. Only errors need it.
+    fn field(&self) -> String {
+        let field = path(&self.table, self.name);
+        match self.index {
+            Some(index) => format!("{field}[{index}]"),
+            None => field,
+        }
+    }
+
+    /// Returns the header of the table or list, without brackets, such as `pool.backend`.
+    fn header(&self) -> String {
+        header(&self.field())
+    }
+
+    fn element(&self, index: usize, value: &'a Spanned<DeValue<'a>>) -> Self {
+        Self { value: value.get_ref(), table: self.table.clone(), index: Some(index), ..*self }
+    }
+
+    fn wrong<T>(&self, wrong: InvalidValue) -> Option<T> {
+        self.notes.report(&self.field(), wrong.message, wrong.fix);
+        None
+    }
+
+    fn not_a<T>(&self, wanted: &str, fix: &str) -> Option<T> {
+        let found = match self.value {
+            DeValue::Boolean(value) => value.to_string(),
+            DeValue::Integer(value) => value.to_string(),
+            DeValue::String(value) => format!("the text {value:?}"),
+            other => format!("a TOML {}", other.type_str()),
+        };
+        self.wrong(InvalidValue::new(format!("expected {wanted}, found {found}"), fix))
+    }
+
+    pub(crate) fn is_text(&self) -> bool {
+        self.value.is_str()
+    }
+
+    pub(super) fn is_zero(&self) -> bool {
+        self.value.as_integer().is_some_and(|number| number.as_str() == "0")
+    }
+
+    pub(crate) fn is_list(&self) -> bool {
+        self.value.is_array()
+    }
+
+    pub(crate) fn parsed<T>(&self, read: impl Fn(&str) -> Result<T, InvalidValue>) -> Option<T> {
+        let Some(text) = self.value.as_str() else { return self.not_a("text", "write text between double quotes") };
+        read(text).map_or_else(|wrong| self.wrong(wrong), Some)
+    }
+
+    pub(crate) fn number<T>(&self, range: RangeInclusive<T>) -> Option<T>
+    where
+        T: TryFrom<i128> + PartialOrd + Display,
+    {
+        // Only built for errors: a large file has many numbers.
+        let fix = || format!("write a whole number from {} to {}", range.start(), range.end());
+        let Some(integer) = self.value.as_integer() else { return self.not_a("a number", &fix()) };
+        let number =
+            i128::from_str_radix(integer.as_str(), integer.radix()).ok().and_then(|wide| T::try_from(wide).ok());
+        match number.filter(|number| range.contains(number)) {
+            Some(number) => Some(number),
+            None => {
+                let message = format!("{integer} is not within {} to {}", range.start(), range.end());
+                self.wrong(InvalidValue::new(message, fix()))
+            }
+        }
+    }
+
+    pub(crate) fn choice<T: ValueEnum>(&self) -> Option<T> {
+        let choices = || T::value_variants().iter().filter_map(|choice| Some((choice, choice.to_possible_value()?)));
+        self.parsed(|text| match choices().find(|(_, value)| value.get_name() == text) {
+            Some((choice, _)) => Ok(choice.clone()),
+            None => {
+                let names: Vec<String> = choices().map(|(_, value)| format!("{:?}", value.get_name())).collect();
+                let fix = format!("write one of {}", names.join(", "));
+                Err(InvalidValue::new(format!("{text:?} is not a valid value"), fix))
+            }
+        })
+    }
+
+    /// Returns the elements of a list.
+    pub(crate) fn elements(&self, fix: &str) -> Option<Vec<Self>> {
+        let Some(array) = self.value.as_array() else { return self.not_a("a list", fix) };
+        Some((0..).zip(array).map(|(index, value)| self.element(index, value)).collect())
+    }
+
+    /// Reads each element of a list. An empty list is an error.
+    pub(crate) fn list<T>(&self, fix: &str, read: impl Fn(&Self) -> Option<T>) -> Option<Vec<T>> {
+        let elements = self.elements(fix)?;
+        if elements.is_empty() {
+            return self.wrong(InvalidValue::new("the list is empty", fix));
+        }
+        Some(elements.iter().filter_map(read).collect())
+    }
+
+    fn table(&self, fix: impl Fn() -> String) -> Option<Reader<'a>> {
+        let Some(table) = self.value.as_table() else { return self.not_a("a table", &fix()) };
+        Some(Reader { table, path: self.field().into(), known: Vec::new(), notes: self.notes })
+    }
+}
+
+/// Returns the full path of a field. The path of the whole file is empty.
+fn path(table: &str, name: &str) -> String {
+    if table.is_empty() { name.to_owned() } else { format!("{table}.{name}") }
+}
+
+/// Returns the header of the table with this path, without brackets: `pool.backend` for `pool[0].backend[2]`.
+fn header(path: &str) -> String {
+    let names = path.split('.').map(|part| part.split('[').next().unwrap_or(part));
+    names.collect::<Vec<_>>().join(".")
+}
+
+/// Returns the headers of the tables for which a field in the table `here` was probably meant.
+///
+/// A plain word such as `port` or `password` means something else in each table. So it is only misplaced if the table is
+/// around or inside this one. A name of several words that only one table has is misplaced anywhere.
+fn tables_for(name: &str, here: &str) -> BTreeSet<&'static str> {
+    let mut tables = tables_with(name);
+    let is_unique = tables.len() == 1 && name.contains('_');
+    let is_inside = |inner: &str, outer: &str| outer.is_empty() || inner.starts_with(&format!("{outer}."));
+    tables.retain(|header| {
+        let table = header.trim_matches(['[', ']']);
+        let is_table_itself = table != here && table.ends_with(&format!(".{name}"));
+        is_unique && table != here || is_table_itself || is_inside(table, here) || is_inside(here, table)
+    });
+    tables
+}
+
+/// Returns the headers of the tables that have a field or table of this name. The full example shows every field of each
+/// table, some of them as comments.
+fn tables_with(name: &str) -> BTreeSet<&'static str> {
+    let (mut header, mut headers) = ("", BTreeSet::new());
+    for line in include_str!("../../../example.toml").lines().map(|line| line.trim_start_matches("# ")) {
+        if line.starts_with('[') {
+            header = line.split(' ').next().unwrap_or(line);
+            if header.trim_matches(['[', ']']).ends_with(&format!(".{name}")) {
+                headers.insert(header);
+            }
+        } else if line.strip_prefix(name).is_some_and(|rest| rest.starts_with(" = ")) {
+            headers.insert(header);
+        }
+    }
+    headers
+}
+
+/// Returns the known name that was probably meant: at most one letter in three differs.
+fn nearest<'k>(name: &str, known: &[&'k str]) -> Option<&'k str> {
+    let distance = |known: &&str| strsim::damerau_levenshtein(name, known);
+    known.iter().copied().min_by_key(distance).filter(|best| distance(best) <= best.len().div_ceil(3))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hint_names_only_tables_in_which_the_field_means_the_same() {
+        for (name, here, expected) in [
+            ("password", "pool.probe", ""),
+            ("timeout", "pool.backend", ""),
+            ("weight", "service", ""),
+            ("weight", "pool.backend.path", "[[pool.backend]]"),
+            ("vlan", "pool.backend", "[[pool.backend.path]]"),
+            ("mode", "pool.health", "[[pool]]"),
+            ("panic_threshold", "pool.probe", "[pool.health]"),
+            ("path", "member", "[[pool.backend.path]]"),
+        ] {
+            assert_eq!(Vec::from_iter(tables_for(name, here)).join(" "), expected, "{name} in {here}");
+        }
+    }
+
+    #[test]
+    fn hint_lists_each_field_once() {
+        let text = "[[interface]]\nname = \"eth0\"\n[[pool]]\nname = \"p\"\n\
+                    backend = [{ name = \"b\", address = \"10.0.0.1\", colour = 1 }]\n";
+        let mistakes = crate::parse("test", text).unwrap_err();
+        assert_eq!(mistakes.list()[0].fix.matches("weight").count(), 1, "{mistakes}");
+    }
+}

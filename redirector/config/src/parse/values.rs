@@ -1,0 +1,189 @@
+//! Parsers for values: addresses, durations, ports, keys and names.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use redirector_ebpf::tables::liveness::MULTIPLIER_MAX;
+
+use crate::model::prefix::PrefixError;
+use crate::{HeartbeatTiming, Key, PortRange, Prefix};
+
+/// Placeholder for an address that could not be read.
+pub(super) const NOWHERE: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+/// VLAN ids. 0 is untagged, and 4095 is reserved.
+pub(super) const VLANS: RangeInclusive<u16> = 0..=4094;
+
+/// Why a value is not valid, and what to write instead.
+#[derive(Debug)]
+pub struct InvalidValue {
+    pub(crate) message: String,
+    pub(crate) fix: String,
+}
+
+impl InvalidValue {
+    pub(crate) fn new(message: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self { message: message.into(), fix: fix.into() }
+    }
+}
+
+/// Parses a name. Names are parts of paths such as `pool/backend` on the command line: they have no slash and no space.
+pub fn name(text: &str) -> Result<String, InvalidValue> {
+    let fits = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    if (1..=63).contains(&text.len()) && text.chars().all(fits) {
+        return Ok(text.to_owned());
+    }
+    Err(InvalidValue::new(format!("{text:?} is not a name"), "write 1 to 63 of the characters A-Z a-z 0-9 - _ ."))
+}
+
+/// Parses a complete DNS name, with or without its last dot.
+pub(crate) fn dns_name(text: &str) -> Result<String, InvalidValue> {
+    if text.parse::<IpAddr>().is_ok() {
+        return Err(InvalidValue::new(format!("{text} is an address"), "write it as `address` of a [[pool.backend]]"));
+    }
+    let name = text.strip_suffix('.').unwrap_or(text);
+    let fits = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
+    if name.len() <= 253 && name.split('.').all(|label| (1..=63).contains(&label.len()) && label.chars().all(fits)) {
+        return Ok(name.to_owned());
+    }
+    let fix = "write a name such as \"web.example.org\", or \"_sip._udp.example.org\" for SRV records";
+    Err(InvalidValue::new(format!("{text:?} is not a DNS name"), fix))
+}
+
+/// Parses the timing of heartbeats: a profile, or interval and multiplier.
+pub(crate) fn heartbeats(text: &str) -> Result<HeartbeatTiming, InvalidValue> {
+    let fix = "write \"standard\", \"fast\", \"extreme\", or 1ms to 10s and a multiplier of 2 to 8, as in \"25ms x 4\"";
+    let wrong = || InvalidValue::new(format!("{text:?} is not a heartbeat interval"), fix);
+    let heartbeats = match text {
+        "standard" => HeartbeatTiming::STANDARD,
+        "fast" => HeartbeatTiming::FAST,
+        "extreme" => HeartbeatTiming::EXTREME,
+        other => {
+            let (interval, multiplier) = other.split_once('x').ok_or_else(wrong)?;
+            let interval = humantime::parse_duration(interval.trim()).map_err(|_| wrong())?;
+            HeartbeatTiming { interval, multiplier: multiplier.trim().parse().map_err(|_| wrong())? }
+        }
+    };
+    let fits = (Duration::from_millis(1)..=Duration::from_secs(10)).contains(&heartbeats.interval);
+    if fits && (2..=MULTIPLIER_MAX).contains(&heartbeats.multiplier) { Ok(heartbeats) } else { Err(wrong()) }
+}
+
+/// Parses a file's path.
+pub(crate) fn file(text: &str) -> Result<PathBuf, InvalidValue> {
+    match text.is_empty() || text.contains('\0') {
+        false => Ok(text.into()),
+        true => Err(InvalidValue::new(format!("{text:?} is not the path of a file"), "write the path of a file")),
+    }
+}
+
+/// Parses an interface's name by the kernel's rule.
+pub(crate) fn interface(text: &str) -> Result<String, InvalidValue> {
+    let fits = |c: char| c.is_ascii_graphic() && c != '/' && c != ':';
+    if (1..=15).contains(&text.len()) && text.chars().all(fits) && text != "." && text != ".." {
+        return Ok(text.to_owned());
+    }
+    Err(InvalidValue::new(
+        format!("{text:?} cannot be an interface's name"),
+        "write a name that `ip link` shows, 1 to 15 characters",
+    ))
+}
+
+/// Parses the address of a host that packets can be sent to.
+pub(crate) fn address(text: &str) -> Result<IpAddr, InvalidValue> {
+    let address: IpAddr = text.parse().map_err(|_| {
+        InvalidValue::new(
+            format!("{text:?} is not an IP address"),
+            "write an address such as \"10.0.0.1\" or \"2001:db8::1\"",
+        )
+    })?;
+    usable(address)?;
+    Ok(address)
+}
+
+/// Parses a prefix. A single address is a prefix of full length.
+pub(crate) fn prefix(text: &str) -> Result<Prefix, InvalidValue> {
+    let prefix: Prefix = text.parse().map_err(|error| {
+        let fix = match error {
+            PrefixError::HostBits(meant) => {
+                let single = text.split('/').next().unwrap_or(text);
+                format!("write \"{meant}\" for the whole prefix, or \"{single}\" for the one address")
+            }
+            _ => "write an address such as \"10.0.0.1\" or a prefix such as \"10.0.0.0/28\"".to_owned(),
+        };
+        InvalidValue::new(format!("{text:?} {error}"), fix)
+    })?;
+    Ok(prefix)
+}
+
+/// Parses a VIP or a prefix of VIPs. Each must be an address that a host can have.
+pub(crate) fn vip(text: &str) -> Result<Prefix, InvalidValue> {
+    let prefix = prefix(text)?;
+    if prefix.length() == 0 {
+        return Err(InvalidValue::new(
+            "this prefix contains every address",
+            "write the prefix that clients connect to",
+        ));
+    }
+    usable(prefix.address())?;
+    Ok(prefix)
+}
+
+/// Checks that a host can have this address.
+pub(crate) fn usable(address: IpAddr) -> Result<(), InvalidValue> {
+    let invalid = |what: &str| Err(InvalidValue::new(format!("{address} is {what}"), "write the address of a host"));
+    match address {
+        a if a.is_unspecified() => invalid("the unspecified address"),
+        a if a.is_multicast() => invalid("a multicast address"),
+        a if a.is_loopback() => invalid("a loopback address"),
+        IpAddr::V4(v4) if v4.is_broadcast() => invalid("the broadcast address"),
+        IpAddr::V6(v6) => match v6.to_ipv4_mapped() {
+            Some(v4) => {
+                Err(InvalidValue::new(format!("{address} is an IPv4-mapped IPv6 address"), format!("write \"{v4}\"")))
+            }
+            None => Ok(()),
+        },
+        IpAddr::V4(_) => Ok(()),
+    }
+}
+
+/// Parses a duration with its unit, such as `30s` or `1h 30m`.
+pub(crate) fn duration(text: &str) -> Result<Duration, InvalidValue> {
+    humantime::parse_duration(text).map_err(|error| {
+        InvalidValue::new(format!("{text:?} is not a duration: {error}"), "write \"30s\", \"5m\" or \"2h\"")
+    })
+}
+
+/// Parses ports: `80`, `5060-5080` or `any`.
+pub(crate) fn ports(text: &str) -> Result<PortRange, InvalidValue> {
+    let fix = "write 80, \"5060-5080\" or \"any\"; ports are 1 to 65535";
+    if text == "any" {
+        return Ok(PortRange::ANY);
+    }
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    match (first.trim().parse::<u16>(), last.trim().parse::<u16>()) {
+        (Ok(first), Ok(last)) if first > last => {
+            Err(InvalidValue::new(format!("{text:?} ends before it begins"), format!("write \"{last}-{first}\"")))
+        }
+        (Ok(first), Ok(last)) if first > 0 => Ok(PortRange { first, last }),
+        _ => Err(InvalidValue::new(format!("{text:?} is neither a port nor a range of ports"), fix)),
+    }
+}
+
+/// Parses a key of 16 bytes in hexadecimal.
+pub(crate) fn key(text: &str) -> Result<Key, InvalidValue> {
+    let fix = "write 32 hexadecimal digits; `openssl rand -hex 16` makes them";
+    let text = text.trim();
+    if !text.chars().all(|c| c.is_ascii_hexdigit()) {
+        return Err(InvalidValue::new("the key has characters that are not hexadecimal", fix));
+    }
+    let mut bytes = [0; 16];
+    if text.len() != 32 {
+        return Err(InvalidValue::new(format!("the key has {} hexadecimal digits instead of 32", text.len()), fix));
+    }
+    for (index, byte) in bytes.iter_mut().enumerate() {
+        *byte = u8::from_str_radix(&text[2 * index..2 * index + 2], 16)
+            .map_err(|error| InvalidValue::new(format!("the key is not hexadecimal: {error}"), fix))?;
+    }
+    Ok(Key(bytes))
+}

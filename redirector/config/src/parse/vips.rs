@@ -1,0 +1,50 @@
+//! Reads `[[vip]]`.
+
+use std::net::IpAddr;
+
+use redirector_base::node::NodeId;
+
+use super::reader::Reader;
+use super::values::{self, InvalidValue};
+use crate::model::probe;
+use crate::{Advertise, DefaultAction, Echo, VipConfig};
+
+pub(super) fn vip(mut r: Reader<'_>) -> VipConfig {
+    let (address, unread) = (r.parsed("address", values::vip), IpAddr::from([0; 4]).into());
+    let fix = "write the ids of members, the preferred one first, as in nodes = [1, 2]";
+    let mut vip = VipConfig {
+        address: r.must("address", address, unread, "add address = \"192.0.2.1\" or a prefix"),
+        default_action: r.choice("default_action").unwrap_or(DefaultAction::Drop),
+        icmp_echo: r.choice("icmp_echo").unwrap_or(Echo::Answer),
+        advertise: r.choice("advertise").unwrap_or(Advertise::None),
+        interface: r.parsed("interface", values::interface),
+        nodes: r.item("nodes").and_then(|ids| ids.list(fix, |id| id.number(1..=254).map(NodeId))).unwrap_or_default(),
+        preempt: r.flag("preempt").unwrap_or(false),
+        withdraw_when_down: r.flag("withdraw_when_down").unwrap_or(false),
+        follows: r.parsed("follows", values::vip),
+        probe: probe::local(&mut r),
+    };
+    let reject = |names: &[&str], why: &str, fix: &str| {
+        for name in names.iter().filter(|name| r.has(name)) {
+            r.wrong(name, InvalidValue::new(format!("{name:?} {why}"), fix));
+        }
+    };
+    if vip.advertise == Advertise::Floating {
+        (vip.default_action, vip.icmp_echo) = (DefaultAction::Pass, Echo::Pass);
+        reject(&["default_action", "icmp_echo"], "has no effect: the holder's own stack gets all packets", "remove it");
+        if vip.follows.is_some() {
+            reject(&["nodes", "preempt"], "belongs to the first VIP of the group", "move it to that [[vip]]");
+        }
+    } else {
+        let fix = "write advertise = \"floating\", or remove it";
+        reject(&["nodes", "follows", "probe"], "is for floating VIPs only", fix);
+    }
+    if !vip.has_holder() {
+        reject(&["preempt"], "is for VIPs that one node holds", "write advertise = \"arp\", or remove it");
+    }
+    if vip.advertise != Advertise::Route {
+        reject(&["withdraw_when_down"], "is for VIPs with a route", "write advertise = \"route\", or remove it");
+    }
+    r.done();
+    vip
+}

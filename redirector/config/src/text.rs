@@ -1,0 +1,192 @@
+//! Divides the text of a configuration into the tables of one node and those that all nodes share. Keeps comments.
+//!
+//! Only shared tables are committed. So neither keys nor passwords are in the Raft log.
+
+use memchr::{memchr, memchr_iter, memmem};
+use toml::de::DeTable;
+use toml_edit::{DocumentMut, TomlError};
+
+use crate::ConfigVersion;
+
+/// The tables that belong to one node. Nodes and backends read them from their own files only.
+pub(super) const OWN: [&str; 7] = ["node", "cluster", "map_sizes", "interface", "bfd", "hook", "decap"];
+
+/// Begin of the line that says which version a text is.
+const VERSION: &str = "# Version ";
+
+/// Returns the tables that all nodes share, without the line of [`with_version`].
+///
+/// # Errors
+/// The text has other tables, and is not TOML.
+pub fn shared(text: &str) -> Result<String, TomlError> {
+    if tables(text).is_some_and(|tables| !tables.iter().any(|table| OWN.contains(table))) {
+        return Ok(without_version(text.trim_start()).to_owned());
+    }
+    let mut document: DocumentMut = text.parse()?;
+    OWN.iter().for_each(|name| drop(document.remove(name)));
+    Ok(without_version(document.to_string().trim_start()).to_owned())
+}
+
+/// Puts a line before a text that says which version it is.
+pub fn with_version(text: &str, version: ConfigVersion) -> String {
+    format!("{VERSION}{version}.\n{text}")
+}
+
+/// Removes the line of [`with_version`].
+pub fn without_version(text: &str) -> &str {
+    match version_of(text) {
+        Some(_) => text.split_once('\n').map_or("", |(_, rest)| rest),
+        None => text,
+    }
+}
+
+/// Returns the version that the first line of a text names.
+pub fn version_of(text: &str) -> Option<ConfigVersion> {
+    text.lines().next()?.strip_prefix(VERSION)?.strip_suffix('.')?.parse().ok()
+}
+
+/// A top-level table of a text, with its subtables and the comments behind it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Part<'a> {
+    /// Its name, such as `pool`. Empty for what precedes the first table.
+    pub table: &'a str,
+    /// Its text, from the header on.
+    pub text: &'a str,
+}
+
+/// Divides a text without parsing it. Returns `None` if its layout is unusual: with quotes or spaces in a header, with
+/// subtables that do not follow their table, or with strings or lists that may look like headers.
+pub fn parts(text: &str) -> Option<Vec<Part<'_>>> {
+    if ["\"\"\"", "'''"].iter().any(|quotes| memmem::find(text.as_bytes(), quotes.as_bytes()).is_some()) {
+        return None;
+    }
+    let (mut parts, mut table, mut start) = (Vec::new(), "", 0);
+    // A search for brackets is much faster than a look at each line.
+    for at in memchr_iter(b'[', text.as_bytes()) {
+        match text.as_bytes()[..at].last() {
+            None | Some(b'\n') => {}
+            Some(b' ' | b'\t') if is_indented(&text[..at]) => {}
+            // It is the second one of a header, or within a value or comment.
+            Some(_) => continue,
+        }
+        let end = memchr(b'\n', &text.as_bytes()[at..]).map_or(text.len(), |length| at + length);
+        let line = &text[at..end];
+        let header = line.split_once('#').map_or(line, |(header, _)| header).trim_end();
+        let of_list = header.strip_prefix("[[").and_then(|name| name.strip_suffix("]]"));
+        let name = of_list.or_else(|| header.strip_prefix('[')?.strip_suffix(']'))?;
+        if !name.bytes().all(|byte| byte.is_ascii_lowercase() || b"_.".contains(&byte)) {
+            return None;
+        }
+        match name.split_once('.') {
+            Some((parent, _)) if parent == table => {}
+            // It belongs to a table further up.
+            Some(_) => return None,
+            None => {
+                parts.push(Part { table, text: &text[start..at] });
+                (table, start) = (name, at);
+            }
+        }
+    }
+    parts.push(Part { table, text: &text[start..] });
+    Some(parts)
+}
+
+/// Returns the text of a table without subtables, also if the rest of the text has syntax errors.
+pub(super) fn table_alone<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+    let header = format!("[{name}]");
+    let start = if text.starts_with(&header) { 0 } else { text.find(&format!("\n{header}"))? + 1 };
+    let end = text[start..].find("\n[").map_or(text.len(), |length| start + length + 1);
+    Some(&text[start..end])
+}
+
+/// Returns whether there are only spaces and tabs in the last line.
+fn is_indented(before: &str) -> bool {
+    before.trim_end_matches([' ', '\t']).as_bytes().last().is_none_or(|byte| *byte == b'\n')
+}
+
+/// Returns the names of the top-level tables without parsing the text, which takes long for a large one. `None` if only a
+/// parser can find them.
+fn tables(text: &str) -> Option<Vec<&str>> {
+    let parts = parts(text)?;
+    let (first, tables) = parts.split_first()?;
+    // Before the first header, tables can also be written as values.
+    (!first.text.contains('=')).then(|| tables.iter().map(|part| part.table).collect())
+}
+
+/// Returns whether a text has no table of a single node.
+pub fn is_shared(text: &str) -> bool {
+    text.parse::<DocumentMut>().is_ok_and(|document| OWN.iter().all(|name| !document.contains_key(name)))
+}
+
+/// Returns whether a text has only tables of a single node.
+pub fn is_of_node(text: &str) -> bool {
+    if tables(text).is_some_and(|tables| tables.iter().any(|table| !OWN.contains(table))) {
+        return false;
+    }
+    let (tables, errors) = DeTable::parse_recoverable(text);
+    errors.is_empty() && tables.get_ref().iter().all(|(name, _)| OWN.contains(&name.get_ref().as_ref()))
+}
+
+/// Replaces the shared tables in the text of a node's file.
+///
+/// # Errors
+/// The file is not TOML.
+pub fn with_shared(file: &str, shared: &str) -> Result<String, TomlError> {
+    let mut document: DocumentMut = file.parse()?;
+    document.retain(|name, _| OWN.contains(&name));
+    document.set_trailing("");
+    let text = format!("{}\n\n{}", document.to_string().trim_end(), shared.trim_start());
+    Ok(text.trim_start().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: &str = "# This node.\n[node]\nid = 1\n\n# The services.\n[[vip]]\naddress = \"192.0.2.1\" # web\n\n\
+                        [[interface]]\nname = \"eth0\"\n";
+
+    #[test]
+    fn shared_tables_keep_their_comments() {
+        let shared = shared(FILE).unwrap();
+        assert_eq!(shared, "# The services.\n[[vip]]\naddress = \"192.0.2.1\" # web\n");
+        assert!(is_shared(&shared) && !is_shared(FILE) && !is_shared("[broken"));
+    }
+
+    #[test]
+    fn version_is_no_part_of_the_shared_tables() {
+        let text = shared(FILE).unwrap();
+        let printed = with_version(&text, ConfigVersion(17));
+        assert_eq!((version_of(&printed), version_of(&text)), (Some(ConfigVersion(17)), None));
+        assert_eq!((shared(&printed).unwrap(), without_version(&printed)), (text.clone(), &*text));
+    }
+
+    #[test]
+    fn parts_are_the_top_level_tables() {
+        let text = "a = 1\n[vip]\nb = [1]\n# c\n[[pool]]\n[pool.health]\n[[pool.backend]]\nd = 2\n[[pool]]";
+        let tables: Vec<(&str, &str)> = parts(text).unwrap().iter().map(|part| (part.table, part.text)).collect();
+        let pool = "[[pool]]\n[pool.health]\n[[pool.backend]]\nd = 2\n";
+        assert_eq!(tables, [("", "a = 1\n"), ("vip", "[vip]\nb = [1]\n# c\n"), ("pool", pool), ("pool", "[[pool]]")]);
+        let indented: Vec<&str> = parts("  [vip] # [a]\n\t[[pool]]\n").unwrap().iter().map(|part| part.text).collect();
+        assert_eq!(indented, ["  ", "[vip] # [a]\n\t", "[[pool]]\n"]);
+        for unusual in [
+            "[[pool]]\n[vip]\n[pool.health]\n",
+            "[[ pool ]]\n",
+            "a = [\n  [1]]\n",
+            "a = [\n[1]]\n",
+            "[\"pool\"]\n",
+            "a = '''\n[pool]\n'''\n",
+        ] {
+            assert_eq!(parts(unusual), None, "{unusual}");
+        }
+    }
+
+    #[test]
+    fn new_shared_tables_replace_the_old_ones() {
+        let next = with_shared(FILE, "[[vip]]\naddress = \"192.0.2.2\"\n").unwrap();
+        assert_eq!(
+            next,
+            "# This node.\n[node]\nid = 1\n\n[[interface]]\nname = \"eth0\"\n\n[[vip]]\naddress = \"192.0.2.2\"\n"
+        );
+    }
+}

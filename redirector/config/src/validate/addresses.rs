@@ -1,0 +1,129 @@
+//! Addresses that other fields must not use: VIPs may not cover what nodes must reach, and backends on nodes must be reachable.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
+
+use redirector_base::node::NodeId;
+
+use crate::parse::diagnostic::DiagnosticCollector;
+use crate::{BackendConfig, Config, Forward, Mode, PathConfig, PoolConfig};
+
+/// Reports VIPs that are or cover an address of a node, witness, router, next hop or backend. XDP would take all packets
+/// to it.
+pub(crate) fn check(config: &Config, notes: &DiagnosticCollector) {
+    let reserved = addresses(config);
+    for (index, vip) in config.vips.iter().enumerate() {
+        let field = format!("vip[{index}].address");
+        let next = reserved.range(vip.address.address()..).next();
+        if let Some((address, of)) = next.filter(|(address, _)| vip.address.contains(**address))
+            && !notes.is_wrong(&field)
+        {
+            let message = match vip.address.is_single() {
+                true => format!("{address} is the address of {of}"),
+                false => format!("the VIP {} covers {address}, the address of {of}", vip.address),
+            };
+            notes.report(&field, message, "write an address or a prefix that belongs to services only");
+        }
+    }
+}
+
+/// Reports backends on nodes that other nodes could not deliver packets to.
+pub(super) fn check_backends(config: &Config, notes: &DiagnosticCollector) {
+    let mut nodes = BTreeMap::new();
+    for member in &config.members {
+        nodes.insert(member.address, member);
+        nodes.extend(member.links.iter().map(|link| (link.address, member)));
+    }
+    nodes.remove(&IpAddr::from([0, 0, 0, 0]));
+    let has_routers = config.members.iter().any(|member| member.forward == Forward::Udp);
+    for (pool_index, pool) in config.pools.iter().enumerate() {
+        for (index, backend) in pool.backends.iter().enumerate() {
+            let Some(member) = nodes.get(&backend.address) else { continue };
+            let (problem, fix) = if backend.address != member.address {
+                ("but not that of its [[member]]", format!("write \"{}\"", member.address))
+            } else if pool.mode != Mode::L2 {
+                ("and a backend on a node needs mode \"l2\"", "put it into a pool of that mode".to_owned())
+            } else if backend.paths != [PathConfig::direct(backend.address)] {
+                ("so its path is that of the [[member]]", "remove its [[pool.backend.path]]".to_owned())
+            } else if has_routers {
+                ("and backends on nodes need all nodes in one segment", "run the service on another host".to_owned())
+            } else {
+                continue;
+            };
+            let field = format!("pool[{pool_index}].backend[{index}].address");
+            if !notes.is_wrong(&field) {
+                notes.report(
+                    &field,
+                    format!("{} is an address of node {}, {problem}", backend.address, member.id),
+                    fix,
+                );
+            }
+        }
+    }
+}
+
+/// Who has an address.
+#[derive(Clone, Copy)]
+enum Owner<'a> {
+    Backend(&'a PoolConfig, &'a BackendConfig),
+    Node(NodeId),
+    Witness(NodeId),
+    BfdNeighbour,
+}
+
+impl fmt::Display for Owner<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Backend(pool, backend) => write!(f, "backend {}/{}", pool.name, backend.name),
+            Self::Node(id) => write!(f, "node {id}"),
+            Self::Witness(id) => write!(f, "witness {id}"),
+            Self::BfdNeighbour => f.write_str("a BFD neighbour"),
+        }
+    }
+}
+
+/// An address that nodes must reach: that of its owner, or of the next hop to it.
+struct Reserved<'a> {
+    owner: Owner<'a>,
+    is_next_hop: bool,
+}
+
+impl fmt::Display for Reserved<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let next_hop = if self.is_next_hop { "the next hop to " } else { "" };
+        write!(f, "{next_hop}{}", self.owner)
+    }
+}
+
+/// Returns all addresses that nodes must reach.
+fn addresses(config: &Config) -> BTreeMap<IpAddr, Reserved<'_>> {
+    let mut all = BTreeMap::new();
+    let mut add = |address, owner, is_next_hop| {
+        all.insert(address, Reserved { owner, is_next_hop });
+    };
+    for pool in &config.pools {
+        for backend in &pool.backends {
+            let owner = Owner::Backend(pool, backend);
+            for path in &backend.paths {
+                add(path.next_hop(), owner, true);
+                add(path.remote, owner, false);
+            }
+            add(backend.address, owner, false);
+        }
+    }
+    config.bfds.iter().for_each(|bfd| add(bfd.peer, Owner::BfdNeighbour, false));
+    for member in &config.members {
+        let owner = Owner::Node(member.id);
+        add(member.next_hop, owner, true);
+        for link in &member.links {
+            add(link.next_hop, owner, true);
+            add(link.address, owner, false);
+        }
+        add(member.address, owner, false);
+    }
+    config.witnesses.iter().for_each(|witness| add(witness.address, Owner::Witness(witness.id), false));
+    // Fields with errors have this placeholder.
+    all.remove(&IpAddr::from([0, 0, 0, 0]));
+    all
+}

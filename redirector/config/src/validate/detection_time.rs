@@ -1,0 +1,92 @@
+//! How soon a pool's checks notice that a backend is dead.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::warnings::listed;
+use crate::{Config, PoolConfig, ProbeConfig, ServiceCheckTiming};
+
+/// Returns a line for each kind of checks, with the pools that have them.
+pub fn detection_times(config: &Config) -> Vec<String> {
+    let is_checked = |pool: &&Arc<PoolConfig>| pool.health.service_check.is_some();
+    let backends = config.pools.iter().filter(is_checked).flat_map(|pool| &pool.backends);
+    let least = ServiceCheckTiming::least_interval(backends.map(|backend| backend.paths.len()).sum());
+    let mut lines: Vec<(String, Vec<&str>)> = Vec::new();
+    for pool in &config.pools {
+        let line = match pool.group {
+            Some(group) => {
+                format!("a dead instance is replaced after {:?}", group.lease(config.liveness.heartbeat.timeout()))
+            }
+            None => detection_time(pool, least),
+        };
+        match lines.iter_mut().find(|(known, _)| *known == line) {
+            Some((_, pools)) => pools.push(&pool.name),
+            None => lines.push((line, vec![&pool.name])),
+        }
+    }
+    let names = |pools: Vec<&str>| (if pools.len() == 1 { "pool" } else { "pools" }, listed(pools).unwrap_or_default());
+    let lines = lines.into_iter().map(|(line, pools)| (line, names(pools)));
+    lines.map(|(line, (pool, names))| format!("{pool} {names}: {line}")).collect()
+}
+
+fn detection_time(pool: &PoolConfig, least: Duration) -> String {
+    let service = pool.health.service_check.map(|timing| {
+        let timing = ServiceCheckTiming { interval: timing.interval.max(least), ..timing };
+        format!("a dead backend is noticed after {}", span(timing.detection_time()))
+    });
+    let probe = pool.probe.as_ref().map(|probe| (probe.question.name(), span(probe.detection_time())));
+    match (service, probe) {
+        (Some(service), Some((kind, span))) => format!("{service}, a failed {kind} probe after {span}"),
+        (Some(service), None) => service,
+        (None, Some((kind, span))) => format!("a dead backend is noticed by its {kind} probe after {span}"),
+        (None, None) => "only heartbeats, BFD and lost carriers tell that a backend is dead".to_owned(),
+    }
+}
+
+impl ProbeConfig {
+    /// Returns the shortest and the longest time after which a backend without an answer is noticed.
+    fn detection_time(&self) -> (Duration, Duration) {
+        let shift = self.interval * u32::from(self.jitter) / 100;
+        let (shortest, longest) = (self.interval - shift, self.interval + shift);
+        (shortest * (self.fall - 1) + self.timeout, longest * self.fall + self.timeout)
+    }
+}
+
+/// Formats a span as `0.4 to 0.9 s`, rounded to the outside.
+fn span((shortest, longest): (Duration, Duration)) -> String {
+    let tenths = [shortest.as_millis() / 100, longest.as_millis().div_ceil(100)];
+    let [shortest, longest] = tenths.map(|tenths| tenths as f64 / 10.0);
+    format!("{shortest:.1} to {longest:.1} s")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pools_with_the_same_checks_share_a_line() {
+        let pool = |name: &str, more: &str| {
+            format!("[[pool]]\nname = \"{name}\"\n{more}[[pool.backend]]\nname = \"b\"\naddress = \"10.0.0.1\"\n")
+        };
+        let text = [
+            "[[interface]]\nname = \"eth0\"\n".to_owned(),
+            pool("web", ""),
+            pool("slow", "[pool.health]\nservice_check = \"2s x 2\"\n"),
+            pool("mail", ""),
+            pool("app", "[pool.probe]\nkind = \"http\"\n"),
+            pool("old", "[pool.health]\nservice_check = \"off\"\n[pool.probe]\nkind = \"icmp\"\njitter = 0\n"),
+            pool("dark", "[pool.health]\nservice_check = \"off\"\n"),
+        ];
+        let config = crate::parse("test", &text.concat()).unwrap();
+        assert_eq!(
+            detection_times(&config),
+            [
+                "pools web, mail: a dead backend is noticed after 0.4 to 1.0 s",
+                "pool slow: a dead backend is noticed after 0.3 to 2.3 s",
+                "pool app: a dead backend is noticed after 0.4 to 1.0 s, a failed http probe after 4.6 to 7.6 s",
+                "pool old: a dead backend is noticed by its icmp probe after 5.0 to 7.0 s",
+                "pool dark: only heartbeats, BFD and lost carriers tell that a backend is dead",
+            ]
+        );
+    }
+}

@@ -1,0 +1,77 @@
+//! Checks of floating VIPs: their nodes, their groups, and that they have no service.
+
+use std::collections::{HashMap, HashSet};
+
+use crate::parse::diagnostic::DiagnosticCollector;
+use crate::{Advertise, Config, Prefix, VipConfig};
+
+pub(super) fn check(config: &Config, notes: &DiagnosticCollector) {
+    let floating = || config.vips.iter().enumerate().filter(|(_, vip)| vip.advertise == Advertise::Floating);
+    let by_address: HashMap<Prefix, &VipConfig> = floating().map(|(_, vip)| (vip.address, vip)).collect();
+    if by_address.is_empty() {
+        return;
+    }
+    for (index, vip) in floating() {
+        nodes(config, vip, &format!("vip[{index}].nodes"), notes);
+        let Some(first) = vip.follows else { continue };
+        let (message, fix) = match by_address.get(&first) {
+            None => (format!("there is no floating VIP {first}"), "write a [[vip]] with advertise = \"floating\""),
+            Some(VipConfig { follows: Some(_), .. }) => {
+                (format!("{first} follows a VIP itself"), "write the first VIP of the group, which has no `follows`")
+            }
+            Some(_) => continue,
+        };
+        notes.report(&format!("vip[{index}].follows"), message, fix);
+    }
+    for (index, service) in config.services.iter().enumerate().filter(|(_, one)| by_address.contains_key(&one.vip)) {
+        let message = format!("{} is a floating VIP: its holder's own stack gets all packets", service.vip);
+        let fix = "remove the service, or write advertise = \"arp\" in the [[vip]] to balance it";
+        notes.report(&format!("service[{index}].vip"), message, fix);
+    }
+}
+
+fn nodes(config: &Config, vip: &VipConfig, field: &str, notes: &DiagnosticCollector) {
+    let (members, mut listed) = (config.node_ids(), HashSet::new());
+    for id in &vip.nodes {
+        if !members.contains(id) {
+            return notes.report(field, format!("there is no [[member]] with id {id}"), "remove it from this list");
+        }
+        if !listed.insert(id) {
+            return notes.report(field, format!("node {id} is listed twice"), "list each node once");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::parse;
+
+    #[test]
+    fn mistakes_of_floating_vips_name_their_field() {
+        let floating = "advertise = \"floating\"";
+        let first = format!("[[vip]]\naddress = \"192.0.2.1\"\n{floating}\n");
+        let service = "[[service]]\nname = \"s\"\nvip = \"192.0.2.1\"\nprotocol = \"tcp\"\nports = 80\npool = \"p\"\n\
+                       [[pool]]\nname = \"p\"\n[[pool.backend]]\nname = \"b\"\naddress = \"10.0.0.1\"";
+        for (second, expected) in [
+            (format!("{floating}\nnodes = [1]\npreempt = true\n[vip.probe]\nkind = \"http\""), None),
+            (format!("{floating}\nfollows = \"192.0.2.1\"\ninterface = \"eth0\""), None),
+            (format!("{floating}\nnodes = [2]"), Some("vip[1].nodes")),
+            (format!("{floating}\nnodes = [1, 1]"), Some("vip[1].nodes")),
+            (format!("{floating}\nnodes = []"), Some("vip[1].nodes")),
+            (format!("{floating}\nfollows = \"192.0.2.9\""), Some("vip[1].follows")),
+            (format!("{floating}\nfollows = \"192.0.2.2\""), Some("vip[1].follows")),
+            (format!("{floating}\nfollows = \"192.0.2.1\"\npreempt = true"), Some("vip[1].preempt")),
+            (format!("{floating}\ndefault_action = \"drop\""), Some("vip[1].default_action")),
+            (format!("{floating}\n[vip.probe]\nkind = \"neighbour\""), Some("vip[1].probe")),
+            (format!("{floating}\n[vip.probe]\nkind = \"http\"\ntarget = \"vip\""), Some("vip[1].probe")),
+            ("advertise = \"arp\"\npreempt = true".to_owned(), None),
+            ("advertise = \"route\"\npreempt = true".to_owned(), Some("vip[1].preempt")),
+            (service.to_owned(), Some("service[0].vip")),
+        ] {
+            let text = format!("[[interface]]\nname = \"eth0\"\n{first}[[vip]]\naddress = \"192.0.2.2\"\n{second}\n");
+            let mistakes = parse("test", &text).err();
+            let fields: Vec<&str> = mistakes.iter().flat_map(|all| all.list()).map(|one| one.field.as_str()).collect();
+            assert_eq!(fields, Vec::from_iter(expected), "{second}");
+        }
+    }
+}

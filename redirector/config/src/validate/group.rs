@@ -1,0 +1,85 @@
+//! Checks of pools with `[pool.group]`.
+
+use std::collections::{HashMap, HashSet};
+
+use crate::parse::diagnostic::DiagnosticCollector;
+use crate::{Config, GroupConfig, Mode, PoolConfig};
+
+pub(super) fn check(config: &Config, notes: &DiagnosticCollector) {
+    let mut ports = HashMap::from([(config.cluster.agent_port, "the agents".to_owned())]);
+    for (index, pool) in config.pools.iter().enumerate() {
+        let Some(group) = pool.group else { continue };
+        let report = |key: &str, message: &str, fix: &str| notes.report(&format!("pool[{index}].{key}"), message, fix);
+        if config.voters().count() < 3 {
+            let message = "a group needs three voters: of two, neither could tell a dead host from a broken network";
+            report("group", message, "add a [[witness]] on a third host, or a third [[member]]");
+        }
+        if let Some(user) = ports.insert(group.port, format!("the group {:?}", pool.name)) {
+            report("group", &format!("UDP port {} is used by {user}", group.port), "give this group its own `port`");
+        }
+        if pool.mode != Mode::L2 {
+            report("mode", "the instances of a group run on nodes, which get their packets directly", "remove `mode`");
+        }
+        if pool.dns.is_some() {
+            report("dns", "the instances of a group are not found by DNS", "list them as [[pool.backend]]");
+        }
+        if pool.probe.is_some() {
+            report(
+                "probe",
+                "the supervisor checks the application of a group",
+                "move the probe to `supervise --probe`",
+            );
+        }
+        instances(config, pool, &report);
+    }
+}
+
+fn instances(config: &Config, pool: &PoolConfig, report: &impl Fn(&str, &str, &str)) {
+    if pool.backends.len() > GroupConfig::INSTANCES_MAX {
+        report("backend", &format!("a group has at most {} instances", GroupConfig::INSTANCES_MAX), "remove some");
+    }
+    let mut used = HashSet::new();
+    for (index, backend) in pool.backends.iter().enumerate() {
+        let field = format!("backend[{index}].address");
+        if config.members.iter().all(|member| member.address != backend.address) {
+            report(&field, "the instances of a group run on nodes", "write the address of a [[member]]");
+        } else if !used.insert(backend.address) {
+            report(&field, "a node runs one instance of a group", "remove this backend");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::parse;
+
+    #[test]
+    fn mistakes_of_groups_name_their_field() {
+        let [node, cluster] = [
+            include_str!("../../../examples/standby/node.toml"),
+            include_str!("../../../examples/standby/cluster.toml"),
+        ];
+        let node = node.replace("key_file = \"cluster.key\"", "key = \"000102030405060708090a0b0c0d0e0f\"");
+        let second =
+            "[[pool]]\nname = \"p\"\ngroup = {}\nbackend = [{ name = \"a\", address = \"192.0.2.1\" }]\n[[pool]]";
+        for (old, new, expected) in [
+            ("", "", None),
+            ("[[witness]]\nid = 9\naddress = \"192.0.2.9\"", "", Some(("pool[0].group", "witness"))),
+            ("[pool.group]", "[pool.group]\nport = 4201", Some(("pool[0].group", "the agents"))),
+            ("[pool.group]", "[pool.group]\nlease = \"31s\"", Some(("pool[0].group.lease", "30s"))),
+            ("[pool.group]", "[pool.group]\nlease = \"30s\"", None),
+            ("[pool.group]", "probe = { kind = \"sip\" }\n[pool.group]", Some(("pool[0].probe", "supervise --probe"))),
+            ("[[pool]]", second, Some(("pool[1].group", "4203"))),
+            (
+                "\"n2\"\naddress = \"192.0.2.2\"",
+                "\"n2\"\naddress = \"192.0.2.7\"",
+                Some(("pool[0].backend[1].address", "member")),
+            ),
+        ] {
+            let mistakes = parse("test", &format!("{node}{}", cluster.replacen(old, new, 1))).err();
+            let fields: Vec<&str> = mistakes.iter().flat_map(|all| all.list()).map(|one| one.field.as_str()).collect();
+            assert_eq!(fields, Vec::from_iter(expected.map(|(field, _)| field)), "{new}: {mistakes:?}");
+            assert!(mistakes.zip(expected).is_none_or(|(all, (_, word))| all.to_string().contains(word)), "{new}");
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Settings that are valid, but probably not what the operator wants.
+
+use std::net::IpAddr;
+
+use crate::{Config, PoolConfig, Prefix};
+
+/// Returns a warning for each such setting. `addresses` are those of this host, with their prefix lengths.
+pub fn warnings(config: &Config, addresses: &[(IpAddr, u8)]) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for vip in config.vips.iter().map(|vip| vip.address).filter(Prefix::is_single) {
+        if let Some((kind, network)) = addresses.iter().find_map(|(address, length)| reserved(vip, *address, *length)) {
+            warnings.push(format!("VIP {vip} is the {kind} address of {network}: hosts in that network cannot use it"));
+        }
+    }
+    let has_checks = |pool: &PoolConfig| pool.health.service_check.is_some() || pool.probe.is_some();
+    let tunnels = config.pools.iter().filter(|pool| pool.mode.is_tunnel() && !has_checks(pool));
+    let tunnels = tunnels.map(|pool| pool.name.as_str());
+    if config.cluster.path_heartbeat_key.is_none()
+        && let Some(pools) = listed(tunnels.collect())
+    {
+        warnings.push(format!(
+            "nobody notices a broken tunnel to the backends of {pools}: remove `service_check = \"off\"`, or set \
+             `path_heartbeat_key` in [cluster] and in the [decap] of the backends"
+        ));
+    }
+    warnings
+}
+
+/// Returns whether a VIP is the first or last address of the network that this address of the host is in.
+fn reserved(vip: Prefix, address: IpAddr, length: u8) -> Option<(&'static str, Prefix)> {
+    let network = Prefix::around(address, length);
+    let (IpAddr::V4(vip), IpAddr::V4(first)) = (vip.address(), network.address()) else { return None };
+    // Networks of one or two addresses have no such address (RFC 3021).
+    let hosts = u32::MAX.checked_shr(length.into()).filter(|hosts| *hosts > 1)?;
+    match vip.to_bits().checked_sub(first.to_bits())? {
+        0 => Some(("network", network)),
+        offset if offset == hosts => Some(("broadcast", network)),
+        _ => None,
+    }
+}
+
+/// Returns up to three names, and the number of others.
+pub(crate) fn listed(names: Vec<&str>) -> Option<String> {
+    match names.len() {
+        0 => None,
+        1..=3 => Some(names.join(", ")),
+        all => Some(format!("{} and {} more", names[..3].join(", "), all - 3)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn warnings_of(text: &str) -> Vec<String> {
+        let config = crate::parse("test", &format!("[[interface]]\nname = \"eth0\"\n{text}")).unwrap();
+        warnings(&config, &[("192.0.2.17".parse().unwrap(), 28), ("198.51.100.0".parse().unwrap(), 31)])
+    }
+
+    #[test]
+    fn network_and_broadcast_addresses_are_named() {
+        let vip = |address| warnings_of(&format!("[[vip]]\naddress = \"{address}\"\n"));
+        for address in ["192.0.2.20", "192.0.2.15", "192.0.2.32", "198.51.100.0", "198.51.100.1", "2001:db8::"] {
+            assert_eq!(vip(address), Vec::<String>::new(), "{address}");
+        }
+        assert!(vip("192.0.2.16")[0].contains("the network address of 192.0.2.16/28"), "{:?}", vip("192.0.2.16"));
+        assert!(vip("192.0.2.31")[0].contains("the broadcast address"), "{:?}", vip("192.0.2.31"));
+    }
+
+    #[test]
+    fn tunnels_without_checks_are_named() {
+        let pool = "[[pool]]\nname = \"web\"\nmode = \"ipip\"\n";
+        let backend = "[[pool.backend]]\nname = \"b1\"\naddress = \"10.0.0.1\"\n";
+        assert_eq!(warnings_of(&format!("{pool}{backend}")), Vec::<String>::new());
+        let pool = &format!("{pool}[pool.health]\nservice_check = \"off\"\n{backend}");
+        assert!(warnings_of(pool)[0].contains("the backends of web"), "{:?}", warnings_of(pool));
+        let key = "[cluster]\npath_heartbeat_key = \"000102030405060708090a0b0c0d0e0f\"\n";
+        assert_eq!(warnings_of(&format!("{key}{pool}")), Vec::<String>::new());
+    }
+}

@@ -1,0 +1,152 @@
+//! Reads `vrrp_instance` and `vrrp_sync_group`: the addresses of a node that move together.
+
+use std::net::IpAddr;
+
+use super::statement::{Fate, Statement};
+
+/// The keywords that choose the master.
+pub(super) const ELECTION: &str = "state|priority|nopreempt|preempt|preempt_delay";
+
+/// Instances of one node that move together.
+pub(super) struct Group<'a> {
+    /// The node's id, and its file.
+    pub(super) id: usize,
+    pub(super) node: &'a Statement,
+    sync_group: Option<&'a Statement>,
+    /// There is at least one.
+    pub(super) instances: Vec<&'a Statement>,
+    /// That of the first instance.
+    pub(super) interface: Option<String>,
+    pub(super) addresses: Vec<Address<'a>>,
+}
+
+/// An entry of `virtual_ipaddress`.
+pub(super) struct Address<'a> {
+    pub(super) entry: &'a Statement,
+    pub(super) address: IpAddr,
+    pub(super) prefix_length: Option<u32>,
+    pub(super) interface: Option<String>,
+}
+
+impl<'a> Group<'a> {
+    /// Returns the sync group and the instances.
+    pub(super) fn blocks(&self) -> impl Iterator<Item = &'a Statement> {
+        self.sync_group.into_iter().chain(self.instances.iter().copied())
+    }
+
+    pub(super) fn priority(&self) -> u8 {
+        self.instances[0].value("priority").unwrap_or(100)
+    }
+
+    pub(super) fn is_master(&self) -> bool {
+        let Some(state) = self.instances[0].take("state") else { return false };
+        if !["MASTER", "BACKUP"].contains(&state.word(1)) || state.words.len() > 2 {
+            state.mark(Fate::Lost, "the value is not valid");
+        }
+        state.word(1) == "MASTER"
+    }
+
+    pub(super) fn preempts(&self) -> bool {
+        match self.instances[0].take("nopreempt|preempt") {
+            Some(line) if line.word(0) == "nopreempt" && self.is_master() => {
+                line.mark(Fate::Unneeded, "keepalived ignores it with `state MASTER`, so `preempt` is true");
+                true
+            }
+            Some(line) => line.word(0) == "preempt",
+            None => true,
+        }
+    }
+
+    pub(super) fn has(&self, address: IpAddr) -> bool {
+        self.addresses.iter().any(|own| own.address == address)
+    }
+}
+
+/// Returns the groups of a node that have an address.
+pub(super) fn groups(id: usize, node: &Statement) -> Vec<Group<'_>> {
+    let (sync_groups, mut groups) = (node.all("vrrp_sync_group"), Vec::<Group<'_>>::new());
+    let entries = sync_groups.iter().flat_map(|group| group.entries("group").into_iter().map(|entry| (*group, entry)));
+    let entries: Vec<(&Statement, &Statement)> = entries.collect();
+    for instance in node.all("vrrp_instance") {
+        let interface = instance.take("interface").and_then(|line| interface_name(line, &line.argument::<String>()?));
+        let addresses = addresses(instance, interface.as_ref(), &groups);
+        if addresses.is_empty() {
+            continue;
+        }
+        instance.mark_used();
+        let listed = entries.iter().find(|(_, entry)| entry.words.iter().any(|name| name == instance.word(1)));
+        let sync_group = listed.map(|&(group, entry)| {
+            group.mark_used();
+            entry.mark_used();
+            group
+        });
+        let is_same =
+            |group: &&mut Group<'_>| group.sync_group.zip(sync_group).is_some_and(|(a, b)| std::ptr::eq(a, b));
+        match groups.iter_mut().find(is_same) {
+            Some(group) => {
+                instance
+                    .all(ELECTION)
+                    .iter()
+                    .for_each(|line| line.mark(Fate::Unneeded, "its group's first instance decides"));
+                group.instances.push(instance);
+                group.addresses.extend(addresses);
+            }
+            None => groups.push(Group { id, node, sync_group, instances: vec![instance], interface, addresses }),
+        }
+    }
+    let blocks = sync_groups.iter().copied().chain(entries.iter().map(|(_, entry)| *entry));
+    for unused in blocks.filter(|block| block.verdict().is_none()) {
+        unused.mark(Fate::Lost, "it names no vrrp_instance that is carried over");
+    }
+    groups
+}
+
+/// Returns the addresses of an instance that no earlier one has. Marks an instance without any as lost.
+fn addresses<'a>(instance: &'a Statement, interface: Option<&String>, earlier: &[Group<'_>]) -> Vec<Address<'a>> {
+    let mut addresses: Vec<Address<'a>> = Vec::new();
+    let entries = instance.entries("virtual_ipaddress|virtual_ipaddress_excluded");
+    for new in entries.iter().filter_map(|entry| address(entry, interface)) {
+        if addresses.iter().any(|old| old.address == new.address) || earlier.iter().any(|old| old.has(new.address)) {
+            new.entry.mark(Fate::Lost, "an earlier line has this address");
+        } else {
+            addresses.push(new);
+        }
+    }
+    if addresses.is_empty() {
+        let cause = entries.first().and_then(|entry| entry.verdict()).map(|(_, reason)| format!(": {reason}"));
+        instance.mark(Fate::Lost, format!("it has no address{}", cause.unwrap_or_default()));
+    }
+    addresses
+}
+
+fn address<'a>(entry: &'a Statement, default_interface: Option<&String>) -> Option<Address<'a>> {
+    let (address, length) = entry.word(0).split_once('/').unwrap_or((entry.word(0), ""));
+    let address = entry.address(address)?;
+    let prefix_length = length.parse().ok().filter(|length| *length < bits(address).1);
+    let device = entry.option("dev").and_then(|name| interface_name(entry, name));
+    let mut options = entry.words[1..].chunks(2).map(|pair| pair[0].as_str());
+    if options.any(|option| !["dev", "label", "brd", "broadcast", "scope"].contains(&option)) {
+        entry.mark(Fate::Changed, "only the address and its `dev` are carried over");
+    } else if prefix_length.is_some() || entry.words.len() > 1 + 2 * usize::from(device.is_some()) {
+        entry.mark(Fate::Changed, "the VIP has no label and no subnet: the node's own address must provide the route");
+    }
+    entry.mark_used();
+    Some(Address { entry, address, prefix_length, interface: device.or_else(|| default_interface.cloned()) })
+}
+
+/// Checks the name of an interface.
+pub(super) fn interface_name(statement: &Statement, name: &str) -> Option<String> {
+    let fits = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.@".contains(c));
+    match fits && name.len() <= 15 && name.starts_with(|c: char| c.is_ascii_alphanumeric()) {
+        true => Some(name.to_owned()),
+        false => statement.lose(format!("{name:?} is not the name of an interface")),
+    }
+}
+
+/// Returns the bits of an address, and their number.
+pub(super) fn bits(address: IpAddr) -> (u128, u32) {
+    match address {
+        IpAddr::V4(address) => (address.to_bits().into(), 32),
+        IpAddr::V6(address) => (address.to_bits(), 128),
+    }
+}

@@ -1,0 +1,175 @@
+//! Converts the text of keepalived's files to the text of ours. It opens no file itself.
+//!
+//! ```text
+//! text ─ syntax ─ statements ─ members, lvs + checks, instances + vrrp + tracking, hooks ─ site ─ TOML
+//!                     └─ marks: used, changed, not needed, lost ─ notes ─ report
+//! ```
+#![deny(missing_docs, unsafe_code)]
+
+mod checks;
+mod hooks;
+mod instances;
+mod lvs;
+mod members;
+mod notes;
+mod scripts;
+mod site;
+mod statement;
+mod syntax;
+#[cfg(test)]
+mod tests;
+mod tracking;
+mod vrrp;
+
+use std::net::IpAddr;
+
+use hooks::Hooks;
+use redirector_config::{CLUSTER_FILE, Config, Diagnostics};
+use site::{DEFAULT_INTERFACE, Hook, Role, Site, UNKNOWN_ADDRESS, Vip};
+use statement::Fate;
+use syntax::Parsed;
+pub use syntax::{Include, Source};
+
+/// The result of a conversion.
+pub struct Converted {
+    /// The text of each node's file, in the order of the ids.
+    pub nodes: Vec<String>,
+    /// The text of the cluster file. It ends with the report.
+    pub cluster: String,
+    /// The same with an unused address for each unknown one, so that the rest can be checked.
+    filled_cluster: String,
+    /// The lines that are not carried over as they are.
+    pub report: String,
+    /// The number of entries in the report that are real losses.
+    pub losses: usize,
+    /// What the user must fill in or check.
+    pub tasks: Vec<String>,
+    /// Whether any VIP was converted.
+    pub has_vips: bool,
+}
+
+impl Converted {
+    /// Checks the new files as each node will read them.
+    ///
+    /// # Errors
+    /// All errors in the files of the first node that has any.
+    pub fn check(&self) -> Result<Vec<Config>, Diagnostics> {
+        let parse = |(text, id): (&String, usize)| {
+            redirector_config::merge(
+                CLUSTER_FILE,
+                &self.filled_cluster,
+                &redirector_config::parse(&node_file(id), text)?,
+            )
+        };
+        self.nodes.iter().zip(1..).map(parse).collect()
+    }
+}
+
+/// Returns the name of a node's file.
+pub fn node_file(id: usize) -> String {
+    if id == 1 { "node.toml".to_owned() } else { format!("node-{id}.toml") }
+}
+
+/// Converts the files of one or more nodes. `addresses` are those of the first nodes, and `key` is the cluster's.
+pub fn convert(sources: &[Source], include: Include<'_>, addresses: &[IpAddr], key: &str) -> Converted {
+    let parsed = syntax::parse(sources, include);
+    let (mut site, hooks) = read_site(&parsed, addresses);
+    let tasks = tasks(&site);
+    if site.interfaces.is_empty() {
+        site.interfaces.push(DEFAULT_INTERFACE.to_owned());
+    }
+    let notes = notes::collect(&parsed);
+    let report = notes::report(&notes);
+    let node_file = |index: usize| {
+        let (heading, hooks) = match parsed.nodes.get(index) {
+            Some(node) => (format!("Converted from {}.", node.word(0)), hooks.get(index)),
+            None => ("The file of this node was not converted. It has the hooks of node 1.".to_owned(), hooks.first()),
+        };
+        lines("# ", &[heading]) + &site.node_file(index + 1, key, hooks.map_or(&[], Vec::as_slice))
+    };
+    let cluster = format!("# Converted from keepalived.\n{}\n{}", site.cluster_file(), lines("# ", &report));
+    // 100::/64 is for packets that are discarded (RFC 6666).
+    let fill = |text: String, id| text.replacen(UNKNOWN_ADDRESS, &format!("100::{id:x}"), 1);
+    Converted {
+        filled_cluster: (1..=site.members.len()).fold(cluster.clone(), fill),
+        nodes: (0..site.members.len().max(1)).map(node_file).collect(),
+        cluster,
+        report: lines("", &report),
+        losses: notes.iter().filter(|note| note.fate == Fate::Lost).count(),
+        tasks,
+        has_vips: !site.vips.is_empty(),
+    }
+}
+
+/// Returns the site, and the hooks of each node that has a file.
+fn read_site(parsed: &Parsed, addresses: &[IpAddr]) -> (Site, Vec<Vec<Hook>>) {
+    let groups: Vec<_> = parsed.nodes.iter().zip(1..).flat_map(|(node, id)| instances::groups(id, node)).collect();
+    let files = parsed.nodes.len();
+    let mut site = Site { files, members: members::find(files, &groups, addresses), ..Site::default() };
+    site.interfaces.extend(groups.iter().find_map(|group| group.interface.clone()));
+    let mut hooks: Vec<Hooks<'_>> = parsed.nodes.iter().map(Hooks::new).collect();
+    for (node, hooks) in parsed.nodes.iter().zip(&mut hooks) {
+        lvs::add_services(&mut site, node, &groups, hooks);
+    }
+    vrrp::add_vips(&mut site, &groups);
+    for address in site.services.iter().map(|service| service.vip) {
+        if !site.vips.iter().any(|vip| vip.address == address) {
+            site.vips.push(Vip { address, interface: None, role: Role::Routed });
+        }
+    }
+    for group in &groups {
+        hooks[group.id - 1].add_group(&site, group);
+    }
+    for node in &parsed.nodes {
+        tracking::mark_untracked(node);
+        for globals in node.all("global_defs") {
+            globals.mark_used();
+            for unused in globals.all("script_user").into_iter().filter(|line| line.verdict().is_none()) {
+                unused.mark(Fate::Unneeded, "no script runs as this user");
+            }
+        }
+    }
+    (site, hooks.into_iter().map(Hooks::finish).collect())
+}
+
+/// Returns what the files cannot tell, and what the user should know before the first start.
+fn tasks(site: &Site) -> Vec<String> {
+    let has_vip = |is_wanted: fn(&Role) -> bool| site.vips.iter().any(|vip| is_wanted(&vip.role));
+    let has_mode = |mode| site.pools.iter().any(|pool| pool.mode == mode);
+    let has_shell = site.check_commands().iter().any(|program| ["/bin/sh", "/bin/bash"].contains(&program.as_str()));
+    let tasks = [
+        (site.members.contains(&None), "Replace each FILL-IN in cluster.toml by the address of that node."),
+        (site.interfaces.is_empty(), "The files name no interface: correct eth0 in the new files."),
+        (
+            site.members.len() > site.files && has_vip(|role| matches!(role, Role::Floating { .. })),
+            "The priority of a node without a file is a guess: check `nodes` of each VIP.",
+        ),
+        (
+            has_vip(|role| matches!(role, Role::Routed)),
+            "A virtual_server has an address of no vrrp_instance. Route it to the nodes, or set advertise = \"arp\".",
+        ),
+        (
+            !site.services.is_empty(),
+            "A balanced VIP serves only its services. Programs on the nodes get no other port.",
+        ),
+        (
+            has_mode("nat") && !has_vip(|role| matches!(role, Role::Gateway)),
+            "Backends in mode \"nat\" must reply through the nodes. Add their gateway as a [[vip]] with advertise = \"arp\".",
+        ),
+        (has_mode("ipip") || has_mode("gue"), "Run `redirector decap` on the backends behind tunnels."),
+        (
+            !site.check_commands().is_empty() && site.check_user.as_deref().is_none_or(|user| user == "root"),
+            "Probes run as root, as keepalived's scripts do by default. Set another `check_user` if they allow it.",
+        ),
+        (
+            has_shell,
+            "`check_commands` allows a shell, so a change of the cluster can run any program. Prefer a script in a file.",
+        ),
+    ];
+    tasks.into_iter().filter(|(applies, _)| *applies).map(|(_, task)| task.to_owned()).collect()
+}
+
+/// Joins lines behind a prefix. Neither a terminal nor a TOML comment may get the control characters of the input.
+fn lines(prefix: &str, lines: &[String]) -> String {
+    lines.iter().map(|line| format!("{prefix}{}\n", line.replace(char::is_control, " "))).collect()
+}

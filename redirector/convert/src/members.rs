@@ -1,0 +1,76 @@
+//! Finds the addresses of the nodes. Only files for unicast VRRP have them.
+
+use std::net::IpAddr;
+
+use super::instances::Group;
+use super::statement::{Fate, Statement};
+
+const SOURCE: &str = "unicast_src_ip|mcast_src_ip";
+
+/// The addresses that the file of one node names, each with its line.
+#[derive(Default)]
+struct Named<'a> {
+    own: Vec<(IpAddr, &'a Statement)>,
+    peers: Vec<(IpAddr, &'a Statement)>,
+}
+
+impl Named<'_> {
+    fn has_peer(&self, address: IpAddr) -> bool {
+        self.peers.iter().any(|(peer, _)| *peer == address)
+    }
+}
+
+/// Returns the address of each member, where it is known. The nodes with a file are first. `given` has priority.
+pub(super) fn find(files: usize, groups: &[Group<'_>], given: &[IpAddr]) -> Vec<Option<IpAddr>> {
+    let named: Vec<Named<'_>> = (1..=files).map(|id| read(groups, id)).collect();
+    let mut all_peers: Vec<IpAddr> = Vec::new();
+    for (peer, _) in named.iter().flat_map(|node| &node.peers) {
+        all_peers.extend(Some(*peer).filter(|peer| !all_peers.contains(peer)));
+    }
+    let mut members: Vec<Option<IpAddr>> = given.iter().copied().map(Some).collect();
+    for node in named.iter().skip(given.len()) {
+        // A node is the only peer of the others that is not its own peer.
+        let others: Vec<IpAddr> = all_peers.iter().copied().filter(|peer| !node.has_peer(*peer)).collect();
+        let deduced = if let [only] = others[..] { Some(only) } else { None };
+        let address = node.own.first().map(|(address, _)| *address).or(deduced);
+        members.push(address.filter(|address| !members.contains(&Some(*address))));
+    }
+    // With several files, a peer may be a node whose address is unknown.
+    if files == 1 || members.iter().all(Option::is_some) {
+        all_peers.retain(|peer| !members.contains(&Some(*peer)));
+        members.extend(all_peers.into_iter().map(Some));
+    }
+    for (address, line) in named.iter().flat_map(|node| node.own.iter().chain(&node.peers)) {
+        match members.contains(&Some(*address)) {
+            true => line.mark_used(),
+            false => line.mark(Fate::Lost, "no [[member]] has this address: name the nodes with --node"),
+        }
+    }
+    match members.len() {
+        1 if groups.is_empty() => members.clear(),
+        // VRRP has a peer.
+        1 => members.push(None),
+        _ => {}
+    }
+    members
+}
+
+/// Reads the addresses on the interface of the node's first instance.
+fn read<'a>(groups: &[Group<'a>], id: usize) -> Named<'a> {
+    let mut named = Named::default();
+    let instances: Vec<&Statement> =
+        groups.iter().filter(|group| group.id == id).flat_map(|group| group.instances.iter().copied()).collect();
+    let interface = |instance: &'a Statement| instance.take("interface").map(|line| line.word(1));
+    for instance in &instances {
+        if interface(instance) != interface(instances[0]) {
+            for line in instance.all(SOURCE).into_iter().chain(instance.all("unicast_peer")) {
+                line.mark_all_unneeded("the nodes use their first interface; a [[member.link]] adds another");
+            }
+            continue;
+        }
+        named.own.extend(instance.all(SOURCE).into_iter().filter_map(|line| Some((line.address(line.word(1))?, line))));
+        let peers = instance.entries("unicast_peer").into_iter();
+        named.peers.extend(peers.filter_map(|entry| Some((entry.address(entry.word(0))?, entry))));
+    }
+    named
+}

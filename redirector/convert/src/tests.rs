@@ -1,0 +1,297 @@
+use std::path::Path;
+
+use super::*;
+
+const KEY: &str = "000102030405060708090a0b0c0d0e0f";
+
+const FLOATING: &str = r#"! Two web servers
+global_defs {
+    notification_email { admin@example.org }
+    smtp_server 192.0.2.25
+}
+$NET=192.0.2
+vrrp_script web {
+    script "/usr/local/bin/check web"  # a comment
+    interval 2
+    fall 3
+    user www-data
+}
+vrrp_sync_group both {
+    group {
+        four
+        six
+    }
+    notify_master /usr/local/bin/up
+    notify_backup "/usr/local/bin/down 'a b'"
+    notify_fault /usr/local/bin/fault
+    smtp_alert
+}
+vrrp_instance four
+{
+    interface eth1
+    virtual_router_id 51
+    @a priority 100
+    @b priority 150
+    nopreempt
+    authentication {
+        auth_pass hunter2
+    }
+    unicast_peer {
+        @^a ${NET}.1
+        @^b ${NET}.2
+    }
+    virtual_ipaddress { ${NET}.10 }
+    track_script { web }
+    virtual_routes {
+        198.51.100.0/24 via 192.0.2.254
+    }
+}
+vrrp_instance six {
+    interface eth2
+    virtual_ipaddress {
+        2001:db8::10
+    }
+}
+"#;
+
+const BALANCED: &str = r#"vrrp_instance front {
+    interface eth0
+    virtual_ipaddress {
+        192.0.2.10
+        198.51.100.1/25 dev eth1
+    }
+}
+virtual_server 192.0.2.10 80{
+    lb_algo wrr
+    lb_kind NAT
+    delay_loop 6
+    persistence_timeout 50
+    sorry_server 198.51.100.9 80
+    real_server 198.51.100.11 8080 {
+        weight 3
+        HTTP_GET {
+            url {
+                path /health
+                status_code 200 300-399
+            }
+            retry 2
+        }
+    }
+    real_server 198.51.100.12 8080 {
+        weight 0
+        HTTP_GET {
+            url {
+                path /health
+                status_code 200 300-399
+            }
+            retry 2
+        }
+    }
+}
+virtual_server_group names {
+    203.0.113.1-2 53
+}
+virtual_server group names {
+    protocol UDP
+    lvs_sched mh
+    lvs_method TUN
+    real_server 198.51.100.13 {
+        MISC_CHECK {
+            misc_path "/usr/local/bin/check 198.51.100.13"
+        }
+        notify_down /usr/local/bin/page
+    }
+}
+"#;
+
+/// Converts the files of some nodes. Every `include` finds the first file again.
+fn converted(texts: &[&str]) -> Converted {
+    let source = |(text, id): (&&str, u8)| Source { path: format!("n{id}").into(), text: (*text).to_owned() };
+    let sources: Vec<Source> = texts.iter().zip(1..).map(source).collect();
+    convert(&sources, &|_: &Path| Ok(sources[..1].to_vec()), &[], KEY)
+}
+
+/// As [`converted`], and the result must be a valid configuration.
+fn valid(texts: &[&str]) -> Converted {
+    let converted = converted(texts);
+    if let Err(errors) = converted.check() {
+        panic!("{errors}\n{}", texts.concat());
+    }
+    converted
+}
+
+#[track_caller]
+fn assert_has(text: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(text.contains(part), "{part:?} is missing in:\n{text}");
+    }
+}
+
+fn losses(converted: &Converted) -> &str {
+    converted.report.split_once("NOT carried over:\n").map_or("", |(_, losses)| losses)
+}
+
+/// Returns whether the report names a line of the first file.
+fn is_named(text: &str, line: usize) -> bool {
+    let parsed = syntax::parse(&[Source { path: "n1".into(), text: text.into() }], &|_: &Path| Ok(Vec::new()));
+    read_site(&parsed, &[]);
+    notes::collect(&parsed).iter().any(|note| (note.place.line..=note.last_line).contains(&line))
+}
+
+#[test]
+fn vrrp_becomes_floating_vips() {
+    let site = valid(&[FLOATING]);
+    assert_has(
+        &site.cluster,
+        &[
+            "id = 1\naddress = \"192.0.2.1\"\ninterface = \"eth1\"",
+            "id = 2\naddress = \"192.0.2.2\"",
+            "address = \"192.0.2.10\"\nadvertise = \"floating\"\nnodes = [2, 1]\npreempt = false",
+            "command = [\"/usr/local/bin/check\", \"web\"]\ninterval = \"2s\"\ntimeout = \"2s\"\nrise = 1\nfall = 3",
+            "interface = \"eth2\"\nadvertise = \"floating\"\nfollows = \"192.0.2.10\"",
+            "# Not needed:\n#   n1:26: `virtual_router_id 51`",
+            "# NOT carried over:\n#   n1:39-41: `virtual_routes`",
+        ],
+    );
+    assert_has(
+        &site.nodes[1],
+        &[
+            "id = 2\ncheck_commands = [\"/usr/local/bin/check\"]\ncheck_user = \"www-data\"",
+            "vip-acquired@192.0.2.10) /usr/local/bin/up;;",
+            "runuser -u www-data -- /usr/local/bin/check web; then",
+            "else /usr/local/bin/fault; fi",
+            "smtp://192.0.2.25:25 --mail-from redirector@localhost --mail-rcpt admin@example.org",
+        ],
+    );
+    assert_eq!((site.nodes.len(), site.losses), (2, 1));
+}
+
+#[test]
+fn virtual_servers_become_services() {
+    let site = valid(&[BALANCED]);
+    assert_has(
+        &site.cluster,
+        &[
+            "address = \"192.0.2.10\"\nadvertise = \"arp\"\n",
+            "address = \"198.51.100.1\"\ninterface = \"eth1\"\nadvertise = \"arp\"  # the gateway",
+            "address = \"203.0.113.2\"\nadvertise = \"none\"",
+            "ports = 80\nhash = \"client\"\npool = \"192.0.2.10-tcp-80\"",
+            "vip = \"203.0.113.2\"\nprotocol = \"udp\"\nports = 53\nhash = \"client\"\npool = \"203.0.113.1-udp-53\"",
+            "mode = \"nat\"\nbackup = \"192.0.2.10-tcp-80-sorry\"",
+            "port = 8080\npath = \"/health\"\nstatus = [\"200\", \"300-399\"]\ninterval = \"6s\"\ntimeout = \"5s\"",
+            "address = \"198.51.100.11\"\nport = 8080\nweight = 3",
+            "port = 8080\nstate = \"draining\"",
+            "mode = \"ipip\"",
+            "\"/usr/local/bin/check $REDIRECTOR_ADDRESS\"]\ninterval = \"60s\"",
+        ],
+    );
+    assert_has(&site.nodes[0], &["backend-down@203.0.113.1-udp-53/198.51.100.13) /usr/local/bin/page;;"]);
+    assert_has(&site.tasks.concat(), &["FILL-IN", "no vrrp_instance", "decap", "as root", "allows a shell"]);
+    assert_eq!(losses(&site), "");
+}
+
+#[test]
+fn each_kind_of_check_becomes_a_probe() {
+    for (check, probe) in [
+        ("TCP_CHECK { connect_port 81 }", "kind = \"tcp\"\nport = 81"),
+        (
+            "SSL_GET { url { regex ready } }",
+            "kind = \"https\"\nport = 80\npath = \"/\"\nstatus = \"200-299\"\nbody = \"ready\"",
+        ),
+        ("SMTP_CHECK", "steps = [{ expect = \"220\" }"),
+        ("DNS_CHECK { name example.org }", "name = \"example.org\"\nquery_type = \"SOA\""),
+        ("UDP_CHECK {\npayload 01 02\nrequire_reply 03\n}", "send = \"0102\"\nreceive = \"03\""),
+        ("PING_CHECK\ndelay_loop 0.5", "kind = \"icmp\"\ninterval = \"500ms\"\ntimeout = \"500ms\""),
+    ] {
+        let site =
+            valid(&[&format!("virtual_server 2001:db8::1 80 {{\nlb_kind DR\nreal_server 2001:db8::2 {{\n{check}")]);
+        assert_has(&site.cluster, &[probe, "mode = \"l2\""]);
+        assert_eq!((losses(&site), site.nodes.len()), ("", 1));
+    }
+}
+
+#[test]
+fn priorities_order_the_nodes() {
+    let node = |lines: &str| format!("vrrp_instance a {{\n{lines}\nvirtual_ipaddress {{ 192.0.2.10 }}\n}}\n");
+    for (nodes, expected) in [
+        (&["state MASTER"][..], "nodes = [1, 2]\npreempt = true"),
+        (&["state BACKUP"], "nodes = [2, 1]\npreempt = true"),
+        (&["state BACKUP\nnopreempt"], "nodes = [1, 2]\npreempt = false"),
+        (&["state MASTER\nnopreempt"], "nodes = [1, 2]\npreempt = true"),
+        (&["priority 90", "priority 200", ""], "nodes = [2, 3, 1]\npreempt = true"),
+    ] {
+        let texts: Vec<String> = nodes.iter().map(|lines| node(lines)).collect();
+        assert_has(&valid(&texts.iter().map(String::as_str).collect::<Vec<_>>()).cluster, &[expected]);
+    }
+}
+
+#[test]
+fn losses_are_named_with_their_lines() {
+    let second_vip = "}\nvirtual_server 192.0.2.11 80 { real_server 198.51.100.11 8080 }\nvirtual_server_group";
+    for (text, from, to, loss) in [
+        (FLOATING, "interval 2", "interval soon", "n1:9: `interval soon`: the value is not valid"),
+        (FLOATING, "fall 3", "weight 5 reverse", "n1:38: `web`: a probe cannot be reversed"),
+        (FLOATING, "2001:db8::10", "{{ vip }}", "n1:43-48: `vrrp_instance six`: it has no address"),
+        (FLOATING, "$NET=", "include n1\n$NET=", "n1:6: `include n1`: the files include each other"),
+        (FLOATING, "$NET=", "}\n$NET=", "n1:6: `}`: this brace closes no block"),
+        (FLOATING, "$NET=", "~SEQ(i, 2) x\n$NET=", "n1:6: `~SEQ(i, 2) x`: loops are not expanded"),
+        (FLOATING, "$NET=", "auth x auth_pass y\n$NET=", "n1:6: `auth x auth_pass`: the converter does not know"),
+        (BALANCED, "192.0.2.10 80", "fwmark 1", "n1:8-34: `virtual_server fwmark 1`: XDP runs before"),
+        (BALANCED, "path /health", "path /other", "n1:26-32: `HTTP_GET`: a pool has one probe"),
+        (BALANCED, "}\nvirtual_server_group", second_vip, "n1:35: `virtual_server 192.0.2.11 80`: in mode \"nat\""),
+        (BALANCED, "lvs_method TUN", "lvs_method NAT", "n1:36: `203.0.113.1-2 53`: in mode \"nat\""),
+    ] {
+        assert_has(losses(&valid(&[&text.replacen(from, to, 1)])), &[loss]);
+    }
+}
+
+#[test]
+fn second_file_is_named_where_it_differs() {
+    assert_eq!(losses(&valid(&[BALANCED, BALANCED])), "");
+    let site = valid(&[BALANCED, &BALANCED.replace("weight 3", "weight 4")]);
+    assert_has(losses(&site), &["n2:8-34: `virtual_server 192.0.2.10 80`: an earlier virtual_server differs"]);
+}
+
+#[test]
+fn definition_may_have_several_lines() {
+    let text = "$VIP= \\\nvrrp_instance v$N { \\\nvirtual_ipaddress { 192.0.2.${N} } \\\n}\n$N=7\n$VIP\n$N=8\n$VIP\n";
+    let site = valid(&[text]);
+    assert_has(&site.cluster, &["\"192.0.2.7\"", "\"192.0.2.8\""]);
+    assert_eq!(site.report, "");
+}
+
+/// A line counts as used only if the new files change without it.
+#[test]
+fn every_line_is_used_or_named() {
+    let files = |text: &str| {
+        let site = converted(&[text]);
+        (site.nodes, site.cluster.lines().filter(|line| !line.starts_with('#')).collect::<String>())
+    };
+    // The samples must not spell out defaults.
+    let balanced = BALANCED.replace("lb_kind NAT", "").replace("interface eth0", "interface eth3");
+    for text in [&FLOATING.replace("priority 100", "priority 200"), &balanced.replace("retry 2", "")] {
+        let lines: Vec<&str> = text.lines().collect();
+        for (index, line) in lines.iter().enumerate() {
+            let with = |new: &str| [&lines[..index], &[new], &lines[index + 1..]].concat().join("\n");
+            let is_blank = line.trim().is_empty() || line.trim() == "}" || line.starts_with('!');
+            let without =
+                if line.contains("priority") { line.replace("200", "1").replace("150", "250") } else { String::new() };
+            assert!(is_blank || is_named(text, index + 1) || files(&with(&without)) != files(text), "{line}");
+            assert!(is_named(&with(&format!("unheard of\n{line}")), index + 1), "before {line}");
+        }
+    }
+}
+
+#[test]
+fn damaged_input_gives_valid_files() {
+    for text in [FLOATING, BALANCED] {
+        let words: Vec<&str> = text.split_inclusive([' ', '\n']).filter(|word| *word != " ").collect();
+        let damage = ["", "{", "}", "\"é\\", "-1 ", "0 ", "1e99\n", "::1 ", "\0\u{1b} ", "192.0.2.10 ", "${"];
+        for (index, word) in (0..words.len()).zip(damage.iter().cycle()) {
+            valid(&[&[&words[..index], &[*word], &words[index + 1..]].concat().concat()]);
+        }
+    }
+    for text in ["{ ".repeat(10_000), "$A=$A $A\n$A".into(), "@\n@^\n$=\ninclude".into()] {
+        assert!(valid(&[&text]).losses > 0);
+    }
+}

@@ -1,0 +1,272 @@
+//! Reads and writes whole array maps. The BPF library reads one element per system call, 16,384 calls for a slot table.
+//! Arrays that are replaced as a whole are created mappable and copied through memory. Others use the kernel's batch
+//! calls.
+
+use std::marker::PhantomData;
+use std::ops::Range;
+use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::path::Path as FilePath;
+
+use aya::Pod;
+use aya::maps::MapData;
+use aya::util::nr_cpus;
+use redirector_base::bpf::bpf;
+
+use super::mmap::Mapped;
+use super::pinned::MapsError;
+
+const BPF_MAP_LOOKUP_BATCH: libc::c_long = 24;
+const BPF_MAP_UPDATE_BATCH: libc::c_long = 26;
+const BPF_F_MMAPABLE: u32 = 1 << 10;
+
+/// The kernel's `union bpf_attr` for batches.
+#[repr(C)]
+#[derive(Default)]
+struct Attr {
+    in_batch: u64,
+    out_batch: u64,
+    keys: u64,
+    values: u64,
+    count: u32,
+    map_fd: u32,
+    elem_flags: u64,
+    flags: u64,
+}
+
+fn call(command: libc::c_long, attr: &mut Attr) -> std::io::Result<()> {
+    // SAFETY: the callers' pointers in the attribute outlive the call, and their buffers have room for `count` entries.
+    unsafe { bpf(command, attr) }.map(drop)
+}
+
+/// Maps the first `count` values of an array. `None` if the array is not mappable.
+fn mapped<V>(map: &MapData, count: usize, name: &'static str) -> Result<Option<Mapped<V>>, MapsError> {
+    let info = map.info().map_err(|source| MapsError::Use { name, doing: "mapped", source })?;
+    if info.map_flags() & BPF_F_MMAPABLE == 0 {
+        return Ok(None);
+    }
+    if info.value_size() as usize != size_of::<V>() || (info.max_entries() as usize) < count {
+        let source = std::io::Error::new(std::io::ErrorKind::InvalidData, "the map has another size");
+        return Err(MapsError::System { name, doing: "mapped", source });
+    }
+    Mapped::of(map, count, name).map(Some)
+}
+
+/// Reads the first `count` values of an array.
+///
+/// # Errors
+/// [`MapsError`].
+pub fn read_array<V: Pod>(map: &MapData, count: u32, name: &'static str) -> Result<Vec<V>, MapsError> {
+    if let Some(array) = mapped(map, count as usize, name)? {
+        // A table in use is never written.
+        let mut values = Vec::with_capacity(array.count);
+        while let Some(value) = array.read(values.len()) {
+            values.push(value);
+        }
+        return Ok(values);
+    }
+    // Zeros are a valid `V`, so values that the kernel does not fill are valid too.
+    let mut values: Vec<V> = std::iter::repeat_with(zeroed).take(count as usize).collect();
+    // SAFETY: the vector holds `count` values of the map's value size.
+    let done = unsafe { read(map, 0..count, values.as_mut_ptr().cast(), size_of::<V>()) };
+    let error = |source| MapsError::System { name, doing: "read", source };
+    values.truncate(done.map_err(error)? as usize);
+    Ok(values)
+}
+
+/// Reads these values of an array. Returns how many the kernel delivered.
+///
+/// # Safety
+/// `values` must have room for all of them, with `size` bytes each: the kernel writes that much.
+unsafe fn read(map: &MapData, range: Range<u32>, values: *mut u8, size: usize) -> std::io::Result<u32> {
+    let count = range.len() as u32;
+    let mut keys = vec![0u32; range.len()];
+    // The kernel continues after this index.
+    let mut position = range.start.wrapping_sub(1);
+    let mut done = 0u32;
+    while done < count {
+        let mut attr = Attr {
+            in_batch: if range.start + done == 0 { 0 } else { &raw const position as u64 },
+            out_batch: &raw mut position as u64,
+            keys: keys[done as usize..].as_mut_ptr() as u64,
+            values: values as u64 + u64::from(done) * size as u64,
+            count: count - done,
+            map_fd: map.fd().as_fd().as_raw_fd() as u32,
+            ..Attr::default()
+        };
+        match call(BPF_MAP_LOOKUP_BATCH, &mut attr) {
+            Ok(()) => {}
+            // The end of the map.
+            Err(e) if e.raw_os_error() == Some(libc::ENOENT) => {
+                done += attr.count;
+                break;
+            }
+            Err(error) => return Err(error),
+        }
+        if attr.count == 0 {
+            break;
+        }
+        done += attr.count;
+    }
+    Ok(done)
+}
+
+/// Reads all entries of a hash map. One system call returns thousands.
+///
+/// # Errors
+/// [`MapsError::System`].
+pub(crate) fn read_hash<K: Pod, V: Pod>(map: &MapData, name: &'static str) -> Result<Vec<(K, V)>, MapsError> {
+    let mut entries = Vec::new();
+    let mut position = None;
+    // The kernel returns whole hash buckets, so one bucket must fit.
+    let mut room = 1 << 13;
+    loop {
+        // Zeros are a valid `K` and `V`, so entries that the kernel does not fill are valid too.
+        let mut keys: Vec<K> = std::iter::repeat_with(zeroed).take(room).collect();
+        let mut values: Vec<V> = std::iter::repeat_with(zeroed).take(room).collect();
+        let mut next = 0u32;
+        let mut attr = Attr {
+            in_batch: position.as_ref().map_or(0, |position: &u32| std::ptr::from_ref(position) as u64),
+            out_batch: &raw mut next as u64,
+            keys: keys.as_mut_ptr() as u64,
+            values: values.as_mut_ptr() as u64,
+            count: room as u32,
+            map_fd: map.fd().as_fd().as_raw_fd() as u32,
+            ..Attr::default()
+        };
+        let is_last = match call(BPF_MAP_LOOKUP_BATCH, &mut attr) {
+            Ok(()) => false,
+            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => true,
+            Err(error) if error.raw_os_error() == Some(libc::ENOSPC) => {
+                room *= 2;
+                continue;
+            }
+            Err(source) => return Err(MapsError::System { name, doing: "read", source }),
+        };
+        entries.extend(keys.into_iter().zip(values).take(attr.count as usize));
+        if is_last {
+            return Ok(entries);
+        }
+        position = Some(next);
+    }
+}
+
+/// Counters in a per-CPU array. The size of `V` is a multiple of eight bytes.
+pub struct Counters<V> {
+    map: MapData,
+    name: &'static str,
+    count: u32,
+    cpus: usize,
+    values: PhantomData<V>,
+}
+
+/// Counters that are read at once. Hosts with many CPUs have a lot of them.
+const COUNTERS_AT_ONCE: u32 = 1024;
+
+impl<V: Pod> Counters<V> {
+    const ALIGNED: () = assert!(size_of::<V>().is_multiple_of(8), "the kernel would pad each value");
+
+    /// Opens the pinned map of that name.
+    ///
+    /// # Errors
+    /// [`MapsError`].
+    pub(crate) fn open(directory: &FilePath, name: &'static str) -> Result<Self, MapsError> {
+        let error = |source| MapsError::Open { directory: directory.to_owned(), name, source };
+        let map = MapData::from_pin(directory.join(name)).map_err(error)?;
+        let count = map.info().map_err(error)?.max_entries();
+        let cpus = nr_cpus().map_err(|(_, source)| MapsError::System { name, doing: "read", source })?;
+        Ok(Self { map, name, count, cpus, values: PhantomData })
+    }
+
+    /// Returns all counters. `sum` adds up the values of all CPUs. One system call reads many counters.
+    ///
+    /// # Errors
+    /// [`MapsError::System`].
+    pub fn sums(&self, sum: impl Fn(&[V]) -> V) -> Result<Vec<V>, MapsError> {
+        let () = Self::ALIGNED;
+        let Self { map, name, count, cpus, .. } = self;
+        let mut sums = Vec::with_capacity(*count as usize);
+        let mut values: Vec<V> = Vec::new();
+        values.resize_with((*count).min(COUNTERS_AT_ONCE) as usize * cpus, zeroed);
+        for start in (0..*count).step_by(COUNTERS_AT_ONCE as usize) {
+            let range = start..(start + COUNTERS_AT_ONCE).min(*count);
+            // SAFETY: for each counter the kernel writes a value for every possible CPU.
+            let done = unsafe { read(map, range, values.as_mut_ptr().cast(), cpus * size_of::<V>()) };
+            let done = done.map_err(|source| MapsError::System { name, doing: "read", source })?;
+            sums.extend(values.chunks(*cpus).take(done as usize).map(&sum));
+        }
+        Ok(sums)
+    }
+}
+
+fn zeroed<V: Pod>() -> V {
+    // SAFETY: any bytes are a valid `Pod`.
+    unsafe { std::mem::zeroed() }
+}
+
+/// Creates a mappable array with these values, for use in a map of maps.
+///
+/// # Errors
+/// [`MapsError`].
+pub fn new_array<V: Pod>(values: &[V], name: &'static str) -> Result<MapData, MapsError> {
+    const BPF_F_INNER_MAP: u32 = 1 << 12;
+    create_array(values, name, BPF_F_INNER_MAP | BPF_F_MMAPABLE)
+}
+
+/// Creates an array for a map of maps whose inner maps all have the same size. The verifier then inlines lookups.
+///
+/// # Errors
+/// [`MapsError`].
+pub(crate) fn new_array_of_size<V: Pod>(values: &[V], name: &'static str) -> Result<MapData, MapsError> {
+    create_array(values, name, 0)
+}
+
+fn create_array<V: Pod>(values: &[V], name: &'static str, flags: u32) -> Result<MapData, MapsError> {
+    const BPF_MAP_TYPE_ARRAY: u32 = 2;
+    let shape = aya_obj::Map::new_from_params(
+        BPF_MAP_TYPE_ARRAY,
+        size_of::<u32>() as u32,
+        size_of::<V>() as u32,
+        values.len() as u32,
+        flags,
+    );
+    let map = MapData::create(shape, name, None).map_err(super::pinned::written(name))?;
+    write_array(&map, values, name)?;
+    Ok(map)
+}
+
+/// Writes `values` to the start of an array.
+///
+/// # Errors
+/// [`MapsError`].
+pub fn write_array<V: Pod>(map: &MapData, values: &[V], name: &'static str) -> Result<(), MapsError> {
+    if let Some(array) = mapped(map, values.len(), name)? {
+        for (index, value) in values.iter().enumerate() {
+            array.write(index, *value);
+        }
+        return Ok(());
+    }
+    let keys: Vec<u32> = (0..values.len() as u32).collect();
+    update(map, &keys, values, name)
+}
+
+/// Replaces arrays in a map of maps by one call. A single replacement waits until no packet uses the old array. From
+/// Linux 6.8 on, one call waits once for all.
+///
+/// # Errors
+/// [`MapsError`].
+pub(crate) fn replace_arrays(outer: &MapData, arrays: &[(u32, MapData)], name: &'static str) -> Result<(), MapsError> {
+    let keys: Vec<u32> = arrays.iter().map(|(key, _)| *key).collect();
+    let arrays: Vec<u32> = arrays.iter().map(|(_, array)| array.fd().as_fd().as_raw_fd() as u32).collect();
+    update(outer, &keys, &arrays, name)
+}
+
+fn update<V: Pod>(map: &MapData, keys: &[u32], values: &[V], name: &'static str) -> Result<(), MapsError> {
+    let mut attr = Attr {
+        keys: keys.as_ptr() as u64,
+        values: values.as_ptr() as u64,
+        count: keys.len() as u32,
+        map_fd: map.fd().as_fd().as_raw_fd() as u32,
+        ..Attr::default()
+    };
+    call(BPF_MAP_UPDATE_BATCH, &mut attr).map_err(|source| MapsError::System { name, doing: "written", source })
+}

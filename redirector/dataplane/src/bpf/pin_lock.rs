@@ -1,0 +1,33 @@
+//! Lock of a data plane: one process manages it at a time.
+
+use std::fs::{File, TryLockError};
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use redirector_base::clock::Time;
+
+/// How long the agent waits until all threads of a killed agent have ended.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Locks the pin directory of a data plane until the returned file is dropped. Waits a short time for a killed agent,
+/// which keeps the lock until its last disk write ends.
+///
+/// # Errors
+/// Fails if another process has the lock.
+pub fn hold(pins: &Path) -> Result<File> {
+    let directory = File::open(pins).with_context(|| format!("cannot open {}", pins.display()))?;
+    let deadline = Time::now() + LOCK_TIMEOUT;
+    loop {
+        match directory.try_lock() {
+            Ok(()) => return Ok(directory),
+            Err(TryLockError::WouldBlock) if Time::now() < deadline => std::thread::sleep(Duration::from_millis(20)),
+            Err(TryLockError::WouldBlock) => {
+                bail!("another agent manages the data plane at {}: stop it first", pins.display())
+            }
+            Err(TryLockError::Error(error)) => {
+                return Err(error).with_context(|| format!("cannot lock {}", pins.display()));
+            }
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! What to check on each path. It follows from the same configuration as the tables.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use redirector_config::{ProbeConfig, ServiceCheckTiming};
+use redirector_ebpf::tables::Path;
+
+/// Greatest number of services that are checked on one path.
+pub const SERVICES_MAX: usize = 16;
+
+/// The services that the end of a path must serve.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServiceChecks {
+    /// The end of the path.
+    pub host: CheckedHost,
+    /// The ports of the services, each with its service's id. At least one.
+    pub services: Vec<(u16, CheckedService)>,
+}
+
+/// A host, as a path reaches it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct CheckedHost {
+    /// The path. Its MTU does not matter.
+    pub path: Path,
+    /// The host with this address gets the frames.
+    pub next_hop: IpAddr,
+    /// The path's interface.
+    pub interface: String,
+    /// The kernel's index of the interface.
+    pub ifindex: u32,
+    /// The interface's MAC address.
+    pub mac: u64,
+    /// When to check.
+    pub timing: ServiceCheckTiming,
+}
+
+/// A service, as a path's end must serve it. Ordered by VIP and port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CheckedService {
+    /// The VIP.
+    pub vip: IpAddr,
+    /// The port.
+    pub port: u16,
+    /// The sign of life.
+    pub expected: Expected,
+    /// Address of this node for the answers, of the VIP's family.
+    pub source: IpAddr,
+}
+
+impl CheckedService {
+    /// Returns whether it is a UDP service with the port and the family of this address.
+    pub fn is_udp_at(&self, address: SocketAddr) -> bool {
+        self.expected == Expected::OpenUdpPort && self.port == address.port() && self.vip.is_ipv6() == address.is_ipv6()
+    }
+}
+
+/// What tells that a service is alive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Expected {
+    /// The port accepts connections.
+    Connection,
+    /// Something answers at the VIP. For ranges of ports, of which only some may be open, and for ICMP.
+    Answer,
+    /// Something answers at the VIP, and no ICMP error tells that the UDP port is closed.
+    OpenUdpPort,
+}
+
+/// What to probe, where, and how often.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Target {
+    /// The configured probe.
+    pub probe: ProbeConfig,
+    /// The address where the path ends.
+    pub address: IpAddr,
+    /// The next hop, which the ARP or ND probe asks for.
+    pub next_hop: IpAddr,
+    /// The path's interface.
+    pub interface: String,
+    /// Whether the kernel's routes choose the interface: the path uses a VLAN without an interface, or ends on this host.
+    pub follows_routes: bool,
+    /// The interface's MAC address.
+    pub mac: [u8; 6],
+    /// The user as which a command runs.
+    pub check_user: String,
+    /// The way to the VIPs, if the probe goes there and not to `address`.
+    pub vips: Option<VipPath>,
+}
+
+impl Target {
+    /// Returns the target of a probe that goes to this host's loopback address.
+    pub fn local(probe: ProbeConfig, is_v6: bool, check_user: &str) -> Self {
+        let address = if is_v6 { Ipv6Addr::LOCALHOST.into() } else { Ipv4Addr::LOCALHOST.into() };
+        let (interface, check_user) = ("lo".to_owned(), check_user.to_owned());
+        Self {
+            probe,
+            address,
+            next_hop: address,
+            interface,
+            follows_routes: false,
+            mac: [0; 6],
+            check_user,
+            vips: None,
+        }
+    }
+}
+
+/// A path to VIPs.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct VipPath {
+    /// The path. Its MTU does not matter.
+    pub path: Path,
+    /// The kernel's index of its interface.
+    pub ifindex: u32,
+    /// The interface's MAC address.
+    pub mac: u64,
+    /// The VIPs, at least one.
+    pub vips: Vec<ProbedVip>,
+}
+
+/// A VIP of a probe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct ProbedVip {
+    /// The VIP.
+    pub address: IpAddr,
+    /// The address of this node that it answers to.
+    pub source: IpAddr,
+}

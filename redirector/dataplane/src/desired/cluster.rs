@@ -1,0 +1,152 @@
+//! Desired entries of this node, its peers and the paths to them.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use redirector_base::node::NodeId;
+use redirector_config::{Config, DenyAction, Forward, MemberLinkConfig};
+use redirector_ebpf::abi::{FORWARD_PORT, NODES};
+use redirector_ebpf::tables::path::kind as carried;
+use redirector_ebpf::tables::{LocalNode, Path, Slot};
+use redirector_policy::slots;
+use siphasher::sip128::SipHasher24;
+
+use super::interfaces::in_vlan;
+use super::{CompileError, DesiredTables, Links, NextHop, source};
+use crate::maps::address::address;
+
+impl DesiredTables {
+    pub(super) fn node(&mut self, config: &Config, key: [u8; 16]) {
+        let limits = &config.limits;
+        let timeouts = &config.flow_timeouts;
+        let word = |label: u64| {
+            let hash = SipHasher24::new_with_key(&key).hash(&label.to_le_bytes());
+            [hash.h1, hash.h2]
+        };
+        // Labels 1 to 6 derive the flow hash key, label 7 the key that authenticates forwarded packets.
+        let hash_key = std::array::from_fn(|i| word(i as u64 / 2 + 1)[i % 2]);
+        let mut idle = [seconds(timeouts.generic); 8];
+        idle[1] = seconds(timeouts.tcp_syn);
+        idle[2] = seconds(timeouts.tcp_established);
+        idle[3] = seconds(timeouts.tcp_close);
+        idle[0] = idle[3];
+        idle[4] = seconds(timeouts.udp_stream);
+        idle[6] = seconds(timeouts.udp);
+        // Midstream flows may be idle connections, so they get the same timeout as established ones.
+        idle[7] = idle[2];
+        self.node = LocalNode {
+            hash_key,
+            forward_auth_key: word(7),
+            cluster: config.cluster.id,
+            slot_mask: config.cluster.slots - 1,
+            new_flows: limits.new_flows_per_second,
+            new_flows_per_source: limits.new_flows_per_source,
+            flow_inserts_per_s: limits.flow_inserts_per_second,
+            replies: limits.replies_per_second,
+            idle,
+            id: config.node.id.0,
+            shed_level: limits.min_shed_level,
+            min_shed_level: limits.min_shed_level,
+            prefixes: u8::from(config.vips.iter().any(|vip| !vip.address.is_single())),
+            reply_to_denied: u8::from(matches!(config.shedding.deny_action, DenyAction::Reject)),
+            emit_flow_events: u8::from(
+                config.replication.enabled && (config.members.len() > 1 || config.accepts_joins()),
+            ),
+            ..LocalNode::default()
+        };
+    }
+
+    pub(super) fn members(&mut self, config: &Config, links: &Links) -> Result<(), CompileError> {
+        let mut weights = vec![(config.node.id, 1)];
+        self.alive.set(config.node.id.0, true);
+        if !config.members.is_empty() {
+            weights = config.members.iter().map(|member| (member.id, member.weight)).collect();
+        }
+        for member in &config.members {
+            if member.id == config.node.id {
+                match member.address {
+                    IpAddr::V4(_) => self.node.hop4 = address(member.address),
+                    IpAddr::V6(_) => self.node.hop6 = address(member.address),
+                }
+                continue;
+            }
+            self.alive.set(member.id.0, member.enabled);
+            let own = config.members.iter().find(|own| own.id == config.node.id);
+            let peer = matches!(member.forward, Forward::L2).then_some(member.id);
+            let name = in_vlan(links, &member.interface, member.vlan);
+            let plain = self.member_hop(name, member.vlan, member.next_hop, peer)?;
+            let local = match own {
+                Some(own) if own.address.is_ipv4() == member.address.is_ipv4() => own.address,
+                _ => source(links, name, member.address)?,
+            };
+            let path = Path {
+                kind: if peer.is_some() { carried::L2 } else { carried::HOP },
+                outer_v6: u8::from(member.address.is_ipv6()),
+                remote_port: FORWARD_PORT.to_be(),
+                local: address(local),
+                remote: address(member.address),
+                ..plain
+            };
+            self.peers.insert(member.id, path);
+            self.ways.insert((member.id, path.interface), path);
+            self.links.insert((member.id, path.interface), path);
+            for link_config in &member.links {
+                let is_marked = peer.is_some() && link_config.next_hop == link_config.address;
+                let link = self.member_link(link_config, links, peer.filter(|_| is_marked))?;
+                if self.links.insert((member.id, link.interface), link).is_some() {
+                    return Err(CompileError::SharedCard { node: member.id, interface: link_config.interface.clone() });
+                }
+                // Routed packets go to the node's one address, whichever interface they use.
+                let kind = if is_marked { carried::L2 } else { carried::HOP };
+                let routed = Path { kind, outer_v6: path.outer_v6, local: path.local, remote: path.remote, ..link };
+                self.ways.insert((member.id, link.interface), Path { remote_port: path.remote_port, ..routed });
+            }
+        }
+        weights.sort_unstable();
+        let ranks = slots::target(&weights, config.cluster.slots as usize, 1).unwrap_or_default();
+        self.slots = ranks
+            .into_iter()
+            .map(|ranks| Slot { ranks: ranks.map(|id| id.0), version: 1, ..Slot::default() })
+            .collect();
+        debug_assert!(usize::from(u8::MAX) < NODES);
+        Ok(())
+    }
+
+    /// Adds the next hop to a node, and returns the path to it. `peer` is the node if packets are forwarded to it by MAC
+    /// address.
+    fn member_hop(
+        &mut self,
+        interface: &str,
+        vlan: u16,
+        address: IpAddr,
+        peer: Option<NodeId>,
+    ) -> Result<Path, CompileError> {
+        let path = self.plain_path(interface, vlan, address)?;
+        let hop = NextHop { interface: self.interface(interface)?.1.index, address, peer };
+        let entry = self.neighbours.entry(path.neighbour).or_insert(hop);
+        entry.peer = entry.peer.or(peer);
+        Ok(path)
+    }
+
+    /// Returns an additional path for heartbeats to a node. `peer` is the node if packets are forwarded to it by MAC
+    /// address.
+    fn member_link(
+        &mut self,
+        member: &MemberLinkConfig,
+        links: &Links,
+        peer: Option<NodeId>,
+    ) -> Result<Path, CompileError> {
+        let name = in_vlan(links, &member.interface, member.vlan);
+        let plain = self.member_hop(name, member.vlan, member.next_hop, peer)?;
+        Ok(Path {
+            outer_v6: u8::from(member.address.is_ipv6()),
+            local: address(source(links, name, member.address)?),
+            remote: address(member.address),
+            ..plain
+        })
+    }
+}
+
+fn seconds(time: Duration) -> u16 {
+    u16::try_from(time.as_secs().max(1)).unwrap_or(u16::MAX)
+}

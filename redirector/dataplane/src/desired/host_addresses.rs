@@ -1,0 +1,167 @@
+//! Checks the VIPs of a configuration against the addresses of this host.
+
+use std::fs;
+use std::net::{IpAddr, UdpSocket};
+
+use redirector_base::netlink::Interface;
+use redirector_config::{Advertise, Config, DefaultAction, Echo, InterfaceConfig, Mode, ProbeKind};
+
+use super::CompileError;
+
+/// Checks that the addresses in a configuration fit this host.
+///
+/// # Errors
+/// [`CompileError::NotHere`], [`CompileError::OwnAddress`], [`CompileError::NoForwarding`],
+/// [`CompileError::NotAccepted`].
+pub fn check(config: &Config, interfaces: &[Interface]) -> Result<(), CompileError> {
+    check_member(config, interfaces)?;
+    check_own(config, interfaces)?;
+    check_forwarding(config)?;
+    // A socket can bind to an address only if the kernel accepts packets to it.
+    check_accepted(config, |address| UdpSocket::bind((address, 0)).is_ok())
+}
+
+/// Returns whether packets from the network to the interface's addresses must reach this host. On a loopback or dummy
+/// interface, an address only makes the kernel accept a VIP's packets.
+pub fn is_reachable(interface: &Interface) -> bool {
+    interface.name != "lo" && interface.kind.as_deref() != Some("dummy")
+}
+
+/// Rejects another host's address for this node's own member: its agent could not listen there.
+///
+/// # Errors
+/// [`CompileError::NotHere`].
+pub fn check_member(config: &Config, interfaces: &[Interface]) -> Result<(), CompileError> {
+    let Some(own) = config.members.iter().find(|member| member.id == config.node.id) else { return Ok(()) };
+    let mut addresses = interfaces.iter().flat_map(|interface| &interface.addresses);
+    match addresses.any(|(address, _)| *address == own.address) {
+        true => Ok(()),
+        false => Err(CompileError::NotHere { node: own.id, address: own.address }),
+    }
+}
+
+/// Rejects an interface that is a port of a bridge or of a bond. The host's addresses and next hops are on that device, so
+/// checks would get no answers.
+///
+/// # Errors
+/// [`CompileError::Port`].
+pub fn check_ports(config: &Config, interfaces: &[Interface]) -> Result<(), CompileError> {
+    for port in interfaces.iter().filter(|found| config.interfaces.iter().any(|it| it.name == found.name)) {
+        if let Some(above) = interfaces.iter().find(|above| port.controller == Some(above.index))
+            && let Some(kind @ ("bridge" | "bond" | "team")) = above.kind.as_deref()
+        {
+            let (interface, controller) = (port.name.clone(), above.name.clone());
+            return Err(CompileError::Port { interface, kind: kind.to_owned(), controller });
+        }
+    }
+    Ok(())
+}
+
+/// Rejects VIPs that are addresses of this host, since XDP would then take all packets to them: heartbeats, those of
+/// the agent, and SSH.
+fn check_own(config: &Config, interfaces: &[Interface]) -> Result<(), CompileError> {
+    for interface in interfaces.iter().filter(|interface| is_reachable(interface)) {
+        for &(address, _) in &interface.addresses {
+            if let Some(vip) = config.vips.iter().find(|vip| vip.address.contains(address)) {
+                return Err(CompileError::OwnAddress { vip: vip.address, address, interface: interface.name.clone() });
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Rejects mode `nat` on a host that does not forward. The agent does not switch that on: it opens the host's other
+/// networks too, and an IPv6 router ignores router advertisements.
+fn check_forwarding(config: &Config) -> Result<(), CompileError> {
+    for (v6, family, setting) in
+        [(false, "ipv4", "net.ipv4.ip_forward"), (true, "ipv6", "net.ipv6.conf.all.forwarding")]
+    {
+        let is_off = |interface: &InterfaceConfig| {
+            let file = format!("/proc/sys/net/{family}/conf/{}/forwarding", interface.name);
+            fs::read_to_string(file).is_ok_and(|value| value.trim() == "0")
+        };
+        let mut pools = config.pools.iter().filter(|pool| pool.mode == Mode::Nat);
+        if let Some(pool) = pools.find(|pool| pool.backends.iter().any(|backend| backend.address.is_ipv6() == v6))
+            && config.interfaces.iter().all(is_off)
+        {
+            return Err(CompileError::NoForwarding { pool: pool.name.clone(), setting });
+        }
+    }
+    Ok(())
+}
+
+/// Rejects VIPs whose packets pass to the kernel although it does not accept them. It would send them back to the
+/// router, in circles until their TTL expires.
+fn check_accepted(config: &Config, accepts: impl Fn(IpAddr) -> bool) -> Result<(), CompileError> {
+    let passes =
+        config.vips.iter().filter(|vip| vip.default_action == DefaultAction::Pass || vip.icmp_echo == Echo::Pass);
+    // The agent itself gives the holder a floating VIP.
+    let passes = passes.filter(|vip| vip.advertise != Advertise::Floating);
+    match passes.map(|vip| vip.address).find(|vip| !accepts(vip.address())) {
+        Some(vip) => Err(CompileError::NotAccepted(vip)),
+        None => Ok(()),
+    }
+}
+
+/// Rejects a local check that runs a program which this node does not allow.
+pub(super) fn check_local_commands(config: &Config) -> Result<(), CompileError> {
+    for vip in &config.vips {
+        if let Some(ProbeKind::Command { command }) = vip.probe.as_ref().map(|probe| &probe.question)
+            && let Some(program) = command.first().filter(|program| !config.node.check_commands.contains(program))
+        {
+            return Err(CompileError::LocalCommandNotAllowed { vip: vip.address, program: program.clone() });
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn config(vips: &str) -> Config {
+        let text = format!("[node]\nid = 1\nname = \"n1\"\n[[interface]]\nname = \"eth0\"\n{vips}");
+        redirector_config::parse("redirector.toml", &text).unwrap()
+    }
+
+    fn interface(name: &str, address: &str) -> Interface {
+        Interface { name: name.to_owned(), addresses: vec![(address.parse().unwrap(), 24)], ..Interface::default() }
+    }
+
+    #[test]
+    fn vip_that_covers_an_address_of_the_host_is_rejected() {
+        let config = config("[[vip]]\naddress = \"192.0.2.0/24\"\n");
+        check_own(&config, &[interface("eth0", "198.51.100.1"), interface("lo", "192.0.2.7")]).unwrap();
+        let rejected = check_own(&config, &[interface("eth1", "192.0.2.7")]).unwrap_err().to_string();
+        assert!(rejected.contains("192.0.2.0/24") && rejected.contains("192.0.2.7 on eth1"), "{rejected}");
+    }
+
+    #[test]
+    fn member_has_an_address_of_its_own_host() {
+        let member = |id, last| format!("[[member]]\nid = {id}\naddress = \"192.0.2.{last}\"\ninterface = \"eth0\"\n");
+        let files = "ca = \"a\"\ncertificate = \"b\"\nprivate_key = \"c\"\nkey = \"000102030405060708090a0b0c0d0e0f\"";
+        let swapped = config(&format!("[cluster]\n{files}\n{}{}", member(1, 2), member(2, 1)));
+        let rejected = check_member(&swapped, &[interface("eth0", "192.0.2.1")]).unwrap_err().to_string();
+        assert!(rejected.contains("192.0.2.2") && rejected.contains("node 1"), "{rejected}");
+        check_member(&swapped, &[interface("eth0", "192.0.2.1"), interface("eth1", "192.0.2.2")]).unwrap();
+    }
+
+    #[test]
+    fn local_check_runs_only_allowed_programs() {
+        let probe = "[vip.probe]\nkind = \"command\"\ncommand = [\"/bin/true\"]\n";
+        let mut config = config(&format!("[[vip]]\naddress = \"192.0.2.1\"\nadvertise = \"floating\"\n{probe}"));
+        let rejected = check_local_commands(&config).unwrap_err().to_string();
+        assert!(rejected.contains("192.0.2.1") && rejected.contains("check_commands"), "{rejected}");
+        config.node.check_commands.push("/bin/true".to_owned());
+        check_local_commands(&config).unwrap();
+    }
+
+    #[test]
+    fn kernel_must_accept_passed_vips() {
+        let passed = config("[[vip]]\naddress = \"192.0.2.1\"\nicmp_echo = \"pass\"\n");
+        check_accepted(&passed, |address| address == IpAddr::from([192, 0, 2, 1])).unwrap();
+        let rejected = check_accepted(&passed, |_| false).unwrap_err().to_string();
+        assert!(rejected.contains("ip address add 192.0.2.1 dev lo"), "{rejected}");
+        check_accepted(&config("[[vip]]\naddress = \"192.0.2.1\"\n"), |_| false).unwrap();
+    }
+}

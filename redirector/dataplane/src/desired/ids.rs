@@ -1,0 +1,190 @@
+//! Ids of named objects. Flow entries hold backend ids, so a name must keep its id while the maps live, across restarts
+//! and configuration changes. The registry is therefore read from the maps and written back to them.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use foldhash::fast::RandomState;
+use redirector_ebpf::tables::names::{NameKey, kind};
+use redirector_ebpf::tables::{Backend, Path};
+
+/// Names and ids, by kind. Copies share their tables until one of them changes: most changes of a configuration need no
+/// new id.
+#[derive(Clone, Debug, Default)]
+pub struct Registry {
+    /// By kind and id.
+    names: Arc<BTreeMap<(u32, u32), String>>,
+    ids: Arc<HashMap<u32, HashMap<String, u32, RandomState>>>,
+    /// Names that were added after the registry was read from the maps.
+    new: BTreeSet<(u32, u32)>,
+    /// How often names were added or removed.
+    changes: u64,
+    /// Current map entries of backends, by id.
+    pub backends: Arc<HashMap<u16, Backend>>,
+    /// Current map entries of paths, by id.
+    pub paths: Arc<HashMap<u16, Path>>,
+}
+
+/// All ids of a kind are in use.
+#[derive(Debug, thiserror::Error)]
+#[error("no id is left for {what} `{name}`: the data plane was loaded for {size}; see `[map_sizes]`")]
+pub struct IdsExhausted {
+    /// The kind, in words.
+    pub what: &'static str,
+    /// The name that needs an id.
+    pub name: String,
+    /// The size of the map.
+    pub size: u32,
+}
+
+impl Registry {
+    /// Creates a registry of these names.
+    pub fn new(names: impl IntoIterator<Item = (NameKey, String)>) -> Self {
+        let names: BTreeMap<_, _> = names.into_iter().map(|(key, name)| ((key.kind, key.id), name)).collect();
+        let mut ids: HashMap<u32, HashMap<String, u32, RandomState>> = HashMap::new();
+        for (&(kind, id), name) in &names {
+            ids.entry(kind).or_default().insert(name.clone(), id);
+        }
+        Self { names: Arc::new(names), ids: Arc::new(ids), ..Self::default() }
+    }
+
+    /// Sets the name of an id.
+    pub(crate) fn insert(&mut self, key: NameKey, name: String) {
+        self.changes += 1;
+        self.new.insert((key.kind, key.id));
+        self.prefer(key.kind, &name, key.id);
+        Arc::make_mut(&mut self.names).insert((key.kind, key.id), name);
+    }
+
+    /// Returns the name of an id.
+    pub fn name(&self, kind: u32, id: u32) -> Option<&str> {
+        self.names.get(&(kind, id)).map(String::as_str)
+    }
+
+    /// Returns the id of a name.
+    pub fn id(&self, kind: u32, name: &str) -> Option<u32> {
+        self.ids.get(&kind)?.get(name).copied()
+    }
+
+    /// Returns the address of a next hop, and the name of its interface.
+    pub fn next_hop(&self, id: u32) -> Option<(IpAddr, &str)> {
+        let (address, interface) = self.name(kind::NEIGHBOUR, id)?.split_once('%')?;
+        Some((address.parse().ok()?, interface))
+    }
+
+    /// Returns whether a name has several ids. A changed path has two until no packet uses the old one.
+    pub(crate) fn has_repeated_names(&self, kind: u32) -> bool {
+        let names = self.names.range((kind, 0)..=(kind, u32::MAX)).count();
+        names != self.ids.get(&kind).map_or(0, HashMap::len)
+    }
+
+    /// Selects the ids of paths that backends use, where a name has several.
+    pub(crate) fn prefer_used_paths(&mut self) {
+        for (id, backend) in self.backends.clone().iter() {
+            let Some(name) = self.name(kind::BACKEND, u32::from(*id)).map(str::to_owned) else { continue };
+            for (rank, &path) in backend.paths.iter().enumerate().filter(|(_, path)| **path != 0) {
+                self.prefer(kind::PATH, &format!("{name}/{}", rank + 1), u32::from(path));
+            }
+        }
+    }
+
+    /// Selects the current id of a name that has several.
+    fn prefer(&mut self, kind: u32, name: &str, id: u32) {
+        if self.id(kind, name) != Some(id) {
+            Arc::make_mut(&mut self.ids).entry(kind).or_default().insert(name.to_owned(), id);
+        }
+    }
+
+    /// Returns all names.
+    pub fn names(&self) -> impl Iterator<Item = (NameKey, &str)> {
+        self.names.iter().map(|(&(kind, id), name)| (NameKey { kind, id }, name.as_str()))
+    }
+
+    /// Returns the names that may be missing in the maps.
+    pub(crate) fn new_names(&self) -> impl Iterator<Item = (NameKey, &str)> {
+        self.new.iter().filter_map(|&(kind, id)| Some((NameKey { kind, id }, self.name(kind, id)?)))
+    }
+
+    /// Returns how often names were added or removed. Two copies with the same number are equal.
+    pub fn changes(&self) -> u64 {
+        self.changes
+    }
+
+    /// Records that the maps have all names.
+    pub(crate) fn mark_written(&mut self) {
+        self.new.clear();
+    }
+
+    /// Returns the ids and names of a kind, sorted by id.
+    pub fn of(&self, kind: u32) -> Vec<(u32, &str)> {
+        self.names.range((kind, 0)..=(kind, u32::MAX)).map(|(&(_, id), name)| (id, name.as_str())).collect()
+    }
+
+    /// Returns the id of a name. Assigns a new one from 1 to `size - 1` if it has none.
+    ///
+    /// # Errors
+    /// [`IdsExhausted`].
+    pub(crate) fn assign(&mut self, kind: u32, name: &str, size: u32) -> Result<u32, IdsExhausted> {
+        match self.id(kind, name) {
+            Some(id) => Ok(id),
+            None => self.assign_new(kind, name, size),
+        }
+    }
+
+    /// Returns the id of a path. Path entries are immutable: a changed path gets a new id under the same name.
+    ///
+    /// # Errors
+    /// [`IdsExhausted`].
+    pub(crate) fn assign_path(&mut self, name: &str, path: &Path, size: u32) -> Result<u16, IdsExhausted> {
+        if let Some(id) = self.id(kind::PATH, name)
+            && self.paths.get(&(id as u16)) == Some(path)
+        {
+            return Ok(id as u16);
+        }
+        let id = self.assign_new(kind::PATH, name, size)? as u16;
+        Arc::make_mut(&mut self.paths).insert(id, *path);
+        Ok(id)
+    }
+
+    /// Returns an id that was not used recently: the one after the greatest, or else the lowest free one.
+    fn assign_new(&mut self, kind: u32, name: &str, size: u32) -> Result<u32, IdsExhausted> {
+        let used = |id: &u32| self.names.contains_key(&(kind, *id));
+        let greatest = self.names.range((kind, 0)..=(kind, u32::MAX)).next_back().map_or(0, |(&(_, id), _)| id);
+        let id = match greatest + 1 {
+            next if next < size => next,
+            _ => (1..size).find(|id| !used(id)).ok_or_else(|| IdsExhausted {
+                what: word(kind),
+                name: name.to_owned(),
+                size: size.saturating_sub(1),
+            })?,
+        };
+        self.insert(NameKey { kind, id }, name.to_owned());
+        Ok(id)
+    }
+
+    /// Releases an id.
+    pub(crate) fn release(&mut self, kind: u32, id: u32) {
+        self.changes += 1;
+        if let Some(name) = Arc::make_mut(&mut self.names).remove(&(kind, id))
+            && self.id(kind, &name) == Some(id)
+        {
+            Arc::make_mut(&mut self.ids).entry(kind).or_default().remove(&name);
+        }
+    }
+}
+
+/// Returns the word for a kind.
+pub fn word(kind: u32) -> &'static str {
+    match kind {
+        kind::VIP => "VIP",
+        kind::SERVICE => "service",
+        kind::POOL => "pool",
+        kind::BACKEND => "backend",
+        kind::PATH => "path",
+        kind::NEIGHBOUR => "neighbour",
+        kind::NODE => "node",
+        kind::INTERFACE => "interface",
+        _ => "table",
+    }
+}

@@ -1,0 +1,113 @@
+//! Desired entries of interfaces, and of the VLANs on them.
+//!
+//! A configuration may name a VLAN interface such as `eth0.12`. XDP then runs on the *card* below it, `eth0`, and paths
+//! have that card and the tag. The kernel resolves next hops, and sends probes and announcements, on the VLAN interface.
+
+use std::net::IpAddr;
+
+use redirector_config::Config;
+use redirector_ebpf::abi::INTERFACES_MAX;
+use redirector_ebpf::tables::names::kind as named;
+use redirector_ebpf::tables::{Path, SegmentId, XdpInterface};
+
+use super::{CompileError, DesiredTables, HostInterface, Links};
+use crate::maps::address::mac_word;
+
+/// What makes an interface a VLAN.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Vlan {
+    /// The name of the interface below it.
+    pub card: String,
+    /// Its tag.
+    pub id: u16,
+}
+
+impl HostInterface {
+    fn entry(&self) -> XdpInterface {
+        XdpInterface { mac: mac_word(self.mac), ifindex: self.index, mtu: self.mtu }
+    }
+}
+
+/// Returns the name of the interface whose XDP program gets the frames of this one.
+pub fn card<'a>(links: &'a Links, interface: &'a str) -> &'a str {
+    links.get(interface).and_then(|link| link.vlan.as_ref()).map_or(interface, |vlan| &vlan.card)
+}
+
+/// Returns the name of the host's interface for a VLAN on the card of `interface`. That is `interface` itself if `id` is 0,
+/// or the host has none.
+pub(super) fn in_vlan<'a>(links: &'a Links, interface: &'a str, id: u16) -> &'a str {
+    if id == 0 {
+        return interface;
+    }
+    let card = card(links, interface);
+    let is_wanted = |link: &HostInterface| link.vlan.as_ref().is_some_and(|vlan| vlan.id == id && vlan.card == card);
+    links.iter().find(|(_, link)| is_wanted(link)).map_or(interface, |(name, _)| name)
+}
+
+impl DesiredTables {
+    /// Returns the id of an attached interface.
+    pub fn interface_id(&self, interface: &str) -> Option<u8> {
+        let number = self.registry.id(named::INTERFACE, card(&self.host_interfaces, interface))? - 1;
+        self.interfaces.get(number as usize).filter(|xdp_interface| xdp_interface.ifindex != 0).map(|_| number as u8)
+    }
+
+    /// Returns whether any path sends VLAN-tagged packets from this interface.
+    pub fn has_vlans(&self, ifindex: u32) -> bool {
+        let paths = self.paths.values().chain(self.peers.values()).chain(self.ways.values()).chain(self.links.values());
+        let egress =
+            |path: &Path| self.interfaces.get(usize::from(path.interface)).map_or(0, |interface| interface.ifindex);
+        paths.filter(|path| path.vlan != 0).any(|path| egress(path) == ifindex)
+    }
+
+    /// Returns whether the host has a VLAN on an attached interface that these tables lack.
+    pub fn lacks_vlan(&self, links: &Links) -> bool {
+        let is_known = |segment, link: &HostInterface| self.vlans.get(&segment) == Some(&link.entry());
+        links.values().any(|link| self.segment_of(link).is_some_and(|segment| !is_known(segment, link)))
+    }
+
+    /// Returns the segment of a VLAN, if its card is attached.
+    fn segment_of(&self, link: &HostInterface) -> Option<SegmentId> {
+        let vlan = link.vlan.as_ref()?;
+        Some(SegmentId::new(self.interface_id(&vlan.card)?, vlan.id))
+    }
+
+    pub(super) fn add_interfaces(&mut self, config: &Config, links: &Links) -> Result<(), CompileError> {
+        self.interfaces = vec![XdpInterface::default(); INTERFACES_MAX];
+        for interface in &config.interfaces {
+            let name = card(links, &interface.name);
+            let link = links.get(name).ok_or_else(|| CompileError::NoInterface(name.to_owned()))?;
+            // Interface ids start at 0, ids in the registry at 1.
+            let number = self.registry.assign(named::INTERFACE, name, INTERFACES_MAX as u32 + 1)? - 1;
+            self.interfaces[number as usize] = link.entry();
+            self.host_interfaces.insert(name.to_owned(), link.clone());
+        }
+        // Routes and the key `vlan` also lead into VLANs that the configuration does not name.
+        for (name, link) in links {
+            if let Some(segment) = self.segment_of(link) {
+                self.vlans.insert(segment, link.entry());
+                self.host_interfaces.insert(name.clone(), link.clone());
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the id of an interface's card, and the interface itself.
+    pub(super) fn interface(&self, interface: &str) -> Result<(u8, &HostInterface), CompileError> {
+        let found = self.interface_id(interface).zip(self.host_interfaces.get(interface));
+        found.ok_or_else(|| CompileError::NoInterface(interface.to_owned()))
+    }
+
+    /// Returns the path to a next hop, without a tunnel. Registers the next hop if it is new. `interface` comes from
+    /// [`in_vlan`].
+    pub(super) fn plain_path(&mut self, interface: &str, vlan: u16, next_hop: IpAddr) -> Result<Path, CompileError> {
+        let neighbour = self.registry.assign(named::NEIGHBOUR, &format!("{next_hop}%{interface}"), 4096)?;
+        let (number, link) = self.interface(interface)?;
+        let vlan = match &link.vlan {
+            None => vlan,
+            Some(own) if vlan == 0 || vlan == own.id => own.id,
+            Some(own) => return Err(CompileError::OtherVlan { interface: interface.to_owned(), own: own.id, vlan }),
+        };
+        let mtu = link.mtu.min(u32::from(u16::MAX)) as u16;
+        Ok(Path { interface: number, vlan, neighbour, mtu, ..Path::default() })
+    }
+}

@@ -1,0 +1,482 @@
+//! Computes the desired content of all maps from a configuration, before any map is changed.
+
+pub mod checks;
+mod cluster;
+pub mod host_addresses;
+pub mod ids;
+pub mod interfaces;
+mod nat;
+mod on_nodes;
+mod pools;
+mod probe_target;
+pub mod routes;
+pub(crate) mod service_cache;
+mod services;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ids::{IdsExhausted, Registry};
+pub use interfaces::Vlan;
+pub use pools::PoolInputs;
+use redirector_base::node::NodeId;
+use redirector_config::{Config, DownAction, HeartbeatTiming, PassiveCheckMode, Prefix, Protocol};
+use redirector_ebpf::packet::protocol;
+use redirector_ebpf::tables::names::{NameKey, kind as named};
+use redirector_ebpf::tables::{
+    AliveNodes, Backend, BackendState, Diversion, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, Path,
+    SegmentId, Service, ServiceKey, Slot, Vip, XdpInterface,
+};
+use redirector_policy::maglev::{Member, TableCache};
+pub use services::own_addresses;
+
+use super::maps::address::mapped;
+use crate::desired::checks::{ServiceChecks, Target};
+
+/// An interface of this host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HostInterface {
+    /// The kernel's interface index.
+    pub index: u32,
+    /// Its MAC address.
+    pub mac: [u8; 6],
+    /// Its MTU in bytes.
+    pub mtu: u32,
+    /// Its addresses.
+    pub addresses: Vec<IpAddr>,
+    /// Whether the host must be reached at these addresses. Those of a loopback or dummy interface may only make the kernel
+    /// accept a VIP's packets.
+    pub is_reachable: bool,
+    /// Card and tag, if it is a VLAN.
+    pub vlan: Option<Vlan>,
+}
+
+/// This host's interfaces by name.
+pub type Links = HashMap<String, HostInterface>;
+
+/// A next hop.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct NextHop {
+    /// Index of the interface that leads to it.
+    pub interface: u32,
+    /// Its address.
+    pub address: IpAddr,
+    /// The node with this address, if packets are forwarded to it by MAC address.
+    pub peer: Option<NodeId>,
+}
+
+impl NextHop {
+    /// Returns the key of this next hop in `NEIGHBOUR_IDS`.
+    pub(crate) fn key(&self) -> NeighbourKey {
+        NeighbourKey { address: mapped(self.address), ifindex: self.interface, pad: 0 }
+    }
+}
+
+/// A path monitor: heartbeats to the far end of paths that share interface, VLAN, next hop and tunnel.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct PathMonitor {
+    /// Interface, VLAN, next hop and tunnel.
+    pub path: Path,
+    /// Address for replies: one of this node's on the interface.
+    pub source: IpAddr,
+    /// The host that replies: the tunnel's far end, or the next hop without a tunnel.
+    pub target: IpAddr,
+}
+
+/// The health checks of a path.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PathChecks {
+    /// The path monitor; `None` if no heartbeats are sent.
+    pub monitor: Option<PathMonitor>,
+    /// Interval and timeout of the heartbeats.
+    pub heartbeats: HeartbeatTiming,
+    /// Consecutive replies after which the path is used again.
+    pub rise: u32,
+    /// Minimum time until the path is used again.
+    pub hold_down: Duration,
+    /// The checks of the services at its end; `None` if nothing there can be checked.
+    pub services: Option<ServiceChecks>,
+    /// The active probe of the far end, if configured.
+    pub probe: Option<Target>,
+    /// What the passive check does when flows on the path fail.
+    pub passive: PassiveCheckMode,
+    /// The BFD session that the path follows, as its index in the configuration.
+    pub session: Option<usize>,
+}
+
+/// The desired state of a pool.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DesiredPool {
+    /// The configured active backends, with weight. Some may be down.
+    pub members: Vec<Member>,
+    /// Size of the Maglev table.
+    pub maglev_entries: usize,
+    /// Action for flows of backends that are down.
+    pub on_down: DownAction,
+    /// How long a backend must be silent until its connections are reset.
+    pub reset_after: Duration,
+    /// Share of healthy weight below which panic mode starts, in per cent.
+    pub panic_threshold: u8,
+    /// Whether only one backend gets packets at a time.
+    pub has_one_active: bool,
+    /// Action for flows that are left on a draining backend after the drain timeout.
+    pub on_drain_timeout: DownAction,
+    /// Backends that are configured out. Their flows are reset at once.
+    pub out: BTreeSet<u16>,
+    /// Minimum time that a migration takes.
+    pub settle: Duration,
+    /// How much longer an entry migrates for idle connections, of which no node may know.
+    pub idle_time: Duration,
+    /// How long after a change unknown flows of protocols other than TCP count as old flows.
+    pub udp_settle: Duration,
+}
+
+/// The desired pools, by id. Tables for the same pools share them.
+pub type DesiredPools = Arc<BTreeMap<u16, DesiredPool>>;
+
+/// The desired content of the maps.
+#[derive(Clone, Debug, Default)]
+#[expect(missing_docs, reason = "each field is the content of the map of its name")]
+pub struct DesiredTables {
+    pub node: LocalNode,
+    /// The attached interfaces and their VLANs, as the host had them when the tables were computed.
+    pub host_interfaces: Links,
+    /// The kernel's routes when the tables were computed.
+    pub routes: routes::Routes,
+    pub interfaces: Vec<XdpInterface>,
+    pub vlans: HashMap<SegmentId, XdpInterface>,
+    /// With an entry of its own, with id 0, for each address of this host that a VIP covers.
+    pub vips: BTreeMap<Prefix, Vip>,
+    /// The backup of each pool that has one, by id.
+    pub backups: BTreeMap<u16, u16>,
+    /// The pool of each service by the configuration, by id. A backup may serve instead.
+    pub service_pools: HashMap<u16, u16>,
+    /// By service id.
+    pub diversions: BTreeMap<u16, Diversion>,
+    /// Pool and share of each configured canary, by service id.
+    pub canaries: BTreeMap<u16, (u16, u16)>,
+    pub services: HashMap<ServiceKey, Service>,
+    /// By key and prefix length, of 64 bits.
+    pub ranges: HashMap<(ServiceKey, u32), Service>,
+    /// By prefix length, and the list's number with the address. The value is 1 for IPv6.
+    pub clients: HashMap<(u32, [u32; 5]), u8>,
+    pub nat_sources: HashMap<NatKey, NatSource>,
+    pub pools: DesiredPools,
+    /// From what the entries of the pools were computed.
+    pub pool_inputs: PoolInputs,
+    pub backends: Arc<BTreeMap<u16, Backend>>,
+    /// The states of all backends that are not active.
+    pub backend_states: BTreeMap<u16, BackendState>,
+    /// [`Backend::closed_services`], where it is not 0.
+    pub closed_services: BTreeMap<u16, u32>,
+    /// Backends that are past their drain timeout. Their flow entries are deleted.
+    pub drained: BTreeSet<u16>,
+    pub paths: Arc<BTreeMap<u16, Path>>,
+    /// Health checks of the paths.
+    pub watched: Arc<BTreeMap<u16, PathChecks>>,
+    pub neighbours: BTreeMap<u32, NextHop>,
+    /// The preferred path to each other node.
+    pub peers: BTreeMap<NodeId, Path>,
+    /// All paths for packets to other nodes, by node and interface.
+    pub ways: BTreeMap<(NodeId, u8), Path>,
+    /// Paths of the heartbeats, by node and interface.
+    pub links: BTreeMap<(NodeId, u8), Path>,
+    pub slots: Vec<Slot>,
+    /// Committed Maglev entries, by pool; other pools keep theirs. `None` if this node knows no committed state: then
+    /// slots and Maglev entries follow from the configuration.
+    pub committed_entries: Option<BTreeMap<u16, Vec<MaglevEntry>>>,
+    pub alive: AliveNodes,
+    pub registry: Registry,
+    /// Maglev tables that were built for these pools, or for earlier ones.
+    pub maglev_tables: Arc<TableCache>,
+}
+
+/// A valid configuration does not fit this host.
+#[derive(Debug, thiserror::Error)]
+pub enum CompileError {
+    /// An interface does not exist.
+    #[error("interface `{0}` does not exist on this host; run `ip link` to list interfaces")]
+    NoInterface(String),
+    /// An interface is a port of another one.
+    #[error("{interface} is a port of the {kind} {controller}: name {controller} in the configuration instead")]
+    Port {
+        /// The interface.
+        interface: String,
+        /// `bridge`, `bond` or `team`.
+        kind: String,
+        /// The bridge or bond.
+        controller: String,
+    },
+    /// A VLAN interface is used with another tag.
+    #[error("interface `{interface}` is in VLAN {own}, not in {vlan}: remove `vlan`, or name another interface")]
+    OtherVlan {
+        /// The interface.
+        interface: String,
+        /// Its VLAN.
+        own: u16,
+        /// The configured one.
+        vlan: u16,
+    },
+    /// Two links to a node would fail together.
+    #[error("two links to node {node} use the card of `{interface}`: remove one, or move it to another card")]
+    SharedCard {
+        /// The node.
+        node: NodeId,
+        /// The interface of the second link.
+        interface: String,
+    },
+    /// A tunnel has no source address.
+    #[error("interface `{interface}` has no {family} address for the tunnel to {remote}: set `source` on the path")]
+    NoSource {
+        /// The interface.
+        interface: String,
+        /// IPv4 or IPv6.
+        family: &'static str,
+        /// The tunnel's end.
+        remote: IpAddr,
+    },
+    /// This node's own member has an address of another host.
+    #[error(
+        "this host does not have {address}, the address of node {node}: if this is another node, correct `id` in \
+         [node], otherwise the address in its [[member]]"
+    )]
+    NotHere {
+        /// This node.
+        node: NodeId,
+        /// The configured address.
+        address: IpAddr,
+    },
+    /// A VIP is an address of this host, or covers one.
+    #[error(
+        "VIP {vip} covers the host's own address {address} on {interface}, which could not be reached any more: take \
+         another VIP, or move the address to `lo`"
+    )]
+    OwnAddress {
+        /// The VIP.
+        vip: Prefix,
+        /// The host's address.
+        address: IpAddr,
+        /// Its interface.
+        interface: String,
+    },
+    /// Packets pass to the kernel, which does not accept them.
+    #[error(
+        "packets to VIP {0} pass to the kernel, which would send them back to the router: run `ip address add {0} dev \
+         lo` on every node, or do not set `pass`"
+    )]
+    NotAccepted(
+        /// The VIP.
+        Prefix,
+    ),
+    /// A backend has an address of this node by which its peers do not know it.
+    #[error("backend {backend} has an address of this node: write that of its [[member]], {member}")]
+    NotMemberAddress {
+        /// The backend's address.
+        backend: IpAddr,
+        /// The member's address.
+        member: IpAddr,
+    },
+    /// The kernel gives XDP no routes for translated replies.
+    #[error(
+        "pool `{pool}` has mode `nat`, and this node does not forward: run `sysctl -w {setting}=1`, and make that last"
+    )]
+    NoForwarding {
+        /// The pool.
+        pool: String,
+        /// The sysctl.
+        setting: &'static str,
+    },
+    /// A probe runs a program that this node does not allow.
+    #[error(
+        "pool `{pool}` probes by `{program}`, which this node does not allow: add it to `check_commands` in [node], and \
+         restart the agent"
+    )]
+    CommandNotAllowed {
+        /// The pool.
+        pool: String,
+        /// The program.
+        program: String,
+    },
+    /// The local check of a floating VIP runs a program that this node does not allow.
+    #[error(
+        "VIP {vip} is checked by `{program}`, which this node does not allow: add it to `check_commands` in [node], and \
+         restart the agent"
+    )]
+    LocalCommandNotAllowed {
+        /// The VIP.
+        vip: Prefix,
+        /// The program.
+        program: String,
+    },
+    /// A VIP cannot answer probes.
+    #[error(
+        "interface `{interface}` has no {} address, so VIP {vip} cannot answer the probes of pool `{pool}`: add an \
+         address, or remove `target` from [pool.probe]",
+        if vip.is_ipv6() { "IPv6" } else { "IPv4" }
+    )]
+    NoProbeSource {
+        /// The pool.
+        pool: String,
+        /// The interface of a path.
+        interface: String,
+        /// The VIP.
+        vip: IpAddr,
+    },
+    /// The kernel's route to a backend cannot carry its packets.
+    #[error(transparent)]
+    Route(#[from] routes::RouteError),
+    /// A map is too small.
+    #[error(transparent)]
+    Full(#[from] IdsExhausted),
+}
+
+/// Computes the desired tables of a configuration. `registry` holds the ids that the maps use now; `key` is the
+/// cluster's secret.
+///
+/// # Errors
+/// [`CompileError`]: nothing was changed.
+pub fn compile(
+    config: &Config,
+    key: [u8; 16],
+    links: &Links,
+    registry: Registry,
+) -> Result<DesiredTables, CompileError> {
+    compile_after(config, key, links, &DesiredTables { registry, ..DesiredTables::default() })
+}
+
+/// As [`compile`], for a configuration that replaces the one of `before`. Takes over the entries of pools that stay the same.
+///
+/// # Errors
+/// [`CompileError`]: nothing was changed.
+pub fn compile_after(
+    config: &Config,
+    key: [u8; 16],
+    links: &Links,
+    before: &DesiredTables,
+) -> Result<DesiredTables, CompileError> {
+    let (registry, maglev_tables) = (before.registry.clone(), before.maglev_tables.clone());
+    let mut desired = DesiredTables { registry, maglev_tables, ..DesiredTables::default() };
+    host_addresses::check_local_commands(config)?;
+    desired.add_interfaces(config, links)?;
+    desired.node(config, key);
+    desired.members(config, links)?;
+    desired.pools(config, links, before)?;
+    desired.services(config, links)?;
+    desired.mark_local_vips(config, before);
+    desired.add_nat_sources(config, before);
+    desired.add_next_hops();
+    Ok(desired)
+}
+
+/// Returns the IP protocol number of a service's protocol.
+pub(crate) fn protocol_number(protocol: Protocol) -> u8 {
+    match protocol {
+        Protocol::Tcp => protocol::TCP,
+        Protocol::Udp => protocol::UDP,
+        Protocol::Icmp => protocol::ICMP,
+    }
+}
+
+impl DesiredPool {
+    /// Returns the action for the flows of a backend that is past its drain timeout.
+    pub fn drain_action(&self, backend: u16) -> DownAction {
+        if self.out.contains(&backend) { DownAction::Reset } else { self.on_drain_timeout }
+    }
+}
+
+impl DesiredTables {
+    /// Returns a backend as written to the map, with its state. Also one that the configuration no longer has.
+    pub fn effective_backend(&self, id: u16) -> Option<Backend> {
+        let backend = self.backends.get(&id).or_else(|| self.registry.backends.get(&id))?;
+        let state = self.backend_states.get(&id).map_or(backend.state, |state| *state as u32);
+        let closed_services = self.closed_services.get(&id).copied().unwrap_or(backend.closed_services);
+        Some(Backend { state, closed_services, ..*backend })
+    }
+
+    /// Returns the backends that the configuration no longer has, but flows may still use.
+    pub fn removed_backends(&self) -> impl Iterator<Item = (u16, &Backend)> {
+        // The registry has the configured backends too.
+        let has_removed = self.registry.backends.len() > self.backends.len();
+        let backends = self.registry.backends.iter().map(|(&id, backend)| (id, backend));
+        backends.filter(move |(id, _)| has_removed && !self.backends.contains_key(id))
+    }
+
+    /// Returns the pool that a backend is in, or was in before it was removed. `None`: the pool is removed too.
+    pub fn pool_of(&self, backend: u16) -> Option<u16> {
+        let (pool, _) = self.registry.name(named::BACKEND, backend.into())?.split_once('/')?;
+        Some(self.registry.id(named::POOL, pool)? as u16)
+    }
+
+    /// Returns a backend's id.
+    pub fn backend_id(&self, pool: &str, backend: &str) -> Option<u16> {
+        self.registry.id(named::BACKEND, &format!("{pool}/{backend}")).map(|id| id as u16)
+    }
+
+    /// Returns the VIPs, services, pools and interfaces that the configuration uses.
+    fn used(&self) -> HashSet<NameKey> {
+        let ids = |kind, ids: Vec<u32>| ids.into_iter().map(move |id| NameKey { kind, id });
+        let services = self.services.values().chain(self.ranges.values()).map(|service| u32::from(service.id));
+        let interfaces = self
+            .interfaces
+            .iter()
+            .enumerate()
+            .filter(|(_, interface)| interface.ifindex != 0)
+            .map(|(at, _)| at as u32 + 1);
+        ids(named::VIP, self.vips.values().map(|vip| vip.id).filter(|id| *id != 0).collect())
+            .chain(ids(named::SERVICE, services.collect()))
+            .chain(ids(named::POOL, self.pools.keys().map(|id| u32::from(*id)).collect()))
+            .chain(ids(named::INTERFACE, interfaces.collect()))
+            .collect()
+    }
+
+    /// Returns the names that nothing uses any more. Those of backends, paths, next hops and nodes stay for now, since old
+    /// flows may use them.
+    pub(crate) fn old_names(&self) -> Vec<NameKey> {
+        let used = self.used();
+        let kinds = [named::VIP, named::SERVICE, named::POOL, named::INTERFACE];
+        let ids = |kind| self.registry.of(kind).into_iter().map(move |(id, _)| NameKey { kind, id });
+        kinds.into_iter().flat_map(ids).filter(|key| !used.contains(key)).collect()
+    }
+
+    /// Removes these names from the registry, after the maps were written.
+    pub fn forget_old_names(&mut self) {
+        for key in self.old_names() {
+            self.registry.release(key.kind, key.id);
+        }
+        self.registry.mark_written();
+    }
+
+    /// Adds the next hops of all backends' paths, also of removed ones: old flows still use them.
+    fn add_next_hops(&mut self) {
+        let hops: HashMap<u32, u8> =
+            self.registry.paths.values().map(|path| (path.neighbour, path.interface)).collect();
+        for (id, interface) in hops {
+            if let Some((address, name)) = self.registry.next_hop(id) {
+                let card = self.interfaces.get(usize::from(interface)).map_or(0, |interface| interface.ifindex);
+                let interface = self.host_interfaces.get(name).map_or(card, |link| link.index);
+                self.neighbours.entry(id).or_insert(NextHop { interface, address, peer: None });
+            }
+        }
+    }
+}
+
+/// Returns the size of the path map: all backends' paths, and as many again for changed paths that replace them.
+pub(crate) fn paths_size(config: &Config) -> u32 {
+    (config.map_sizes.backends * 4).min(1 << 16)
+}
+
+/// Returns the source address for tunnels over an interface.
+fn source(links: &Links, interface: &str, remote: IpAddr) -> Result<IpAddr, CompileError> {
+    let link = links.get(interface).ok_or_else(|| CompileError::NoInterface(interface.to_owned()))?;
+    let fits = |candidate: &&IpAddr| match candidate {
+        IpAddr::V4(_) => remote.is_ipv4(),
+        IpAddr::V6(v6) => remote.is_ipv6() && !v6.is_unicast_link_local(),
+    };
+    link.addresses.iter().find(fits).copied().ok_or_else(|| CompileError::NoSource {
+        interface: interface.to_owned(),
+        family: if remote.is_ipv6() { "IPv6" } else { "IPv4" },
+        remote,
+    })
+}

@@ -1,0 +1,58 @@
+//! Desired sources for the replies of backends in mode `nat`.
+
+use std::collections::HashMap;
+
+use redirector_config::{Config, Mode};
+use redirector_ebpf::tables::path::kind;
+use redirector_ebpf::tables::{NatKey, NatSource};
+
+use super::probe_target::services_by_pool;
+use super::{DesiredTables, protocol_number};
+use crate::maps::address::address;
+
+impl DesiredTables {
+    /// Returns whether a backend is in mode `nat`.
+    pub fn is_translated(&self, backend: u16) -> bool {
+        let path = self.registry.backends.get(&backend).and_then(|backend| self.registry.paths.get(&backend.paths[0]));
+        path.is_some_and(|path| path.kind == kind::NAT)
+    }
+
+    /// Adds a source for each port of each backend. Those of `before` stay while their backends do: open flows may use a
+    /// removed backend, or one of their service's earlier pool.
+    pub(super) fn add_nat_sources(&mut self, config: &Config, before: &Self) {
+        self.nat_sources.clone_from(&before.nat_sources);
+        self.remove_unused_nat_sources();
+        let mut pools = config.pools.iter().filter(|pool| pool.mode == Mode::Nat).peekable();
+        let services = if pools.peek().is_some() { services_by_pool(config) } else { HashMap::new() };
+        for pool in pools {
+            for backend in &pool.backends {
+                let Some(id) = self.backend_id(&pool.name, &backend.name) else { continue };
+                for service in services.get(pool.name.as_str()).into_iter().flatten() {
+                    for port in service.ports.iter().flat_map(|range| range.first..=range.last) {
+                        let key = NatKey {
+                            address: address(backend.address),
+                            port: backend.port.unwrap_or(port).to_be(),
+                            protocol: protocol_number(service.protocol),
+                            v6: backend.address.is_ipv6().into(),
+                        };
+                        let vip = address(service.vip.address());
+                        self.nat_sources.insert(key, NatSource { vip, port: port.to_be(), backend: id });
+                    }
+                }
+            }
+        }
+        self.node.has_nat = u8::from(!self.nat_sources.is_empty());
+    }
+
+    /// Removes the sources whose backends are gone, or have another address or port.
+    pub(crate) fn remove_unused_nat_sources(&mut self) {
+        let registry = &self.registry;
+        self.nat_sources.retain(|key, source| {
+            let path = registry.backends.get(&source.backend).and_then(|backend| registry.paths.get(&backend.paths[0]));
+            path.is_some_and(|path| {
+                let port = if path.remote_port == 0 { source.port } else { path.remote_port };
+                path.kind == kind::NAT && (path.remote, port) == (key.address, key.port)
+            })
+        });
+    }
+}

@@ -1,0 +1,87 @@
+//! Backends that run on nodes.
+
+use std::collections::{BTreeSet, HashSet};
+use std::net::IpAddr;
+
+use redirector_config::{Config, Mode, PoolConfig, Prefix};
+use redirector_ebpf::tables::names::kind as named;
+use redirector_ebpf::tables::path::kind;
+use redirector_ebpf::tables::{Backend, Path};
+
+use super::{CompileError, DesiredTables};
+
+impl DesiredTables {
+    /// Returns the path to the backend with this address, and the name of its interface, if it runs on a node.
+    pub(super) fn path_to_node<'a>(
+        &self,
+        config: &'a Config,
+        pool: &PoolConfig,
+        backend: IpAddr,
+    ) -> Result<Option<(Path, &'a str)>, CompileError> {
+        if pool.mode != Mode::L2 {
+            return Ok(None);
+        }
+        if let Some(member) = config.members.iter().find(|member| member.address == backend)
+            && let Some(&Path { interface, vlan, neighbour, mtu, .. }) = self.peers.get(&member.id)
+        {
+            let path = Path { kind: kind::NODE, interface, vlan, neighbour, mtu, ..Path::default() };
+            return Ok(Some((path, &member.interface)));
+        }
+        let own = config.members.iter().find(|member| member.id == config.node.id);
+        let has_address =
+            |name: &&String| self.host_interfaces.get(*name).is_some_and(|it| it.addresses.contains(&backend));
+        let name = match (own, config.interfaces.iter().map(|interface| &interface.name).find(has_address)) {
+            (Some(own), _) if own.address == backend => &own.interface,
+            (Some(own), Some(_)) => return Err(CompileError::NotMemberAddress { backend, member: own.address }),
+            (None, Some(name)) => name,
+            (_, None) => return Ok(None),
+        };
+        let (interface, _) = self.interface(name)?;
+        Ok(Some((Path { kind: kind::LOCAL, interface, ..Path::default() }, name)))
+    }
+
+    /// Marks the VIPs that a backend on this node may serve. It may be removed, or in a service's earlier pool.
+    pub(super) fn mark_local_vips(&mut self, config: &Config, before: &Self) {
+        let registry = &self.registry;
+        let paths: HashSet<u16> =
+            registry.paths.iter().filter(|(_, path)| path.kind == kind::LOCAL).map(|(id, _)| *id).collect();
+        if paths.is_empty() {
+            return;
+        }
+        let local = registry.backends.values().filter(|backend| paths.contains(&backend.paths[0]));
+        let pools: HashSet<u16> = local.map(|backend| backend.pool).collect();
+        for service in &config.services {
+            let Some(id) = registry.id(named::SERVICE, &service.name).map(|id| id as u16) else { continue };
+            let own = self.service_pools.get(&id).copied();
+            let backup = own.and_then(|own| self.backups.get(&own).copied());
+            let canary = self.canaries.get(&id).map(|(pool, _)| *pool);
+            let mut used = [own, backup, canary].into_iter().flatten().chain(before.pools_with_flows(id));
+            if used.any(|pool| pools.contains(&pool))
+                && let Some(vip) = self.vips.get_mut(&service.vip)
+            {
+                vip.is_local = 1;
+            }
+        }
+    }
+
+    /// Returns the services of a backend's pool if it runs on another node. Otherwise none.
+    pub fn services_on_peer(&self, backend: &Backend) -> Vec<u16> {
+        if self.registry.paths.get(&backend.paths[0]).is_none_or(|path| path.kind != kind::NODE) {
+            return Vec::new();
+        }
+        self.service_pools.iter().filter(|(_, pool)| **pool == backend.pool).map(|(service, _)| *service).collect()
+    }
+
+    /// Returns the names of the pools with a backend on this node, also a removed one.
+    pub fn local_pools(&self) -> impl Iterator<Item = &str> {
+        let is_local =
+            |backend: &&Backend| self.registry.paths.get(&backend.paths[0]).is_some_and(|it| it.kind == kind::LOCAL);
+        let local = self.registry.backends.values().filter(is_local);
+        local.map(|backend| self.registry.name(named::POOL, backend.pool.into()).unwrap_or_default())
+    }
+
+    /// Returns the VIPs whose packets the kernel must accept.
+    pub fn local_vips(&self) -> BTreeSet<Prefix> {
+        self.vips.iter().filter(|(_, vip)| vip.is_local != 0).map(|(address, _)| *address).collect()
+    }
+}

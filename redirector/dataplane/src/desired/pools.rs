@@ -1,0 +1,399 @@
+//! Desired entries of pools, their backends and paths.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use redirector_config::{
+    BackendState, BfdConfig, ClusterConfig, Config, HeartbeatTiming, MapSizesConfig, MemberConfig, Mode, NodeConfig,
+    PathConfig, PoolConfig, ProbeKind, Protocol, ServiceCheckTiming, ServiceConfig,
+};
+use redirector_ebpf::abi::{GUE_PORT, PATHS};
+use redirector_ebpf::tables::names::kind as named;
+use redirector_ebpf::tables::path::kind as carried;
+use redirector_ebpf::tables::{Backend, Path, SegmentId, XdpInterface};
+use redirector_policy::maglev;
+use redirector_policy::maglev::Member;
+
+use super::interfaces::in_vlan;
+use super::probe_target::{check_vip_sources, far_end, services_by_pool, vips};
+use super::{CompileError, DesiredPool, DesiredTables, Links, PathChecks, PathMonitor, paths_size, source};
+use crate::desired::checks::{CheckedHost, CheckedService, Expected, SERVICES_MAX, ServiceChecks};
+use crate::desired::ids::Registry;
+use crate::maps::address::{address, ip};
+
+/// All flows that are not idle show up within this time after a change.
+const SETTLE_TIME: Duration = Duration::from_secs(60);
+
+/// The interface `lo`. It has this index in every network namespace.
+const LOOPBACK: XdpInterface = XdpInterface { mac: 0, ifindex: 1, mtu: 0 };
+
+/// Rejects a probe that runs a program which only another node allows.
+fn check_command(config: &Config, pool: &PoolConfig) -> Result<(), CompileError> {
+    let Some(ProbeKind::Command { command }) = pool.probe.as_ref().map(|probe| &probe.question) else { return Ok(()) };
+    match command.first().filter(|program| !config.node.check_commands.contains(program)) {
+        Some(program) => Err(CompileError::CommandNotAllowed { pool: pool.name.clone(), program: program.clone() }),
+        None => Ok(()),
+    }
+}
+
+/// What the checks of a pool's backends ask for.
+#[derive(Clone, Debug, PartialEq)]
+struct PoolChecks {
+    /// The ports of the services, each with its service's id. Their answers go to any address so far.
+    services: Vec<(u16, CheckedService)>,
+    /// The VIPs that the probe goes to. `None` if it goes to the backends' own addresses.
+    vips: Option<Vec<IpAddr>>,
+}
+
+impl PoolChecks {
+    fn of(pool: &PoolConfig, services: &[&ServiceConfig], registry: &Registry) -> Self {
+        Self { services: checked_services(services, registry), vips: vips(pool, services) }
+    }
+}
+
+/// Returns what to check of these services.
+fn checked_services(services: &[&ServiceConfig], registry: &Registry) -> Vec<(u16, CheckedService)> {
+    /// The discard service. At a port where nobody listens, a host resets the connection.
+    const DISCARD: u16 = 9;
+    let mut checked = Vec::new();
+    for service in services {
+        let (id, vip) = (registry.id(named::SERVICE, &service.name).unwrap_or(0) as u16, service.vip.address());
+        for range in &service.ports {
+            let (port, expected) = match service.protocol {
+                Protocol::Icmp => (DISCARD, Expected::Answer),
+                _ if range.first != range.last => (range.first.max(DISCARD), Expected::Answer),
+                Protocol::Tcp => (range.first, Expected::Connection),
+                Protocol::Udp => (range.first, Expected::OpenUdpPort),
+            };
+            checked.push((id, CheckedService { source: vip, vip, port, expected }));
+        }
+    }
+    checked.truncate(SERVICES_MAX);
+    checked
+}
+
+/// Returns a service as the end of a path gets its packets.
+fn as_translated(service: &CheckedService, path: &Path) -> CheckedService {
+    if path.kind != carried::NAT {
+        return *service;
+    }
+    let port = if path.remote_port == 0 { service.port } else { u16::from_be(path.remote_port) };
+    CheckedService { vip: ip(&path.remote, path.outer_v6 != 0), port, ..*service }
+}
+
+/// From what the entries of all pools were computed.
+#[derive(Clone, Debug, Default)]
+pub struct PoolInputs {
+    shared: Option<SharedInput>,
+    /// By pool id.
+    own: HashMap<u16, PoolInput>,
+}
+
+/// The part that is the same for all pools: settings of the node and the cluster, and this host's interfaces.
+#[derive(Clone, Debug, PartialEq)]
+struct SharedInput {
+    node: NodeConfig,
+    cluster: ClusterConfig,
+    map_sizes: MapSizesConfig,
+    heartbeat: HeartbeatTiming,
+    bfds: Vec<BfdConfig>,
+    members: Vec<MemberConfig>,
+    interfaces: Vec<XdpInterface>,
+    links: Links,
+}
+
+/// The part of one pool.
+#[derive(Clone, Debug, PartialEq)]
+struct PoolInput {
+    config: Arc<PoolConfig>,
+    checks: PoolChecks,
+    migration_time: Duration,
+}
+
+/// Sets an entry of a table that others may share. Copies the table only if the entry changes.
+fn put<V: Clone + PartialEq>(table: &mut Arc<BTreeMap<u16, V>>, id: u16, entry: V) {
+    if table.get(&id) != Some(&entry) {
+        Arc::make_mut(table).insert(id, entry);
+    }
+}
+
+impl DesiredTables {
+    pub(super) fn pools(&mut self, config: &Config, links: &Links, before: &Self) -> Result<(), CompileError> {
+        let shared = Some(SharedInput {
+            node: config.node.clone(),
+            cluster: config.cluster.clone(),
+            map_sizes: config.map_sizes.clone(),
+            heartbeat: config.liveness.heartbeat,
+            bfds: config.bfds.clone(),
+            members: config.members.clone(),
+            interfaces: self.interfaces.clone(),
+            links: self.host_interfaces.clone(),
+        });
+        let known = Some(before).filter(|before| before.pool_inputs.shared == shared);
+        if let Some(known) = known {
+            (self.backends, self.paths, self.watched) =
+                (known.backends.clone(), known.paths.clone(), known.watched.clone());
+        }
+        self.pool_inputs.shared = shared;
+        let mut services = services_by_pool(config);
+        for service in &config.services {
+            let id = self.registry.assign(named::SERVICE, &service.name, config.map_sizes.services)? as u16;
+            // A pool that the service has left still has its flows, and needs some service for its checks.
+            for pool in before.pools_with_flows(id).filter_map(|pool| before.registry.name(named::POOL, pool.into())) {
+                services.entry(pool).or_insert_with(|| vec![service]);
+            }
+        }
+        let (mut pools, mut computed) = (BTreeMap::new(), HashMap::new());
+        for pool in &config.pools {
+            let services = services.get(pool.name.as_str()).map_or(&[][..], Vec::as_slice);
+            // A pool without services may still have the connections of one that has moved.
+            let has_tcp = services.is_empty() || services.iter().any(|service| service.protocol == Protocol::Tcp);
+            let idle_time = if has_tcp { config.flow_timeouts.tcp_established } else { Duration::ZERO };
+            let migration_time = pool.min_migration_time.unwrap_or(idle_time.max(SETTLE_TIME));
+            let input = PoolInput {
+                config: pool.clone(),
+                checks: PoolChecks::of(pool, services, &self.registry),
+                migration_time,
+            };
+            let id = self.registry.assign(named::POOL, &pool.name, config.map_sizes.pools)? as u16;
+            let target = known.and_then(|known| known.pools.get(&id));
+            let target = match target.filter(|_| before.pool_inputs.own.get(&id) == Some(&input)) {
+                Some(target) => target.clone(),
+                None => {
+                    let (target, backends) = self.pool(config, id, &input, links)?;
+                    computed.insert(id, backends);
+                    target
+                }
+            };
+            pools.insert(id, target);
+            self.pool_inputs.own.insert(id, input);
+        }
+        // Others then see at once that all pools are the same.
+        self.pools = if pools == *before.pools { before.pools.clone() } else { Arc::new(pools) };
+        for pool in config.pools.iter().filter(|pool| pool.backup.is_some()) {
+            let id = |name: &str| self.registry.id(named::POOL, name).map(|id| id as u16);
+            if let (Some(own), Some(backup)) = (id(&pool.name), pool.backup.as_deref().and_then(id)) {
+                self.backups.insert(own, backup);
+            }
+        }
+        self.remove_old_entries(config, &computed, links);
+        Ok(())
+    }
+
+    /// Computes a pool, and adds the entries of its backends. Also returns their ids.
+    fn pool(
+        &mut self,
+        config: &Config,
+        id: u16,
+        input: &PoolInput,
+        links: &Links,
+    ) -> Result<(DesiredPool, HashSet<u16>), CompileError> {
+        let pool = &*input.config;
+        check_command(config, pool)?;
+        check_vip_sources(config, pool, input.checks.vips.as_deref().unwrap_or_default(), links)?;
+        let (mut members, mut out, mut backends) = (Vec::new(), BTreeSet::new(), HashSet::new());
+        for backend in &pool.backends {
+            let name = format!("{}/{}", pool.name, backend.name);
+            let number = self.registry.assign(named::BACKEND, &name, config.map_sizes.backends)? as u16;
+            let mut paths = [0; PATHS];
+            for (rank, path) in backend.paths.iter().take(PATHS).enumerate() {
+                let interface = in_vlan(links, path.interface_on(config), path.vlan);
+                let (path_entry, interface) = match self.path_to_node(config, pool, backend.address)? {
+                    Some((on_node, interface)) => (on_node, in_vlan(links, interface, on_node.vlan)),
+                    None => (self.path(pool, path, backend.port, interface, links)?, interface),
+                };
+                let size = paths_size(config);
+                paths[rank] = self.registry.assign_path(&format!("{name}/{}", rank + 1), &path_entry, size)?;
+                put(&mut self.paths, paths[rank], path_entry);
+                let checks = self.path_checks(config, input, &path_entry, (interface, path.next_hop()), links);
+                put(&mut self.watched, paths[rank], checks);
+            }
+            let entry = Backend { pool: id, paths, ..Backend::default() };
+            put(&mut self.backends, number, entry);
+            if self.registry.backends.get(&number) != Some(&entry) {
+                Arc::make_mut(&mut self.registry.backends).insert(number, entry);
+            }
+            backends.insert(number);
+            match backend.state {
+                BackendState::Active => {
+                    let hash = maglev::stable_hash(&backend.name);
+                    members.push(Member { hash, weight: backend.weight, id: number });
+                }
+                BackendState::Out => drop(out.insert(number)),
+                BackendState::Draining => {}
+            }
+        }
+        let desired = DesiredPool {
+            members,
+            maglev_entries: maglev::maglev_entries(pool.backends.len()),
+            reset_after: pool.health.reset_after,
+            panic_threshold: pool.health.panic_threshold,
+            has_one_active: pool.one_active,
+            on_down: pool.health.on_down,
+            on_drain_timeout: pool.health.on_drain_timeout,
+            out,
+            settle: input.migration_time.min(SETTLE_TIME),
+            idle_time: input.migration_time.saturating_sub(SETTLE_TIME),
+            udp_settle: pool.udp_migration_time,
+        };
+        Ok((desired, backends))
+    }
+
+    /// Removes the entries that were taken over, and that the configuration does not have any more. `computed` are the
+    /// backends of the pools that have changed.
+    fn remove_old_entries(&mut self, config: &Config, computed: &HashMap<u16, HashSet<u16>>, links: &Links) {
+        let configured: usize = config.pools.iter().map(|pool| pool.backends.len()).sum();
+        if self.backends.len() != configured {
+            let is_configured = |id: &u16, backend: &mut Backend| match computed.get(&backend.pool) {
+                Some(backends) => backends.contains(id),
+                None => self.pools.contains_key(&backend.pool),
+            };
+            Arc::make_mut(&mut self.backends).retain(is_configured);
+        }
+        let paths = self.backends.values().flat_map(|backend| backend.paths).filter(|path| *path != 0);
+        if self.paths.len() != paths.clone().count() {
+            let paths: HashSet<u16> = paths.collect();
+            Arc::make_mut(&mut self.paths).retain(|id, _| paths.contains(id));
+        }
+        let removed = self.checks_of_removed_backends(config, links);
+        if self.watched.len() != self.paths.len() + removed.len() {
+            let is_used = |id: &u16| self.paths.contains_key(id) || removed.contains_key(id);
+            Arc::make_mut(&mut self.watched).retain(|id, _| is_used(id));
+        }
+        removed.into_iter().for_each(|(id, checks)| put(&mut self.watched, id, checks));
+    }
+
+    /// Returns the checks for the paths of removed backends, since they may still have flows. The checks are those of the
+    /// pool now.
+    fn checks_of_removed_backends(&self, config: &Config, links: &Links) -> BTreeMap<u16, PathChecks> {
+        let mut checks = BTreeMap::new();
+        for (id, backend) in self.removed_backends() {
+            let name = self.registry.name(named::BACKEND, id.into()).and_then(|name| name.split_once('/'));
+            let pool = name.and_then(|(pool, _)| self.registry.id(named::POOL, pool));
+            // Flows of a removed pool have left its backends.
+            let Some(input) = pool.and_then(|pool| self.pool_inputs.own.get(&(pool as u16))) else { continue };
+            for path in backend.paths.into_iter().filter(|path| *path != 0) {
+                let Some(entry) = self.registry.paths.get(&path) else { continue };
+                let hop = self.registry.name(named::NEIGHBOUR, entry.neighbour).and_then(|hop| hop.split_once('%'));
+                let Some((next_hop, interface)) = hop else { continue };
+                let Ok(next_hop) = next_hop.parse() else { continue };
+                if self.interface(interface).is_ok_and(|(number, _)| number == entry.interface) {
+                    checks.insert(path, self.path_checks(config, input, entry, (interface, next_hop), links));
+                }
+            }
+        }
+        checks
+    }
+
+    /// Returns the checks of a path with this interface and next hop.
+    fn path_checks(
+        &self,
+        config: &Config,
+        PoolInput { config: pool, checks, .. }: &PoolInput,
+        path_entry: &Path,
+        (interface, next_hop): (&str, IpAddr),
+        links: &Links,
+    ) -> PathChecks {
+        let target = far_end(path_entry, next_hop);
+        let session = |bfd: &BfdConfig| match &bfd.interface {
+            Some(over) => bfd.peer == next_hop && over == interface,
+            None => bfd.peer == target,
+        };
+        let monitor = |source| PathMonitor { path: Path { mtu: 0, ..*path_entry }, source, target };
+        let sends_heartbeats = config.cluster.path_heartbeat_key.is_some() && !path_entry.ends_on_node();
+        PathChecks {
+            monitor: source(links, interface, target).ok().filter(|_| sends_heartbeats).map(monitor),
+            heartbeats: pool.health.heartbeat.unwrap_or(config.liveness.heartbeat),
+            rise: pool.health.rise,
+            hold_down: pool.health.hold_down,
+            probe: self.probe_target(config, pool, path_entry, (interface, next_hop), checks.vips.as_deref(), links),
+            services: self.service_checks(pool, path_entry, (interface, next_hop), &checks.services, links),
+            passive: pool.health.passive_check,
+            session: config.bfds.iter().position(session).filter(|_| pool.health.follow_bfd),
+        }
+    }
+
+    /// Returns the checks of these services through a path.
+    fn service_checks(
+        &self,
+        pool: &PoolConfig,
+        path_entry: &Path,
+        (interface, next_hop): (&str, IpAddr),
+        services: &[(u16, CheckedService)],
+        links: &Links,
+    ) -> Option<ServiceChecks> {
+        let timing = match pool.health.service_check? {
+            ServiceCheckTiming::DEFAULT if path_entry.ends_on_node() => ServiceCheckTiming::ON_NODES,
+            timing => timing,
+        };
+        let with_source = |(id, service): &(u16, CheckedService)| {
+            let service = &as_translated(service, path_entry);
+            // Without an address of the VIP's family, there is nowhere to answer to.
+            let source = source(links, interface, service.vip).ok()?;
+            Some((*id, CheckedService { source, ..*service }))
+        };
+        let services: Vec<_> = services.iter().filter_map(with_source).collect();
+        let in_kernel = self.vlans.get(&SegmentId::new(path_entry.interface, path_entry.vlan));
+        let (XdpInterface { ifindex, mac, .. }, vlan) = match (path_entry.kind, in_kernel) {
+            (carried::LOCAL, _) => (LOOPBACK, 0),
+            // It adds the tag, and receives the answers to ARP and ND.
+            (_, Some(vlan_interface)) => (*vlan_interface, 0),
+            (_, None) => (self.interfaces[usize::from(path_entry.interface)], path_entry.vlan),
+        };
+        let host = CheckedHost {
+            path: Path { mtu: 0, vlan, ..*path_entry },
+            next_hop,
+            interface: interface.to_owned(),
+            ifindex,
+            mac,
+            timing,
+        };
+        (!services.is_empty()).then_some(ServiceChecks { host, services })
+    }
+
+    fn path(
+        &mut self,
+        pool: &PoolConfig,
+        path: &PathConfig,
+        port: Option<u16>,
+        name: &str,
+        links: &Links,
+    ) -> Result<Path, CompileError> {
+        let plain = self.plain_path(name, path.vlan, path.next_hop())?;
+        let plain = Path { mtu: path.mtu.unwrap_or(plain.mtu), ..plain };
+        let kind = match pool.mode {
+            Mode::L2 => return Ok(Path { kind: carried::L2, ..plain }),
+            Mode::Nat => {
+                let (remote, outer_v6) = (address(path.remote), path.remote.is_ipv6().into());
+                return Ok(Path {
+                    kind: carried::NAT,
+                    remote,
+                    outer_v6,
+                    remote_port: port.unwrap_or(0).to_be(),
+                    ..plain
+                });
+            }
+            Mode::Ipip => carried::IPIP,
+            Mode::Gue => carried::GUE,
+        };
+        let v6 = path.remote.is_ipv6();
+        let (local, bits) = match path.source {
+            Some(prefix) => {
+                let width = if v6 { 128 } else { 32 };
+                (prefix.address(), (width - u32::from(prefix.length())).min(16))
+            }
+            None => (source(links, name, path.remote)?, 0),
+        };
+        Ok(Path {
+            kind,
+            outer_v6: u8::from(v6),
+            source_bits: bits as u8,
+            remote_port: GUE_PORT.to_be(),
+            local: address(local),
+            remote: address(path.remote),
+            ..plain
+        })
+    }
+}

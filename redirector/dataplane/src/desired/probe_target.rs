@@ -1,0 +1,123 @@
+//! Where the probes of a pool go.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+
+use redirector_config::{Config, PoolConfig, ProbeTarget, Protocol, ServiceConfig};
+use redirector_ebpf::tables::path::kind as carried;
+use redirector_ebpf::tables::{Path, XdpInterface};
+
+use super::interfaces::in_vlan;
+use super::{CompileError, DesiredTables, Links, source};
+use crate::desired::checks::{ProbedVip, Target, VipPath};
+use crate::maps::address::ip;
+
+/// The services that the backends of each pool must serve, also as a backup or a canary, by the pool's name.
+pub(super) type PoolServices<'a> = HashMap<&'a str, Vec<&'a ServiceConfig>>;
+
+/// Returns the services of all pools.
+pub(super) fn services_by_pool(config: &Config) -> PoolServices<'_> {
+    let backups: HashMap<&str, &str> =
+        config.pools.iter().filter_map(|pool| Some((pool.name.as_str(), pool.backup.as_deref()?))).collect();
+    let mut services = PoolServices::new();
+    for service in &config.services {
+        services.entry(&service.pool).or_default().push(service);
+        if let Some(backup) = backups.get(service.pool.as_str()) {
+            services.entry(backup).or_default().push(service);
+        }
+        if let Some(canary) = &service.canary {
+            services.entry(&canary.pool).or_default().push(service);
+        }
+    }
+    services
+}
+
+/// Returns the VIPs that a pool's probe goes to: those with a service at its port. If there is none, for example since it
+/// asks for a port of its own, it goes to all VIPs of the pool. `None` if it goes to the backends' own addresses.
+pub(super) fn vips(pool: &PoolConfig, services: &[&ServiceConfig]) -> Option<Vec<IpAddr>> {
+    let probe = pool.probe.as_ref().filter(|probe| probe.target == ProbeTarget::Vip)?;
+    let protocol = if probe.question.is_tcp() { Protocol::Tcp } else { Protocol::Udp };
+    let has_port = |service: &ServiceConfig| {
+        let port = probe.question.port();
+        service.protocol == protocol
+            && service.ports.iter().any(|range| port.is_some_and(|port| (range.first..=range.last).contains(&port)))
+    };
+    let any_has_port = services.iter().any(|service| has_port(service));
+    let probed = services.iter().filter(|service| !any_has_port || has_port(service));
+    let mut vips: Vec<IpAddr> = probed.map(|service| service.vip.address()).collect();
+    vips.sort_unstable();
+    vips.dedup();
+    Some(vips)
+}
+
+/// Returns those VIPs that can answer to an address of this interface.
+fn probed_vips(vips: &[IpAddr], interface: &str, links: &Links) -> Vec<ProbedVip> {
+    let with_source = |vip: &IpAddr| Some(ProbedVip { address: *vip, source: source(links, interface, *vip).ok()? });
+    vips.iter().filter_map(with_source).collect()
+}
+
+/// Rejects a probe whose VIPs cannot answer. A pool without services has none to probe.
+pub(super) fn check_vip_sources(
+    config: &Config,
+    pool: &PoolConfig,
+    vips: &[IpAddr],
+    links: &Links,
+) -> Result<(), CompileError> {
+    let Some(&vip) = vips.first() else { return Ok(()) };
+    let paths = pool.backends.iter().flat_map(|backend| &backend.paths);
+    let mut interfaces = paths.map(|path| in_vlan(links, path.interface_on(config), path.vlan));
+    match interfaces.find(|interface| probed_vips(vips, interface, links).is_empty()) {
+        None => Ok(()),
+        Some(interface) => {
+            Err(CompileError::NoProbeSource { pool: pool.name.clone(), interface: interface.to_owned(), vip })
+        }
+    }
+}
+
+/// Returns the address where a path ends.
+pub(super) fn far_end(path_entry: &Path, next_hop: IpAddr) -> IpAddr {
+    match path_entry.kind {
+        carried::L2 | carried::NODE | carried::LOCAL => next_hop,
+        _ => ip(&path_entry.remote, path_entry.outer_v6 != 0),
+    }
+}
+
+impl DesiredTables {
+    /// Returns what the probe of a pool asks at the end of a path, which has this address.
+    pub(super) fn probe_target(
+        &self,
+        config: &Config,
+        pool: &PoolConfig,
+        path_entry: &Path,
+        (interface, next_hop): (&str, IpAddr),
+        vips: Option<&[IpAddr]>,
+        links: &Links,
+    ) -> Option<Target> {
+        let probe = pool.probe.as_ref()?;
+        let (is_local, mut address) = (path_entry.kind == carried::LOCAL, far_end(path_entry, next_hop));
+        let vips = match vips {
+            None => None,
+            // This host has the VIP itself.
+            Some(vips) if is_local => {
+                address = *vips.first()?;
+                None
+            }
+            Some(vips) => {
+                let vips = Some(probed_vips(vips, interface, links)).filter(|vips| !vips.is_empty())?;
+                let XdpInterface { ifindex, mac, .. } = self.interfaces[usize::from(path_entry.interface)];
+                Some(VipPath { path: Path { mtu: 0, ..*path_entry }, ifindex, mac, vips })
+            }
+        };
+        Some(Target {
+            probe: probe.clone(),
+            address,
+            next_hop,
+            interface: interface.to_owned(),
+            follows_routes: is_local
+                || path_entry.vlan != 0 && links.get(interface).is_none_or(|link| link.vlan.is_none()),
+            mac: links.get(interface).map_or([0; 6], |link| link.mac),
+            check_user: config.node.check_user.clone(),
+            vips,
+        })
+    }
+}

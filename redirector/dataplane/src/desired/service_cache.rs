@@ -1,0 +1,101 @@
+//! Computes the service cache, where packets look up their service first, and the VIP filter.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::net::IpAddr;
+
+use redirector_ebpf::flow_hash::DestinationHash;
+use redirector_ebpf::packet::{Tuple, protocol};
+use redirector_ebpf::tables::service::option;
+use redirector_ebpf::tables::service_cache::{
+    BLOCK_PORTS, LISTED_WORDS, SETS, ServiceCacheSet, set_of, set_of_range, vip_filter_bit,
+};
+use redirector_ebpf::tables::{Service, ServiceKey};
+
+use super::DesiredTables;
+use crate::maps::address::address;
+
+/// The desired content of `SERVICE_CACHE` and `VIP_FILTER`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServiceCache {
+    /// Sets of the service cache.
+    pub cells: Vec<ServiceCacheSet>,
+    /// Bits of the VIP filter.
+    pub vip_filter: Vec<u64>,
+}
+
+/// Ports of one block that belong to the same service.
+struct Run {
+    /// With the first port.
+    key: ServiceKey,
+    last: u16,
+    service: Service,
+}
+
+impl DesiredTables {
+    /// Computes the service cache. Only services on one address are cached. Services for which a set has no
+    /// room are found by the normal lookup. So are those that need a check of the slow path: of the client, or of the
+    /// sender of a packet for a backend on this node.
+    pub fn service_cache(&self) -> ServiceCache {
+        let (mut cells, mut vip_filter) = (vec![ServiceCacheSet::default(); SETS], vec![0; LISTED_WORDS]);
+        let key = &self.node.hash_key;
+        let single = || self.vips.iter().filter(|(prefix, vip)| prefix.is_single() && vip.id != 0);
+        for (prefix, _) in single() {
+            let tuple = Tuple { dst: address(prefix.address()), ..Tuple::default() };
+            let (word, bit) = vip_filter_bit(DestinationHash::of(key, &tuple, prefix.address().is_ipv6()));
+            vip_filter[word as usize] |= bit;
+        }
+        let cached = single().filter(|(_, vip)| vip.is_local == 0);
+        let vips: HashMap<u32, IpAddr> = cached.map(|(prefix, vip)| (vip.id, prefix.address())).collect();
+        // Sorted by id, so that the same services always get the same cells.
+        let mut services: Vec<_> = self.services.iter().filter(|(key, _)| key.protocol != protocol::ICMP).collect();
+        services.sort_unstable_by_key(|(key, service)| (service.id, key.vip, key.protocol, key.port));
+        let destination = |of: &ServiceKey, service: &Service| {
+            let vip = vips.get(&of.vip).filter(|_| !service.has(option::RESTRICTED))?;
+            let tuple = Tuple { dst: address(*vip), dport: of.port, protocol: of.protocol, ..Tuple::default() };
+            Some((tuple, vip.is_ipv6()))
+        };
+        let put = |cells: &mut [ServiceCacheSet], of: &ServiceKey, service: &Service| {
+            if let Some((tuple, v6)) = destination(of, service) {
+                cells[set_of(DestinationHash::of(key, &tuple, v6)) as usize].put(&tuple, v6, *service);
+            }
+        };
+        for (of, service) in services {
+            put(&mut cells, of, service);
+        }
+        let mut runs = self.runs();
+        runs.retain(|run| {
+            destination(&run.key, &run.service).is_some_and(|(tuple, v6)| {
+                !cells[set_of_range(key, &tuple, v6) as usize].put_range(&tuple, run.last, v6, run.service)
+            })
+        });
+        // A block may have more ranges than its set has room for. Their ports take what room is left.
+        let ports = runs.iter().flat_map(|run| (u16::from_be(run.key.port)..=run.last).map(move |port| (run, port)));
+        for (run, port) in ports.take(SETS) {
+            put(&mut cells, &ServiceKey { port: port.to_be(), ..run.key }, &run.service);
+        }
+        ServiceCache { cells, vip_filter }
+    }
+
+    /// Returns the port ranges, cut at the ends of blocks, the longest first. No port has two services.
+    fn runs(&self) -> Vec<Run> {
+        let mut prefixes: Vec<_> = self.ranges.iter().collect();
+        prefixes.sort_unstable_by_key(|((key, bits), _)| (key.vip, key.protocol, u16::from_be(key.port), *bits));
+        let mut runs: Vec<Run> = Vec::new();
+        for ((key, bits), &service) in prefixes {
+            let start = u16::from_be(key.port);
+            let end = start | u16::MAX.unbounded_shr(bits - 48);
+            for first in (start..=end).step_by(BLOCK_PORTS.into()) {
+                let last = end.min(first | (BLOCK_PORTS - 1));
+                match runs.last_mut() {
+                    Some(run) if run.service == service && first % BLOCK_PORTS != 0 && run.last == first - 1 => {
+                        run.last = last;
+                    }
+                    _ => runs.push(Run { key: ServiceKey { port: first.to_be(), ..*key }, last, service }),
+                }
+            }
+        }
+        runs.sort_by_key(|run| Reverse(run.last - u16::from_be(run.key.port)));
+        runs
+    }
+}

@@ -1,0 +1,166 @@
+//! Desired entries of VIPs and services.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+use redirector_config::{Config, DefaultAction, Echo, HashBy, PortRange, Prefix, Protocol, ServiceConfig};
+use redirector_ebpf::flow_hash::hash_by;
+use redirector_ebpf::tables::names::kind as named;
+use redirector_ebpf::tables::service::{CANARY_CLIENTS, echo, option, tracking, unmatched};
+use redirector_ebpf::tables::{Diversion, Service, ServiceKey, Vip};
+
+use super::{CompileError, DesiredTables, Links, protocol_number};
+use crate::maps::address::address;
+
+/// Returns the addresses of this host that VIPs cover. The host gets their packets.
+pub fn own_addresses(config: &Config, links: &Links) -> BTreeSet<Prefix> {
+    let addresses = links.values().filter(|link| link.is_reachable).flat_map(|link| &link.addresses);
+    let covered = addresses.filter(|address| config.vips.iter().any(|vip| vip.address.contains(**address)));
+    covered.map(|address| Prefix::around(*address, u8::MAX)).collect()
+}
+
+impl DesiredTables {
+    /// Sets the diversions, and the services whose backups serve.
+    pub fn divert(&mut self, diversions: BTreeMap<u16, Diversion>, on_backup: &BTreeSet<u16>) {
+        for service in self.services.values_mut().chain(self.ranges.values_mut()) {
+            let Some(own) = self.service_pools.get(&service.id) else { continue };
+            service.pool = *self.backups.get(own).filter(|_| on_backup.contains(&service.id)).unwrap_or(own);
+            service.tracking &= !tracking::DIVERTED;
+            if diversions.contains_key(&service.id) {
+                service.tracking |= tracking::DIVERTED;
+            }
+        }
+        self.diversions = diversions;
+    }
+
+    /// Returns the services whose backups serve.
+    pub fn services_on_backup(&self) -> BTreeSet<u16> {
+        let services = self.services.values().chain(self.ranges.values());
+        let moved = services.filter(|service| self.service_pools.get(&service.id) != Some(&service.pool));
+        moved.map(|service| service.id).collect()
+    }
+
+    /// Returns the pool that has a service's untracked flows.
+    pub fn home_pool(&self, service: u16) -> Option<u16> {
+        match self.diversions.get(&service) {
+            Some(diversion) => Some(diversion.home_pool),
+            None => self.service_pools.get(&service).copied(),
+        }
+    }
+
+    /// Returns the pools that may have open flows of a service: its home pool, and that of its last canary.
+    pub fn pools_with_flows(&self, service: u16) -> impl Iterator<Item = u16> {
+        let canary = self.diversions.get(&service).map(|diversion| diversion.canary_pool).filter(|pool| *pool != 0);
+        self.home_pool(service).into_iter().chain(canary)
+    }
+
+    /// Returns by which parts of a flow each service chooses backends, if not by all.
+    pub(crate) fn hash_by(&self) -> HashMap<u16, u8> {
+        let services = self.services.values().chain(self.ranges.values()).map(|service| (service.id, service.hash_by));
+        services.filter(|(_, by)| *by != hash_by::FLOW).collect()
+    }
+
+    pub(super) fn services(&mut self, config: &Config, links: &Links) -> Result<(), CompileError> {
+        let is_range = |range: &PortRange| range.first != range.last;
+        let with_ranges = config.services.iter().filter(|service| service.ports.iter().any(is_range));
+        let with_ranges: HashSet<Prefix> = with_ranges.map(|service| service.vip).collect();
+        for vip in &config.vips {
+            let id = self.registry.assign(named::VIP, &vip.address.to_string(), config.map_sizes.vips)?;
+            let vip_entry = Vip {
+                id,
+                ranges: u8::from(with_ranges.contains(&vip.address)),
+                unmatched: match vip.default_action {
+                    DefaultAction::Drop => unmatched::DROP,
+                    DefaultAction::Reject => unmatched::REJECT,
+                    DefaultAction::Pass => unmatched::PASS,
+                },
+                echo: match vip.icmp_echo {
+                    Echo::Answer => echo::ANSWER,
+                    Echo::Pass => echo::PASS,
+                    Echo::Drop => echo::DROP,
+                },
+                is_local: 0,
+            };
+            self.vips.insert(vip.address, vip_entry);
+        }
+        self.vips.extend(own_addresses(config, links).into_iter().map(|address| (address, Vip::default())));
+        for service in &config.services {
+            // The validation of the configuration ensures that VIP and pool exist.
+            let (Some(vip), Some(pool)) =
+                (self.vips.get(&service.vip).copied(), self.registry.id(named::POOL, &service.pool))
+            else {
+                continue;
+            };
+            if vip.id == 0 {
+                continue;
+            }
+            let id = self.registry.assign(named::SERVICE, &service.name, config.map_sizes.services)? as u16;
+            let service_entry = Service {
+                id,
+                pool: pool as u16,
+                class: service.priority as u8,
+                tracking: if service.stateful { tracking::STATEFUL } else { 0 },
+                options: options(service),
+                hash_by: match service.hash {
+                    HashBy::Flow => hash_by::FLOW,
+                    HashBy::Client => service.client_prefix,
+                    HashBy::ClientPort => hash_by::CLIENT_PORT,
+                    HashBy::ServicePort => hash_by::SERVICE_PORT,
+                },
+            };
+            let key = |port: u16| ServiceKey {
+                vip: vip.id,
+                protocol: protocol_number(service.protocol),
+                pad: 0,
+                port: port.to_be(),
+            };
+            self.list_clients(id.into(), &service.clients);
+            if let Some(canary) = &service.canary
+                && let Some(pool) = self.registry.id(named::POOL, &canary.pool)
+            {
+                self.canaries.insert(id, (pool as u16, canary.share.0));
+                self.list_clients(u32::from(id) | CANARY_CLIENTS, &canary.clients);
+            }
+            self.service_pools.insert(id, service_entry.pool);
+            if matches!(service.protocol, Protocol::Icmp) {
+                self.services.insert(key(0), service_entry);
+                continue;
+            }
+            for &range in &service.ports {
+                if range.first == range.last {
+                    self.services.insert(key(range.first), service_entry);
+                    continue;
+                }
+                for (port, bits) in port_prefixes(range) {
+                    self.ranges.insert((key(port), 48 + bits), service_entry);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn list_clients(&mut self, list: u32, clients: &[Prefix]) {
+        self.clients.extend(clients.iter().map(|prefix| {
+            let [a, b, c, d] = address(prefix.address()).words;
+            ((u32::BITS + u32::from(prefix.length()), [list, a, b, c, d]), u8::from(prefix.address().is_ipv6()))
+        }));
+    }
+}
+
+fn options(service: &ServiceConfig) -> u8 {
+    let dscp = if service.priority_from_dscp { option::DSCP } else { 0 };
+    dscp | if service.clients.is_empty() { 0 } else { option::RESTRICTED }
+}
+
+/// Returns the smallest set of 16-bit port prefixes that covers a range, as (port, prefix length).
+fn port_prefixes(range: PortRange) -> Vec<(u16, u32)> {
+    let (mut first, last) = (u32::from(range.first), u32::from(range.last));
+    let mut prefixes = Vec::new();
+    while first <= last {
+        let aligned = if first == 0 { 16 } else { first.trailing_zeros() };
+        let fits = (last - first + 1).ilog2();
+        let bits = aligned.min(fits);
+        prefixes.push((first as u16, 16 - bits));
+        first += 1 << bits;
+    }
+    prefixes
+}

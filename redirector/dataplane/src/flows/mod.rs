@@ -1,0 +1,335 @@
+//! The flow tables, mapped into memory, so that reading, sweeping and filling them needs no system call per flow.
+
+mod insert;
+pub mod scan;
+pub mod scan_thread;
+
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::path::Path as FilePath;
+
+pub use insert::{FlowInsert, InsertResult};
+use redirector_ebpf::atomic::SharedU64;
+use redirector_ebpf::flow_hash::{FlowHash, HashKey};
+use redirector_ebpf::packet::Tuple;
+use redirector_ebpf::tables::flow::{
+    Bucket, FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, FlowState, WAYS, all_buckets, main_buckets, spare_bucket,
+};
+use redirector_ebpf::tables::flow_event::{EVENT_VERSION, FlowEvent};
+
+use super::bpf::mmap::Mapped;
+use super::bpf::pinned::MapsError;
+use super::bpf::read_pod;
+use super::maps::address::ip;
+
+/// A flow, as read from a flow table.
+#[derive(Clone, Copy, Debug)]
+pub struct Flow {
+    /// Whether it is IPv6.
+    pub v6: bool,
+    /// Bucket and way of its entry.
+    pub place: (u32, usize),
+    /// The flow entry: state, backend, age.
+    pub entry: FlowEntry,
+    /// The flow record: tuple and first packet.
+    pub record: FlowRecord,
+}
+
+impl Flow {
+    /// Returns the client's address and port.
+    pub fn source(&self) -> SocketAddr {
+        SocketAddr::new(ip(&self.record.tuple.src, self.v6), u16::from_be(self.record.tuple.sport))
+    }
+
+    /// Returns the VIP's address and port.
+    pub fn destination(&self) -> SocketAddr {
+        SocketAddr::new(ip(&self.record.tuple.dst, self.v6), u16::from_be(self.record.tuple.dport))
+    }
+
+    /// Returns the flow's state.
+    pub fn state(&self) -> FlowState {
+        self.entry.state()
+    }
+}
+
+/// Numbers of tracked flows.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FlowCounts {
+    /// IPv4 flows.
+    pub v4: usize,
+    /// IPv6 flows.
+    pub v6: usize,
+    /// By backend id.
+    by_backend: Vec<usize>,
+}
+
+impl FlowCounts {
+    fn add(&mut self, v6: bool, entry: FlowEntry) {
+        *(if v6 { &mut self.v6 } else { &mut self.v4 }) += 1;
+        let backend = usize::from(entry.backend());
+        if backend >= self.by_backend.len() {
+            self.by_backend.resize(backend + 1, 0);
+        }
+        self.by_backend[backend] += 1;
+    }
+
+    /// Returns the number of flows on a backend.
+    pub fn on(&self, backend: u16) -> usize {
+        self.by_backend.get(usize::from(backend)).copied().unwrap_or(0)
+    }
+}
+
+/// The flow table of one address family.
+struct Table<R> {
+    v6: bool,
+    buckets: Mapped<Bucket>,
+    records: Mapped<R>,
+}
+
+/// Conversion between a flow record and the compact form of one address family.
+trait CompactRecord: aya::Pod {
+    fn of(record: &FlowRecord) -> Self;
+    fn record(&self) -> FlowRecord;
+}
+
+impl CompactRecord for FlowRecord4 {
+    fn of(record: &FlowRecord) -> Self {
+        Self::of(record)
+    }
+
+    fn record(&self) -> FlowRecord {
+        Self::record(self)
+    }
+}
+
+impl CompactRecord for FlowRecord6 {
+    fn of(record: &FlowRecord) -> Self {
+        Self::of(record)
+    }
+
+    fn record(&self) -> FlowRecord {
+        Self::record(self)
+    }
+}
+
+impl<R: CompactRecord> Table<R> {
+    fn main_buckets(&self) -> usize {
+        main_buckets(self.buckets.count as u32) as usize
+    }
+
+    /// Returns the main and the spare bucket of a flow, and its tag.
+    fn locate(&self, key: &HashKey, tuple: &Tuple) -> ([usize; 2], u32) {
+        let mask = self.main_buckets() as u32 - 1;
+        let (main, tag) = FlowHash::of(key, tuple, self.v6).entry(mask);
+        ([main as usize, spare_bucket(main, tag, mask) as usize], tag)
+    }
+
+    fn shared_bucket(&self, index: usize) -> Option<&Bucket> {
+        self.buckets.get(index)
+    }
+
+    fn word(&self, bucket: usize, way: usize) -> Option<&SharedU64> {
+        Some(self.shared_bucket(bucket)?.word(way))
+    }
+
+    fn flow(&self, key: &HashKey, bucket: usize, way: usize) -> Option<Flow> {
+        let entry = FlowEntry(self.word(bucket, way)?.load());
+        if entry.is_empty() {
+            return None;
+        }
+        // If a packet changes the record during the read, its hash does not match the entry.
+        let record = self.records.read(bucket * WAYS + way)?.record();
+        let (buckets, tag) = self.locate(key, &record.tuple);
+        let fits = buckets.contains(&bucket) && tag == entry.tag();
+        fits.then_some(Flow { v6: self.v6, place: (bucket as u32, way), entry, record })
+    }
+
+    /// Returns the entries of some buckets, with bucket and way. Most buckets are usually empty, so each is checked as
+    /// a whole first.
+    fn entries(&self, buckets: Range<usize>) -> impl Iterator<Item = (usize, usize, FlowEntry)> + '_ {
+        let occupied = |bucket: usize| {
+            let words = self.words(bucket)?;
+            words.iter().any(|word| *word != 0).then_some((bucket, words))
+        };
+        let entries = |(bucket, words): (usize, [u64; WAYS])| {
+            words.into_iter().enumerate().map(move |(way, word)| (bucket, way, FlowEntry(word)))
+        };
+        buckets.filter_map(occupied).flat_map(entries).filter(|(.., entry)| !entry.is_empty())
+    }
+
+    fn words(&self, bucket: usize) -> Option<[u64; WAYS]> {
+        let bucket = self.shared_bucket(bucket)?;
+        Some(std::array::from_fn(|way| bucket.word(way).load()))
+    }
+
+    /// Returns the main and the spare buckets of part `part` of `parts`.
+    fn part(&self, part: usize, parts: usize) -> [Range<usize>; 2] {
+        let main = self.main_buckets();
+        [(0, main), (main, self.buckets.count - main)]
+            .map(|(first, count)| first + count * part / parts..first + count * (part + 1) / parts)
+    }
+
+    /// See [`FlowTables::sweep`].
+    fn sweep(
+        &self,
+        [main, spare]: [Range<usize>; 2],
+        key: &HashKey,
+        needs_record: &impl Fn(FlowEntry) -> bool,
+        is_over: &impl Fn(FlowEntry, Option<&FlowRecord>) -> bool,
+        on_kept: &mut impl FnMut(bool, FlowEntry, Option<Flow>),
+    ) -> usize {
+        let mut swept = 0;
+        for (bucket, way, entry) in self.entries(main).chain(self.entries(spare)) {
+            let (entry, flow) = match entry.is_assured() && !needs_record(entry) {
+                true => (entry, None),
+                false => match self.flow(key, bucket, way) {
+                    Some(flow) => (flow.entry, Some(flow)),
+                    None => continue,
+                },
+            };
+            let clear = || self.word(bucket, way).is_some_and(|word| word.compare_exchange(entry.0, 0));
+            match is_over(entry, flow.as_ref().map(|flow| &flow.record)) && clear() {
+                true => swept += 1,
+                false => on_kept(self.v6, entry, flow),
+            }
+        }
+        swept
+    }
+
+    fn flows<'a>(&'a self, key: &'a HashKey) -> impl Iterator<Item = Flow> + 'a {
+        self.entries(0..self.buckets.count).filter_map(|(bucket, way, _)| self.flow(key, bucket, way))
+    }
+}
+
+/// The flow tables of both address families.
+pub struct FlowTables {
+    v4: Table<FlowRecord4>,
+    v6: Table<FlowRecord6>,
+}
+
+impl FlowTables {
+    /// Maps the tables that are pinned in `directory`.
+    ///
+    /// # Errors
+    /// [`MapsError`].
+    pub fn open(directory: &FilePath) -> Result<Self, MapsError> {
+        let v4 = Table {
+            v6: false,
+            buckets: Mapped::open(directory, "FLOWS4")?,
+            records: Mapped::open(directory, "FLOW_RECORDS4")?,
+        };
+        let v6 = Table {
+            v6: true,
+            buckets: Mapped::open(directory, "FLOWS6")?,
+            records: Mapped::open(directory, "FLOW_RECORDS6")?,
+        };
+        Ok(Self { v4, v6 })
+    }
+
+    /// Creates empty tables in private memory, with `buckets` main buckets for each family; a power of two.
+    pub(crate) fn in_memory(buckets: usize) -> Self {
+        fn table<R>(v6: bool, buckets: usize) -> Table<R> {
+            Table { v6, buckets: Mapped::in_memory(buckets), records: Mapped::in_memory(buckets * WAYS) }
+        }
+        let buckets = all_buckets(buckets as u32) as usize;
+        Self { v4: table(false, buckets), v6: table(true, buckets) }
+    }
+
+    /// Returns a bucket that packets also read and write.
+    pub(super) fn shared_bucket(&self, v6: bool, index: u32) -> Option<&Bucket> {
+        if v6 { self.v6.shared_bucket(index as usize) } else { self.v4.shared_bucket(index as usize) }
+    }
+
+    /// Returns the record in an entry's place. It may belong to an older flow.
+    pub(super) fn record(&self, v6: bool, index: u32) -> Option<FlowRecord> {
+        match v6 {
+            true => self.v6.records.read(index as usize).map(|record| record.record()),
+            false => self.v4.records.read(index as usize).map(|record| record.record()),
+        }
+    }
+
+    /// Writes the record of an entry.
+    pub(super) fn set_record(&self, v6: bool, index: u32, record: &FlowRecord) {
+        match v6 {
+            true => self.v6.records.write(index as usize, CompactRecord::of(record)),
+            false => self.v4.records.write(index as usize, CompactRecord::of(record)),
+        }
+    }
+
+    /// Returns all flows, IPv4 first, in table order. A flow that changes during the read may be missing.
+    pub fn iter<'a>(&'a self, key: &'a HashKey) -> impl Iterator<Item = Flow> + 'a {
+        self.v4.flows(key).chain(self.v6.flows(key))
+    }
+
+    /// Counts all flows.
+    pub fn count(&self, key: &HashKey) -> FlowCounts {
+        let mut counts = FlowCounts::default();
+        self.iter(key).for_each(|flow| counts.add(flow.v6, flow.entry));
+        counts
+    }
+
+    /// Returns the entries in the main and in the spare bucket of this tuple.
+    pub fn buckets(&self, key: &HashKey, tuple: &Tuple, v6: bool) -> [[Option<Flow>; WAYS]; 2] {
+        let (buckets, _) = if v6 { self.v6.locate(key, tuple) } else { self.v4.locate(key, tuple) };
+        let flow = |bucket, way| if v6 { self.v6.flow(key, bucket, way) } else { self.v4.flow(key, bucket, way) };
+        buckets.map(|bucket| std::array::from_fn(|way| flow(bucket, way)))
+    }
+
+    /// Returns the capacity in flows: IPv4 and IPv6. Spare buckets do not count.
+    pub fn capacity(&self) -> (usize, usize) {
+        (self.v4.main_buckets() * WAYS, self.v6.main_buckets() * WAYS)
+    }
+
+    /// Returns (assured flows that have not expired, capacity) of part `part` of `parts`, for the fuller table.
+    pub fn assured(&self, part: usize, parts: usize, idle: &[u16; 8], now: u64) -> (u64, u64) {
+        fn count<R: CompactRecord>(
+            table: &Table<R>,
+            part: usize,
+            parts: usize,
+            idle: &[u16; 8],
+            now: u64,
+        ) -> (u64, u64) {
+            let [main, spare] = table.part(part, parts);
+            let places = (main.len() * WAYS) as u64;
+            let counts = |(.., entry): &(usize, usize, FlowEntry)| entry.is_assured() && !entry.expired(idle, now);
+            let assured = table.entries(main).chain(table.entries(spare)).filter(counts).count() as u64;
+            (assured.min(places), places)
+        }
+        // One family's table may be full while the other is empty.
+        let (v4, v6) = (count(&self.v4, part, parts, idle, now), count(&self.v6, part, parts, idle, now));
+        if v4.0 * v6.1 >= v6.0 * v4.1 { v4 } else { v6 }
+    }
+
+    /// Deletes the flows for which `is_over` holds, in part `part` of `parts` of both tables. Calls `on_kept` with the
+    /// others, and whether they are IPv6. Returns the number of deleted flows. A flow that gets a packet during the
+    /// sweep is kept. Of assured flows, only those that `needs_record` selects are read whole: there may be millions,
+    /// and each record costs a cache miss.
+    pub fn sweep(
+        &self,
+        (part, parts): (usize, usize),
+        key: &HashKey,
+        needs_record: impl Fn(FlowEntry) -> bool,
+        is_over: impl Fn(FlowEntry, Option<&FlowRecord>) -> bool,
+        mut on_kept: impl FnMut(bool, FlowEntry, Option<Flow>),
+    ) -> usize {
+        let (v4, v6) = (self.v4.part(part, parts), self.v6.part(part, parts));
+        self.v4.sweep(v4, key, &needs_record, &is_over, &mut on_kept)
+            + self.v6.sweep(v6, key, &needs_record, &is_over, &mut on_kept)
+    }
+}
+
+/// Returns whether a flow has been idle for longer than its timeout. The timestamp of an unassured entry wraps after
+/// eight seconds, so the age of its record decides.
+pub fn is_over(entry: FlowEntry, record: Option<&FlowRecord>, idle: &[u16; 8], now: u64) -> bool {
+    if entry.is_assured() {
+        return entry.expired(idle, now);
+    }
+    let limit = u64::from(idle[usize::from(entry.state_bits() & 7)]);
+    record.is_some_and(|record| now.saturating_sub(record.since) / 1_000_000_000 > limit)
+}
+
+/// Decodes an event from the ring buffer. `None` if it is too short, or from another version of the program.
+pub fn read_event(bytes: &[u8]) -> Option<FlowEvent> {
+    let event: FlowEvent = read_pod(bytes)?;
+    (event.version == EVENT_VERSION).then_some(event)
+}

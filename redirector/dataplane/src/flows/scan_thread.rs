@@ -1,0 +1,157 @@
+//! The thread that scans the flow tables. It has its own access to the maps, so nothing waits for it.
+
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use anyhow::Result;
+use redirector_base::clock::now;
+use redirector_ebpf::reason::Reason;
+use redirector_ebpf::tables::flow::WAYS;
+
+use super::FlowCounts;
+use super::scan::{FlowScan, ScanResult, ScanTask};
+use crate::maps::{Maps, MapsError};
+
+/// Pause between two parts of a scan. A whole scan takes 5 s.
+const PAUSE: Duration = Duration::from_millis(40);
+/// The same while a short migration runs or a backend drains. A whole scan takes 1 s.
+const SHORT_PAUSE: Duration = Duration::from_millis(8);
+
+/// The thread. It ends soon after this value is dropped.
+pub struct FlowScanner {
+    shared: Arc<Mutex<Shared>>,
+    thread: JoinHandle<()>,
+}
+
+/// What the thread shares with views, so that they need not map and walk the flow tables again.
+#[derive(Clone)]
+pub struct Scanned {
+    /// The open maps.
+    pub maps: Arc<Maps>,
+    /// The counts of the last scan.
+    pub flows: Arc<FlowCounts>,
+}
+
+/// The last scan. Any thread may read it.
+#[derive(Clone, Default)]
+pub struct LastScan(Arc<Mutex<Option<Scanned>>>);
+
+impl LastScan {
+    /// Returns `None` until the first scan has ended.
+    pub fn get(&self) -> Option<Scanned> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn set(&self, scanned: Scanned) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(scanned);
+    }
+}
+
+#[derive(Default)]
+struct Shared {
+    /// The next scan.
+    task: Option<ScanTask>,
+    /// Whether the thread waits for a task.
+    is_idle: bool,
+    /// Result of the last scan.
+    result: Option<ScanResult>,
+    is_urgent: bool,
+}
+
+fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl FlowScanner {
+    /// Starts the thread. `directory` has the pinned maps.
+    ///
+    /// # Errors
+    /// Fails if the maps cannot be opened, or the thread cannot start.
+    pub fn start(directory: &Path, last: LastScan) -> Result<Self> {
+        let maps = Arc::new(Maps::open(directory)?);
+        let shared = Arc::<Mutex<Shared>>::default();
+        let weak = Arc::downgrade(&shared);
+        let thread = thread::Builder::new().name("flow scan".to_owned()).spawn(move || run(&maps, &weak, &last))?;
+        Ok(Self { shared, thread })
+    }
+
+    /// Returns whether the thread has ended, which only a bug can cause.
+    pub fn has_ended(&self) -> bool {
+        self.thread.is_finished()
+    }
+
+    /// Takes the result of the last scan, and starts the next one if none runs. If `is_urgent`, scans are faster.
+    pub fn exchange(&self, is_urgent: bool, task: impl FnOnce() -> ScanTask) -> Option<ScanResult> {
+        let mut shared = lock(&self.shared);
+        shared.is_urgent = is_urgent;
+        if std::mem::take(&mut shared.is_idle) {
+            shared.task = Some(task());
+        }
+        shared.result.take()
+    }
+}
+
+/// Scans until the agent has dropped the shared state.
+fn run(maps: &Arc<Maps>, shared: &Weak<Mutex<Shared>>, last: &LastScan) {
+    let mut losses = Losses::read(maps);
+    while let Some(waiting) = shared.upgrade() {
+        let mut state = lock(&waiting);
+        let task = state.task.take();
+        state.is_idle = task.is_none();
+        drop(state);
+        drop(waiting);
+        match task.map(|task| scan(task, maps, shared)) {
+            None => thread::sleep(PAUSE),
+            Some(Ok(result)) => {
+                if let Some(result) = &result {
+                    last.set(Scanned { maps: maps.clone(), flows: Arc::new(result.kept.clone()) });
+                }
+                let is_incomplete = losses.update(maps);
+                if let Some(shared) = shared.upgrade() {
+                    lock(&shared).result = result.map(|result| ScanResult { is_incomplete, ..result });
+                }
+            }
+            Some(Err(error)) => {
+                tracing::error!("cannot scan the flow tables, will retry: {:#}", anyhow::Error::new(error));
+            }
+        }
+    }
+}
+
+/// Scans the flow tables once. Returns `None` if the agent ends.
+fn scan(task: ScanTask, maps: &Maps, shared: &Weak<Mutex<Shared>>) -> Result<Option<ScanResult>, MapsError> {
+    let mut scan = FlowScan::start(task, maps)?;
+    while let Some(shared) = shared.upgrade() {
+        if let Some(result) = scan.step(&maps.flows, now()) {
+            return Ok(Some(result));
+        }
+        let is_urgent = lock(&shared).is_urgent;
+        drop(shared);
+        thread::sleep(if is_urgent { SHORT_PAUSE } else { PAUSE });
+    }
+    Ok(None)
+}
+
+/// Counters of flows that the tables have not kept.
+struct Losses {
+    unrecorded: u64,
+    evicted: u64,
+}
+
+impl Losses {
+    fn read(maps: &Maps) -> Self {
+        let count = |reason: Reason| maps.reasons.get(&(reason as u32), 0).map_or(0, |cpus| cpus.iter().sum::<u64>());
+        let unrecorded = count(Reason::FlowBucketFull) + count(Reason::FlowInsertLimit);
+        Self { unrecorded, evicted: count(Reason::FlowEvicted) }
+    }
+
+    /// Returns whether a scan since the last call may have missed a flow. A bucket evicts its oldest flow, so that
+    /// needs a flood.
+    fn update(&mut self, maps: &Maps) -> bool {
+        let before = std::mem::replace(self, Self::read(maps));
+        let (v4, v6) = maps.flows.capacity();
+        self.unrecorded > before.unrecorded || self.evicted > before.evicted + (v4.min(v6) / WAYS) as u64
+    }
+}

@@ -1,0 +1,213 @@
+//! The tables that change with committed cluster state: slots and Maglev entries. The same code updates the kernel's
+//! maps and tables in memory.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use redirector_base::clock::now;
+use redirector_ebpf::tables::{MaglevEntry, Pool, Slot};
+use redirector_policy::maglev::{TableCache, migration};
+
+use super::{Maps, MapsError, read, written};
+use crate::bpf::batch;
+use crate::desired::{DesiredPool, DesiredTables};
+
+/// Number of tables that are replaced in one call. Each needs a file descriptor for a moment.
+const TABLES_AT_ONCE: usize = 256;
+
+/// New Maglev entries of a pool.
+#[derive(Clone, Debug)]
+pub struct MaglevChange {
+    /// Id of the pool.
+    pub id: u16,
+    /// The pool, which names the table for the entries.
+    pub pool: Pool,
+    /// The entries.
+    pub entries: Vec<MaglevEntry>,
+}
+
+/// Access to the slot table and the pools' Maglev entries.
+pub trait ClusterTables {
+    /// Returns the current slot table; empty if there is none yet.
+    ///
+    /// # Errors
+    /// [`MapsError::Use`].
+    fn slots(&self) -> Result<Vec<Slot>, MapsError>;
+
+    /// Returns the slot table as last read or written by this process. Reading it from the maps takes as long as
+    /// writing another.
+    ///
+    /// # Errors
+    /// [`MapsError::Use`].
+    fn known_slots(&self) -> Result<Vec<Slot>, MapsError> {
+        self.slots()
+    }
+
+    /// Replaces the slot table atomically.
+    ///
+    /// # Errors
+    /// [`MapsError`].
+    fn set_slots(&mut self, slots: &[Slot]) -> Result<(), MapsError>;
+
+    /// Returns a pool; all zeros if there is none.
+    ///
+    /// # Errors
+    /// [`MapsError::Use`].
+    fn pool(&self, id: u16) -> Result<Pool, MapsError>;
+
+    /// Returns the current Maglev entries of a pool; empty if it has no table yet.
+    ///
+    /// # Errors
+    /// [`MapsError::Use`].
+    fn maglev_entries(&self, pool: &Pool) -> Result<Vec<MaglevEntry>, MapsError>;
+
+    /// Writes Maglev entries to the tables that the pools name, then writes the pools.
+    ///
+    /// # Errors
+    /// [`MapsError`].
+    fn set_maglev_entries(&mut self, changes: &[MaglevChange]) -> Result<(), MapsError>;
+
+    /// Returns the monotonic time in nanoseconds.
+    fn now(&self) -> u64;
+}
+
+/// Locks the cached slot table, also if a thread panicked while it held the lock.
+fn lock<T>(slots: &Mutex<T>) -> MutexGuard<'_, T> {
+    slots.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl ClusterTables for Maps {
+    fn slots(&self) -> Result<Vec<Slot>, MapsError> {
+        let slots = self.slots()?;
+        *lock(&self.known_slots) = Some(slots.clone());
+        Ok(slots)
+    }
+
+    fn known_slots(&self) -> Result<Vec<Slot>, MapsError> {
+        let slots = lock(&self.known_slots).clone();
+        slots.map_or_else(|| ClusterTables::slots(self), Ok)
+    }
+
+    fn set_slots(&mut self, slots: &[Slot]) -> Result<(), MapsError> {
+        *lock(&self.known_slots) = None;
+        let table = batch::new_array(slots, "SLOTS")?;
+        self.slots.set(0, &table, 0).map_err(written("SLOTS"))?;
+        *lock(&self.known_slots) = Some(slots.to_vec());
+        Ok(())
+    }
+
+    fn pool(&self, id: u16) -> Result<Pool, MapsError> {
+        self.pools.get(&u32::from(id), 0).map_err(read("POOLS"))
+    }
+
+    fn maglev_entries(&self, pool: &Pool) -> Result<Vec<MaglevEntry>, MapsError> {
+        self.maglev_entries(pool)
+    }
+
+    fn set_maglev_entries(&mut self, changes: &[MaglevChange]) -> Result<(), MapsError> {
+        for changes in changes.chunks(TABLES_AT_ONCE) {
+            let array = |change: &MaglevChange| {
+                Ok((u32::from(change.pool.table), batch::new_array(&change.entries, "MAGLEV_TABLES")?))
+            };
+            let arrays: Vec<_> = changes.iter().map(array).collect::<Result<_, MapsError>>()?;
+            batch::replace_arrays(&self.all_pool_tables, &arrays, "MAGLEV_TABLES")?;
+            for change in changes {
+                self.pools.set(u32::from(change.id), change.pool, 0).map_err(written("POOLS"))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn now(&self) -> u64 {
+        now()
+    }
+}
+
+/// Writes slots and Maglev entries to the tables, and nothing else. With committed entries, it looks at their pools only:
+/// there may be thousands of others.
+///
+/// # Errors
+/// [`MapsError`] if the kernel rejects a write.
+pub fn follow(tables: &mut impl ClusterTables, desired: &DesiredTables) -> Result<(), MapsError> {
+    slots(tables, desired)?;
+    let Some(committed) = &desired.committed_entries else { return pools(tables, desired) };
+    let mut changes = Vec::new();
+    for (&id, entries) in committed {
+        if let Some(target) = desired.pools.get(&id) {
+            changes.extend(committed_entries(tables, id, entries, target.udp_settle)?);
+        }
+    }
+    tables.set_maglev_entries(&changes)
+}
+
+/// Replaces the slot table if it changed.
+pub(crate) fn slots(tables: &mut impl ClusterTables, desired: &DesiredTables) -> Result<(), MapsError> {
+    if tables.known_slots()? == desired.slots { Ok(()) } else { tables.set_slots(&desired.slots) }
+}
+
+/// Updates all pools to the committed Maglev entries. A pool without committed entries gets those of its configuration.
+pub(crate) fn pools(tables: &mut impl ClusterTables, desired: &DesiredTables) -> Result<(), MapsError> {
+    let mut changes = Vec::new();
+    for (&id, target) in desired.pools.iter() {
+        let change = match desired.committed_entries.as_ref().map(|committed| committed.get(&id)) {
+            Some(Some(entries)) => committed_entries(tables, id, entries, target.udp_settle)?,
+            Some(None) if tables.pool(id)?.maglev_entries != 0 => None,
+            _ => configured_entries(tables, id, target, &desired.maglev_tables)?,
+        };
+        changes.extend(change);
+    }
+    tables.set_maglev_entries(&changes)
+}
+
+/// Returns the change to a pool's committed Maglev entries, if they differ. If an entry starts to migrate, or migrates
+/// to another backend, the pool treats packets of unknown flows as old flows until `old_for` has passed.
+fn committed_entries(
+    tables: &impl ClusterTables,
+    id: u16,
+    entries: &[MaglevEntry],
+    old_for: Duration,
+) -> Result<Option<MaglevChange>, MapsError> {
+    let pool = tables.pool(id)?;
+    let present = tables.maglev_entries(&pool)?;
+    if present == entries {
+        return Ok(None);
+    }
+    let starts_migrating = |(old, new): (&MaglevEntry, &MaglevEntry)| {
+        new.is_migrating() && (!old.is_migrating() || old.backend() != new.backend())
+    };
+    let is_new_migration = present.len() != entries.len() || present.iter().zip(entries).any(starts_migrating);
+    let is_migrating = entries.iter().any(|entry| entry.is_migrating());
+    let old_until =
+        if is_new_migration && is_migrating { tables.now() + old_for.as_nanos() as u64 } else { pool.migrating_until };
+    Ok(Some(replacement(id, &pool, entries.to_vec(), old_until)))
+}
+
+/// Returns the change to the Maglev entries that a pool's configuration gives, if they differ.
+fn configured_entries(
+    tables: &impl ClusterTables,
+    id: u16,
+    target: &DesiredPool,
+    maglev_tables: &TableCache,
+) -> Result<Option<MaglevChange>, MapsError> {
+    let pool = tables.pool(id)?;
+    let present = tables.maglev_entries(&pool)?;
+    let size = migration::size(present.len(), target.maglev_entries);
+    let entries = migration::fresh(&maglev_tables.get(target.members.clone(), size));
+    Ok((entries != present).then(|| replacement(id, &pool, entries, 0)))
+}
+
+/// Returns the change that puts Maglev entries into the pool's spare table.
+fn replacement(id: u16, pool: &Pool, entries: Vec<MaglevEntry>, migrating_until: u64) -> MaglevChange {
+    let even = id * 2;
+    let table = if pool.maglev_entries != 0 && pool.table == even { even + 1 } else { even };
+    MaglevChange { id, pool: Pool { table, maglev_entries: entries.len() as u32, migrating_until, ..*pool }, entries }
+}
+
+/// Returns the number of Maglev entries of each pool.
+///
+/// # Errors
+/// [`MapsError`].
+pub fn sizes(tables: &impl ClusterTables, desired: &DesiredTables) -> Result<HashMap<u16, u32>, MapsError> {
+    desired.pools.keys().map(|&id| Ok((id, tables.pool(id)?.maglev_entries))).collect()
+}

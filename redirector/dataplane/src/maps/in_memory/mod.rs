@@ -1,0 +1,479 @@
+//! The data plane's tables in ordinary memory. `why` simulates packets on them, and tests compare the compiled program
+//! with them.
+
+mod frame;
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+pub use frame::MemoryFrame;
+use redirector_base::node::NodeId;
+use redirector_ebpf::abi::SOURCE_CELLS;
+use redirector_ebpf::atomic::SharedU64;
+use redirector_ebpf::packet::{Address, Frame, Packet, Tuple};
+use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
+use redirector_ebpf::pipeline::{
+    PacketContext, admission, canary, detour, mark, nat, neighbour, path, redispatch, relay, transmit_packet,
+};
+use redirector_ebpf::reason::{Reason, Verdict};
+use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, WAYS};
+use redirector_ebpf::tables::flow_event::FlowEvent;
+use redirector_ebpf::tables::liveness::{HeartbeatConfig, LINKS, LinkRx, LinkTx, LocalStatus};
+use redirector_ebpf::tables::passive_check::SYN_RECORDS;
+use redirector_ebpf::tables::path::{RESOLVED, alive};
+use redirector_ebpf::tables::path_monitor::{PathMonitorConfig, PathMonitorRx, PathMonitorTx};
+use redirector_ebpf::tables::{
+    AliveNodes, BUDGETS, Backend, Bucket, DeniedKey, Diversion, ForwardedBy, FragmentKey, LocalNode, MaglevEntry,
+    NatKey, NatSource, NeighbourKey, Path, PathTcpStats, Pool, RateLimit, Route, SegmentId, Service, ServiceCacheSet,
+    ServiceKey, Slot, Tables, Vip, XdpInterface,
+};
+
+use super::address::ip;
+use super::committed::{ClusterTables, MaglevChange};
+use crate::bpf::pinned::MapsError;
+use crate::desired::DesiredTables;
+use crate::desired::service_cache::ServiceCache;
+use crate::flows::FlowTables;
+
+/// Number of path monitors in memory tables.
+const MONITORS: usize = 16;
+
+/// Number of backends with TCP statistics in memory tables.
+const BACKENDS: usize = 64;
+
+/// A node's tables.
+pub struct MemoryTables {
+    /// The tables that the agent writes.
+    pub desired: DesiredTables,
+    /// Id of the interface that packets arrive on.
+    pub ingress: u8,
+    /// Pools by number.
+    pub pools: HashMap<u16, Pool>,
+    /// Maglev tables by number.
+    pub tables: HashMap<u16, Vec<MaglevEntry>>,
+    /// MAC addresses of neighbours by number.
+    pub neighbours: RefCell<HashMap<u32, u64>>,
+    /// The alive word of each path that is not alive, a value of [`alive`].
+    pub paths_off: BTreeMap<u16, u64>,
+    /// Sending node by source MAC address.
+    pub peer_macs: HashMap<u64, ForwardedBy>,
+    /// VIPs that this node holds, with the index of their interface.
+    pub held: HashMap<IpAddr, u32>,
+    /// Results of the kernel's route lookup for replies.
+    pub routes: HashMap<Address, Route>,
+    /// Time in nanoseconds.
+    pub now: Cell<u64>,
+    /// The service cache, computed when these tables were created.
+    pub service_cache: ServiceCache,
+    /// Emitted flow events.
+    pub flow_events: RefCell<Vec<FlowEvent>>,
+    /// Counted reasons, in order.
+    pub counted: RefCell<Vec<Reason>>,
+    /// Denied packets.
+    pub denied: RefCell<HashMap<DeniedKey, u64>>,
+    /// Configuration of peer heartbeats.
+    pub watch: HeartbeatConfig,
+    /// The status that this node sends in its heartbeats.
+    pub condition: Arc<LocalStatus>,
+    /// Heartbeat requests sent, by link.
+    pub sent: Arc<[LinkTx]>,
+    /// Heartbeats received, by link.
+    pub heard: Arc<[LinkRx]>,
+    /// Both flow tables.
+    pub flows: Arc<FlowTables>,
+    /// Configuration of path monitors.
+    pub monitor_rules: PathMonitorConfig,
+    /// Heartbeat requests sent, by path monitor.
+    pub monitor_sent: Vec<PathMonitorTx>,
+    /// Heartbeats received, by path monitor.
+    pub monitor_heard: Vec<PathMonitorRx>,
+    /// TCP statistics for the passive check, by backend and path rank.
+    pub signals: Vec<[PathTcpStats; 4]>,
+    syn_records: Vec<SharedU64>,
+    fragments: RefCell<HashMap<FragmentKey, u64>>,
+    budgets: [SharedU64; BUDGETS as usize],
+    sources: Vec<SharedU64>,
+}
+
+impl MemoryTables {
+    /// Creates tables with this content, and flow tables with `buckets` buckets for each family, a power of two. Pools
+    /// get new Maglev tables. All neighbours are unresolved.
+    pub fn new(desired: DesiredTables, buckets: usize) -> Self {
+        let mut tables = Self {
+            service_cache: desired.service_cache(),
+            ingress: 0,
+            pools: HashMap::new(),
+            tables: HashMap::new(),
+            neighbours: RefCell::default(),
+            paths_off: BTreeMap::new(),
+            peer_macs: HashMap::new(),
+            held: HashMap::new(),
+            routes: HashMap::new(),
+            now: Cell::new(1_000_000_000_000),
+            flow_events: RefCell::default(),
+            counted: RefCell::default(),
+            denied: RefCell::default(),
+            watch: HeartbeatConfig::default(),
+            condition: Arc::default(),
+            sent: (0..LINKS).map(|_| LinkTx::default()).collect(),
+            heard: (0..LINKS).map(|_| LinkRx::default()).collect(),
+            flows: Arc::new(FlowTables::in_memory(buckets)),
+            monitor_rules: PathMonitorConfig::default(),
+            monitor_sent: (0..MONITORS).map(|_| PathMonitorTx::default()).collect(),
+            monitor_heard: (0..MONITORS).map(|_| PathMonitorRx::default()).collect(),
+            signals: (0..BACKENDS).map(|_| Default::default()).collect(),
+            syn_records: (0..SYN_RECORDS).map(|_| SharedU64::new(0)).collect(),
+            fragments: RefCell::default(),
+            budgets: [const { SharedU64::new(0) }; BUDGETS as usize],
+            sources: (0..SOURCE_CELLS).map(|_| SharedU64::new(0)).collect(),
+            desired,
+        };
+        for (&id, pool) in tables.desired.pools.iter() {
+            let maglev_entries = redirector_policy::maglev::migration::fresh(&redirector_policy::maglev::build(
+                &pool.members,
+                pool.maglev_entries,
+            ));
+            tables
+                .pools
+                .insert(id, Pool { table: id * 2, maglev_entries: maglev_entries.len() as u32, ..Pool::default() });
+            tables.tables.insert(id * 2, maglev_entries);
+        }
+        tables
+    }
+
+    /// Writes a bucket of a flow table.
+    pub fn set_bucket(&mut self, v6: bool, index: u32, entries: [u64; WAYS]) {
+        if let Some(bucket) = self.flows.shared_bucket(v6, index) {
+            for (word, entry) in bucket.entries.iter().zip(entries) {
+                word.store(entry);
+            }
+        }
+    }
+
+    /// Writes the record of a flow entry.
+    pub fn set_tuple(&self, v6: bool, index: u32, record: FlowRecord) {
+        self.flows.set_record(v6, index, &record);
+    }
+
+    /// Returns all non-empty entries of a family's flow table, with their positions.
+    pub fn entries(&self, v6: bool) -> Vec<(u32, u64)> {
+        let buckets = (0..).map_while(|index| self.flows.shared_bucket(v6, index));
+        let entries = buckets.flat_map(|bucket| &bucket.entries);
+        entries.enumerate().map(|(at, word)| (at as u32, word.load())).filter(|(_, entry)| *entry != 0).collect()
+    }
+}
+
+impl Tables for MemoryTables {
+    fn node(&self) -> Option<&LocalNode> {
+        Some(&self.desired.node)
+    }
+
+    fn ingress(&self) -> Option<(u8, &XdpInterface)> {
+        Some((self.ingress, self.interface(self.ingress)?))
+    }
+
+    fn interface(&self, number: u8) -> Option<&XdpInterface> {
+        self.desired.interfaces.get(usize::from(number))
+    }
+
+    fn vlan(&self, segment: SegmentId) -> Option<&XdpInterface> {
+        self.desired.vlans.get(&segment)
+    }
+
+    fn service_cache_set(&self, set: u32) -> Option<&ServiceCacheSet> {
+        self.service_cache.cells.get(set as usize)
+    }
+
+    fn vip_filter_word(&self, word: u32) -> Option<u64> {
+        self.service_cache.vip_filter.get(word as usize).copied()
+    }
+
+    fn vip(&self, address: &Address, v6: bool) -> Option<Vip> {
+        let ip = ip(address, v6);
+        let matching = self.desired.vips.iter().filter(|(prefix, _)| prefix.contains(ip));
+        matching.max_by_key(|(prefix, _)| prefix.length()).map(|(_, vip)| *vip)
+    }
+
+    fn service(&self, key: &ServiceKey) -> Option<Service> {
+        self.desired.services.get(key).copied()
+    }
+
+    fn service_range(&self, key: &ServiceKey) -> Option<Service> {
+        let port = u16::from_be(key.port);
+        let masked = |bits: u32| {
+            let mask = if bits == 48 { 0 } else { u16::MAX << (64 - bits) };
+            ServiceKey { port: (port & mask).to_be(), ..*key }
+        };
+        (48..=64).rev().find_map(|bits| self.desired.ranges.get(&(masked(bits), bits)).copied())
+    }
+
+    fn lists_client(&self, list: u32, client: &Address) -> bool {
+        let bits = |words: &[u32]| words.iter().fold(0, |bits, word| bits << 32 | u128::from(u32::from_be(*word)));
+        self.desired.clients.keys().any(|(length, [id, prefix @ ..])| {
+            *id == list && (bits(prefix) ^ bits(&client.words)).leading_zeros() + u32::BITS >= *length
+        })
+    }
+
+    fn nat_source(&self, key: &NatKey) -> Option<&NatSource> {
+        self.desired.nat_sources.get(key)
+    }
+
+    fn diversion(&self, service: u16) -> Option<&Diversion> {
+        self.desired.diversions.get(&service)
+    }
+
+    fn pool(&self, id: u16) -> Option<&Pool> {
+        self.pools.get(&id)
+    }
+
+    fn maglev_entry(&self, table: u32, index: u32) -> Option<MaglevEntry> {
+        self.tables.get(&u16::try_from(table).ok()?)?.get(index as usize).copied()
+    }
+
+    fn slot(&self, slot: u32) -> Option<&Slot> {
+        self.desired.slots.get(slot as usize)
+    }
+
+    fn alive(&self) -> Option<&AliveNodes> {
+        Some(&self.desired.alive)
+    }
+
+    fn peer(&self, node: u8) -> Option<&Path> {
+        // The map is an array: nodes that are not members have a zero path.
+        static NONE: std::sync::LazyLock<Path> = std::sync::LazyLock::new(Path::default);
+        Some(self.desired.peers.get(&NodeId(node)).unwrap_or(&NONE))
+    }
+
+    fn peer_of_mac(&self, mac: u64) -> Option<ForwardedBy> {
+        self.peer_macs.get(&mac).copied()
+    }
+
+    fn backend(&self, id: u16) -> Option<Backend> {
+        Some(self.desired.effective_backend(id).unwrap_or_default())
+    }
+
+    fn path(&self, id: u16) -> Option<&Path> {
+        self.desired.paths.get(&id)
+    }
+
+    fn path_alive(&self, id: u16) -> u64 {
+        self.paths_off.get(&id).copied().unwrap_or(alive::ON)
+    }
+
+    fn neighbour(&self, id: u32) -> u64 {
+        self.neighbours.borrow().get(&id).copied().unwrap_or(0)
+    }
+
+    fn neighbour_id(&self, key: &NeighbourKey) -> Option<u32> {
+        self.desired.neighbours.iter().find(|(_, hop)| hop.key() == *key).map(|(id, _)| *id)
+    }
+
+    fn set_neighbour_mac(&self, id: u32, mac: u64) {
+        self.neighbours.borrow_mut().insert(id, mac | RESOLVED);
+    }
+
+    fn holds(&self, vip: &Address, v6: bool, ifindex: u32) -> bool {
+        self.held.get(&ip(vip, v6)) == Some(&ifindex)
+    }
+
+    fn route_back(&self, tuple: &Tuple, v6: bool) -> Route {
+        self.client_route(&tuple.src, v6)
+    }
+
+    fn client_route(&self, address: &Address, v6: bool) -> Route {
+        let is_own = self.desired.host_interfaces.values().any(|link| link.addresses.contains(&ip(address, v6)));
+        self.routes.get(address).copied().unwrap_or(if is_own { Route::NONE } else { Route::BY_KERNEL })
+    }
+
+    fn bucket(&self, v6: bool, index: u32) -> Option<&Bucket> {
+        self.flows.shared_bucket(v6, index)
+    }
+
+    fn bucket_mask(&self, v6: bool) -> u32 {
+        let (v4, v6_places) = self.flows.capacity();
+        (if v6 { v6_places } else { v4 } / WAYS) as u32 - 1
+    }
+
+    fn store_record(&self, v6: bool, index: u32, record: &FlowRecord) {
+        self.set_tuple(v6, index, *record);
+    }
+
+    fn emit_flow_event(&self, packet: &Packet, service: u16, index: u32, entry: FlowEntry) {
+        if let Some(record) = self.flows.record(packet.v6, index) {
+            self.flow_events.borrow_mut().push(FlowEvent::of(packet, service, entry, &record, self.now.get()));
+        }
+    }
+
+    fn is_tuple(&self, v6: bool, index: u32, tuple: &Tuple) -> bool {
+        self.flows.record(v6, index).is_some_and(|record| record.tuple == *tuple)
+    }
+
+    fn fragment(&self, key: &FragmentKey) -> u64 {
+        self.fragments.borrow().get(key).copied().unwrap_or(0)
+    }
+
+    fn store_fragment(&self, key: &FragmentKey, decision: u64) {
+        self.fragments.borrow_mut().insert(*key, decision);
+    }
+
+    fn rate_limit(&self, budget: RateLimit) -> Option<&SharedU64> {
+        self.budgets.get(budget as usize)
+    }
+
+    fn source_limit(&self, cell: u32) -> Option<&SharedU64> {
+        self.sources.get(cell as usize)
+    }
+
+    fn now(&self) -> u64 {
+        self.now.get()
+    }
+
+    fn heartbeat_config(&self) -> Option<&HeartbeatConfig> {
+        Some(&self.watch)
+    }
+
+    fn local_status(&self) -> Option<&LocalStatus> {
+        Some(&self.condition)
+    }
+
+    fn link_tx(&self, link: u32) -> Option<&LinkTx> {
+        self.sent.get(link as usize)
+    }
+
+    fn link_rx(&self, link: u32) -> Option<&LinkRx> {
+        self.heard.get(link as usize)
+    }
+
+    fn monitor_config(&self) -> Option<&PathMonitorConfig> {
+        Some(&self.monitor_rules)
+    }
+
+    fn monitor_tx(&self, monitor: u32) -> Option<&PathMonitorTx> {
+        self.monitor_sent.get(monitor as usize)
+    }
+
+    fn monitor_rx(&self, monitor: u32) -> Option<&PathMonitorRx> {
+        self.monitor_heard.get(monitor as usize)
+    }
+
+    fn path_tcp_stats(&self, backend: u16, rank: u8) -> Option<&PathTcpStats> {
+        self.signals.get(usize::from(backend)).map(|ranks| &ranks[usize::from(rank & 3)])
+    }
+
+    fn syn_record(&self, cell: u32) -> Option<&SharedU64> {
+        self.syn_records.get(cell as usize)
+    }
+
+    fn now_precise(&self) -> u64 {
+        self.now.get()
+    }
+
+    fn count(&self, reason: Reason) {
+        self.counted.borrow_mut().push(reason);
+    }
+
+    fn count_denied(&self, key: DeniedKey) {
+        *self.denied.borrow_mut().entry(key).or_default() += 1;
+    }
+
+    fn count_service(&self, _service: u16, _bytes: u64) {}
+
+    fn count_backend(&self, _backend: u16, _rank: u8, _bytes: u64) {}
+}
+
+impl Subprograms for MemoryTables {
+    fn remove_mark<F: Frame>(&self, frame: &mut F) -> ForwardedBy {
+        mark::remove(frame, self).unwrap_or_default()
+    }
+
+    fn fallback_path(&self, paths: u64) -> u8 {
+        path::fallback_path(self, paths)
+    }
+
+    fn find_redispatch(&self, context: &PacketContext) -> u64 {
+        redispatch::find_redispatch(self, context).word()
+    }
+
+    fn find_relay_target(&self, context: &PacketContext) -> u32 {
+        relay::find_relay_target(self, context)
+    }
+
+    fn find_pool(&self, context: &PacketContext) -> u16 {
+        canary::find_pool(self, context)
+    }
+
+    fn find_detour(&self, context: &PacketContext) -> u8 {
+        detour::find_detour(self, context)
+    }
+
+    fn reassign_flow(&self, context: &PacketContext, backend: u16) -> bool {
+        redispatch::reassign_flow(self, context, backend)
+    }
+
+    fn handle_neighbour_frame<F: Frame>(&self, frame: &mut F) -> NeighbourRequest {
+        neighbour::handle_neighbour_frame(frame, self)
+    }
+
+    fn advertise<F: Frame>(&self, frame: &mut F, interface: &XdpInterface) -> bool {
+        neighbour::advertise(frame, interface).is_some()
+    }
+
+    fn record_tcp_packet(&self, bits: u64, backend: u16, rank: u8, tcp_flags: u8) {
+        path::record_tcp_packet(self, bits, backend, rank, tcp_flags);
+    }
+
+    fn note_context(&self, context: &PacketContext) {
+        path::note_context(self, context);
+    }
+
+    fn transmit<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict {
+        transmit_packet(frame, self, context)
+    }
+
+    fn translate<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict {
+        nat::translate(frame, self, context)
+    }
+
+    fn is_client_allowed(&self, context: &PacketContext) -> bool {
+        admission::is_client_allowed(self, context)
+    }
+
+    fn trace(&self, _context: &PacketContext) {}
+}
+
+impl ClusterTables for MemoryTables {
+    fn slots(&self) -> Result<Vec<Slot>, MapsError> {
+        Ok(self.desired.slots.clone())
+    }
+
+    fn set_slots(&mut self, slots: &[Slot]) -> Result<(), MapsError> {
+        self.desired.slots = slots.to_vec();
+        Ok(())
+    }
+
+    fn pool(&self, id: u16) -> Result<Pool, MapsError> {
+        Ok(self.pools.get(&id).copied().unwrap_or_default())
+    }
+
+    fn maglev_entries(&self, pool: &Pool) -> Result<Vec<MaglevEntry>, MapsError> {
+        Ok(if pool.maglev_entries == 0 {
+            Vec::new()
+        } else {
+            self.tables.get(&pool.table).cloned().unwrap_or_default()
+        })
+    }
+
+    fn set_maglev_entries(&mut self, changes: &[MaglevChange]) -> Result<(), MapsError> {
+        for MaglevChange { id, pool, entries } in changes {
+            self.tables.insert(pool.table, entries.clone());
+            self.pools.insert(*id, *pool);
+        }
+        Ok(())
+    }
+
+    fn now(&self) -> u64 {
+        self.now.get()
+    }
+}

@@ -1,0 +1,412 @@
+//! Writes the desired tables to the maps. Entries are written before others refer to them, and deleted after, so every
+//! packet sees consistent tables.
+
+use std::borrow::BorrowMut;
+use std::collections::{BTreeMap, BTreeSet, HashMap as Table, HashSet};
+use std::hash::Hash;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use aya::Pod;
+use aya::maps::lpm_trie::{Key, LpmTrie};
+use aya::maps::{HashMap, MapData, MapError};
+use redirector_base::clock::now;
+use redirector_base::node::NodeId;
+use redirector_ebpf::abi::{CLIENT_PREFIXES, INTERFACES_MAX, VLANS_MAX};
+use redirector_ebpf::tables::liveness::link;
+use redirector_ebpf::tables::names::{NameKey, kind};
+use redirector_ebpf::tables::nat::NAT_PORTS;
+use redirector_ebpf::tables::path::{PERMANENT, RESOLVED, alive};
+use redirector_ebpf::tables::{Backend, ForwardedBy, LocalNode, Path, Pool, SegmentId};
+
+use super::address::address;
+use super::{Maps, MapsError, committed, name_of, read, written};
+use crate::bpf::batch;
+use crate::desired::DesiredTables;
+use crate::desired::ids::Registry;
+use crate::desired::service_cache::ServiceCache;
+use crate::flows::scan::ScanResult;
+
+/// Writes the desired tables to the maps.
+///
+/// # Errors
+/// [`MapsError`] if the kernel rejects a write.
+pub fn install(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
+    install_after(maps, desired, &DesiredTables::default())
+}
+
+/// As [`install`], for maps that hold the tables `before`: does not write paths, backends, VIPs and services that are the same.
+///
+/// # Errors
+/// [`MapsError`]. The maps may hold parts of both tables then.
+pub fn install_after(maps: &mut Maps, desired: &DesiredTables, before: &DesiredTables) -> Result<(), MapsError> {
+    names(maps, desired)?;
+    neighbour_ids(maps, desired)?;
+    interfaces(maps, desired)?;
+    peer_paths(maps, desired)?;
+    // The timer would restore its flags only after a millisecond of packets.
+    let LocalNode { is_relay, has_relayed, is_silent, .. } = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
+    maps.node
+        .set(0, LocalNode { is_relay, has_relayed, is_silent, ..desired.node }, 0)
+        .map_err(written("LOCAL_NODE"))?;
+    alive(maps, desired)?;
+    committed::slots(maps, desired)?;
+    if desired.nat_sources != before.nat_sources {
+        update(&mut maps.nat_sources, &desired.nat_sources, "NAT_SOURCES")?;
+    }
+    if desired.paths != before.paths {
+        paths(maps, desired, before)?;
+    }
+    let has_same_backends = desired.backends == before.backends
+        && desired.closed_services == before.closed_services
+        && desired.backend_states == before.backend_states
+        && Arc::ptr_eq(&desired.registry.backends, &before.registry.backends);
+    if !has_same_backends {
+        for &id in desired.registry.backends.keys() {
+            let backend = desired.effective_backend(id);
+            if let Some(backend) = backend.filter(|_| before.effective_backend(id) != backend) {
+                maps.backends.set(u32::from(id), backend, 0).map_err(written("BACKENDS"))?;
+            }
+        }
+    }
+    committed::pools(maps, desired)?;
+    let has_same_services = desired.vips == before.vips
+        && desired.services == before.services
+        && desired.ranges == before.ranges
+        && desired.clients == before.clients
+        && desired.diversions == before.diversions;
+    if !has_same_services {
+        vips_and_services(maps, desired)?;
+    }
+    remove_old_names(maps, desired)
+}
+
+/// Writes the paths to backends that `before` does not have.
+fn paths(maps: &mut Maps, desired: &DesiredTables, before: &DesiredTables) -> Result<(), MapsError> {
+    for (&id, path) in desired.paths.iter().filter(|(id, path)| before.paths.get(id) != Some(path)) {
+        if maps.paths.get(&u32::from(id), 0).map_err(read("PATHS"))? != *path {
+            maps.paths.set(u32::from(id), path, 0).map_err(written("PATHS"))?;
+            maps.path_alive.set(u32::from(id), alive::ON, 0).map_err(written("PATH_ALIVE"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Writes the paths to other nodes. The timer selects one per node; this only replaces a selected path that no longer
+/// exists.
+fn peer_paths(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
+    for (&(id, interface), path) in &desired.ways {
+        maps.peers.set(link(id.0, interface), path, 0).map_err(written("PEER_PATHS"))?;
+    }
+    for (&id, first) in &desired.peers {
+        let selected = maps.ways.get(&u32::from(id.0), 0).map_err(read("PEER_EGRESS"))?;
+        if !desired.ways.contains_key(&(id, selected as u8)) {
+            maps.ways.set(u32::from(id.0), u64::from(first.interface), 0).map_err(written("PEER_EGRESS"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Writes the configured alive bits if no timer is running that would write them.
+fn alive(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
+    const STOPPED_NS: u64 = 1_000_000_000;
+    if now().saturating_sub(maps.liveness.pulse().last.load()) < STOPPED_NS {
+        return Ok(());
+    }
+    maps.alive.set(0, desired.alive, 0).map_err(written("ALIVE_NODES"))
+}
+
+/// Checks the maps in which one configured name can need several entries. The registry cannot check these.
+///
+/// # Errors
+/// [`MapsError::Full`].
+pub fn check_map_sizes(desired: &DesiredTables) -> Result<(), MapsError> {
+    // These sizes are fixed in the BPF program.
+    let limits = [
+        ("prefixes for port ranges", desired.ranges.len(), 65_536),
+        ("VIP prefixes", desired.vips.keys().filter(|vip| !vip.is_single()).count(), 1_024),
+        ("VLAN interfaces", desired.vlans.len(), VLANS_MAX),
+        ("prefixes of clients", desired.clients.len(), CLIENT_PREFIXES),
+        ("ports of backends in mode `nat`", desired.nat_sources.len(), NAT_PORTS),
+    ];
+    match limits.into_iter().find(|(_, needed, size)| needed > size) {
+        Some((what, needed, size)) => Err(MapsError::Full { what, needed, size }),
+        None => Ok(()),
+    }
+}
+
+fn names(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
+    for (key, name) in desired.registry.new_names() {
+        maps.names.insert(key, name_of(name), 0).map_err(written("NAMES"))?;
+    }
+    Ok(())
+}
+
+/// Writes the names of nodes, which are part of the cluster's state.
+///
+/// # Errors
+/// [`MapsError::Use`].
+pub fn node_names(maps: &mut Maps, registry: &mut Registry, names: &BTreeMap<NodeId, String>) -> Result<(), MapsError> {
+    let named = |id: u32| u8::try_from(id).ok().and_then(|id| names.get(&NodeId(id))).map(String::as_str);
+    let old: Vec<u32> =
+        registry.of(kind::NODE).into_iter().filter(|(id, name)| named(*id) != Some(name)).map(|(id, _)| id).collect();
+    for id in old {
+        release_id(maps, registry, kind::NODE, id)?;
+    }
+    for (id, name) in names.iter().map(|(id, name)| (u32::from(id.0), name)) {
+        if registry.name(kind::NODE, id).is_none() {
+            let key = NameKey { kind: kind::NODE, id };
+            maps.names.insert(key, name_of(name), 0).map_err(written("NAMES"))?;
+            registry.insert(key, name.clone());
+        }
+    }
+    Ok(())
+}
+
+fn neighbour_ids(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
+    let target: Table<_, _> = desired.neighbours.iter().map(|(id, hop)| (hop.key(), *id)).collect();
+    update(&mut maps.neighbour_ids, &target, "NEIGHBOUR_IDS")
+}
+
+fn interfaces(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
+    let mut segments: Table<_, _> = desired.vlans.iter().map(|(segment, vlan)| (vlan.ifindex, *segment)).collect();
+    for (number, interface) in desired.interfaces.iter().enumerate() {
+        let number = number as u32;
+        maps.interfaces.set(number, interface, 0).map_err(written("INTERFACES"))?;
+        if interface.ifindex != 0 {
+            maps.devices.set(number, interface.ifindex, None, 0).map_err(|_| MapsError::System {
+                name: "REDIRECT_DEVS",
+                doing: "written",
+                source: std::io::Error::last_os_error(),
+            })?;
+            segments.insert(interface.ifindex, SegmentId::new(number as u8, 0));
+        }
+    }
+    update(&mut maps.vlans, &desired.vlans, "VLANS")?;
+    // An interface that was created again has another index, and the map may have no room for both.
+    let old: Vec<u32> = maps.port_numbers.keys().flatten().filter(|index| !segments.contains_key(index)).collect();
+    old.iter().try_for_each(|index| maps.port_numbers.remove(index)).map_err(written("IFINDEX_TO_ID"))?;
+    update(&mut maps.port_numbers, &segments, "IFINDEX_TO_ID")
+}
+
+/// Writes the VIPs and services, with their diversions.
+///
+/// # Errors
+/// [`MapsError`].
+pub fn vips_and_services(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
+    for (&id, diversion) in &desired.diversions {
+        maps.diversions.set(id.into(), diversion, 0).map_err(written("DIVERSIONS"))?;
+    }
+    // A service's clients are listed as long as it has the flag.
+    for ((bits, data), value) in &desired.clients {
+        maps.clients.insert(&Key::new(*bits, *data), value, 0).map_err(written("CLIENTS"))?;
+    }
+    update(&mut maps.services, &desired.services, "SERVICES")?;
+    let ranges: Table<_, _> =
+        desired.ranges.iter().map(|((key, bits), service)| ((*bits, key.words()), *service)).collect();
+    update_trie(&mut maps.ranges, &ranges, "PORT_RANGES")?;
+    let (mut vips4, mut vips6) = (Table::new(), Table::new());
+    let (mut prefixes4, mut prefixes6) = (Table::new(), Table::new());
+    for (prefix, vip) in &desired.vips {
+        let words = address(prefix.address());
+        let bits = u32::from(prefix.length());
+        match (prefix.address(), prefix.is_single()) {
+            (IpAddr::V4(_), true) => drop(vips4.insert(words.words[0], *vip)),
+            (IpAddr::V6(_), true) => drop(vips6.insert(words, *vip)),
+            (IpAddr::V4(_), false) => drop(prefixes4.insert((bits, words.words[0]), *vip)),
+            (IpAddr::V6(_), false) => drop(prefixes6.insert((bits, words.words), *vip)),
+        }
+    }
+    let ServiceCache { cells, vip_filter } = desired.service_cache();
+    let present: Vec<u64> = maps.vip_filter.iter().collect::<Result<_, _>>().map_err(read("VIP_FILTER"))?;
+    // Addresses outside the VIP filter bypass the service lookup, so a VIP is added to it first and removed last.
+    set_vip_filter(maps, &present, |word| present[word] | vip_filter[word])?;
+    update(&mut maps.vips4, &vips4, "VIPS4")?;
+    update(&mut maps.vips6, &vips6, "VIPS6")?;
+    update_trie(&mut maps.prefixes4, &prefixes4, "VIP_PREFIXES4")?;
+    update_trie(&mut maps.prefixes6, &prefixes6, "VIP_PREFIXES6")?;
+    if maps.cells()? != cells {
+        let table = batch::new_array_of_size(&cells, "SERVICE_CACHE")?;
+        maps.cells.set(0, &table, 0).map_err(written("SERVICE_CACHE"))?;
+    }
+    update_trie(&mut maps.clients, &desired.clients, "CLIENTS")?;
+    set_vip_filter(maps, &present, |word| vip_filter[word])
+}
+
+fn set_vip_filter(maps: &mut Maps, present: &[u64], target: impl Fn(usize) -> u64) -> Result<(), MapsError> {
+    let differ = (0..present.len()).filter(|word| target(*word) != present[*word]);
+    differ
+        .into_iter()
+        .try_for_each(|word| maps.vip_filter.set(word as u32, target(word), 0))
+        .map_err(written("VIP_FILTER"))
+}
+
+/// Updates a hash map to `target`: writes new and changed entries, then deletes the others.
+fn update<K, V>(map: &mut HashMap<MapData, K, V>, target: &Table<K, V>, name: &'static str) -> Result<(), MapsError>
+where
+    K: Pod + Eq + Hash,
+    V: Pod + PartialEq,
+{
+    for (key, value) in target {
+        // Unchanged entries are not rewritten, because packets look them up at the same time.
+        if map.get(key, 0).ok().as_ref() != Some(value) {
+            map.insert(key, value, 0).map_err(written(name))?;
+        }
+    }
+    let present: Vec<K> = map.keys().collect::<Result<_, MapError>>().map_err(read(name))?;
+    for key in present.iter().filter(|key| !target.contains_key(key)) {
+        map.remove(key).map_err(written(name))?;
+    }
+    Ok(())
+}
+
+/// Updates a prefix map to `target`, whose keys are (prefix length, data).
+///
+/// # Errors
+/// [`MapsError::Use`].
+pub fn update_trie<M, K, V>(
+    map: &mut LpmTrie<M, K, V>,
+    target: &Table<(u32, K), V>,
+    name: &'static str,
+) -> Result<(), MapsError>
+where
+    M: BorrowMut<MapData>,
+    K: Pod + Eq + Hash,
+    V: Pod,
+{
+    for ((bits, data), value) in target {
+        map.insert(&Key::new(*bits, *data), value, 0).map_err(written(name))?;
+    }
+    let present: Vec<Key<K>> = map.keys().collect::<Result<_, MapError>>().map_err(read(name))?;
+    for key in present.iter().filter(|key| !target.contains_key(&(key.prefix_len(), key.data()))) {
+        map.remove(key).map_err(written(name))?;
+    }
+    Ok(())
+}
+
+/// Deletes the names of removed configuration. Backends, paths and next hops stay until no packet uses them: see
+/// [`collect_garbage`].
+fn remove_old_names(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
+    for key in desired.old_names() {
+        if key.kind == kind::POOL {
+            maps.pools.set(key.id, Pool::default(), 0).map_err(written("POOLS"))?;
+        }
+        maps.names.remove(&key).or_else(ignore_missing).map_err(written("NAMES"))?;
+    }
+    Ok(())
+}
+
+fn ignore_missing(error: MapError) -> Result<(), MapError> {
+    match error {
+        MapError::KeyNotFound => Ok(()),
+        MapError::SyscallError(e) if e.io_error.raw_os_error() == Some(libc::ENOENT) => Ok(()),
+        other => Err(other),
+    }
+}
+
+/// What one round of [`collect_garbage`] did.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct GcStats {
+    /// Flows that the scan has deleted.
+    pub deleted: usize,
+    /// Backends and paths whose ids were released.
+    pub released: usize,
+}
+
+/// Releases the ids that nothing uses any more, after changes.
+///
+/// # Errors
+/// [`MapsError`].
+pub fn collect_garbage(maps: &mut Maps, desired: &mut DesiredTables, scan: &ScanResult) -> Result<GcStats, MapsError> {
+    let released = release(maps, desired, &scan.unused)?;
+    if released > 0 && !desired.nat_sources.is_empty() {
+        desired.remove_unused_nat_sources();
+        update(&mut maps.nat_sources, &desired.nat_sources, "NAT_SOURCES")?;
+    }
+    remove_former_members(maps, desired)?;
+    remove_unused_next_hops(maps, desired)?;
+    Ok(GcStats { deleted: scan.deleted, released })
+}
+
+/// Deletes the paths to former members, and the MAC addresses that identify their forwarded packets: another host may
+/// get the address. This is not done at once, because a removed node may forward packets until it learns of its
+/// removal.
+fn remove_former_members(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
+    for node in NodeId::all().filter(|node| !desired.peers.contains_key(node)) {
+        if maps.peer(node)? != Path::default() {
+            for interface in 0..INTERFACES_MAX as u8 {
+                maps.peers.set(link(node.0, interface), Path::default(), 0).map_err(written("PEER_PATHS"))?;
+            }
+        }
+    }
+    let peer_macs: Vec<(u64, u32)> = maps.peer_macs.iter().collect::<Result<_, _>>().map_err(read("PEER_MACS"))?;
+    for (mac, _) in peer_macs
+        .into_iter()
+        .filter(|(_, forwarded_by)| !desired.peers.contains_key(&NodeId(ForwardedBy(*forwarded_by).sender())))
+    {
+        maps.peer_macs.remove(&mac).or_else(ignore_missing).map_err(written("PEER_MACS"))?;
+    }
+    Ok(())
+}
+
+/// Releases next hops that no path uses any more. This is not done at once, because packets are sent to a node until
+/// its alive bit is off.
+fn remove_unused_next_hops(maps: &mut Maps, desired: &mut DesiredTables) -> Result<(), MapsError> {
+    let named: Vec<u32> = desired.registry.of(kind::NEIGHBOUR).into_iter().map(|(id, _)| id).collect();
+    for id in named.into_iter().filter(|id| !desired.neighbours.contains_key(id)) {
+        maps.neighbours.set(id, 0, 0).map_err(written("NEIGHBOURS"))?;
+        release_id(maps, &mut desired.registry, kind::NEIGHBOUR, id)?;
+    }
+    Ok(())
+}
+
+/// Releases removed backends that nothing uses, and paths that no backend has.
+fn release(maps: &mut Maps, desired: &mut DesiredTables, unused: &BTreeSet<u16>) -> Result<usize, MapsError> {
+    let registry = &mut desired.registry;
+    let mut released = 0;
+    // The configuration may have a backend again.
+    for &id in unused.iter().filter(|id| !desired.backends.contains_key(id)) {
+        maps.backends.set(u32::from(id), Backend::default(), 0).map_err(written("BACKENDS"))?;
+        Arc::make_mut(&mut registry.backends).remove(&id);
+        release_id(maps, registry, kind::BACKEND, u32::from(id))?;
+        released += 1;
+    }
+    // The registry has the configured paths too.
+    if released == 0 && registry.paths.len() == desired.paths.len() {
+        return Ok(0);
+    }
+    let in_use: HashSet<u16> = registry.backends.values().flat_map(|backend| backend.paths).collect();
+    let paths: Vec<u16> = registry.of(kind::PATH).into_iter().map(|(id, _)| id as u16).collect();
+    for id in paths.into_iter().filter(|id| !in_use.contains(id)) {
+        maps.paths.set(u32::from(id), Path::default(), 0).map_err(written("PATHS"))?;
+        maps.path_alive.set(u32::from(id), alive::OFF, 0).map_err(written("PATH_ALIVE"))?;
+        Arc::make_mut(&mut registry.paths).remove(&id);
+        Arc::make_mut(&mut desired.watched).remove(&id);
+        release_id(maps, registry, kind::PATH, u32::from(id))?;
+        released += 1;
+    }
+    Ok(released)
+}
+
+fn release_id(maps: &mut Maps, registry: &mut Registry, kind: u32, id: u32) -> Result<(), MapsError> {
+    registry.release(kind, id);
+    maps.names.remove(&NameKey { kind, id }).or_else(ignore_missing).map_err(written("NAMES"))
+}
+
+/// Writes a next hop's MAC address. If the next hop is another node, also writes the source address that identifies its
+/// forwarded packets. `word` is the address, with [`PERMANENT`] if the operator has set it.
+///
+/// # Errors
+/// [`MapsError::Use`].
+pub fn set_neighbour(maps: &mut Maps, id: u32, word: u64, peer: Option<NodeId>) -> Result<(), MapsError> {
+    let before = maps.neighbours.get(&id, 0).map_err(read("NEIGHBOURS"))?;
+    if before != word | RESOLVED {
+        maps.neighbours.set(id, word | RESOLVED, 0).map_err(written("NEIGHBOURS"))?;
+    }
+    let Some(node) = peer else { return Ok(()) };
+    let (old, mac) = (before & !(RESOLVED | PERMANENT), word & !PERMANENT);
+    if old != 0 && old != mac {
+        maps.peer_macs.remove(&old).or_else(ignore_missing).map_err(written("PEER_MACS"))?;
+    }
+    maps.peer_macs.insert(mac, ForwardedBy::forwarded(node.0).0, 0).map_err(written("PEER_MACS"))
+}

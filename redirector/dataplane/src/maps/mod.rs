@@ -1,0 +1,311 @@
+//! The pinned maps with their types. The only place that assigns types to map names.
+
+pub mod address;
+pub mod committed;
+pub mod in_memory;
+pub mod install;
+pub mod paths;
+pub mod peers;
+
+use std::fmt::Debug;
+use std::path::Path as FilePath;
+use std::sync::{Arc, Mutex};
+
+use aya::maps::lpm_trie::LpmTrie;
+use aya::maps::xdp::DevMap;
+use aya::maps::{Array, ArrayOfMaps, HashMap, Map, MapData, MapError, PerCpuArray, PerCpuHashMap};
+use paths::PathMaps;
+use peers::LivenessMaps;
+use redirector_base::node::NodeId;
+use redirector_ebpf::packet::Address;
+use redirector_ebpf::reason::{Reason, XdpAction};
+use redirector_ebpf::tables::liveness::link;
+use redirector_ebpf::tables::names::{Name, NameKey, kind};
+use redirector_ebpf::tables::service_cache::{SETS, ServiceCacheSet};
+use redirector_ebpf::tables::trace::TraceFilter;
+use redirector_ebpf::tables::{
+    AliveNodes, Backend, DeniedKey, Diversion, FragmentKey, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey,
+    Path, Pool, SegmentId, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
+};
+
+use super::bpf::batch;
+use super::bpf::batch::Counters;
+pub use super::bpf::pinned::{MapsError, open_array, read, written};
+use super::bpf::pinned::{open, open_data};
+use super::desired::ids::Registry;
+use super::flows::FlowTables;
+
+/// All maps of a node.
+#[expect(missing_docs, reason = "each is the map of its name; redirector-ebpf documents its content")]
+pub struct Maps {
+    pub node: Array<MapData, LocalNode>,
+    pub interfaces: Array<MapData, XdpInterface>,
+    pub devices: DevMap<MapData>,
+    pub port_numbers: HashMap<MapData, u32, SegmentId>,
+    pub vlans: HashMap<MapData, SegmentId, XdpInterface>,
+    pub vips4: HashMap<MapData, u32, Vip>,
+    pub vips6: HashMap<MapData, Address, Vip>,
+    pub prefixes4: LpmTrie<MapData, u32, Vip>,
+    pub prefixes6: LpmTrie<MapData, [u32; 4], Vip>,
+    pub cells: ArrayOfMaps<MapData>,
+    pub vip_filter: Array<MapData, u64>,
+    pub services: HashMap<MapData, ServiceKey, Service>,
+    pub ranges: LpmTrie<MapData, [u32; 2], Service>,
+    pub clients: LpmTrie<MapData, [u32; 5], u8>,
+    pub nat_sources: HashMap<MapData, NatKey, NatSource>,
+    pub diversions: Array<MapData, Diversion>,
+    pub pools: Array<MapData, Pool>,
+    pub pool_tables: ArrayOfMaps<MapData>,
+    /// The same map, for replacing many tables in one call.
+    pub(super) all_pool_tables: MapData,
+    pub slots: ArrayOfMaps<MapData>,
+    /// The slot table as last read or written by this process.
+    pub(super) known_slots: Mutex<Option<Vec<Slot>>>,
+    pub alive: Array<MapData, AliveNodes>,
+    pub peers: Array<MapData, Path>,
+    pub ways: Array<MapData, u64>,
+    pub peer_macs: HashMap<MapData, u64, u32>,
+    pub backends: Array<MapData, Backend>,
+    pub paths: Array<MapData, Path>,
+    pub path_alive: Array<MapData, u64>,
+    pub neighbours: Array<MapData, u64>,
+    pub neighbour_ids: HashMap<MapData, NeighbourKey, u32>,
+    pub held4: HashMap<MapData, u32, u32>,
+    pub held6: HashMap<MapData, Address, u32>,
+    pub fragments: HashMap<MapData, FragmentKey, u64>,
+    pub reasons: PerCpuArray<MapData, u64>,
+    /// The same map, for reading all counters in one call.
+    pub all_reasons: Counters<u64>,
+    pub denied: PerCpuHashMap<MapData, u32, u64>,
+    pub service_traffic: PerCpuArray<MapData, Traffic>,
+    /// The same map, for reading all counters in a few calls.
+    pub all_service_traffic: Counters<Traffic>,
+    pub backend_traffic: Counters<[Traffic; 4]>,
+    pub names: HashMap<MapData, NameKey, Name>,
+    /// The same maps, for reading them in a few calls.
+    all_names: MapData,
+    all_backends: MapData,
+    all_paths: MapData,
+    all_path_alive: MapData,
+    pub trace: Array<MapData, TraceFilter>,
+    pub flows: FlowTables,
+    pub liveness: LivenessMaps,
+    pub path_health: PathMaps,
+}
+
+impl Maps {
+    /// Opens the maps that are pinned in `directory`.
+    ///
+    /// # Errors
+    /// [`MapsError::Open`].
+    pub fn open(directory: &FilePath) -> Result<Self, MapsError> {
+        Ok(Self {
+            node: open(directory, "LOCAL_NODE", Map::Array)?,
+            interfaces: open(directory, "INTERFACES", Map::Array)?,
+            devices: open(directory, "REDIRECT_DEVS", Map::DevMap)?,
+            port_numbers: open(directory, "IFINDEX_TO_ID", Map::HashMap)?,
+            vlans: open(directory, "VLANS", Map::HashMap)?,
+            vips4: open(directory, "VIPS4", Map::HashMap)?,
+            vips6: open(directory, "VIPS6", Map::HashMap)?,
+            prefixes4: open(directory, "VIP_PREFIXES4", Map::LpmTrie)?,
+            prefixes6: open(directory, "VIP_PREFIXES6", Map::LpmTrie)?,
+            cells: open(directory, "SERVICE_CACHE", Map::ArrayOfMaps)?,
+            vip_filter: open(directory, "VIP_FILTER", Map::Array)?,
+            services: open(directory, "SERVICES", Map::HashMap)?,
+            ranges: open(directory, "PORT_RANGES", Map::LpmTrie)?,
+            clients: open(directory, "CLIENTS", Map::LpmTrie)?,
+            nat_sources: open(directory, "NAT_SOURCES", Map::HashMap)?,
+            diversions: open(directory, "DIVERSIONS", Map::Array)?,
+            pools: open(directory, "POOLS", Map::Array)?,
+            pool_tables: open(directory, "MAGLEV_TABLES", Map::ArrayOfMaps)?,
+            all_pool_tables: open_data(directory, "MAGLEV_TABLES")?,
+            slots: open(directory, "SLOTS", Map::ArrayOfMaps)?,
+            known_slots: Mutex::default(),
+            alive: open(directory, "ALIVE_NODES", Map::Array)?,
+            peers: open(directory, "PEER_PATHS", Map::Array)?,
+            ways: open(directory, "PEER_EGRESS", Map::Array)?,
+            peer_macs: open(directory, "PEER_MACS", Map::HashMap)?,
+            backends: open(directory, "BACKENDS", Map::Array)?,
+            paths: open(directory, "PATHS", Map::Array)?,
+            path_alive: open(directory, "PATH_ALIVE", Map::Array)?,
+            neighbours: open(directory, "NEIGHBOURS", Map::Array)?,
+            neighbour_ids: open(directory, "NEIGHBOUR_IDS", Map::HashMap)?,
+            held4: open(directory, "HELD_VIPS4", Map::HashMap)?,
+            held6: open(directory, "HELD_VIPS6", Map::HashMap)?,
+            fragments: open(directory, "FRAGMENTS", Map::LruHashMap)?,
+            reasons: open(directory, "REASONS", Map::PerCpuArray)?,
+            all_reasons: Counters::open(directory, "REASONS")?,
+            denied: open(directory, "DENIED", Map::PerCpuHashMap)?,
+            service_traffic: open(directory, "SERVICE_TRAFFIC", Map::PerCpuArray)?,
+            all_service_traffic: Counters::open(directory, "SERVICE_TRAFFIC")?,
+            backend_traffic: Counters::open(directory, "BACKEND_TRAFFIC")?,
+            names: open(directory, "NAMES", Map::HashMap)?,
+            all_names: open_data(directory, "NAMES")?,
+            all_backends: open_data(directory, "BACKENDS")?,
+            all_paths: open_data(directory, "PATHS")?,
+            all_path_alive: open_data(directory, "PATH_ALIVE")?,
+            trace: open(directory, "TRACE_FILTER", Map::Array)?,
+            flows: FlowTables::open(directory)?,
+            liveness: LivenessMaps::open(directory)?,
+            path_health: PathMaps::open(directory)?,
+        })
+    }
+
+    /// Returns the number of denied packets, by service, kind and reason.
+    ///
+    /// # Errors
+    /// [`MapsError::Use`].
+    pub fn denied(&self) -> Result<Vec<(DeniedKey, u64)>, MapsError> {
+        let counts = self.denied.iter().map(|entry| entry.map(|(key, cpus)| (DeniedKey(key), cpus.iter().sum())));
+        let mut counts: Vec<(DeniedKey, u64)> = counts.collect::<Result<_, _>>().map_err(read("DENIED"))?;
+        counts.sort_by_key(|(key, _)| key.parts().0);
+        Ok(counts)
+    }
+
+    /// Returns the path that packets to another node use now. All zeros if the node is not a member.
+    ///
+    /// # Errors
+    /// [`MapsError::Use`].
+    pub fn peer(&self, node: NodeId) -> Result<Path, MapsError> {
+        let port = self.ways.get(&u32::from(node.0), 0).map_err(read("PEER_EGRESS"))?;
+        self.peers.get(&link(node.0, port as u8), 0).map_err(read("PEER_PATHS"))
+    }
+
+    /// Reads the registry: all names, and the map entries of backends and paths.
+    ///
+    /// # Errors
+    /// [`MapsError::Use`].
+    pub fn registry(&self) -> Result<Registry, MapsError> {
+        let names = batch::read_hash::<NameKey, Name>(&self.all_names, "NAMES")?;
+        let mut registry = Registry::new(names.iter().map(|(key, name)| (*key, name_text(name))));
+        let ids = |kind: u32| names.iter().filter(move |(key, _)| key.kind == kind).map(|(key, _)| key.id as u16);
+        let used = |kind: u32| ids(kind).max().map_or(0, |last| u32::from(last) + 1);
+        let paths: Vec<Path> = batch::read_array(&self.all_paths, used(kind::PATH), "PATHS")?;
+        let path = |id: u16| Some((id, *paths.get(usize::from(id))?));
+        registry.paths = Arc::new(ids(kind::PATH).filter_map(path).collect());
+        let backends: Vec<Backend> = batch::read_array(&self.all_backends, used(kind::BACKEND), "BACKENDS")?;
+        let backend = |id: u16| Some((id, *backends.get(usize::from(id))?));
+        registry.backends = Arc::new(ids(kind::BACKEND).filter_map(backend).collect());
+        if registry.has_repeated_names(kind::PATH) {
+            registry.prefer_used_paths();
+        }
+        Ok(registry)
+    }
+
+    /// Returns the alive words of all paths, by id.
+    ///
+    /// # Errors
+    /// [`MapsError`].
+    pub fn alive_paths(&self) -> Result<Vec<u64>, MapsError> {
+        whole_array(&self.all_path_alive, "PATH_ALIVE")
+    }
+
+    /// Returns the current Maglev entries of a pool; empty if it has no table yet.
+    ///
+    /// # Errors
+    /// [`MapsError::Use`].
+    pub fn maglev_entries(&self, pool: &Pool) -> Result<Vec<MaglevEntry>, MapsError> {
+        if pool.maglev_entries == 0 {
+            return Ok(Vec::new());
+        }
+        let table = current_table(|| self.pool_tables.get(&pool.table.into(), 0)).map_err(read("MAGLEV_TABLES"))?;
+        batch::read_array(&table, pool.maglev_entries, "MAGLEV_TABLES")
+    }
+
+    /// Returns the kernel's id of a pool's current Maglev table. A table in use is never written, so the id stands for
+    /// its entries. `None` if the pool has no table yet.
+    ///
+    /// # Errors
+    /// [`MapsError::Use`].
+    pub fn maglev_table_id(&self, pool: &Pool) -> Result<Option<u32>, MapsError> {
+        if pool.maglev_entries == 0 {
+            return Ok(None);
+        }
+        let table = current_table(|| self.pool_tables.get(&pool.table.into(), 0)).map_err(read("MAGLEV_TABLES"))?;
+        Ok(Some(table.info().map_err(read("MAGLEV_TABLES"))?.id()))
+    }
+
+    /// Returns the entries of all services.
+    ///
+    /// # Errors
+    /// [`MapsError::Use`].
+    pub fn services(&self) -> Result<Vec<Service>, MapsError> {
+        let single = self.services.iter().map(|entry| entry.map(|(_, service)| service));
+        let mut services: Vec<Service> = single.collect::<Result<_, _>>().map_err(read("SERVICES"))?;
+        for entry in self.ranges.iter() {
+            services.push(entry.map_err(read("PORT_RANGES"))?.1);
+        }
+        Ok(services)
+    }
+
+    /// Returns the current service cache; empty if there is none yet.
+    ///
+    /// # Errors
+    /// [`MapsError::Use`].
+    pub fn cells(&self) -> Result<Vec<ServiceCacheSet>, MapsError> {
+        match current_table(|| self.cells.get(&0, 0)) {
+            Ok(table) => batch::read_array(&table, SETS as u32, "SERVICE_CACHE"),
+            Err(MapError::KeyNotFound) => Ok(Vec::new()),
+            Err(source) => Err(read("SERVICE_CACHE")(source)),
+        }
+    }
+
+    /// Returns the current slot table; empty if there is none yet.
+    ///
+    /// # Errors
+    /// [`MapsError::Use`].
+    pub fn slots(&self) -> Result<Vec<Slot>, MapsError> {
+        match current_table(|| self.slots.get(&0, 0)) {
+            Ok(table) => {
+                let count = table.info().map_err(read("SLOTS"))?.max_entries();
+                batch::read_array(&table, count, "SLOTS")
+            }
+            Err(MapError::KeyNotFound) => Ok(Vec::new()),
+            Err(source) => Err(read("SLOTS")(source)),
+        }
+    }
+}
+
+/// Reads all values of an array.
+fn whole_array<V: aya::Pod>(map: &MapData, name: &'static str) -> Result<Vec<V>, MapsError> {
+    batch::read_array(map, map.info().map_err(read(name))?.max_entries(), name)
+}
+
+/// Opens a table that the agent replaces as a whole. The kernel returns its id first, and the table of that id may be gone
+/// when it is opened.
+fn current_table<T>(open: impl Fn() -> Result<T, MapError>) -> Result<T, MapError> {
+    const ATTEMPTS: usize = 8;
+    let is_replaced = |opened: &Result<T, MapError>| matches!(opened, Err(MapError::SyscallError(error)) if error.io_error.raw_os_error() == Some(libc::ENOENT));
+    for _ in 1..ATTEMPTS {
+        let opened = open();
+        if !is_replaced(&opened) {
+            return opened;
+        }
+    }
+    open()
+}
+
+/// Converts a name from the map into text.
+pub fn name_text(name: &Name) -> String {
+    let end = name.bytes.iter().position(|byte| *byte == 0).unwrap_or(name.bytes.len());
+    String::from_utf8_lossy(&name.bytes[..end]).into_owned()
+}
+
+/// Converts text into a name for the map, truncated to fit.
+pub(crate) fn name_of(text: &str) -> Name {
+    let mut name = Name { bytes: [0; 136] };
+    let len = text.floor_char_boundary(name.bytes.len() - 1);
+    name.bytes[..len].copy_from_slice(&text.as_bytes()[..len]);
+    name
+}
+
+impl Debug for Maps {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Maps")
+    }
+}
+
+/// Returns whether a reason counts lost packets. XDP also drops a valid heartbeat, after it has noted it.
+pub fn is_loss(reason: Reason) -> bool {
+    reason.action() == XdpAction::Drop && reason != Reason::HeartbeatAccepted
+}

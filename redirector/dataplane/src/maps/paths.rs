@@ -1,0 +1,172 @@
+//! The maps of path monitoring, mapped into memory, because the heartbeat sender writes them every few milliseconds.
+
+use std::ops::{Add, Sub};
+use std::path::Path as FilePath;
+
+use aya::maps::{Array, MapData};
+use redirector_ebpf::atomic::SharedU64;
+use redirector_ebpf::path_liveness;
+use redirector_ebpf::tables::liveness::{REMEMBERED, SuspectLatch, slot};
+use redirector_ebpf::tables::passive_check::{PathTcpStats, SynRecord};
+use redirector_ebpf::tables::path_monitor::{MONITORS, PathMonitorConfig, PathMonitorRx, PathMonitorTx, TrackedPath};
+use serde::{Deserialize, Serialize};
+
+use crate::bpf::mmap::Mapped;
+use crate::bpf::pinned::{MapsError, open_array, read, written};
+
+/// State of path monitoring: configuration, heartbeat counters, the results of the kernel timer, and TCP statistics.
+pub struct PathMaps {
+    rules: Array<MapData, PathMonitorConfig>,
+    sent: Mapped<PathMonitorTx>,
+    heard: Mapped<PathMonitorRx>,
+    tracked: Mapped<SharedU64>,
+    latches: Mapped<SuspectLatch>,
+    signals: Mapped<[PathTcpStats; 4]>,
+    syn_records: Array<MapData, u64>,
+}
+
+impl PathMaps {
+    /// Opens the maps that are pinned in `directory`.
+    ///
+    /// # Errors
+    /// [`MapsError`], also if a map is smaller than this version needs.
+    pub fn open(directory: &FilePath) -> Result<Self, MapsError> {
+        Ok(Self {
+            rules: open_array(directory, "MONITOR_CONF")?,
+            sent: Mapped::of_size(directory, "MONITOR_TX", MONITORS)?,
+            heard: Mapped::of_size(directory, "MONITOR_RX", MONITORS)?,
+            tracked: Mapped::open(directory, "TRACKED_PATHS")?,
+            latches: Mapped::open(directory, "PATH_LATCHES")?,
+            signals: Mapped::open(directory, "PATH_TCP_STATS")?,
+            syn_records: open_array(directory, "RECENT_SYNS")?,
+        })
+    }
+
+    /// Returns the configuration of path monitors.
+    ///
+    /// # Errors
+    /// [`MapsError::Use`].
+    pub fn rules(&self) -> Result<PathMonitorConfig, MapsError> {
+        self.rules.get(&0, 0).map_err(read("MONITOR_CONF"))
+    }
+
+    /// Writes the configuration of path monitors.
+    ///
+    /// # Errors
+    /// [`MapsError::Use`].
+    pub fn set_rules(&mut self, rules: &PathMonitorConfig) -> Result<(), MapsError> {
+        self.rules.set(0, rules, 0).map_err(written("MONITOR_CONF"))
+    }
+
+    /// Returns the counters of sent heartbeats.
+    pub fn sent(&self, monitor: u16) -> &PathMonitorTx {
+        self.sent.shared(usize::from(monitor))
+    }
+
+    /// Returns the record of received heartbeats.
+    pub fn heard(&self, monitor: u16) -> &PathMonitorRx {
+        self.heard.shared(usize::from(monitor))
+    }
+
+    /// Returns a path's suspect latch.
+    pub fn latch(&self, path: u16) -> &SuspectLatch {
+        self.latches.shared(usize::from(path))
+    }
+
+    /// Returns the TCP statistics of a backend's path since the data plane was loaded. `rank` is the path's position.
+    pub fn signals(&self, backend: u16, rank: u8) -> Counts {
+        let of_rank = &self.signals.shared(usize::from(backend))[usize::from(rank & 3)];
+        Counts { syns: of_rank.syns.load(), retransmits: of_rank.retransmits.load(), resets: of_rank.resets.load() }
+    }
+
+    /// Returns the recent SYNs that retransmissions are recognised by, with their cells.
+    pub fn syn_records(&self) -> impl Iterator<Item = Result<(u32, SynRecord), MapsError>> + '_ {
+        let syn_records = (0..).zip(self.syn_records.iter());
+        syn_records.map(|(cell, word)| Ok((cell, SynRecord::from(word.map_err(read("RECENT_SYNS"))?))))
+    }
+
+    /// Returns the capacity of the list of tracked paths.
+    pub fn rows(&self) -> usize {
+        self.tracked.count
+    }
+
+    /// Returns an entry of the list of tracked paths.
+    pub fn tracked_path(&self, row: usize) -> TrackedPath {
+        TrackedPath::of(self.tracked.shared(row).load())
+    }
+
+    /// Writes an entry of the list of tracked paths.
+    pub fn set_tracked_path(&self, row: usize, tracked_path: TrackedPath) {
+        self.tracked.shared(row).store(tracked_path.word());
+    }
+
+    /// Returns an alive epoch greater than the path's latched epoch and its last one.
+    pub fn next_alive_epoch(&self, path: u16, last: u32) -> u32 {
+        (self.latch(path).alive_epoch.load() as u32).max(last).wrapping_add(1).max(1)
+    }
+
+    /// Returns whether enough heartbeats in a row went unanswered to suspect the monitor's paths.
+    pub fn is_silent(&self, monitor: u16, now: u64) -> bool {
+        path_liveness::is_silent(self.sent(monitor), self.heard(monitor), now)
+    }
+
+    /// Returns how many heartbeats in a row were answered, up to the last one whose reply is due. `None` if there never was
+    /// a reply.
+    pub fn streak(&self, monitor: u16, now: u64) -> Option<u32> {
+        let (sent, heard) = (self.sent(monitor), self.heard(monitor));
+        let (last, answered) = (sent.sequence.load(), heard.answered.load());
+        if answered == 0 {
+            return None;
+        }
+        let is_due = |number: &u64| now.saturating_sub(sent.time(*number)) >= sent.reply_timeout_ns.load();
+        let is_answered = |number: &u64| {
+            let went = sent.time(*number);
+            went != 0 && slot(&heard.times, *number).load() >= went
+        };
+        let oldest = last.saturating_sub(REMEMBERED as u64 - 1).max(1);
+        let counted = (oldest..=last).rev().skip_while(|number| !is_due(number) && !is_answered(number));
+        Some(counted.take_while(is_answered).count() as u32)
+    }
+}
+
+/// Counted TCP packets of one path, or of several.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Counts {
+    /// SYNs seen for the first time.
+    pub syns: u64,
+    /// Repeated SYNs.
+    pub retransmits: u64,
+    /// Resets sent by clients.
+    pub resets: u64,
+}
+
+impl Add for Counts {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            syns: self.syns + other.syns,
+            retransmits: self.retransmits + other.retransmits,
+            resets: self.resets + other.resets,
+        }
+    }
+}
+
+impl Sub for Counts {
+    type Output = Self;
+
+    /// Saturates at 0, so that counters that were reset add nothing.
+    fn sub(self, other: Self) -> Self {
+        Self {
+            syns: self.syns.saturating_sub(other.syns),
+            retransmits: self.retransmits.saturating_sub(other.retransmits),
+            resets: self.resets.saturating_sub(other.resets),
+        }
+    }
+}
+
+impl std::iter::Sum for Counts {
+    fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
+        all.fold(Self::default(), Self::add)
+    }
+}

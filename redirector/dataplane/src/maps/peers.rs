@@ -1,0 +1,170 @@
+//! The agent's access to the maps of peer monitoring. They are mapped into memory, because the heartbeat sender writes
+//! them every few milliseconds.
+
+use std::path::Path as FilePath;
+
+use aya::maps::{Array, MapData};
+use redirector_base::node::NodeId;
+use redirector_ebpf::abi::NODES;
+use redirector_ebpf::atomic::SharedU64;
+use redirector_ebpf::tables::AliveNodes;
+use redirector_ebpf::tables::liveness::{
+    HeartbeatConfig, LINKS, LinkRx, LinkTx, LocalStatus, SuspectLatch, TimerState, TrackedPeer, TrackedPeerCell, link,
+};
+
+use crate::bpf::mmap::Mapped;
+use crate::bpf::pinned::{MapsError, open_array, read, written};
+
+/// State of peer monitoring: configuration, heartbeat counters and the results of the kernel timer. In maps, or in
+/// memory for tests.
+pub trait LivenessTables {
+    /// Returns the heartbeat configuration.
+    ///
+    /// # Errors
+    /// [`MapsError::Use`].
+    fn watch(&self) -> Result<HeartbeatConfig, MapsError>;
+
+    /// Writes the heartbeat configuration.
+    ///
+    /// # Errors
+    /// [`MapsError::Use`].
+    fn set_watch(&mut self, watch: &HeartbeatConfig) -> Result<(), MapsError>;
+
+    /// Returns the status that this node sends in its heartbeats.
+    fn condition(&self) -> &LocalStatus;
+
+    /// Returns the counters of heartbeats sent to a node over an interface.
+    fn sent(&self, node: NodeId, interface: u8) -> &LinkTx;
+
+    /// Returns the record of heartbeats received from a node over an interface.
+    fn heard(&self, node: NodeId, interface: u8) -> &LinkRx;
+
+    /// Returns a node's suspect latch.
+    fn latch(&self, node: NodeId) -> &SuspectLatch;
+
+    /// Returns the alive bits of all nodes.
+    fn alive(&self) -> AliveNodes;
+
+    /// Returns entry `row` of the list of tracked peers.
+    fn watched(&self, row: usize) -> &TrackedPeerCell;
+
+    /// Returns a node's entry in the list of tracked peers, with its index.
+    fn tracked_peer(&self, node: NodeId) -> Option<(usize, TrackedPeer)> {
+        let rows = (0..NODES).map(|row| (row, TrackedPeer::of(self.watched(row).word.load())));
+        rows.take_while(|(row, _)| *row < NODES).find(|(_, row)| row.node == node.0 && node != NodeId::NONE)
+    }
+
+    /// Returns whether a node was marked alive and the timer has not suspected it since. The alive bit follows in the
+    /// timer's next round.
+    fn is_marked_alive(&self, node: NodeId) -> bool {
+        let alive_epoch = self.tracked_peer(node).map_or(0, |(_, tracked_peer)| u64::from(tracked_peer.alive_epoch));
+        alive_epoch != 0 && self.latch(node).alive_epoch.load() != alive_epoch
+    }
+
+    /// Tracks exactly these nodes, given as (node, interface bits, preferred interface). Nodes that are tracked already
+    /// keep their index and alive epoch. Returns the length of the list.
+    fn track_peers(&self, nodes: &[(NodeId, u16, u8)]) -> u32 {
+        for row in 0..NODES {
+            let current = TrackedPeer::of(self.watched(row).word.load());
+            if current.node != 0 && !nodes.iter().any(|(node, ..)| *node == NodeId(current.node)) {
+                self.watched(row).word.store(0);
+            }
+        }
+        for &(node, interfaces, preferred_interface) in nodes {
+            let free = || (0..NODES).find(|row| self.watched(*row).word.load() == 0);
+            let current = self.tracked_peer(node);
+            let Some(row) = current.map(|(row, _)| row).or_else(free) else { continue };
+            let alive_epoch = current.map_or(0, |(_, tracked_peer)| tracked_peer.alive_epoch);
+            self.watched(row)
+                .word
+                .store(TrackedPeer { node: node.0, ports: interfaces, preferred_interface, alive_epoch }.word());
+        }
+        (0..NODES).rev().find(|row| self.watched(*row).word.load() != 0).map_or(0, |row| row as u32 + 1)
+    }
+
+    /// Marks a node alive with this incarnation, by writing a new alive epoch. Without an incarnation, clears its alive
+    /// state.
+    fn set_alive(&self, node: NodeId, incarnation: Option<u32>) {
+        let Some((row, tracked_peer)) = self.tracked_peer(node) else { return };
+        let place = self.watched(row);
+        let alive_epoch = match incarnation {
+            None => 0,
+            Some(incarnation) => {
+                place.incarnation.store(u64::from(incarnation));
+                // The new epoch must differ from latched epochs, and from 0.
+                (self.latch(node).alive_epoch.load() as u32).max(tracked_peer.alive_epoch).wrapping_add(1).max(1)
+            }
+        };
+        place.word.store(TrackedPeer { alive_epoch, ..tracked_peer }.word());
+    }
+}
+
+/// The pinned maps of peer monitoring.
+pub struct LivenessMaps {
+    watch: Array<MapData, HeartbeatConfig>,
+    condition: Mapped<LocalStatus>,
+    sent: Mapped<LinkTx>,
+    heard: Mapped<LinkRx>,
+    watched: Mapped<TrackedPeerCell>,
+    latches: Mapped<SuspectLatch>,
+    pulse: Mapped<TimerState>,
+    alive: Mapped<[SharedU64; 4]>,
+}
+
+impl LivenessMaps {
+    /// Opens the maps that are pinned in `directory`.
+    ///
+    /// # Errors
+    /// [`MapsError`], also if a map is smaller than this version needs.
+    pub fn open(directory: &FilePath) -> Result<Self, MapsError> {
+        Ok(Self {
+            watch: open_array(directory, "HEARTBEAT_CONF")?,
+            condition: Mapped::of_size(directory, "LOCAL_STATUS", 1)?,
+            sent: Mapped::of_size(directory, "LINK_TX", LINKS)?,
+            heard: Mapped::of_size(directory, "LINK_RX", LINKS)?,
+            watched: Mapped::of_size(directory, "TRACKED_PEERS", NODES)?,
+            latches: Mapped::of_size(directory, "PEER_LATCHES", NODES)?,
+            pulse: Mapped::of_size(directory, "TIMER_STATE", 1)?,
+            alive: Mapped::of_size(directory, "ALIVE_NODES", 1)?,
+        })
+    }
+
+    /// Returns the timer's state, which it writes in each round.
+    pub fn pulse(&self) -> &TimerState {
+        self.pulse.shared(0)
+    }
+}
+
+impl LivenessTables for LivenessMaps {
+    fn watch(&self) -> Result<HeartbeatConfig, MapsError> {
+        self.watch.get(&0, 0).map_err(read("HEARTBEAT_CONF"))
+    }
+
+    fn set_watch(&mut self, watch: &HeartbeatConfig) -> Result<(), MapsError> {
+        self.watch.set(0, watch, 0).map_err(written("HEARTBEAT_CONF"))
+    }
+
+    fn condition(&self) -> &LocalStatus {
+        self.condition.shared(0)
+    }
+
+    fn sent(&self, node: NodeId, interface: u8) -> &LinkTx {
+        self.sent.shared(link(node.0, interface) as usize)
+    }
+
+    fn heard(&self, node: NodeId, interface: u8) -> &LinkRx {
+        self.heard.shared(link(node.0, interface) as usize)
+    }
+
+    fn latch(&self, node: NodeId) -> &SuspectLatch {
+        self.latches.shared(usize::from(node))
+    }
+
+    fn alive(&self) -> AliveNodes {
+        AliveNodes { words: std::array::from_fn(|at| self.alive.shared(0)[at].load()) }
+    }
+
+    fn watched(&self, row: usize) -> &TrackedPeerCell {
+        self.watched.shared(row)
+    }
+}

@@ -1,0 +1,305 @@
+//! Prepares this host's own stack for VIPs: puts them on `lo`, and keeps the kernel from answering ARP for them.
+//!
+//! Addresses and routes carry a protocol number, so those of the operator stay as they are. A pinned map records the
+//! former value of each setting. Both outlive the agent, and `unload` undoes both. All functions block.
+//!
+//! A backend is prepared in the same way. It need not have BPF, so its caller keeps the former values.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv6Addr;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+use std::{fs, io};
+
+use aya::maps::{HashMap, Map, MapData, MapError};
+use aya_obj::generated::bpf_map_type::BPF_MAP_TYPE_HASH;
+use redirector_base::netlink;
+use redirector_base::netlink::loopback::{self, LocalPrefix};
+use redirector_config::Prefix;
+
+use super::offloads::namespace;
+
+/// Protocol number of VIPs for backends on this node.
+const LOCAL: u8 = 202;
+/// Protocol number of floating VIPs that this node holds.
+const FLOATING: u8 = 203;
+/// Protocol number of VIPs of `prepare-backend`. They outlive `unload`.
+const BACKEND: u8 = 204;
+
+/// A setting below `/proc/sys/net/ipv4/conf`. IPv6 needs none: it answers only for the addresses of an interface.
+struct Setting {
+    name: &'static str,
+    /// The values that work. The agent writes the first one.
+    values: &'static [u32],
+}
+
+/// A setting's position is its key in the map, so new ones are appended.
+const SETTINGS: [Setting; 3] = [
+    // The kernel answers ARP only for addresses of the interface that got the request.
+    Setting { name: "all/arp_ignore", values: &[1, 2, 8] },
+    // Its own ARP requests never name a VIP as their sender.
+    Setting { name: "all/arp_announce", values: &[2] },
+    // Only for backends on this node: their checks come from an address of this host.
+    Setting { name: "lo/accept_local", values: &[1] },
+];
+
+/// The pin of the map. It exists from the first change of the host.
+const PIN: &str = "HOST_SETTINGS";
+
+/// A setting's position, and the inode of its network namespace.
+type Key = [u32; 2];
+
+/// The key whose entry only says that the agent has changed this namespace.
+const IS_CHANGED: u32 = u32::MAX;
+
+/// The VIP thread and the agent must not interleave when a VIP changes from one kind to the other.
+static CHANGING: Mutex<()> = Mutex::new(());
+
+/// The values that the settings of a backend had, by their names.
+pub type FormerSettings = BTreeMap<String, u32>;
+
+/// The host cannot be prepared for a VIP.
+#[derive(Debug, thiserror::Error)]
+pub enum HostSetupError {
+    /// An address, a route or a multicast group cannot be changed.
+    #[error("cannot set up the kernel for the VIPs")]
+    Netlink(#[from] netlink::Error),
+    /// A setting cannot be read or written.
+    #[error("cannot set {path} to {value}: set it yourself, or let the agent write it")]
+    Setting {
+        /// Its file.
+        path: PathBuf,
+        /// The value that it needs.
+        value: u32,
+        /// The cause.
+        #[source]
+        source: io::Error,
+    },
+    /// A VIP of a backend is one that this host's agent has added.
+    #[error("the agent of this node manages {0} on lo: a backend on a node needs no preparation")]
+    OfAgent(Prefix),
+    /// The pinned map cannot be used.
+    #[error("cannot record the former settings of this host")]
+    Record(#[from] MapError),
+}
+
+/// Lets the kernel accept exactly these VIPs for backends on this node. `directory` has the pins.
+///
+/// # Errors
+/// [`HostSetupError`].
+pub fn keep_local_vips(directory: &Path, vips: &BTreeSet<Prefix>) -> Result<(), HostSetupError> {
+    if vips.is_empty() && !directory.join(PIN).exists() {
+        return Ok(());
+    }
+    let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+    prepare(directory, vips, &SETTINGS)?;
+    keep(LOCAL, vips, present()?)
+}
+
+/// Lets the kernel accept the floating VIPs that this node holds, and no others. `all` are the configured ones.
+///
+/// # Errors
+/// [`HostSetupError`].
+pub fn keep_floating_vips(
+    directory: &Path,
+    all: &BTreeSet<Prefix>,
+    held: &BTreeSet<Prefix>,
+) -> Result<(), HostSetupError> {
+    if all.is_empty() && !directory.join(PIN).exists() {
+        return Ok(());
+    }
+    let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+    prepare(directory, all, &SETTINGS[..2])?;
+    keep(FLOATING, held, loopback::addresses()?)
+}
+
+/// Keeps interfaces, by their indices, in the multicast groups of exactly these VIPs, also without an agent.
+///
+/// # Errors
+/// [`HostSetupError`].
+pub fn keep_multicast_groups(directory: &Path, vips: &BTreeSet<(u32, Ipv6Addr)>) -> Result<(), HostSetupError> {
+    if vips.is_empty() && !directory.join(PIN).exists() {
+        return Ok(());
+    }
+    let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+    prepare(directory, &BTreeSet::new(), &[])?;
+    Ok(netlink::multicast::keep_groups(vips)?)
+}
+
+/// Adds the settings to `former` that [`add_backend_vips`] will change. Changes nothing on the host.
+///
+/// # Errors
+/// [`HostSetupError`].
+pub fn note_backend_settings(vips: &BTreeSet<Prefix>, former: &mut FormerSettings) -> Result<(), HostSetupError> {
+    let of_agent = present()?.into_iter().filter(is_ours).map(|entry| prefix_of(&entry)).find(|vip| vips.contains(vip));
+    if let Some(vip) = of_agent {
+        return Err(HostSetupError::OfAgent(vip));
+    }
+    for (setting, value) in unfit_settings(vips, &SETTINGS[..2])? {
+        former.insert(setting.name.to_owned(), value);
+    }
+    Ok(())
+}
+
+/// Lets the kernel of a backend accept these VIPs, without answering ARP for them.
+///
+/// # Errors
+/// [`HostSetupError`].
+pub fn add_backend_vips(vips: &BTreeSet<Prefix>) -> Result<(), HostSetupError> {
+    for (setting, _) in unfit_settings(vips, &SETTINGS[..2])? {
+        setting.write(setting.values[0])?;
+    }
+    keep(BACKEND, vips, present()?)
+}
+
+/// Removes VIPs of a backend. Restores the settings if neither the `remaining` VIPs nor those of an agent need them.
+///
+/// # Errors
+/// [`HostSetupError`].
+pub fn remove_backend_vips(
+    removed: &BTreeSet<Prefix>,
+    remaining: &BTreeSet<Prefix>,
+    former: &mut FormerSettings,
+) -> Result<(), HostSetupError> {
+    // A backend's kernel may be older than Linux 5.18. Its addresses have no protocol number then.
+    let (of_agent, others): (Vec<_>, Vec<_>) = present()?.into_iter().partition(is_ours);
+    others.iter().filter(|entry| removed.contains(&prefix_of(entry))).try_for_each(LocalPrefix::remove)?;
+    if has_ipv4(remaining) || !of_agent.is_empty() {
+        return Ok(());
+    }
+    for setting in &SETTINGS {
+        if let Some(value) = former.remove(setting.name) {
+            setting.restore(value)?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes the VIPs that agents have added, and restores the settings that nobody has changed since.
+pub(super) fn undo(directory: &Path) -> Result<(), HostSetupError> {
+    if !directory.join(PIN).exists() {
+        return Ok(());
+    }
+    let (former, namespace) = (record(directory)?, namespace());
+    if former.get(&[IS_CHANGED, namespace], 0).is_err() {
+        return Ok(());
+    }
+    present()?.iter().filter(|prefix| is_ours(prefix)).try_for_each(LocalPrefix::remove)?;
+    for (position, setting) in (0..).zip(&SETTINGS) {
+        if let Ok(value) = former.get(&[position, namespace], 0) {
+            setting.restore(value)?;
+        }
+    }
+    Ok(netlink::multicast::keep_groups(&BTreeSet::new())?)
+}
+
+/// Changes the settings that these VIPs need. That comes before the addresses, or the kernel would answer for them.
+fn prepare(directory: &Path, vips: &BTreeSet<Prefix>, settings: &[Setting]) -> Result<(), HostSetupError> {
+    let (mut former, namespace) = (record(directory)?, namespace());
+    former.insert([IS_CHANGED, namespace], 1, 0)?;
+    if !has_ipv4(vips) {
+        return Ok(());
+    }
+    for (position, setting) in (0..).zip(settings) {
+        let value = setting.read()?;
+        if !setting.values.contains(&value) {
+            former.insert([position, namespace], value, 0)?;
+            setting.write(setting.values[0])?;
+            tracing::info!(
+                setting = setting.name,
+                value = setting.values[0],
+                "host set up for VIPs; `unload` undoes it"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Returns the settings that must change for these VIPs, with their present values.
+fn unfit_settings<'a>(
+    vips: &BTreeSet<Prefix>,
+    settings: &'a [Setting],
+) -> Result<Vec<(&'a Setting, u32)>, HostSetupError> {
+    let mut unfit = Vec::new();
+    if has_ipv4(vips) {
+        for setting in settings {
+            let value = setting.read()?;
+            if !setting.values.contains(&value) {
+                unfit.push((setting, value));
+            }
+        }
+    }
+    Ok(unfit)
+}
+
+fn has_ipv4(vips: &BTreeSet<Prefix>) -> bool {
+    vips.iter().any(|vip| vip.address().is_ipv4())
+}
+
+/// Returns the addresses on `lo`, and the local routes.
+fn present() -> Result<Vec<LocalPrefix>, HostSetupError> {
+    Ok([loopback::addresses()?, loopback::routes()?].concat())
+}
+
+fn prefix_of(entry: &LocalPrefix) -> Prefix {
+    Prefix::around(entry.address, entry.length)
+}
+
+/// Adds and removes prefixes, until those of a protocol are the wanted ones.
+fn keep(protocol: u8, wanted: &BTreeSet<Prefix>, present: Vec<LocalPrefix>) -> Result<(), HostSetupError> {
+    let mut kept = BTreeSet::new();
+    for entry in present {
+        let prefix = prefix_of(&entry);
+        let is_unwanted = match wanted.contains(&prefix) {
+            // Linux 6.1 cannot change the protocol of an address.
+            true => is_ours(&entry) && entry.protocol != protocol,
+            false => entry.protocol == protocol,
+        };
+        if is_unwanted {
+            entry.remove()?;
+        } else {
+            kept.insert(prefix);
+        }
+    }
+    for vip in wanted.difference(&kept) {
+        LocalPrefix { address: vip.address(), length: vip.length(), protocol }.add()?;
+    }
+    Ok(())
+}
+
+fn is_ours(prefix: &LocalPrefix) -> bool {
+    [LOCAL, FLOATING].contains(&prefix.protocol)
+}
+
+/// Opens the map of former values, or creates it.
+fn record(directory: &Path) -> Result<HashMap<MapData, Key, u32>, MapError> {
+    let path = directory.join(PIN);
+    if path.exists() {
+        return HashMap::try_from(Map::HashMap(MapData::from_pin(&path)?));
+    }
+    let (key, value) = (size_of::<Key>() as u32, size_of::<u32>() as u32);
+    let map = MapData::create(aya_obj::Map::new_from_params(BPF_MAP_TYPE_HASH as u32, key, value, 16, 0), PIN, None)?;
+    map.pin(&path).map_err(|error| MapError::PinError { name: Some(PIN.to_owned()), error })?;
+    HashMap::try_from(Map::HashMap(map))
+}
+
+impl Setting {
+    fn path(&self) -> PathBuf {
+        Path::new("/proc/sys/net/ipv4/conf").join(self.name)
+    }
+
+    fn read(&self) -> Result<u32, HostSetupError> {
+        let value = fs::read_to_string(self.path()).and_then(|text| text.trim().parse().map_err(io::Error::other));
+        value.map_err(|source| HostSetupError::Setting { path: self.path(), value: self.values[0], source })
+    }
+
+    /// Writes a former value, unless an operator has changed the setting since.
+    fn restore(&self, former: u32) -> Result<(), HostSetupError> {
+        if self.read()? == self.values[0] { self.write(former) } else { Ok(()) }
+    }
+
+    fn write(&self, value: u32) -> Result<(), HostSetupError> {
+        let written = fs::write(self.path(), value.to_string());
+        written.map_err(|source| HostSetupError::Setting { path: self.path(), value, source })
+    }
+}

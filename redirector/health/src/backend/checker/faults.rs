@@ -1,0 +1,91 @@
+//! What is wrong with paths, for `status`.
+
+use std::net::{IpAddr, SocketAddr};
+
+use redirector_dataplane::desired::DesiredTables;
+use redirector_dataplane::desired::checks::CheckedService;
+
+use super::Paths;
+use super::path::Watch;
+use crate::backend::service_check::Symptom;
+
+/// Most faulty paths that are looked at. The agent's loop does that, and a large site may lose all its paths at once.
+const FAULTY_MAX: usize = 1000;
+
+/// A path that fails its checks, or whose end has symptoms.
+#[derive(Debug, Default)]
+pub struct FaultyPath {
+    /// Id of the path.
+    pub path: u16,
+    /// Id of its backend.
+    pub backend: u16,
+    /// Why it is out, or why some of its services are closed.
+    pub failure: Option<String>,
+    /// Whether it is out, and another path of the backend serves.
+    pub is_replaced: bool,
+    /// A VIP at which its end is silent, although that answers at its own address.
+    pub silent_vip: Option<IpAddr>,
+    /// The VIPs for which its end answers ARP or ND.
+    pub claimed_vips: Vec<IpAddr>,
+    /// A UDP service, and the other address that its replies come from.
+    pub wrong_source: Option<(SocketAddr, IpAddr)>,
+}
+
+impl FaultyPath {
+    /// Adds a symptom of the host, as far as it concerns the services of this path. Several pools may share the host, and
+    /// it is asked for only one of their VIPs.
+    fn add(&mut self, symptom: Symptom, services: &[(u16, CheckedService)], watch: &Watch) {
+        let mut services = services.iter().map(|(_, service)| service);
+        match symptom {
+            Symptom::SilentAt(vip) if services.clone().any(|service| service.vip == vip) => self.silent_vip = Some(vip),
+            Symptom::SilentAt(_) if watch.is_host_silent() => {
+                self.silent_vip = self.silent_vip.or(services.next().map(|service| service.vip));
+            }
+            Symptom::SilentAt(_) => {}
+            Symptom::Claims(vip) => {
+                // The settings for ARP are the same for all addresses of a host.
+                let is_claimed = |other: &IpAddr| *other == vip || vip.is_ipv4() && other.is_ipv4();
+                self.claimed_vips.extend(services.map(|service| service.vip).filter(is_claimed));
+            }
+            Symptom::WrongSource(sender) => {
+                let service = services.find(|service| service.is_udp_at(sender));
+                let found = service.map(|service| (SocketAddr::new(service.vip, service.port), sender.ip()));
+                self.wrong_source = self.wrong_source.or(found);
+            }
+        }
+    }
+
+    fn is_faulty(&self) -> bool {
+        self.failure.is_some()
+            || self.silent_vip.is_some()
+            || !self.claimed_vips.is_empty()
+            || self.wrong_source.is_some()
+    }
+}
+
+impl Paths {
+    /// Returns the faulty paths. It takes no time if there are none.
+    pub fn faulty(&self, desired: &DesiredTables) -> Vec<FaultyPath> {
+        let symptoms = self.service_checker.symptoms();
+        let candidates = match symptoms.is_empty() {
+            true => self.unsteady.clone(),
+            false => self.paths.keys().copied().collect(),
+        };
+        let examine = |path: u16| {
+            let watch = self.paths.get(&path)?;
+            let (backend, all_paths) = watch.backend;
+            let failure = match watch.health.admitted {
+                true => self.why_closed(&[path]),
+                false => Some(watch.why().unwrap_or_else(|| "it has not passed its first check".to_owned())),
+            };
+            let is_replaced = !watch.health.admitted && !self.are_down(&all_paths);
+            let mut fault = FaultyPath { path, backend, failure, is_replaced, ..FaultyPath::default() };
+            if let Some(checks) = &desired.watched.get(&path)?.services {
+                let of_host = symptoms.get(&checks.host).into_iter().flatten();
+                of_host.for_each(|symptom| fault.add(*symptom, &checks.services, watch));
+            }
+            Some(fault).filter(FaultyPath::is_faulty)
+        };
+        candidates.into_iter().filter_map(examine).take(FAULTY_MAX).collect()
+    }
+}

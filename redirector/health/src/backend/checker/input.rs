@@ -1,0 +1,39 @@
+//! Finds out whether a change of the configuration concerns any path.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use redirector_config::{Config, Key};
+use redirector_dataplane::desired::{DesiredTables, PathChecks};
+use redirector_ebpf::tables::{Backend, Path, XdpInterface};
+
+/// What [`Paths::configure`](super::Paths::configure) depends on.
+pub(super) struct PathsInput {
+    watched: Arc<BTreeMap<u16, PathChecks>>,
+    backends: Arc<HashMap<u16, Backend>>,
+    paths: Arc<HashMap<u16, Path>>,
+    interfaces: Vec<XdpInterface>,
+    key: Option<Key>,
+}
+
+impl PathsInput {
+    /// Returns the input of this configuration.
+    pub(crate) fn of(config: &Config, desired: &DesiredTables) -> Self {
+        Self {
+            watched: desired.watched.clone(),
+            backends: desired.registry.backends.clone(),
+            paths: desired.registry.paths.clone(),
+            interfaces: desired.interfaces.clone(),
+            key: config.cluster.path_heartbeat_key,
+        }
+    }
+
+    /// Returns whether both are surely the same. Most changes of a large site leave the paths as they are.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.backends, &other.backends)
+            && Arc::ptr_eq(&self.paths, &other.paths)
+            && self.interfaces == other.interfaces
+            && self.key == other.key
+            && self.watched == other.watched
+    }
+}

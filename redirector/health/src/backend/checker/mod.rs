@@ -1,0 +1,485 @@
+//! Path liveness within the agent. Keeps the timer's list of paths and the path monitors in step with the
+//! configuration, and decides from their results which paths are alive.
+
+pub mod faults;
+mod input;
+mod path;
+mod sign_of_life;
+pub mod status;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::path::Path as FilePath;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use input::PathsInput;
+use path::{Watch, name, tracked_path};
+use redirector_base::boot::boot_id;
+use redirector_base::breaker::Breakers;
+use redirector_base::clock::Time;
+use redirector_config::Config;
+use redirector_dataplane::desired::{DesiredTables, PathMonitor};
+use redirector_dataplane::maps::paths::PathMaps;
+use redirector_ebpf::tables::Backend;
+use redirector_ebpf::tables::path_monitor::{MONITORS, PathMonitorConfig, TrackedPath};
+use redirector_policy::backend::down_cause::DownCause;
+use redirector_policy::backend::path_state::{
+    CheckResult, Observation, PathAction, PathFault, PathState, PathStateMachine, RecoveryPolicy,
+};
+use status::PathStatus;
+
+use super::passive::counters::{CheckedPaths, Flows};
+use super::passive::{TICK, counters};
+use super::probe::Prober;
+use super::service_check::{ServiceChecker, ServiceResults};
+use super::{monitor_ids, probe};
+use crate::heartbeat::{MonitorTarget, PathMonitorPlan, PathMonitorStats, REPLY_TIMEOUT_DIVISOR, REPLY_TIMEOUT_MIN};
+
+/// Limit for the heartbeats of all path monitors together, per second. With more monitors, each interval gets longer.
+const MAX_HEARTBEATS_PER_SECOND: u64 = 50_000;
+
+/// All paths of this node.
+pub struct Paths {
+    maps: PathMaps,
+    paths: BTreeMap<u16, Watch>,
+    /// What the paths were last configured from.
+    input: Option<PathsInput>,
+    /// Paths in the maps of an earlier agent, with their row in the timer's list. Used by the first `configure`.
+    previous: BTreeMap<u16, (usize, TrackedPath)>,
+    /// Ids of the path monitors. A monitor keeps its id while it is used.
+    monitors: HashMap<PathMonitor, u16>,
+    /// Interfaces without a carrier.
+    down: Vec<u8>,
+    /// How often a path became alive or was taken out, or a service closed or opened.
+    changes: u64,
+    prober: Prober,
+    service_checker: ServiceChecker,
+    breakers: Breakers,
+    /// State of the BFD sessions, in the order of the configuration.
+    sessions: Vec<CheckResult>,
+    rules: PathMonitorConfig,
+    /// Time of the last passive check.
+    checked_at: Time,
+    checked: CheckedPaths,
+    /// Paths whose state can change at any time. All others need a new result, a passive check or a change of a carrier.
+    unsteady: Vec<u16>,
+    /// How often the result of any check had changed at the last step.
+    seen_changes: u64,
+    /// Whether the next step must look at all paths.
+    has_news: bool,
+}
+
+impl Paths {
+    /// Creates a checker for the maps that are pinned in `directory`.
+    ///
+    /// # Errors
+    /// If a map cannot be opened.
+    pub fn open(directory: &FilePath, breakers: &Breakers) -> Result<Self> {
+        let maps = PathMaps::open(directory)?;
+        let rows = (0..maps.rows()).map(|row| (row, maps.tracked_path(row)));
+        let previous = rows
+            .filter(|(_, previous)| previous.path != 0)
+            .map(|(row, previous)| (previous.path, (row, previous)))
+            .collect();
+        Ok(Self {
+            maps,
+            paths: BTreeMap::new(),
+            input: None,
+            previous,
+            monitors: HashMap::new(),
+            down: Vec::new(),
+            changes: 0,
+            prober: Prober::new(directory),
+            service_checker: ServiceChecker::new(directory),
+            breakers: breakers.clone(),
+            sessions: Vec::new(),
+            rules: PathMonitorConfig::default(),
+            checked_at: Time::ZERO,
+            checked: CheckedPaths::default(),
+            unsteady: Vec::new(),
+            seen_changes: 0,
+            has_news: true,
+        })
+    }
+
+    /// Applies a configuration. Returns the plan for the heartbeats to path ends. `None`: nothing about paths has changed.
+    pub fn configure(&mut self, config: &Config, desired: &DesiredTables) -> Result<Option<PathMonitorPlan>> {
+        let input = PathsInput::of(config, desired);
+        if self.input.as_ref().is_some_and(|last| last.is_same(&input)) {
+            return Ok(None);
+        }
+        // If this fails, the next call tries again.
+        self.input = None;
+        let clock = Time::now();
+        let previous = std::mem::take(&mut self.previous);
+        for (_, (row, _)) in previous.iter().filter(|(id, _)| !desired.watched.contains_key(id)) {
+            self.maps.set_tracked_path(*row, TrackedPath::default());
+        }
+        self.assign_monitor_ids(desired, &previous);
+        let timings = monitor_ids::timings(desired.watched.values());
+        let key = config.cluster.path_heartbeat_key.map_or(([0; 2], 0), |key| (key.words(), key.number()));
+        let least = 1_000_000_000 * self.monitors.len() as u64 / MAX_HEARTBEATS_PER_SECOND;
+        let mut ends: BTreeMap<u16, MonitorTarget> = BTreeMap::new();
+        let targets = desired.watched.iter().filter_map(|(&id, watched)| Some((id, watched.probe.clone()?)));
+        let probed = self.prober.configure(targets.collect(), &self.breakers).context("probes")?;
+        let services = desired.watched.iter().filter_map(|(&id, watched)| Some((id, watched.services.as_ref()?)));
+        let mut checked = self.service_checker.configure(services)?;
+        for (_, watch) in self.paths.extract_if(.., |id, _| !desired.watched.contains_key(id)) {
+            self.maps.set_tracked_path(watch.row, TrackedPath::default());
+        }
+        let path_ranks = counters::path_ranks(desired);
+        let free: Vec<usize> = (0..self.maps.rows()).filter(|row| self.maps.tracked_path(*row).path == 0).collect();
+        let mut free = free.into_iter();
+        for (&id, watched) in desired.watched.iter() {
+            let Some(path_rank) = path_ranks.get(&id) else { continue };
+            let flows = Flows::new(&self.maps, id, *path_rank, watched.passive, clock);
+            let monitor = watched.monitor.as_ref().and_then(|monitor| self.monitors.get(monitor).copied());
+            let Some(row) = desired.registry.paths.get(&id) else { continue };
+            let rules = RecoveryPolicy { rise: watched.rise, hold_down: watched.hold_down };
+            if let (Some(number), Some(monitor)) = (monitor, &watched.monitor) {
+                let interface = desired.interfaces[usize::from(row.interface)];
+                let timing = timings.get(monitor).copied().unwrap_or(watched.heartbeats);
+                let interval = (timing.interval.as_nanos() as u64).max(least);
+                self.set_timing(number, interval, timing.multiplier);
+                ends.entry(number).or_insert_with(|| MonitorTarget {
+                    number,
+                    monitor: monitor.clone(),
+                    interface: interface.ifindex,
+                    mac: interface.mac,
+                    interval,
+                });
+            }
+            let mut watch = match self.paths.remove(&id) {
+                Some(mut watch) => {
+                    (watch.monitor, watch.rules) = (monitor, rules);
+                    watch.flows.configure(flows);
+                    watch
+                }
+                None => {
+                    let old_row = previous.get(&id).map(|(row, _)| *row);
+                    let mut watch = Watch {
+                        name: name(desired, path_rank.0, row.interface),
+                        row: old_row.or_else(|| free.next()).context("the timer's list of paths is full")?,
+                        alive_epoch: 0,
+                        monitor,
+                        interface: row.interface,
+                        session: None,
+                        session_has_reported: false,
+                        rules,
+                        health: PathStateMachine::new(clock),
+                        backend: Default::default(),
+                        services: ServiceResults::default(),
+                        closed: BTreeSet::new(),
+                        probed: None,
+                        probe_uses_path: false,
+                        seen_results: [CheckResult::Unknown; 2],
+                        flows,
+                    };
+                    self.adopt(id, &mut watch, old_row.is_some(), clock);
+                    watch
+                }
+            };
+            let backend = desired.registry.backends.get(&path_rank.0).copied().unwrap_or_default();
+            watch.backend = (path_rank.0, backend.paths);
+            watch.services = checked.remove(&id).unwrap_or_default();
+            watch.probed = probed.get(&id).cloned();
+            watch.probe_uses_path =
+                !row.is_tunnel() || watched.probe.as_ref().is_some_and(|probe| probe.vips.is_some());
+            watch.session = watched.session;
+            self.maps.set_tracked_path(watch.row, tracked_path(id, &watch, &self.down));
+            self.paths.insert(id, watch);
+        }
+        let rows = self.paths.values().map(|watch| watch.row as u32 + 1).max().unwrap_or(0);
+        self.checked = CheckedPaths::of(self.paths.iter().map(|(&id, watch)| (id, &watch.flows)));
+        let sampling = if self.checked.is_empty() { 0 } else { self.rules.sampling.max(1) };
+        self.rules = PathMonitorConfig { key: key.0, paths: rows, key_id: key.1, sampling, pad: [0; 2] };
+        self.maps.set_rules(&self.rules).context("paths")?;
+        self.has_news = true;
+        let ends = ends.into_values().collect();
+        self.input = Some(input);
+        Ok(Some(PathMonitorPlan { node: config.node.id, cluster: config.cluster.id, boot_id: boot_id(), key, ends }))
+    }
+
+    /// Writes a path monitor's interval, in ns, and what follows from it to the maps.
+    fn set_timing(&self, monitor: u16, interval: u64, multiplier: u32) {
+        let sent = self.maps.sent(monitor);
+        let reply_timeout = Duration::from_nanos(interval / u64::from(REPLY_TIMEOUT_DIVISOR)).max(REPLY_TIMEOUT_MIN);
+        sent.interval.store(interval);
+        sent.reply_timeout_ns.store(reply_timeout.as_nanos() as u64);
+        sent.multiplier.store(multiplier.into());
+    }
+
+    /// Assigns ids to path monitors. A monitor of an earlier agent keeps its id, so that a target that has become
+    /// silent is detected. A new monitor starts without the replies to its id's last one.
+    fn assign_monitor_ids(&mut self, desired: &DesiredTables, previous: &BTreeMap<u16, (usize, TrackedPath)>) {
+        let mut assigned = BTreeSet::new();
+        for (id, (_, previous)) in previous.iter().filter(|(_, (_, previous))| usize::from(previous.monitor) < MONITORS)
+        {
+            let monitor = desired.watched.get(id).and_then(|watched| watched.monitor.as_ref());
+            if let Some(monitor) = monitor.filter(|monitor| !self.monitors.contains_key(monitor))
+                && assigned.insert(previous.monitor)
+            {
+                self.monitors.insert(monitor.clone(), previous.monitor);
+            }
+        }
+        let used = desired.watched.values().filter_map(|watched| watched.monitor.as_ref());
+        let numbers = monitor_ids::numbers(&self.monitors, used);
+        numbers.new.into_iter().for_each(|number| self.maps.heard(number).answered.store(0));
+        self.monitors = numbers.of;
+        if numbers.without != 0 {
+            tracing::warn!(
+                next_hops_and_tunnels = numbers.without,
+                "no heartbeats for these next hops and tunnels, the limit is {MONITORS}: use [pool.probe] for their \
+                 pools"
+            );
+        }
+    }
+
+    /// Sets the state of a path that is new to this agent. If an earlier agent left it in the maps, its state is kept.
+    fn adopt(&self, id: u16, watch: &mut Watch, was_there: bool, clock: Time) {
+        let latch = self.maps.latch(id);
+        if !was_there {
+            latch.why.store(0);
+            watch.alive_epoch = self.maps.next_alive_epoch(id, 0);
+            return;
+        }
+        watch.alive_epoch = self.maps.tracked_path(watch.row).alive_epoch;
+        if watch.alive_epoch == 0 || latch.alive_epoch.load() == u64::from(watch.alive_epoch) {
+            let answered = watch.monitor.is_some_and(|monitor| self.maps.heard(monitor).answered.load() != 0);
+            let why = PathFault::from_number(latch.why.load()).or(answered.then_some(PathFault::Silent));
+            watch.health.adopt_fallen(clock, &watch.rules, why);
+        }
+    }
+
+    /// Records whether an interface has a carrier.
+    pub fn carrier(&mut self, interface: u8, carrier: bool) {
+        self.down.retain(|down| *down != interface);
+        if !carrier {
+            self.down.push(interface);
+        }
+        self.has_news = true;
+        for (&id, watch) in self.paths.iter().filter(|(_, watch)| watch.interface == interface) {
+            self.maps.set_tracked_path(watch.row, tracked_path(id, watch, &self.down));
+        }
+    }
+
+    /// Applies new states of the BFD sessions at once.
+    pub fn set_sessions(&mut self, check_results: Vec<CheckResult>) {
+        self.sessions = check_results;
+        for watch in self.paths.values_mut() {
+            let check_result = watch.session.and_then(|at| self.sessions.get(at));
+            watch.session_has_reported |=
+                check_result.is_some_and(|check_result| *check_result != CheckResult::Unknown);
+        }
+        self.has_news = true;
+        self.step();
+    }
+
+    /// Updates the state of the paths and their alive bits.
+    pub fn step(&mut self) {
+        let clock = Time::now();
+        let time = clock.as_nanos();
+        self.run_passive_checks(clock);
+        let changes = probe::changes();
+        let has_results = std::mem::replace(&mut self.seen_changes, changes) != changes;
+        let has_news = std::mem::take(&mut self.has_news);
+        if has_news || has_results {
+            let may_change = |watch: &Watch| has_news || !watch.is_steady() || watch.results() != watch.seen_results;
+            let paths = self.paths.iter().filter(|(_, watch)| may_change(watch));
+            self.observe(paths.map(|(&id, _)| id).collect(), time);
+            let unsteady = self.paths.iter().filter(|(_, watch)| !watch.is_steady());
+            self.unsteady = unsteady.map(|(&id, _)| id).collect();
+        } else if !self.unsteady.is_empty() {
+            self.observe(self.unsteady.clone(), time);
+        }
+    }
+
+    /// Updates the state of these paths.
+    fn observe(&mut self, paths: Vec<u16>, time: u64) {
+        let clock = Time::from_nanos(time);
+        for id in paths {
+            let Some(watch) = self.paths.get(&id) else { continue };
+            let is_used = |path: u16| self.paths.get(&path).is_some_and(|watch| watch.health.admitted);
+            // Read first, so that a result that comes in between is seen at the next step.
+            let results = watch.results();
+            let mut closed = watch.services.closed(clock);
+            // If a service fails on this path only, the backend's next path serves.
+            let serves_all = |other: &Watch| other.is_verified() && !other.services.has_failure();
+            let has_better_path = !closed.is_empty() && self.watches(&watch.backend.1).any(serves_all);
+            let seen = Observation {
+                on: watch.alive_epoch != 0 && self.maps.latch(id).alive_epoch.load() != u64::from(watch.alive_epoch),
+                carrier: !self.down.contains(&watch.interface),
+                streak: watch.streak(&self.maps, time),
+                is_silent: watch.monitor.is_some_and(|monitor| self.maps.is_silent(monitor, time)),
+                services: if has_better_path { CheckResult::Unhealthy } else { watch.service_result() },
+                is_host_silent: watch.is_host_silent(),
+                probes: watch.probe_result(),
+                session: watch.session(&self.sessions),
+                flows: if watch.flows.is_ejected(clock, is_used) {
+                    CheckResult::Unhealthy
+                } else {
+                    CheckResult::Unknown
+                },
+                is_needed: watch.flows.has_no_other_path(is_used),
+            };
+            let Some(watch) = self.paths.get_mut(&id) else { continue };
+            watch.seen_results = results;
+            let (before, why) = (watch.health.state, watch.health.why);
+            let action = watch.health.observe(clock, &watch.rules, &seen);
+            match action {
+                Some(PathAction::MarkAlive) => {
+                    watch.alive_epoch = self.maps.next_alive_epoch(id, watch.alive_epoch);
+                }
+                Some(PathAction::ClearAlive) => watch.alive_epoch = 0,
+                None => {}
+            }
+            closed.retain(|_| watch.health.admitted);
+            self.changes += u64::from(action.is_some() || closed != watch.closed);
+            watch.closed = closed;
+            if action.is_some() || watch.health.why != why {
+                let why = watch.health.why.filter(|_| !watch.health.admitted);
+                self.maps.latch(id).why.store(why.map_or(0, |why| why as u64));
+            }
+            // A first answer is no news, and a large site has tens of thousands.
+            if watch.health.state != before && (before, watch.health.state) != (PathState::Unchecked, PathState::Alive)
+            {
+                self.maps.set_tracked_path(watch.row, tracked_path(id, watch, &self.down));
+                let why = watch.why();
+                tracing::info!(path = watch.name, from = ?before, to = ?watch.health.state, why, "path state changed");
+            }
+        }
+    }
+
+    /// Runs the passive checks once per [`TICK`].
+    fn run_passive_checks(&mut self, clock: Time) {
+        if clock - self.checked_at < TICK {
+            return;
+        }
+        self.checked_at = clock;
+        let (active, mut pools) = (self.checked.take_active(&self.maps), BTreeMap::new());
+        for id in &active {
+            if let Some(watch) = self.paths.get_mut(id) {
+                watch.flows.tick(&self.maps, &mut pools);
+            }
+        }
+        for id in &active {
+            if let Some(watch) = self.paths.get_mut(id) {
+                watch.flows.judge(&watch.name, &pools);
+            }
+        }
+        let is_fit = |path: u16| {
+            self.paths.get(&path).is_some_and(|watch| watch.health.admitted && watch.flows.complaint().is_none())
+        };
+        let should_eject = |watch: &Watch| watch.health.admitted && watch.flows.should_eject(is_fit);
+        let ejected: Vec<u16> =
+            active.iter().copied().filter(|id| self.paths.get(id).is_some_and(should_eject)).collect();
+        for id in &ejected {
+            if let Some(watch) = self.paths.get_mut(id) {
+                watch.flows.eject(clock);
+            }
+        }
+        self.has_news |= !ejected.is_empty();
+        let judged = active.iter().filter_map(|id| Some((*id, &self.paths.get(id)?.flows)));
+        let opened = judged.clone().map(|(_, flows)| flows.opened()).sum();
+        self.checked.put_back(judged);
+        let sampling = if self.checked.is_empty() { 0 } else { counters::sampling_rate(self.rules.sampling, opened) };
+        if sampling != self.rules.sampling {
+            self.rules.sampling = sampling;
+            if let Err(error) = self.maps.set_rules(&self.rules) {
+                tracing::error!("cannot set the sampling rate of passive checks: {:#}", anyhow::Error::new(error));
+            }
+        }
+    }
+
+    fn watches<'a>(&'a self, paths: &'a [u16]) -> impl Iterator<Item = &'a Watch> {
+        paths.iter().filter_map(|path| self.paths.get(path))
+    }
+
+    /// Returns the services that fail on backends with an alive path, as pairs of service and backend.
+    pub fn closed_services(&self) -> BTreeSet<(u16, u16)> {
+        let mut closed = BTreeSet::new();
+        for watch in self.watches(&self.unsteady) {
+            closed.extend(watch.closed.iter().map(|service| (*service, watch.backend.0)));
+        }
+        closed
+    }
+
+    /// Returns why a service fails on these paths, while others work.
+    pub fn why_closed(&self, paths: &[u16]) -> Option<String> {
+        let failure = self.watches(paths).find(|watch| !watch.closed.is_empty())?.services.failure()?;
+        Some(format!("only its other services use it: {failure}"))
+    }
+
+    /// Returns whether one of these paths is alive after the first result of all its checks.
+    pub fn are_verified(&self, paths: &[u16]) -> bool {
+        self.watches(paths).any(Watch::is_verified)
+    }
+
+    /// Returns whether anything answers on any path.
+    pub fn reach_any(&self) -> bool {
+        self.paths.values().any(|watch| match watch.health.state {
+            PathState::Alive | PathState::Recovering => true,
+            PathState::Suspect => watch.down_cause() != DownCause::Silent,
+            PathState::Unchecked => false,
+        })
+    }
+
+    /// Returns the backends without an alive path.
+    pub fn down_backends(&self, backends: &HashMap<u16, Backend>) -> Vec<u16> {
+        let down = self.paths.iter().filter(|(_, watch)| !watch.health.admitted);
+        let down: HashSet<u16> = down.map(|(&id, _)| id).collect();
+        if down.is_empty() {
+            return Vec::new();
+        }
+        // Most backends have no such path, and need no closer look.
+        let has_any = |backend: &Backend| backend.paths.iter().any(|path| down.contains(path));
+        let is_down = |backend: &Backend| has_any(backend) && self.are_down(&backend.paths);
+        backends.iter().filter(|(_, backend)| is_down(backend)).map(|(&id, _)| id).collect()
+    }
+
+    /// Returns whether none of these paths is alive. `false` if none of them is monitored.
+    fn are_down(&self, paths: &[u16]) -> bool {
+        let mut watched = self.watches(paths).peekable();
+        watched.peek().is_some() && watched.all(|watch| !watch.health.admitted)
+    }
+
+    /// Returns why a backend with these paths is down; `None` if a path is alive.
+    pub fn down_cause(&self, paths: &[u16]) -> Option<DownCause> {
+        let watched = self.watches(paths);
+        watched.map(Watch::down_cause).min().filter(|_| self.are_down(paths))
+    }
+
+    /// Returns whether a check has found any of these paths alive.
+    pub fn have_answered(&self, paths: &[u16]) -> bool {
+        let mut watched = self.watches(paths);
+        watched.any(|watch| watch.health.state != PathState::Unchecked)
+    }
+
+    /// Returns how often a path became alive or was taken out, or a service closed or opened.
+    pub fn changes(&self) -> u64 {
+        self.changes
+    }
+
+    /// Returns why the first of these paths that is out is out.
+    pub fn why_down(&self, paths: &[u16]) -> Option<String> {
+        let down = self.watches(paths).find(|watch| !watch.health.admitted)?;
+        down.why().map(|why| format!("no path to it is alive; the first: {why}"))
+    }
+
+    /// Returns the state of all paths, for `get paths`.
+    pub fn status(&self, stats: &BTreeMap<u16, PathMonitorStats>) -> Vec<PathStatus> {
+        let clock = Time::now();
+        let statuses = self.paths.iter().map(|(&path, watch @ Watch { monitor, health, probed, .. })| PathStatus {
+            path,
+            state: health.state,
+            state_age_ms: (clock - health.since).as_millis() as u64,
+            reason: watch.why(),
+            failures: health.falls,
+            heartbeats: monitor.and_then(|monitor| stats.get(&monitor).copied()),
+            services: watch.services.status(),
+            probe: probed.as_ref().map(|probed| probed.status()),
+            passive_check: watch.flows.status(self.rules.sampling),
+        });
+        statuses.collect()
+    }
+}

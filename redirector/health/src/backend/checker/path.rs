@@ -1,0 +1,153 @@
+//! One path, with the results of its checks.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use redirector_dataplane::desired::DesiredTables;
+use redirector_dataplane::maps::paths::PathMaps;
+use redirector_ebpf::abi::PATHS;
+use redirector_ebpf::tables::names::kind;
+use redirector_ebpf::tables::path_monitor::{NO_MONITOR, TrackedPath};
+use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
+use redirector_policy::backend::path_state::{CheckResult, PathFault, PathState, PathStateMachine, RecoveryPolicy};
+
+use crate::backend::passive::counters::Flows;
+use crate::backend::probe::ProbeResults;
+use crate::backend::service_check::ServiceResults;
+
+/// One path.
+pub(super) struct Watch {
+    /// Its backend and interface, for log lines.
+    pub(super) name: String,
+    pub(super) row: usize,
+    pub(super) alive_epoch: u32,
+    pub(super) monitor: Option<u16>,
+    pub(super) interface: u8,
+    pub(super) session: Option<usize>,
+    /// Whether the BFD session has reported a state since the agent started.
+    pub(super) session_has_reported: bool,
+    pub(super) rules: RecoveryPolicy,
+    pub(super) health: PathStateMachine,
+    /// Its backend, and all paths of that.
+    pub(super) backend: (u16, [u16; PATHS]),
+    pub(super) services: ServiceResults,
+    /// The services that fail while the path is used.
+    pub(super) closed: BTreeSet<u16>,
+    pub(super) probed: Option<Arc<ProbeResults>>,
+    /// Whether the probe goes the way of the packets. One to the backend's own address bypasses a tunnel.
+    pub(super) probe_uses_path: bool,
+    /// The results of both at the last observation.
+    pub(super) seen_results: [CheckResult; 2],
+    pub(super) flows: Flows,
+}
+
+/// Returns a path's name, such as `web/b1 by eth0`.
+pub(super) fn name(desired: &DesiredTables, backend: u16, interface: u8) -> String {
+    let name = |kind, id| desired.registry.name(kind, id).unwrap_or("?");
+    let (backend, interface) = (name(kind::BACKEND, backend.into()), name(kind::INTERFACE, u32::from(interface) + 1));
+    format!("{backend} by {interface}")
+}
+
+impl Watch {
+    /// Returns the result of the service checks. Until the first one, a path that is out stays out.
+    pub(super) fn service_result(&self) -> CheckResult {
+        match self.services.result() {
+            CheckResult::Unknown if !self.health.admitted && self.services.is_pending() => CheckResult::Unhealthy,
+            result => result,
+        }
+    }
+
+    /// Returns whether its host answers no service check. Silence may say nothing to this agent, but a host that has
+    /// fallen silent under an earlier one must answer again.
+    pub(super) fn is_host_silent(&self) -> bool {
+        match self.services.result() {
+            CheckResult::Healthy => false,
+            CheckResult::Unknown if !self.services.has_failure() => {
+                !self.services.is_empty() && self.health.is_out_for(PathFault::HostSilent)
+            }
+            CheckResult::Unknown => false,
+            CheckResult::Unhealthy => self.services.failure().is_some_and(|failure| failure.cause == DownCause::Silent),
+        }
+    }
+
+    /// Returns whether it is used, and all its checks have had their first result.
+    pub(super) fn is_verified(&self) -> bool {
+        let is_pending = self.services.is_pending() || self.probed.as_ref().is_some_and(|probe| probe.is_pending());
+        self.health.admitted && !is_pending && !self.results().contains(&CheckResult::Unhealthy)
+    }
+
+    /// Returns why it is out.
+    pub(super) fn down_cause(&self) -> DownCause {
+        match self.health.state {
+            // It answers, and only waits for the end of its hold-down.
+            PathState::Recovering => DownCause::Unwell,
+            _ => DownCause::of_path(self.health.why, self.failure().as_ref(), self.is_usable()),
+        }
+    }
+
+    /// Returns the result of the probe. Until the first one, a path that is out stays out.
+    pub(super) fn probe_result(&self) -> CheckResult {
+        match self.probed.as_deref() {
+            Some(check) if !self.health.admitted && check.is_pending() => CheckResult::Unhealthy,
+            check => check.map(ProbeResults::check_result).unwrap_or_default(),
+        }
+    }
+
+    /// Returns the BFD session's state. If the session took the path out under an earlier agent, the path stays out
+    /// until the session reports a state.
+    pub(super) fn session(&self, check_results: &[CheckResult]) -> CheckResult {
+        let check_result = self.session.and_then(|at| check_results.get(at).copied()).unwrap_or_default();
+        let waits = check_result == CheckResult::Unknown && !self.session_has_reported && self.session.is_some();
+        if waits && self.health.is_out_for(PathFault::SessionDown) { CheckResult::Unhealthy } else { check_result }
+    }
+
+    /// Returns how many heartbeats in a row were answered. A path that became silent stays out until some are.
+    pub(super) fn streak(&self, maps: &PathMaps, time: u64) -> Option<u32> {
+        let streak = maps.streak(self.monitor?, time);
+        streak.or_else(|| self.health.is_out_for(PathFault::Silent).then_some(0))
+    }
+
+    /// Returns the results of the service checks and of the probe.
+    pub(super) fn results(&self) -> [CheckResult; 2] {
+        [self.services.result(), self.probed.as_ref().map(|probe| probe.check_result()).unwrap_or_default()]
+    }
+
+    /// Returns whether the last check succeeded that goes the way of the packets.
+    pub(super) fn is_usable(&self) -> bool {
+        let [services, probe] = self.results();
+        services == CheckResult::Healthy || self.probe_uses_path && probe == CheckResult::Healthy
+    }
+
+    /// Returns whether only a new result, a passive check or the loss of a carrier can change its state.
+    pub(super) fn is_steady(&self) -> bool {
+        let is_well = !self.seen_results.contains(&CheckResult::Unhealthy)
+            && !self.services.has_failure()
+            && self.closed.is_empty();
+        self.health.admitted && self.monitor.is_none() && is_well && self.session.is_none()
+    }
+
+    /// Returns why the path is out, or why it last was.
+    pub(super) fn why(&self) -> Option<String> {
+        let fault = self.health.why?;
+        let detail = match fault {
+            PathFault::PassiveCheckFails => self.flows.fault(),
+            _ => self.failure().map(|failure| failure.to_string()),
+        };
+        Some(detail.map_or_else(|| fault.to_string(), |detail| format!("{fault}: {detail}")))
+    }
+
+    /// Returns how the check failed that took it out.
+    pub(super) fn failure(&self) -> Option<CheckFailure> {
+        match self.health.why? {
+            PathFault::ProbesFail => self.probed.as_ref()?.failure(),
+            PathFault::ServiceFails | PathFault::HostSilent => self.services.failure(),
+            _ => None,
+        }
+    }
+}
+
+/// Returns the entry of a path in the timer's list. `down` are the interfaces without a carrier.
+pub(super) fn tracked_path(path: u16, watch: &Watch, down: &[u8]) -> TrackedPath {
+    let has_no_carrier = down.contains(&watch.interface);
+    TrackedPath { path, monitor: watch.monitor.unwrap_or(NO_MONITOR), has_no_carrier, alive_epoch: watch.alive_epoch }
+}

@@ -1,0 +1,34 @@
+//! What `get paths` shows about a path.
+
+use redirector_policy::backend::path_state::PathState;
+use serde::{Deserialize, Serialize};
+
+use crate::backend::passive::counters::PassiveCheckStatus;
+use crate::backend::probe::ProbeStatus;
+use crate::heartbeat::PathMonitorStats;
+
+/// State of a path, for `get paths`.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct PathStatus {
+    /// Path id.
+    pub path: u16,
+    /// State of the path.
+    pub state: PathState,
+    /// Time in this state, in ms.
+    pub state_age_ms: u64,
+    /// Why the path is out, or why it last was.
+    pub reason: Option<String>,
+    /// Number of failures since the agent started.
+    pub failures: u64,
+    /// Heartbeat statistics. `None` without a path monitor.
+    pub heartbeats: Option<PathMonitorStats>,
+    /// Result of the service checks. `None` without them.
+    #[serde(default)]
+    pub services: Option<ProbeStatus>,
+    /// Result of the probe. `None` without a probe.
+    #[serde(default)]
+    pub probe: Option<ProbeStatus>,
+    /// Result of the passive check. `None` if it is off.
+    #[serde(default)]
+    pub passive_check: Option<PassiveCheckStatus>,
+}

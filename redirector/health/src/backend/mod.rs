@@ -1,0 +1,18 @@
+//! Path and backend health: decides which paths and backends are used, from heartbeats, probes, BFD and passive checks.
+//!
+//! ```text
+//! sender ─ heartbeats ─► ends of paths ─ replies ─► own XDP ─► MONITOR_RX ─► kernel timer ─► PATH_ALIVE ─► packets
+//!                                                    └─► path_state ─ alive epochs ─► TRACKED_PATHS ─┘
+//! ```
+//!
+//! The kernel timer suspects a path without the agent; see [`redirector_ebpf::path_liveness`]. Only the agent marks a
+//! path alive, and the state machine in [`redirector_policy::backend::path_state`] decides when.
+
+mod answers;
+pub mod checker;
+mod monitor_ids;
+pub mod passive;
+pub mod probe;
+mod results;
+pub(crate) mod service_check;
+pub mod test_packets;

@@ -1,0 +1,46 @@
+//! Files with the authorities that sign the certificates of backends.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use redirector_config::{Config, ProbeConfig, ProbeKind};
+use rustls::RootCertStore;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+
+/// A probe's file with authorities cannot be used on this host.
+#[derive(Debug, thiserror::Error)]
+#[error("`ca` of {owner}: {}: {reason}: copy the file to every node", .file.display())]
+pub struct AuthorityError {
+    /// The pool or VIP with the probe.
+    owner: String,
+    file: PathBuf,
+    reason: String,
+}
+
+/// Checks that this host has the files that probes need.
+///
+/// # Errors
+/// The first file that cannot be used.
+pub fn check(config: &Config) -> Result<(), AuthorityError> {
+    let check = |probe: &Option<ProbeConfig>, owner: fmt::Arguments<'_>| match probe {
+        Some(ProbeConfig { question: ProbeKind::Https { ca: Some(file), .. }, .. }) => read(file)
+            .map(drop)
+            .map_err(|reason| AuthorityError { owner: owner.to_string(), file: file.clone(), reason }),
+        _ => Ok(()),
+    };
+    config.pools.iter().try_for_each(|pool| check(&pool.probe, format_args!("pool `{}`", pool.name)))?;
+    config.vips.iter().try_for_each(|vip| check(&vip.probe, format_args!("VIP {}", vip.address)))
+}
+
+/// Reads the authorities in a PEM file.
+///
+/// # Errors
+/// Why the file cannot be used.
+pub fn read(file: &Path) -> Result<RootCertStore, String> {
+    let mut roots = RootCertStore::empty();
+    for certificate in CertificateDer::pem_file_iter(file).map_err(|error| error.to_string())? {
+        roots.add(certificate.map_err(|error| error.to_string())?).map_err(|error| error.to_string())?;
+    }
+    if roots.is_empty() { Err("it has no certificate".to_owned()) } else { Ok(roots) }
+}

@@ -1,0 +1,55 @@
+//! Runs a command as a probe. Its exit status is the result.
+
+use std::process::Stdio;
+
+use redirector_base::process::{run_as, user_ids};
+use redirector_dataplane::desired::checks::Target;
+use redirector_policy::backend::down_cause::CheckFailure;
+use rustix::process::{Pid, Signal, kill_process_group};
+
+use super::connect::Deadline;
+
+/// Kills a command's process group when it is dropped.
+pub struct ProcessGroup(pub Option<u32>);
+
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        if let Some(group) = self.0.and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
+            // The group may be gone already.
+            let _ = kill_process_group(group, Signal::KILL);
+        }
+    }
+}
+
+/// Returns the ids of a user and of its group. Another thread asks for them, since a directory server may be slow.
+async fn find_user(name: &str, deadline: Deadline) -> Result<(u32, u32), CheckFailure> {
+    let name = name.to_owned();
+    let lookup = tokio::task::spawn_blocking(move || user_ids(&name));
+    let found = deadline.within("the lookup of `check_user`", lookup).await?.map_err(CheckFailure::unwell)?;
+    found.map_err(|error| CheckFailure::unwell(format!("`check_user`: {error}")))
+}
+
+/// Runs the command as the node's user for checks. Its environment contains only the path, and its processes are killed
+/// at the end.
+pub(super) async fn ask(target: &Target, command: &[String], deadline: Deadline) -> Result<(), CheckFailure> {
+    let [program, arguments @ ..] = command else { return Err(CheckFailure::unwell("no command is configured")) };
+    let (user, group) = find_user(&target.check_user, deadline).await?;
+    let mut process = tokio::process::Command::new(program);
+    run_as(process.as_std_mut(), user, group);
+    let mut child = process
+        .args(arguments)
+        .env_clear()
+        .env("PATH", "/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin")
+        .env("REDIRECTOR_ADDRESS", target.address.to_string())
+        .env("REDIRECTOR_INTERFACE", &target.interface)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .process_group(0)
+        .kill_on_drop(true)
+        .spawn()
+        .map_err(|error| CheckFailure::unwell(format!("{program} cannot be started: {error}")))?;
+    let _group = ProcessGroup(child.id());
+    let status = deadline.within(program, child.wait()).await?.map_err(CheckFailure::unwell)?;
+    if status.success() { Ok(()) } else { Err(CheckFailure::unwell(format!("{program} ended with {status}"))) }
+}

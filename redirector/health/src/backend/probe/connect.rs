@@ -1,0 +1,122 @@
+//! Connections from a path's interface: how they begin and end, and the deadline of a probe.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use redirector_dataplane::desired::checks::Target;
+use redirector_policy::backend::down_cause::CheckFailure;
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::time::Instant;
+
+use super::via_vip::VipConnection;
+
+/// A step of a probe was not finished at the deadline.
+#[derive(Debug, thiserror::Error)]
+#[error("{step} took longer than {}", humantime::format_duration(*limit))]
+pub(super) struct Late {
+    step: String,
+    limit: Duration,
+}
+
+impl std::convert::From<Late> for CheckFailure {
+    /// For steps after the first answer. Without any, use [`CheckFailure::silent`].
+    fn from(late: Late) -> Self {
+        Self::unwell(late)
+    }
+}
+
+/// When a probe must be finished.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Deadline {
+    at: Instant,
+    limit: Duration,
+}
+
+impl Deadline {
+    pub(super) fn after(limit: Duration) -> Self {
+        Self { at: Instant::now() + limit, limit }
+    }
+
+    /// Runs a step of the probe. If it takes too long, the error names `step`.
+    pub(super) async fn within<T>(self, step: &str, work: impl Future<Output = T>) -> Result<T, Late> {
+        let late = |_| Late { step: step.to_owned(), limit: self.limit };
+        tokio::time::timeout_at(self.at, work).await.map_err(late)
+    }
+}
+
+/// A connection to a server, with or without TLS.
+pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+
+/// Maximum number of bytes read from a server while its connection ends.
+const MAX_UNREAD_BYTES: u64 = 64 << 10;
+
+/// Ends a connection as servers expect it: announces the end, and reads until the server closes, too. If bytes were left
+/// unread, the kernel would send a reset, which servers count as an error of this host.
+pub(super) async fn close(mut stream: Box<dyn Stream>, deadline: Deadline) {
+    let server_closes = async {
+        stream.shutdown().await?;
+        tokio::io::copy(&mut stream.take(MAX_UNREAD_BYTES), &mut tokio::io::sink()).await
+    };
+    // The probe already has its result. If the server does not close in time, the kernel ends the connection.
+    let _ = deadline.within("the end of the connection", server_closes).await;
+}
+
+/// Where the packets of a probe go, and how.
+pub(super) struct Route<'a> {
+    /// The destination.
+    pub(super) address: IpAddr,
+    from: From<'a>,
+}
+
+enum From<'a> {
+    /// The interface that the kernel's routes choose.
+    AnyInterface,
+    Interface(&'a str),
+    Vip(&'a VipConnection),
+}
+
+impl<'a> Route<'a> {
+    /// Returns the way to a VIP through the path, or else to the path's end.
+    pub(crate) fn new(target: &'a Target, vip: Option<&'a VipConnection>) -> Self {
+        let from = match vip {
+            Some(vip) => return Self { address: vip.vip, from: From::Vip(vip) },
+            None if target.follows_routes => From::AnyInterface,
+            None => From::Interface(&target.interface),
+        };
+        Self { address: target.address, from }
+    }
+
+    /// Opens a non-blocking socket.
+    pub(super) fn socket(&self, kind: Type, protocol: Option<Protocol>) -> Result<Socket, CheckFailure> {
+        let open = || -> io::Result<Socket> {
+            let open = || Socket::new(Domain::for_address(SocketAddr::new(self.address, 0)), kind, protocol);
+            let socket = match self.from {
+                From::AnyInterface => open()?,
+                From::Interface(name) => {
+                    let socket = open()?;
+                    socket.bind_device(Some(name.as_bytes()))?;
+                    socket
+                }
+                From::Vip(vip) => vip.socket(kind, protocol)?,
+            };
+            socket.set_nonblocking(true)?;
+            Ok(socket)
+        };
+        open().map_err(|error| CheckFailure::unwell(format!("cannot open a socket: {error}")))
+    }
+}
+
+/// Connects.
+pub(super) async fn tcp(route: &Route<'_>, port: u16, deadline: Deadline) -> Result<TcpStream, CheckFailure> {
+    let socket = route.socket(Type::STREAM, Some(Protocol::TCP))?;
+    let socket = TcpSocket::from_std_stream(socket.into());
+    let to = SocketAddr::new(route.address, port);
+    let step = format!("connecting to {to}");
+    let connected = deadline.within(&step, socket.connect(to)).await.map_err(CheckFailure::silent)?;
+    connected.map_err(|error| CheckFailure::unreachable(step, &error))
+}

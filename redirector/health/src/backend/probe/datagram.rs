@@ -1,0 +1,163 @@
+//! Probes with one datagram: configured bytes, DNS (RFC 1035) and SIP `OPTIONS` (RFC 3261).
+
+use std::net::SocketAddr;
+
+use clap::ValueEnum as _;
+use redirector_config::{QueryType, ResponseCode, Statuses};
+use redirector_policy::backend::down_cause::CheckFailure;
+use socket2::{Protocol, Type};
+use tokio::net::UdpSocket;
+
+use super::connect::{Deadline, Route};
+
+/// Maximum number of bytes read of a reply.
+const MAX_REPLY_BYTES: usize = 2048;
+
+/// Sends a datagram and waits for a valid reply until the deadline. Ignores invalid replies, but reports the reason of
+/// the last one if no valid one arrives.
+async fn exchange(
+    route: &Route<'_>,
+    port: u16,
+    deadline: Deadline,
+    request: impl FnOnce(SocketAddr) -> Vec<u8>,
+    check: impl Fn(&[u8]) -> Result<(), CheckFailure>,
+) -> Result<(), CheckFailure> {
+    let to = SocketAddr::new(route.address, port);
+    let socket =
+        UdpSocket::from_std(route.socket(Type::DGRAM, Some(Protocol::UDP))?.into()).map_err(CheckFailure::unwell)?;
+    let failed = |what| move |error| CheckFailure::unreachable(format!("{what} {to}"), &error);
+    socket.connect(to).await.map_err(failed("no route to"))?;
+    let own = socket.local_addr().map_err(CheckFailure::unwell)?;
+    socket.send(&request(own)).await.map_err(failed("cannot send to"))?;
+    let mut last = None;
+    let mut reply = [0; MAX_REPLY_BYTES];
+    loop {
+        let received = deadline.within("the reply", socket.recv(&mut reply)).await;
+        let len = match (received, last) {
+            (Err(_), Some(last)) => return Err(last),
+            (received, _) => received.map_err(CheckFailure::silent)?.map_err(failed("no reply from"))?,
+        };
+        match check(&reply[..len]) {
+            Ok(()) => return Ok(()),
+            Err(why) => last = Some(why),
+        }
+    }
+}
+
+/// Sends the configured bytes and expects a reply that starts with `receive`.
+pub(super) async fn bytes(
+    route: &Route<'_>,
+    port: u16,
+    send: &[u8],
+    receive: &[u8],
+    deadline: Deadline,
+) -> Result<(), CheckFailure> {
+    let check = |reply: &[u8]| {
+        if reply.starts_with(receive) {
+            Ok(())
+        } else {
+            Err(CheckFailure::unwell(format!("reply of {} bytes does not start with the expected bytes", reply.len())))
+        }
+    };
+    exchange(route, port, deadline, |_| send.to_vec(), check).await
+}
+
+fn random() -> Result<u64, CheckFailure> {
+    let mut bytes = [0; 8];
+    getrandom::fill(&mut bytes).map_err(CheckFailure::unwell)?;
+    Ok(u64::from_le_bytes(bytes))
+}
+
+/// Sends a query to a DNS server, and expects one of the accepted response codes.
+pub(super) async fn dns(
+    route: &Route<'_>,
+    port: u16,
+    name: &str,
+    query_type: QueryType,
+    accepted: &[ResponseCode],
+    deadline: Deadline,
+) -> Result<(), CheckFailure> {
+    let id = random()? as u16;
+    let check = |reply: &[u8]| check_reply(id, query_type, accepted, reply);
+    exchange(route, port, deadline, |_| query(id, name, query_type), check).await
+}
+
+/// Builds a DNS query, with recursion desired.
+fn query(id: u16, name: &str, query_type: QueryType) -> Vec<u8> {
+    let mut query = id.to_be_bytes().to_vec();
+    query.extend([1, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
+    for label in name.split('.') {
+        query.push(label.len() as u8);
+        query.extend(label.bytes());
+    }
+    query.extend([0, 0, query_type as u8, 0, 1]);
+    query
+}
+
+/// Checks whether this is the reply to query `id`, with an accepted code. `NOERROR` needs a record, too.
+fn check_reply(id: u16, query_type: QueryType, accepted: &[ResponseCode], reply: &[u8]) -> Result<(), CheckFailure> {
+    let Some((head, _)) = reply.split_first_chunk::<12>() else {
+        return Err(CheckFailure::unwell(format!("reply is truncated: {} bytes", reply.len())));
+    };
+    if head[..2] != id.to_be_bytes() || head[2] & 0x80 == 0 {
+        return Err(CheckFailure::unwell("reply to another query"));
+    }
+    let code = head[3] & 0xf;
+    let known = ResponseCode::value_variants().iter().find(|known| **known as u8 == code);
+    let Some(known) = known else { return Err(CheckFailure::unwell(format!("server returned error {code}"))) };
+    if !accepted.contains(known) {
+        return Err(CheckFailure::unwell(format!("server returned {known}")));
+    }
+    // Records that do not fit are left out, but the header says so.
+    let (is_truncated, records) = (head[2] & 2 != 0, u16::from_be_bytes([head[6], head[7]]));
+    match (known, query_type) {
+        (ResponseCode::NoError, _) if is_truncated || records > 0 => Ok(()),
+        (ResponseCode::NoError, QueryType::A | QueryType::Aaaa) => {
+            Err(CheckFailure::unwell("reply without an address"))
+        }
+        (ResponseCode::NoError, _) => Err(CheckFailure::unwell("reply without a record")),
+        _ => Ok(()),
+    }
+}
+
+/// Sends `OPTIONS` to a SIP server.
+pub(super) async fn sip(
+    route: &Route<'_>,
+    port: u16,
+    statuses: &Statuses,
+    deadline: Deadline,
+) -> Result<(), CheckFailure> {
+    let call = format!("{:016x}", random()?);
+    let to = SocketAddr::new(route.address, port);
+    exchange(route, port, deadline, |own| options(own, to, &call), |reply| check_response(reply, &call, statuses)).await
+}
+
+fn options(own: SocketAddr, to: SocketAddr, call: &str) -> Vec<u8> {
+    let lines = [
+        format!("OPTIONS sip:{to} SIP/2.0"),
+        format!("Via: SIP/2.0/UDP {own};branch=z9hG4bK{call};rport"),
+        "Max-Forwards: 70".to_owned(),
+        format!("From: <sip:probe@{own}>;tag={call}"),
+        format!("To: <sip:{to}>"),
+        format!("Call-ID: {call}"),
+        "CSeq: 1 OPTIONS".to_owned(),
+        format!("Contact: <sip:probe@{own}>"),
+        "Accept: application/sdp".to_owned(),
+        "Content-Length: 0".to_owned(),
+    ];
+    format!("{}\r\n\r\n", lines.join("\r\n")).into_bytes()
+}
+
+fn check_response(reply: &[u8], call: &str, statuses: &Statuses) -> Result<(), CheckFailure> {
+    let text = String::from_utf8_lossy(reply);
+    let status = text.strip_prefix("SIP/2.0 ").and_then(|rest| rest.get(..3)?.parse::<u16>().ok());
+    let Some(status) = status else { return Err(CheckFailure::unwell("response is not SIP/2.0")) };
+    if !text.contains(call) {
+        return Err(CheckFailure::unwell("response to another call"));
+    }
+    match status {
+        100..=199 => Err(CheckFailure::unwell(format!("no final response after status {status}"))),
+        _ if statuses.contains(status) => Ok(()),
+        _ => Err(CheckFailure::unwell(format!("status {status} is not {statuses}"))),
+    }
+}

@@ -1,0 +1,215 @@
+//! HTTP probes, and gRPC's health check (`grpc.health.v1`) over HTTP/2. They read no more of a body than they need.
+
+use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
+
+use http_body_util::{BodyExt as _, Empty, Full};
+use hyper::body::{Body, Bytes, Incoming};
+use hyper::client::conn::{http1, http2};
+use hyper::header::{CONTENT_TYPE, HOST, USER_AGENT};
+use hyper::{Method, Response};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use redirector_config::Statuses;
+use redirector_policy::backend::down_cause::CheckFailure;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::connect::{Deadline, Stream};
+use super::early_reply::EarlyReply;
+
+/// Maximum size of the headers in bytes.
+const MAX_HEADER_BYTES: usize = 16 << 10;
+/// Maximum number of bytes read of a body.
+const MAX_BODY_BYTES: usize = 64 << 10;
+/// Maximum size of a gRPC reply in bytes. A health check's message has two bytes after a header of five.
+const MAX_GRPC_BYTES: usize = 1 << 10;
+/// `HealthCheckResponse.ServingStatus.SERVING`.
+const SERVING: u8 = 1;
+
+const AGENT: &str = concat!("redirector/", env!("CARGO_PKG_VERSION"), " (health probe)");
+
+/// A request and the expected response.
+pub(super) struct Request<'a> {
+    pub(super) path: &'a str,
+    pub(super) host: Option<&'a str>,
+    pub(crate) status: &'a Statuses,
+    pub(super) body: Option<&'a str>,
+}
+
+/// Sends an HTTP/1.1 request and checks the response.
+pub(super) async fn ask(
+    stream: &mut dyn Stream,
+    address: IpAddr,
+    port: u16,
+    request_settings: &Request<'_>,
+    deadline: Deadline,
+) -> Result<(), CheckFailure> {
+    let host = request_settings.host.map_or_else(|| SocketAddr::new(address, port).to_string(), str::to_owned);
+    let builder = hyper::Request::get(request_settings.path).header(HOST, host).header(USER_AGENT, AGENT);
+    let request = builder.body(Empty::<Bytes>::new()).map_err(CheckFailure::unwell)?;
+    let mut stream = EarlyReply::new(stream);
+    let handshake = http1::Builder::new().max_buf_size(MAX_HEADER_BYTES).handshake(TokioIo::new(&mut stream));
+    let (mut sender, connection) = deadline.within("HTTP", handshake).await?.map_err(http_error)?;
+    let talk = async {
+        let response =
+            deadline.within("the response status", sender.send_request(request)).await?.map_err(http_error)?;
+        let status = response.status().as_u16();
+        if !request_settings.status.contains(status) {
+            return Err(CheckFailure::unwell(format!("status {status} is not {}", request_settings.status)));
+        }
+        match request_settings.body {
+            Some(wanted) => check_body(response, wanted.as_bytes(), deadline).await,
+            None => Ok(()),
+        }
+    };
+    let result = drive(connection, talk).await;
+    match stream.foreign_protocol() {
+        Some(reply) if result.is_err() => {
+            Err(CheckFailure::unwell(format!("HTTP error: the reply {reply:?} is not HTTP")))
+        }
+        _ => result,
+    }
+}
+
+/// Searches the first [`MAX_BODY_BYTES`] bytes of a body for `wanted`.
+async fn check_body(response: Response<Incoming>, wanted: &[u8], deadline: Deadline) -> Result<(), CheckFailure> {
+    let mut body = response.into_body();
+    let mut read: Vec<u8> = Vec::new();
+    while let Some(frame) = deadline.within("the response body", body.frame()).await? {
+        let Ok(data) = frame.map_err(http_error)?.into_data() else { continue };
+        // A match may begin in the part that was already searched.
+        let from = read.len().saturating_sub(wanted.len());
+        read.extend_from_slice(&data[..data.len().min(MAX_BODY_BYTES - read.len())]);
+        if read[from..].windows(wanted.len()).any(|part| part == wanted) {
+            return Ok(());
+        }
+        if read.len() == MAX_BODY_BYTES {
+            return Err(CheckFailure::unwell(format!(
+                "the first {MAX_BODY_BYTES} bytes of the body do not contain the expected text"
+            )));
+        }
+    }
+    Err(CheckFailure::unwell(format!("the body ({} bytes) does not contain the expected text", read.len())))
+}
+
+/// Calls gRPC's health check.
+pub(super) async fn grpc<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+    stream: S,
+    address: IpAddr,
+    port: u16,
+    service: &str,
+    deadline: Deadline,
+) -> Result<(), CheckFailure> {
+    let uri = format!("http://{}/grpc.health.v1.Health/Check", SocketAddr::new(address, port));
+    let builder = hyper::Request::builder().method(Method::POST).uri(uri);
+    let builder = builder.header(CONTENT_TYPE, "application/grpc").header("te", "trailers").header(USER_AGENT, AGENT);
+    let request = builder.body(Full::new(Bytes::from(check(service)))).map_err(CheckFailure::unwell)?;
+    let handshake = http2::Builder::new(TokioExecutor::new())
+        .max_header_list_size(MAX_HEADER_BYTES as u32)
+        .handshake(TokioIo::new(stream));
+    let (mut sender, connection) = deadline.within("HTTP/2", handshake).await?.map_err(http_error)?;
+    let talk = async {
+        let response =
+            deadline.within("the response headers", sender.send_request(request)).await?.map_err(http_error)?;
+        if response.status().as_u16() != 200 {
+            return Err(CheckFailure::unwell(format!("status {}", response.status().as_u16())));
+        }
+        check_grpc_status(response.headers())?;
+        let mut body = response.into_body();
+        let mut read = Vec::new();
+        while let Some(frame) = deadline.within("the gRPC message", body.frame()).await? {
+            match frame.map_err(http_error)?.into_data() {
+                Ok(data) if read.len() + data.len() > MAX_GRPC_BYTES => {
+                    return Err(CheckFailure::unwell(format!(
+                        "reply of more than {MAX_GRPC_BYTES} bytes is not a health check"
+                    )));
+                }
+                Ok(data) => read.extend_from_slice(&data),
+                Err(frame) => frame.trailers_ref().map_or(Ok(()), check_grpc_status)?,
+            }
+            if body.is_end_stream() {
+                break;
+            }
+        }
+        check_serving(&read)
+    };
+    drive(connection, talk).await
+}
+
+/// Encodes `HealthCheckRequest { service }` (field 1) as protobuf, after gRPC's header: compression flag and length.
+fn check(service: &str) -> Vec<u8> {
+    let mut message = Vec::new();
+    if !service.is_empty() {
+        message.push(0x0a);
+        let mut length = service.len();
+        while length >= 0x80 {
+            message.push(length as u8 | 0x80);
+            length >>= 7;
+        }
+        message.push(length as u8);
+        message.extend_from_slice(service.as_bytes());
+    }
+    let mut framed = vec![0];
+    framed.extend((message.len() as u32).to_be_bytes());
+    framed.extend(message);
+    framed
+}
+
+/// Checks the gRPC status, which is in the headers or the trailers.
+fn check_grpc_status(headers: &hyper::HeaderMap) -> Result<(), CheckFailure> {
+    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
+    match text("grpc-status") {
+        None | Some("0") => Ok(()),
+        Some("5") => Err(CheckFailure::unwell("unknown service (gRPC status 5)")),
+        Some("12") => Err(CheckFailure::unwell("server has no health check (gRPC status 12)")),
+        Some(status) => {
+            Err(CheckFailure::unwell(format!("gRPC status {status}: {}", text("grpc-message").unwrap_or_default())))
+        }
+    }
+}
+
+/// Checks whether `HealthCheckResponse { status }` (field 1, an enumeration) is SERVING.
+fn check_serving(framed: &[u8]) -> Result<(), CheckFailure> {
+    let Some((&[compressed, a, b, c, d], message)) = framed.split_first_chunk::<5>() else {
+        return Err(CheckFailure::unwell(format!("reply is truncated: {} bytes", framed.len())));
+    };
+    if compressed != 0 || u32::from_be_bytes([a, b, c, d]) as usize != message.len() {
+        return Err(CheckFailure::unwell("reply has a wrong message length"));
+    }
+    match *message {
+        [] => Err(CheckFailure::unwell("server returned UNKNOWN")),
+        [0x08, SERVING] => Ok(()),
+        [0x08, 2] => Err(CheckFailure::unwell("server returned NOT_SERVING")),
+        [0x08, 3] => Err(CheckFailure::unwell("server returned SERVICE_UNKNOWN")),
+        _ => Err(CheckFailure::unwell("reply is not a health check")),
+    }
+}
+
+/// Drives a connection until `talk` is finished.
+async fn drive<T>(
+    connection: impl Future<Output = Result<(), hyper::Error>>,
+    talk: impl Future<Output = Result<T, CheckFailure>>,
+) -> Result<T, CheckFailure> {
+    let (mut connection, mut talk) = (pin!(connection), pin!(talk));
+    tokio::select! {
+        biased;
+        result = &mut talk => result,
+        ended = &mut connection => match ended {
+            // The connection has ended, but `talk` can still read what was received.
+            Ok(()) => talk.await,
+            Err(error) => talk.await.map_err(|_| http_error(error)),
+        },
+    }
+}
+
+fn http_error(error: hyper::Error) -> CheckFailure {
+    if error.is_incomplete_message() {
+        return CheckFailure::unwell("HTTP error: the server closed the connection before the end of the headers");
+    }
+    let mut why = error.to_string();
+    let mut source = std::error::Error::source(&error);
+    while let Some(error) = source {
+        why = format!("{why}: {error}");
+        source = error.source();
+    }
+    CheckFailure::unwell(format!("HTTP error: {why}"))
+}

@@ -1,0 +1,85 @@
+//! Probes: active checks of a path's end, where no agent runs.
+//!
+//! [`ProbeStateMachine`] makes the decisions, without sockets and clock. [`Prober`] runs the probes on its own thread,
+//! each behind a circuit breaker. The other files implement one kind of probe each. Replies are limited in size and
+//! time, and each failure has a short reason.
+//!
+//! A probe goes to the address where the path ends: the far end of the tunnel, or the next hop if there is no tunnel.
+//! Its sockets are bound to the path's interface, so that routes do not matter. Sockets cannot be bound to a VLAN, so
+//! there the kernel's routes decide.
+//!
+//! With `target = "vip"`, it goes to the VIP through the path instead; see [`vip`].
+
+pub mod authorities;
+mod command;
+mod connect;
+mod datagram;
+mod early_reply;
+mod http;
+mod icmp;
+mod mysql;
+mod neighbour;
+mod prober;
+mod steps;
+#[cfg(test)]
+mod tests;
+mod tls;
+mod via_vip;
+
+pub use command::ProcessGroup;
+use connect::{Deadline, Route, Stream};
+use neighbour::NeighbourProber;
+pub use prober::Prober;
+use redirector_config::ProbeKind;
+use redirector_dataplane::desired::checks::Target;
+use redirector_policy::backend::down_cause::CheckFailure;
+pub(crate) use redirector_policy::backend::rise_fall::{ProbeStateMachine, Rules};
+pub(crate) use via_vip::StartError;
+
+pub use super::results::ProbeResults;
+pub(crate) use super::results::{ProbeStatus, changes};
+
+/// Sends one probe and waits for the result. Leaves its connection in `open`, so that the result does not wait until the
+/// server has closed it.
+async fn ask(
+    target: &Target,
+    route: &Route<'_>,
+    neighbours: &NeighbourProber,
+    deadline: Deadline,
+    open: &mut Option<Box<dyn Stream>>,
+) -> Result<(), CheckFailure> {
+    match &target.probe.question {
+        ProbeKind::Tcp { port, steps } => {
+            let stream = open.insert(Box::new(connect::tcp(route, *port, deadline).await?));
+            steps::run(stream, steps, deadline).await
+        }
+        ProbeKind::Http { port, path, host, status, body } => {
+            let stream = open.insert(Box::new(connect::tcp(route, *port, deadline).await?));
+            let request = http::Request { path, host: host.as_deref(), status, body: body.as_deref() };
+            http::ask(stream, route.address, *port, &request, deadline).await
+        }
+        ProbeKind::Https { port, path, host, status, body, ca } => {
+            let stream = connect::tcp(route, *port, deadline).await?;
+            let stream = tls::start(stream, route.address, host.as_deref(), ca.as_deref(), deadline).await?;
+            let stream = open.insert(Box::new(stream));
+            let request = http::Request { path, host: host.as_deref(), status, body: body.as_deref() };
+            http::ask(stream, route.address, *port, &request, deadline).await
+        }
+        ProbeKind::Grpc { port, service } => {
+            let stream = connect::tcp(route, *port, deadline).await?;
+            http::grpc(stream, route.address, *port, service, deadline).await
+        }
+        ProbeKind::Mysql { port, user } => {
+            let stream = open.insert(Box::new(connect::tcp(route, *port, deadline).await?));
+            mysql::ask(stream, user, deadline).await
+        }
+        ProbeKind::Icmp => icmp::ask(route, deadline).await,
+        ProbeKind::Udp { port, send, receive } => datagram::bytes(route, *port, &send.0, &receive.0, deadline).await,
+        ProbeKind::Dns { port, name, query_type, response_codes } => {
+            datagram::dns(route, *port, name, *query_type, response_codes, deadline).await
+        }
+        ProbeKind::Sip { port, status } => datagram::sip(route, *port, status, deadline).await,
+        ProbeKind::Neighbour => neighbours.ask(target, deadline).await,
+        ProbeKind::Command { command } => command::ask(target, command, deadline).await,
+    }
+}

@@ -1,0 +1,195 @@
+//! Runs the probes: one task per target, all on one separate thread.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use redirector_base::breaker::{Breaker, Breakers, Policy};
+use redirector_base::clock::Time;
+use redirector_policy::backend::down_cause::CheckFailure;
+use rustix::process::{Resource, getrlimit};
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::Semaphore;
+use tokio::task::AbortHandle;
+
+use super::connect::{self, Deadline, Route};
+use super::neighbour::NeighbourProber;
+use super::via_vip::{VipConnector, VipProber};
+use super::{ProbeResults, ProbeStateMachine, Rules, StartError, Target, ask};
+
+/// Minimum limit for concurrent probes. With more targets the limit grows, so that all can run at once, up to half of
+/// the process's limit for open files.
+const MIN_CONCURRENT: usize = 256;
+
+/// How long packets of a closed connection still take their path to a VIP.
+const LAST_PACKETS: Duration = Duration::from_millis(200);
+
+fn max_concurrent(targets: usize) -> usize {
+    let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let most = usize::try_from(files / 2).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
+    targets.min(most).max(MIN_CONCURRENT)
+}
+
+/// Probes a target until the task is aborted.
+async fn run(
+    results: &ProbeResults,
+    breaker: &Breaker,
+    target: &Target,
+    vips: Option<&VipConnector>,
+    neighbours: &NeighbourProber,
+    tries: &Semaphore,
+) {
+    // Which VIP is asked. One that fails is asked again.
+    let mut turn = 0;
+    loop {
+        let due = results.machine().due;
+        tokio::time::sleep(due - Time::now()).await;
+        // Before the circuit breaker: its trial call must not time out in this queue.
+        let Ok(one) = tries.acquire().await else { return };
+        let permit = match breaker.acquire() {
+            Ok(permit) => permit,
+            Err(open) => {
+                drop(one);
+                tokio::time::sleep(open.again.max(Duration::from_millis(1))).await;
+                continue;
+            }
+        };
+        let begins = Time::now();
+        results.machine().begins(begins, random());
+        let (deadline, mut open) = (Deadline::after(target.probe.timeout), None);
+        let vip = vips.map(|vips| vips.reserve(turn, &target.probe.question)).transpose();
+        let result = match &vip {
+            Ok(vip) => ask(target, &Route::new(target, vip.as_ref()), neighbours, deadline, &mut open).await,
+            Err(error) => Err(CheckFailure::unwell(format!("cannot reserve a port: {error}"))),
+        };
+        permit.report_result(&result);
+        turn += usize::from(result.is_ok());
+        let ends = Time::now();
+        results.machine().ended(ends, result.map(|()| Some(ends - begins)));
+        if let Some(stream) = open {
+            connect::close(stream, deadline).await;
+        }
+        if let Ok(Some(vip)) = vip {
+            tokio::spawn(async move {
+                tokio::time::sleep(LAST_PACKETS).await;
+                drop(vip);
+            });
+        }
+    }
+}
+
+/// All probes of this node.
+pub struct Prober {
+    /// The pinned maps.
+    directory: PathBuf,
+    runtime: Option<Runtime>,
+    vips: Option<VipProber>,
+    neighbours: Arc<NeighbourProber>,
+    tries: Arc<Semaphore>,
+    /// The limit for concurrent probes.
+    bound: usize,
+    targets: HashMap<Target, (Arc<ProbeResults>, AbortHandle)>,
+}
+
+impl Prober {
+    /// Creates a prober without targets. Its thread starts with the first target. `directory` has the pinned maps.
+    pub fn new(directory: &Path) -> Self {
+        let tries = Arc::new(Semaphore::new(MIN_CONCURRENT));
+        let directory = directory.to_owned();
+        Self {
+            directory,
+            runtime: None,
+            vips: None,
+            neighbours: Arc::default(),
+            tries,
+            bound: MIN_CONCURRENT,
+            targets: HashMap::new(),
+        }
+    }
+
+    /// Replaces the targets, which are given by path id. Paths with the same target share a probe.
+    ///
+    /// # Errors
+    /// The thread cannot be started, or this host cannot send probes to VIPs.
+    pub fn configure(
+        &mut self,
+        targets: BTreeMap<u16, Target>,
+        breakers: &Breakers,
+    ) -> Result<BTreeMap<u16, Arc<ProbeResults>>, StartError> {
+        let wanted: HashSet<&Target> = targets.values().collect();
+        for (_, (_, task)) in self.targets.extract_if(|target, _| !wanted.contains(target)) {
+            task.abort();
+        }
+        let mut probed = BTreeMap::new();
+        for (path, target) in targets {
+            let results = match self.targets.get(&target) {
+                Some((results, _)) => results.clone(),
+                None => {
+                    // Each task is recorded at once, so that a later call finds it if the next one cannot start.
+                    let (results, task) = self.start(&target, breakers)?;
+                    self.targets.insert(target, (results.clone(), task));
+                    results
+                }
+            };
+            probed.insert(path, results);
+        }
+        self.neighbours.retain(self.targets.keys());
+        // The limit never shrinks, since running probes hold their permits.
+        let bound = max_concurrent(self.targets.len()).max(self.bound);
+        self.tries.add_permits(bound - self.bound);
+        self.bound = bound;
+        Ok(probed)
+    }
+
+    fn start(&mut self, target: &Target, breakers: &Breakers) -> Result<(Arc<ProbeResults>, AbortHandle), StartError> {
+        let runtime = match &self.runtime {
+            Some(runtime) => runtime,
+            None => {
+                let new = Builder::new_multi_thread().worker_threads(1).thread_name("probes").enable_all().build();
+                self.runtime.insert(new.map_err(StartError::Runtime)?)
+            }
+        };
+        let vips = match (&target.vips, &mut self.vips) {
+            (None, _) => None,
+            (Some(path), Some(vips)) => Some(vips.connector(path)?),
+            (Some(path), none) => Some(none.insert(VipProber::start(&self.directory, runtime)?).connector(path)?),
+        };
+        let probe = &target.probe;
+        // While the circuit breaker is not closed, there is one trial per interval.
+        let policy = Policy {
+            failures: probe.fall,
+            window: (probe.interval + probe.timeout) * 2 * probe.fall,
+            timeout: probe.interval,
+            call_timeout: probe.timeout * 2,
+        };
+        let kind = probe.question.name();
+        let port = probe.question.port().map(|port| format!(" port {port}")).unwrap_or_default();
+        let at = if target.vips.is_some() { "VIPs at " } else { "" };
+        let name = format!("{kind} probe of {at}{}{port} on {}", target.address, target.interface);
+        let breaker = breakers.breaker(name, policy);
+        // All VIPs must answer before the path is healthy.
+        let rise = probe.rise.max(target.vips.as_ref().map_or(0, |path| path.vips.len() as u32));
+        let rules = Rules { interval: probe.interval, jitter: probe.jitter, rise, fall: probe.fall };
+        let results = Arc::new(ProbeResults::new(kind, ProbeStateMachine::new(rules, Time::now(), random())));
+        let (own, target, tries) = (results.clone(), target.clone(), self.tries.clone());
+        let neighbours = self.neighbours.clone();
+        let task = runtime.spawn(async move { run(&own, &breaker, &target, vips.as_ref(), &neighbours, &tries).await });
+        Ok((results, task.abort_handle()))
+    }
+}
+
+impl Drop for Prober {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.runtime.take() {
+            // Do not wait for running probes.
+            runtime.shutdown_background();
+        }
+    }
+}
+
+/// Returns a random number, or 0 if that fails. Probes then start at the same time, which does little harm.
+fn random() -> u64 {
+    let mut bytes = [0; 8];
+    getrandom::fill(&mut bytes).map_or(0, |()| u64::from_le_bytes(bytes))
+}

@@ -1,0 +1,32 @@
+//! A probe that cannot start leaves no other probe behind.
+
+use redirector_dataplane::desired::checks::VipPath;
+
+use super::*;
+
+#[tokio::test]
+async fn probes_survive_a_failed_change_and_end_with_the_next() {
+    // Circuit breakers are listed by name, which has the port.
+    let listeners = [listen().await, listen().await];
+    // This directory has no maps, which a probe of a VIP needs.
+    let (breakers, mut prober) = (Breakers::default(), Prober::new(Path::new("/")));
+    let [old, new] = listeners.each_ref().map(|(_, port)| target(tcp(*port), Duration::from_millis(40)));
+    let vips = Some(VipPath { path: Default::default(), ifindex: 1, mac: 0, vips: Vec::new() });
+    let unfit = Target { vips, ..old.clone() };
+    let before = prober.configure(BTreeMap::from([(1, old.clone())]), &breakers).unwrap();
+
+    for _ in 0..3 {
+        let targets = BTreeMap::from([(1, old.clone()), (2, new.clone()), (3, unfit.clone())]);
+        assert!(prober.configure(targets, &breakers).is_err());
+        assert_eq!(breakers.statuses().len(), 2, "each running probe has one circuit breaker");
+    }
+    let after = prober.configure(BTreeMap::from([(1, old)]), &breakers).unwrap();
+    assert!(Arc::ptr_eq(&before[&1], &after[&1]), "the old probe has kept its results");
+
+    prober.configure(BTreeMap::new(), &breakers).unwrap();
+    let deadline = Instant::now() + Duration::from_secs(10);
+    while !breakers.statuses().is_empty() {
+        assert!(Instant::now() < deadline, "probes still run: {:?}", breakers.statuses());
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}

@@ -1,0 +1,135 @@
+//! Carries the packets of probes between their namespace and the paths.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::{self, Read, Write as _};
+use std::net::SocketAddr;
+use std::os::fd::AsRawFd;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use aya::maps::{Array, MapData};
+use redirector_base::net::packet::{IpPacket, port};
+use redirector_base::net::packet_socket::PacketSocket;
+use redirector_base::net::socket::register;
+use redirector_ebpf::packet::protocol;
+use redirector_ebpf::tables::path::RESOLVED;
+use socket2::Socket;
+use tokio::io::unix::AsyncFd;
+
+use crate::path_frame::{FrameAddresses, checksum, octets, write_packet};
+
+/// The largest packet. The kernel merges segments of TCP.
+const PACKET_MAX: usize = 64 << 10;
+
+/// Where the packets from a port of this node go.
+pub(super) struct Route {
+    pub(super) vip: SocketAddr,
+    /// The path. The next hop's MAC address is missing.
+    pub(super) addresses: FrameAddresses,
+    /// The next hop, as its index in `NEIGHBOURS`.
+    pub(super) neighbour: u32,
+    pub(super) socket: Arc<PacketSocket>,
+}
+
+pub(super) struct Forwarder {
+    /// The interface of the namespace.
+    interface: AsyncFd<File>,
+    neighbours: Array<MapData, u64>,
+    routes: Mutex<HashMap<u16, Route>>,
+}
+
+impl Forwarder {
+    /// Needs the context of a runtime.
+    pub(super) fn new(interface: File, neighbours: Array<MapData, u64>) -> io::Result<Self> {
+        let interface = register(interface)?;
+        Ok(Self { interface, neighbours, routes: Mutex::default() })
+    }
+
+    /// Returns the routes by the port of this node.
+    pub(super) fn routes(&self) -> MutexGuard<'_, HashMap<u16, Route>> {
+        self.routes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sends all packets of the namespace.
+    pub(super) async fn send_all(&self) {
+        let mut frame = Vec::new();
+        read_all(&self.interface, |packet| self.send(packet, &mut frame)).await;
+    }
+
+    /// Passes all answers to the namespace.
+    pub(super) async fn receive_all(&self, answers: &AsyncFd<Socket>) {
+        read_all(answers, |packet| self.receive(packet)).await;
+    }
+
+    /// Sends a packet over its path. Returns `None` if it has none.
+    fn send(&self, packet: &[u8], frame: &mut Vec<u8>) -> Option<()> {
+        let source = port(IpPacket::read(packet)?.bytes, 0)?;
+        let routes = self.routes();
+        let route = routes.get(&source)?;
+        // Without its MAC address, the next hop does not get clients' packets, either.
+        let mac = self.neighbours.get(&route.neighbour, 0).ok().filter(|word| word & RESOLVED != 0)?;
+        let addresses = FrameAddresses { target_mac: octets(mac), ..route.addresses };
+        write_packet(frame, &addresses, packet).then(|| route.socket.send(std::slice::from_mut(frame)))?;
+        Some(())
+    }
+
+    /// Passes an answer to the namespace. Returns `None` if it is for something else.
+    fn receive(&self, packet: &mut [u8]) -> Option<()> {
+        let packet = without_padding(packet)?;
+        let ip = IpPacket::read(packet)?;
+        let (own, vip) = match ip.protocol {
+            protocol::TCP | protocol::UDP => (port(ip.bytes, 2)?, SocketAddr::new(ip.source, port(ip.bytes, 0)?)),
+            _ => {
+                let quoted = IpPacket::read(ip.bytes.get(8..)?)?;
+                (port(quoted.bytes, 0)?, SocketAddr::new(quoted.target, port(quoted.bytes, 2)?))
+            }
+        };
+        self.routes().get(&own).filter(|route| route.vip == vip)?;
+        finish_checksum(packet)?;
+        // A packet that the kernel does not accept counts as lost.
+        self.interface.get_ref().write(packet).ok().map(drop)
+    }
+}
+
+/// Handles all packets, as long as the runtime runs. Those that belong to no probe are ignored.
+async fn read_all<T: AsRawFd>(from: &AsyncFd<T>, mut handle: impl FnMut(&mut [u8]) -> Option<()>)
+where
+    for<'a> &'a T: Read,
+{
+    let mut buffer = vec![0; PACKET_MAX];
+    while let Ok(mut ready) = from.readable().await {
+        match from.get_ref().read(&mut buffer) {
+            Ok(length) => _ = handle(&mut buffer[..length]),
+            Err(_) => ready.clear_ready(),
+        }
+    }
+}
+
+/// Returns a packet without the bytes that fill up a short frame.
+fn without_padding(packet: &mut [u8]) -> Option<&mut [u8]> {
+    let length = match packet.first()? >> 4 {
+        4 => usize::from(port(packet, 2)?),
+        _ => usize::from(port(packet, 4)?) + 40,
+    };
+    packet.get_mut(..length)
+}
+
+/// Computes the checksum of TCP or UDP. The kernel leaves it unfinished in merged segments, and in packets from the same
+/// machine.
+fn finish_checksum(packet: &mut [u8]) -> Option<()> {
+    let (start, addresses) = match packet.first()? >> 4 {
+        4 => (usize::from(packet[0] & 0xf) * 4, 12..20),
+        _ => (40, 8..40),
+    };
+    let protocol = IpPacket::read(packet)?.protocol;
+    let at = start
+        + match protocol {
+            protocol::TCP => 16,
+            protocol::UDP => 6,
+            _ => return Some(()),
+        };
+    packet.get_mut(at..at + 2)?.fill(0);
+    let sum = checksum(&packet[addresses], protocol, &packet[start..]);
+    packet[at..at + 2].copy_from_slice(&sum);
+    Some(())
+}

@@ -1,0 +1,193 @@
+//! Probes of VIPs: connections that take a given path, as clients' packets do.
+//!
+//! ```text
+//! probe ─ socket ─► interface ─► forwarder ─ path, with its tunnel ─► backend ─ answer ─► packet socket
+//!          ▲ └── network namespace ──┘  ▲                                                      │
+//!          └────────────────────────────┴──────────────────────────────────────────────────────┘
+//! ```
+//!
+//! This node may have the VIP itself, and its reverse path filter may drop packets from there. So the sockets live in a
+//! network namespace of their own, where the kernel runs TCP as usual. The host's settings do not matter, and nothing of
+//! them changes.
+//!
+//! The source port tells which path a connection takes. It is reserved on the host, so that the kernel there does not
+//! answer what arrives for it.
+
+mod forwarder;
+mod namespace;
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, hash_map};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path as FilePath;
+use std::sync::Arc;
+
+use forwarder::{Forwarder, Route};
+use namespace::Namespace;
+use redirector_base::net::packet_socket::PacketSocket;
+use redirector_base::net::reserved_port::mute;
+use redirector_base::net::socket::register;
+use redirector_base::netlink;
+use redirector_config::ProbeKind;
+use redirector_dataplane::desired::checks::VipPath;
+use redirector_dataplane::maps;
+use redirector_dataplane::maps::MapsError;
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::runtime::Runtime;
+
+use crate::backend::answers;
+use crate::backend::answers::Ports;
+use crate::path_frame::FrameAddresses;
+
+/// The source ports of probes: 61,440 and above. By default, the kernel does not use them for other sockets.
+const PORTS: Ports = Ports { value: 0xf000, mask: 0xf000 };
+/// How many ports are tried for a connection.
+const ATTEMPTS: usize = 16;
+/// Time to live of requests, as for service checks: a backend without the VIP cannot pass them on to another one.
+const TTL: u32 = 2;
+
+/// Probes cannot start on this host.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// Their thread cannot be started.
+    #[error("cannot start the thread for probes: {0}")]
+    Runtime(io::Error),
+    /// The namespace cannot be created or used.
+    #[error("cannot use a network namespace for probes with `target = \"vip\"`: {0}")]
+    Namespace(io::Error),
+    /// Its interface cannot be created.
+    #[error(
+        "cannot create a TUN interface for probes with `target = \"vip\"`: {0}: load the kernel module `tun`, and let \
+         the agent open /dev/net/tun"
+    )]
+    Interface(io::Error),
+    /// Its interface cannot be set up.
+    #[error(transparent)]
+    Netlink(#[from] netlink::Error),
+    /// The map of next hops cannot be opened.
+    #[error(transparent)]
+    Maps(#[from] MapsError),
+    /// A socket for the paths cannot be opened.
+    #[error("cannot open a packet socket for probes: {0}")]
+    Socket(io::Error),
+}
+
+/// Lets probes connect to VIPs.
+pub(super) struct VipProber {
+    shared: Arc<Shared>,
+    /// Sockets by interface.
+    sockets: BTreeMap<u32, Arc<PacketSocket>>,
+    /// The namespace's addresses.
+    addresses: BTreeSet<IpAddr>,
+}
+
+struct Shared {
+    namespace: Namespace,
+    forwarder: Forwarder,
+}
+
+impl VipProber {
+    /// Creates the namespace, and starts to forward its packets. `directory` has the pinned maps.
+    pub(super) fn start(directory: &FilePath, runtime: &Runtime) -> Result<Self, StartError> {
+        let (namespace, interface) = Namespace::create()?;
+        let _context = runtime.enter();
+        let neighbours = maps::open_array(directory, "NEIGHBOURS")?;
+        let forwarder = Forwarder::new(interface, neighbours).map_err(StartError::Socket)?;
+        let shared = Arc::new(Shared { namespace, forwarder });
+        for socket in answers::sockets(PORTS, u32::MAX).map_err(StartError::Socket)? {
+            let socket = register(socket).map_err(StartError::Socket)?;
+            let shared = shared.clone();
+            runtime.spawn(async move { shared.forwarder.receive_all(&socket).await });
+        }
+        let sender = shared.clone();
+        runtime.spawn(async move { sender.forwarder.send_all().await });
+        Ok(Self { shared, sockets: BTreeMap::new(), addresses: BTreeSet::new() })
+    }
+
+    /// Prepares the probes of a path.
+    pub(super) fn connector(&mut self, path: &VipPath) -> Result<VipConnector, StartError> {
+        for source in path.vips.iter().map(|vip| vip.source) {
+            if !self.addresses.contains(&source) {
+                self.shared.namespace.add_address(source)?;
+                self.addresses.insert(source);
+            }
+        }
+        let socket = match self.sockets.entry(path.ifindex) {
+            Entry::Occupied(known) => known.get().clone(),
+            Entry::Vacant(new) => {
+                new.insert(Arc::new(PacketSocket::open(path.ifindex).map_err(StartError::Socket)?)).clone()
+            }
+        };
+        Ok(VipConnector { path: path.clone(), socket, shared: self.shared.clone() })
+    }
+}
+
+/// Lets the probes of one path connect to its VIPs.
+pub(super) struct VipConnector {
+    path: VipPath,
+    socket: Arc<PacketSocket>,
+    shared: Arc<Shared>,
+}
+
+impl VipConnector {
+    /// Reserves a port for a connection to a VIP. The VIPs take turns.
+    pub(super) fn reserve(&self, turn: usize, probe: &ProbeKind) -> io::Result<VipConnection> {
+        let kind = if probe.is_tcp() { Type::STREAM } else { Type::DGRAM };
+        let VipPath { path, mac, vips, .. } = &self.path;
+        let vip = vips.iter().cycle().nth(turn % vips.len().max(1)).ok_or(io::ErrorKind::AddrNotAvailable)?;
+        let route = Route {
+            vip: SocketAddr::new(vip.address, probe.port().unwrap_or(0)),
+            addresses: FrameAddresses::over(path, *mac, vip.source, vip.address),
+            neighbour: path.neighbour,
+            socket: self.socket.clone(),
+        };
+        for _ in 0..ATTEMPTS {
+            let mut number = [0; 2];
+            getrandom::fill(&mut number)?;
+            let own = PORTS.value | u16::from_ne_bytes(number) & !PORTS.mask;
+            let source = SocketAddr::new(vip.source, own);
+            let mut routes = self.shared.forwarder.routes();
+            if let hash_map::Entry::Vacant(free) = routes.entry(own)
+                && let Ok(reserved) = mute(kind, source)
+            {
+                free.insert(route);
+                return Ok(VipConnection {
+                    vip: vip.address,
+                    source,
+                    shared: self.shared.clone(),
+                    _reserved: reserved,
+                });
+            }
+        }
+        Err(io::ErrorKind::AddrInUse.into())
+    }
+}
+
+/// A connection to a VIP, through a path. Packets take the path until it is dropped.
+pub(super) struct VipConnection {
+    pub(super) vip: IpAddr,
+    source: SocketAddr,
+    shared: Arc<Shared>,
+    _reserved: Socket,
+}
+
+impl VipConnection {
+    /// Opens its socket. There can be only one.
+    pub(super) fn socket(&self, kind: Type, protocol: Option<Protocol>) -> io::Result<Socket> {
+        let domain = Domain::for_address(self.source);
+        let socket = self.shared.namespace.open(|| Socket::new(domain, kind, protocol))?;
+        match self.source {
+            SocketAddr::V4(_) => socket.set_ttl_v4(TTL)?,
+            SocketAddr::V6(_) => socket.set_unicast_hops_v6(TTL)?,
+        }
+        socket.bind(&self.source.into())?;
+        Ok(socket)
+    }
+}
+
+impl Drop for VipConnection {
+    fn drop(&mut self) {
+        self.shared.forwarder.routes().remove(&self.source.port());
+    }
+}

@@ -1,0 +1,126 @@
+//! The results of a check, which a thread of its own runs and the agent reads.
+
+use std::ops::{Deref, DerefMut};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use crossbeam::atomic::AtomicCell;
+use redirector_base::clock::Time;
+use redirector_policy::backend::down_cause::CheckFailure;
+use redirector_policy::backend::path_state::CheckResult;
+use serde::{Deserialize, Serialize};
+
+use super::probe::ProbeStateMachine;
+
+/// How often a result has changed, of any check in this process.
+static CHANGES: AtomicU64 = AtomicU64::new(0);
+
+/// Returns a number that changes whenever the result of any check changes. The agent compares it many times per second,
+/// instead of the results of all paths.
+pub(crate) fn changes() -> u64 {
+    CHANGES.load(Ordering::Acquire)
+}
+
+/// The results of one check.
+#[derive(Debug)]
+pub struct ProbeResults {
+    kind: &'static str,
+    machine: Mutex<ProbeStateMachine>,
+    /// The state machine's result.
+    published: AtomicCell<CheckResult>,
+}
+
+/// The locked state machine. Its result is published at the end.
+pub(super) struct LockedMachine<'a> {
+    machine: MutexGuard<'a, ProbeStateMachine>,
+    published: &'a AtomicCell<CheckResult>,
+}
+
+impl Deref for LockedMachine<'_> {
+    type Target = ProbeStateMachine;
+
+    fn deref(&self) -> &ProbeStateMachine {
+        &self.machine
+    }
+}
+
+impl DerefMut for LockedMachine<'_> {
+    fn deref_mut(&mut self) -> &mut ProbeStateMachine {
+        &mut self.machine
+    }
+}
+
+impl Drop for LockedMachine<'_> {
+    fn drop(&mut self) {
+        if self.published.swap(self.machine.check_result) != self.machine.check_result {
+            CHANGES.fetch_add(1, Ordering::Release);
+        }
+    }
+}
+
+/// The status of a probe, for display.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ProbeStatus {
+    /// The kind of probe.
+    pub kind: String,
+    /// The current result.
+    pub result: CheckResult,
+    /// Age of this result, in milliseconds.
+    pub state_age_ms: u64,
+    /// Why the last failed probe failed.
+    pub last_failure: Option<String>,
+    /// Duration of the last successful probe, in microseconds.
+    pub took_us: Option<u64>,
+    /// Number of successful probes since the agent started.
+    pub succeeded: u64,
+    /// Number of failed probes since the agent started.
+    pub failed: u64,
+}
+
+impl ProbeResults {
+    /// Starts with this state.
+    pub(crate) fn new(kind: &'static str, machine: ProbeStateMachine) -> Self {
+        Self { kind, published: AtomicCell::new(machine.check_result), machine: Mutex::new(machine) }
+    }
+
+    /// The current result.
+    pub fn check_result(&self) -> CheckResult {
+        self.published.load()
+    }
+
+    /// Whether the first result is still to come.
+    pub(crate) fn is_pending(&self) -> bool {
+        let machine = self.machine();
+        machine.check_result == CheckResult::Unknown && !machine.is_inconclusive
+    }
+
+    /// Why the last failed probe failed.
+    pub fn failure(&self) -> Option<CheckFailure> {
+        self.machine().failure.clone()
+    }
+
+    /// When the last probe succeeded, if the result is unhealthy.
+    pub(crate) fn failed_after(&self) -> Option<Time> {
+        let machine = self.machine();
+        (machine.check_result == CheckResult::Unhealthy).then_some(machine.succeeded_at)
+    }
+
+    /// The status, for display.
+    pub fn status(&self) -> ProbeStatus {
+        let machine = self.machine();
+        ProbeStatus {
+            kind: self.kind.to_owned(),
+            result: machine.check_result,
+            state_age_ms: machine.since.elapsed().as_millis() as u64,
+            last_failure: machine.failure.as_ref().map(CheckFailure::to_string),
+            took_us: machine.took.map(|took| took.as_micros() as u64),
+            succeeded: machine.succeeded,
+            failed: machine.failed,
+        }
+    }
+
+    pub(super) fn machine(&self) -> LockedMachine<'_> {
+        let machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
+        LockedMachine { machine, published: &self.published }
+    }
+}

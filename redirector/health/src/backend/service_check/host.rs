@@ -1,0 +1,178 @@
+//! One checked host: turns its questions into frames.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_base::net::arp_nd;
+use redirector_base::net::arp_nd::socket::Segment;
+use redirector_base::net::packet_socket::PacketSocket;
+use redirector_dataplane::desired::checks::{CheckedHost, CheckedService, Expected};
+use redirector_dataplane::maps::address::ip;
+use redirector_ebpf::tables::path::kind;
+
+use super::host_check::{HostCheck, Question};
+use super::packet::{self, Request, Secret};
+use crate::path_frame::{FrameAddresses, octets};
+
+/// Least time between two questions that look for the same symptom.
+const SYMPTOM_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A host that has claimed no VIP is probed once in this many such intervals.
+const CLAIM_INTERVALS: u32 = 5;
+
+/// A symptom counts for this many such intervals, so that one lost answer does not hide it.
+const SYMPTOM_LIFETIME: u32 = 4;
+
+/// The sockets of the interfaces that lead to hosts, by index.
+#[derive(Default)]
+pub(super) struct Sockets {
+    /// Each with the frames to send next.
+    pub(super) interfaces: BTreeMap<u32, (PacketSocket, Frames)>,
+    /// The interfaces on which hosts are asked by ARP or neighbour discovery.
+    pub(super) segments: BTreeMap<u32, Segment>,
+}
+
+/// The frames to send next. Their memory is used again, since there are thousands per second.
+#[derive(Default)]
+pub(super) struct Frames {
+    pub(super) buffers: Vec<Vec<u8>>,
+    pub(super) count: usize,
+}
+
+impl Frames {
+    /// Adds a frame, whose contents are to be replaced.
+    fn add(&mut self) -> &mut Vec<u8> {
+        if self.count == self.buffers.len() {
+            self.buffers.push(Vec::new());
+        }
+        self.count += 1;
+        &mut self.buffers[self.count - 1]
+    }
+}
+
+/// Returns whether the backend itself is the next hop, and answers ARP or ND. The kernel cannot receive these answers
+/// from a VLAN that it is not in. A node is not asked: it answers for the VIPs that it holds, and has heartbeats.
+pub(super) fn is_neighbour(host: &CheckedHost) -> bool {
+    host.path.vlan == 0 && !host.path.ends_on_node() && own_address(host) == host.next_hop
+}
+
+/// Returns the address where the path to a host ends.
+pub(super) fn own_address(CheckedHost { path, next_hop, .. }: &CheckedHost) -> IpAddr {
+    if path.is_tunnel() || path.kind == kind::NAT { ip(&path.remote, path.outer_v6 != 0) } else { *next_hop }
+}
+
+/// A host and the state of its checks.
+pub(super) struct Host {
+    /// The id in its packets.
+    id: u16,
+    secret: Secret,
+    pub(super) checks: CheckedHost,
+    pub(super) state: HostCheck,
+    /// MAC address of the next hop.
+    pub(super) mac: [u8; 6],
+    /// The silent service because of which it was last asked at its own address, and when.
+    asked_directly: Option<(CheckedService, Time)>,
+    /// When to probe next whether it claims a VIP.
+    claim_probe_due: Time,
+}
+
+impl Host {
+    pub(super) fn new(id: u16, secret: Secret, checks: CheckedHost, state: HostCheck) -> Self {
+        Self { id, secret, checks, state, mac: [0; 6], asked_directly: None, claim_probe_due: Time::ZERO }
+    }
+
+    fn symptom_interval(&self) -> Duration {
+        self.state.interval().max(SYMPTOM_INTERVAL)
+    }
+
+    /// Returns until when a symptom counts that is seen now.
+    pub(super) fn symptom_end(&self, now: Time) -> Time {
+        now + self.symptom_interval() * SYMPTOM_LIFETIME
+    }
+
+    /// Queues the frames of a question, and those that look for symptoms if they are due.
+    pub(super) fn ask(&mut self, question: &Question, now: Time, sockets: &mut Sockets) {
+        let Question { service, asks_neighbour } = question;
+        self.queue(Request::Syn, service, sockets);
+        if service.expected == Expected::OpenUdpPort {
+            self.queue(Request::Datagram, service, sockets);
+        }
+        if *asks_neighbour {
+            self.queue_probe(self.checks.next_hop, sockets);
+        }
+        // With NAT, it was asked at its own address, and has no VIP.
+        if self.checks.path.kind == kind::NAT {
+            return;
+        }
+        if self.state.is_silent(service) && self.asked_directly.is_none_or(|(_, at)| now >= at + SYMPTOM_INTERVAL) {
+            self.asked_directly = Some((*service, now));
+            self.queue_directly(Request::Syn, sockets);
+        }
+        if now >= self.claim_probe_due && is_neighbour(&self.checks) {
+            self.claim_probe_due = now + self.symptom_interval() * CLAIM_INTERVALS;
+            // The settings for ARP are the same for all addresses of a host.
+            self.state.first_vips().for_each(|vip| self.queue_probe(vip, sockets));
+        }
+    }
+
+    /// Probes more often, so that the symptom lasts as long as its cause.
+    pub(super) fn note_claim(&mut self, now: Time) {
+        self.claim_probe_due = self.claim_probe_due.min(now + SYMPTOM_INTERVAL);
+    }
+
+    /// Returns the VIP because of which the host was asked at its own address, if that is still silent.
+    pub(super) fn silent_vip(&self) -> Option<IpAddr> {
+        self.asked_directly.filter(|(service, _)| self.state.is_silent(service)).map(|(service, _)| service.vip)
+    }
+
+    /// Queues an ARP or ND probe for an address. Only this host gets it.
+    fn queue_probe(&self, address: IpAddr, Sockets { interfaces, segments }: &mut Sockets) {
+        let CheckedHost { ifindex, interface, mac, .. } = &self.checks;
+        if let Entry::Vacant(missing) = segments.entry(*ifindex) {
+            match Segment::open(interface, octets(*mac)) {
+                Ok(segment) => drop(missing.insert(segment)),
+                Err(error) => return tracing::error!(interface, %error, "cannot ask next hops by ARP and ND"),
+            }
+        }
+        let mut frame = arp_nd::packet::probe(address, octets(*mac), 0);
+        frame[..6].copy_from_slice(&self.mac);
+        if let Some((_, frames)) = interfaces.get_mut(ifindex) {
+            *frames.add() = frame;
+        }
+    }
+
+    /// Queues a request to a service, through the path.
+    pub(super) fn queue(&self, request: Request, service: &CheckedService, sockets: &mut Sockets) {
+        let Some((_, frames)) = sockets.interfaces.get_mut(&self.checks.ifindex) else { return };
+        let addresses = self.addresses(service.source, service.vip);
+        match self.checks.path.kind {
+            kind::NAT => packet::write_routed(frames.add(), request, self.secret, self.id, service.port, &addresses),
+            _ => packet::write(frames.add(), request, self.secret, self.id, service, &addresses),
+        }
+    }
+
+    /// Queues a request to the silent service's port at the host's own address, without the path's tunnel. A firewall is
+    /// most likely open at that port.
+    pub(super) fn queue_directly(&self, request: Request, sockets: &mut Sockets) {
+        let Some((service, _)) = self.asked_directly else { return };
+        let Some((_, frames)) = sockets.interfaces.get_mut(&self.checks.ifindex) else { return };
+        let (path, target) = (&self.checks.path, own_address(&self.checks));
+        let source = match service.source {
+            source if source.is_ipv6() == target.is_ipv6() => source,
+            _ if !path.is_tunnel() => return,
+            _ => ip(&path.local, path.outer_v6 != 0),
+        };
+        let addresses = FrameAddresses { tunnel: None, is_for_node: false, ..self.addresses(source, target) };
+        packet::write_routed(frames.add(), request, self.secret, self.id, service.port, &addresses);
+    }
+
+    fn addresses(&self, source: IpAddr, target: IpAddr) -> FrameAddresses {
+        FrameAddresses {
+            target_mac: self.mac,
+            ..FrameAddresses::over(&self.checks.path, self.checks.mac, source, target)
+        }
+    }
+}

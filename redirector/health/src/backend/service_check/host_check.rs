@@ -1,0 +1,336 @@
+//! The checks of one host's services: a state machine without sockets and clocks.
+//!
+//! Each service is asked once per interval, and faster while its result is not sure. A host with thousands of services
+//! has a long interval, but its death is noticed as soon as that of any other:
+//!
+//! - An unexpected result makes some other services due at once.
+//! - If several services fall silent and the host answers nothing in between, all of them have failed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_config::ServiceCheckTiming;
+use redirector_dataplane::desired::checks::{CheckedService, Expected, SERVICES_MAX};
+use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
+use redirector_policy::backend::path_state::CheckResult;
+
+use super::packet::{Answer, AnswerKind};
+use crate::backend::probe::{ProbeResults, ProbeStateMachine, Rules};
+
+/// Hosts send one ICMP error per second to each address. Closed UDP ports take turns at this pace.
+const ICMP_PACE: Duration = Duration::from_millis(1100);
+
+/// How long an ICMP error about a closed UDP port counts.
+const DATAGRAM_REFUSED: Duration = Duration::from_millis(2500);
+
+/// Least time between two regular checks of a host: 200 per second.
+const HOST_PACE: Duration = Duration::from_millis(5);
+
+/// Successes after which an unhealthy service is healthy.
+const RISE: u32 = 2;
+
+/// Number of services that must fall silent until the whole host counts as silent.
+const SILENT_SERVICES: usize = 4;
+
+/// Requests without any answer after which a service is silent. The last one may still be on its way.
+const SILENT_REQUESTS: u8 = 4;
+
+/// The results of a host's services.
+pub(super) type HostResults = BTreeMap<CheckedService, Arc<ProbeResults>>;
+
+/// The state of a host's checks.
+#[derive(Debug)]
+pub(super) struct HostCheck {
+    /// In the order of [`CheckedService`].
+    services: Vec<Service>,
+    /// When to act next for each service.
+    schedule: BTreeSet<(Time, usize)>,
+    timing: ServiceCheckTiming,
+    /// Time between two checks of a service while its result is sure.
+    interval: Duration,
+    /// Whether the host is asked by ARP or ND where a service may be silent.
+    is_neighbour: bool,
+    neighbour_answered_at: Time,
+    answered_at: Time,
+    /// When other services were last made due.
+    hurried_at: Time,
+    /// Services that have fallen silent since the host's last answer.
+    silent_services: usize,
+}
+
+/// A request to send.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Question {
+    pub(super) service: CheckedService,
+    /// Whether to ask by ARP or ND too.
+    pub(super) asks_neighbour: bool,
+}
+
+/// Why a check fails.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+enum Failure {
+    #[error("connection refused")]
+    ConnectionRefused,
+    #[error("port unreachable")]
+    PortUnreachable,
+    #[error("no answer")]
+    NoAnswer,
+    #[error("its host does not answer ARP or ND")]
+    NoNeighbour,
+}
+
+#[derive(Debug)]
+struct Service {
+    checked: CheckedService,
+    results: Arc<ProbeResults>,
+    due: Time,
+    /// When the last request was sent.
+    sent: Time,
+    /// Whether that request has no result yet.
+    is_open: bool,
+    /// When its host last answered a SYN.
+    answered_at: Option<Time>,
+    /// When its host last said that the UDP port is closed. `None` while the port is open.
+    refused_at: Option<Time>,
+    /// Requests since its last answer.
+    unanswered: u8,
+}
+
+impl Service {
+    fn new(checked: CheckedService, results: Arc<ProbeResults>, due: Time) -> Self {
+        Self {
+            checked,
+            results,
+            due,
+            sent: Time::ZERO,
+            is_open: false,
+            answered_at: None,
+            refused_at: None,
+            unanswered: 0,
+        }
+    }
+
+    /// Returns whether silence says nothing about it: a firewall may drop SYNs to closed ports.
+    fn may_be_silent(&self) -> bool {
+        self.checked.expected != Expected::Connection && self.answered_at.is_none()
+    }
+
+    fn failure(&self, why: Failure) -> CheckFailure {
+        let cause = match why {
+            Failure::ConnectionRefused | Failure::PortUnreachable => DownCause::Refusing,
+            Failure::NoAnswer | Failure::NoNeighbour => DownCause::Silent,
+        };
+        let CheckedService { vip, port, expected, .. } = self.checked;
+        let protocol = if expected == Expected::OpenUdpPort { "udp" } else { "tcp" };
+        CheckFailure::new(cause, format!("{protocol} {}: {why}", SocketAddr::new(vip, port)))
+    }
+}
+
+/// Creates the results of a service that has not been checked yet.
+pub(super) fn new_results(timing: ServiceCheckTiming, now: Time) -> Arc<ProbeResults> {
+    let rules = Rules { interval: timing.interval, jitter: 0, rise: RISE, fall: timing.fall };
+    Arc::new(ProbeResults::new("service", ProbeStateMachine::new(rules, now, 0)))
+}
+
+impl HostCheck {
+    pub(super) fn new(timing: ServiceCheckTiming, is_neighbour: bool) -> Self {
+        Self {
+            services: Vec::new(),
+            schedule: BTreeSet::new(),
+            timing,
+            interval: timing.interval,
+            is_neighbour,
+            neighbour_answered_at: Time::ZERO,
+            answered_at: Time::ZERO,
+            hurried_at: Time::ZERO,
+            silent_services: 0,
+        }
+    }
+
+    /// Sets the services, and the least time between two checks of each. New ones are spread over the interval. `phase`,
+    /// from 0 to 1, shifts them against those of other hosts.
+    pub(super) fn configure(&mut self, services: HostResults, least: Duration, phase: f64, now: Time) {
+        let count = services.len().max(1) as u32;
+        self.interval = self.timing.interval.max(least).max(HOST_PACE * count);
+        let step = self.interval / count;
+        let mut due = now + step.mul_f64(phase);
+        let mut before: BTreeMap<_, _> = self.services.drain(..).map(|service| (service.checked, service)).collect();
+        for (checked, results) in services {
+            match before.remove(&checked) {
+                Some(known) => self.services.push(Service { results, ..known }),
+                None => {
+                    self.services.push(Service::new(checked, results, due));
+                    due += step;
+                }
+            }
+        }
+        self.schedule = self.services.iter().map(|service| service.due).zip(0..).collect();
+    }
+
+    /// Returns the next request that is due. Checks without an answer end first. They do not count if this node has
+    /// dropped packets since their start; it last did at `dropped_at`.
+    pub(super) fn next(&mut self, now: Time, dropped_at: Option<Time>) -> Option<Question> {
+        loop {
+            let (_, index) = self.schedule.first().copied().filter(|(due, _)| *due <= now)?;
+            let service = &mut self.services[index];
+            if service.is_open && (dropped_at < Some(service.sent) || service.answered_at > Some(service.sent)) {
+                self.end(index, self.result_at_timeout(index, now), now);
+                continue;
+            }
+            (service.is_open, service.sent) = (true, now);
+            service.unanswered = service.unanswered.saturating_add(1);
+            let asks_neighbour = self.is_neighbour && service.may_be_silent();
+            let question = Question { service: service.checked, asks_neighbour };
+            self.set_due(index, now + self.timing.retry());
+            return Some(question);
+        }
+    }
+
+    /// Takes back a request that was not sent. It is due again at this time.
+    pub(super) fn postpone(&mut self, question: &Question, due: Time) {
+        if let Ok(index) = self.services.binary_search_by_key(&question.service, |service| service.checked) {
+            let service = &mut self.services[index];
+            (service.is_open, service.unanswered) = (false, service.unanswered.saturating_sub(1));
+            self.set_due(index, due);
+        }
+    }
+
+    /// Returns the time between two checks of a service while its result is sure.
+    pub(super) fn interval(&self) -> Duration {
+        self.interval
+    }
+
+    /// Returns whether several requests in a row to a service had no answer of any kind.
+    pub(super) fn is_silent(&self, service: &CheckedService) -> bool {
+        let index = self.services.binary_search_by_key(service, |service| service.checked);
+        index.is_ok_and(|index| self.services[index].unanswered >= SILENT_REQUESTS)
+    }
+
+    /// Returns the services in order.
+    pub(super) fn services(&self) -> impl Iterator<Item = &CheckedService> {
+        self.services.iter().map(|service| &service.checked)
+    }
+
+    /// Returns the first VIP of each family.
+    pub(super) fn first_vips(&self) -> impl Iterator<Item = IpAddr> {
+        let first = |v6: bool| self.services().map(|service| service.vip).find(|vip| vip.is_ipv6() == v6);
+        [false, true].into_iter().filter_map(first)
+    }
+
+    /// Processes an answer to ARP or ND.
+    pub(super) fn neighbour_answered(&mut self, now: Time) {
+        self.neighbour_answered_at = now;
+    }
+
+    /// Processes an answer. Returns a service that it is about.
+    pub(super) fn answered(&mut self, now: Time, answer: &Answer) -> Option<CheckedService> {
+        (self.answered_at, self.silent_services) = (now, 0);
+        let address = |service: &Service| (service.checked.vip, service.checked.port);
+        let first = self.services.partition_point(|service| address(service) < (answer.vip, answer.port));
+        let end = self.services.partition_point(|service| address(service) <= (answer.vip, answer.port));
+        for index in first..end {
+            let service = &mut self.services[index];
+            service.unanswered = 0;
+            if answer.kind == AnswerKind::DatagramRefused {
+                service.refused_at = (service.checked.expected == Expected::OpenUdpPort).then_some(now);
+                continue;
+            }
+            service.answered_at = Some(now);
+            let result = match (service.checked.expected, answer.kind) {
+                (Expected::Connection, AnswerKind::Refused) => Err(Failure::ConnectionRefused),
+                (Expected::Connection | Expected::Answer, _) => Ok(()),
+                // The ICMP error may still be on its way.
+                (Expected::OpenUdpPort, _) => continue,
+            };
+            if service.is_open {
+                self.end(index, Some(result), now);
+            }
+        }
+        self.services[first..end].first().map(|service| service.checked)
+    }
+
+    /// Returns the result of a check whose time is over. `None`: it says nothing.
+    fn result_at_timeout(&self, index: usize, now: Time) -> Option<Result<(), Failure>> {
+        let service = &self.services[index];
+        // Answers are read just before the next request leaves. Those belong to the request before.
+        let is_answer = |at: Time| at > service.sent;
+        if service.refused_at.is_some_and(|at| now - at < DATAGRAM_REFUSED) {
+            Some(Err(Failure::PortUnreachable))
+        } else if service.answered_at.is_some_and(is_answer) {
+            Some(Ok(()))
+        } else if !service.may_be_silent() {
+            Some(Err(Failure::NoAnswer))
+        } else if self.is_neighbour {
+            Some(if is_answer(self.neighbour_answered_at) { Ok(()) } else { Err(Failure::NoNeighbour) })
+        } else {
+            // Only a closed UDP port can have made it unhealthy, and that is over.
+            (service.results.check_result() != CheckResult::Unknown).then_some(Ok(()))
+        }
+    }
+
+    /// Ends the open check of a service, and schedules its next one.
+    fn end(&mut self, index: usize, result: Option<Result<(), Failure>>, now: Time) {
+        let service = &mut self.services[index];
+        service.is_open = false;
+        let (before, sent) = (service.results.check_result(), service.sent);
+        let Some(result) = result else {
+            service.results.machine().is_inconclusive = true;
+            return self.set_due(index, sent + self.interval);
+        };
+        if result != Err(Failure::PortUnreachable) {
+            service.refused_at = None;
+        }
+        service.results.machine().ended(now, result.map(|()| None).map_err(|why| service.failure(why)));
+        let found = if result.is_ok() { CheckResult::Healthy } else { CheckResult::Unhealthy };
+        if service.results.check_result() != found {
+            self.set_due(index, sent + self.timing.retry());
+            return self.hurry(index, before, now);
+        }
+        let mut interval = self.interval;
+        match result {
+            Err(Failure::PortUnreachable) => {
+                let closed = self.services.iter().filter(|service| service.refused_at.is_some()).count();
+                interval = interval.max(ICMP_PACE * closed as u32);
+            }
+            Err(Failure::NoAnswer) if before == CheckResult::Healthy => self.count_silent_service(now),
+            _ => {}
+        }
+        self.set_due(index, sent + interval);
+    }
+
+    /// Makes some services due that have the result `contradicted`, since another one has just contradicted it.
+    fn hurry(&mut self, except: usize, contradicted: CheckResult, now: Time) {
+        if now - self.hurried_at < self.timing.interval {
+            return;
+        }
+        self.hurried_at = now;
+        for index in (0..self.services.len()).step_by(self.services.len().div_ceil(SERVICES_MAX)) {
+            let service = &self.services[index];
+            if index != except && !service.is_open && service.results.check_result() == contradicted {
+                self.set_due(index, now);
+            }
+        }
+    }
+
+    /// Counts a service that has fallen silent. Takes all others out if the whole host is silent.
+    fn count_silent_service(&mut self, now: Time) {
+        let (all_retries, _) = self.timing.detection_time();
+        if now - self.answered_at < all_retries {
+            return;
+        }
+        self.silent_services += 1;
+        if self.silent_services == SILENT_SERVICES {
+            for service in self.services.iter().filter(|service| !service.may_be_silent()) {
+                service.results.machine().fail(now, service.failure(Failure::NoAnswer));
+            }
+        }
+    }
+
+    fn set_due(&mut self, index: usize, due: Time) {
+        self.schedule.remove(&(std::mem::replace(&mut self.services[index].due, due), index));
+        self.schedule.insert((due, index));
+    }
+}

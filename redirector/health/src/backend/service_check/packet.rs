@@ -1,0 +1,205 @@
+//! The packets of service checks: requests as frames, and answers as the kernel passes them on.
+
+use std::net::{IpAddr, SocketAddr};
+
+use etherparse::{TcpHeader, TcpHeaderSlice, TcpOptionElement, UdpHeader};
+use redirector_base::net::packet::{IpPacket, port, word};
+use redirector_base::net::reserved_port::BLOCK;
+use redirector_dataplane::desired::checks::CheckedService;
+use redirector_ebpf::packet::protocol;
+
+use crate::path_frame::{FrameAddresses, Payload, write_payload};
+
+/// By what answers are recognised: the ports that requests come from, and a random number. Together with a host's id, it
+/// gives the sequence numbers and IP identifications of the host's requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Secret {
+    pub(super) first_port: u16,
+    pub(super) number: u32,
+}
+
+impl Secret {
+    /// Returns the port that a host's requests come from. A host that several paths reach gets them from different ports, since
+    /// it takes two SYNs from one port for the same connection.
+    pub(super) fn port(self, host: u16) -> u16 {
+        self.first_port + host % BLOCK
+    }
+
+    fn sequence(self, host: u16) -> u32 {
+        self.number ^ u32::from(host)
+    }
+
+    fn host_of_sequence(self, sequence: u32) -> Option<u16> {
+        u16::try_from(sequence ^ self.number).ok()
+    }
+
+    fn identification(self, host: u16) -> u16 {
+        (self.number >> 16) as u16 ^ host
+    }
+}
+
+/// A packet to a service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Request {
+    /// Asks for a connection. All SYNs of a host have the same sequence number: if a RST was lost, the server takes the
+    /// next SYN for a repeated one, and answers it again.
+    Syn,
+    /// Ends the half-open connection.
+    Rst,
+    /// An empty datagram.
+    Datagram,
+}
+
+/// The time to live of requests. It is enough for a container on the backend, but not for the way back to a node: a
+/// backend that forwards packets to a VIP that it does not have would else get another backend's answer.
+const TTL: u8 = 2;
+
+/// The time to live of requests to a host's own address.
+const ROUTED_TTL: u8 = 64;
+
+/// Writes the frame of a request to a host into `frame`, and replaces its contents.
+pub(super) fn write(
+    frame: &mut Vec<u8>,
+    request: Request,
+    secret: Secret,
+    host: u16,
+    service: &CheckedService,
+    addresses: &FrameAddresses,
+) {
+    write_with_ttl(frame, request, secret, host, (service.port, TTL), addresses);
+}
+
+/// As [`write`], for a request to a port at the host's own address. It may pass routers.
+pub(super) fn write_routed(
+    frame: &mut Vec<u8>,
+    request: Request,
+    secret: Secret,
+    host: u16,
+    port: u16,
+    addresses: &FrameAddresses,
+) {
+    write_with_ttl(frame, request, secret, host, (port, ROUTED_TTL), addresses);
+}
+
+fn write_with_ttl(
+    frame: &mut Vec<u8>,
+    request: Request,
+    secret: Secret,
+    host: u16,
+    (port, ttl): (u16, u8),
+    addresses: &FrameAddresses,
+) {
+    let bytes = header(request, secret.port(host), port, secret.sequence(host));
+    let (protocol, checksum_at) = if request == Request::Datagram { (protocol::UDP, 6) } else { (protocol::TCP, 16) };
+    let identification = secret.identification(host);
+    write_payload(
+        frame,
+        addresses,
+        &Payload { protocol, traffic_class: 0, ttl, identification, bytes: &bytes, checksum_at },
+    );
+}
+
+/// Returns the TCP or UDP header of a request, without its checksum.
+fn header(request: Request, source_port: u16, destination_port: u16, sequence: u32) -> Vec<u8> {
+    /// The maximum segment size and the window of an ordinary client, in bytes.
+    const MSS: u16 = 1460;
+    const WINDOW: u16 = 44 * MSS;
+    let tcp = |sequence| TcpHeader::new(source_port, destination_port, sequence, WINDOW);
+    match request {
+        Request::Syn => {
+            let options = [TcpOptionElement::MaximumSegmentSize(MSS)][..].try_into().expect("one option fits");
+            TcpHeader { syn: true, options, ..tcp(sequence) }.to_bytes().to_vec()
+        }
+        Request::Rst => TcpHeader { rst: true, ..tcp(sequence.wrapping_add(1)) }.to_bytes().to_vec(),
+        Request::Datagram => {
+            UdpHeader { source_port, destination_port, length: UdpHeader::LEN_U16, checksum: 0 }.to_bytes().to_vec()
+        }
+    }
+}
+
+/// An answer to a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Answer {
+    pub(super) host: u16,
+    pub(super) vip: IpAddr,
+    pub(super) port: u16,
+    pub(super) kind: AnswerKind,
+}
+
+/// What an answer says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AnswerKind {
+    /// The port accepts the connection.
+    Accepted,
+    /// The port is closed, or a firewall rejects the connection.
+    Refused,
+    /// The UDP port is closed.
+    DatagramRefused,
+}
+
+const ICMPV6: u8 = protocol::ICMPV6;
+
+/// Reads a packet from its IP header on. `None` if it is no answer.
+pub(super) fn read(packet: &[u8], secret: Secret) -> Option<Answer> {
+    let packet = IpPacket::read(packet)?;
+    match packet.protocol {
+        protocol::TCP => {
+            let tcp = TcpHeaderSlice::from_slice(packet.bytes).ok()?;
+            let kind = match (tcp.ack(), tcp.syn(), tcp.rst()) {
+                (true, true, false) => AnswerKind::Accepted,
+                (true, false, true) => AnswerKind::Refused,
+                _ => return None,
+            };
+            let host = secret.host_of_sequence(tcp.acknowledgment_number().wrapping_sub(1))?;
+            let answer = Answer { host, vip: packet.source, port: tcp.source_port(), kind };
+            (tcp.destination_port() == secret.port(host)).then_some(answer)
+        }
+        protocol::ICMP | ICMPV6 => unreachable(&packet, secret),
+        _ => None,
+    }
+}
+
+/// Reads a UDP server's reply from its IP header on. Returns its sender, and the port that it goes to.
+pub(super) fn read_reply(packet: &[u8]) -> Option<(SocketAddr, u16)> {
+    let packet = IpPacket::read(packet).filter(|packet| packet.protocol == protocol::UDP)?;
+    Some((SocketAddr::new(packet.source, port(packet.bytes, 0)?), port(packet.bytes, 2)?))
+}
+
+/// Reads an ICMP error of the VIP's host, or of a firewall there. Errors of routers are ignored: then the host is silent.
+fn unreachable(error: &IpPacket<'_>, secret: Secret) -> Option<Answer> {
+    /// Protocol and port unreachable, and prohibited by a firewall.
+    const CODES: [u8; 5] = [2, 3, 9, 10, 13];
+    /// Prohibited by a firewall, and port unreachable.
+    const CODES_V6: [u8; 2] = [1, 4];
+    let [kind, code] = *error.bytes.first_chunk()?;
+    let is_refusal = match error.protocol {
+        ICMPV6 => kind == 1 && CODES_V6.contains(&code),
+        _ => kind == 3 && CODES.contains(&code),
+    };
+    let quoted = IpPacket::read(error.bytes.get(8..)?).filter(|_| is_refusal)?;
+    let host = quoted.identification ^ secret.identification(0);
+    let kind = match quoted.protocol {
+        protocol::UDP => AnswerKind::DatagramRefused,
+        protocol::TCP if word(quoted.bytes, 4)? == secret.sequence(host) => AnswerKind::Refused,
+        _ => return None,
+    };
+    let [source, target] = [port(quoted.bytes, 0)?, port(quoted.bytes, 2)?];
+    (source == secret.port(host)).then_some(Answer { host, vip: quoted.target, port: target, kind })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn headers_match_the_rfcs() {
+        let header = |request| header(request, 0x1234, 80, 0x0a0b_0c0d);
+        let syn = [0x12, 0x34, 0, 80, 10, 11, 12, 13, 0, 0, 0, 0, 0x60, 2, 0xfa, 0xf0, 0, 0, 0, 0, 2, 4, 0x05, 0xb4];
+        assert_eq!(header(Request::Syn), syn);
+        assert_eq!(
+            header(Request::Rst),
+            [0x12, 0x34, 0, 80, 10, 11, 12, 14, 0, 0, 0, 0, 0x50, 4, 0xfa, 0xf0, 0, 0, 0, 0]
+        );
+        assert_eq!(header(Request::Datagram), [0x12, 0x34, 0, 80, 0, 8, 0, 0]);
+    }
+}

@@ -1,0 +1,103 @@
+//! The results of all service checks of a path. A path works while any of its services does.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
+use redirector_policy::backend::path_state::CheckResult;
+
+use crate::backend::probe::{ProbeResults, ProbeStatus};
+
+/// If a host or its only server fails, its services fail within this time of each other.
+const TOGETHER: Duration = Duration::from_millis(300);
+
+/// The results of a path's ports, each with its service's id. Empty for a path without service checks.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ServiceResults(pub(super) Vec<(u16, Arc<ProbeResults>)>);
+
+impl ServiceResults {
+    fn with_result(&self, result: CheckResult) -> impl Iterator<Item = &(u16, Arc<ProbeResults>)> {
+        self.0.iter().filter(move |(_, port)| port.check_result() == result)
+    }
+
+    /// Returns whether the check of any port fails.
+    pub(crate) fn has_failure(&self) -> bool {
+        self.with_result(CheckResult::Unhealthy).next().is_some()
+    }
+
+    /// Returns the result for the whole path.
+    pub(crate) fn result(&self) -> CheckResult {
+        let is_open = |service: u16| self.with_result(CheckResult::Unhealthy).all(|(closed, _)| *closed != service);
+        let any_open = |result| self.with_result(result).any(|(service, _)| is_open(*service));
+        if any_open(CheckResult::Healthy) {
+            return CheckResult::Healthy;
+        }
+        // A service that cannot be judged may work, unless the host is silent.
+        let answers = || self.failure().is_some_and(|failure| failure.cause != DownCause::Silent);
+        match !self.has_failure() || any_open(CheckResult::Unknown) && (self.is_pending() || answers()) {
+            true => CheckResult::Unknown,
+            false => CheckResult::Unhealthy,
+        }
+    }
+
+    /// Returns the services that fail by themselves: not as the first of all, nor as the last to recover.
+    pub(crate) fn closed(&self, now: Time) -> BTreeSet<u16> {
+        let mut closed = BTreeSet::new();
+        for (service, port) in self.with_result(CheckResult::Unhealthy) {
+            let others = self.with_result(CheckResult::Healthy).map(|(_, other)| other.machine().since).min();
+            let port = port.machine();
+            let is_sure = match port.failure.as_ref().map(|failure| failure.cause) {
+                // The whole host may have been silent. So it must be silent once more while the others answer.
+                Some(DownCause::Silent) => {
+                    others.is_some_and(|others| port.since.max(others) + TOGETHER <= port.failed_at)
+                }
+                _ => port.since + TOGETHER <= now,
+            };
+            closed.extend(is_sure.then_some(*service));
+        }
+        closed
+    }
+
+    /// Returns when the last check succeeded, if a service fails. Without a service: if the whole path fails.
+    pub(crate) fn failed_after(&self, service: Option<u16>) -> Option<Time> {
+        let own =
+            self.0.iter().filter(|(id, _)| Some(*id) == service).filter_map(|(_, port)| port.failed_after()).min();
+        let all = self.0.iter().filter_map(|(_, port)| port.failed_after()).max();
+        own.or(all.filter(|_| self.result() == CheckResult::Unhealthy))
+    }
+
+    /// Returns whether there are no checks.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns whether a first result is still to come.
+    pub(crate) fn is_pending(&self) -> bool {
+        self.0.iter().any(|(_, port)| port.is_pending())
+    }
+
+    /// Returns the least grave of the present failures, or else a past one.
+    pub(crate) fn failure(&self) -> Option<CheckFailure> {
+        let present = self.with_result(CheckResult::Unhealthy).filter_map(|(_, port)| port.failure());
+        let past = || self.0.iter().find_map(|(_, port)| port.failure());
+        let mut failure = present.min_by_key(|failure| failure.cause).or_else(past)?;
+        if failure.cause == DownCause::Silent && self.with_result(CheckResult::Healthy).next().is_some() {
+            failure.cause = DownCause::Unwell;
+        }
+        Some(failure)
+    }
+
+    /// Returns the status, for display. `None` without checks.
+    pub(crate) fn status(&self) -> Option<ProbeStatus> {
+        let sum = self.0.iter().map(|(_, port)| port.status()).reduce(|sum, port| ProbeStatus {
+            state_age_ms: sum.state_age_ms.min(port.state_age_ms),
+            succeeded: sum.succeeded + port.succeeded,
+            failed: sum.failed + port.failed,
+            ..sum
+        })?;
+        let last_failure = self.failure().map(|failure| failure.to_string());
+        Some(ProbeStatus { result: self.result(), last_failure, ..sum })
+    }
+}

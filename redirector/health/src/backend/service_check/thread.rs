@@ -1,0 +1,327 @@
+//! The thread that sends the checks of all hosts and reads the answers.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::io::{self, Read as _};
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path as FilePath, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use aya::maps::{Array, MapData};
+use redirector_base::clock::{Time, sleep_until};
+use redirector_base::net::packet_socket::PacketSocket;
+use redirector_base::net::reserved_port::{BLOCK, ReservedPorts};
+use redirector_config::ServiceCheckTiming;
+use redirector_dataplane::desired::checks::{CheckedHost, CheckedService, ServiceChecks};
+use redirector_dataplane::maps;
+use redirector_dataplane::maps::MapsError;
+use redirector_ebpf::tables::path::{RESOLVED, kind};
+use socket2::Socket;
+
+use super::ServiceResults;
+use super::host::{Frames, Host, Sockets, is_neighbour, own_address};
+use super::host_check::{HostCheck, HostResults, new_results};
+use super::packet::{self, Answer, AnswerKind, Request, Secret};
+use super::symptoms::{Symptom, Symptoms};
+use crate::backend::answers;
+use crate::backend::answers::Ports;
+use crate::path_frame::octets;
+
+/// How often the thread sends and reads. A fixed pace costs less than waking up for each answer.
+const ROUND: Duration = Duration::from_millis(50);
+
+/// Most checks in one round, and most of them for one host. This leaves room for repeated checks.
+const ROUND_CHECKS_MAX: usize = 400;
+const HOST_CHECKS_MAX: usize = 64;
+
+/// Greatest length of an answer that is read: an ICMP error quotes the headers of the request.
+const ANSWER_MAX: usize = 160;
+
+/// The checks cannot start.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StartError {
+    /// The map of next hops cannot be opened.
+    #[error(transparent)]
+    Maps(#[from] MapsError),
+    /// A socket or the thread cannot be created.
+    #[error("cannot check services through their paths: {0}")]
+    Io(#[from] io::Error),
+}
+
+/// All service checks of this node. Dropping it ends the thread.
+pub(crate) struct ServiceChecker {
+    directory: PathBuf,
+    checks: Plan,
+    thread: Option<Running>,
+}
+
+struct Running {
+    shared: Arc<Shared>,
+    handle: Option<JoinHandle<()>>,
+}
+
+#[derive(Default)]
+struct Shared {
+    /// The new plan, until the thread takes it.
+    plan: Mutex<Option<Plan>>,
+    stop: AtomicBool,
+    symptoms: Symptoms,
+}
+
+type Plan = HashMap<CheckedHost, HostResults>;
+
+impl ServiceChecker {
+    /// Creates a checker without checks. `directory` has the pinned maps.
+    pub(crate) fn new(directory: &FilePath) -> Self {
+        Self { directory: directory.to_owned(), checks: Plan::new(), thread: None }
+    }
+
+    /// Replaces the checks, which are given by path id. Checks that stay the same keep their results.
+    ///
+    /// # Errors
+    /// [`StartError`], with the first checks.
+    pub(crate) fn configure<'a>(
+        &mut self,
+        checks: impl Iterator<Item = (u16, &'a ServiceChecks)>,
+    ) -> Result<BTreeMap<u16, ServiceResults>, StartError> {
+        let (before, now, mut paths) = (std::mem::take(&mut self.checks), Time::now(), BTreeMap::new());
+        for (path, ServiceChecks { host, services }) in checks {
+            let (known, shared) = (before.get(host), self.checks.entry(host.clone()).or_default());
+            let mut results = Vec::new();
+            for (id, service) in services {
+                let kept = known.and_then(|known| known.get(service)).cloned();
+                let new = || kept.unwrap_or_else(|| new_results(host.timing, now));
+                results.push((*id, shared.entry(*service).or_insert_with(new).clone()));
+            }
+            paths.insert(path, ServiceResults(results));
+        }
+        if self.thread.is_none() && !self.checks.is_empty() {
+            self.thread = Some(Running::start(&self.directory)?);
+        }
+        if let Some(running) = &self.thread {
+            *running.shared.plan.lock().unwrap_or_else(PoisonError::into_inner) = Some(self.checks.clone());
+        }
+        Ok(paths)
+    }
+
+    /// Returns the hosts that have symptoms now.
+    pub(crate) fn symptoms(&self) -> HashMap<CheckedHost, Vec<Symptom>> {
+        self.thread.as_ref().map(|running| running.shared.symptoms.present(Time::now())).unwrap_or_default()
+    }
+}
+
+impl Running {
+    fn start(directory: &FilePath) -> Result<Self, StartError> {
+        let shared = Arc::new(Shared::default());
+        let mut number = [0; 4];
+        getrandom::fill(&mut number).map_err(io::Error::from)?;
+        let ports = ReservedPorts::reserve()?;
+        let secret = Secret { first_port: ports.first, number: u32::from_ne_bytes(number) };
+        let mut work = Work {
+            shared: shared.clone(),
+            secret,
+            _ports: ports,
+            neighbours: maps::open_array(directory, "NEIGHBOURS")?,
+            answers: answers::sockets(Ports { value: secret.first_port, mask: !(BLOCK - 1) }, ANSWER_MAX as u32)?,
+            sockets: Sockets::default(),
+            vips: HashSet::new(),
+            hosts: BTreeMap::new(),
+            first_host: 0,
+            dropped_at: None,
+        };
+        let handle = thread::Builder::new().name("service-checks".to_owned()).spawn(move || work.run())?;
+        Ok(Self { shared, handle: Some(handle) })
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.shared.stop.store(true, Ordering::Relaxed);
+        if let Some(handle) = self.handle.take() {
+            // The thread ends within a round. If it panicked, the panic is already logged.
+            let _ = handle.join();
+        }
+    }
+}
+
+struct Work {
+    shared: Arc<Shared>,
+    secret: Secret,
+    _ports: ReservedPorts,
+    neighbours: Array<MapData, u64>,
+    answers: [Socket; 2],
+    sockets: Sockets,
+    /// The VIPs of this plan, and of the one before: their answers may still arrive.
+    vips: HashSet<IpAddr>,
+    /// By the id in their packets.
+    hosts: BTreeMap<u16, Host>,
+    /// The host with which the next round begins.
+    first_host: u16,
+    /// When this node last dropped requests or answers.
+    dropped_at: Option<Time>,
+}
+
+impl Work {
+    fn run(&mut self) {
+        let mut due = Time::now();
+        while !self.shared.stop.load(Ordering::Relaxed) {
+            sleep_until(due.as_nanos());
+            self.take_plan();
+            // With the real time, a request would often miss its round by some microseconds.
+            let time = due.max(Time::now() - ROUND / 2);
+            // First the answers: if this thread was late, they have waited, and must not count as missing.
+            self.read_answers(time);
+            self.send_requests(time);
+            due = (time + ROUND).max(Time::now() + ROUND / 2);
+        }
+    }
+
+    fn take_plan(&mut self) {
+        let Some(mut plan) = self.shared.plan.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
+        let (now, count) = (Time::now(), plan.len() as f64);
+        let least = ServiceCheckTiming::least_interval(plan.values().map(HostResults::len).sum());
+        let services = self.hosts.values().flat_map(|host| host.state.services());
+        self.vips = services.chain(plan.values().flat_map(HostResults::keys)).map(|service| service.vip).collect();
+        self.hosts.retain(|_, host| plan.contains_key(&host.checks));
+        for host in self.hosts.values_mut() {
+            host.state.configure(plan.remove(&host.checks).unwrap_or_default(), least, 0.0, now);
+        }
+        let free: Vec<u16> = (0..=u16::MAX).filter(|id| !self.hosts.contains_key(id)).take(plan.len()).collect();
+        for (position, (id, (checks, services))) in free.into_iter().zip(plan).enumerate() {
+            let mut state = HostCheck::new(checks.timing, is_neighbour(&checks));
+            state.configure(services, least, position as f64 / count, now);
+            self.open_socket(checks.ifindex);
+            self.hosts.insert(id, Host::new(id, self.secret, checks, state));
+        }
+    }
+
+    /// Opens a missing socket. They are never closed, since the interfaces are fixed at start and few.
+    fn open_socket(&mut self, interface: u32) {
+        if self.sockets.interfaces.contains_key(&interface) {
+            return;
+        }
+        match PacketSocket::open(interface) {
+            Ok(socket) => drop(self.sockets.interfaces.insert(interface, (socket, Frames::default()))),
+            Err(error) => tracing::error!(interface, %error, "cannot open a socket for service checks"),
+        }
+    }
+
+    fn read_answers(&mut self, now: Time) {
+        let mut packet = [0; ANSWER_MAX];
+        for family in 0..self.answers.len() {
+            while let Ok(length) = (&self.answers[family]).read(&mut packet) {
+                if let Some(answer) = packet::read(&packet[..length], self.secret) {
+                    self.handle_answer(&answer, now);
+                } else if let Some((sender, port)) = packet::read_reply(&packet[..length]) {
+                    self.handle_reply(sender, port, now);
+                }
+            }
+            if answers::has_dropped(&self.answers[family]) {
+                self.dropped_at = Some(now);
+            }
+        }
+        self.read_claims(now);
+        self.send_frames(now);
+    }
+
+    fn handle_answer(&mut self, answer: &Answer, now: Time) {
+        let Some(host) = self.hosts.get_mut(&answer.host) else { return };
+        let is_accepted = answer.kind == AnswerKind::Accepted;
+        if answer.vip == own_address(&host.checks) && !self.vips.contains(&answer.vip) {
+            if let Some(vip) = host.silent_vip() {
+                self.shared.symptoms.note(&host.checks, Symptom::SilentAt(vip), host.symptom_end(now));
+            }
+            if is_accepted {
+                host.queue_directly(Request::Rst, &mut self.sockets);
+            }
+        } else if let Some(service) = host.state.answered(now, answer).filter(|_| is_accepted) {
+            host.queue(Request::Rst, &service, &mut self.sockets);
+        }
+    }
+
+    /// Notes a UDP server's reply that comes from no VIP. It has no id, so its addresses and ports must name the host.
+    fn handle_reply(&self, sender: SocketAddr, port: u16, now: Time) {
+        if self.vips.contains(&sender.ip()) {
+            return;
+        }
+        let hosts = self.hosts.iter().filter(|(id, _)| self.secret.port(**id) == port).map(|(_, host)| host);
+        let mut asked: Vec<&Host> =
+            hosts.filter(|host| host.state.services().any(|one| one.is_udp_at(sender))).collect();
+        // A host with several addresses may reply from any of them.
+        if asked.len() > 1 {
+            asked.retain(|host| own_address(&host.checks) == sender.ip());
+        }
+        for host in asked {
+            self.shared.symptoms.note(&host.checks, Symptom::WrongSource(sender), host.symptom_end(now));
+        }
+    }
+
+    /// Reads ARP and ND. A host must claim its own address, and none of its VIPs.
+    fn read_claims(&mut self, now: Time) {
+        for (ifindex, segment) in &self.sockets.segments {
+            let claims = segment.claims();
+            if claims.is_empty() {
+                continue;
+            }
+            let claimed: BTreeSet<IpAddr> = claims.iter().map(|(address, _)| *address).collect();
+            // With NAT, the checks ask for a host's own address.
+            let own: HashSet<IpAddr> = self.hosts.values().map(|host| own_address(&host.checks)).collect();
+            let vips: BTreeMap<[u8; 6], IpAddr> = claims
+                .iter()
+                .filter(|(address, _)| self.vips.contains(address) && !own.contains(address))
+                .map(|(vip, mac)| (*mac, *vip))
+                .collect();
+            for host in self.hosts.values_mut().filter(|host| host.checks.ifindex == *ifindex) {
+                if claimed.contains(&host.checks.next_hop) {
+                    host.state.neighbour_answered(now);
+                }
+                let Some(&vip) = vips.get(&host.mac).filter(|_| is_neighbour(&host.checks)) else { continue };
+                host.note_claim(now);
+                self.shared.symptoms.note(&host.checks, Symptom::Claims(vip), host.symptom_end(now));
+            }
+        }
+    }
+
+    /// Sends the requests that are due. If they are too many, the next round goes on with the other hosts.
+    fn send_requests(&mut self, now: Time) {
+        let mut sent = HashSet::new();
+        for (&id, host) in self.hosts.range_mut(std::mem::take(&mut self.first_host)..) {
+            if sent.len() >= ROUND_CHECKS_MAX {
+                self.first_host = id;
+                break;
+            }
+            let mut next_hop = None;
+            for _ in 0..HOST_CHECKS_MAX {
+                let Some(question) = host.state.next(now, self.dropped_at) else { break };
+                let read = || self.neighbours.get(&host.checks.path.neighbour, 0).unwrap_or(0);
+                let word = *next_hop.get_or_insert_with(read);
+                host.mac = octets(word);
+                // An unresolved next hop gets no frame. Then the check fails, since clients' packets would be lost, too.
+                if word & RESOLVED == 0 && host.checks.path.kind != kind::LOCAL {
+                    continue;
+                }
+                // A machine with several addresses would take two SYNs from one port for the same connection.
+                let CheckedService { vip, port, .. } = question.service;
+                let behind_router = (!is_neighbour(&host.checks)).then_some(host.checks.path.remote);
+                if sent.insert((host.mac, behind_router, self.secret.port(id), vip, port)) {
+                    host.ask(&question, now, &mut self.sockets);
+                } else {
+                    host.state.postpone(&question, now + ROUND);
+                }
+            }
+        }
+        self.send_frames(now);
+    }
+
+    fn send_frames(&mut self, now: Time) {
+        for (socket, frames) in self.sockets.interfaces.values_mut().filter(|(_, frames)| frames.count > 0) {
+            // If the interface accepts no frame at all, clients' packets would be lost, too.
+            if (1..frames.count).contains(&socket.send(&mut frames.buffers[..frames.count])) {
+                self.dropped_at = Some(now);
+            }
+            frames.count = 0;
+        }
+    }
+}

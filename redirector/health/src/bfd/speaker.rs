@@ -1,0 +1,423 @@
+//! Thread that runs all BFD sessions. It has real-time priority, like the heartbeat sender, and never waits for a lock.
+//!
+//! It reads all waiting packets before it checks detection times. So a delay of this thread does not look like a
+//! failure of the peers. It reads a limited number of packets per turn and then pauses, so a packet flood cannot use a
+//! whole CPU.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use redirector_base::clock::{Time, now};
+use redirector_base::event_log::{EventLog, Kind};
+use redirector_base::net;
+use redirector_base::real_time::be_real_time;
+use redirector_config::BfdConfig;
+use redirector_policy::backend::path_state::CheckResult;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use super::auth::{self, Numbers};
+use super::packet::{BfdState, Discard, Packet, diagnostic};
+use super::session::{Session, Timers};
+use super::socket::{RxSocket, TTL, TxSocket, wait};
+
+/// Most datagrams to read from a socket per turn.
+const MAX_DATAGRAMS: usize = 64;
+/// Pause after a turn that read this many, in ns.
+const PAUSE_NS: u64 = 1_000_000;
+/// Interval for opening sockets that failed or whose interface was created again, in ns.
+const REOPEN_NS: u64 = 1_000_000_000;
+/// Interval for publishing the status, and longest delay until the thread stops, in ns.
+const PUBLISH_NS: u64 = 100_000_000;
+
+/// The speaker cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The thread cannot be started.
+    #[error("cannot start the BFD thread")]
+    Thread(#[source] io::Error),
+    /// The kernel returned no random number.
+    #[error("cannot get a random number for BFD discriminators: {0}")]
+    Random(getrandom::Error),
+}
+
+/// Status of a session.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct BfdStatus {
+    /// Address of the peer.
+    #[schema(value_type = String)]
+    pub peer: IpAddr,
+    /// Interface; `None` for multihop sessions.
+    pub interface: Option<String>,
+    /// State of the session.
+    pub state: BfdState,
+    /// Time in this state, in ms.
+    pub state_age_ms: u64,
+    /// Why the state changed last, as named in the RFC.
+    pub diagnostic: String,
+    /// State that the peer reports.
+    pub remote_state: BfdState,
+    /// Why the peer's state changed last.
+    pub remote_diagnostic: String,
+    /// Discriminator of this node.
+    pub discriminator: u32,
+    /// Discriminator of the peer, 0 if unknown.
+    pub remote_discriminator: u32,
+    /// Negotiated send interval in µs; `None` if the peer wants no periodic packets.
+    pub interval_us: Option<u64>,
+    /// Negotiated detection time in µs; `None` if no packets arrive.
+    pub detection_us: Option<u64>,
+    /// Check result for paths to the peer.
+    pub check_result: CheckResult,
+    /// How often the session came up.
+    pub ups: u64,
+    /// How often the session went down after it was up.
+    pub downs: u64,
+    /// Packets sent.
+    pub sent: u64,
+    /// Valid packets received.
+    pub received: u64,
+    /// Discarded packets of the peer, by reason.
+    pub discarded: BTreeMap<Discard, u64>,
+    /// Why packets cannot be sent or received, if so.
+    pub error: Option<String>,
+}
+
+/// Running BFD sessions. Dropping it disables the sessions and informs the peers.
+pub struct Speaker {
+    shared: Arc<Shared>,
+    results: watch::Receiver<Vec<CheckResult>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+#[derive(Default)]
+struct Shared {
+    statuses: Mutex<Vec<BfdStatus>>,
+    stop: AtomicBool,
+}
+
+impl Speaker {
+    /// Starts the thread in the caller's network namespace.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub fn start(peers: &[BfdConfig], event_log: EventLog) -> Result<Self, StartError> {
+        let shared = Arc::new(Shared::default());
+        let (results_sender, results) = watch::channel(vec![CheckResult::Unknown; peers.len()]);
+        let peers = peers.iter().enumerate().map(|(at, settings)| Peer::new(at, settings)).collect::<Result<_, _>>();
+        let mut work = Work {
+            shared: shared.clone(),
+            results_sender,
+            event_log,
+            peers: peers.map_err(StartError::Random)?,
+            receivers: Vec::new(),
+            receive_errors: BTreeMap::new(),
+            reopen: 0,
+        };
+        let thread = thread::Builder::new().name("bfd".to_owned()).spawn(move || work.run());
+        Ok(Self { shared, results, thread: Some(thread.map_err(StartError::Thread)?) })
+    }
+
+    /// Returns the check results of all sessions, in the order of the configuration. The receiver is notified of
+    /// changes.
+    pub fn results(&self) -> watch::Receiver<Vec<CheckResult>> {
+        self.results.clone()
+    }
+
+    /// Returns the status of all sessions.
+    pub fn statuses(&self) -> Vec<BfdStatus> {
+        self.shared.statuses.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+impl Drop for Speaker {
+    fn drop(&mut self) {
+        self.shared.stop.store(true, Ordering::Relaxed);
+        if let Some(thread) = self.thread.take() {
+            // The thread stops within 100 ms. If it has panicked, that is logged already.
+            let _ = thread.join();
+        }
+    }
+}
+
+struct Peer {
+    settings: BfdConfig,
+    session: Session,
+    sender: Option<TxSocket>,
+    choice: u32,
+    /// Sequence number of the next authenticated packet.
+    number: u32,
+    numbers: Numbers,
+    problem: Option<String>,
+    counts: Counts,
+}
+
+#[derive(Default)]
+struct Counts {
+    ups: u64,
+    downs: u64,
+    sent: u64,
+    received: u64,
+    discarded: BTreeMap<Discard, u64>,
+}
+
+impl Peer {
+    fn new(at: usize, settings: &BfdConfig) -> Result<Self, getrandom::Error> {
+        let mut bytes = [0; 16];
+        getrandom::fill(&mut bytes)?;
+        let word = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
+        // Unique on this host, because the lower half is the session's position.
+        let discriminator = word(0) & 0xffff_0000 | (at as u32 + 1) & 0xffff;
+        let timers = Timers { min_tx: settings.min_tx, min_rx: settings.min_rx, multiplier: settings.multiplier };
+        let seed = u64::from(word(4)) << 32 | u64::from(word(8));
+        Ok(Self {
+            settings: settings.clone(),
+            session: Session::new(timers, discriminator, seed, Time::now()),
+            sender: None,
+            choice: word(8),
+            number: word(12),
+            numbers: Numbers::default(),
+            problem: None,
+            counts: Counts::default(),
+        })
+    }
+
+    fn is_multihop(&self) -> bool {
+        self.settings.interface.is_none()
+    }
+
+    /// Opens the sending socket if there is none, or if the interface was created again.
+    fn open(&mut self) {
+        let BfdConfig { peer, interface, local, .. } = &self.settings;
+        let index = interface.as_deref().map_or(Some(0), |name| net::interface::index(name).ok());
+        if self.sender.as_ref().is_some_and(|sender| Some(sender.interface) == index) {
+            return;
+        }
+        self.sender = match TxSocket::open(*peer, interface.as_deref(), *local, self.choice) {
+            Ok(sender) => Some(sender),
+            Err(error) => {
+                self.problem = Some(match interface {
+                    Some(name) if index.is_none() => format!("interface {name} does not exist"),
+                    _ => format!("cannot send: {error}"),
+                });
+                None
+            }
+        };
+    }
+
+    /// Checks a packet of this session and passes it to the state machine.
+    fn handle_packet(&mut self, packet: &Packet, bytes: &[u8], at: Time) -> Result<(), Discard> {
+        let admitted = match &self.settings.key {
+            None => !packet.authenticated,
+            Some(key) => {
+                packet.authenticated && auth::admits(key, bytes, self.session.remote().multiplier, &mut self.numbers)
+            }
+        };
+        if !admitted {
+            return Err(Discard::Authentication);
+        }
+        self.session.handle_packet(packet, at)?;
+        if let Some(detection) = self.session.detection() {
+            self.numbers.heard(at, detection);
+        }
+        Ok(())
+    }
+
+    fn send(&mut self, at: Time) {
+        while let Some(mut packet) = self.session.poll_packet(at) {
+            packet.authenticated = self.settings.key.is_some();
+            let mut bytes = packet.write().to_vec();
+            if let Some(key) = &self.settings.key {
+                auth::append(key, &mut bytes, self.number);
+                self.number = self.number.wrapping_add(1);
+            }
+            let Some(sender) = &self.sender else { continue };
+            match sender.send(&bytes) {
+                Ok(()) => {
+                    self.counts.sent += 1;
+                    self.problem = None;
+                }
+                Err(error) => self.problem = Some(format!("cannot send: {error}")),
+            }
+        }
+    }
+
+    fn status(&self, at: Time, receive_error: Option<&String>) -> BfdStatus {
+        let (session, counts) = (&self.session, &self.counts);
+        let remote = session.remote();
+        BfdStatus {
+            peer: self.settings.peer,
+            interface: self.settings.interface.clone(),
+            state: session.state(),
+            state_age_ms: (at - session.since()).as_millis() as u64,
+            diagnostic: diagnostic::name(session.diagnostic()).to_owned(),
+            remote_state: remote.state,
+            remote_diagnostic: diagnostic::name(remote.diagnostic).to_owned(),
+            discriminator: session.discriminator(),
+            remote_discriminator: remote.discriminator,
+            interval_us: session.interval().map(|time| time.as_micros() as u64),
+            detection_us: session.detection().map(|time| time.as_micros() as u64),
+            check_result: session.check_result(),
+            ups: counts.ups,
+            downs: counts.downs,
+            sent: counts.sent,
+            received: counts.received,
+            discarded: counts.discarded.clone(),
+            error: receive_error.or(self.problem.as_ref()).cloned(),
+        }
+    }
+}
+
+struct Work {
+    shared: Arc<Shared>,
+    results_sender: watch::Sender<Vec<CheckResult>>,
+    event_log: EventLog,
+    peers: Vec<Peer>,
+    receivers: Vec<RxSocket>,
+    /// Why no packets can be received, by kind of session: (IPv6, multihop).
+    receive_errors: BTreeMap<(bool, bool), String>,
+    reopen: u64,
+}
+
+impl Work {
+    fn run(&mut self) {
+        if let Err(error) = be_real_time() {
+            tracing::warn!(%error, "BFD thread has no real-time priority: sessions may go down by mistake");
+        }
+        let mut publish = 0;
+        while !self.shared.stop.load(Ordering::Relaxed) {
+            let time = now();
+            if time >= self.reopen {
+                self.reopen = time + REOPEN_NS;
+                self.open();
+            }
+            let needs_pause = self.receive();
+            let at = Time::now();
+            for peer in &mut self.peers {
+                peer.session.handle_timeout(at);
+                peer.numbers.pass(at);
+                peer.send(at);
+            }
+            if self.report_changes() || time >= publish {
+                publish = time + PUBLISH_NS;
+                self.publish(at);
+            }
+            if needs_pause {
+                thread::sleep(Duration::from_nanos(PAUSE_NS));
+                continue;
+            }
+            let due = self.peers.iter().filter_map(|peer| peer.session.poll_timeout()).min();
+            let due = due.map_or(u64::MAX, |due| due.as_nanos());
+            wait(&self.receivers, due.saturating_sub(now()).min(PUBLISH_NS));
+        }
+        let at = Time::now();
+        for peer in &mut self.peers {
+            peer.session.end(at);
+            peer.send(at);
+        }
+    }
+
+    fn open(&mut self) {
+        for peer in &mut self.peers {
+            peer.open();
+            let kind = (peer.settings.peer.is_ipv6(), peer.is_multihop());
+            if self.receivers.iter().any(|receiver| (receiver.v6, receiver.multihop) == kind) {
+                continue;
+            }
+            match RxSocket::open(kind.0, kind.1) {
+                Ok(receiver) => {
+                    self.receivers.push(receiver);
+                    self.receive_errors.remove(&kind);
+                }
+                Err(error) => {
+                    let port = if kind.1 { super::socket::MULTIHOP } else { super::socket::SINGLE_HOP };
+                    let why = format!(
+                        "cannot listen on UDP port {port} ({error}): is a routing daemon with BFD running on this host?"
+                    );
+                    if self.receive_errors.insert(kind, why.clone()).is_none() {
+                        tracing::error!("{why}");
+                    }
+                }
+            }
+        }
+    }
+
+    /// Reads waiting packets. Returns whether there may be more.
+    fn receive(&mut self) -> bool {
+        let mut more = false;
+        for receiver in 0..self.receivers.len() {
+            let mut taken = 0;
+            while taken < MAX_DATAGRAMS
+                && let Some(datagram) = self.receivers[receiver].receive()
+            {
+                taken += 1;
+                let multihop = self.receivers[receiver].multihop;
+                // Packets from unknown senders are not counted.
+                let is_from = |peer: &&mut Peer| {
+                    let settings = &peer.settings;
+                    let over = peer.sender.as_ref().map_or(0, |sender| sender.interface);
+                    settings.peer == datagram.source
+                        && peer.is_multihop() == multihop
+                        && (multihop || over == datagram.interface)
+                };
+                let Some(peer) = self.peers.iter_mut().find(is_from) else { continue };
+                let bytes = &datagram.bytes[..datagram.length];
+                let at = Time::now();
+                let taken = match Packet::read(bytes) {
+                    Err(why) => Err(why),
+                    Ok(_) if !multihop && datagram.ttl != TTL => Err(Discard::Ttl),
+                    Ok((packet, _)) if ![0, peer.session.discriminator()].contains(&packet.yours) => {
+                        Err(Discard::Stranger)
+                    }
+                    Ok((packet, length)) => peer.handle_packet(&packet, &bytes[..length], at),
+                };
+                match taken {
+                    Ok(()) => peer.counts.received += 1,
+                    Err(why) => *peer.counts.discarded.entry(why).or_default() += 1,
+                }
+            }
+            more |= taken == MAX_DATAGRAMS;
+        }
+        more
+    }
+
+    /// Reports state changes. Returns whether there were any.
+    fn report_changes(&mut self) -> bool {
+        let mut any = false;
+        for peer in &mut self.peers {
+            while let Some(change) = peer.session.poll_change() {
+                any = true;
+                peer.counts.ups += u64::from(change.to == BfdState::Up);
+                peer.counts.downs += u64::from(change.from == BfdState::Up);
+                let (who, why) = (peer.settings.peer, diagnostic::name(change.diagnostic));
+                tracing::info!(peer = %who, from = ?change.from, to = ?change.to, why, "BFD session changed");
+                if BfdState::Up == change.to {
+                    self.event_log.note(Kind::Bfd, None, format!("BFD session with {who} is up"));
+                } else if BfdState::Up == change.from {
+                    self.event_log.note(Kind::Bfd, None, format!("BFD session with {who} is down: {why}"));
+                }
+            }
+        }
+        let results: Vec<CheckResult> = self.peers.iter().map(|peer| peer.session.check_result()).collect();
+        self.results_sender.send_if_modified(|results_sender| {
+            let differs = *results_sender != results;
+            *results_sender = results;
+            differs
+        });
+        any
+    }
+
+    fn publish(&self, at: Time) {
+        let status =
+            |peer: &Peer| peer.status(at, self.receive_errors.get(&(peer.settings.peer.is_ipv6(), peer.is_multihop())));
+        let statuses = self.peers.iter().map(status).collect();
+        if let Ok(mut place) = self.shared.statuses.try_lock() {
+            *place = statuses;
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! Judges facts about the host as a whole.
+
+use std::time::Duration;
+
+use redirector_dataplane::program::load::CAPABILITIES;
+
+use crate::doctor::{Finding, Host, WakeupLatency};
+
+/// The oldest supported kernel.
+const KERNEL_MIN: (u32, u32) = (6, 1);
+
+/// The kernel version that introduced each required feature.
+const SINCE: [((u32, u32), &str); 6] = [
+    ((5, 9), "BPF links, which keep XDP programs attached without the agent"),
+    ((5, 12), "atomic operations in BPF"),
+    ((5, 15), "timers in BPF, which detect failed peers"),
+    ((5, 16), "neighbour entries that the kernel refreshes"),
+    ((5, 17), "loops in BPF"),
+    ((5, 18), "packets larger than a page"),
+];
+
+/// The first kernel that reports the XDP features of drivers.
+const KERNEL_WITH_XDP_FEATURES: (u32, u32) = (6, 3);
+
+/// The presets of `heartbeat`, fastest first: name, interval, and missed heartbeats until suspicion.
+const PROFILES: [(&str, Duration, u32); 3] = [
+    ("extreme", Duration::from_millis(3), 3),
+    ("fast", Duration::from_millis(10), 3),
+    ("standard", Duration::from_millis(100), 3),
+];
+
+/// Judges the host.
+pub(crate) fn host(host: &Host) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if !host.can_load {
+        let message = format!("XDP programs cannot be loaded without {CAPABILITIES}, and some facts are unreadable");
+        findings.push(Finding::error("privileges", message).fix("sudo redirector doctor"));
+    }
+    findings.push(kernel(&host.kernel));
+    findings.extend(jit(host.jit));
+    findings.push(bpffs(&host.bpffs));
+    findings.push(memlock(host.memlock));
+    findings.push(realtime(host.realtime_us, host.wakeups.as_ref()));
+    findings.extend(host.wakeups.as_ref().map(wakeups));
+    findings.push(Finding::note(
+        "own traffic",
+        "packets that this host itself sends to a VIP are not seen by XDP, so they are not load-balanced",
+    ));
+    findings
+}
+
+fn kernel(release: &str) -> Finding {
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(str::parse::<u32>);
+    let (Some(Ok(major)), Some(Ok(minor))) = (numbers.next(), numbers.next()) else {
+        return Finding::note("kernel", format!("unknown version format: {release:?}"));
+    };
+    let version = (major, minor);
+    if version < KERNEL_MIN {
+        let missing: Vec<_> = SINCE.iter().filter(|(since, _)| version < *since).map(|(_, what)| *what).collect();
+        let lacks = if missing.is_empty() { String::new() } else { format!("; it lacks {}", missing.join(", ")) };
+        return Finding::error("kernel", format!("{release} is too old{lacks}"))
+            .fix(format!("boot Linux {}.{} or newer", KERNEL_MIN.0, KERNEL_MIN.1));
+    }
+    if version < KERNEL_WITH_XDP_FEATURES {
+        return Finding::ok("kernel", format!("{release}: supported, but drivers cannot report their XDP features"));
+    }
+    Finding::ok("kernel", release)
+}
+
+fn jit(jit: Option<i64>) -> Option<Finding> {
+    Some(match jit? {
+        0 => Finding::warning("BPF JIT", "off: programs are interpreted, several times slower")
+            .fix("sysctl -w net.core.bpf_jit_enable=1"),
+        _ => Finding::ok("BPF JIT", "on"),
+    })
+}
+
+fn bpffs(mounts: &[String]) -> Finding {
+    match mounts {
+        [] => Finding::error(
+            "BPF file system",
+            "not mounted: maps and links cannot be pinned, so forwarding would stop with the agent",
+        )
+        .fix("mount -t bpf bpf /sys/fs/bpf"),
+        mounts => Finding::ok("BPF file system", format!("mounted at {}", mounts.join(", "))),
+    }
+}
+
+fn memlock(limit: Option<u64>) -> Finding {
+    match limit {
+        Some(bytes) => {
+            let message = format!("only {} KiB can be locked: page faults may delay heartbeats", bytes >> 10);
+            Finding::warning("locked memory", message).fix("ulimit -l unlimited, or LimitMEMLOCK=infinity in the unit")
+        }
+        None => Finding::ok("locked memory", "sufficient"),
+    }
+}
+
+fn realtime(runtime_us: Option<i64>, wakeups: Option<&WakeupLatency>) -> Finding {
+    let not_permitted =
+        "real-time priority is not permitted: under load, heartbeats are late and peers suspect this node";
+    match (runtime_us, wakeups) {
+        (Some(0), _) => Finding::warning("real time", not_permitted).fix("sysctl -w kernel.sched_rt_runtime_us=950000"),
+        (_, Some(WakeupLatency { realtime: false, .. })) => Finding::warning("real time", not_permitted)
+            .fix("run as root, or with LimitRTPRIO=50 and AmbientCapabilities=CAP_SYS_NICE in the unit"),
+        (_, Some(_)) => Finding::ok("real time", "allowed"),
+        (_, None) => Finding::note("real time", "could not be tested"),
+    }
+}
+
+fn wakeups(wakeups: &WakeupLatency) -> Finding {
+    let WakeupLatency { p50_us, p99_us, max_us, steal_percent, realtime: _ } = wakeups;
+    let latency = format!("timers fire late by {p50_us} µs (p50), {p99_us} µs (p99), {max_us} µs (max)");
+    let measured = format!("{latency}; {steal_percent:.1} % of CPU time stolen");
+    match PROFILES.iter().find(|(_, interval, multiplier)| wakeups.fits(*interval, *multiplier)) {
+        Some(("standard", ..)) => {
+            Finding::warning("timer latency", format!("{measured}: precise enough only for heartbeat = \"standard\""))
+                .fix("give this host dedicated CPUs, and measure again while it is idle")
+        }
+        Some((name, ..)) => {
+            Finding::ok("timer latency", format!("{measured}: precise enough for heartbeat = \"{name}\""))
+        }
+        None => Finding::warning(
+            "timer latency",
+            format!("{measured}: peers may suspect this node without cause, even with heartbeat = \"standard\""),
+        )
+        .fix("allow real-time priority, and give this host dedicated CPUs"),
+    }
+}

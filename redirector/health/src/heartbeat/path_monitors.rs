@@ -1,0 +1,211 @@
+//! The sender's part of path monitoring: sends heartbeats to the ends of paths, each monitor at its own interval.
+
+use std::collections::{BTreeMap, HashSet};
+
+use aya::maps::{Array, MapData};
+use redirector_base::net::packet_socket::PacketSocket;
+use redirector_base::node::NodeId;
+use redirector_dataplane::desired::PathMonitor;
+use redirector_dataplane::maps::paths::PathMaps;
+use redirector_ebpf::heartbeat::Heartbeat;
+use redirector_ebpf::tables::liveness::slot;
+use redirector_ebpf::tables::path::RESOLVED;
+use redirector_ebpf::tables::path_monitor::PathMonitorTx;
+use serde::{Deserialize, Serialize};
+
+use super::stats::new_replies;
+use crate::path_frame;
+use crate::path_frame::{FrameAddresses, octets};
+
+/// A path monitor that sends requests.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MonitorTarget {
+    /// Its id.
+    pub number: u16,
+    /// Its path and addresses.
+    pub monitor: PathMonitor,
+    /// The kernel's index of the interface.
+    pub interface: u32,
+    /// The interface's MAC address.
+    pub mac: u64,
+    /// Nanoseconds between two requests.
+    pub interval: u64,
+}
+
+/// Which path monitors send requests, and how.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PathMonitorPlan {
+    /// This node's id.
+    pub node: NodeId,
+    /// The cluster's id.
+    pub cluster: u32,
+    /// This host's boot id.
+    pub boot_id: u64,
+    /// The key and its id.
+    pub key: ([u64; 2], u8),
+    /// The path monitors.
+    pub ends: Vec<MonitorTarget>,
+}
+
+/// Statistics of a path monitor.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct PathMonitorStats {
+    /// Requests sent.
+    pub sent: u64,
+    /// Valid replies.
+    pub answered: u64,
+    /// Smoothed round trip as in TCP (RFC 6298), in microseconds.
+    pub round_trip_us: f64,
+    /// The longest round trip, in microseconds.
+    pub round_trip_max_us: u64,
+    /// The longest time between two replies, in microseconds.
+    pub gap_max_us: u64,
+}
+
+/// Sockets by interface, each with the frames to send next.
+pub(super) type Sockets = BTreeMap<u32, (PacketSocket, Vec<Vec<u8>>)>;
+
+/// A path monitor and the state of its requests.
+struct MonitoredTarget {
+    end: MonitorTarget,
+    addresses: FrameAddresses,
+    target_mac: Option<[u8; 6]>,
+    due: u64,
+    /// Requests that are not in the statistics yet.
+    sent: u64,
+    /// Number and time of the last reply in the statistics.
+    recorded: u64,
+    replied_at: u64,
+}
+
+/// All path monitors.
+pub(super) struct PathMonitors {
+    maps: PathMaps,
+    plan: PathMonitorPlan,
+    targets: Vec<MonitoredTarget>,
+    nonce_base: u64,
+    due: u64,
+}
+
+/// The due time if there are no path monitors.
+const NEVER: u64 = u64::MAX;
+
+impl PathMonitors {
+    pub(super) fn new(maps: PathMaps, nonce_base: u64) -> Self {
+        let plan = PathMonitorPlan::default();
+        Self { maps, plan, targets: Vec::new(), nonce_base, due: NEVER }
+    }
+
+    /// Replaces the plan. Monitors start at different times within their interval, so that requests do not leave all at
+    /// once.
+    pub(super) fn set_plan(&mut self, plan: PathMonitorPlan, now: u64) {
+        let count = plan.ends.len().max(1) as u64;
+        self.targets = plan
+            .ends
+            .iter()
+            .enumerate()
+            .map(|(at, end)| {
+                let (sent, heard) = (self.maps.sent(end.number), self.maps.heard(end.number));
+                // Replies to requests under the previous plan no longer count.
+                sent.nonce_base.store(self.nonce_base);
+                let due = now + end.interval * at as u64 / count;
+                let recorded = heard.answered.load();
+                MonitoredTarget {
+                    end: end.clone(),
+                    addresses: FrameAddresses::over(&end.monitor.path, end.mac, end.monitor.source, end.monitor.target),
+                    target_mac: None,
+                    due,
+                    sent: 0,
+                    recorded,
+                    replied_at: 0,
+                }
+            })
+            .collect();
+        self.due = if self.targets.is_empty() { NEVER } else { now };
+        self.plan = plan;
+    }
+
+    /// When the next request is due.
+    pub(super) fn due(&self) -> u64 {
+        self.due
+    }
+
+    pub(super) fn read_next_hops(&mut self, neighbours: &Array<MapData, u64>) {
+        for target in &mut self.targets {
+            let word = neighbours.get(&target.end.monitor.path.neighbour, 0).unwrap_or(0);
+            target.target_mac = (word & RESOLVED != 0).then(|| octets(word));
+        }
+    }
+
+    /// Writes the requests that are due. Missed rounds are skipped: a stall of this thread must not look like a silent
+    /// path.
+    pub(super) fn ask(&mut self, time: u64, sockets: &mut Sockets) {
+        self.due = NEVER;
+        for target in &mut self.targets {
+            if time >= target.due {
+                let missed = (time - target.due) / target.end.interval;
+                target.due += (missed + 1) * target.end.interval;
+                let number = target.end.number;
+                let heartbeat = request(&self.plan, number, self.maps.sent(number), self.nonce_base, time);
+                if let (Some(target_mac), Some((_, frames))) =
+                    (target.target_mac, sockets.get_mut(&target.end.interface))
+                {
+                    let mut bytes = Vec::with_capacity(256);
+                    if path_frame::write(&mut bytes, &FrameAddresses { target_mac, ..target.addresses }, &heartbeat) {
+                        frames.push(bytes);
+                        target.sent += 1;
+                    }
+                }
+            }
+            self.due = self.due.min(target.due);
+        }
+    }
+
+    /// Removes the statistics of monitors that the plan does not have.
+    pub(super) fn forget_old(&self, stats: &mut BTreeMap<u16, PathMonitorStats>) {
+        let planned: HashSet<u16> = self.targets.iter().map(|target| target.end.number).collect();
+        stats.retain(|number, _| planned.contains(number));
+    }
+
+    /// Adds new requests and replies to the statistics.
+    pub(super) fn record(&mut self, stats: &mut BTreeMap<u16, PathMonitorStats>) {
+        for target in &mut self.targets {
+            let number = target.end.number;
+            let (sent, heard) = (self.maps.sent(number), self.maps.heard(number));
+            let answered = heard.answered.load();
+            if answered <= target.recorded && target.sent == 0 {
+                continue;
+            }
+            let stats = stats.entry(number).or_default();
+            stats.sent += std::mem::take(&mut target.sent);
+            for (sent_at, replied_at) in
+                new_replies(target.recorded, answered, |number| sent.time(number), &heard.times)
+            {
+                let round_trip = (replied_at - sent_at) / 1000;
+                let share = if stats.answered == 0 { 1.0 } else { 0.125 };
+                stats.answered += 1;
+                stats.round_trip_us += (round_trip as f64 - stats.round_trip_us) * share;
+                stats.round_trip_max_us = stats.round_trip_max_us.max(round_trip);
+                if target.replied_at != 0 {
+                    stats.gap_max_us = stats.gap_max_us.max(replied_at.saturating_sub(target.replied_at) / 1000);
+                }
+                target.replied_at = replied_at;
+            }
+            target.recorded = answered.max(target.recorded);
+        }
+    }
+}
+
+/// Creates the next request of a path monitor. Its time and number are stored before it is sent, since the reply can
+/// arrive at once. It counts even if the next hop is unresolved: a path that cannot be reached must become suspect.
+fn request(plan: &PathMonitorPlan, monitor: u16, sent: &PathMonitorTx, nonce_base: u64, time: u64) -> Heartbeat {
+    let number = sent.sequence.load() + 1;
+    let turn = [number, nonce_base.wrapping_add(number), time];
+    let (key, key_id) = &plan.key;
+    let mut heartbeat =
+        Heartbeat::path_request(*key_id, plan.cluster, plan.node.0, plan.boot_id, u32::from(monitor), turn);
+    heartbeat.seal_with(key);
+    slot(&sent.times, number).store(time);
+    sent.sequence.store(number);
+    heartbeat
+}

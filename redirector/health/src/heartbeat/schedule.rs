@@ -1,0 +1,160 @@
+//! Decides which heartbeat requests are due, without threads and sockets. The sender thread sends them.
+
+use std::ops::RangeInclusive;
+
+use redirector_base::node::NodeId;
+use redirector_dataplane::maps::peers::LivenessTables;
+use redirector_ebpf::heartbeat::{Heartbeat, HeartbeatKind};
+use redirector_ebpf::pipeline::heartbeat::age_ms;
+use redirector_ebpf::tables::liveness::{HeartbeatConfig, NodeStatus, slot};
+use redirector_ebpf::tables::{AliveNodes, Path};
+
+/// How often the sender checks the alive bits, in nanoseconds: every half interval within these bounds, and at least
+/// once an interval. Every second check then coincides with a round and costs no extra wakeup.
+const LOOK: RangeInclusive<u64> = 4_000_000..=10_000_000;
+
+/// A link that carries heartbeats.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LinkPlan {
+    /// The peer.
+    pub node: NodeId,
+    /// The path to the peer: interface, VLAN, next hop and both addresses.
+    pub path: Path,
+    /// The kernel's index of the interface.
+    pub interface: u32,
+    /// The interface's MAC address.
+    pub mac: u64,
+}
+
+/// Which peers get heartbeats, and how.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HeartbeatPlan {
+    /// This node's id.
+    pub node: NodeId,
+    /// The cluster's id.
+    pub cluster: u32,
+    /// The heartbeat configuration, as stored in the map.
+    pub watch: HeartbeatConfig,
+    /// The links.
+    pub links: Vec<LinkPlan>,
+}
+
+/// What changed since the last check.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Changes {
+    /// An alive bit changed. The sender reports it to all peers at once.
+    pub alive: bool,
+    /// An alive bit, a peer's view or a peer's state changed.
+    pub any: bool,
+}
+
+/// Schedules the heartbeat requests. Times are monotonic nanoseconds.
+pub struct HeartbeatScheduler {
+    plan: Option<HeartbeatPlan>,
+    nonce_base: u64,
+    /// When the next round of requests is due.
+    round: u64,
+    alive: AliveNodes,
+    views: u64,
+}
+
+impl HeartbeatScheduler {
+    /// Creates a schedule without links. `nonce_base` must be random at every start: replies to older requests then do
+    /// not match.
+    pub fn new(nonce_base: u64, time: u64) -> Self {
+        Self { plan: None, nonce_base: nonce_base >> 1, round: time, alive: AliveNodes::default(), views: 0 }
+    }
+
+    /// Replaces the plan.
+    pub fn set_plan(&mut self, maps: &impl LivenessTables, plan: HeartbeatPlan, time: u64) {
+        for link in &plan.links {
+            let sent = maps.sent(link.node, link.path.interface);
+            if sent.nonce_base.load() != self.nonce_base {
+                // Answers to requests of the previous agent no longer match. So their timeout starts again.
+                sent.times.iter().for_each(|sent_at| sent_at.store(time));
+                sent.nonce_base.store(self.nonce_base);
+            }
+        }
+        self.plan = Some(plan);
+    }
+
+    fn interval(&self) -> u64 {
+        self.plan.as_ref().map_or(*LOOK.start(), |plan| plan.watch.interval.max(1_000_000))
+    }
+
+    /// Returns how many rounds were missed if a round is due, else `None`. Missed rounds are skipped: a stall of this
+    /// node must not look like silent peers.
+    pub fn round(&mut self, time: u64) -> Option<u64> {
+        let interval = self.interval();
+        let missed = time.checked_sub(self.round)? / interval;
+        self.round += (missed + 1) * interval;
+        Some(missed)
+    }
+
+    /// When to wake next, for a round or a check.
+    pub fn due(&self, time: u64) -> u64 {
+        let interval = self.interval();
+        if self.plan.as_ref().is_some_and(|plan| plan.links.is_empty()) {
+            // Without peers, no alive bit changes.
+            return self.round;
+        }
+        self.round.min(time + (interval / 2).clamp(*LOOK.start(), *LOOK.end()).min(interval))
+    }
+
+    /// Creates the requests of a round. Calls `send` with each link's index in the plan, the link and the request.
+    ///
+    /// With `between`, for requests between two rounds, it skips links with several unanswered requests. Extra requests
+    /// would push older ones out of the link's history, and the timer would suspect a silent peer too early.
+    pub fn ask(
+        &self,
+        maps: &impl LivenessTables,
+        time: u64,
+        between: bool,
+        mut send: impl FnMut(usize, &LinkPlan, &Heartbeat),
+    ) {
+        let Some(plan) = &self.plan else { return };
+        let condition = maps.condition();
+        let mut node_status = NodeStatus::of(condition.node_status.load());
+        node_status.agent_age = age_ms(condition.agent.load(), time);
+        let tables = [condition.applied.load(), condition.slots.load(), condition.pools.load()];
+        let view = maps.alive();
+        for (at, link) in plan.links.iter().enumerate() {
+            let (node, interface) = (link.node, link.path.interface);
+            let sent = maps.sent(node, interface);
+            let last = sent.sequence.load();
+            let heard = maps.heard(node, interface);
+            if between && last > heard.last_reply.load() + 1 {
+                continue;
+            }
+            let number = last + 1;
+            let mut heartbeat = Heartbeat::default();
+            heartbeat.set_head(&plan.watch, plan.cluster, HeartbeatKind::Request, plan.node.0, node.0);
+            heartbeat.set_sequence(number, self.nonce_base.wrapping_add(number), 0, time);
+            heartbeat.set_answered_nonce(heard.peer_nonce.load());
+            heartbeat.set_status(node_status, tables, &view);
+            heartbeat.seal(&plan.watch);
+            // Store both before sending, since the reply can arrive at once. A request counts even if the next hop is
+            // unresolved: a peer that cannot be reached must become suspect.
+            slot(&sent.times, number).store(time);
+            sent.sequence.store(number);
+            send(at, link, &heartbeat);
+        }
+        condition.sender.store(time);
+    }
+
+    /// Returns what changed since the last call.
+    pub fn look(&mut self, maps: &impl LivenessTables) -> Changes {
+        let mut views = 0u64;
+        let mut mix = |word: u64| views = views.rotate_left(7).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ word;
+        for link in self.plan.iter().flat_map(|plan| &plan.links) {
+            let heard = maps.heard(link.node, link.path.interface);
+            heard.view.iter().for_each(|word| mix(word.load()));
+            // The low byte is the peer's state. The rest changes all the time.
+            mix(heard.node_status.load() & 0xff);
+        }
+        let alive = maps.alive();
+        let changes = Changes { alive: alive != self.alive, any: alive != self.alive || views != self.views };
+        (self.alive, self.views) = (alive, views);
+        changes
+    }
+}

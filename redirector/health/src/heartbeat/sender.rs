@@ -1,0 +1,391 @@
+//! The thread that sends heartbeats. It has real-time priority, wakes at absolute times and never waits for a lock.
+//!
+//! It wakes at every interval, and more often if the interval is long, to check the alive bits. It reports a change to
+//! the agent and at once to all peers that reply. If it wakes more than an interval late, it skips the missed rounds:
+//! its own stall must not look like silent peers.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path as FilePath;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::{self, JoinHandle};
+
+use aya::maps::{Array, MapData};
+use redirector_base::clock::{now, sleep_until};
+use redirector_base::net;
+use redirector_base::net::packet_socket::PacketSocket;
+use redirector_base::node::NodeId;
+use redirector_base::real_time::be_real_time;
+use redirector_dataplane::maps;
+use redirector_dataplane::maps::MapsError;
+use redirector_dataplane::maps::address::ip;
+use redirector_dataplane::maps::paths::PathMaps;
+use redirector_dataplane::maps::peers::{LivenessMaps, LivenessTables as _};
+use redirector_ebpf::tables::liveness::{measures_round_trip, slot};
+use redirector_ebpf::tables::path::RESOLVED;
+use tokio::sync::watch;
+
+use super::path_monitors::{PathMonitorPlan, PathMonitors, Sockets};
+use super::schedule::{HeartbeatPlan, HeartbeatScheduler, LinkPlan};
+use super::stats::{HeartbeatStats, LinkStats, new_replies};
+use crate::path_frame;
+use crate::path_frame::{FrameAddresses, octets};
+use crate::shedding::work;
+
+/// How often the next hops' MAC addresses are read again, in nanoseconds. That of a silent peer is read in each round.
+const REREAD: u64 = 1_000_000_000;
+/// The same for path monitors.
+const REREAD_MONITORS: u64 = 100_000_000;
+
+/// The heartbeat sender cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// Its maps cannot be opened.
+    #[error(transparent)]
+    Maps(#[from] MapsError),
+    /// The thread cannot be created.
+    #[error("cannot start the heartbeat thread")]
+    Thread(#[source] io::Error),
+    /// The kernel gives no random numbers.
+    #[error("cannot get a random nonce for heartbeats: {0}")]
+    Random(getrandom::Error),
+}
+
+/// The running heartbeat sender. Dropping it ends the thread.
+pub struct HeartbeatSender {
+    shared: Arc<Shared>,
+    changes: watch::Receiver<u64>,
+    thread: Option<JoinHandle<()>>,
+}
+
+struct Shared {
+    plan: Mutex<Option<HeartbeatPlan>>,
+    far: Mutex<Option<PathMonitorPlan>>,
+    stats: Mutex<HeartbeatStats>,
+    watcher: Mutex<Option<Watcher>>,
+    stop: AtomicBool,
+}
+
+/// Called in the sender thread when alive bits change, or what peers report.
+pub type Watcher = Box<dyn Fn(&LivenessMaps) + Send>;
+
+impl HeartbeatSender {
+    /// Starts the thread in the current network namespace. It sends nothing before it has a plan.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub fn start(directory: &FilePath) -> Result<Self, StartError> {
+        let maps = LivenessMaps::open(directory)?;
+        let neighbours = maps::open_array(directory, "NEIGHBOURS")?;
+        let mut seed = [0; 8];
+        getrandom::fill(&mut seed).map_err(StartError::Random)?;
+        let shared = Arc::new(Shared {
+            plan: Mutex::new(None),
+            far: Mutex::new(None),
+            stats: Mutex::new(HeartbeatStats::default()),
+            watcher: Mutex::new(None),
+            stop: AtomicBool::new(false),
+        });
+        let (changed, changes) = watch::channel(0);
+        let mut work = Work {
+            shared: shared.clone(),
+            maps,
+            neighbours,
+            changed,
+            asker: HeartbeatScheduler::new(u64::from_le_bytes(seed), now()),
+            monitors: PathMonitors::new(PathMaps::open(directory)?, u64::from_le_bytes(seed) >> 1),
+            links: Vec::new(),
+            sockets: BTreeMap::new(),
+            skipped: 0,
+            unsent: 0,
+            is_real_time: false,
+            has_old_stats: false,
+            reread: 0,
+            reread_monitors: 0,
+        };
+        let thread = thread::Builder::new().name("heartbeats".to_owned()).spawn(move || work.run());
+        Ok(Self { shared, changes, thread: Some(thread.map_err(StartError::Thread)?) })
+    }
+
+    /// Replaces the plan for peers.
+    pub fn set_plan(&self, plan: HeartbeatPlan) {
+        *self.shared.plan.lock().unwrap_or_else(PoisonError::into_inner) = Some(plan);
+    }
+
+    /// Replaces the plan for path monitors.
+    pub fn set_far(&self, plan: PathMonitorPlan) {
+        *self.shared.far.lock().unwrap_or_else(PoisonError::into_inner) = Some(plan);
+    }
+
+    /// A counter that changes when alive bits change, or what peers report.
+    pub fn changes(&self) -> watch::Receiver<u64> {
+        self.changes.clone()
+    }
+
+    /// Sets the function to call at each such change. It runs with the sender's priority and must return quickly.
+    pub fn set_watcher(&self, watcher: Watcher) {
+        *self.shared.watcher.lock().unwrap_or_else(PoisonError::into_inner) = Some(watcher);
+    }
+
+    /// Returns the statistics.
+    pub fn stats(&self) -> HeartbeatStats {
+        self.shared.stats.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+impl Drop for HeartbeatSender {
+    fn drop(&mut self) {
+        self.shared.stop.store(true, Ordering::Relaxed);
+        if let Some(thread) = self.thread.take() {
+            // The thread ends within an interval. If it panicked, the panic is already logged.
+            let _ = thread.join();
+        }
+    }
+}
+
+/// A link and the state of its requests.
+struct Link {
+    plan: LinkPlan,
+    target_mac: Option<[u8; 6]>,
+    /// Requests that measure the round trip, and are not in the statistics yet.
+    sent: u64,
+    /// Number and time of the last answer in the statistics.
+    recorded: u64,
+    answered_at: u64,
+    /// The last round trip in the statistics.
+    round_trip: u64,
+}
+
+struct Work {
+    shared: Arc<Shared>,
+    maps: LivenessMaps,
+    neighbours: Array<MapData, u64>,
+    changed: watch::Sender<u64>,
+    asker: HeartbeatScheduler,
+    links: Vec<Link>,
+    monitors: PathMonitors,
+    sockets: Sockets,
+    skipped: u64,
+    unsent: u64,
+    is_real_time: bool,
+    /// Whether the statistics may have links and monitors of an earlier plan.
+    has_old_stats: bool,
+    reread: u64,
+    reread_monitors: u64,
+}
+
+impl Work {
+    fn run(&mut self) {
+        match be_real_time() {
+            Ok(()) => self.is_real_time = true,
+            Err(error) => {
+                tracing::warn!(%error, "heartbeat sender has no real-time priority: failures may be detected late")
+            }
+        }
+        let mut due = now();
+        while !self.shared.stop.load(Ordering::Relaxed) {
+            sleep_until(due);
+            let time = now();
+            let lateness = (time.saturating_sub(due) / 1000).max(1);
+            let (missed, monitors_due) = (self.asker.round(time), time >= self.monitors.due());
+            if let Some(missed) = missed {
+                self.take_plan();
+                self.take_path_plan();
+                self.read_next_hops(time);
+                self.ask(time, false);
+                self.skipped += missed;
+            }
+            if monitors_due {
+                self.send_path_requests(time);
+            }
+            if self.report_changes() {
+                self.ask(now(), true);
+            }
+            if missed.is_some() || monitors_due {
+                self.record(lateness);
+            }
+            due = self.asker.due(time).min(self.monitors.due());
+        }
+    }
+
+    fn take_plan(&mut self) {
+        let Ok(mut place) = self.shared.plan.try_lock() else { return };
+        let Some(plan) = place.take() else { return };
+        drop(place);
+        let link = |plan: &LinkPlan| {
+            let heard = self.maps.heard(plan.node, plan.path.interface);
+            let (recorded, round_trip) = (heard.last_reply.load(), heard.round_trip.load());
+            Link { plan: plan.clone(), target_mac: None, sent: 0, recorded, answered_at: 0, round_trip }
+        };
+        self.links = plan.links.iter().map(link).collect();
+        self.open_sockets(plan.links.iter().map(|link| link.interface));
+        self.has_old_stats = true;
+        self.asker.set_plan(&self.maps, plan, now());
+        self.reread = 0;
+    }
+
+    fn take_path_plan(&mut self) {
+        let Ok(mut place) = self.shared.far.try_lock() else { return };
+        let Some(plan) = place.take() else { return };
+        drop(place);
+        self.open_sockets(plan.ends.iter().map(|end| end.interface));
+        self.monitors.set_plan(plan, now());
+        self.has_old_stats = true;
+        self.reread_monitors = 0;
+    }
+
+    /// Opens missing sockets. They are never closed, since the interfaces are fixed at start and few.
+    fn open_sockets(&mut self, interfaces: impl Iterator<Item = u32>) {
+        for interface in interfaces {
+            if self.sockets.contains_key(&interface) {
+                continue;
+            }
+            match PacketSocket::open(interface) {
+                Ok(socket) => drop(self.sockets.insert(interface, (socket, Vec::new()))),
+                Err(error) => {
+                    let interface = net::interface::name(interface).unwrap_or_else(|| interface.to_string());
+                    tracing::error!(interface, %error, "cannot open a socket for heartbeats");
+                }
+            }
+        }
+    }
+
+    fn send_path_requests(&mut self, time: u64) {
+        self.clear_frames();
+        self.monitors.ask(time, &mut self.sockets);
+        self.send_frames();
+        self.maps.condition().sender.store(time);
+    }
+
+    fn clear_frames(&mut self) {
+        self.sockets.values_mut().for_each(|(_, frames)| frames.clear());
+    }
+
+    fn send_frames(&mut self) {
+        for (socket, frames) in self.sockets.values_mut() {
+            let sent = socket.send(frames);
+            self.unsent += (frames.len() - sent) as u64;
+        }
+    }
+
+    /// Reads the MAC addresses of next hops, if it is time. A peer may be silent because its address has changed.
+    fn read_next_hops(&mut self, time: u64) {
+        let is_due = time >= self.reread;
+        if is_due {
+            self.reread = time + REREAD;
+        }
+        for link in &mut self.links {
+            let (node, interface) = (link.plan.node, link.plan.path.interface);
+            let is_silent =
+                || self.maps.heard(node, interface).last_reply.load() < self.maps.sent(node, interface).sequence.load();
+            if is_due || is_silent() {
+                let word = self.neighbours.get(&link.plan.path.neighbour, 0).unwrap_or(0);
+                link.target_mac = (word & RESOLVED != 0).then(|| octets(word));
+            }
+        }
+        if time >= self.reread_monitors {
+            self.reread_monitors = time + REREAD_MONITORS;
+            self.monitors.read_next_hops(&self.neighbours);
+        }
+    }
+
+    /// Sends a round of requests, or requests between two rounds.
+    fn ask(&mut self, time: u64, between: bool) {
+        self.clear_frames();
+        let Self { asker, maps, links, sockets, .. } = self;
+        asker.ask(maps, time, between, |at, plan, heartbeat| {
+            let LinkPlan { path, interface, mac, .. } = plan;
+            let v6 = path.outer_v6 != 0;
+            let (Some(link), Some((_, frames))) = (links.get_mut(at), sockets.get_mut(interface)) else { return };
+            let Some(target_mac) = link.target_mac else { return };
+            let addresses = FrameAddresses {
+                source_mac: octets(*mac),
+                target_mac,
+                vlan: path.vlan,
+                source: ip(&path.local, v6),
+                target: ip(&path.remote, v6),
+                tunnel: None,
+                is_for_node: false,
+            };
+            let mut bytes = Vec::with_capacity(192);
+            if path_frame::write(&mut bytes, &addresses, heartbeat) {
+                frames.push(bytes);
+                link.sent += u64::from(measures_round_trip(heartbeat.sequence()));
+            }
+        });
+        // In a drill, the requests count as lost. So this node finds itself cut off.
+        if !self.maps.condition().is_silent(time) {
+            self.send_frames();
+        }
+    }
+
+    /// Returns whether alive bits changed. Calls the watcher and wakes the agent also if only a peer's report changed.
+    fn report_changes(&mut self) -> bool {
+        let changes = self.asker.look(&self.maps);
+        if changes.any {
+            if let Ok(watcher) = self.shared.watcher.try_lock()
+                && let Some(watcher) = &*watcher
+            {
+                watcher(&self.maps);
+            }
+            self.changed.send_modify(|changes| *changes += 1);
+        }
+        changes.alive
+    }
+
+    /// Updates the statistics. `lateness` is how late the thread woke, in µs. Does nothing while the agent reads them,
+    /// since this thread never waits. The next call then adds the answers.
+    fn record(&mut self, lateness: u64) {
+        let Ok(mut stats) = self.shared.stats.try_lock() else { return };
+        if std::mem::take(&mut self.has_old_stats) {
+            let is_planned = |key: &(NodeId, u8)| self.links.iter().any(|link| link.key() == *key);
+            stats.links.retain(|key, _| is_planned(key));
+            self.monitors.forget_old(&mut stats.monitors);
+        }
+        stats.sender.lateness.saturating_record(lateness);
+        (stats.sender.skipped, stats.sender.unsent) = (self.skipped, self.unsent);
+        stats.sender.real_time = self.is_real_time;
+        self.monitors.record(&mut stats.monitors);
+        for link in &mut self.links {
+            match work::is_due(work::Work::Statistics) {
+                true => link.record(&self.maps, &mut stats.links),
+                // Answers are skipped, so the next gap is unknown.
+                false => link.answered_at = 0,
+            }
+        }
+    }
+}
+
+impl Link {
+    /// Returns the peer and the interface.
+    fn key(&self) -> (NodeId, u8) {
+        (self.plan.node, self.plan.path.interface)
+    }
+
+    /// Adds new answers to the statistics.
+    fn record(&mut self, maps: &LivenessMaps, stats: &mut BTreeMap<(NodeId, u8), LinkStats>) {
+        let (node, interface) = self.key();
+        let (sent, heard) = (maps.sent(node, interface), maps.heard(node, interface));
+        let answered = heard.last_reply.load();
+        if slot(&heard.times, answered).load() == self.answered_at && self.sent == 0 {
+            return;
+        }
+        let stats = stats.entry((node, interface)).or_default();
+        stats.sent += std::mem::take(&mut self.sent);
+        // The last recorded request may have been answered again.
+        let last = self.recorded.saturating_sub(1);
+        for (_, answered_at) in new_replies(last, answered, |number| sent.time(number), &heard.times) {
+            if self.answered_at != 0 && answered_at > self.answered_at {
+                stats.record_gap(answered_at - self.answered_at);
+            }
+            self.answered_at = answered_at.max(self.answered_at);
+        }
+        self.recorded = answered.max(self.recorded);
+        let round_trip = heard.round_trip.load();
+        if round_trip != self.round_trip {
+            stats.record_round_trip(u64::from(round_trip as u32));
+            self.round_trip = round_trip;
+        }
+    }
+}

@@ -1,0 +1,21 @@
+//! Health of this host: metrics, the health score, and the share of slots that the node takes.
+//!
+//! ```text
+//! /proc, PSI, netlink, a timed fsync ─► metrics ─► areas (25 points each) ─► score ─► SlotShare ─► share of the slots
+//! ```
+//!
+//! [`Metrics`] and [`SlotShare`] work without clock and kernel. [`HostCollector`] reads the host. It checks the disk on
+//! a separate thread, so that a stalled disk blocks nothing else.
+
+mod collector;
+pub mod interface_stats;
+mod metric;
+mod neighbours;
+mod receive_drops;
+mod slot_share;
+mod storage;
+
+pub use collector::{Host, HostCollector};
+pub use metric::{Area, AreaStatus, MetricStatus, MetricValue, Metrics, Severity};
+pub use neighbours::{Hop, Neighbours, Unresolved};
+pub use slot_share::SlotShare;

@@ -1,0 +1,148 @@
+//! Checks the data directory on its own thread, which may block forever on a stalled disk.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use redirector_base::breaker::{Breakers, Policy};
+use redirector_base::clock::Time;
+
+const INTERVAL: Duration = Duration::from_millis(500);
+
+/// Policy of the circuit breaker for these checks. It stays open only for one interval, so that recovery is noticed as
+/// fast as failure.
+const POLICY: Policy =
+    Policy { failures: 3, window: Duration::from_secs(60), timeout: INTERVAL, call_timeout: Duration::from_secs(5) };
+
+#[derive(Clone, Debug, Default)]
+struct LastCheck {
+    /// Start of the current check, if one is running.
+    started: Option<Time>,
+    /// Duration of the last check; `None` if it failed.
+    duration: Option<Duration>,
+    failure: Option<String>,
+    /// Free space of the file system in per cent, without blocks reserved for root.
+    free: f64,
+}
+
+/// The health of the data directory.
+#[derive(Clone, Debug)]
+pub(crate) struct Storage {
+    last_check: Arc<Mutex<LastCheck>>,
+}
+
+/// The result of the latest check.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct StorageStatus {
+    /// Duration of a durable write, or of the one in progress if that is longer; `None` if it failed.
+    pub(crate) fsync: Option<Duration>,
+    pub(crate) free: f64,
+    pub(super) failure: Option<String>,
+}
+
+impl Storage {
+    /// Starts the checks. The thread ends soon after the last clone is dropped, unless the disk blocks it.
+    pub(super) fn start(data: &Path, breakers: &Breakers) -> io::Result<Self> {
+        let last_check =
+            Arc::new(Mutex::new(LastCheck { duration: Some(Duration::ZERO), free: 100.0, ..LastCheck::default() }));
+        let (weak, data) = (Arc::downgrade(&last_check), data.to_owned());
+        let breaker = breakers.breaker("storage probe", POLICY);
+        std::thread::Builder::new().name("storage".into()).spawn(move || {
+            while let Some(last_check) = weak.upgrade() {
+                if let Ok(permit) = breaker.acquire() {
+                    let start = Time::now();
+                    lock(&last_check).started = Some(start);
+                    let result = check(&data);
+                    permit.report_result(&result);
+                    let mut last_check = lock(&last_check);
+                    last_check.started = None;
+                    match result {
+                        Ok(free) => {
+                            (last_check.duration, last_check.failure, last_check.free) =
+                                (Some(start.elapsed()), None, free)
+                        }
+                        Err(error) => (last_check.duration, last_check.failure) = (None, Some(error.to_string())),
+                    }
+                }
+                drop(last_check);
+                std::thread::sleep(INTERVAL);
+            }
+        })?;
+        Ok(Self { last_check })
+    }
+
+    pub(super) fn status(&self) -> StorageStatus {
+        let LastCheck { started, duration, failure, free } = lock(&self.last_check).clone();
+        let waited = started.map_or(Duration::ZERO, |since| since.elapsed());
+        StorageStatus { fsync: duration.map(|duration| duration.max(waited)), free, failure }
+    }
+}
+
+fn lock(last_check: &Mutex<LastCheck>) -> std::sync::MutexGuard<'_, LastCheck> {
+    last_check.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Writes a small file durably and returns the free space in per cent. It writes a new file before it replaces the old
+/// one: overwriting would succeed even on a full file system.
+fn check(data: &Path) -> io::Result<f64> {
+    let (last, next) = (data.join("health-probe"), data.join("health-probe.next"));
+    let free = free(data)?;
+    let written = File::create(&next).and_then(|mut file| {
+        file.write_all(&[0x5a; 4096])?;
+        file.sync_all()?;
+        fs::rename(&next, &last)
+    });
+    if written.is_err() {
+        // Free the space for others. If that fails too, the write error is already reported.
+        let _ = fs::remove_file(&next);
+    }
+    written.map(|()| free)
+}
+
+fn free(data: &Path) -> io::Result<f64> {
+    let stats = rustix::fs::statvfs(data)?;
+    Ok(if stats.f_blocks == 0 { 100.0 } else { stats.f_bavail as f64 * 100.0 / stats.f_blocks as f64 })
+}
+
+#[cfg(test)]
+mod tests {
+    use redirector_base::breaker::BreakerState;
+
+    use super::*;
+
+    #[test]
+    fn missing_directory_fails_and_recovers() {
+        let scratch = tempfile::tempdir().unwrap();
+        let data = scratch.path().join("data");
+        assert!(check(&data).is_err());
+        fs::create_dir_all(&data).unwrap();
+        let free = check(&data).unwrap();
+        assert!((0.0..=100.0).contains(&free), "{free}");
+        let breakers = Breakers::default();
+        let storage = Storage::start(&data, &breakers).unwrap();
+        let deadline = Time::now() + Duration::from_secs(30);
+        while storage.status().fsync == Some(Duration::ZERO) {
+            assert!(Time::now() < deadline, "no check has finished");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        // Removing it would fail if a check created its file at that moment.
+        fs::rename(&data, scratch.path().join("gone")).unwrap();
+        while storage.status().failure.is_none() {
+            assert!(Time::now() < deadline, "the missing directory is not noticed");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        let state = || breakers.statuses().first().map(|one| one.state);
+        while state() != Some(BreakerState::Open) {
+            assert!(Time::now() < deadline, "the breaker never opens");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        fs::create_dir_all(&data).unwrap();
+        while storage.status().failure.is_some() || state() != Some(BreakerState::Closed) {
+            assert!(Time::now() < deadline, "the restored directory is not noticed");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        drop(storage);
+    }
+}

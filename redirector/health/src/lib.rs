@@ -1,0 +1,13 @@
+//! Observes peers, backends, routers and this host: heartbeats, health checks, BFD and load.
+//!
+//! It also sheds load, and has the checks of `redirector doctor`. [`redirector_policy::backend`] has the rules that turn
+//! check results into states.
+#![deny(missing_docs, unsafe_code)]
+
+pub mod backend;
+pub mod bfd;
+pub mod doctor;
+pub mod heartbeat;
+pub mod host;
+pub mod path_frame;
+pub mod shedding;

@@ -1,0 +1,230 @@
+//! Builds whole frames: link layer, the path's tunnel if it has one, IP, and a heartbeat request or another payload.
+
+use std::net::IpAddr;
+
+use redirector_dataplane::maps::address::ip;
+use redirector_ebpf::abi::HEARTBEAT_PORT;
+use redirector_ebpf::heartbeat::{BYTES, Heartbeat};
+use redirector_ebpf::packet::headers::{Mac, ethertype};
+use redirector_ebpf::packet::protocol;
+use redirector_ebpf::pipeline::heartbeat::udp_checksum;
+use redirector_ebpf::tables::Path;
+use redirector_ebpf::tables::path::kind;
+
+/// The addresses of a frame.
+#[derive(Clone, Copy, Debug)]
+pub struct FrameAddresses {
+    /// The sender's MAC address.
+    pub source_mac: [u8; 6],
+    /// The next hop's MAC address.
+    pub target_mac: [u8; 6],
+    /// VLAN id; 0 means untagged.
+    pub vlan: u16,
+    /// The sender's IP address.
+    pub source: IpAddr,
+    /// The receiver's IP address.
+    pub target: IpAddr,
+    /// The tunnel around the packet, if any.
+    pub tunnel: Option<Tunnel>,
+    /// Whether the receiver is a backend on another node. Then the frame gets the deliver mark.
+    pub is_for_node: bool,
+}
+
+/// The tunnel that a heartbeat passes.
+#[derive(Clone, Copy, Debug)]
+pub struct Tunnel {
+    /// The outer source address.
+    pub source: IpAddr,
+    /// The outer destination address.
+    pub target: IpAddr,
+    /// UDP port of GUE, in network order; `None` for IP in IP.
+    pub gue: Option<u16>,
+}
+
+/// What follows the IP header, and the header's fields that depend on it.
+#[derive(Clone, Copy, Debug)]
+pub struct Payload<'a> {
+    /// The IP protocol.
+    pub protocol: u8,
+    /// The traffic class, also of the tunnel.
+    pub traffic_class: u8,
+    /// TTL or hop limit. A tunnel has its own.
+    pub ttl: u8,
+    /// Identification (IPv4) or flow label (IPv6). ICMP errors quote it.
+    pub identification: u16,
+    /// The header of the protocol, and its data.
+    pub bytes: &'a [u8],
+    /// Position of the checksum in `bytes`, where there are zeros.
+    pub checksum_at: usize,
+}
+
+impl FrameAddresses {
+    /// Returns the addresses of frames from `source` to `target` over a path. `mac` is that of the interface. The next
+    /// hop's MAC address is missing.
+    pub(crate) fn over(path: &Path, mac: u64, source: IpAddr, target: IpAddr) -> Self {
+        let v6 = path.outer_v6 != 0;
+        let tunnel = Tunnel {
+            source: ip(&path.local, v6),
+            target: ip(&path.remote, v6),
+            gue: (path.kind == kind::GUE).then_some(path.remote_port),
+        };
+        let tunnel = path.is_tunnel().then_some(tunnel);
+        let is_for_node = path.kind == kind::NODE;
+        Self { source_mac: octets(mac), target_mac: [0; 6], vlan: path.vlan, source, target, tunnel, is_for_node }
+    }
+}
+
+const TTL: u8 = 64;
+/// DSCP CS6, for network control (RFC 4594).
+const NETWORK_CONTROL: u8 = 0xc0;
+const UDP_BYTES: u16 = 8 + BYTES as u16;
+/// Bytes of UDP and GUE before the inner packet.
+const GUE_BYTES: u16 = 12;
+/// The source port of everything through GUE. It is fixed so that routers with ECMP send it over one path.
+const GUE_SOURCE: u16 = 0xc000;
+
+/// Returns the bytes of a MAC address from the maps.
+pub(crate) fn octets(word: u64) -> [u8; 6] {
+    let Mac([a, b, c]) = Mac::from_word(word);
+    let [a, b, c] = [a.to_ne_bytes(), b.to_ne_bytes(), c.to_ne_bytes()];
+    [a[0], a[1], b[0], b[1], c[0], c[1]]
+}
+
+/// Writes the frame of a heartbeat into `frame` and replaces its contents. Returns false if the addresses are of
+/// different families.
+pub fn write(frame: &mut Vec<u8>, addresses: &FrameAddresses, heartbeat: &Heartbeat) -> bool {
+    let mut bytes = [0; UDP_BYTES as usize];
+    let port = HEARTBEAT_PORT.to_be_bytes();
+    for (at, field) in [port, port, UDP_BYTES.to_be_bytes()].into_iter().enumerate() {
+        bytes[2 * at..][..2].copy_from_slice(&field);
+    }
+    for (to, word) in bytes[8..].chunks_exact_mut(8).zip(heartbeat.words) {
+        to.copy_from_slice(&word.to_le_bytes());
+    }
+    let (protocol, traffic_class) = (protocol::UDP, NETWORK_CONTROL);
+    write_payload(
+        frame,
+        addresses,
+        &Payload { protocol, traffic_class, ttl: TTL, identification: 0, bytes: &bytes, checksum_at: 6 },
+    )
+}
+
+/// Writes a frame into `frame` and replaces its contents. Returns false if the addresses are of different families.
+pub(crate) fn write_payload(frame: &mut Vec<u8>, addresses: &FrameAddresses, payload: &Payload<'_>) -> bool {
+    let Payload { protocol, traffic_class, ttl, identification, bytes, .. } = *payload;
+    let length = bytes.len() as u16;
+    let ip_header = if addresses.source.is_ipv4() { 20 } else { 40 };
+    let ip = IpFields { protocol, traffic_class, ttl, identification, length };
+    if !write_outer_headers(frame, addresses, ip_header + length, traffic_class)
+        || !write_ip(frame, addresses.source, addresses.target, &ip)
+    {
+        return false;
+    }
+    let addresses_start = frame.len() - if addresses.source.is_ipv4() { 8 } else { 32 };
+    let start = frame.len();
+    frame.extend(payload.bytes);
+    let checksum = checksum(&frame[addresses_start..start], payload.protocol, payload.bytes);
+    frame[start + payload.checksum_at..][..2].copy_from_slice(&checksum);
+    true
+}
+
+/// Writes a frame with an IP packet into `frame` and replaces its contents. The addresses are those of the packet.
+/// Returns false if they are of different families.
+pub(crate) fn write_packet(frame: &mut Vec<u8>, addresses: &FrameAddresses, packet: &[u8]) -> bool {
+    let fits = write_outer_headers(frame, addresses, packet.len() as u16, 0);
+    frame.extend(packet);
+    fits
+}
+
+/// Returns the checksum of TCP, UDP or ICMPv6. The field in `bytes` must be zero.
+pub(crate) fn checksum(addresses: &[u8], protocol: u8, bytes: &[u8]) -> [u8; 2] {
+    let pseudo = u64::from(u16::from_ne_bytes([0, protocol])) + u64::from((bytes.len() as u16).to_be());
+    let sum: u64 = addresses.chunks(2).chain(bytes.chunks(2)).map(word).sum::<u64>() + pseudo;
+    udp_checksum(sum).to_ne_bytes()
+}
+
+/// Writes the headers before an inner packet of `length` bytes: those of the link layer, and of the tunnel if there is
+/// one.
+fn write_outer_headers(frame: &mut Vec<u8>, addresses: &FrameAddresses, length: u16, traffic_class: u8) -> bool {
+    frame.clear();
+    frame.extend(addresses.target_mac);
+    frame.extend(addresses.source_mac);
+    if addresses.vlan != 0 {
+        frame.extend(ethertype::VLAN.to_be_bytes());
+        frame.extend(addresses.vlan.to_be_bytes());
+    }
+    let inner_v4 = addresses.source.is_ipv4();
+    let v4 = addresses.tunnel.map_or(inner_v4, |tunnel| tunnel.source.is_ipv4());
+    let kind = if addresses.is_for_node { ethertype::DELIVER } else { ethertype::of_ip(!v4) };
+    frame.extend(kind.to_be_bytes());
+    addresses.tunnel.is_none_or(|tunnel| write_tunnel(frame, &tunnel, inner_v4, length, traffic_class))
+}
+
+/// Writes the outer headers as the data plane does for clients' packets.
+fn write_tunnel(frame: &mut Vec<u8>, tunnel: &Tunnel, inner_v4: bool, length: u16, traffic_class: u8) -> bool {
+    let inner = if inner_v4 { protocol::IPIP } else { protocol::IPV6 };
+    let ipip = IpFields { protocol: inner, traffic_class, ttl: TTL, identification: 0, length };
+    let Some(port) = tunnel.gue else {
+        return write_ip(frame, tunnel.source, tunnel.target, &ipip);
+    };
+    let gue = IpFields { protocol: protocol::UDP, length: length + GUE_BYTES, ..ipip };
+    if !write_ip(frame, tunnel.source, tunnel.target, &gue) {
+        return false;
+    }
+    frame.extend(GUE_SOURCE.to_be_bytes());
+    frame.extend(port.to_ne_bytes());
+    frame.extend((length + GUE_BYTES).to_be_bytes());
+    // The outer UDP checksum is 0, since the inner packet has its own. Then GUE's variant, protocol and flags.
+    frame.extend([0, 0, 0, inner, 0, 0]);
+    true
+}
+
+/// The fields of an IP header besides the addresses.
+struct IpFields {
+    protocol: u8,
+    traffic_class: u8,
+    ttl: u8,
+    identification: u16,
+    /// Length of what follows the header.
+    length: u16,
+}
+
+/// Writes an IP header. Returns false if the addresses are of different families.
+fn write_ip(frame: &mut Vec<u8>, source: IpAddr, target: IpAddr, ip: &IpFields) -> bool {
+    match (source, target) {
+        (IpAddr::V4(source), IpAddr::V4(target)) => {
+            let start = frame.len();
+            frame.extend([0x45, ip.traffic_class]);
+            frame.extend((20 + ip.length).to_be_bytes());
+            frame.extend(ip.identification.to_be_bytes());
+            // "Don't fragment".
+            frame.extend([0x40, 0, ip.ttl, ip.protocol, 0, 0]);
+            frame.extend(source.octets());
+            frame.extend(target.octets());
+            let checksum = !fold(&frame[start..]);
+            frame[start + 10..start + 12].copy_from_slice(&checksum.to_be_bytes());
+            true
+        }
+        (IpAddr::V6(source), IpAddr::V6(target)) => {
+            let first = 6 << 28 | u32::from(ip.traffic_class) << 20 | u32::from(ip.identification);
+            frame.extend(first.to_be_bytes());
+            frame.extend(ip.length.to_be_bytes());
+            frame.extend([ip.protocol, ip.ttl]);
+            frame.extend(source.octets());
+            frame.extend(target.octets());
+            true
+        }
+        _ => false,
+    }
+}
+
+fn word(pair: &[u8]) -> u64 {
+    u64::from(u16::from_ne_bytes([pair[0], pair.get(1).copied().unwrap_or(0)]))
+}
+
+/// The one's complement sum of big-endian words (RFC 1071).
+fn fold(bytes: &[u8]) -> u16 {
+    let sum: u32 = bytes.chunks(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]]))).sum();
+    let sum = (sum & 0xffff) + (sum >> 16);
+    (sum + (sum >> 16)) as u16
+}

@@ -1,0 +1,116 @@
+//! Converts the load into the shed level. The level rises at once. It falls one step at a time, after a dwell time and
+//! with a hysteresis.
+
+use redirector_base::clock::Time;
+use redirector_config::SheddingConfig;
+
+/// The shed level and when it began. Times are durations since a fixed moment.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Levels {
+    level: u8,
+    since: Time,
+}
+
+impl Levels {
+    /// The current shed level.
+    pub(crate) fn level(&self) -> u8 {
+        self.level
+    }
+
+    /// When this level began.
+    pub(crate) fn since(&self) -> Time {
+        self.since
+    }
+
+    /// Processes a new load in per cent. Returns whether the level changed.
+    pub(crate) fn observe(&mut self, load: u8, settings: &SheddingConfig, now: Time) -> bool {
+        let reached = settings.levels.iter().filter(|&&level| load >= level).count() as u8;
+        let next = if reached > self.level {
+            reached
+        } else {
+            let own = usize::from(self.level).checked_sub(1).and_then(|index| settings.levels.get(index));
+            let is_below = own.is_some_and(|own| load < own.saturating_sub(settings.hysteresis));
+            let has_held = now - self.since >= settings.dwell;
+            self.level - u8::from(is_below && has_held)
+        };
+        let has_changed = next != self.level;
+        if has_changed {
+            *self = Self { level: next, since: now };
+        }
+        has_changed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const T0: Time = Time::from_secs(100);
+
+    /// The new level before and after the dwell time, for thresholds of 70, 85 and 95 and a hysteresis of 5.
+    const TABLE: &[(u8, u8, u8, u8)] = &[
+        // Level, load, new level before the dwell time is over, new level after it.
+        (0, 0, 0, 0),
+        (0, 69, 0, 0),
+        (0, 70, 1, 1),
+        (0, 84, 1, 1),
+        (0, 85, 2, 2),
+        (0, 94, 2, 2),
+        (0, 95, 3, 3),
+        (0, 100, 3, 3),
+        (1, 0, 1, 0),
+        (1, 64, 1, 0),
+        (1, 65, 1, 1),
+        (1, 84, 1, 1),
+        (1, 85, 2, 2),
+        (1, 95, 3, 3),
+        (2, 0, 2, 1),
+        (2, 79, 2, 1),
+        (2, 80, 2, 2),
+        (2, 94, 2, 2),
+        (2, 95, 3, 3),
+        (3, 0, 3, 2),
+        (3, 89, 3, 2),
+        (3, 90, 3, 3),
+        (3, 100, 3, 3),
+    ];
+
+    #[test]
+    fn every_level_with_every_load() {
+        let settings = SheddingConfig::default();
+        assert_eq!((settings.levels, settings.hysteresis), ([70, 85, 95], 5), "the table assumes these defaults");
+        for &(level, load, early, late) in TABLE {
+            for (now, expected) in [(T0 + settings.dwell - Duration::from_nanos(1), early), (T0 + settings.dwell, late)]
+            {
+                let mut levels = Levels { level, since: T0 };
+                let changed = levels.observe(load, &settings, now);
+                assert_eq!((levels.level(), changed), (expected, expected != level), "level {level}, load {load}");
+                assert_eq!(levels.since(), if changed { now } else { T0 });
+            }
+        }
+    }
+
+    proptest! {
+        /// The level follows a rising load at once, and falls by at most one per dwell time.
+        #[test]
+        fn up_at_once_and_down_slowly(loads in proptest::collection::vec((0u8..=100, 1u64..3000), 1..200)) {
+            let settings = SheddingConfig::default();
+            let (mut levels, mut now) = (Levels::default(), T0);
+            for (load, wait) in loads {
+                let (before, since) = (levels.level(), levels.since());
+                now += Duration::from_millis(wait);
+                levels.observe(load, &settings, now);
+                let reached = settings.levels.iter().filter(|&&level| load >= level).count() as u8;
+                prop_assert!(levels.level() >= reached);
+                if levels.level() < before {
+                    prop_assert_eq!(levels.level(), before - 1);
+                    prop_assert!(before == 0 || now - since >= settings.dwell);
+                }
+            }
+        }
+    }
+}

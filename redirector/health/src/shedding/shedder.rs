@@ -1,0 +1,167 @@
+//! Load shedding. Measures this node's load 12 times a second, derives the shed level, and publishes it to XDP, to
+//! heartbeats and to the agent's own tasks.
+
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_base::proc::CpuTime;
+use redirector_config::{Config, SheddingConfig};
+use redirector_dataplane::maps::{Maps, MapsError, read, written};
+use redirector_ebpf::reason::{Reason, XdpAction};
+use redirector_ebpf::tables::LocalNode;
+use serde::{Deserialize, Serialize};
+
+use super::capacity::Capacity;
+use super::{Levels, Load, Meter, Sample, work};
+
+/// Interval of the measurements.
+const INTERVAL: Duration = Duration::from_millis(80);
+
+/// Each measurement counts the flows in one of this many parts of the flow tables.
+const PARTS: usize = 64;
+
+/// Load of this node, as in `get health`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct LoadStatus {
+    /// Load by source.
+    pub load: Load,
+    /// Shed level in force.
+    pub level: u8,
+    /// Time since the load last changed its level, in ms.
+    pub state_age_ms: u64,
+    /// Packets per second that this host can handle, configured or measured; 0 if unknown.
+    pub capacity: u64,
+    /// The measurement. `None` if the capacity is configured or unknown.
+    #[serde(default)]
+    pub measured: Option<Capacity>,
+}
+
+/// Measures the load and controls the shed level.
+#[derive(Debug, Default)]
+pub struct LoadShedder {
+    meter: Meter,
+    levels: Levels,
+    load: Load,
+    learnt: Option<Capacity>,
+    measured: Time,
+    part: usize,
+    /// Packets that XDP has dropped until the last measurement.
+    denied: u64,
+    /// Level in the maps.
+    written: u8,
+}
+
+impl LoadShedder {
+    /// Starts with the configured minimum, which the maps have already.
+    pub fn new(config: &Config) -> Self {
+        let mut shedder = Self { learnt: Capacity::read(&config.node.data_dir), ..Self::default() };
+        shedder.was_written(config.limits.min_shed_level);
+        shedder
+    }
+
+    /// Reads the measured capacity of this host again.
+    pub fn learn(&mut self, config: &Config) {
+        self.learnt = Capacity::read(&config.node.data_dir);
+    }
+
+    /// Returns the packets per second that this host can handle; 0 if unknown.
+    fn capacity(&self, settings: &SheddingConfig) -> u64 {
+        let learnt = self.learnt.as_ref().map_or(0, |learnt| learnt.packets_per_second);
+        if settings.capacity == 0 { learnt } else { settings.capacity.into() }
+    }
+
+    /// Returns the shed level: the one for the load, or the configured minimum if that is higher.
+    pub fn level(&self, config: &Config) -> u8 {
+        self.levels.level().max(config.limits.min_shed_level)
+    }
+
+    /// Returns the highest part of the load, in percent.
+    pub fn load(&self) -> u8 {
+        self.load.greatest().0
+    }
+
+    /// Returns the packets that XDP had dropped at the last measurement.
+    pub fn denied(&self) -> u64 {
+        self.denied
+    }
+
+    /// Returns the load for `get health`.
+    pub fn status(&self, config: &Config, now: Time) -> LoadStatus {
+        LoadStatus {
+            load: self.load,
+            level: self.level(config),
+            state_age_ms: (now - self.levels.since()).as_millis() as u64,
+            capacity: self.capacity(&config.shedding),
+            measured: self.learnt.clone().filter(|_| config.shedding.capacity == 0),
+        }
+    }
+
+    /// Records that the maps were written with this level.
+    pub fn was_written(&mut self, level: u8) {
+        self.written = level;
+        work::set_level(level);
+    }
+
+    /// Measures the load if that is due, and updates the shed level.
+    ///
+    /// `queue` is the number of flow events that wait for replication, and how many may.
+    ///
+    /// # Errors
+    /// [`MapsError`]. The maps keep their level until the next call.
+    pub fn observe(&mut self, config: &Config, maps: &mut Maps, queue: (u64, u64), now: Time) -> Result<(), MapsError> {
+        if now - self.measured >= INTERVAL {
+            self.measured = now;
+            let node = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
+            // While the agent is inactive, the kernel timer lowers the level.
+            self.written = node.shed_level;
+            let sample = self.sample(maps, &node, queue, now)?;
+            let capacity = self.capacity(&config.shedding);
+            self.load = self.meter.observe(sample, capacity, config.shedding.count_softirq);
+            let before = self.levels.level();
+            let (load, part) = self.load.greatest();
+            if self.levels.observe(load, &config.shedding, now) {
+                let level = self.levels.level();
+                match level > before {
+                    true => tracing::warn!(load, part, level, "shed level raised"),
+                    false => tracing::warn!(load, part, level, "shed level lowered"),
+                }
+            }
+        }
+        let level = self.level(config);
+        if level != self.written { self.write(maps, level) } else { Ok(()) }
+    }
+
+    /// Sets the configured minimum before the agent stops, since nothing measures the load afterwards.
+    ///
+    /// # Errors
+    /// [`MapsError`]. The kernel timer lowers the level a little later.
+    pub fn relieve(&mut self, config: &Config, maps: &mut Maps) -> Result<(), MapsError> {
+        self.write(maps, config.limits.min_shed_level)
+    }
+
+    fn write(&mut self, maps: &mut Maps, level: u8) -> Result<(), MapsError> {
+        let mut node = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
+        node.shed_level = level;
+        maps.node.set(0, node, 0).map_err(written("LOCAL_NODE"))?;
+        self.was_written(level);
+        Ok(())
+    }
+
+    fn sample(&mut self, maps: &Maps, node: &LocalNode, queue: (u64, u64), now: Time) -> Result<Sample, MapsError> {
+        let counts = maps.all_reasons.sums(|cpus| cpus.iter().sum())?;
+        let ends = || Reason::ALL.iter().filter(|reason| !reason.is_note());
+        let packets = ends().filter_map(|reason| counts.get(*reason as usize)).sum();
+        let drops = ends().filter(|reason| reason.action() == XdpAction::Drop);
+        self.denied = drops.filter_map(|reason| counts.get(*reason as usize)).sum();
+        self.part = (self.part + 1) % PARTS;
+        // If `/proc/stat` cannot be read, the load does not include softirqs.
+        let softirq = CpuTime::per_cpu().unwrap_or_default().iter().map(|cpu| (cpu.softirq, cpu.all)).collect();
+        Ok(Sample {
+            at: now,
+            packets,
+            softirq,
+            flows: maps.flows.assured(self.part, PARTS, &node.idle, now.as_nanos()),
+            queue,
+        })
+    }
+}

@@ -1,0 +1,52 @@
+//! Pauses some of the agent's own work under load, by the same shed level as for packets.
+//!
+//! The level is global for the process, since a log line does not know which node it belongs to.
+
+use std::sync::atomic::AtomicU8;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// Kinds of work of the agent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Work {
+    /// Log lines below warnings, and packet traces.
+    Logs,
+    /// Histograms of heartbeat round trips and gaps.
+    Statistics,
+    /// Full flow sync at full speed. Changes of flows are always sent at once.
+    Resynchronisation,
+}
+
+/// Whether this work is done at a shed level.
+pub(crate) const fn is_done(work: Work, level: u8) -> bool {
+    match work {
+        Work::Logs => level < 1,
+        Work::Statistics => level < 2,
+        Work::Resynchronisation => level < 3,
+    }
+}
+
+static LEVEL: AtomicU8 = AtomicU8::new(0);
+
+/// Sets the shed level of this process.
+pub(crate) fn set_level(level: u8) {
+    LEVEL.store(level, Relaxed);
+}
+
+/// Whether this work is done at the current shed level.
+pub fn is_due(work: Work) -> bool {
+    is_done(work, LEVEL.load(Relaxed))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn work_pauses_in_order() {
+        let done = |level| [Work::Logs, Work::Statistics, Work::Resynchronisation].map(|work| is_done(work, level));
+        assert_eq!(done(0), [true; 3]);
+        assert_eq!(done(1), [false, true, true]);
+        assert_eq!(done(2), [false, false, true]);
+        assert_eq!(done(3), [false, false, false]);
+    }
+}

@@ -1,0 +1,109 @@
+//! Why a check fails, and why a backend is down, as far as that matters for its flows.
+
+use std::fmt::{self, Display};
+use std::io;
+
+use super::path_state::PathFault;
+
+/// Why a backend is down. The least grave cause comes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DownCause {
+    /// A check was answered, but not as expected. Established flows may still work.
+    Unwell,
+    /// Its heartbeats or its BFD session are silent, but the last check through its path succeeded. Either the host is
+    /// dead, or only what answers them has stopped.
+    Uncertain,
+    /// Its host is alive and refuses connections or datagrams: the application has ended.
+    Refusing,
+    /// Nothing answers.
+    Silent,
+}
+
+impl DownCause {
+    /// Returns the cause for a path that is out. `failure` is that of the check that took it out. `is_usable` says
+    /// whether the last check through the path succeeded.
+    pub fn of_path(fault: Option<PathFault>, failure: Option<&CheckFailure>, is_usable: bool) -> Self {
+        match (fault, failure) {
+            (_, Some(failure)) => failure.cause,
+            // A restarted agent knows the fault, and checks again before connections end.
+            (None | Some(PathFault::ProbesFail | PathFault::ServiceFails | PathFault::HostSilent), None) => {
+                Self::Unwell
+            }
+            (Some(PathFault::Silent | PathFault::SessionDown), None) if is_usable => Self::Uncertain,
+            (Some(_), None) => Self::Silent,
+        }
+    }
+}
+
+/// Why a check failed: the cause, and the reason in one line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CheckFailure {
+    /// The cause.
+    pub cause: DownCause,
+    reason: String,
+}
+
+/// Maximum length of a reason in characters. Parts of it come from the server.
+const REASON_MAX: usize = 200;
+
+impl CheckFailure {
+    /// Creates a failure.
+    pub fn new(cause: DownCause, reason: impl Display) -> Self {
+        let printable = |c: char| if c.is_control() { ' ' } else { c };
+        Self { cause, reason: reason.to_string().chars().map(printable).take(REASON_MAX).collect() }
+    }
+
+    /// The check was answered, but not as expected. Also for a failure of this host: it says nothing about the backend, so
+    /// it takes the least grave cause.
+    pub fn unwell(reason: impl Display) -> Self {
+        Self::new(DownCause::Unwell, reason)
+    }
+
+    /// Nothing has answered.
+    pub fn silent(reason: impl Display) -> Self {
+        Self::new(DownCause::Silent, reason)
+    }
+
+    /// The first packets of a check failed. `step` says which, such as "connecting to 10.0.0.1:80".
+    pub fn unreachable(step: impl Display, error: &io::Error) -> Self {
+        let cause = match error.kind() {
+            io::ErrorKind::ConnectionRefused => DownCause::Refusing,
+            _ => DownCause::Silent,
+        };
+        Self::new(cause, format!("{step}: {error}"))
+    }
+}
+
+impl Display for CheckFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.reason)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cause_follows_from_the_failure() {
+        let unreachable = |kind| CheckFailure::unreachable("connecting to 10.0.0.1:80", &io::Error::from(kind));
+        let refused = unreachable(io::ErrorKind::ConnectionRefused);
+        for (fault, failure, cause) in [
+            (None, None, DownCause::Unwell),
+            (Some(PathFault::Silent), None, DownCause::Silent),
+            (Some(PathFault::NoCarrier), None, DownCause::Silent),
+            (Some(PathFault::ServiceFails), None, DownCause::Unwell),
+            (Some(PathFault::ProbesFail), None, DownCause::Unwell),
+            (Some(PathFault::ProbesFail), Some(CheckFailure::unwell("status 503")), DownCause::Unwell),
+            (Some(PathFault::ProbesFail), Some(unreachable(io::ErrorKind::HostUnreachable)), DownCause::Silent),
+            (Some(PathFault::ProbesFail), Some(refused), DownCause::Refusing),
+        ] {
+            assert_eq!(DownCause::of_path(fault, failure.as_ref(), false), cause, "{fault:?}, {failure:?}");
+            let with_healthy_check = match fault {
+                Some(PathFault::Silent) => DownCause::Uncertain,
+                _ => cause,
+            };
+            assert_eq!(DownCause::of_path(fault, failure.as_ref(), true), with_healthy_check, "{fault:?}, {failure:?}");
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Decides which backends of a pool get no new flows because all of their paths are down.
+
+use std::collections::BTreeSet;
+
+use super::down_cause::DownCause;
+
+/// What the decision needs to know about a backend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Backend<'a> {
+    /// Its name in the pool.
+    pub name: &'a str,
+    /// Its weight; 0 if it gets no new flows anyway.
+    pub weight: u32,
+    /// Why none of its paths is alive. `None` if one is.
+    pub down: Option<DownCause>,
+}
+
+/// The decision for a pool.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PoolDecision {
+    /// These backends get no new flows. The set is often empty.
+    Out(BTreeSet<String>),
+    /// Panic mode: too few backends are healthy, so those in doubt are used too. The rest could not handle the load, or
+    /// the checks are wrong. Holds the healthy share of the weight in per cent, and the backends that get no new flows
+    /// all the same.
+    Panic(u8, BTreeSet<String>),
+}
+
+/// Decides for a pool. Panic mode starts when less than `panic` per cent of the weight is healthy.
+///
+/// Panic mode is for doubt. A backend that refuses or is silent gets nothing while another one does better, and does
+/// not count for the threshold.
+pub fn judge<'a>(backends: impl IntoIterator<Item = Backend<'a>>, panic: u8) -> PoolDecision {
+    let backends: Vec<Backend<'a>> = backends.into_iter().collect();
+    let best = backends.iter().filter(|backend| backend.weight > 0).map(|backend| backend.down).min().flatten();
+    let (mut total, mut healthy, mut usable) = (0u64, 0u64, 0u64);
+    let (mut out, mut useless) = (BTreeSet::new(), BTreeSet::new());
+    for Backend { name, weight, down } in backends {
+        total += u64::from(weight);
+        match down {
+            None => healthy += u64::from(weight),
+            Some(_) => drop(out.insert(name.to_owned())),
+        }
+        if down >= Some(DownCause::Refusing) && down > best {
+            useless.insert(name.to_owned());
+        } else {
+            usable += u64::from(weight);
+        }
+    }
+    // 0 means that no backend is healthy.
+    let share = (healthy * 100).checked_div(total).unwrap_or(100).max(u64::from(healthy > 0));
+    let is_too_little = share == 0 || healthy * 100 < usable * u64::from(panic);
+    if is_too_little { PoolDecision::Panic(share as u8, useless) } else { PoolDecision::Out(out) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The first letter of a name is the backend's state: healthy, unwell, refusing or silent. The last digit is its
+    /// weight.
+    fn backend(name: &str) -> Backend<'_> {
+        let down = match &name[..1] {
+            "h" => None,
+            "u" => Some(DownCause::Unwell),
+            "r" => Some(DownCause::Refusing),
+            _ => Some(DownCause::Silent),
+        };
+        Backend { name, weight: name[name.len() - 1..].parse().unwrap(), down }
+    }
+
+    #[test]
+    fn down_backends_are_out_unless_too_few_remain() {
+        // Backends, threshold, the healthy share in panic mode, and the backends that are out.
+        for (backends, threshold, panic, out) in [
+            ("", 50, None, ""),
+            ("h1 h2", 50, None, ""),
+            ("u1 h1", 50, None, "u1"),
+            ("u1 uu1 h1", 50, Some(33), ""),
+            ("u1 uu1 h1", 0, None, "u1 uu1"),
+            ("u9 h1", 50, Some(10), ""),
+            ("u1 h9", 50, None, "u1"),
+            ("u1 u2", 0, Some(0), ""),
+            ("u0 h1", 100, None, "u0"),
+            ("u1 h0", 0, Some(0), ""),
+            ("r1 r2 h1", 50, None, "r1 r2"),
+            ("s1 s2 h1", 50, None, "s1 s2"),
+            ("r1 u2 h1", 50, Some(25), "r1"),
+            ("r1 s1 u1", 50, Some(0), "r1 s1"),
+            ("r1 s1", 50, Some(0), "s1"),
+            ("r1 r2", 50, Some(0), ""),
+            ("s1 s2", 50, Some(0), ""),
+        ] {
+            let out = out.split_whitespace().map(str::to_owned).collect();
+            let expected = match panic {
+                Some(share) => PoolDecision::Panic(share, out),
+                None => PoolDecision::Out(out),
+            };
+            assert_eq!(judge(backends.split_whitespace().map(backend), threshold), expected, "{backends}");
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! Frame around everything stored or sent. A reader checks integrity, kind and key before it decodes the payload.
+//!
+//! Numbers are little-endian. Header and checksum have the same layout in every version. So damage can be distinguished
+//! from an unknown version. Large configurations are compressed: they have many megabytes, and must be on the voters' disks
+//! before they are committed.
+//!
+//! A payload that will get new fields is JSON. Bulk data whose layout is frozen is `postcard`, which has no field names.
+//! [`Kind::has_named_fields`] says which is which.
+
+use std::borrow::Cow;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::version::{ClusterVersion, SupportedVersions};
+
+/// Kind of a frame's payload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(u8)]
+pub enum Kind {
+    /// The cluster, node and disk that a log belongs to.
+    Identity = 1,
+    /// Term, vote, and the extent of the log.
+    Position = 2,
+    /// A state with its log index and term.
+    Snapshot = 3,
+    /// A log entry.
+    Entry = 4,
+    /// Term and checksum of a log entry, stored apart from it.
+    Mark = 5,
+    /// A command in a log entry.
+    Command = 6,
+    /// A message between Raft nodes.
+    Message = 7,
+    /// A node's report to the leader.
+    Report = 8,
+    /// A command that a member sends to the leader to propose.
+    Ask = 9,
+    /// The leader's answer.
+    Answer = 10,
+    /// A node's flow counts on draining backends.
+    Tally = 11,
+    /// A question to another node about its configuration.
+    ConfigRequest = 12,
+    /// The answer to it.
+    ConfigAnswer = 13,
+    /// A batch of flows.
+    Flows = 14,
+    /// The answer to it.
+    FlowsAnswer = 15,
+    /// A question to another node about a part of its state.
+    StatusRequest = 16,
+    /// The answer to it.
+    StatusAnswer = 17,
+    /// Objects and text of the configuration in force.
+    Content = 18,
+    /// A member's request for a new certificate.
+    SigningRequest = 24,
+    /// The certificate, or why there is none.
+    SigningAnswer = 25,
+    /// A request to another node to fall silent. The answer is a [`Kind::StatusAnswer`].
+    DrillRequest = 26,
+}
+
+impl Kind {
+    /// Returns whether the payload is JSON. Long JSON is compressed.
+    pub(crate) const fn has_named_fields(self) -> bool {
+        match self {
+            Self::Snapshot
+            | Self::Content
+            | Self::Command
+            | Self::Report
+            | Self::Ask
+            | Self::Answer
+            | Self::Tally
+            | Self::ConfigRequest
+            | Self::ConfigAnswer
+            | Self::SigningRequest
+            | Self::SigningAnswer
+            | Self::DrillRequest
+            | Self::StatusRequest
+            | Self::StatusAnswer => true,
+            Self::Identity
+            | Self::Position
+            | Self::Entry
+            | Self::Mark
+            | Self::Message
+            | Self::Flows
+            | Self::FlowsAnswer => false,
+        }
+    }
+}
+
+/// Why a frame is rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages say it")]
+pub enum FrameError {
+    #[error("damaged: wrong checksum")]
+    Damaged,
+    /// A newer version wrote it.
+    #[error("unknown format {found}, this version reads formats up to {known}: upgrade this node")]
+    Newer { found: u8, known: u8 },
+    /// The frame is intact, but has another kind, key or payload than expected.
+    #[error("intact, but of another kind, key or cluster")]
+    Foreign,
+}
+
+/// Newest format that this build reads.
+const VERSION: u8 = SupportedVersions::OWN.newest.0;
+/// Length of a frame's header, in bytes.
+pub const HEADER: usize = 16;
+/// Place of the header's flags.
+const FLAGS: usize = 2;
+/// The payload is compressed by LZ4, behind its length.
+const COMPRESSED: u8 = 1;
+/// Longest payload that is not compressed.
+const PLAIN_BYTES: usize = 16 << 10;
+/// Longest payload after decompression. A configuration file has at most 64 MiB.
+const PAYLOAD_BYTES: usize = 256 << 20;
+/// Length of the checksum at a frame's end, in bytes.
+pub const CHECKSUM: usize = 4;
+
+/// Encodes a payload that every version can read.
+pub fn seal(kind: Kind, key: u64, payload: &impl Serialize) -> Vec<u8> {
+    seal_for(ClusterVersion::FIRST, kind, key, payload)
+}
+
+/// Encodes a payload whose reader must support `version`.
+pub fn seal_for(version: ClusterVersion, kind: Kind, key: u64, payload: &impl Serialize) -> Vec<u8> {
+    let mut frame = vec![kind as u8, version.0, 0, 0, 0, 0, 0, 0];
+    frame.extend(key.to_le_bytes());
+    if kind.has_named_fields() {
+        serde_json::to_writer(&mut frame, payload).expect("all keys of maps are strings or numbers");
+    } else {
+        frame = postcard::to_extend(payload, frame).expect("all payload types have known lengths");
+    }
+    if kind.has_named_fields() && frame.len() > HEADER + PLAIN_BYTES {
+        frame[FLAGS] = COMPRESSED;
+        let compressed = lz4_flex::compress_prepend_size(&frame[HEADER..]);
+        frame.truncate(HEADER);
+        frame.extend(compressed);
+    }
+    let length = (frame.len() - HEADER) as u32;
+    frame[4..8].copy_from_slice(&length.to_le_bytes());
+    let checksum = crc32c::crc32c(&frame);
+    frame.extend(checksum.to_le_bytes());
+    frame
+}
+
+/// Checks a frame and decodes its payload.
+pub fn open<T: DeserializeOwned>(kind: Kind, key: u64, frame: &[u8]) -> Result<T, FrameError> {
+    let (found, payload) = check(frame)?;
+    if found != (kind as u8, key) {
+        return Err(FrameError::Foreign);
+    }
+    if frame[1] > VERSION {
+        return Err(FrameError::Newer { found: frame[1], known: VERSION });
+    }
+    let payload = match frame[FLAGS] & COMPRESSED {
+        0 => Cow::Borrowed(payload),
+        _ => Cow::Owned(decompress(payload).ok_or(FrameError::Foreign)?),
+    };
+    let decoded = if kind.has_named_fields() { serde_json::from_slice(&payload).ok() } else { unpack(&payload) };
+    decoded.ok_or(FrameError::Foreign)
+}
+
+/// Decodes `postcard` that fills all of `bytes`.
+fn unpack<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    match postcard::take_from_bytes(bytes) {
+        Ok((value, [])) => Some(value),
+        _ => None,
+    }
+}
+
+/// Bulk data inside JSON, for `#[serde(with)]`: one string, which is Base64 of `postcard`. The layout of its type is
+/// frozen. With field names, the slot table would be five times as long.
+pub(crate) mod packed {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::STANDARD;
+    use serde::de::{DeserializeOwned, Error as _};
+    use serde::ser::Error as _;
+    use serde::{Deserialize as _, Deserializer, Serialize, Serializer};
+
+    pub(crate) fn serialize<S: Serializer>(value: &impl Serialize, serializer: S) -> Result<S::Ok, S::Error> {
+        let bytes = postcard::to_stdvec(value).map_err(S::Error::custom)?;
+        serializer.serialize_str(&STANDARD.encode(bytes))
+    }
+
+    pub(crate) fn deserialize<'de, T: DeserializeOwned, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
+        let bytes = STANDARD.decode(String::deserialize(deserializer)?).map_err(D::Error::custom)?;
+        super::unpack(&bytes).ok_or_else(|| D::Error::custom("invalid packed data"))
+    }
+}
+
+fn decompress(payload: &[u8]) -> Option<Vec<u8>> {
+    let (length, _) = lz4_flex::block::uncompressed_size(payload).ok()?;
+    if length > PAYLOAD_BYTES { None } else { lz4_flex::decompress_size_prepended(payload).ok() }
+}
+
+/// Returns whether the header names this kind. The frame is not checked.
+pub fn says(frame: &[u8], kind: Kind) -> bool {
+    frame.first() == Some(&(kind as u8))
+}
+
+/// Returns the key in the header. The frame is not checked.
+pub fn key(frame: &[u8]) -> Option<u64> {
+    frame.get(8..HEADER)?.try_into().ok().map(u64::from_le_bytes)
+}
+
+/// Checks a frame and returns its kind, key and payload.
+fn check(frame: &[u8]) -> Result<((u8, u64), &[u8]), FrameError> {
+    let (body, checksum) = frame.split_last_chunk::<CHECKSUM>().ok_or(FrameError::Damaged)?;
+    let (header, payload) = body.split_first_chunk::<HEADER>().ok_or(FrameError::Damaged)?;
+    let length = u32::from_le_bytes([header[4], header[5], header[6], header[7]]);
+    if crc32c::crc32c(body) != u32::from_le_bytes(*checksum) || length as usize != payload.len() {
+        return Err(FrameError::Damaged);
+    }
+    let mut key = [0; 8];
+    key.copy_from_slice(&header[8..]);
+    Ok(((header[0], u64::from_le_bytes(key)), payload))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn opened_frame_equals_the_sealed_payload() {
+        let frame = seal(Kind::Entry, 7, &(1u8, "text".to_owned()));
+        assert_eq!(open(Kind::Entry, 7, &frame), Ok((1u8, "text".to_owned())));
+        assert_eq!(open::<(u8, String)>(Kind::Entry, 8, &frame), Err(FrameError::Foreign));
+        assert_eq!(open::<(u8, String)>(Kind::Mark, 7, &frame), Err(FrameError::Foreign));
+        assert_eq!(open::<u8>(Kind::Entry, 7, &frame), Err(FrameError::Foreign));
+    }
+
+    #[test]
+    fn long_payload_is_compressed() {
+        let text = "[[pool.backend]]\n".repeat(100_000);
+        let frame = seal(Kind::Command, 7, &text);
+        assert!(frame.len() < text.len() / 50, "{} bytes of {}", frame.len(), text.len());
+        assert_eq!(open(Kind::Command, 7, &frame), Ok(text));
+        let mut endless = frame;
+        endless[HEADER..HEADER + 4].copy_from_slice(&u32::MAX.to_le_bytes());
+        let body = endless.len() - CHECKSUM;
+        let checksum = crc32c::crc32c(&endless[..body]);
+        endless[body..].copy_from_slice(&checksum.to_le_bytes());
+        assert_eq!(open::<String>(Kind::Command, 7, &endless), Err(FrameError::Foreign));
+    }
+
+    #[test]
+    fn flipped_bits_and_truncation_are_detected() {
+        let frame = seal(Kind::Position, 0, &[3u64, 300, 70_000]);
+        for bit in 0..frame.len() * 8 {
+            let mut damaged = frame.clone();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(open::<[u64; 3]>(Kind::Position, 0, &damaged), Err(FrameError::Damaged), "bit {bit}");
+        }
+        for length in 0..frame.len() {
+            assert_eq!(open::<[u64; 3]>(Kind::Position, 0, &frame[..length]), Err(FrameError::Damaged));
+        }
+    }
+
+    #[test]
+    fn newer_format_is_not_reported_as_damage() {
+        let mut frame = seal(Kind::Command, 0, &1u8);
+        frame[1] = 9;
+        let body = frame.len() - CHECKSUM;
+        let checksum = crc32c::crc32c(&frame[..body]);
+        frame[body..].copy_from_slice(&checksum.to_le_bytes());
+        let rejected = open::<u8>(Kind::Command, 0, &frame).unwrap_err();
+        assert_eq!(rejected, FrameError::Newer { found: 9, known: VERSION });
+        assert!(rejected.to_string().contains("upgrade this node"));
+    }
+}

@@ -1,0 +1,83 @@
+//! Flap damping for peers and paths: the hold-down doubles with each failure, and shrinks again after time without one.
+
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+
+/// One failure is forgotten after this time without another.
+pub(crate) const FORGIVEN: Duration = Duration::from_secs(60);
+
+/// The failures of one peer or path that still count.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FlapDamping {
+    flaps: u32,
+    not_before: Time,
+    quiet_since: Time,
+}
+
+impl FlapDamping {
+    /// Creates a state without failures.
+    pub fn new(now: Time) -> Self {
+        Self { flaps: 0, not_before: Time::ZERO, quiet_since: now }
+    }
+
+    /// Forgets one failure if enough time has passed since the last change.
+    pub fn pass(&mut self, now: Time) {
+        if self.flaps > 0 && now - self.quiet_since >= FORGIVEN {
+            self.flaps -= 1;
+            self.quiet_since = now;
+        }
+    }
+
+    /// Records a failure. The hold-down is `least`, doubled for each failure that still counts, up to `most`.
+    pub fn record_failure(&mut self, now: Time, least: Duration, most: Duration) {
+        let doubled = least.saturating_mul(2u32.saturating_pow(self.flaps));
+        self.not_before = now + doubled.min(most);
+        self.flaps += 1;
+        self.quiet_since = now;
+    }
+
+    /// Whether the last failure is at least `least` ago. Earlier failures do not matter here.
+    pub(crate) fn is_hold_down_over(&self, now: Time, least: Duration) -> bool {
+        now - self.quiet_since >= least
+    }
+
+    /// Whether the hold-down is still running.
+    pub fn holds(&self, now: Time) -> bool {
+        now < self.not_before
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LEAST: Duration = Duration::from_millis(250);
+    const MOST: Duration = Duration::from_secs(30);
+
+    /// Records a failure and returns its hold-down.
+    fn hold_down(damping: &mut FlapDamping, now: Time) -> Duration {
+        damping.record_failure(now, LEAST, MOST);
+        let hold_down = damping.not_before - now;
+        assert!(damping.holds(now + hold_down - Duration::from_nanos(1)) && !damping.holds(now + hold_down));
+        hold_down
+    }
+
+    #[test]
+    fn hold_down_doubles_up_to_the_maximum_and_shrinks_step_by_step() {
+        let now = Time::from_secs(100);
+        let mut damping = FlapDamping::new(now);
+        let waits: Vec<Duration> = (0..40).map(|_| hold_down(&mut damping, now)).collect();
+        for (falls, wait) in waits.iter().enumerate() {
+            let doubled = LEAST.saturating_mul(1 << falls.min(20));
+            assert_eq!(*wait, doubled.min(MOST), "after {falls} falls");
+        }
+        let mut then = now;
+        for _ in 0..38 {
+            then += FORGIVEN;
+            damping.pass(then - Duration::from_nanos(1));
+            damping.pass(then);
+        }
+        assert_eq!(hold_down(&mut damping, then), LEAST * 4, "two failures still count");
+    }
+}

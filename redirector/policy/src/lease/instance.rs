@@ -1,0 +1,482 @@
+//! An instance's part: it claims the lease, renews it, and gives it up.
+//!
+//! ```text
+//! standby ─ its claim is committed ─► acquiring ─ a majority grants ─► active ─ hands over ─► leaving
+//!    ▲                                    │ no grants                    │ no renewal            │ stopped and flushed
+//!    └────────────────────────────────────┴──────────────────────────────┴───────────────────────┘
+//! ```
+//!
+//! A holder releases the lease only after its demotion. If that is [stuck](Activity::Stuck), the holder falls silent, so
+//! that the next one fences it. Without a fence, it goes on renewing, so that there is no next one.
+//!
+//! Call [`Instance::handle_answer`] for each answer. Then call [`Instance::update`], follow [`Instance::duty`], and send
+//! the result of [`Instance::poll`] to all voters.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+
+use super::history::Position;
+use super::message::{Answer, Renewal, View};
+use super::record::{Change, CopyId, Force, Holder, Step, Successor, Token};
+use super::recovery::{Condition, Copies, FileState, recoverable};
+
+/// Time between requests while a decision is due, and the longest one otherwise.
+const HURRY: Duration = Duration::from_millis(10);
+const INTERVAL_MAX: Duration = Duration::from_millis(100);
+
+/// A claim that gets no majority for this many of the longest leases is given up.
+const ACQUIRE_LEASES: u32 = 3;
+
+/// A claim of which no majority has learnt for this long is given up.
+const UNKNOWN_CLAIM_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A view that no voter confirms for this long yields to an older one. The cluster may have been restored from a backup.
+const FORGET_AFTER: Duration = Duration::from_secs(10);
+
+/// A holder whose node is not up hands over after this time. A node that has booted is down or syncing for a while, and
+/// its peer may count as up only because the cluster has not yet noticed the peer's boot.
+const BOOT_TIME: Duration = Duration::from_secs(15);
+
+/// What the application does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Activity {
+    /// It does not run, or it stands by.
+    #[default]
+    Idle,
+    /// It is being promoted or stopped.
+    Changing,
+    /// It serves.
+    Serving,
+    /// The hook `demote` runs or is due. The host may still have what the hook `promote` gave it.
+    Demoting,
+    /// The same after that hook has failed. The application has ended.
+    Stuck,
+}
+
+/// A standby that has all changes, and whose acknowledgements the holder waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Follower {
+    /// Its copy.
+    pub copy: CopyId,
+    /// Whether its application could be promoted.
+    pub is_fit: bool,
+}
+
+/// What the supervisor knows about its own host.
+#[derive(Clone, Debug, Default)]
+pub struct Local {
+    /// Its copy.
+    pub copy: CopyId,
+    /// Its replicated directory, if it has one.
+    pub files: Option<FileState>,
+    /// Whether its checkpoints have been part of a group. A new record cannot tell whether they are the newest.
+    pub is_used: bool,
+    /// Whether its disk and its application work.
+    pub is_fit: bool,
+    /// Whether the supervisor is about to end.
+    pub is_ending: bool,
+    /// What its application does.
+    pub activity: Activity,
+    /// Whether the next holder fences a host that has not released the lease.
+    pub has_fence: bool,
+    /// On the holder: its followers.
+    pub followers: BTreeMap<NodeId, Follower>,
+    /// On the holder, while it leaves: whether they have acknowledged its last change.
+    pub is_flushed: bool,
+}
+
+impl Local {
+    /// Returns whether its files, if it has any, are consistent and undamaged.
+    pub fn is_consistent(&self) -> bool {
+        self.files.is_none_or(|files| files.condition == Condition::Consistent)
+    }
+
+    /// Returns whether its disk has the generation of a token. Until then, the application must not be promoted.
+    pub fn has_begun(&self, token: Token) -> bool {
+        self.files.is_none_or(|files| files.position.is_some_and(|position| position.token == token))
+    }
+}
+
+/// What the supervisor must do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Duty {
+    /// Stand by. An application that is still active must stop by the [`Deadlines`].
+    StandBy,
+    /// Be active.
+    Serve(Token),
+    /// Stop the application, and flush its changes. The lease goes on.
+    Leave(Token),
+}
+
+/// When a lease ends without a further renewal. They count from the sending of the last one that a majority has granted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Deadlines {
+    /// After 65 % of the lease, writes fail and the application is asked to stop.
+    pub stop: Time,
+    /// After 80 %, it is killed.
+    pub kill: Time,
+    /// After 90 %, the kernel kills a supervisor that has not done that.
+    pub end: Time,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    /// With the time since which the lease has been free.
+    Standby(Option<Time>),
+    /// With the time of its start.
+    Acquiring(Time),
+    Active,
+    /// With the successor.
+    Leaving(Option<NodeId>),
+}
+
+/// A voter's last answer.
+#[derive(Clone, Copy, Debug)]
+struct LastAnswer {
+    at: Time,
+    /// The revision of its record, if it grants leases.
+    revision: Option<u64>,
+    /// The token whose holder was silent for it.
+    silent: Option<Token>,
+}
+
+/// The state of one instance.
+#[derive(Debug)]
+pub struct Instance {
+    me: Holder,
+    phase: Phase,
+    /// The newest view, its log index, and when a voter last had it.
+    view: Option<View>,
+    seen: (u64, Time),
+    answers: BTreeMap<NodeId, LastAnswer>,
+    /// The copies of the other instances, and the revision at which they were reported.
+    copies: (u64, Copies),
+    /// The last grant of each voter, for the present claim.
+    grants: BTreeMap<NodeId, Renewal>,
+    deadlines: Deadlines,
+    /// The claim that it has last given up, and its successor.
+    retired: Option<(Holder, Option<NodeId>)>,
+    /// The copies that it has proposed as in sync, and at which revision. They may still be committed.
+    proposed: (u64, BTreeSet<NodeId>),
+    /// When it last sent a request, and the change in it.
+    sent: (Time, Option<Change>),
+    /// Since when it has been active on a node that rests.
+    resting_since: Option<Time>,
+}
+
+impl Instance {
+    /// Creates the instance of a node. `random` must differ with each start.
+    pub fn new(node: NodeId, random: u64) -> Self {
+        Self {
+            me: Holder { node, claim: random },
+            phase: Phase::Standby(None),
+            view: None,
+            seen: Default::default(),
+            answers: BTreeMap::new(),
+            copies: Default::default(),
+            grants: BTreeMap::new(),
+            deadlines: Deadlines::default(),
+            retired: None,
+            proposed: Default::default(),
+            sent: Default::default(),
+            resting_since: None,
+        }
+    }
+
+    /// Returns the newest view of its group.
+    pub fn view(&self) -> Option<&View> {
+        self.view.as_ref()
+    }
+
+    /// Returns what the supervisor must do.
+    pub fn duty(&self) -> Duty {
+        match (self.phase, self.held_view()) {
+            (Phase::Active, Some(view)) => Duty::Serve(view.record.token),
+            (Phase::Leaving(_), Some(view)) => Duty::Leave(view.record.token),
+            _ => Duty::StandBy,
+        }
+    }
+
+    /// Returns whether the record names it as the holder, also by a claim that it has given up.
+    pub fn is_named(&self) -> bool {
+        let holder = self.view.as_ref().and_then(|view| view.record.holder);
+        holder.is_some_and(|holder| holder == self.me || self.retired.is_some_and(|(retired, _)| holder == retired))
+    }
+
+    /// Returns whether it keeps all instances from being promoted, since its host is not demoted and cannot be fenced.
+    /// Its lease may have ended, or be that of an earlier supervisor.
+    pub fn blocks_promotions(&self, local: &Local) -> bool {
+        let holder = self.view.as_ref().and_then(|view| view.record.holder_node());
+        matches!(local.activity, Activity::Demoting | Activity::Stuck)
+            && !local.has_fence
+            && holder == Some(self.me.node)
+    }
+
+    /// Returns when its present or last lease ends.
+    pub fn deadlines(&self) -> Deadlines {
+        self.deadlines
+    }
+
+    /// Returns whether the committed record names a node as in sync, or still might. The holder must wait for it then.
+    pub fn may_be_in_sync(&self, node: NodeId) -> bool {
+        let Some(View { record, .. }) = &self.view else { return true };
+        record.in_sync.contains_key(&node) || self.proposed.0 == record.revision && self.proposed.1.contains(&node)
+    }
+
+    /// Returns whether a majority of the voters answers.
+    pub fn has_majority(&self, now: Time) -> bool {
+        self.is_majority(now, |_| true)
+    }
+
+    /// Returns when the next request is due.
+    pub fn next_request_at(&self) -> Time {
+        let is_waiting = self.sent.1.is_some() || matches!(self.phase, Phase::Acquiring(_));
+        let interval = self.view.as_ref().map_or(INTERVAL_MAX, |view| INTERVAL_MAX.min(view.lease / 10));
+        self.sent.0 + if is_waiting { HURRY } else { interval }
+    }
+
+    /// Takes a voter's answer.
+    pub fn handle_answer(&mut self, from: NodeId, answer: Answer, now: Time) {
+        let Answer { index, view, grant, is_holder_silent, is_current, copies } = answer;
+        let reported_at = view.as_ref().map(|view| view.record.revision);
+        let silent = view.as_ref().filter(|_| is_holder_silent).map(|view| view.record.token);
+        let revision = view.as_ref().filter(|_| is_current).map(|view| view.record.revision);
+        self.answers.insert(from, LastAnswer { at: now, revision, silent });
+        let voters = view.as_ref().map(|view| view.voters.clone());
+        if index >= self.seen.0 || matches!(self.phase, Phase::Standby(_)) && now - self.seen.1 >= FORGET_AFTER {
+            (self.view, self.seen) = (view, (index, now));
+        }
+        self.note_copies(reported_at, copies);
+        let Some((grant, view)) = grant.zip(self.held_view()) else { return };
+        // A voter delays first grants after a change of the voters. That helps only if it knows of the change.
+        let counts = grant.is_established || voters.is_some_and(|voters| voters.keys().eq(view.voters.keys()));
+        let is_newer = self.grants.get(&from).is_none_or(|last| last.sent_at_ns < grant.sent_at_ns);
+        if grant.token == view.record.token && counts && is_newer {
+            self.grants.insert(from, grant);
+        }
+    }
+
+    fn note_copies(&mut self, reported_at: Option<u64>, copies: Copies) {
+        let revision = self.view.as_ref().map_or(0, |view| view.record.revision);
+        if self.copies.0 != revision {
+            self.copies = (revision, Copies::new());
+        }
+        if reported_at == Some(revision) {
+            self.copies.1.extend(copies);
+        }
+    }
+
+    /// Changes its phase, by the answers so far.
+    pub fn update(&mut self, local: &Local, now: Time) {
+        let is_holder = self.held_view().is_some();
+        let is_established = matches!(self.phase, Phase::Active | Phase::Leaving(_));
+        // A lease that has ended stays so, whatever arrives later.
+        if is_established && (!is_holder || now >= self.deadlines.stop) {
+            return self.retire(None);
+        }
+        self.extend_deadlines();
+        let is_resting = is_established && self.held_view().is_some_and(|view| view.hosts[&self.me.node].is_resting);
+        self.resting_since = is_resting.then(|| self.resting_since.unwrap_or(now));
+        match self.phase {
+            Phase::Standby(_) if is_holder => self.phase = Phase::Acquiring(now),
+            Phase::Standby(since) => self.phase = Phase::Standby(self.is_free(now).then(|| since.unwrap_or(now))),
+            Phase::Acquiring(since) => {
+                let timeout = match &self.view {
+                    Some(view) if self.could_be_granted(now) => view.record.longest_lease() * ACQUIRE_LEASES,
+                    _ => UNKNOWN_CLAIM_TIMEOUT,
+                };
+                if !is_holder || !local.is_fit || local.is_ending || now - since >= timeout {
+                    self.retire(None);
+                } else if self.granted_until(65) > now {
+                    self.phase = Phase::Active;
+                }
+            }
+            // Without its generation on disk it can get no standby, so it could never hand over.
+            Phase::Active if !local.is_fit && !self.held_view().is_some_and(|it| local.has_begun(it.record.token)) => {
+                self.retire(None);
+            }
+            Phase::Active => self.phase = self.handover(local, now).map_or(Phase::Active, Phase::Leaving),
+            Phase::Leaving(successor) => {
+                let is_over = local.activity == Activity::Idle || local.activity == Activity::Stuck && local.has_fence;
+                if is_over && local.is_flushed {
+                    self.retire(successor);
+                }
+            }
+        }
+    }
+
+    /// Returns the renewal and the change of the next request, if one is due.
+    pub fn poll(&mut self, local: &Local, now: Time) -> Option<(Option<Renewal>, Option<Change>)> {
+        // An isolated node must not make its agent start elections.
+        let view = self.view.as_ref().filter(|_| self.has_majority(now));
+        let change =
+            view.and_then(|view| Some(Change { revision: view.record.revision, step: self.step(view, local, now)? }));
+        if now < self.next_request_at() && change == self.sent.1 {
+            return None;
+        }
+        if let Some(Change { revision, step: Step::Update { in_sync, .. } }) = &change {
+            if self.proposed.0 != *revision {
+                self.proposed = (*revision, BTreeSet::new());
+            }
+            self.proposed.1.extend(in_sync.keys());
+        }
+        self.sent = (now, change.clone());
+        let is_established = self.duty() != Duty::StandBy;
+        let renewed = if self.blocks_promotions(local) { self.view.as_ref() } else { self.held_view() };
+        let renewal = renewed.map(|view| {
+            let (token, lease) = (view.record.token, view.lease);
+            Renewal { token, lease, sent_at_ns: now.as_nanos(), is_established }
+        });
+        Some((renewal, change))
+    }
+
+    /// Returns the view if it names this instance's present claim.
+    fn held_view(&self) -> Option<&View> {
+        self.view.as_ref().filter(|view| view.record.holder == Some(self.me) && view.hosts.contains_key(&self.me.node))
+    }
+
+    fn retire(&mut self, successor: Option<NodeId>) {
+        self.retired = Some((self.me, successor));
+        self.me.claim = self.me.claim.wrapping_add(1);
+        self.phase = Phase::Standby(None);
+        self.grants.clear();
+    }
+
+    /// Returns until when a majority has granted this share of the lease.
+    fn granted_until(&self, percent: u32) -> Time {
+        let Some(View { voters, .. }) = &self.view else { return Time::ZERO };
+        let grants = voters.keys().filter_map(|voter| self.grants.get(voter));
+        let mut times: Vec<Time> =
+            grants.map(|it| Time::from_nanos(it.sent_at_ns) + it.lease * percent / 100).collect();
+        times.sort_unstable();
+        times.into_iter().nth_back(voters.len() / 2).unwrap_or_default()
+    }
+
+    fn extend_deadlines(&mut self) {
+        let Deadlines { stop, kill, end } = self.deadlines;
+        let [stop, kill, end] =
+            [(stop, 65), (kill, 80), (end, 90)].map(|(at, share)| at.max(self.granted_until(share)));
+        self.deadlines = Deadlines { stop, kill, end };
+    }
+
+    /// Returns whether a majority of the voters has just given an answer for which `says` holds.
+    fn is_majority(&self, now: Time, says: impl Fn(&LastAnswer) -> bool) -> bool {
+        let Some(View { voters, lease, .. }) = &self.view else { return false };
+        let answers = voters.keys().filter_map(|voter| self.answers.get(voter));
+        answers.filter(|answer| now - answer.at < *lease / 2 && says(answer)).count() * 2 > voters.len()
+    }
+
+    /// Returns whether a majority could grant it a lease: these voters have the newest record. An agent that is cut off
+    /// from the leader answers too, but never learns of a new token.
+    fn could_be_granted(&self, now: Time) -> bool {
+        let Some(View { record, .. }) = &self.view else { return false };
+        self.is_majority(now, |answer| answer.revision >= Some(record.revision))
+    }
+
+    /// Returns whether it may claim the lease. A claim that nobody grants would only keep the other instances waiting.
+    fn is_free(&self, now: Time) -> bool {
+        let Some(View { record, .. }) = &self.view else { return false };
+        let is_over = record.holder.is_none() || self.is_majority(now, |answer| answer.silent == Some(record.token));
+        is_over && self.could_be_granted(now)
+    }
+
+    /// Returns the successor, perhaps none, if the holder should leave.
+    fn handover(&self, local: &Local, now: Time) -> Option<Option<NodeId>> {
+        let View { record, hosts, .. } = self.view.as_ref()?;
+        let can_serve = |node: &NodeId| {
+            local.followers.get(node).is_some_and(|it| it.is_fit && record.in_sync.get(node) == Some(&it.copy))
+        };
+        let best = hosts.iter().filter(|(node, _)| can_serve(node)).min_by_key(|(_, host)| host.is_resting);
+        let is_resting = hosts.get(&self.me.node).is_none_or(|host| host.is_draining)
+            || self.resting_since.is_some_and(|since| now - since >= BOOT_TIME);
+        let is_failing = !local.is_fit || !local.is_consistent();
+        match (record.successor, best) {
+            (Some(Successor { node, force }), _)
+                if node != self.me.node && (force != Force::None || can_serve(&node)) =>
+            {
+                Some(Some(node))
+            }
+            (_, Some((node, host))) if is_failing || local.is_ending || is_resting && !host.is_resting => {
+                Some(Some(*node))
+            }
+            _ => local.is_ending.then_some(None),
+        }
+    }
+
+    fn step(&self, view: &View, local: &Local, now: Time) -> Option<Step> {
+        let is_named_as_serving = view.record.is_serving && view.record.holder_node() == Some(self.me.node);
+        match self.phase {
+            _ if local.activity == Activity::Stuck && is_named_as_serving => Some(Step::Withdraw),
+            Phase::Standby(_) if local.activity != Activity::Idle => None,
+            Phase::Standby(free_since) => match self.retired {
+                Some((retired, successor)) if view.record.holder == Some(retired) => Some(Step::Release { successor }),
+                _ => match (now - free_since?, self.claim(view, local).zip(self.claim_delay(view, local))) {
+                    (free, Some((claim, delay))) => (free >= delay).then_some(claim),
+                    (free, None) => (view.record.holder.is_some() && free >= view.lease).then_some(Step::Expire),
+                },
+            },
+            Phase::Acquiring(_) => None,
+            Phase::Active if view.record.successor.is_some() && self.handover(local, now).is_none() => {
+                Some(Step::Decline)
+            }
+            Phase::Active => self.update_step(view, local, local.activity == Activity::Serving),
+            Phase::Leaving(_) => self.update_step(view, local, view.record.is_serving),
+        }
+    }
+
+    /// Returns the step that makes it the holder. `None` if its copy must not be promoted.
+    fn claim(&self, view: &View, local: &Local) -> Option<Step> {
+        let (record, Holder { node: me, claim }, copy) = (&view.record, self.me, local.copy);
+        let Some(files) = local.files else {
+            let is_unknown = record.in_sync.is_empty() && local.is_used && copy != CopyId::NONE;
+            let has_data = record.is_in_sync(me, copy) && !is_unknown || record.force(me) != Force::None;
+            return has_data.then_some(Step::Claim { claim, copy });
+        };
+
+        let (is_in_sync, force) = (record.in_sync.get(&me) == Some(&copy), record.force(me));
+        let may_claim = match files.condition {
+            Condition::Consistent => is_in_sync || force != Force::None,
+            // One bad block must not stop a group that has no better copy.
+            Condition::Damaged => is_in_sync && record.in_sync.len() == 1 || force == Force::Damaged,
+            Condition::Inconsistent => force == Force::Damaged,
+        };
+        if may_claim {
+            return Some(Step::Claim { claim, copy });
+        }
+
+        let mut copies = self.copies.1.clone();
+        copies.insert(me, (copy, files));
+        recoverable(view, &copies).is_ok_and(|nodes| nodes.contains(&me)).then_some(Step::Recover { claim, copy })
+    }
+
+    /// Returns how long a free lease is left to better instances. `None` if this one cannot serve.
+    fn claim_delay(&self, view: &View, local: &Local) -> Option<Duration> {
+        let (View { record, hosts, lease, .. }, me) = (view, self.me.node);
+        let host = hosts.get(&me).filter(|_| local.is_fit && !local.is_ending)?;
+        if record.successor.is_some_and(|successor| successor.node == me) {
+            return Some(Duration::ZERO);
+        }
+        // Instances claim one after the other. Their agents would otherwise split the votes of an election.
+        let is_rival = |node: &NodeId| record.in_sync.contains_key(node) && record.holder_node() != Some(*node);
+        let rank = hosts.range(..me).filter(|(node, host)| is_rival(node) && !host.is_resting).count() as u32;
+        Some(*lease * rank / 2 + *lease * (u32::from(record.successor.is_some()) + 2 * u32::from(host.is_resting)))
+    }
+
+    fn update_step(&self, view: &View, local: &Local, is_serving: bool) -> Option<Step> {
+        if !local.has_begun(view.record.token) {
+            return None;
+        }
+        let followers = local.followers.iter().map(|(node, follower)| (*node, follower.copy));
+        let in_sync: BTreeMap<NodeId, CopyId> = followers.chain([(self.me.node, local.copy)]).collect();
+        // Only a new revision shows that an earlier proposal will not be committed any more.
+        let is_settled = self.proposed.0 != view.record.revision || self.proposed.1.iter().eq(in_sync.keys());
+        let is_committed = is_serving == view.record.is_serving && in_sync == view.record.in_sync;
+        // A follower has this generation, but perhaps not yet its last sync.
+        let position = local.files.and_then(|files| files.position);
+        let floor = if in_sync.len() == 1 { position } else { position.map(|it| Position { syncs: 0, ..it }) };
+        (!is_committed || !is_settled).then_some(Step::Update { is_serving, in_sync, floor })
+    }
+}

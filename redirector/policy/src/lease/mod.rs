@@ -1,0 +1,31 @@
+//! Who is active, without I/O. The simulation runs the same code.
+//!
+//! ```text
+//! instance ─ request: renewal, change ─► each voter ─ answer: view, grant, "the holder is silent" ─► instance
+//!                                         └ the leader ─ proposes the change ─► Raft ─► record
+//! ```
+//!
+//! Raft decides who holds the lease, with which token, and which copies are in sync: the [`GroupRecord`]. Renewals need no
+//! leader and no disk. Each [`Voter`] grants them for the newest token that it knows, and starts with a new token only
+//! after its last grant has ended. An [`Instance`] is active while a majority has granted its token.
+//!
+//! A copy is in sync only while its supervisor runs. After a restart, its [`History`] decides: see [`recoverable`].
+//!
+//! Two majorities share a voter, so two leases never overlap. That needs clocks whose rates differ by less than 10 %.
+//! See Gray and Cheriton, "Leases" (SOSP 1989), and Burrows, "The Chubby lock service" (OSDI 2006), section 2.4.
+
+mod history;
+mod instance;
+mod message;
+mod record;
+mod recovery;
+#[cfg(test)]
+mod tests;
+mod voter;
+
+pub use history::{History, Origin, Position};
+pub use instance::{Activity, Deadlines, Duty, Follower, Instance, Local};
+pub use message::{Answer, Host, Progress, Renewal, Report, Request, View};
+pub use record::{Change, CopyId, Force, GroupRecord, Holder, Refusal, Step, Successor, Token};
+pub use recovery::{Condition, Copies, FileState, NoRecovery, recoverable};
+pub use voter::Voter;

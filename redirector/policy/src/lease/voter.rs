@@ -1,0 +1,68 @@
+//! A voter's part: it grants the lease of each group to one token at a time. It stores nothing on disk.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+
+use super::message::{Renewal, View};
+use super::record::Token;
+
+/// What a voter has promised.
+#[derive(Debug)]
+pub struct Voter {
+    voters: BTreeSet<NodeId>,
+    /// When it started, or the voters changed. A lease from before may rest on its last run, or on other voters.
+    changed_at: Time,
+    /// By group. A removed group stays: it may come back while its lease runs.
+    promises: BTreeMap<String, Promise>,
+}
+
+#[derive(Debug, Default)]
+struct Promise {
+    /// The last token that it has granted, and until when.
+    granted: (Token, Time),
+    /// The newest token that it knows, and when it last heard that holder or learned of it.
+    heard: (Token, Time),
+}
+
+impl Voter {
+    /// Creates a voter that has just started.
+    pub fn new(now: Time) -> Self {
+        Self { voters: BTreeSet::new(), changed_at: now, promises: BTreeMap::new() }
+    }
+
+    /// Takes the voters of the committed state.
+    pub fn set_voters(&mut self, voters: BTreeSet<NodeId>, now: Time) {
+        if voters != self.voters {
+            (self.voters, self.changed_at) = (voters, now);
+        }
+    }
+
+    /// Returns whether it grants a renewal. The view must be as new as any that this voter had before its start.
+    pub fn grants(&mut self, group: &str, view: &View, from: NodeId, renewal: Renewal, now: Time) -> bool {
+        let Renewal { token, lease, is_established, .. } = renewal;
+        let longest = view.record.longest_lease();
+        if token != view.record.token || view.record.holder_node() != Some(from) || lease > longest {
+            return false;
+        }
+        let promise = self.promises.entry(group.to_owned()).or_default();
+        promise.heard = (token, now);
+        let (last, until) = promise.granted;
+        let is_free = last == token || last == view.record.released || now >= until;
+        let grants = is_established || is_free && now >= self.changed_at + longest;
+        if grants {
+            promise.granted = (token, until.max(now + lease));
+        }
+        grants
+    }
+
+    /// Returns whether it has not heard the holder for a whole lease.
+    pub fn is_holder_silent(&mut self, group: &str, view: &View, now: Time) -> bool {
+        let heard = &mut self.promises.entry(group.to_owned()).or_default().heard;
+        if heard.0 != view.record.token {
+            *heard = (view.record.token, now);
+        }
+        now - heard.1 >= view.lease
+    }
+}

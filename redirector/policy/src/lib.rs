@@ -1,0 +1,26 @@
+//! The cluster's rules. Nothing here reads a clock, a socket, a disk or a map: the caller passes events and the time.
+//!
+//! | module | decides or defines |
+//! |---|---|
+//! | [`state`] | the committed state, and the effect of each command |
+//! | [`planner`], [`raft_status`] | what the leader proposes, and what it knows about Raft |
+//! | [`slots`], [`maglev`] | which node owns a flow, and which backend gets it |
+//! | [`backend`], [`flap_damping`] | which paths and backends are used |
+//! | [`vip`] | which node holds a VIP |
+//! | [`lease`] | which instance of a standby group is active |
+//! | [`lifecycle`] | when a supervised application is started, promoted, demoted and killed |
+//! | [`codec`], [`version`] | the frame of all that is stored or sent, and its version |
+#![deny(missing_docs, unsafe_code)]
+
+pub mod backend;
+pub mod codec;
+pub mod flap_damping;
+pub mod lease;
+pub mod lifecycle;
+pub mod maglev;
+pub mod planner;
+pub mod raft_status;
+pub mod slots;
+pub mod state;
+pub mod version;
+pub mod vip;

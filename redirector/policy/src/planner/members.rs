@@ -1,0 +1,64 @@
+//! Plans the removal of members, their names and versions, and the rotation of their heartbeat key.
+
+use std::collections::BTreeMap;
+
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+
+use super::{Planner, PlannerInput, note};
+use crate::state::{ClusterState, Command};
+
+/// Longest name of a node.
+const NAME_LENGTH: usize = 63;
+
+impl Planner {
+    /// Plans the next step of the heartbeat key's rotation, after every present node has installed the one before.
+    pub(super) fn heartbeat_key(&self, state: &ClusterState, now: Time) -> Option<Command> {
+        let since = state.heartbeat_keys.since;
+        let has_installed = |id| self.report(id, now).is_some_and(|report| report.installed >= since);
+        let mut present = state.members.iter().filter(|(_, member)| member.is_present());
+        let is_due = state.heartbeat_keys.is_changing() && present.all(|(&id, _)| has_installed(id));
+        is_due.then_some(Command::HeartbeatKeyStep { since })
+    }
+
+    /// Removes a member that the configuration has not listed for a while. The last voter stays.
+    pub(super) fn removal(&mut self, view: &PlannerInput<'_>, now: Time) -> Option<Command> {
+        for &id in view.state.members.keys() {
+            note(&mut self.removed_since, id, view.removed_members.contains(&id), now);
+        }
+        self.removed_since.retain(|id, _| view.state.members.contains_key(id));
+        let others_vote = |id: NodeId| view.state.voters().any(|voter| voter != id);
+        let is_due = |&(&id, &since): &(&NodeId, &Time)| now - since >= self.timeouts.removal && others_vote(id);
+        self.removed_since.iter().find(is_due).map(|(&id, _)| Command::Leave(id))
+    }
+
+    /// Sets the names that nodes and witnesses report.
+    pub(super) fn names(&self, state: &ClusterState, now: Time) -> Option<Command> {
+        let mut names = state.names.clone();
+        names.retain(|id, _| state.members.contains_key(id));
+        for &id in state.members.keys() {
+            let Some(name) = self.report(id, now).map(|report| &report.name).filter(|name| is_name(name)) else {
+                continue;
+            };
+            if *name == format!("n{id}") {
+                names.remove(&id);
+            } else {
+                names.insert(id, name.clone());
+            }
+        }
+        (names != state.names).then_some(Command::SetNames(names))
+    }
+
+    /// Sets the cluster versions that nodes and witnesses report. They are committed, since they also count while a
+    /// member is down.
+    pub(super) fn supported_versions(&self, state: &ClusterState, now: Time) -> Option<Command> {
+        let reported = state.members.keys().filter_map(|&id| Some((id, self.report(id, now)?.versions)));
+        let changed: BTreeMap<_, _> = reported.filter(|&(id, versions)| versions != state.supported_by(id)).collect();
+        (!changed.is_empty()).then_some(Command::SetSupportedVersions(changed))
+    }
+}
+
+/// Returns whether a reported name can be shown.
+fn is_name(name: &str) -> bool {
+    (1..=NAME_LENGTH).contains(&name.len()) && name.chars().all(|c| c.is_ascii_graphic())
+}

@@ -1,0 +1,141 @@
+//! Plans the active backend of pools with `one_active`.
+//!
+//! ```text
+//! serving A ─ A is down on a majority, or drained ─► stopped ─ no node sends to A, B is healthy ─► serving B
+//! ```
+//!
+//! A switch takes two commits, so that no two nodes serve different backends at the same time. The pool of a group follows
+//! its lease instead.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_config::{Objects, PoolConfig};
+
+use super::{NodeReport, Planner};
+use crate::state::{ActiveStep, ClusterState, Command, LogIndex, OneActive, Pool};
+
+/// A switch waits this long for nodes that do not confirm the stop. A node without a majority has fenced all backends
+/// after 2.75 s: 1 s to miss its leader, 0.75 s until consensus has stalled, and 1 s until it acts.
+const FENCE_TIME: Duration = Duration::from_secs(5);
+
+/// A backend waits this long for those before it, while their checks have no result.
+const CHECK_TIME: Duration = Duration::from_secs(10);
+
+/// The pools with `one_active`.
+#[derive(Default)]
+pub(super) struct OneActivePools {
+    /// The configuration that `pools` are from. It may have thousands of others.
+    objects: Arc<Objects>,
+    pools: Vec<Arc<PoolConfig>>,
+    /// By pool: the log index of its last step, and when this planner learned of it.
+    stepped_at: BTreeMap<String, (LogIndex, Time)>,
+}
+
+impl OneActivePools {
+    /// Returns each pool with the time since its last step.
+    fn of<'a>(&mut self, state: &'a ClusterState, now: Time) -> Vec<(Arc<PoolConfig>, &'a Pool, Duration)> {
+        let objects = &state.config.content.objects;
+        if !Arc::ptr_eq(&self.objects, objects) {
+            self.objects = objects.clone();
+            self.pools =
+                objects.pools().iter().filter(|pool| pool.one_active && pool.group.is_none()).cloned().collect();
+            self.stepped_at.retain(|name, _| state.pools.contains_key(name));
+        }
+        let mut all = Vec::new();
+        for config in &self.pools {
+            let Some(pool) = state.pools.get(&config.name) else { continue };
+            let step = self.stepped_at.entry(config.name.clone()).or_insert((pool.since, now));
+            if step.0 != pool.since {
+                *step = (pool.since, now);
+            }
+            all.push((config.clone(), &**pool, now - step.1));
+        }
+        all
+    }
+}
+
+/// What the nodes report about the backends of one pool.
+struct Votes<'a> {
+    pool: &'a str,
+    reports: &'a [&'a NodeReport],
+    /// Number of the nodes that have a say, also those without a report.
+    judges: usize,
+}
+
+impl Votes<'_> {
+    fn count(&self, backend: &str, list: fn(&NodeReport) -> &BTreeMap<String, BTreeSet<String>>) -> usize {
+        let lists = self.reports.iter().filter_map(|report| list(report).get(self.pool));
+        lists.filter(|backends| backends.contains(backend)).count()
+    }
+
+    fn is_down(&self, backend: &str) -> bool {
+        self.count(backend, |report| &report.dead) * 2 > self.judges
+    }
+
+    /// A backend without results is not healthy: it may be a replica.
+    fn is_healthy(&self, backend: &str) -> bool {
+        self.count(backend, |report| &report.verified) * 2 >= self.judges.max(1)
+    }
+}
+
+impl Planner {
+    /// Plans the next step of each pool with `one_active`.
+    pub(super) fn active_backends(&mut self, state: &ClusterState, now: Time) -> Option<Command> {
+        let pools = self.one_active.of(state, now);
+        if pools.is_empty() {
+            return None;
+        }
+        let judges = self.judges(state, now);
+        let reports: Vec<&NodeReport> = judges.iter().filter_map(|id| self.report(*id, now)).collect();
+        let mut steps = Vec::new();
+        for (config, pool, waited) in pools {
+            let votes = Votes { pool: &config.name, reports: &reports, judges: judges.len() };
+            let last = match &pool.one_active {
+                Some(OneActive::Stopped(last)) => Some(last),
+                _ => None,
+            };
+            let next = match pool.active() {
+                Some(active) => votes.is_down(active).then(|| OneActive::Stopped(active.clone())),
+                None => first_healthy(&config, pool, last, &votes, waited)
+                    .filter(|next| {
+                        last == Some(next) || waited >= FENCE_TIME || self.have_all_stopped(state, pool, now)
+                    })
+                    .map(OneActive::Serving),
+            };
+            steps.extend(next.map(|next| ActiveStep { pool: config.name.clone(), since: pool.since, next }));
+        }
+        (!steps.is_empty()).then_some(Command::SetActive(steps))
+    }
+
+    /// Returns whether all present nodes have installed the last step of a pool.
+    fn have_all_stopped(&self, state: &ClusterState, pool: &Pool, now: Time) -> bool {
+        let mut present = state.members.keys().filter(|id| state.is_present(**id));
+        present.all(|id| self.report(*id, now).is_some_and(|report| report.installed >= pool.since))
+    }
+}
+
+/// Returns the backend to start: the `last` active one if it is healthy, or else the first healthy one in the
+/// configuration.
+fn first_healthy(
+    config: &PoolConfig,
+    pool: &Pool,
+    last: Option<&String>,
+    votes: &Votes<'_>,
+    waited: Duration,
+) -> Option<String> {
+    let in_file = config.backends.iter().map(|backend| &backend.name);
+    // Backends from DNS are not in the file.
+    let in_order = last.into_iter().chain(in_file).chain(pool.configured.0.keys());
+    for backend in in_order.filter(|backend| pool.weight(backend) > 0) {
+        if votes.is_healthy(backend) {
+            return Some(backend.clone());
+        }
+        if !votes.is_down(backend) && waited < CHECK_TIME {
+            return None;
+        }
+    }
+    None
+}

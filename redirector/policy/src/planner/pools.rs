@@ -1,0 +1,108 @@
+//! Plans the migrations of pools.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+
+use super::{NodeReport, Planner};
+use crate::state::{ClusterState, Command, EntrySelection, EntrySet, MigrationPhase, MigrationStep, Pool, PoolStep};
+
+/// Most pools in one command. Each may have a bit for each entry of its table, and commands have a maximum size.
+const STEPS_AT_ONCE: usize = 512;
+
+impl Planner {
+    /// Plans the next step of each migration whose last step every present node has installed.
+    ///
+    /// New flows do not wait for long: a node that nobody repairs must not prevent maintenance, and clients lose more
+    /// through a failed backend than through nodes that disagree. A late node still sends some flows of a stateless
+    /// service to other backends than the rest of the cluster, until it has caught up. The migration ends only after
+    /// that, so flows that its slots' owners do not know keep these backends.
+    pub(super) fn pools(&mut self, state: &ClusterState, now: Time) -> Option<Command> {
+        if self.settled_index == state.index {
+            return None;
+        }
+        let is_unsettled = |pool: &Arc<Pool>| pool.phase() != MigrationPhase::Settled;
+        self.settled_at.retain(|name, _| state.pools.get(name).is_some_and(is_unsettled));
+        self.stepped_at.retain(|name, _| state.pools.get(name).is_some_and(is_unsettled));
+        let mut steps = Vec::new();
+        if !state.pools.values().any(is_unsettled) {
+            self.settled_index = state.index;
+            return None;
+        }
+        for (name, pool) in state.pools.iter().filter(|(_, pool)| is_unsettled(pool)) {
+            let last = *self.settled_at.entry(name.clone()).or_insert(now);
+            let step = self.stepped_at.entry(name.clone()).or_insert((pool.since, now));
+            if step.0 != pool.since {
+                *step = (pool.since, now);
+            }
+            let waited = now - step.1;
+            let (mut reports, mut late) = (Vec::new(), Vec::new());
+            for (&id, _) in state.members.iter().filter(|(_, member)| member.is_present()) {
+                match self.report(id, now).filter(|report| report.installed >= pool.since) {
+                    Some(report) => reports.push(report),
+                    None => late.push(id),
+                }
+            }
+            if !late.is_empty() && !self.goes_on_without(&late, pool, waited) {
+                continue;
+            }
+            let advance = match pool.phase() {
+                MigrationPhase::Settled => continue,
+                MigrationPhase::Announced => MigrationStep::Switch,
+                MigrationPhase::Agreed => MigrationStep::Settle,
+                MigrationPhase::Switched => {
+                    let may_settle_some = now - last >= self.timeouts.settling;
+                    let Some(entries) = quiet(name, pool, &reports, may_settle_some) else { continue };
+                    self.settled_at.insert(name.clone(), now);
+                    MigrationStep::Agree(entries)
+                }
+            };
+            steps.push(PoolStep { pool: name.clone(), since: pool.since, advance });
+            if steps.len() == STEPS_AT_ONCE {
+                break;
+            }
+        }
+        // One pool at a time, since it takes as long as computing several tables.
+        if steps.is_empty()
+            && let Some((name, pool)) = state.pools.iter().find(|(_, pool)| pool.needs_folding())
+        {
+            steps.push(PoolStep { pool: name.clone(), since: pool.since, advance: MigrationStep::Fold });
+        }
+        (!steps.is_empty()).then_some(Command::PoolSteps(steps))
+    }
+
+    /// Returns whether new flows follow a change although some nodes have not installed it for `waited`.
+    fn goes_on_without(&self, late: &[NodeId], pool: &Pool, waited: Duration) -> bool {
+        let are_suspect = late.iter().all(|id| self.suspected_since.contains_key(id));
+        // A node without an agent relays its packets when a backend has failed.
+        let is_away = |id| self.suspected_since.contains_key(id) || self.silent_since.contains_key(id);
+        let timeout = match (are_suspect, pool.removes_failed_backend()) {
+            (_, true) if late.iter().all(is_away) => Duration::ZERO,
+            (true, _) | (_, true) => self.timeouts.late_at_failure,
+            (false, false) => self.timeouts.late,
+        };
+        pool.phase() == MigrationPhase::Announced && waited >= timeout
+    }
+}
+
+/// Returns the migrating entries whose flows are all on their current backend, on every node. `None` if there are none,
+/// or if a report is missing. If not all entries are quiet, it returns some only if `may_be_some` is set.
+fn quiet(name: &str, pool: &Pool, reports: &[&NodeReport], may_be_some: bool) -> Option<EntrySelection> {
+    let mut entries_with_old_flows = EntrySet::default();
+    for report in reports {
+        entries_with_old_flows.extend(report.entries_with_old_flows.get(name)?);
+    }
+    if entries_with_old_flows.is_empty() {
+        return Some(EntrySelection::All);
+    }
+    if !may_be_some {
+        return None;
+    }
+    let (entries, _) = pool.named_entries();
+    let quiet: EntrySet = (0..entries.len())
+        .filter(|&entry| entries[entry].is_migrating() && !entries_with_old_flows.contains(entry))
+        .collect();
+    (!quiet.is_empty()).then_some(EntrySelection::Some(quiet))
+}

@@ -1,0 +1,156 @@
+//! Plans the moves of slots to their target owners.
+//!
+//! A node gets a slot only after it has the slot's flows. A new first or second owner is first ranked behind the
+//! present ones, so that it receives copies of the flows. It takes its rank when it reports that it has them.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+
+use super::{NodeReport, Planner, rollout};
+use crate::slots;
+use crate::slots::{FULL_SHARE, Ranks};
+use crate::state::{ClusterState, Command, LogIndex, ServingState, Slot};
+
+/// Algorithm number of the target ranking.
+const ALGORITHM: u32 = 1;
+
+/// One command moves at most this fraction of all slots.
+const MAX_FRACTION: usize = 16;
+
+/// The target ranks of all slots. Cached, since they take a while to compute.
+#[derive(Default)]
+pub(super) struct Target {
+    weights: Vec<(NodeId, u32)>,
+    ranks: Vec<Ranks>,
+}
+
+/// Log indexes of recent slot changes with their times, while packets are forwarded to previous owners.
+#[derive(Default)]
+pub(super) struct Forwarding {
+    changed: VecDeque<(LogIndex, Time)>,
+}
+
+impl Planner {
+    /// Plans the next move of slots towards their target.
+    pub(super) fn slots(&mut self, state: &ClusterState, now: Time) -> Option<Command> {
+        self.set_target(state, now);
+        let wanted = |at: usize| self.next_ranks(state, &state.slots[at], self.target.ranks[at], now);
+        let count = state.slots.len();
+        // Check this first: nearly all slots are on target nearly always.
+        let is_wrong = |at: usize| state.slots[at].ranks != self.target.ranks[at];
+        let first = (0..count).find(|&at| is_wrong(at) && wanted(at) != state.slots[at].ranks)?;
+        let ranks: Vec<Ranks> = (first..count.min(first + count.div_ceil(MAX_FRACTION))).map(wanted).collect();
+        Some(Command::Move { first: first as u32, ranks })
+    }
+
+    /// Returns whether a node is ranked in every slot where it should be first or second, and has the flows of all its
+    /// slots.
+    pub(super) fn has_its_flows(&self, state: &ClusterState, id: NodeId, report: &NodeReport) -> bool {
+        state.slots.iter().zip(&self.target.ranks).all(|(slot, target)| {
+            let is_ranked = slot.ranks.contains(&id);
+            (is_ranked || !target[..2].contains(&id)) && (!is_ranked || report.resynced >= slot.since)
+        })
+    }
+
+    /// Updates the target ranks. Nodes with a silent agent get no slots, unless all agents are silent. Each node's
+    /// weight is reduced by its health, unless all nodes are unhealthy.
+    pub(super) fn set_target(&mut self, state: &ClusterState, now: Time) {
+        let mut weights = state.weights();
+        let is_silent =
+            |id: &NodeId| self.silent_since.get(id).is_some_and(|&at| now - at >= self.silent_timeout(state, *id));
+        weights.retain(|(id, _)| !is_silent(id));
+        if weights.is_empty() {
+            weights = state.weights();
+        }
+        let shares: Vec<u8> = weights.iter().map(|&(id, _)| self.share(state, id, now)).collect();
+        if shares.iter().any(|share| *share != 0) && shares.iter().any(|share| *share != FULL_SHARE) {
+            weights.iter_mut().zip(shares).for_each(|((_, weight), share)| *weight *= u32::from(share));
+            weights.retain(|&(_, weight)| weight != 0);
+        }
+        rollout::add_small_share(state, &mut weights);
+        if (&self.target.weights, self.target.ranks.len()) != (&weights, state.slots.len()) {
+            self.target.ranks = slots::target(&weights, state.slots.len(), ALGORITHM).unwrap_or_default();
+            self.target.weights = weights;
+        }
+    }
+
+    /// Returns how long a node without an agent keeps its slots.
+    fn silent_timeout(&self, state: &ClusterState, id: NodeId) -> Duration {
+        match self.uses_failed_backend(state, id) {
+            true => self.timeouts.silent.min(self.timeouts.silent_at_failure),
+            false => self.timeouts.silent,
+        }
+    }
+
+    /// Returns whether a node's tables may still send new flows to a failed backend.
+    fn uses_failed_backend(&self, state: &ClusterState, id: NodeId) -> bool {
+        let installed = self.reports.get(&id).map_or(LogIndex::NONE, |(_, report)| report.installed);
+        state.has_failure_since(installed)
+    }
+
+    /// Returns how long packets of unknown flows are forwarded to the previous owner of a slot. Not for long if its agent
+    /// is away and its tables name a failed backend: then it knows little, and sends new UDP flows there.
+    pub(super) fn forwarding_time(&self, state: &ClusterState, new_flows: Duration) -> Duration {
+        match self.silent_since.keys().any(|id| self.uses_failed_backend(state, *id)) {
+            true => self.timeouts.silent_at_failure,
+            false => self.timeouts.forwarding.max(new_flows),
+        }
+    }
+
+    /// Returns the share of slots that a node's health allows, in quarters. A failing disk may delay a node's report,
+    /// so its heartbeats to other nodes count too.
+    fn share(&self, state: &ClusterState, id: NodeId, now: Time) -> u8 {
+        if self.majority_reports(state, id, now, |report| &report.unhealthy_peers) {
+            return 0;
+        }
+        self.report(id, now).map_or(FULL_SHARE, |report| report.share.min(FULL_SHARE))
+    }
+
+    /// Returns the next ranks of a slot on the way to `target`.
+    fn next_ranks(&self, state: &ClusterState, slot: &Slot, target: Ranks, now: Time) -> Ranks {
+        let [primary, secondary, ..] = slot.ranks;
+        let has_flows = |id: NodeId| {
+            let confirmed = || self.report(id, now).is_some_and(|report| report.resynced >= slot.since);
+            let ranked = slot.ranks.contains(&id)
+                && state.members.get(&id).is_some_and(|one| one.serving_state == ServingState::Up);
+            id == NodeId::NONE || id == primary || ranked && confirmed()
+        };
+        if target[0] == NodeId::NONE {
+            return slot.ranks;
+        }
+        if primary == NodeId::NONE || has_flows(target[0]) && has_flows(target[1]) {
+            return target;
+        }
+        let mut ranks = Ranks::default();
+        let mut rank = 0;
+        for id in [primary, secondary].into_iter().chain(target) {
+            if id != NodeId::NONE && rank < ranks.len() && !ranks.contains(&id) {
+                ranks[rank] = id;
+                rank += 1;
+            }
+        }
+        // If only ranks behind the second differ, a change gains nothing.
+        if target[..2].iter().all(|id| slot.ranks.contains(id)) { slot.ranks } else { ranks }
+    }
+}
+
+impl Forwarding {
+    /// Clears the previous owners of slots that changed at least `long` ago.
+    pub(super) fn step(&mut self, state: &ClusterState, now: Time, long: Duration) -> Option<Command> {
+        let newest = state.slots.iter().filter(|slot| slot.previous != NodeId::NONE).map(|slot| slot.since).max();
+        let Some(newest) = newest else {
+            self.changed.clear();
+            return None;
+        };
+        if self.changed.back().is_none_or(|&(version, _)| version < newest) {
+            self.changed.push_back((newest, now));
+        }
+        let (unchanged_since, _) = *self.changed.front().filter(|(_, at)| now - *at >= long)?;
+        self.changed.pop_front();
+        let is_asked = |slot: &Slot| slot.previous != NodeId::NONE && slot.since <= unchanged_since;
+        state.slots.iter().any(is_asked).then_some(Command::Forget { unchanged_since })
+    }
+}

@@ -1,0 +1,472 @@
+mod backends;
+mod one_active;
+mod rollout;
+mod witness;
+
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+
+use super::*;
+use crate::slots::{FULL_SHARE, target};
+use crate::state::{
+    Content, EntrySet, LogIndex, Member, MemberState, MigrationPhase, PoolWeights, RaftMembership, ServiceHome,
+};
+
+const SLOTS: u32 = 256;
+const PASS: Duration = Duration::from_millis(100);
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// A committed state with its planner, and the reports that its nodes send.
+struct World {
+    state: ClusterState,
+    planner: Planner,
+    reports: BTreeMap<NodeId, NodeReport>,
+    vips: BTreeMap<String, Vec<NodeId>>,
+    times: PoolTimers,
+    /// Members that the configuration does not list any more.
+    removed: BTreeSet<NodeId>,
+    now: Time,
+}
+
+impl World {
+    fn of(nodes: u8) -> Self {
+        let member = |id: NodeId| Member {
+            address: String::new(),
+            weight: 1,
+            membership: Some(RaftMembership { disk: id.0.into(), votes: true }),
+            serving_state: ServingState::Up,
+            draining: false,
+            drained: false,
+            incarnation: 1,
+        };
+        let mut state = ClusterState::genesis(NodeId(1), member(NodeId(1)), SLOTS, Content::default());
+        state.members.extend((2..=nodes).map(NodeId).map(|id| (id, member(id))));
+        let ranks = target(&state.weights(), SLOTS as usize, 1).unwrap();
+        state.apply(LogIndex(2), &Command::Move { first: 0, ranks }).unwrap();
+        let report = NodeReport { incarnation: 1, ..NodeReport::default() };
+        let reports = NodeId::up_to(nodes).map(|id| (id, report.clone())).collect();
+        Self {
+            state,
+            planner: Planner::new(PlannerTimeouts::default()),
+            reports,
+            vips: BTreeMap::new(),
+            times: PoolTimers::default(),
+            removed: BTreeSet::new(),
+            now: Time::ZERO,
+        }
+    }
+
+    fn status(&self) -> RaftStatus {
+        RaftStatus {
+            role: Role::Leader,
+            term: 1,
+            leader: Some(NodeId(1)),
+            commit: self.state.index,
+            applied: self.state.index,
+            last: self.state.index,
+            peers: Vec::new(),
+            rivals: BTreeSet::new(),
+            candidates: BTreeSet::new(),
+            has_quorum: true,
+            is_redundant: true,
+        }
+    }
+
+    /// Advances time by 100 ms: nodes report, and all proposals are committed.
+    fn pass(&mut self) -> Vec<Command> {
+        self.now += PASS;
+        for (&id, report) in &self.reports {
+            self.planner.handle_report(id, report.clone(), self.now);
+        }
+        let status = self.status();
+        let (welcome, vips, times) = (BTreeSet::new(), &self.vips, &self.times);
+        let (state, strangers, removed_members) = (&self.state, BTreeMap::new(), self.removed.clone());
+        let view = PlannerInput {
+            state,
+            status: &status,
+            strangers,
+            allowed_members: &welcome,
+            removed_members,
+            vips,
+            service_pools: None,
+            times,
+        };
+        let plans = self.planner.plan(&view, self.now);
+        for (concern, command) in &plans {
+            self.state.apply(self.state.index.next(), command).unwrap();
+            self.planner.finished(*concern);
+        }
+        plans.into_iter().map(|(_, command)| command).collect()
+    }
+
+    /// All reporting nodes have installed the state and have all flows.
+    fn catch_up(&mut self) {
+        for report in self.reports.values_mut() {
+            (report.installed, report.resynced) = (self.state.index, self.state.index);
+        }
+    }
+
+    fn settle(&mut self) {
+        for _ in 0..1000 {
+            self.catch_up();
+            self.pass();
+        }
+    }
+
+    fn is_on_target(&self) -> bool {
+        let target = target(&self.state.weights(), SLOTS as usize, 1).unwrap();
+        self.state.slots.iter().zip(target).all(|(slot, target)| slot.ranks == target && slot.previous == NodeId::NONE)
+    }
+}
+
+#[test]
+fn node_suspected_by_majority_is_marked_down() {
+    let mut world = World::of(3);
+    world.settle();
+    world.reports.remove(&NodeId(3));
+    world.reports.get_mut(&NodeId(1)).unwrap().suspects.insert(NodeId(3));
+    for _ in 0..300 {
+        assert!(world.pass().is_empty(), "one of two nodes is no majority");
+    }
+    world.reports.get_mut(&NodeId(2)).unwrap().suspects.insert(NodeId(3));
+    let rounds = (0..300).position(|_| world.pass().contains(&Command::NodeDown { id: NodeId(3), incarnation: 1 }));
+    assert_eq!(rounds, Some(100));
+    assert!(world.state.slots.iter().all(|slot| !slot.ranks.contains(&NodeId(3))));
+    world.settle();
+    assert!(world.is_on_target());
+}
+
+#[test]
+fn member_that_the_configuration_does_not_list_is_removed() {
+    let mut world = World::of(3);
+    world.settle();
+    world.removed.insert(NodeId(3));
+    assert_eq!((0..50).position(|_| world.pass().contains(&Command::Leave(NodeId(3)))), Some(20), "x 100 ms");
+    world.settle();
+    assert_eq!(world.state.members.keys().copied().collect::<Vec<_>>(), [1, 2].map(NodeId));
+    world.removed.insert(NodeId(2));
+    world.state.members.get_mut(&NodeId(1)).unwrap().membership = None;
+    for _ in 0..50 {
+        assert!(!world.pass().contains(&Command::Leave(NodeId(2))), "the last voter was removed");
+    }
+}
+
+#[test]
+fn short_suspicion_changes_nothing() {
+    let mut world = World::of(3);
+    world.settle();
+    for _ in 0..20 {
+        for suspect in [true, false] {
+            for id in [1, 2].map(NodeId) {
+                world.reports.get_mut(&id).unwrap().suspects =
+                    if suspect { [NodeId(3)].into() } else { BTreeSet::new() };
+            }
+            (0..90).for_each(|_| assert!(world.pass().is_empty()));
+        }
+    }
+}
+
+#[test]
+fn returning_node_gets_slots_only_with_their_flows() {
+    let mut world = World::of(3);
+    world.settle();
+    world.state.apply(world.state.index.next(), &Command::NodeDown { id: NodeId(3), incarnation: 1 }).unwrap();
+    world.reports.remove(&NodeId(3));
+    world.settle();
+    world.reports.insert(NodeId(3), NodeReport { incarnation: 5, ..NodeReport::default() });
+    for _ in 0..300 {
+        let others = world.state.index;
+        for id in [1, 2].map(NodeId) {
+            let report = world.reports.get_mut(&id).unwrap();
+            (report.installed, report.resynced) = (others, others);
+        }
+        world.pass();
+        assert!(
+            world.state.slots.iter().all(|slot| !slot.ranks[..2].contains(&NodeId(3))),
+            "it does not have their flows yet"
+        );
+    }
+    assert_eq!(world.state.members[&NodeId(3)].state(), MemberState::Syncing);
+    assert!(world.state.slots.iter().all(|slot| slot.ranks[2] == NodeId(3)), "it receives copies of the flows");
+    world.settle();
+    assert_eq!(world.state.members[&NodeId(3)].state(), MemberState::Up);
+    assert!(world.is_on_target());
+}
+
+#[test]
+fn returning_node_serves_only_when_it_diverts_what_the_others_do() {
+    let mut world = World::of(2);
+    let home = ServiceHome { pool: "web".into(), is_diverted: false, since: LogIndex(1) };
+    world.state.homes = BTreeMap::from([("web".to_owned(), home)]).into();
+    world.settle();
+    let divert =
+        |world: &mut World, id| world.reports.get_mut(&NodeId(id)).unwrap().diverted.insert("web".into(), false);
+    divert(&mut world, 1);
+    world.reports.get_mut(&NodeId(2)).unwrap().incarnation = 2;
+    world.settle();
+    assert_eq!(world.state.members[&NodeId(2)].serving_state, ServingState::Syncing);
+    divert(&mut world, 2);
+    world.settle();
+    assert!(world.state.is_up(NodeId(2)) && world.is_on_target());
+}
+
+#[test]
+fn owner_keeps_slot_until_next_owner_has_the_flows() {
+    let mut world = World::of(8);
+    world.settle();
+    world.state.apply(world.state.index.next(), &Command::Drain(NodeId(4))).unwrap();
+    for _ in 0..2000 {
+        let before = world.state.slots.clone();
+        let resynced: BTreeMap<NodeId, LogIndex> =
+            world.reports.iter().map(|(&id, report)| (id, report.resynced)).collect();
+        world.pass();
+        for (old, new) in before.iter().zip(&world.state.slots) {
+            for &id in new.ranks[..2].iter().filter(|&id| !old.ranks[..2].contains(id)) {
+                assert!(old.ranks.contains(&id) && resynced[&id] >= old.since);
+            }
+        }
+        if (world.now - Time::ZERO).as_millis().is_multiple_of(700) {
+            world.catch_up();
+        }
+    }
+    assert!(world.state.slots.iter().all(|slot| !slot.ranks.contains(&NodeId(4))));
+    world.settle();
+    assert!(world.is_on_target());
+}
+
+#[test]
+fn node_without_agent_loses_its_slots_until_agent_is_back() {
+    let mut world = World::of(3);
+    world.settle();
+    for id in [1, 2].map(NodeId) {
+        world.reports.get_mut(&id).unwrap().silent.insert(NodeId(3));
+    }
+    let ticks = PlannerTimeouts::default().silent.as_millis() / 100;
+    for _ in 0..ticks {
+        assert_eq!(world.pass(), [], "the agent may only be restarting");
+    }
+    world.settle();
+    assert!(world.state.slots.iter().all(|slot| slot.ranks[0] != NodeId(3) && slot.ranks[1] != NodeId(3)));
+    assert_eq!(world.state.members[&NodeId(3)].state(), MemberState::Up, "it still forwards packets");
+    for id in [1, 2].map(NodeId) {
+        world.reports.get_mut(&id).unwrap().silent.clear();
+    }
+    world.settle();
+    assert!(world.is_on_target());
+}
+
+#[test]
+fn previous_owner_is_cleared_after_new_flows_expired() {
+    for (new_flows, asked_for) in [(Duration::ZERO, PlannerTimeouts::default().forwarding), (MINUTE, MINUTE)] {
+        let mut world = World::of(3);
+        world.times.new_flows = new_flows;
+        world.settle();
+        for slot in &mut world.state.slots {
+            slot.previous = slot.ranks[1];
+        }
+        for _ in 0..asked_for.as_millis() / 100 {
+            assert_eq!(world.pass(), [], "only the previous owners may know some flows");
+        }
+        assert!(matches!(world.pass()[..], [Command::Forget { .. }]));
+        assert!(world.state.slots.iter().all(|slot| slot.previous == NodeId::NONE));
+    }
+}
+
+#[test]
+fn pool_step_waits_until_all_nodes_installed_the_last() {
+    let mut world = World::of(3);
+    world.settle();
+    for (text, backend) in [("a", "one"), ("b", "two")] {
+        let pools = BTreeMap::from([("web".to_owned(), PoolWeights(BTreeMap::from([(backend.to_owned(), 1)])))]);
+        let apply = Command::apply_text(text, None, pools);
+        world.state.apply(world.state.index.next(), &apply).unwrap();
+    }
+    let phase = |world: &World| world.state.pools["web"].phase();
+    let lag = |world: &mut World| {
+        for id in [1, 2].map(NodeId) {
+            world.reports.get_mut(&id).unwrap().installed = world.state.index;
+        }
+        (0..50).for_each(|_| assert_eq!(world.pass(), []));
+    };
+    lag(&mut world);
+    assert_eq!(phase(&world), MigrationPhase::Announced);
+    world.catch_up();
+    world.pass();
+    assert_eq!(phase(&world), MigrationPhase::Switched);
+    lag(&mut world);
+    world.catch_up();
+    (0..50).for_each(|_| assert_eq!(world.pass(), []));
+    for report in world.reports.values_mut() {
+        report.entries_with_old_flows.insert("web".to_owned(), EntrySet::default());
+    }
+    world
+        .reports
+        .get_mut(&NodeId(2))
+        .unwrap()
+        .entries_with_old_flows
+        .insert("web".to_owned(), [5].into_iter().collect());
+    (0..100).for_each(|_| assert_eq!(world.pass(), [], "a migration ends partially only after a while"));
+    (0..300).for_each(|_| drop((world.catch_up(), world.pass())));
+    assert_eq!(phase(&world), MigrationPhase::Switched);
+    let entries = world.state.pools["web"].maglev_entries(|name| u16::from(name == "two"));
+    assert_eq!((0..entries.len()).filter(|&entry| entries[entry].is_migrating()).collect::<Vec<_>>(), [5]);
+    world.reports.get_mut(&NodeId(2)).unwrap().entries_with_old_flows.insert("web".to_owned(), EntrySet::default());
+    world.pass();
+    assert_eq!(phase(&world), MigrationPhase::Agreed);
+    lag(&mut world);
+    world.catch_up();
+    world.pass();
+    assert_eq!(phase(&world), MigrationPhase::Settled);
+}
+
+#[test]
+fn lost_disk_is_replaced_and_unknown_node_is_not_added() {
+    let mut world = World::of(3);
+    world.settle();
+    let address = "192.0.2.2:4201".to_owned();
+    let stranger = JoinCandidate { disk: 77, incarnation: 1, address, weight: 1, witness: false, tick: 0 };
+    let next_command = |state: &ClusterState, id: NodeId, welcome: &[NodeId]| {
+        let (mut status, welcome) = (world.status(), welcome.iter().copied().collect());
+        status.peers = vec![crate::raft_status::Peer { id, votes: false, matched: Some(status.last), is_heard: true }];
+        let (strangers, vips, times) = (BTreeMap::from([(id, &stranger)]), &BTreeMap::new(), &PoolTimers::default());
+        let removed_members = BTreeSet::new();
+        let view = PlannerInput {
+            state,
+            status: &status,
+            strangers,
+            allowed_members: &welcome,
+            removed_members,
+            vips,
+            service_pools: None,
+            times,
+        };
+        voters::Voters::default().step(&view, Time::ZERO, Duration::ZERO)
+    };
+    let mut state = world.state.clone();
+    assert_eq!(next_command(&state, NodeId(9), &[]), None);
+    assert!(matches!(next_command(&state, NodeId(9), &[NodeId(9)]), Some(Command::Join { id: NodeId(9), .. })));
+    for expected in ["Retire", "Join", "Promote"] {
+        let command = next_command(&state, NodeId(2), &[]).unwrap();
+        assert!(format!("{command:?}").starts_with(expected), "{command:?}");
+        state.apply(state.index.next(), &command).unwrap();
+    }
+    assert_eq!(state.members[&NodeId(2)].membership, Some(RaftMembership { disk: stranger.disk, votes: true }));
+}
+
+#[test]
+fn old_reports_are_ignored() {
+    let mut world = World::of(3);
+    world.settle();
+    for id in [1, 2].map(NodeId) {
+        world.reports.get_mut(&id).unwrap().suspects.insert(NodeId(3));
+    }
+    world.pass();
+    world.reports.clear();
+    for _ in 0..300 {
+        assert_eq!(world.pass(), []);
+    }
+}
+
+#[test]
+fn node_is_drained_when_it_owns_and_holds_nothing() {
+    let mut world = World::of(3);
+    world.settle();
+    world.state.apply(world.state.index.next(), &Command::Drain(NodeId(3))).unwrap();
+    world.settle();
+    assert!(world.state.owns_nothing(NodeId(3)));
+    assert_eq!(world.state.members[&NodeId(3)].state(), MemberState::Draining, "it still holds VIPs");
+    world.reports.get_mut(&NodeId(3)).unwrap().has_withdrawn = true;
+    assert_eq!(world.pass(), [Command::Relieve(NodeId(3))]);
+    assert_eq!(world.state.members[&NodeId(3)].state(), MemberState::Drained);
+    assert!(world.state.slots.iter().all(|slot| slot.previous != NodeId(3)));
+    world.settle();
+    assert!(world.pass().is_empty());
+    world.state.apply(world.state.index.next(), &Command::Undrain(NodeId(3))).unwrap();
+    world.settle();
+    assert!(world.is_on_target() && world.state.members[&NodeId(3)].state() == MemberState::Up);
+}
+
+#[test]
+fn vip_plan_waits_for_joining_nodes() {
+    let mut world = World::of(3);
+    world.settle();
+    world.vips = BTreeMap::from([("192.0.2.1".to_owned(), [2, 3, 1].map(NodeId).to_vec())]);
+    assert_eq!(world.pass(), [Command::PlanVips(world.vips.clone())]);
+    assert_eq!(world.pass(), []);
+    world.vips = BTreeMap::from([("192.0.2.1".to_owned(), [4, 2, 3, 1].map(NodeId).to_vec())]);
+    (0..100).for_each(|_| assert_eq!(world.pass(), [], "node 4 may join yet"));
+    world.vips.insert("192.0.2.2".to_owned(), vec![NodeId(1), NodeId(4), NodeId(2), NodeId(3)]);
+    let without = BTreeMap::from([
+        ("192.0.2.1".to_owned(), [2, 3, 1].map(NodeId).to_vec()),
+        ("192.0.2.2".to_owned(), [1, 2, 3].map(NodeId).to_vec()),
+    ]);
+    assert_eq!(world.pass(), [Command::PlanVips(without)]);
+}
+
+/// Returns the number of slots that each node is primary of.
+fn shares(world: &World) -> Vec<usize> {
+    let count = |id: NodeId| world.state.slots.iter().filter(|slot| slot.ranks[0] == id).count();
+    world.state.members.keys().copied().map(count).collect()
+}
+
+#[test]
+fn slot_share_follows_health_unless_all_are_unhealthy() {
+    let mut world = World::of(3);
+    world.settle();
+    let even = shares(&world);
+    for share in [3, 2, 1] {
+        world.reports.get_mut(&NodeId(3)).unwrap().share = share;
+        world.settle();
+        let (now, of) = (shares(&world), world.state.slots.len());
+        let expected = of * usize::from(share) / (8 + usize::from(share));
+        assert!(now[2].abs_diff(expected) <= of / 50 && now[0].abs_diff(now[1]) <= of / 50, "{share}: {now:?}");
+    }
+    // The node asks to lose its slots: by its own report or, if its disk delays that, by its heartbeats.
+    world.reports.get_mut(&NodeId(3)).unwrap().share = 0;
+    world.settle();
+    assert_eq!(shares(&world)[2], 0);
+    world.reports.get_mut(&NodeId(3)).unwrap().share = 4;
+    for id in [1, 2].map(NodeId) {
+        world.reports.get_mut(&id).unwrap().unhealthy_peers.insert(NodeId(3));
+    }
+    world.settle();
+    assert_eq!(shares(&world)[2], 0);
+    assert!(world.state.slots.iter().all(|slot| slot.ranks[1] != NodeId(3)), "it is not secondary of any slot either");
+    for id in [1, 2].map(NodeId) {
+        world.reports.get_mut(&id).unwrap().unhealthy_peers.clear();
+    }
+    world.settle();
+    assert_eq!(shares(&world), even, "same shares as at first");
+    // All nodes are unhealthy: then health makes no difference.
+    world.reports.values_mut().for_each(|report| report.share = 0);
+    world.settle();
+    assert_eq!(shares(&world), even);
+}
+
+#[test]
+fn each_step_of_a_new_heartbeat_key_waits_for_all_nodes() {
+    let mut world = World::of(3);
+    world.settle();
+    world.state.apply(world.state.index.next(), &Command::RotateHeartbeatKey { salt: 7 }).unwrap();
+    let salts = |world: &World| world.state.heartbeat_keys.salts().collect::<Vec<_>>();
+    for accepted in [vec![0, 7], vec![7, 0], vec![7]] {
+        assert_eq!(salts(&world), accepted);
+        world.catch_up();
+        world.reports.get_mut(&NodeId(3)).unwrap().installed = LogIndex(1);
+        (0..9).for_each(|_| assert!(world.pass().is_empty(), "node 3 has not installed {accepted:?}"));
+        world.catch_up();
+        assert_eq!(world.pass().len(), usize::from(accepted.len() > 1));
+    }
+}
+
+#[test]
+fn members_have_the_names_that_they_report() {
+    let mut world = World::of(2);
+    world.settle();
+    for (reported, name) in [("lb2", "lb2"), ("", "lb2"), ("l b", "lb2"), ("n2", "n2")] {
+        reported.clone_into(&mut world.reports.get_mut(&NodeId(2)).unwrap().name);
+        world.pass();
+        assert_eq!((world.state.name(NodeId(1)), world.state.name(NodeId(2))), ("n1".to_owned(), name.to_owned()));
+    }
+    assert!(world.state.names.is_empty());
+}

@@ -1,0 +1,65 @@
+//! Two nodes and a witness.
+
+use redirector_base::node::NodeId;
+
+use super::*;
+use crate::state::LogIndex;
+
+/// Two nodes and a witness, node 9, which never reports on other nodes.
+fn with_witness() -> World {
+    let mut world = World::of(2);
+    let (disk, address) = (9, String::new());
+    world.state.apply(LogIndex(3), &Command::Witness { id: NodeId(9), disk, address }).unwrap();
+    world.state.apply(LogIndex(4), &Command::Promote { id: NodeId(9), disk }).unwrap();
+    world.reports.insert(NodeId(9), NodeReport::default());
+    world.settle();
+    assert!(world.is_on_target() && world.state.weights().len() == 2);
+    world
+}
+
+#[test]
+fn one_node_and_witness_mark_the_other_node_down() {
+    let mut world = with_witness();
+    world.reports.remove(&NodeId(2));
+    world.reports.get_mut(&NodeId(1)).unwrap().suspects.insert(NodeId(2));
+    let rounds = (0..300).position(|_| world.pass().contains(&Command::NodeDown { id: NodeId(2), incarnation: 1 }));
+    assert_eq!(rounds, Some(100));
+    world.reports.get_mut(&NodeId(1)).unwrap().suspects.clear();
+    world.reports.insert(NodeId(2), NodeReport { incarnation: 2, ..NodeReport::default() });
+    world.settle();
+    assert!(world.is_on_target());
+    assert_eq!(world.state.members[&NodeId(9)].state(), MemberState::Witness, "the planner never changes a witness");
+}
+
+#[test]
+fn of_two_partitioned_nodes_only_the_less_healthy_is_down() {
+    for (share, expected) in [([FULL_SHARE, FULL_SHARE], 2), ([1, FULL_SHARE], 1), ([FULL_SHARE, 1], 2)] {
+        let mut world = with_witness();
+        for (id, other) in [(NodeId(1), NodeId(2)), (NodeId(2), NodeId(1))] {
+            let report = world.reports.get_mut(&id).unwrap();
+            report.suspects.insert(other);
+            report.share = share[usize::from(id) - 1];
+        }
+        let down = (0..300).flat_map(|_| world.pass()).filter(|command| matches!(command, Command::NodeDown { .. }));
+        assert_eq!(down.collect::<Vec<_>>(), [Command::NodeDown { id: NodeId(expected), incarnation: 1 }], "{share:?}");
+    }
+}
+
+#[test]
+fn planner_does_not_wait_for_witness() {
+    let mut world = with_witness();
+    world.reports.remove(&NodeId(9));
+    for backend in ["one", "two"] {
+        let pools = BTreeMap::from([("web".to_owned(), PoolWeights([(backend.to_owned(), 1)].into()))]);
+        let change = Command::apply_text("", None, pools);
+        world.state.apply(world.state.index.next(), &change).unwrap();
+    }
+    assert_ne!(world.state.pools["web"].phase(), MigrationPhase::Settled);
+    for id in [1, 2].map(NodeId) {
+        world.reports.get_mut(&id).unwrap().entries_with_old_flows.insert("web".to_owned(), EntrySet::default());
+    }
+    world.vips = BTreeMap::from([("10.0.0.1".to_owned(), [9, 2, 1].map(NodeId).to_vec())]);
+    world.settle();
+    assert_eq!(world.state.pools["web"].phase(), MigrationPhase::Settled);
+    assert_eq!(world.state.vips["10.0.0.1"], [2, 1].map(NodeId));
+}

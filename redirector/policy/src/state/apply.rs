@@ -1,0 +1,469 @@
+//! The effect of each command on the state.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use redirector_base::node::NodeId;
+use redirector_config::{BackendConfig, ConfigVersion, Objects};
+
+use super::command::{ActiveStep, Command, CommandError, ConfigChange, MigrationStep, NextHome, PoolStep};
+use super::pool::{OneActive, Pool, PoolWeights};
+use super::{ClusterState, Member, RaftMembership, ServiceHome, ServingState, VipMove, slots};
+use crate::slots::Ranks;
+use crate::state::LogIndex;
+
+/// Applies a command as a whole, or changes nothing.
+pub(super) fn apply(state: &mut ClusterState, index: LogIndex, command: &Command) -> Result<(), CommandError> {
+    change(state, index, command)?;
+    if matches!(
+        command,
+        Command::Apply(_)
+            | Command::Resolve { .. }
+            | Command::Drain(_)
+            | Command::Undrain(_)
+            | Command::Leave(_)
+            | Command::RolloutStep { .. }
+    ) {
+        rest_backends(state, index);
+    }
+    Ok(())
+}
+
+fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Result<(), CommandError> {
+    match command {
+        Command::Apply(change) => configure(state, index, change),
+        Command::PlanVips(vips) => plan_vips(state, vips),
+        Command::MoveVip { node, .. } if !state.is_node(*node) => Err(CommandError::Unknown(*node)),
+        Command::MoveVip { vip, node } => {
+            state.vip_moves.insert(*vip, VipMove { node: *node, index });
+            Ok(())
+        }
+        Command::ChangeGroup { group, node, change } => state.change_group(index, group, *node, change),
+        Command::Switchover { group, successor } => state.switch_over(index, group, *successor),
+        Command::StartDrill(drill) => state.start_drill(*drill, index),
+        Command::ReportDrill { node, result } => state.report_drill(*node, *result),
+        Command::NodeDown { id, incarnation } => down(state, index, *id, *incarnation),
+        Command::NodeReturning { id, incarnation } => returning(state, index, *id, *incarnation),
+        Command::NodeUp { id, incarnation } => up(state, *id, *incarnation),
+        Command::Drain(id) | Command::Undrain(id) if state.is_drained_by_rollout(*id) => Err(CommandError::InTurn(*id)),
+        Command::Drain(id) => drain(state, *id),
+        Command::Undrain(id) => member(state, *id).map(|member| (member.draining, member.drained) = (false, false)),
+        Command::SetWeights(weights) => set_weights(state, weights),
+        Command::Move { first, ranks } => move_slots(state, index, *first, ranks),
+        Command::Forget { unchanged_since } => {
+            slots::forget(state, |slot| slot.since <= *unchanged_since, index);
+            Ok(())
+        }
+        Command::PoolSteps(steps) => {
+            for PoolStep { pool, since, advance } in steps {
+                // The planner plans the next step from the new state.
+                let _ = pool_step(state, index, pool, *since, advance);
+            }
+            Ok(())
+        }
+        Command::SetOut(pools) => {
+            for (name, out) in pools {
+                if let Some(pool) = state.pools.get_mut(name).map(Arc::make_mut) {
+                    pool.set_out(out, warming(&state.warming, name), index);
+                }
+            }
+            Ok(())
+        }
+        Command::Admit(pools) => {
+            for (name, backends) in pools {
+                if let Some(pool) = state.pools.get_mut(name).map(Arc::make_mut) {
+                    pool.joining.retain(|backend| !backends.contains(backend));
+                    pool.lead(warming(&state.warming, name), index);
+                }
+            }
+            Ok(())
+        }
+        Command::SetActive(steps) => {
+            steps.iter().for_each(|step| set_active(state, index, step));
+            Ok(())
+        }
+        Command::SetHomes { version, .. } if *version != state.config.version => Err(CommandError::OutOfTurn),
+        Command::SetHomes { homes, .. } => {
+            let all = Arc::make_mut(&mut state.homes);
+            for (service, home) in homes.clone() {
+                match home {
+                    Some(NextHome { pool, is_diverted }) => {
+                        all.insert(service, ServiceHome { pool, is_diverted, since: index })
+                    }
+                    None => all.remove(&service),
+                };
+            }
+            Ok(())
+        }
+        Command::Resolve { version, .. } if *version != state.config.version => Err(CommandError::OutOfTurn),
+        Command::Resolve { pools, .. } => set_backends(state, index, &state.config.content.objects.clone(), pools),
+        Command::Warm { pool, steps } => warm(state, index, pool, steps),
+        Command::Elapse { pool, version, parts } => elapse(state, pool, *version, parts),
+        Command::Panic(pools) => {
+            // A pool may have been removed after the proposal.
+            state.panicking = pools.clone();
+            state.panicking.retain(|name, _| state.pools.contains_key(name));
+            Ok(())
+        }
+        Command::RotateHeartbeatKey { salt } => state.heartbeat_keys.rotate(*salt, index),
+        Command::HeartbeatKeyStep { since } => state.heartbeat_keys.advance(*since, index),
+        Command::SetSupportedVersions(versions) => {
+            state.set_supported_versions(versions);
+            Ok(())
+        }
+        Command::RaiseClusterVersion(version) => state.raise_cluster_version(*version),
+        Command::Rollout(request) => state.request_rollout(index, request),
+        Command::RolloutStep { since, progress } => state.step_rollout(index, *since, progress),
+        Command::SetNames(names) => {
+            state.names.clone_from(names);
+            Ok(())
+        }
+        Command::Join { id, disk, address, weight, incarnation } => {
+            let membership = Some(RaftMembership { disk: *disk, votes: false });
+            let (address, weight, incarnation) = (address.clone(), *weight, *incarnation);
+            let serving_state = ServingState::Syncing;
+            join(
+                state,
+                *id,
+                Member { address, weight, membership, serving_state, draining: false, drained: false, incarnation },
+            )
+        }
+        Command::Promote { id, disk } => {
+            let membership = member(state, *id)?.membership.as_mut().filter(|membership| membership.disk == *disk);
+            membership.map(|membership| membership.votes = true).ok_or(CommandError::Stale(*id))
+        }
+        Command::Demote { id, disk } => demote(state, *id, *disk),
+        Command::Retire { id, disk } => retire(state, *id, *disk),
+        Command::Leave(id) => leave(state, index, *id),
+        Command::Relieve(id) => relieve(state, index, *id),
+        Command::Witness { id, disk, address } => {
+            let membership = Some(RaftMembership { disk: *disk, votes: false });
+            let (address, serving_state) = (address.clone(), ServingState::Witness);
+            let new = Member {
+                address,
+                weight: 0,
+                membership,
+                serving_state,
+                draining: false,
+                drained: false,
+                incarnation: 0,
+            };
+            join(state, *id, new)
+        }
+    }
+}
+
+fn member(state: &mut ClusterState, id: NodeId) -> Result<&mut Member, CommandError> {
+    state.members.get_mut(&id).ok_or(CommandError::Unknown(id))
+}
+
+fn configure(state: &mut ClusterState, index: LogIndex, change: &ConfigChange) -> Result<(), CommandError> {
+    let ConfigChange { expect, origin, content } = change;
+    let present = state.config.version;
+    if let Some(expected) = expect.filter(|expected| *expected != present) {
+        return Err(CommandError::Version { present, expected });
+    }
+    let (content, undo) = content.apply(&state.config.content).ok_or(CommandError::OtherConfig)?;
+    set_backends(state, index, &content.objects, &BTreeMap::new())?;
+    if state.config.content != content || state.history.present.confirm_within != origin.confirm_within {
+        state.history.push(present, undo, origin.clone());
+        state.config.version = present.next();
+        state.config.content = content;
+    }
+    follow_one_active(state, index);
+    complete_addresses(state);
+    Ok(())
+}
+
+/// Gives a node that began without a `[[member]]` its address. Its peers need that to reach it while it leaves.
+fn complete_addresses(state: &mut ClusterState) {
+    for config in state.config.content.objects.members() {
+        if let Some(member) = state.members.get_mut(&config.id)
+            && let Ok(known) = member.address.parse::<SocketAddr>()
+            && known.ip().is_unspecified()
+        {
+            member.address = SocketAddr::new(config.address, known.port()).to_string();
+        }
+    }
+}
+
+/// Gives the pools the backends of a configuration, and those from DNS. `answers` replace the last ones of their pools.
+fn set_backends(
+    state: &mut ClusterState,
+    index: LogIndex,
+    objects: &Objects,
+    answers: &BTreeMap<String, Vec<BackendConfig>>,
+) -> Result<(), CommandError> {
+    let resolved = state.resolved.updated(answers, objects.pools());
+    set_pools(state, index, &PoolWeights::of_all(objects, &resolved))?;
+    state.resolved = resolved;
+    Ok(())
+}
+
+/// Starts or ends `one_active` in the pools whose configuration says so.
+pub(super) fn follow_one_active(state: &mut ClusterState, index: LogIndex) {
+    for config in state.config.content.objects.pools() {
+        let pool = state.pools.get_mut(&config.name);
+        if let Some(pool) = pool.filter(|pool| pool.one_active.is_some() != config.one_active) {
+            let next = config.one_active.then_some(OneActive::NoneYet);
+            Arc::make_mut(pool).set_one_active(next, warming(&state.warming, &config.name), index);
+        }
+    }
+    state.follow_groups(index);
+}
+
+fn set_active(state: &mut ClusterState, index: LogIndex, step: &ActiveStep) {
+    let pool = state.pools.get_mut(&step.pool).filter(|_| !state.groups.contains_key(&step.pool));
+    if let Some(pool) = pool.filter(|pool| pool.since == step.since && pool.one_active.is_some()) {
+        Arc::make_mut(pool).set_one_active(Some(step.next.clone()), warming(&state.warming, &step.pool), index);
+    }
+}
+
+fn set_pools(
+    state: &mut ClusterState,
+    index: LogIndex,
+    pools: &BTreeMap<String, PoolWeights>,
+) -> Result<(), CommandError> {
+    let is_blocked = |(name, pool): &(&String, &Arc<Pool>)| {
+        !pool.takes_change() && pools.get(*name).is_some_and(|definition| *definition != pool.configured)
+    };
+    if let Some((name, _)) = state.pools.iter().find(is_blocked) {
+        return Err(CommandError::Unsettled(name.clone()));
+    }
+    state.pools.retain(|name, _| pools.contains_key(name));
+    state.warming.retain(|name, steps| {
+        steps.retain(|backend, _| pools.get(name).is_some_and(|pool| pool.0.contains_key(backend)));
+        !steps.is_empty()
+    });
+    state.panicking.retain(|name, _| pools.contains_key(name));
+    state.drains.retain(|name, parts| {
+        parts.retain(|backend, _| pools.get(name).is_some_and(|pool| pool.0.get(backend) == Some(&0)));
+        !parts.is_empty()
+    });
+    for (name, definition) in pools {
+        match state.pools.get_mut(name) {
+            Some(pool) if pool.follows(definition) && !state.warming.contains_key(name) => {}
+            Some(pool) => Arc::make_mut(pool).change(definition, warming(&state.warming, name), index),
+            None => drop(state.pools.insert(name.clone(), Pool::settled(definition.clone(), index).into())),
+        }
+    }
+    Ok(())
+}
+
+/// Takes new flows from the backends on draining nodes, and gives them back to the others.
+fn rest_backends(state: &mut ClusterState, index: LogIndex) {
+    let objects = &state.config.content.objects;
+    let members = objects.members().iter().filter(|one| state.members.get(&one.id).is_some_and(|one| one.draining));
+    let addresses: Vec<IpAddr> = members.map(|member| member.address).collect();
+    for config in objects.pools() {
+        let backends = config.backends.iter().chain(state.resolved.added_to(config));
+        let backends = backends.filter(|backend| addresses.contains(&backend.address));
+        let resting: BTreeSet<String> = backends.map(|backend| backend.name.clone()).collect();
+        if let Some(pool) = state.pools.get_mut(&config.name).filter(|pool| pool.resting != resting) {
+            let pool = Arc::make_mut(pool);
+            pool.resting = resting;
+            pool.lead(warming(&state.warming, &config.name), index);
+        }
+    }
+}
+
+/// Returns the slow-start steps of a pool's backends.
+fn warming<'a>(all: &'a BTreeMap<String, BTreeMap<String, u8>>, pool: &str) -> &'a BTreeMap<String, u8> {
+    static NONE: BTreeMap<String, u8> = BTreeMap::new();
+    all.get(pool).unwrap_or(&NONE)
+}
+
+fn warm(
+    state: &mut ClusterState,
+    index: LogIndex,
+    name: &str,
+    steps: &BTreeMap<String, u8>,
+) -> Result<(), CommandError> {
+    let pool = state.pools.get_mut(name).map(Arc::make_mut).ok_or(CommandError::OutOfTurn)?;
+    if !pool.takes_change() {
+        return Err(CommandError::Unsettled(name.to_owned()));
+    }
+    // A backend may have been removed after the proposal.
+    let configured = steps.iter().filter(|(backend, _)| pool.configured.0.contains_key(*backend));
+    let steps: BTreeMap<String, u8> = configured.map(|(backend, step)| (backend.clone(), *step)).collect();
+    pool.lead(&steps, index);
+    if steps.is_empty() {
+        state.warming.remove(name);
+    } else {
+        state.warming.insert(name.to_owned(), steps);
+    }
+    Ok(())
+}
+
+fn elapse(
+    state: &mut ClusterState,
+    name: &str,
+    version: ConfigVersion,
+    parts: &BTreeMap<String, u8>,
+) -> Result<(), CommandError> {
+    let pool = state.pools.get(name).ok_or(CommandError::OutOfTurn)?;
+    // A backend that starts another drain has its full time again.
+    if version != state.config.version || !parts.keys().all(|backend| pool.drains(backend)) {
+        return Err(CommandError::OutOfTurn);
+    }
+    if parts.is_empty() {
+        state.drains.remove(name);
+    } else {
+        state.drains.insert(name.to_owned(), parts.clone());
+    }
+    Ok(())
+}
+
+fn plan_vips(state: &mut ClusterState, vips: &BTreeMap<String, Vec<NodeId>>) -> Result<(), CommandError> {
+    match vips.values().flatten().find(|id| !state.is_node(**id)) {
+        Some(&id) => Err(CommandError::Unknown(id)),
+        None => {
+            state.vips.clone_from(vips);
+            Ok(())
+        }
+    }
+}
+
+fn down(state: &mut ClusterState, index: LogIndex, id: NodeId, incarnation: u64) -> Result<(), CommandError> {
+    let member = member(state, id)?;
+    if member.incarnation != incarnation || !member.is_present() {
+        return Err(CommandError::Stale(id));
+    }
+    member.serving_state = ServingState::Down;
+    slots::take_out(state, id, index);
+    Ok(())
+}
+
+fn returning(state: &mut ClusterState, index: LogIndex, id: NodeId, incarnation: u64) -> Result<(), CommandError> {
+    let member = member(state, id)?;
+    if member.is_witness() {
+        return Err(CommandError::Witness(id));
+    }
+    let has_lost_its_maps = incarnation > member.incarnation;
+    let is_back = incarnation == member.incarnation && !member.is_present();
+    if !has_lost_its_maps && !is_back {
+        return Err(CommandError::Stale(id));
+    }
+    member.incarnation = incarnation;
+    if !state.members.iter().any(|(&other, member)| other != id && member.is_present()) {
+        // No other node has flows that it needs first.
+        return self::member(state, id).map(|member| member.serving_state = ServingState::Up);
+    }
+    self::member(state, id)?.serving_state = ServingState::Syncing;
+    slots::take_out(state, id, index);
+    Ok(())
+}
+
+fn up(state: &mut ClusterState, id: NodeId, incarnation: u64) -> Result<(), CommandError> {
+    let member = member(state, id)?;
+    if member.incarnation != incarnation || member.serving_state != ServingState::Syncing {
+        return Err(CommandError::Stale(id));
+    }
+    member.serving_state = ServingState::Up;
+    Ok(())
+}
+
+fn drain(state: &mut ClusterState, id: NodeId) -> Result<(), CommandError> {
+    if member(state, id)?.is_witness() {
+        return Err(CommandError::Witness(id));
+    }
+    if !state.members.iter().any(|(&other, member)| other != id && member.due() > 0) {
+        return Err(CommandError::LastOwner(id));
+    }
+    member(state, id).map(|member| member.draining = true)
+}
+
+fn relieve(state: &mut ClusterState, index: LogIndex, id: NodeId) -> Result<(), CommandError> {
+    if !member(state, id)?.draining || !state.owns_nothing(id) {
+        return Err(CommandError::Stale(id));
+    }
+    slots::forget(state, |slot| slot.previous == id, index);
+    member(state, id).map(|member| member.drained = true)
+}
+
+fn set_weights(state: &mut ClusterState, weights: &BTreeMap<NodeId, u32>) -> Result<(), CommandError> {
+    if let Some(&id) = weights.keys().find(|id| !state.members.contains_key(id)) {
+        return Err(CommandError::Unknown(id));
+    }
+    for (id, &weight) in weights {
+        member(state, *id)?.weight = weight;
+    }
+    Ok(())
+}
+
+fn move_slots(state: &mut ClusterState, index: LogIndex, first: u32, ranks: &[Ranks]) -> Result<(), CommandError> {
+    let present = slots::present(state);
+    let present = |id: NodeId| id == NodeId::NONE || present[usize::from(id)];
+    let fits = (first as usize).checked_add(ranks.len()).is_some_and(|end| end <= state.slots.len());
+    if !fits || !ranks.iter().all(|&ranks| slots::are_ranks(ranks) && ranks.into_iter().all(present)) {
+        return Err(CommandError::Ranks { first });
+    }
+    slots::rank(state, first as usize, ranks, index);
+    Ok(())
+}
+
+pub(super) fn pool_step(
+    state: &mut ClusterState,
+    index: LogIndex,
+    name: &str,
+    since: LogIndex,
+    advance: &MigrationStep,
+) -> Result<(), CommandError> {
+    let pool = state.pools.get_mut(name).filter(|pool| pool.since == since).ok_or(CommandError::OutOfTurn)?;
+    Arc::make_mut(pool).advance(advance, index)
+}
+
+fn join(state: &mut ClusterState, id: NodeId, new: Member) -> Result<(), CommandError> {
+    if !id.is_valid() {
+        return Err(CommandError::Unknown(id));
+    }
+    match state.members.get_mut(&id) {
+        Some(member) if member.membership.is_some() => return Err(CommandError::AlreadyJoined(id)),
+        Some(member) if member.is_witness() != new.is_witness() => return Err(CommandError::OtherKind(id)),
+        Some(member) => (member.address, member.membership) = (new.address, new.membership),
+        None => drop(state.members.insert(id, new)),
+    }
+    Ok(())
+}
+
+fn others_vote(state: &ClusterState, id: NodeId) -> bool {
+    let votes = |member: &Member| member.membership.is_some_and(|membership| membership.votes);
+    state.members.iter().any(|(&other, member)| other != id && votes(member))
+}
+
+fn demote(state: &mut ClusterState, id: NodeId, disk: u128) -> Result<(), CommandError> {
+    if !others_vote(state, id) {
+        return Err(CommandError::LastVoter(id));
+    }
+    let membership =
+        member(state, id)?.membership.as_mut().filter(|membership| membership.disk == disk && membership.votes);
+    membership.map(|membership| membership.votes = false).ok_or(CommandError::Stale(id))
+}
+
+fn retire(state: &mut ClusterState, id: NodeId, disk: u128) -> Result<(), CommandError> {
+    let member = member(state, id)?;
+    if member.membership.is_none_or(|membership| membership.disk != disk) {
+        return Err(CommandError::Stale(id));
+    }
+    if !others_vote(state, id) {
+        return Err(CommandError::LastVoter(id));
+    }
+    self::member(state, id)?.membership = None;
+    Ok(())
+}
+
+fn leave(state: &mut ClusterState, index: LogIndex, id: NodeId) -> Result<(), CommandError> {
+    member(state, id)?;
+    if !others_vote(state, id) {
+        return Err(CommandError::LastVoter(id));
+    }
+    state.supported_versions.remove(&id);
+    // Without this, the node would keep its old log, and could not join again.
+    state
+        .given_up
+        .extend(state.members.remove(&id).and_then(|member| member.membership).map(|membership| membership.disk));
+    slots::take_out(state, id, index);
+    state.vips.values_mut().for_each(|holders| holders.retain(|&holder| holder != id));
+    Ok(())
+}

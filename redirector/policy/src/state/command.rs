@@ -1,0 +1,270 @@
+//! The commands in the Raft log.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use redirector_base::node::{NodeId, name};
+use redirector_config::{BackendConfig, ConfigVersion};
+use serde::{Deserialize, Serialize};
+
+use super::pool::{EntrySelection, OneActive};
+use super::{ContentChange, Drill, DrillResult, Origin, RolloutProgress, RolloutRequest};
+use crate::codec;
+use crate::codec::{FrameError, Kind};
+use crate::lease::{Change, Refusal, Successor};
+use crate::slots::Ranks;
+use crate::state::LogIndex;
+use crate::version::{ClusterVersion, SupportedVersions};
+
+/// A proposed change. The log stores the names of variants and fields, so they must not change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the fields are those that the text names")]
+#[serde(deny_unknown_fields)]
+pub enum Command {
+    /// Changes the configuration.
+    Apply(ConfigChange),
+    /// Sets the nodes that may hold each VIP, in order of rank.
+    PlanVips(BTreeMap<String, Vec<NodeId>>),
+    /// Moves the group of floating VIPs with this first one to a node.
+    MoveVip { vip: IpAddr, node: NodeId },
+    /// Lets a node begin a drill, unless another one has begun since the proposal.
+    StartDrill(Drill),
+    /// Records the result of the last drill, which is of this node.
+    ReportDrill { node: NodeId, result: DrillResult },
+    /// Marks a node down. In its slots the nodes behind it move up.
+    NodeDown { id: NodeId, incarnation: u64 },
+    /// Marks a node as syncing: it is back, or has lost its maps. It owns nothing until it has its flows.
+    NodeReturning { id: NodeId, incarnation: u64 },
+    /// Marks a node up, since it has the flows of its slots.
+    NodeUp { id: NodeId, incarnation: u64 },
+    /// Starts to drain a node.
+    Drain(NodeId),
+    /// Ends the drain of a node. It may own slots again.
+    Undrain(NodeId),
+    /// Sets the nodes' relative shares of the slots.
+    SetWeights(BTreeMap<NodeId, u32>),
+    /// Sets new ranks for consecutive slots, from `first` on.
+    Move {
+        first: u32,
+        #[serde(with = "codec::packed")]
+        ranks: Vec<Ranks>,
+    },
+    /// Clears the previous owners of slots that have not changed since this log index.
+    Forget { unchanged_since: LogIndex },
+    /// Adds a disk as a learner. Its node becomes a member if it is none.
+    Join { id: NodeId, disk: u128, address: String, weight: u32, incarnation: u64 },
+    /// Makes a learner a voter.
+    Promote { id: NodeId, disk: u128 },
+    /// Removes a lost disk from Raft. Its node stays a member.
+    Retire { id: NodeId, disk: u128 },
+    /// Removes a member.
+    Leave(NodeId),
+    /// Completes a drain: the node owns nothing, and is no longer the previous owner of any slot.
+    Relieve(NodeId),
+    /// Sets the backends, by pool, that get no new flows, since they are down on a majority of the nodes. All other
+    /// configured backends of these pools get new flows.
+    SetOut(BTreeMap<String, BTreeSet<String>>),
+    /// Adds a witness's disk as a learner. A witness votes and has no data plane.
+    Witness { id: NodeId, disk: u128, address: String },
+    /// Sets the slow-start steps of a pool's backends, out of [`WARMTH`](super::WARMTH). All others have their full
+    /// weight.
+    Warm { pool: String, steps: BTreeMap<String, u8> },
+    /// Sets how many of [`DRAIN_PARTS`](super::DRAIN_PARTS) of their drain time a pool's backends have used. All others
+    /// have used none. `version` is that of the configuration that drains them.
+    Elapse { pool: String, version: ConfigVersion, parts: BTreeMap<String, u8> },
+    /// Sets the pools in panic mode, each with its share of healthy backends in per cent.
+    Panic(BTreeMap<String, u8>),
+    /// Starts to rotate the heartbeat key. `salt` is that of the new key.
+    RotateHeartbeatKey { salt: u128 },
+    /// Takes the next step of the heartbeat key's rotation, if the last one was at log index `since`.
+    HeartbeatKeyStep { since: LogIndex },
+    /// Sets the cluster versions that these members support.
+    SetSupportedVersions(BTreeMap<NodeId, SupportedVersions>),
+    /// Raises the cluster version. Fails unless all members support the new one, also those that are down.
+    RaiseClusterVersion(ClusterVersion),
+    /// Starts, resumes or aborts a rolling upgrade.
+    Rollout(RolloutRequest),
+    /// Moves a rolling upgrade on, if its last change was at log index `since`.
+    RolloutStep { since: LogIndex, progress: RolloutProgress },
+    /// Sets the names of nodes and witnesses.
+    SetNames(BTreeMap<NodeId, String>),
+    /// Takes the migrations of several pools one step further. A pool that has changed since is skipped.
+    PoolSteps(Vec<PoolStep>),
+    /// Makes a voter a learner.
+    Demote {
+        /// The node.
+        id: NodeId,
+        /// The disk's UUID.
+        disk: u128,
+    },
+    /// Sets the home pools of these services, and whether they are diverted. `None` removes a service. `version` is that
+    /// of the configuration.
+    SetHomes { version: ConfigVersion, homes: BTreeMap<String, Option<NextHome>> },
+    /// Gives added backends their share, by pool, since they have passed their first checks.
+    Admit(BTreeMap<String, BTreeSet<String>>),
+    /// Sets the backends that the DNS names of these pools have given. `version` is that of the configuration.
+    Resolve { version: ConfigVersion, pools: BTreeMap<String, Vec<BackendConfig>> },
+    /// Starts or stops the active backends of pools with `one_active`. A pool that has changed since is skipped.
+    SetActive(Vec<ActiveStep>),
+    /// Changes the record of a group, as the instance on a node has asked.
+    ChangeGroup { group: String, node: NodeId, change: Change },
+    /// Asks the active instance of a group to hand over.
+    Switchover { group: String, successor: Successor },
+}
+
+/// A step of one pool in [`Command::SetActive`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ActiveStep {
+    /// The pool's name.
+    pub pool: String,
+    /// Log index of the step before this one.
+    pub since: LogIndex,
+    /// Which backend gets packets from now on.
+    pub next: OneActive,
+}
+
+/// A change of the configuration.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ConfigChange {
+    /// The change fails if another version is the present one.
+    pub expect: Option<ConfigVersion>,
+    /// What the history says about the new version.
+    pub origin: Origin,
+    /// The objects that are put or deleted, and the change of their text.
+    pub content: ContentChange,
+}
+
+/// The next [`ServiceHome`](super::ServiceHome) of a service in [`Command::SetHomes`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names say it")]
+#[serde(deny_unknown_fields)]
+pub struct NextHome {
+    pub pool: String,
+    pub is_diverted: bool,
+}
+
+/// A step of one pool in [`Command::PoolSteps`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names say it")]
+#[serde(deny_unknown_fields)]
+pub struct PoolStep {
+    pub pool: String,
+    /// Log index of the step before this one.
+    pub since: LogIndex,
+    pub advance: MigrationStep,
+}
+
+/// The next step of a pool's migration.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MigrationStep {
+    /// The entries name their new backends.
+    Switch,
+    /// All flows of these entries are on their current backend.
+    Agree(EntrySelection),
+    /// The migration of the entries in the last [`MigrationStep::Agree`] ends.
+    Settle,
+    /// All steps so far become one. No entry changes.
+    Fold,
+}
+
+/// Why a command is invalid and changes nothing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages say it")]
+pub enum CommandError {
+    #[error("the active version is {present}, not {expected}: check `redirector diff` again")]
+    Version { present: ConfigVersion, expected: ConfigVersion },
+    #[error("the change was made for another configuration: try again")]
+    OtherConfig,
+    #[error("{} is not a member of the cluster", name(*.0))]
+    Unknown(NodeId),
+    /// The command is outdated: the node has another incarnation, disk or state now.
+    #[error("the state of {} has changed since this was proposed", name(*.0))]
+    Stale(NodeId),
+    #[error("{} is the last voter: the cluster cannot work without it", name(*.0))]
+    LastVoter(NodeId),
+    #[error("{} is the last node that owns slots: undrain or add another one first", name(*.0))]
+    LastOwner(NodeId),
+    #[error("invalid ranks for the slots from {first} on")]
+    Ranks { first: u32 },
+    #[error("the pool has changed since this was proposed")]
+    OutOfTurn,
+    #[error("pool `{0}` has too many unfinished changes: wait until old flows have ended")]
+    Unsettled(String),
+    #[error("{} is in Raft with another disk, which must be removed first", name(*.0))]
+    AlreadyJoined(NodeId),
+    #[error("member {0} cannot change between node and witness: remove it by `redirector leave` first")]
+    OtherKind(NodeId),
+    #[error("{} is a witness and cannot own slots", name(*.0))]
+    Witness(NodeId),
+    #[error("the heartbeat key is being rotated already: all nodes that are up must take each step")]
+    KeyIsChanging,
+    #[error("an upgrade is running: `redirector upgrade follow` shows it, and `redirector upgrade abort` ends it")]
+    Upgrading,
+    #[error("there is no unfinished upgrade: `redirector upgrade` starts one")]
+    NoUpgrade,
+    #[error("{} is being upgraded, and that decides when it drains: wait, or run `redirector upgrade abort`", name(*.0))]
+    InTurn(NodeId),
+    #[error("another drill has just begun: `redirector status` shows it")]
+    OtherDrill,
+    #[error("there is no group {0:?}: `redirector get groups` lists them")]
+    NoGroup(String),
+    #[error("the group {group:?} has no instance on {node}", group = .0, node = name(*.1))]
+    NoInstance(String, NodeId),
+    #[error(transparent)]
+    Group(#[from] Refusal),
+    #[error("{} supports only {supported}, not cluster version {version}: upgrade it first", name(*node))]
+    UnsupportedVersion { node: NodeId, supported: SupportedVersions, version: ClusterVersion },
+}
+
+impl Command {
+    /// Returns the command that replaces the text and the pools.
+    #[cfg(test)]
+    pub(crate) fn apply_text(
+        text: &str,
+        expect: Option<ConfigVersion>,
+        pools: BTreeMap<String, super::PoolWeights>,
+    ) -> Self {
+        let content = ContentChange::whole(&super::Content::sample(text, pools));
+        Self::Apply(ConfigChange { expect, origin: Origin::default(), content })
+    }
+
+    /// Encodes the command for the log.
+    pub fn seal(&self) -> Vec<u8> {
+        codec::seal_for(self.needed_version(), Kind::Command, 0, self)
+    }
+
+    /// Returns the oldest cluster version that has this command, with all fields that it uses. A cluster of an older
+    /// version does not take it.
+    pub fn needed_version(&self) -> ClusterVersion {
+        match self {
+            // The version rises one step at a time.
+            Self::RaiseClusterVersion(next) => ClusterVersion(next.0.saturating_sub(1)).max(ClusterVersion::FIRST),
+            _ => ClusterVersion::FIRST,
+        }
+    }
+
+    /// Decodes a command.
+    pub fn open(bytes: &[u8]) -> Result<Self, FrameError> {
+        codec::open(Kind::Command, 0, bytes)
+    }
+
+    /// Returns whether an operator can ask for it. All others are the leader's own.
+    pub fn is_of_operator(&self) -> bool {
+        if let Self::Rollout(_) = self {
+            return true;
+        }
+        use Command::{Apply, Drain, MoveVip, RaiseClusterVersion, RotateHeartbeatKey, Undrain};
+        matches!(
+            self,
+            Apply(_) | Drain(_) | Undrain(_) | MoveVip { .. } | RotateHeartbeatKey { .. } | RaiseClusterVersion(_)
+        ) || matches!(self, Self::StartDrill(_) | Self::ReportDrill { .. } | Self::Switchover { .. })
+    }
+
+    /// Returns whether it changes voters or learners.
+    pub fn changes_membership(&self) -> bool {
+        use Command::{Demote, Join, Leave, Promote, Retire, Witness};
+        matches!(self, Join { .. } | Witness { .. } | Promote { .. } | Demote { .. } | Retire { .. } | Leave(_))
+    }
+}

@@ -1,0 +1,108 @@
+//! The content of a configuration version, and the change from one content to another.
+
+use std::sync::Arc;
+
+use redirector_config::{Config, Diagnostics, ObjectChanges, Objects};
+use serde::{Deserialize, Serialize};
+
+use super::TextChange;
+
+/// About how many bytes an object or backend needs as JSON.
+const OBJECT_BYTES: usize = 200;
+
+/// What a version of the configuration says.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Content {
+    /// What nodes put in force.
+    pub objects: Arc<Objects>,
+    /// The source of the objects with its comments, as TOML. Operators read and edit it.
+    pub text: Arc<str>,
+}
+
+impl Content {
+    /// Returns a content with any text, and no pools.
+    pub fn of_text(text: &str) -> Self {
+        Self { objects: Arc::default(), text: text.into() }
+    }
+
+    /// Returns the shared part of a configuration. `text` has its shared tables.
+    pub fn of(config: &Config, text: &str) -> Self {
+        Self { objects: Arc::new(Objects::of(config)), text: text.into() }
+    }
+
+    /// Returns the configuration of a node whose other tables are those of `own`. Errors call the content `name`.
+    ///
+    /// # Errors
+    /// The content does not fit the node.
+    pub fn for_node(&self, own: &Config, name: &str) -> Result<Config, Diagnostics> {
+        self.objects.for_node(own, name, &self.text)
+    }
+}
+
+/// How one content becomes another. The log and the history store these, since a large site has many megabytes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ContentChange {
+    objects: ObjectChanges,
+    text: TextChange,
+}
+
+impl ContentChange {
+    /// Returns the change that replaces any content by `new`.
+    pub fn whole(new: &Content) -> Self {
+        Self { objects: ObjectChanges::Whole(new.objects.clone()), text: TextChange::Whole(new.text.to_string()) }
+    }
+
+    /// Returns the change from `old` to `new`. It has only what differs.
+    pub fn between(old: &Content, new: &Content) -> Self {
+        let objects = ObjectChanges::between(&old.objects, &new.objects);
+        Self { objects, text: TextChange::between(&old.text, &new.text) }
+    }
+
+    /// Returns the new content, and the change that leads back to `old`. `None` if the change does not fit `old`.
+    pub fn apply(&self, old: &Content) -> Option<(Content, Self)> {
+        let objects = self.objects.apply(&old.objects)?;
+        let (text, undo) = self.text.apply(&old.text)?;
+        let undo = Self { objects: ObjectChanges::between(&objects, &old.objects), text: undo };
+        Some((Content { objects, text: text.into() }, undo))
+    }
+
+    /// Returns about how many bytes it needs on disk.
+    pub(super) fn bytes(&self) -> usize {
+        self.objects.count() * OBJECT_BYTES + self.text.bytes()
+    }
+}
+
+#[cfg(test)]
+impl Content {
+    /// Returns a content with any text, and pools with these weights. A backend of weight 0 drains.
+    pub(crate) fn sample(text: &str, pools: std::collections::BTreeMap<String, super::PoolWeights>) -> Self {
+        use redirector_config::{BackendConfig, BackendState, Mode, PathConfig, PoolConfig};
+
+        let address = [10, 0, 0, 1].into();
+        let backend = |(name, weight): (String, u32)| BackendConfig {
+            name,
+            address,
+            port: None,
+            weight: weight.max(1),
+            state: if weight == 0 { BackendState::Draining } else { BackendState::Active },
+            paths: vec![PathConfig::direct(address)],
+        };
+        let pool = |(name, weights): (String, super::PoolWeights)| PoolConfig {
+            name,
+            mode: Mode::L2,
+            min_migration_time: None,
+            udp_migration_time: std::time::Duration::ZERO,
+            health: Default::default(),
+            probe: None,
+            backup: None,
+            one_active: false,
+            group: None,
+            dns: None,
+            backends: weights.0.into_iter().map(backend).collect(),
+        };
+        let pools = pools.into_iter().map(pool).map(Arc::new).collect();
+        Self { objects: Arc::new(Objects::of_pools(pools)), text: text.into() }
+    }
+}

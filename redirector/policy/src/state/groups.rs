@@ -1,0 +1,118 @@
+//! The records of groups, and the pools that follow them. `crate::lease` has the rules.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use redirector_base::node::NodeId;
+use redirector_config::{BackendConfig, BackendState, PoolConfig};
+
+use super::{ClusterState, CommandError, LogIndex, OneActive};
+use crate::lease::{Change, GroupRecord, Host, Successor, View};
+
+impl ClusterState {
+    fn group_config(&self, name: &str) -> Option<&PoolConfig> {
+        self.config
+            .content
+            .objects
+            .pools()
+            .iter()
+            .map(Arc::as_ref)
+            .find(|pool| pool.name == name && pool.group.is_some())
+    }
+
+    /// Returns the instances of a group: each backend with its node.
+    fn instances<'a>(&'a self, pool: &'a PoolConfig) -> impl Iterator<Item = (NodeId, &'a BackendConfig)> {
+        let members = self.config.content.objects.members();
+        pool.backends.iter().filter_map(|it| Some((members.iter().find(|member| member.address == it.address)?.id, it)))
+    }
+
+    /// Returns what the instances of each group need to know.
+    pub fn group_views(&self) -> BTreeMap<String, View> {
+        self.groups.iter().filter_map(|(name, record)| Some((name.clone(), self.group_view(name, record)?))).collect()
+    }
+
+    fn group_view(&self, name: &str, record: &GroupRecord) -> Option<View> {
+        let (pool, objects) = (self.group_config(name)?, &self.config.content.objects);
+        let host = |(node, backend): (NodeId, &BackendConfig)| {
+            let is_draining =
+                self.members.get(&node).is_none_or(|member| member.draining) || backend.state != BackendState::Active;
+            let is_resting = is_draining || !self.is_up(node);
+            (node, Host { name: self.name(node), address: backend.address, is_resting, is_draining })
+        };
+        // The state keeps the address with which a member has joined. A voter counts also without a valid one.
+        let address = |node: NodeId| {
+            let mut address = self.members[&node].address.parse().unwrap_or(SocketAddr::from(([0; 4], 0)));
+            address.set_ip(objects.address_of(node).unwrap_or(address.ip()));
+            address
+        };
+        Some(View {
+            record: record.clone(),
+            lease: pool.group?.lease(objects.heartbeat_timeout()),
+            port: pool.group?.port,
+            voters: self.voters().map(|node| (node, address(node))).collect(),
+            hosts: self.instances(pool).map(host).collect(),
+        })
+    }
+
+    /// Returns the groups whose lease a node holds.
+    pub fn groups_held_by(&self, node: NodeId) -> impl Iterator<Item = (&String, &GroupRecord)> {
+        self.groups.iter().filter(move |(_, record)| record.holder_node() == Some(node))
+    }
+
+    /// Returns whether a node holds the lease of any group.
+    pub(crate) fn holds_lease(&self, node: NodeId) -> bool {
+        self.groups_held_by(node).next().is_some()
+    }
+
+    /// Returns the record of a group that has an instance on a node.
+    fn group_record(&mut self, name: &str, node: NodeId) -> Result<&mut GroupRecord, CommandError> {
+        let pool = self.group_config(name).ok_or_else(|| CommandError::NoGroup(name.to_owned()))?;
+        let has_instance = self.instances(pool).any(|(id, _)| id == node);
+        self.groups
+            .get_mut(name)
+            .filter(|_| has_instance)
+            .ok_or_else(|| CommandError::NoInstance(name.to_owned(), node))
+    }
+
+    pub(super) fn change_group(
+        &mut self,
+        index: LogIndex,
+        name: &str,
+        node: NodeId,
+        change: &Change,
+    ) -> Result<(), CommandError> {
+        self.group_record(name, node)?.apply(index.0, node, change)?;
+        self.follow_groups(index);
+        Ok(())
+    }
+
+    pub(super) fn switch_over(
+        &mut self,
+        index: LogIndex,
+        name: &str,
+        successor: Successor,
+    ) -> Result<(), CommandError> {
+        Ok(self.group_record(name, successor.node)?.switch_over(index.0, successor)?)
+    }
+
+    /// Gives each configured group a record, and sends its traffic to the instance that serves.
+    pub(super) fn follow_groups(&mut self, index: LogIndex) {
+        let (objects, mut before) = (self.config.content.objects.clone(), std::mem::take(&mut self.groups));
+        for config in objects.pools().iter().filter(|pool| pool.group.is_some()) {
+            let mut record =
+                before.remove(&config.name).unwrap_or(GroupRecord { revision: index.0, ..GroupRecord::default() });
+            let lease = config.group.map(|group| group.lease(objects.heartbeat_timeout())).unwrap_or_default();
+            record.longest_lease_ms = record.longest_lease_ms.max(lease.as_millis() as u64);
+            let serves = |(node, it): &(NodeId, &BackendConfig)| {
+                record.is_serving && record.holder_node() == Some(*node) && it.state == BackendState::Active
+            };
+            let serving = self.instances(config).find(serves).map(|(_, backend)| backend.name.clone());
+            if let Some(pool) = self.pools.get_mut(&config.name).filter(|pool| pool.active() != serving.as_ref()) {
+                let next = serving.map(OneActive::Serving).or(pool.active().cloned().map(OneActive::Stopped));
+                Arc::make_mut(pool).set_one_active(next, &BTreeMap::new(), index);
+            }
+            self.groups.insert(config.name.clone(), record);
+        }
+    }
+}

@@ -1,0 +1,339 @@
+//! The committed state, and how each command changes it.
+//!
+//! The state is a pure function of the log: the same commands at the same indexes give the same bytes on every node. So
+//! the proposer does everything that needs a clock, a parser or an algorithm that may change, and puts the result into
+//! the command.
+//!
+//! Commands and state reject unknown fields: a node that ignored one would get another state than the others.
+
+mod apply;
+pub mod backup;
+mod command;
+mod content;
+mod cut;
+mod drill;
+mod groups;
+mod heartbeat_keys;
+mod history;
+mod log_index;
+mod pool;
+mod rollout;
+mod slots;
+#[cfg(test)]
+mod tests;
+mod text_change;
+mod unsafe_recover;
+mod versions;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+pub use command::{ActiveStep, Command, CommandError, ConfigChange, MigrationStep, NextHome, PoolStep};
+pub use content::{Content, ContentChange};
+pub use drill::{Drill, DrillResult};
+pub use heartbeat_keys::HeartbeatKeys;
+pub use history::{History, Origin};
+pub use log_index::LogIndex;
+pub use pool::{
+    DRAIN_PARTS, EntrySelection, EntrySet, MigrationPhase, OneActive, Pool, PoolChange, PoolWeights, WARMTH,
+};
+use redirector_base::node::NodeId;
+use redirector_config::{ConfigVersion, ResolvedBackends};
+pub use rollout::{Rollout, RolloutOptions, RolloutProgress, RolloutRequest, RolloutState, Step, Turn};
+use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher24;
+pub use slots::Slot;
+use text_change::TextChange;
+
+use crate::codec;
+use crate::lease::GroupRecord;
+use crate::slots::Ranks;
+use crate::version::{ClusterVersion, SupportedVersions};
+
+/// The committed state as of one log index.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ClusterState {
+    /// Index of the last applied log entry.
+    pub index: LogIndex,
+    /// Version of the formats that the members send and store.
+    pub cluster_version: ClusterVersion,
+    /// The members that have reported other versions than just that one.
+    pub supported_versions: BTreeMap<NodeId, SupportedVersions>,
+    /// The last rolling upgrade.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollout: Option<Rollout>,
+    /// The members of the cluster, by id.
+    pub members: BTreeMap<NodeId, Member>,
+    /// The shared configuration.
+    pub config: SharedConfig,
+    /// The backends that DNS names have given.
+    pub resolved: ResolvedBackends,
+    /// The owners of each slot.
+    #[serde(with = "codec::packed")]
+    pub slots: Vec<Slot>,
+    /// The definition and migration of each pool's Maglev table, by pool name. Two states share the pools that are the same
+    /// in both: there may be thousands.
+    pub pools: BTreeMap<String, Arc<Pool>>,
+    /// Where the untracked flows of each service are, by its name.
+    pub homes: Arc<BTreeMap<String, ServiceHome>>,
+    /// The nodes that may hold each VIP, in order of rank.
+    pub vips: BTreeMap<String, Vec<NodeId>>,
+    /// The last move of each group of floating VIPs, by its first VIP. It does not say where the group is now.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub vip_moves: BTreeMap<IpAddr, VipMove>,
+    /// Who holds the lease of each group, by the name of its pool.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub groups: BTreeMap<String, GroupRecord>,
+    /// The last drill.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drill: Option<Drill>,
+    /// UUIDs of the disks that an operator has removed. Their nodes must join with a new log.
+    pub given_up: BTreeSet<u128>,
+    /// Backends in slow start, by pool, and how many of [`WARMTH`] steps of their weight they have.
+    pub warming: BTreeMap<String, BTreeMap<String, u8>>,
+    /// Draining backends with a timeout, by pool, and how many of [`DRAIN_PARTS`] of that time have passed.
+    pub drains: BTreeMap<String, BTreeMap<String, u8>>,
+    /// Pools in panic mode, with the share of healthy backends in per cent when it began.
+    pub panicking: BTreeMap<String, u8>,
+    /// The heartbeat keys.
+    pub heartbeat_keys: HeartbeatKeys,
+    /// Names of nodes and witnesses. All others are called `n` and their id.
+    pub names: BTreeMap<NodeId, String>,
+    /// Earlier versions of the configuration, and whether the present one awaits its confirmation.
+    pub history: History,
+}
+
+/// An operator's move of floating VIPs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct VipMove {
+    /// The target.
+    pub node: NodeId,
+    /// Its log index. It distinguishes two moves to the same node.
+    pub index: LogIndex,
+}
+
+/// The shared configuration.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SharedConfig {
+    /// Grows by one with each change.
+    pub version: ConfigVersion,
+    /// What it says.
+    pub content: Content,
+}
+
+/// The committed part of a service's [`Diversion`](redirector_ebpf::tables::Diversion).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ServiceHome {
+    /// The pool that has its untracked flows. It follows the configured pool when none can be left.
+    pub pool: String,
+    /// Whether all nodes track its flows.
+    pub is_diverted: bool,
+    /// Log index of the last change.
+    pub since: LogIndex,
+}
+
+/// A member of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Member {
+    /// Address of its agent.
+    pub address: String,
+    /// Its relative share of the slots.
+    pub weight: u32,
+    /// Its role in Raft. `None` until its disk has joined.
+    pub membership: Option<RaftMembership>,
+    /// Whether its data plane serves packets.
+    pub serving_state: ServingState,
+    /// Whether an operator is draining it.
+    pub draining: bool,
+    /// Whether the drain is complete: it owns nothing, and no packets are forwarded to it as owner.
+    pub drained: bool,
+    /// Grows when its maps are lost.
+    pub incarnation: u64,
+}
+
+/// A node's role in Raft. It is bound to a disk: without its log and vote, the node must join again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RaftMembership {
+    /// The disk's UUID.
+    pub disk: u128,
+    /// Whether it is a voter. A learner gets the log but does not count for majorities.
+    pub votes: bool,
+}
+
+/// Committed state of a node's data plane.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ServingState {
+    /// It serves packets.
+    Up,
+    /// It is back or new, and is still syncing flows.
+    Syncing,
+    /// It is down.
+    Down,
+    /// It has no data plane: a witness only votes.
+    Witness,
+}
+
+/// A node's state as shown to users.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names say it")]
+pub enum MemberState {
+    Up,
+    /// It serves packets, and its slots move to other nodes.
+    Draining,
+    /// It owns nothing. It is safe to stop it.
+    Drained,
+    Syncing,
+    Down,
+    Witness,
+}
+
+impl Member {
+    /// Returns the state as shown to users.
+    pub fn state(&self) -> MemberState {
+        match self.serving_state {
+            ServingState::Up if self.drained => MemberState::Drained,
+            ServingState::Up if self.draining => MemberState::Draining,
+            ServingState::Up => MemberState::Up,
+            ServingState::Syncing => MemberState::Syncing,
+            ServingState::Down => MemberState::Down,
+            ServingState::Witness => MemberState::Witness,
+        }
+    }
+
+    /// Returns whether other nodes may forward packets to it.
+    pub fn is_present(&self) -> bool {
+        matches!(self.serving_state, ServingState::Up | ServingState::Syncing)
+    }
+
+    /// Returns whether it is a witness, which only votes.
+    pub fn is_witness(&self) -> bool {
+        self.serving_state == ServingState::Witness
+    }
+
+    /// Returns the relative share of slots that it should own.
+    pub(crate) fn due(&self) -> u32 {
+        if self.is_present() && !self.draining { self.weight } else { 0 }
+    }
+}
+
+impl ClusterState {
+    /// Creates the first state of a cluster: one node, which owns every slot.
+    pub fn genesis(id: NodeId, member: Member, slots: u32, content: Content) -> Self {
+        let pools = PoolWeights::of_all(&content.objects, &ResolvedBackends::default());
+        let ranks: Ranks = [id, NodeId::NONE, NodeId::NONE, NodeId::NONE];
+        let mut state = Self {
+            index: LogIndex::FIRST,
+            cluster_version: SupportedVersions::OWN.newest,
+            members: BTreeMap::from([(id, member)]),
+            config: SharedConfig { version: ConfigVersion::FIRST, content },
+            slots: vec![Slot { ranks, previous: NodeId::NONE, since: LogIndex::FIRST }; slots as usize],
+            pools: pools
+                .into_iter()
+                .map(|(name, definition)| (name, Pool::settled(definition, LogIndex::FIRST).into()))
+                .collect(),
+            ..Self::default()
+        };
+        apply::follow_one_active(&mut state, LogIndex::FIRST);
+        state
+    }
+
+    /// Gives a first state the backends from DNS that its node uses already.
+    pub fn adopt_resolved(&mut self, resolved: &ResolvedBackends) {
+        let objects = &self.config.content.objects;
+        self.resolved = resolved.updated(&BTreeMap::new(), objects.pools());
+        for (name, definition) in PoolWeights::of_all(objects, &self.resolved) {
+            if let Some(pool) = self.pools.get_mut(&name).filter(|pool| pool.configured != definition) {
+                let settled = Pool::settled(definition, LogIndex::FIRST);
+                *pool = Arc::new(Pool { size: settled.size.max(pool.size), ..settled });
+            }
+        }
+    }
+
+    /// Applies a log entry without a command.
+    pub fn skip(&mut self, index: LogIndex) {
+        self.index = index;
+    }
+
+    /// Applies a command as a whole. An invalid one changes only the index.
+    ///
+    /// [`CommandError`]. Every node gets the same result.
+    pub fn apply(&mut self, index: LogIndex, command: &Command) -> Result<(), CommandError> {
+        self.index = index;
+        apply::apply(self, index, command)
+    }
+
+    /// Returns the nodes that should own slots, with their relative shares.
+    pub fn weights(&self) -> Vec<(NodeId, u32)> {
+        self.members.iter().map(|(&id, member)| (id, member.due())).filter(|&(_, weight)| weight > 0).collect()
+    }
+
+    /// Returns the name of a node or witness.
+    pub fn name(&self, id: NodeId) -> String {
+        self.names.get(&id).cloned().unwrap_or_else(|| format!("n{id}"))
+    }
+
+    /// Returns whether other nodes may forward packets to a node.
+    pub fn is_present(&self, id: NodeId) -> bool {
+        self.members.get(&id).is_some_and(Member::is_present)
+    }
+
+    /// Returns whether a node serves and has its flows.
+    pub fn is_up(&self, id: NodeId) -> bool {
+        self.members.get(&id).is_some_and(|member| member.serving_state == ServingState::Up)
+    }
+
+    /// Returns whether a member has a data plane.
+    pub fn is_node(&self, id: NodeId) -> bool {
+        self.members.get(&id).is_some_and(|member| !member.is_witness())
+    }
+
+    /// Returns the backends of a pool whose drain has timed out, and that no Maglev entry uses for new flows.
+    pub fn drained(&self, pool: &str) -> impl Iterator<Item = &String> {
+        let over = self.drains.get(pool).into_iter().flatten().filter(|(_, parts)| **parts >= DRAIN_PARTS);
+        let pool = self.pools.get(pool);
+        pool.into_iter().flat_map(move |pool| pool.unnamed(over.clone().map(|(backend, _)| backend)))
+    }
+
+    /// Returns whether no slot lists a node in its ranks.
+    pub fn owns_nothing(&self, id: NodeId) -> bool {
+        !self.slots.iter().any(|slot| slot.ranks.contains(&id))
+    }
+
+    /// Returns whether every slot has two owners that serve.
+    pub fn has_two_owners_each(&self) -> bool {
+        self.has_two_owners_of(|_| true)
+    }
+
+    /// Returns whether every slot has two owners that serve and for which `counts` returns true.
+    pub fn has_two_owners_of(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+        let mut up = [false; 256];
+        self.members.keys().for_each(|&id| up[usize::from(id)] = self.is_up(id) && counts(id));
+        self.slots.iter().all(|slot| slot.ranks.iter().filter(|&&id| up[usize::from(id)]).count() >= 2)
+    }
+
+    /// Returns whether a pool with a failed backend, or with `one_active`, has changed after a log index.
+    pub fn has_failure_since(&self, index: LogIndex) -> bool {
+        self.pools.values().any(|pool| (!pool.out.is_empty() || pool.one_active.is_some()) && pool.since > index)
+    }
+
+    /// Returns a digest of the whole state.
+    pub fn digest(&self) -> u64 {
+        digest(&serde_json::to_vec(self).expect("all keys of maps are strings or numbers"))
+    }
+
+    /// Returns a digest of the slot table.
+    pub fn slots_digest(&self) -> u64 {
+        digest(&postcard::to_stdvec(&self.slots).expect("slots have a known length"))
+    }
+}
+
+fn digest(bytes: &[u8]) -> u64 {
+    SipHasher24::new_with_keys(0x7265_6469, 0x7374_6174).hash(bytes)
+}

@@ -1,0 +1,457 @@
+//! Definition and migration of a pool's Maglev table.
+//!
+//! The entries are not stored. They follow from the table before the first unfinished change and the steps since then,
+//! see [`migration`]. So a node that joins during a migration computes the same entries as all others. Each node uses
+//! its own ids of the backends.
+//!
+//! A migration takes hours, so a pool that changes often never settles. Its steps are folded into the base instead.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use redirector_config::{BackendConfig, BackendState, Objects, PoolConfig, ResolvedBackends};
+use redirector_ebpf::tables::MaglevEntry;
+use serde::{Deserialize, Serialize};
+
+use super::{CommandError, MigrationStep};
+use crate::maglev::{Member, TableCache, migration, stable_hash};
+use crate::state::LogIndex;
+use crate::{codec, maglev};
+
+/// A pool with this many unfinished steps accepts no further change.
+const STEPS_MAX: usize = 512;
+
+/// Steps are folded when there are this many. Every node computes a table for each second one.
+const STEPS_TO_FOLD: usize = 16;
+
+/// Steps of slow start. Each is a change of the pool that moves entries to the starting backend only.
+pub const WARMTH: u8 = 8;
+
+/// Parts of a backend's drain time. A new leader counts at most one of them twice.
+pub const DRAIN_PARTS: u8 = 16;
+
+/// Weights of a pool's backends. A Maglev table is computed from them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PoolWeights(
+    /// Weights by name. A draining backend has weight 0, and still counts for the table's size.
+    pub BTreeMap<String, u32>,
+);
+
+/// A pool's Maglev table, as a base and the steps since.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Pool {
+    /// The configured backends.
+    pub configured: PoolWeights,
+    /// Backends that are down on a majority of the nodes. They get no new flows, like draining ones, unless no other
+    /// backend is left. Removed backends may be among them: then their old flows leave them.
+    pub out: BTreeSet<String>,
+    /// Added backends before their first good check. They get no flows either.
+    pub joining: BTreeSet<String>,
+    /// Backends on nodes that drain. They get new flows only if no other backend can.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub resting: BTreeSet<String>,
+    /// The table before the first unfinished change.
+    pub base: PoolWeights,
+    /// Size of that table in entries. It never shrinks.
+    pub size: u32,
+    /// The steps since then.
+    pub steps: Vec<PoolChange>,
+    /// Log index of the last step, or of the last failure of a backend if that is later.
+    pub since: LogIndex,
+    /// Set if the pool has `one_active`. Then it has no steps, and no backend is out or joining.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub one_active: Option<OneActive>,
+}
+
+/// Which backend of a pool with `one_active` gets packets.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub enum OneActive {
+    /// No backend has been active yet.
+    #[default]
+    NoneYet,
+    /// This backend is active.
+    Serving(String),
+    /// No backend is active. This one was the last.
+    Stopped(String),
+}
+
+/// A step of a pool's migration; see [`migration`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PoolChange {
+    /// The result of earlier steps: these entries of the base are migrating, by their previous backend.
+    Folded(#[serde(with = "codec::packed")] BTreeMap<String, Vec<u32>>),
+    /// The entries that will change are migrating.
+    Announce(PoolWeights),
+    /// The entries name their new backends.
+    Switch,
+    /// Unknown flows of these entries go to the current backend.
+    Agree(EntrySelection),
+    /// The migration of these entries has ended.
+    Settle(EntrySelection),
+}
+
+/// A selection of a table's entries.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EntrySelection {
+    /// All entries.
+    All,
+    /// These entries.
+    Some(EntrySet),
+}
+
+/// A set of entries, one bit each.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EntrySet(#[serde(with = "codec::packed")] Vec<u8>);
+
+/// State of a pool's migration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MigrationPhase {
+    /// No entry is migrating.
+    Settled,
+    /// Entries are migrating and name their old backends.
+    Announced,
+    /// Entries are migrating and name their new backends.
+    Switched,
+    /// The migration of some entries is about to end.
+    Agreed,
+}
+
+impl PoolWeights {
+    /// Returns the weights of all pools, by name. Only active backends have one.
+    pub(super) fn of_all(objects: &Objects, resolved: &ResolvedBackends) -> BTreeMap<String, Self> {
+        let weight = |backend: &BackendConfig| if backend.state == BackendState::Active { backend.weight } else { 0 };
+        let weights = |pool: &PoolConfig| {
+            let backends = pool.backends.iter().chain(resolved.added_to(pool));
+            Self(backends.map(|one| (one.name.clone(), weight(one))).collect())
+        };
+        objects.pools().iter().map(|pool| (pool.name.clone(), weights(pool))).collect()
+    }
+
+    /// Returns its table of this size, with this node's backend ids.
+    fn table(&self, size: usize, id: &impl Fn(&str) -> u16, tables: &TableCache) -> Arc<[u16]> {
+        let member = |(name, &weight): (&String, _)| Member { hash: stable_hash(name), weight, id: id(name) };
+        tables.get(self.0.iter().map(member).collect(), size)
+    }
+
+    fn size(&self) -> usize {
+        maglev::maglev_entries(self.0.len())
+    }
+}
+
+impl PoolChange {
+    fn definition(&self) -> Option<&PoolWeights> {
+        match self {
+            Self::Announce(definition) => Some(definition),
+            _ => None,
+        }
+    }
+}
+
+impl EntrySelection {
+    fn contains(&self, entry: usize) -> bool {
+        match self {
+            Self::All => true,
+            Self::Some(entries) => entries.contains(entry),
+        }
+    }
+}
+
+impl EntrySet {
+    /// Returns whether it contains an entry.
+    pub(crate) fn contains(&self, entry: usize) -> bool {
+        self.0.get(entry / 8).is_some_and(|byte| byte >> (entry % 8) & 1 == 1)
+    }
+
+    /// Adds an entry.
+    pub(crate) fn insert(&mut self, entry: usize) {
+        if self.0.len() <= entry / 8 {
+            self.0.resize(entry / 8 + 1, 0);
+        }
+        self.0[entry / 8] |= 1 << (entry % 8);
+    }
+
+    /// Adds all entries of another set.
+    pub(crate) fn extend(&mut self, other: &Self) {
+        if self.0.len() < other.0.len() {
+            self.0.resize(other.0.len(), 0);
+        }
+        self.0.iter_mut().zip(&other.0).for_each(|(own, other)| *own |= other);
+    }
+
+    /// Returns whether it is empty.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.iter().all(|&byte| byte == 0)
+    }
+}
+
+impl FromIterator<usize> for EntrySet {
+    fn from_iter<T: IntoIterator<Item = usize>>(entries: T) -> Self {
+        let mut set = Self::default();
+        entries.into_iter().for_each(|entry| set.insert(entry));
+        set
+    }
+}
+
+impl Pool {
+    /// Creates a pool without migrating entries.
+    pub fn settled(definition: PoolWeights, since: LogIndex) -> Self {
+        let (configured, out, joining) = (definition.clone(), BTreeSet::new(), BTreeSet::new());
+        let size = definition.size() as u32;
+        Self {
+            configured,
+            out,
+            joining,
+            resting: BTreeSet::new(),
+            size,
+            base: definition,
+            steps: Vec::new(),
+            since,
+            one_active: None,
+        }
+    }
+
+    /// Returns its active backend, if it has `one_active` and serves.
+    pub fn active(&self) -> Option<&String> {
+        match &self.one_active {
+            Some(OneActive::Serving(backend)) => Some(backend),
+            _ => None,
+        }
+    }
+
+    /// Starts or ends `one_active`, or changes the active backend.
+    pub(super) fn set_one_active(&mut self, next: Option<OneActive>, warming: &BTreeMap<String, u8>, index: LogIndex) {
+        (self.one_active, self.since) = (next, index);
+        self.lead(warming, index);
+    }
+
+    /// Gives a pool with `one_active` its table at once: no flow may stay on another backend, so nothing migrates. Without
+    /// an active backend, the table names all backends, and each rejects its clients.
+    fn replace_table(&mut self, index: LogIndex) {
+        self.out.clear();
+        self.joining.clear();
+        if let Some(drained) = self.active().filter(|backend| self.weight(backend) == 0).cloned() {
+            (self.one_active, self.since) = (Some(OneActive::Stopped(drained)), index);
+        }
+        let mut target = self.configured.clone();
+        if let Some(active) = self.active() {
+            target.0.iter_mut().for_each(|(backend, weight)| *weight = u32::from(backend == active));
+        }
+        if self.base != target || !self.steps.is_empty() {
+            self.size = migration::size(self.size as usize, target.size()) as u32;
+            (self.base, self.steps, self.since) = (target, Vec::new(), index);
+        }
+    }
+
+    /// Returns the state of its migration.
+    pub fn phase(&self) -> MigrationPhase {
+        match self.steps.last() {
+            None => MigrationPhase::Settled,
+            Some(PoolChange::Announce(_)) => MigrationPhase::Announced,
+            Some(PoolChange::Folded(_) | PoolChange::Switch | PoolChange::Settle(_)) => MigrationPhase::Switched,
+            Some(PoolChange::Agree(_)) => MigrationPhase::Agreed,
+        }
+    }
+
+    /// Returns the weights of its newest table, which may not be in use yet.
+    pub(crate) fn latest(&self) -> &PoolWeights {
+        self.steps.iter().rev().find_map(PoolChange::definition).unwrap_or(&self.base)
+    }
+
+    /// Returns the backends that are out and that no entry uses for new flows, now or after the present change.
+    pub fn unreferenced_backends(&self) -> impl Iterator<Item = &String> {
+        self.unnamed(self.out.iter())
+    }
+
+    /// Filters `backends`: returns those that no entry uses for new flows, now or after the present change.
+    pub fn unnamed<'a>(&'a self, backends: impl Iterator<Item = &'a String>) -> impl Iterator<Item = &'a String> {
+        let (mut current, mut next) = (&self.base, &self.base);
+        for step in &self.steps {
+            match step {
+                PoolChange::Announce(definition) => next = definition,
+                PoolChange::Switch => current = next,
+                PoolChange::Folded(_) | PoolChange::Agree(_) | PoolChange::Settle(_) => {}
+            }
+        }
+        let has_none =
+            |definition: &PoolWeights, name: &String| definition.0.get(name).is_none_or(|&weight| weight == 0);
+        backends.filter(move |name| has_none(current, name) && has_none(next, name))
+    }
+
+    /// Returns whether the announced change takes new flows from a backend that is down.
+    pub(crate) fn removes_failed_backend(&self) -> bool {
+        let before = self.steps.iter().rev().filter_map(PoolChange::definition).nth(1).unwrap_or(&self.base);
+        let weight = |definition: &PoolWeights, name: &String| definition.0.get(name).copied().unwrap_or(0);
+        self.phase() == MigrationPhase::Announced
+            && self.out.iter().any(|name| weight(before, name) > 0 && weight(self.latest(), name) == 0)
+    }
+
+    /// Computes its entries with ids of its own. Also returns the backends' names by these ids.
+    pub fn named_entries(&self) -> (Vec<MaglevEntry>, Vec<&str>) {
+        // The empty name has the id 0, which means no backend.
+        let mut names: BTreeSet<&str> = self.base.0.keys().map(String::as_str).chain([""]).collect();
+        for step in &self.steps {
+            match step {
+                PoolChange::Folded(previous) => names.extend(previous.keys().map(String::as_str)),
+                PoolChange::Announce(definition) => names.extend(definition.0.keys().map(String::as_str)),
+                PoolChange::Switch | PoolChange::Agree(_) | PoolChange::Settle(_) => {}
+            }
+        }
+        let names: Vec<&str> = names.into_iter().collect();
+        (self.maglev_entries(|name| names.binary_search(&name).unwrap_or(0) as u16), names)
+    }
+
+    /// Computes its entries, with this node's backend ids.
+    pub(crate) fn maglev_entries(&self, id: impl Fn(&str) -> u16) -> Vec<MaglevEntry> {
+        self.maglev_entries_from(id, &TableCache::default())
+    }
+
+    /// Like [`Pool::maglev_entries`], but builds no table that is in the cache.
+    pub fn maglev_entries_from(&self, id: impl Fn(&str) -> u16, tables: &TableCache) -> Vec<MaglevEntry> {
+        let mut entries = migration::fresh(&self.base.table(self.size as usize, &id, tables));
+        let mut table = Arc::default();
+        for step in &self.steps {
+            entries = match step {
+                PoolChange::Folded(previous) => {
+                    previous.iter().for_each(|(name, indexes)| migration::resume(&mut entries, indexes, id(name)));
+                    entries
+                }
+                PoolChange::Announce(definition) => {
+                    table = definition.table(migration::size(entries.len(), definition.size()), &id, tables);
+                    migration::announce(&entries, &table)
+                }
+                PoolChange::Switch => migration::switch(&entries, &table),
+                PoolChange::Agree(quiet) => migration::agree(&entries, |entry| quiet.contains(entry)),
+                PoolChange::Settle(quiet) => migration::settle(&entries, |entry| quiet.contains(entry)),
+            }
+        }
+        entries
+    }
+
+    /// Returns whether [`Self::change`] would change nothing, if no backend is in slow start.
+    pub(super) fn follows(&self, definition: &PoolWeights) -> bool {
+        self.out.is_empty() && self.configured == *definition && self.latest() == definition
+    }
+
+    /// Sets the configured backends. Starts a migration if the table changes.
+    pub(super) fn change(&mut self, definition: &PoolWeights, warming: &BTreeMap<String, u8>, index: LogIndex) {
+        self.joining.extend(definition.0.keys().filter(|backend| !self.configured.0.contains_key(*backend)).cloned());
+        self.configured.clone_from(definition);
+        self.out.retain(|backend| definition.0.contains_key(backend));
+        self.joining.retain(|backend| definition.0.contains_key(backend));
+        if definition.0.iter().all(|(backend, weight)| *weight == 0 || self.joining.contains(backend)) {
+            self.joining.clear();
+        }
+        self.lead(warming, index);
+    }
+
+    /// Sets the backends that are out. Starts a migration if the table changes.
+    pub(super) fn set_out(&mut self, out: &BTreeSet<String>, warming: &BTreeMap<String, u8>, index: LogIndex) {
+        // A draining or removed backend has no entries, so its failure starts no migration. But it has flows, and
+        // `since` shows which nodes still send them there.
+        if !out.is_subset(&self.out) {
+            self.since = index;
+        }
+        self.out.clone_from(out);
+        self.lead(warming, index);
+    }
+
+    /// Returns the weights that its table should have. Weights are relative: if one backend is in slow start, the
+    /// weights of all others are multiplied by [`WARMTH`].
+    fn target(&self, warming: &BTreeMap<String, u8>) -> PoolWeights {
+        let has_full_weight = |name: &String| !warming.contains_key(name) || self.out.contains(name);
+        let scale = if self.configured.0.keys().all(has_full_weight) { 1 } else { u32::from(WARMTH) };
+        let weight = |name: &String, own: u32| match warming.get(name) {
+            _ if self.out.contains(name) || self.joining.contains(name) => 0,
+            Some(&step) if scale > 1 => own.saturating_mul(step.clamp(1, WARMTH).into()),
+            _ => own.saturating_mul(scale),
+        };
+        let target = self.configured.0.iter().map(|(name, &own)| (name.clone(), weight(name, own)));
+        let mut target = PoolWeights(target.collect());
+        if target.0.iter().any(|(name, &weight)| weight > 0 && !self.resting.contains(name)) {
+            target.0.iter_mut().filter(|(name, _)| self.resting.contains(*name)).for_each(|(_, weight)| *weight = 0);
+        }
+        if target.0.values().all(|&weight| weight == 0) { self.configured.clone() } else { target }
+    }
+
+    /// Starts a migration to the table that it should have, unless it has that already.
+    pub(super) fn lead(&mut self, warming: &BTreeMap<String, u8>, index: LogIndex) {
+        if self.one_active.is_some() {
+            return self.replace_table(index);
+        }
+        let target = self.target(warming);
+        if *self.latest() != target {
+            self.steps.push(PoolChange::Announce(target));
+            self.since = index;
+        }
+    }
+
+    /// Returns the configured weight of a backend; 0 if it is joining or removed.
+    pub fn weight(&self, backend: &str) -> u32 {
+        self.configured.0.get(backend).copied().filter(|_| !self.joining.contains(backend)).unwrap_or(0)
+    }
+
+    /// Returns whether a backend is configured and draining.
+    pub(crate) fn drains(&self, backend: &str) -> bool {
+        self.configured.0.get(backend) == Some(&0)
+    }
+
+    /// Returns whether its steps should be folded now.
+    pub(crate) fn needs_folding(&self) -> bool {
+        self.steps.len() >= STEPS_TO_FOLD && self.phase() == MigrationPhase::Switched
+    }
+
+    /// Returns whether it accepts a change.
+    pub(crate) fn takes_change(&self) -> bool {
+        self.steps.len() < STEPS_MAX
+    }
+
+    /// Takes the next step of its migration.
+    pub(super) fn advance(&mut self, step: &MigrationStep, index: LogIndex) -> Result<(), CommandError> {
+        match (step, self.phase()) {
+            (MigrationStep::Switch, MigrationPhase::Announced) => self.steps.push(PoolChange::Switch),
+            (MigrationStep::Agree(entries), MigrationPhase::Switched) => {
+                self.steps.push(PoolChange::Agree(entries.clone()));
+            }
+            (MigrationStep::Settle, MigrationPhase::Agreed) => self.settle(),
+            (MigrationStep::Fold, MigrationPhase::Switched) => {
+                self.fold();
+                // No entry changes, so no node is behind.
+                return Ok(());
+            }
+            _ => return Err(CommandError::OutOfTurn),
+        }
+        self.since = index;
+        Ok(())
+    }
+
+    /// Replaces all steps by one with the same result.
+    fn fold(&mut self) {
+        let (entries, names) = self.named_entries();
+        let mut previous: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
+        for (index, entry) in (0..).zip(&entries).filter(|(_, entry)| entry.is_migrating()) {
+            previous.entry(names[usize::from(entry.previous_backend())]).or_default().push(index);
+        }
+        let previous = previous.into_iter().map(|(name, indexes)| (name.to_owned(), indexes)).collect();
+        (self.base, self.size) = (self.latest().clone(), entries.len() as u32);
+        self.steps = vec![PoolChange::Folded(previous)];
+    }
+
+    /// Ends the migration of the entries in the last [`PoolChange::Agree`].
+    fn settle(&mut self) {
+        match self.steps.pop() {
+            Some(PoolChange::Agree(EntrySelection::Some(entries))) => match self.steps.last_mut() {
+                Some(PoolChange::Settle(EntrySelection::Some(settled))) => settled.extend(&entries),
+                _ => self.steps.push(PoolChange::Settle(EntrySelection::Some(entries))),
+            },
+            _ => {
+                let definitions = self.steps.iter().filter_map(PoolChange::definition);
+                let size = definitions.fold(self.size as usize, |size, one| migration::size(size, one.size()));
+                self.size = size as u32;
+                self.base = self.latest().clone();
+                self.steps.clear();
+            }
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Changes of slot ownership.
+
+use redirector_base::node::NodeId;
+use serde::{Deserialize, Serialize};
+
+use super::ClusterState;
+use crate::slots::{Ranks, promote};
+use crate::state::LogIndex;
+
+/// Ownership of one slot. It is stored without field names, so its layout is frozen.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Slot {
+    /// Nodes by rank; [`NodeId::NONE`] means none.
+    pub ranks: Ranks,
+    /// The primary before the last change, as long as it may know flows that the new one does not; [`NodeId::NONE`] means none.
+    pub previous: NodeId,
+    /// Log index of the last change.
+    pub since: LogIndex,
+}
+
+impl From<Slot> for redirector_ebpf::tables::Slot {
+    fn from(slot: Slot) -> Self {
+        Self { ranks: slot.ranks.map(|id| id.0), previous: slot.previous.0, pad: [0; 3], version: slot.since.0 }
+    }
+}
+
+impl Slot {
+    /// Sets new ranks. The old primary becomes the previous owner if it is alive. Otherwise the previous owner stays,
+    /// since it may know flows that the others do not.
+    fn rank(&mut self, ranks: Ranks, index: LogIndex, is_alive: impl Fn(NodeId) -> bool) {
+        let old = self.ranks[0];
+        if old != ranks[0] && old != NodeId::NONE && is_alive(old) {
+            self.previous = old;
+        }
+        if self.previous == ranks[0] || !is_alive(self.previous) {
+            self.previous = NodeId::NONE;
+        }
+        (self.ranks, self.since) = (ranks, index);
+    }
+}
+
+/// Returns by id whether packets may be forwarded to a node. An array, since it is read for every rank of every slot.
+pub(super) fn present(state: &ClusterState) -> [bool; 256] {
+    let mut present = [false; 256];
+    state.members.iter().for_each(|(&id, member)| present[usize::from(id)] = member.is_present());
+    present
+}
+
+/// Takes a node that is down out of all slots. The nodes behind it move up.
+pub(super) fn take_out(state: &mut ClusterState, id: NodeId, index: LogIndex) {
+    let ClusterState { members, slots, .. } = state;
+    let is_alive = |node: NodeId| node != id && members.get(&node).is_some_and(super::Member::is_present);
+    for slot in slots.iter_mut().filter(|slot| slot.ranks.contains(&id) || slot.previous == id) {
+        slot.rank(promote(slot.ranks, id), index, is_alive);
+    }
+}
+
+pub(super) fn rank(state: &mut ClusterState, first: usize, ranks: &[Ranks], index: LogIndex) {
+    let present = present(state);
+    let is_alive = |node: NodeId| present[usize::from(node)];
+    for (slot, &ranks) in state.slots[first..].iter_mut().zip(ranks) {
+        if slot.ranks != ranks {
+            slot.rank(ranks, index, is_alive);
+        }
+    }
+}
+
+/// Clears the previous owner of the slots for which `matches` returns true.
+pub(super) fn forget(state: &mut ClusterState, matches: impl Fn(&Slot) -> bool, index: LogIndex) {
+    for slot in state.slots.iter_mut().filter(|slot| slot.previous != NodeId::NONE && matches(slot)) {
+        (slot.previous, slot.since) = (NodeId::NONE, index);
+    }
+}
+
+/// Returns whether these are valid ranks: at least one node, no node twice, and no gaps.
+pub(super) fn are_ranks(ranks: Ranks) -> bool {
+    let count = ranks.iter().take_while(|&&id| id != NodeId::NONE).count();
+    count > 0
+        && ranks[count..].iter().all(|&id| id == NodeId::NONE)
+        && (1..count).all(|rank| !ranks[..rank].contains(&ranks[rank]))
+}

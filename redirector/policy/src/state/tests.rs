@@ -1,0 +1,479 @@
+use proptest::prelude::*;
+use redirector_base::node::NodeId;
+use redirector_config::ConfigVersion;
+
+use super::*;
+use crate::slots::target;
+use crate::state::{Content, LogIndex};
+
+const SLOTS: u32 = 64;
+
+fn member(disk: u128) -> Member {
+    Member {
+        address: format!("192.0.2.{disk}:7400"),
+        weight: 1,
+        membership: Some(RaftMembership { disk, votes: true }),
+        serving_state: ServingState::Up,
+        draining: false,
+        drained: false,
+        incarnation: 1,
+    }
+}
+
+/// A state in which all nodes serve, and all slots have their target ranks.
+fn cluster(nodes: u8) -> ClusterState {
+    let mut state = ClusterState::genesis(NodeId(1), member(1), SLOTS, Content::of_text("text"));
+    for id in (2..=nodes).map(NodeId) {
+        state.members.insert(id, member(id.0.into()));
+    }
+    let ranks = target(&state.weights(), SLOTS as usize, 1).unwrap();
+    state.apply(LogIndex(2), &Command::Move { first: 0, ranks }).unwrap();
+    state.slots.iter_mut().for_each(|slot| slot.previous = NodeId::NONE);
+    state
+}
+
+fn definition(backends: &[(&str, u32)]) -> PoolWeights {
+    PoolWeights(backends.iter().map(|(name, weight)| ((*name).to_owned(), *weight)).collect())
+}
+
+fn apply_pools(state: &mut ClusterState, index: u64, backends: &[(&str, u32)]) {
+    let pools = BTreeMap::from([("web".to_owned(), definition(backends))]);
+    state.apply(LogIndex(index), &Command::apply_text(&index.to_string(), None, pools)).unwrap();
+}
+
+fn step(state: &mut ClusterState, index: u64, advance: MigrationStep) -> Result<(), CommandError> {
+    let since = state.pools["web"].since;
+    state.skip(LogIndex(index));
+    apply::pool_step(state, LogIndex(index), "web", since, &advance)
+}
+
+#[test]
+fn node_down_promotes_only_the_ranks_behind_it() {
+    let before = cluster(4);
+    let mut state = before.clone();
+    state.apply(LogIndex(9), &Command::NodeDown { id: NodeId(3), incarnation: 1 }).unwrap();
+    for (old, new) in before.slots.iter().zip(&state.slots) {
+        assert_eq!(new.ranks, crate::slots::promote(old.ranks, NodeId(3)));
+        assert_eq!(new.since, if old.ranks.contains(&NodeId(3)) { LogIndex(9) } else { old.since });
+        assert_eq!(new.previous, NodeId::NONE, "a node that is down is no previous owner");
+    }
+    assert_eq!(
+        state.apply(LogIndex(10), &Command::NodeDown { id: NodeId(3), incarnation: 1 }),
+        Err(CommandError::Stale(NodeId(3)))
+    );
+    assert_eq!(state.members[&NodeId(3)].state(), MemberState::Down);
+}
+
+#[test]
+fn move_keeps_live_primary_as_previous_owner() {
+    let mut state = cluster(3);
+    let old = state.slots[5];
+    let ranks = [old.ranks[1], old.ranks[0], old.ranks[2], NodeId::NONE];
+    state.apply(LogIndex(9), &Command::Move { first: 5, ranks: vec![ranks] }).unwrap();
+    assert_eq!(state.slots[5], Slot { ranks, previous: old.ranks[0], since: LogIndex(9) });
+    state.apply(LogIndex(10), &Command::Move { first: 5, ranks: vec![ranks] }).unwrap();
+    assert_eq!(state.slots[5].since, LogIndex(9), "an unchanged slot keeps its index");
+
+    state.apply(LogIndex(11), &Command::NodeDown { id: ranks[0], incarnation: 1 }).unwrap();
+    assert_eq!(state.slots[5].previous, NodeId::NONE, "the previous owner is the primary again");
+}
+
+#[test]
+fn forget_clears_only_old_previous_owners() {
+    let mut state = cluster(3);
+    let [first, second, third, _] = state.slots[0].ranks;
+    state.apply(LogIndex(9), &Command::Move { first: 0, ranks: vec![[second, first, third, NodeId::NONE]] }).unwrap();
+    state.apply(LogIndex(10), &Command::Forget { unchanged_since: LogIndex(8) }).unwrap();
+    assert_eq!(state.slots[0].previous, first);
+    state.apply(LogIndex(11), &Command::Forget { unchanged_since: LogIndex(9) }).unwrap();
+    assert_eq!((state.slots[0].previous, state.slots[0].since), (NodeId::NONE, LogIndex(11)));
+}
+
+#[test]
+fn apply_fails_if_version_differs() {
+    let mut state = cluster(1);
+    let apply = |text: &str, expect| Command::apply_text(text, expect, BTreeMap::new());
+    state.apply(LogIndex(3), &apply("a", Some(ConfigVersion(1)))).unwrap();
+    assert_eq!(
+        state.apply(LogIndex(4), &apply("b", Some(ConfigVersion(1)))),
+        Err(CommandError::Version { present: ConfigVersion(2), expected: ConfigVersion(1) })
+    );
+    assert_eq!(state.config, SharedConfig { version: ConfigVersion(2), content: Content::of_text("a") });
+    state.apply(LogIndex(5), &apply("a", None)).unwrap();
+    assert_eq!(state.config.version, ConfigVersion(2), "the same text keeps the version");
+    assert_eq!(state.index, LogIndex(5));
+}
+
+#[test]
+fn node_without_maps_owns_nothing_until_it_is_up() {
+    let mut state = cluster(3);
+    assert_eq!(
+        state.apply(LogIndex(5), &Command::NodeReturning { id: NodeId(2), incarnation: 1 }),
+        Err(CommandError::Stale(NodeId(2)))
+    );
+    state.apply(LogIndex(6), &Command::NodeReturning { id: NodeId(2), incarnation: 7 }).unwrap();
+    assert!(state.slots.iter().all(|slot| !slot.ranks.contains(&NodeId(2))));
+    assert_eq!(state.members[&NodeId(2)].state(), MemberState::Syncing);
+    assert!(state.has_two_owners_each());
+    assert_eq!(
+        state.apply(LogIndex(7), &Command::NodeUp { id: NodeId(2), incarnation: 1 }),
+        Err(CommandError::Stale(NodeId(2)))
+    );
+    state.apply(LogIndex(8), &Command::NodeUp { id: NodeId(2), incarnation: 7 }).unwrap();
+    assert_eq!(state.members[&NodeId(2)].state(), MemberState::Up);
+}
+
+#[test]
+fn last_voter_and_last_owner_cannot_leave() {
+    let mut state = cluster(2);
+    state.apply(LogIndex(5), &Command::Drain(NodeId(1))).unwrap();
+    assert_eq!(state.apply(LogIndex(6), &Command::Drain(NodeId(2))), Err(CommandError::LastOwner(NodeId(2))));
+    state.apply(LogIndex(7), &Command::Leave(NodeId(1))).unwrap();
+    assert_eq!(state.apply(LogIndex(8), &Command::Leave(NodeId(2))), Err(CommandError::LastVoter(NodeId(2))));
+    assert_eq!(
+        state.apply(LogIndex(9), &Command::Retire { id: NodeId(2), disk: 2 }),
+        Err(CommandError::LastVoter(NodeId(2)))
+    );
+}
+
+#[test]
+fn drain_completes_only_when_node_owns_nothing() {
+    let mut state = cluster(3);
+    assert_eq!(state.apply(LogIndex(4), &Command::Relieve(NodeId(3))), Err(CommandError::Stale(NodeId(3))));
+    state.apply(LogIndex(5), &Command::Drain(NodeId(3))).unwrap();
+    assert_eq!(state.apply(LogIndex(6), &Command::Relieve(NodeId(3))), Err(CommandError::Stale(NodeId(3))));
+    let ranks = target(&state.weights(), SLOTS as usize, 1).unwrap();
+    state.apply(LogIndex(7), &Command::Move { first: 0, ranks }).unwrap();
+    assert!(state.slots.iter().any(|slot| slot.previous == NodeId(3)));
+    let others: Vec<NodeId> =
+        state.slots.iter().map(|slot| slot.previous).filter(|&id| id != NodeId::NONE && id != NodeId(3)).collect();
+    state.apply(LogIndex(8), &Command::Relieve(NodeId(3))).unwrap();
+    let left: Vec<NodeId> = state.slots.iter().map(|slot| slot.previous).filter(|&id| id != NodeId::NONE).collect();
+    assert_eq!((left, state.members[&NodeId(3)].state()), (others, MemberState::Drained));
+    state.apply(LogIndex(9), &Command::Undrain(NodeId(3))).unwrap();
+    assert_eq!(state.members[&NodeId(3)].state(), MemberState::Up);
+}
+
+#[test]
+fn raft_role_is_bound_to_disk() {
+    let mut state = cluster(3);
+    let join = Command::Join { id: NodeId(2), disk: 22, address: "b".to_owned(), weight: 9, incarnation: 5 };
+    assert_eq!(state.apply(LogIndex(5), &join), Err(CommandError::AlreadyJoined(NodeId(2))));
+    assert_eq!(
+        state.apply(LogIndex(6), &Command::Retire { id: NodeId(2), disk: 7 }),
+        Err(CommandError::Stale(NodeId(2)))
+    );
+    state.apply(LogIndex(7), &Command::Retire { id: NodeId(2), disk: 2 }).unwrap();
+    state.apply(LogIndex(8), &join).unwrap();
+    assert_eq!(state.members[&NodeId(2)].membership, Some(RaftMembership { disk: 22, votes: false }));
+    assert_eq!(state.members[&NodeId(2)].weight, 1, "a member keeps its weight");
+    assert_eq!(
+        state.apply(LogIndex(9), &Command::Promote { id: NodeId(2), disk: 2 }),
+        Err(CommandError::Stale(NodeId(2)))
+    );
+    state.apply(LogIndex(10), &Command::Promote { id: NodeId(2), disk: 22 }).unwrap();
+    assert!(state.members[&NodeId(2)].membership.unwrap().votes);
+    assert_eq!(
+        state.apply(LogIndex(11), &Command::Demote { id: NodeId(2), disk: 2 }),
+        Err(CommandError::Stale(NodeId(2)))
+    );
+    state.apply(LogIndex(12), &Command::Demote { id: NodeId(2), disk: 22 }).unwrap();
+    assert_eq!(state.members[&NodeId(2)].membership, Some(RaftMembership { disk: 22, votes: false }));
+    state.apply(LogIndex(13), &Command::Demote { id: NodeId(3), disk: 3 }).unwrap();
+    assert_eq!(
+        state.apply(LogIndex(14), &Command::Demote { id: NodeId(1), disk: 1 }),
+        Err(CommandError::LastVoter(NodeId(1)))
+    );
+}
+
+#[test]
+fn pool_migration_takes_its_steps_in_order() {
+    let mut state = cluster(1);
+    let id = |name: &str| name.len() as u16;
+    apply_pools(&mut state, 3, &[("a", 1), ("bb", 1)]);
+    assert_eq!(state.pools["web"].phase(), MigrationPhase::Settled, "a new pool needs no migration");
+    let before = state.pools["web"].maglev_entries(id);
+
+    apply_pools(&mut state, 4, &[("a", 1), ("ccc", 1)]);
+    assert_eq!(state.pools["web"].phase(), MigrationPhase::Announced);
+    assert_eq!(state.pools["web"].latest().0["ccc"], 0, "an added backend waits for its first check");
+    state.apply(LogIndex(5), &Command::Admit([("web".to_owned(), ["ccc".to_owned()].into())].into())).unwrap();
+    assert_eq!(step(&mut state, 5, MigrationStep::Settle), Err(CommandError::OutOfTurn));
+    step(&mut state, 6, MigrationStep::Switch).unwrap();
+    let switched = state.pools["web"].maglev_entries(id);
+    let migrating: Vec<usize> = (0..switched.len()).filter(|&entry| switched[entry].is_migrating()).collect();
+    assert!(migrating.len() > switched.len() / 3);
+    assert!(migrating.iter().all(|&entry| switched[entry].previous_backend() == before[entry].backend()));
+
+    let quiet: EntrySet = migrating[..10].iter().copied().collect();
+    step(&mut state, 7, MigrationStep::Agree(EntrySelection::Some(quiet))).unwrap();
+    assert_eq!(
+        state.pools["web"].maglev_entries(id).iter().filter(|entry| entry.is_migrating()).count(),
+        migrating.len()
+    );
+    step(&mut state, 8, MigrationStep::Settle).unwrap();
+    assert_eq!(
+        state.pools["web"].maglev_entries(id).iter().filter(|entry| entry.is_migrating()).count(),
+        migrating.len() - 10
+    );
+    let steps = state.pools["web"].steps.len();
+    step(&mut state, 9, MigrationStep::Agree(EntrySelection::Some(migrating[10..20].iter().copied().collect())))
+        .unwrap();
+    step(&mut state, 10, MigrationStep::Settle).unwrap();
+    assert_eq!(state.pools["web"].steps.len(), steps, "further partial ends add no step");
+    assert_eq!(
+        state.pools["web"].maglev_entries(id).iter().filter(|entry| entry.is_migrating()).count(),
+        migrating.len() - 20
+    );
+
+    step(&mut state, 11, MigrationStep::Agree(EntrySelection::All)).unwrap();
+    step(&mut state, 12, MigrationStep::Settle).unwrap();
+    assert_eq!(*state.pools["web"], Pool::settled(definition(&[("a", 1), ("ccc", 1)]), LogIndex(12)));
+    assert!(
+        state.pools["web"].maglev_entries(id).iter().zip(&switched).all(|(now, then)| now.backend() == then.backend())
+    );
+}
+
+#[test]
+fn second_change_keeps_first_previous_backend() {
+    let mut state = cluster(1);
+    let id = |name: &str| name.len() as u16;
+    apply_pools(&mut state, 3, &[("a", 1)]);
+    apply_pools(&mut state, 4, &[("bb", 1)]);
+    step(&mut state, 5, MigrationStep::Switch).unwrap();
+    apply_pools(&mut state, 6, &[("ccc", 1)]);
+    assert_eq!(state.pools["web"].phase(), MigrationPhase::Announced);
+    step(&mut state, 7, MigrationStep::Switch).unwrap();
+    assert!(
+        state.pools["web"].maglev_entries(id).iter().all(|entry| (entry.backend(), entry.previous_backend()) == (3, 1))
+    );
+}
+
+#[test]
+fn backend_has_fallen_while_no_entry_names_it() {
+    let mut pool = Pool::settled(definition(&[("one", 1), ("two", 1), ("three", 1)]), LogIndex(1));
+    let fallen = |pool: &Pool| pool.unreferenced_backends().cloned().collect::<Vec<_>>();
+    let out = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
+    pool.set_out(&out(&["one"]), &BTreeMap::new(), LogIndex(2));
+    assert!(fallen(&pool).is_empty(), "entries still name it");
+    pool.advance(&MigrationStep::Switch, LogIndex(3)).unwrap();
+    assert_eq!(fallen(&pool), ["one"]);
+    pool.set_out(&out(&["one", "two"]), &BTreeMap::new(), LogIndex(4));
+    assert_eq!(fallen(&pool), ["one"]);
+    pool.advance(&MigrationStep::Switch, LogIndex(5)).unwrap();
+    assert_eq!(fallen(&pool), ["one", "two"]);
+    pool.set_out(&out(&["two"]), &BTreeMap::new(), LogIndex(6));
+    assert_eq!(fallen(&pool), ["two"], "entries will name `one` again");
+    pool.set_out(&out(&["one", "two", "three"]), &BTreeMap::new(), LogIndex(7));
+    assert!(fallen(&pool).is_empty(), "if all are out, all are used");
+}
+
+#[test]
+fn failure_of_a_backend_without_entries_outdates_earlier_tables() {
+    for backend in ["draining", "removed"] {
+        let mut state = cluster(1);
+        apply_pools(&mut state, 3, &[("active", 1), ("draining", 0)]);
+        let out = Command::SetOut([("web".to_owned(), [backend.to_owned()].into())].into());
+        state.apply(LogIndex(4), &out).unwrap();
+        assert!(state.has_failure_since(LogIndex(3)), "{backend}");
+        assert!(!state.has_failure_since(LogIndex(4)), "{backend}");
+    }
+}
+
+#[test]
+fn weights_follow_slow_start_and_backends_out() {
+    let mut state = cluster(1);
+    apply_pools(&mut state, 3, &[("a", 2), ("bb", 3)]);
+    let weights = |state: &ClusterState| state.pools["web"].latest().0.values().copied().collect::<Vec<_>>();
+    let warm = |steps: &[(&str, u8)]| {
+        let steps = steps.iter().map(|(name, step)| ((*name).to_owned(), *step)).collect();
+        Command::Warm { pool: "web".to_owned(), steps }
+    };
+    let out = |names: &[&str]| {
+        Command::SetOut([("web".to_owned(), names.iter().map(|name| (*name).to_owned()).collect())].into())
+    };
+    for (index, command, expected) in [
+        (4, out(&["bb"]), [2, 0]),
+        (5, warm(&[("bb", 1)]), [2, 0]),
+        (6, out(&[]), [16, 3]),
+        (7, warm(&[("bb", 2)]), [16, 6]),
+        (8, out(&["a"]), [0, 6]),
+        (9, warm(&[("a", 1), ("bb", 7)]), [0, 21]),
+        (10, out(&["a", "bb"]), [2, 3]),
+        (11, warm(&[("bb", 7)]), [2, 3]),
+        (12, out(&[]), [16, 21]),
+        (13, warm(&[]), [2, 3]),
+    ] {
+        state.apply(LogIndex(index), &command).unwrap();
+        assert_eq!(weights(&state), expected, "{command:?}");
+    }
+    assert!(state.warming.is_empty());
+    state.apply(LogIndex(14), &warm(&[("bb", 7)])).unwrap();
+    apply_pools(&mut state, 15, &[("a", 2)]);
+    assert!(state.warming.is_empty(), "a removed backend is not in slow start");
+    assert_eq!(
+        state.apply(LogIndex(16), &Command::Warm { pool: "x".to_owned(), steps: [].into() }),
+        Err(CommandError::OutOfTurn)
+    );
+}
+
+#[test]
+fn drain_time_restarts_with_each_drain() {
+    let mut state = cluster(1);
+    apply_pools(&mut state, 3, &[("a", 2), ("bb", 3)]);
+    let elapse = |version, parts: &[(&str, u8)]| {
+        let parts = parts.iter().map(|(name, part)| ((*name).to_owned(), *part)).collect();
+        Command::Elapse { pool: "web".to_owned(), version, parts }
+    };
+    let version = state.config.version;
+    assert_eq!(
+        state.apply(LogIndex(4), &elapse(version, &[("bb", 1)])),
+        Err(CommandError::OutOfTurn),
+        "the backend is not draining"
+    );
+    apply_pools(&mut state, 5, &[("a", 2), ("bb", 0)]);
+    let version = state.config.version;
+    let drained = |state: &ClusterState| state.drained("web").cloned().collect::<Vec<_>>();
+    state.apply(LogIndex(6), &elapse(version, &[("bb", DRAIN_PARTS)])).unwrap();
+    assert!(drained(&state).is_empty(), "entries still name it");
+    step(&mut state, 7, MigrationStep::Switch).unwrap();
+    assert_eq!(drained(&state), ["bb"]);
+    apply_pools(&mut state, 8, &[("a", 3), ("bb", 0)]);
+    assert_eq!(drained(&state), ["bb"], "another change does not restart its drain time");
+    apply_pools(&mut state, 9, &[("a", 3), ("bb", 1)]);
+    assert!(state.drains.is_empty() && drained(&state).is_empty());
+    apply_pools(&mut state, 10, &[("a", 3), ("bb", 0)]);
+    let late = state.apply(LogIndex(11), &elapse(version, &[("bb", DRAIN_PARTS)]));
+    assert_eq!(late, Err(CommandError::OutOfTurn), "the command belongs to the drain before");
+    state.apply(LogIndex(12), &elapse(state.config.version, &[("bb", 3)])).unwrap();
+    assert_eq!(state.drains["web"]["bb"], 3);
+    state.apply(LogIndex(13), &elapse(state.config.version, &[])).unwrap();
+    assert!(state.drains.is_empty());
+}
+
+#[test]
+fn command_is_decoded_as_encoded() {
+    let command = Command::Move { first: 3, ranks: vec![[1, 2, 3, 4].map(NodeId)] };
+    assert_eq!(Command::open(&command.seal()), Ok(command));
+}
+
+fn commands() -> impl Strategy<Value = Command> {
+    let id = (0u8..6).prop_map(NodeId);
+    let rank = prop::array::uniform4((0u8..6).prop_map(NodeId));
+    prop_oneof![
+        (id.clone(), 1u64..3).prop_map(|(id, incarnation)| Command::NodeDown { id, incarnation }),
+        (id.clone(), 1u64..3).prop_map(|(id, incarnation)| Command::NodeReturning { id, incarnation }),
+        (id.clone(), 1u64..3).prop_map(|(id, incarnation)| Command::NodeUp { id, incarnation }),
+        id.clone().prop_map(Command::Drain),
+        id.clone().prop_map(Command::Undrain),
+        id.clone().prop_map(Command::Relieve),
+        (id.clone(), 0u32..9).prop_map(|(id, weight)| Command::SetWeights(BTreeMap::from([(id, weight)]))),
+        (0u32..SLOTS + 9, prop::collection::vec(rank, 0..12)).prop_map(|(first, ranks)| Command::Move { first, ranks }),
+        (0u64..40).prop_map(LogIndex).prop_map(|unchanged_since| Command::Forget { unchanged_since }),
+        (id.clone(), 1u128..9).prop_map(|(id, disk)| Command::Join {
+            id,
+            disk,
+            address: String::new(),
+            weight: 1,
+            incarnation: 1
+        }),
+        (id.clone(), 1u128..9).prop_map(|(id, disk)| Command::Promote { id, disk }),
+        (id.clone(), 1u128..9).prop_map(|(id, disk)| Command::Retire { id, disk }),
+        id.prop_map(Command::Leave),
+        (prop::option::of((0u64..5).prop_map(ConfigVersion)), "[ab]", 1u32..3).prop_map(|(expect, text, weight)| {
+            Command::apply_text(&text, expect, BTreeMap::from([("web".to_owned(), definition(&[("a", weight)]))]))
+        }),
+        (
+            0u64..40,
+            prop_oneof![
+                Just(MigrationStep::Switch),
+                Just(MigrationStep::Agree(EntrySelection::All)),
+                Just(MigrationStep::Settle)
+            ]
+        )
+            .prop_map(|(since, advance)| Command::PoolSteps(vec![PoolStep {
+                pool: "web".to_owned(),
+                since: LogIndex(since),
+                advance
+            }])),
+        ("web|no", prop::collection::btree_map("[ab]", 1u8..9, 0..3))
+            .prop_map(|(pool, steps)| Command::Warm { pool, steps }),
+        ("web|no", (0u64..5).prop_map(ConfigVersion), prop::collection::btree_map("[ab]", 1u8..9, 0..3))
+            .prop_map(|(pool, version, parts)| Command::Elapse { pool, version, parts }),
+        any::<u128>().prop_map(|salt| Command::RotateHeartbeatKey { salt }),
+        (0u64..40).prop_map(LogIndex).prop_map(|since| Command::HeartbeatKeyStep { since }),
+        prop::collection::btree_set("[ab]", 0..3)
+            .prop_map(|out| Command::SetOut(BTreeMap::from([("web".to_owned(), out)]))),
+    ]
+}
+
+proptest! {
+    #[test]
+    fn slow_start_step_moves_entries_to_its_backend(weights in prop::collection::vec(1u32..=10, 2..30)) {
+        let names: Vec<String> = (0..weights.len()).map(|one| format!("b{one}")).collect();
+        let configured = PoolWeights(names.iter().cloned().zip(weights).collect());
+        let full = Pool::settled(configured, LogIndex(1));
+        let id = |name: &str| name[1..].parse::<u16>().unwrap() + 1;
+        let entries = |pool: &Pool| -> Vec<u16> {
+            Pool::settled(pool.latest().clone(), LogIndex(1)).maglev_entries(id).iter().map(|entry| entry.backend()).collect()
+        };
+        let mut pool = full.clone();
+        pool.set_out(&[names[0].clone()].into(), &BTreeMap::new(), LogIndex(2));
+        let mut last = entries(&pool);
+        for step in 1..=WARMTH {
+            let warming = if step < WARMTH { [(names[0].clone(), step)].into() } else { BTreeMap::new() };
+            pool.set_out(&BTreeSet::new(), &warming, LogIndex(3));
+            let now = entries(&pool);
+            let moved_between_others = last.iter().zip(&now).filter(|(old, new)| old != new && **new != 1).count();
+            let share = |entries: &[u16]| entries.iter().filter(|&&one| one == 1).count();
+            prop_assert!(share(&now) >= share(&last).max(1), "step {step} takes entries from it");
+            let limit = now.len() * 12 / 100;
+            prop_assert!(
+                moved_between_others <= limit,
+                "step {step}: {moved_between_others} of {} entries moved between others",
+                now.len()
+            );
+            last = now;
+        }
+        prop_assert_eq!(last, entries(&full));
+    }
+
+    #[test]
+    fn same_log_gives_same_state(log in prop::collection::vec(commands(), 0..60)) {
+        let (mut one, mut other) = (cluster(4), cluster(4));
+        for (index, command) in (3..).map(LogIndex).zip(&log) {
+            prop_assert_eq!(one.apply(index, command), other.apply(index, command));
+            prop_assert_eq!(one.digest(), other.digest());
+        }
+        let bytes = serde_json::to_vec(&one).unwrap();
+        prop_assert_eq!(serde_json::from_slice::<ClusterState>(&bytes).unwrap(), one);
+    }
+
+    #[test]
+    fn slots_stay_valid_under_any_commands(log in prop::collection::vec(commands(), 0..60)) {
+        let mut state = cluster(4);
+        for (index, command) in (3..).map(LogIndex).zip(&log) {
+            let before = state.clone();
+            let outcome = state.apply(index, command);
+            if outcome.is_err() {
+                prop_assert_eq!(&ClusterState { index: before.index, ..state.clone() }, &before);
+            }
+            prop_assert!(state.config.version >= before.config.version);
+            for (number, (old, new)) in before.slots.iter().zip(&state.slots).enumerate() {
+                let mut ids: Vec<NodeId> = new.ranks.into_iter().filter(|&id| id != NodeId::NONE).collect();
+                prop_assert!(ids.iter().all(|&id| state.is_present(id)));
+                prop_assert!(new.previous == NodeId::NONE || state.is_present(new.previous));
+                prop_assert!(new.previous == NodeId::NONE || new.previous != new.ranks[0]);
+                let count = ids.len();
+                ids.sort_unstable();
+                ids.dedup();
+                prop_assert_eq!(ids.len(), count);
+                prop_assert!(new.since == old.since && new == old || new.since == index);
+                if let Command::Move { first, ranks } = command {
+                    let named = (*first as usize..*first as usize + ranks.len()).contains(&number);
+                    prop_assert!(named || new == old);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! The state after an unsafe recovery, in which an operator removed lost nodes.
+
+use std::collections::BTreeSet;
+
+use redirector_base::node::NodeId;
+
+use super::{ClusterState, ContentChange, Member, Origin, RaftMembership, slots};
+use crate::state::LogIndex;
+
+/// The lost nodes may have committed configurations that this node does not know. This gap keeps versions unique.
+const GAP: u64 = 1000;
+
+impl ClusterState {
+    /// Changes the state for a cluster with one voter: `me`, with a new disk UUID. The nodes in `lost` are removed. All
+    /// others stay members but must join Raft again, since their disks hold votes and acknowledgements from before.
+    pub fn recover(&mut self, index: LogIndex, me: NodeId, disk: u128, lost: &BTreeSet<NodeId>) {
+        self.index = index;
+        // The version before an unconfirmed one must stay the one that returns.
+        if !self.history.is_unconfirmed() {
+            let by = "unsafe-recover".to_owned();
+            let origin = Origin { by, at_ms: self.history.present.at_ms, ..Origin::default() };
+            self.history.push(
+                self.config.version,
+                ContentChange::between(&self.config.content, &self.config.content),
+                origin,
+            );
+        }
+        self.config.version.0 += GAP;
+        // The lost nodes may have committed claims. So tokens skip some, and the holder claims again.
+        for record in self.groups.values_mut() {
+            record.unfenced.extend(record.holder.take().map(|holder| holder.node));
+            (record.revision, record.token.0, record.is_serving) = (index.0, index.0.max(record.token.0) + GAP, false);
+        }
+        self.follow_groups(index);
+        let memberships = self.members.values().filter_map(|member| member.membership);
+        self.given_up.extend(memberships.map(|membership| membership.disk));
+        for &id in lost.iter().filter(|id| **id != me) {
+            self.members.remove(&id);
+            self.supported_versions.remove(&id);
+            slots::take_out(self, id, index);
+            self.vips.values_mut().for_each(|holders| holders.retain(|&holder| holder != id));
+        }
+        for (&id, member) in &mut self.members {
+            member.membership = (id == me).then_some(RaftMembership { disk, votes: true });
+        }
+    }
+
+    /// Returns the members that vote.
+    pub fn voters(&self) -> impl Iterator<Item = NodeId> {
+        let votes = |(&id, member): (&NodeId, &Member)| {
+            member.membership.is_some_and(|membership| membership.votes).then_some(id)
+        };
+        self.members.iter().filter_map(votes)
+    }
+}

@@ -1,0 +1,58 @@
+//! Which node should hold a VIP, by the view of one node.
+
+use redirector_base::node::NodeId;
+
+use crate::vip::liveness::{ClusterLiveness, Eligibility};
+
+/// Whether this node should hold a VIP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ShouldHold {
+    /// No: another node should, or this node is not in the plan.
+    Other,
+    /// Yes, if no other node answers for it.
+    Perhaps,
+    /// Yes.
+    Mine,
+}
+
+/// Returns whether node `me` should hold a VIP: all better-ranked nodes are out.
+pub fn should_hold(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> ShouldHold {
+    if view.eligibility == Eligibility::LastResort {
+        return ShouldHold::Perhaps;
+    }
+    let Some(rank) = ranks.iter().position(|node| *node == me) else { return ShouldHold::Other };
+    let Some(better) = ranks.get(..rank) else { return ShouldHold::Other };
+    let quorum = has_quorum(view);
+    let (mut all_are_out, mut one_has_failed) = (true, false);
+    for &node in better.iter().filter(|node| view.members.contains(node)) {
+        let has_failed = match quorum {
+            true => is_majority(view, |member| suspects(view, me, member, node)),
+            false => !view.alive.is_alive(node.0),
+        };
+        let is_out = has_failed || view.unwilling.is_alive(node.0);
+        if !is_out && !view.without_agent.is_alive(node.0) {
+            return ShouldHold::Other;
+        }
+        all_are_out &= is_out;
+        one_has_failed |= has_failed;
+    }
+    // Clients may have the address of the failed node, and a node without an agent announces nothing.
+    if quorum && (all_are_out || one_has_failed) { ShouldHold::Mine } else { ShouldHold::Perhaps }
+}
+
+/// Returns whether a member is known to suspect a node.
+fn suspects(view: &ClusterLiveness, me: NodeId, member: NodeId, node: NodeId) -> bool {
+    if member == me {
+        return !view.alive.is_alive(node.0);
+    }
+    let heard = view.peers.get(&member).filter(|_| view.has_vote(member) && member != node);
+    heard.is_some_and(|view| !view.is_alive(node.0))
+}
+
+pub(super) fn has_quorum(view: &ClusterLiveness) -> bool {
+    is_majority(view, |member| view.has_vote(member))
+}
+
+fn is_majority(view: &ClusterLiveness, agrees: impl Fn(NodeId) -> bool) -> bool {
+    view.members.iter().filter(|member| agrees(**member)).count() * 2 > view.members.len()
+}

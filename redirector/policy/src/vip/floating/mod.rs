@@ -1,0 +1,324 @@
+//! Decides whether this node holds one group of floating VIPs. It uses no clock, socket or map.
+//!
+//! Two nodes without a witness have no majority, so the network segment decides. In each round, each node that could hold
+//! the group sends an ARP probe for it. The holder's XDP answers. Ranks turn into waiting times, as in VRRP (RFC 9568):
+//!
+//! | this node | counts rounds | and then |
+//! |---|---|---|
+//! | does not hold it | without an answer | takes it; each better node that is alive adds two rounds |
+//! | holds it | in which another host answers | releases it; each worse node adds two rounds |
+//!
+//! So a node takes nothing while another one answers, unless the group has `preempt`.
+
+#[cfg(test)]
+mod tests;
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+use redirector_config::{Advertise, Config, VipConfig};
+use serde::{Deserialize, Serialize};
+
+use crate::vip::liveness::{ClusterLiveness, Eligibility};
+
+/// Floating VIPs that move together.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FloatingGroup {
+    /// The VIPs. The others follow the first one.
+    pub vips: Vec<IpAddr>,
+    /// The nodes that may hold them, the preferred one first.
+    pub nodes: Vec<NodeId>,
+    /// Whether a better node takes them back.
+    pub preempt: bool,
+}
+
+impl FloatingGroup {
+    /// Returns the groups of a configuration.
+    pub fn of(config: &Config) -> Vec<Self> {
+        let group = |first: &VipConfig| {
+            let followers = floating_vips(config).filter(|vip| vip.follows == Some(first.address));
+            Self {
+                vips: std::iter::once(first).chain(followers).map(|vip| vip.address.address()).collect(),
+                nodes: if first.nodes.is_empty() { config.node_ids() } else { first.nodes.clone() },
+                preempt: first.preempt,
+            }
+        };
+        floating_vips(config).filter(|vip| vip.follows.is_none()).map(group).collect()
+    }
+}
+
+/// Returns the VIPs with `advertise = "floating"`.
+pub fn floating_vips(config: &Config) -> impl Iterator<Item = &VipConfig> {
+    config.vips.iter().filter(|vip| vip.advertise == Advertise::Floating)
+}
+
+/// Time between two rounds.
+const INTERVAL: Duration = Duration::from_millis(100);
+/// The same while the group probably has no holder: a node has just failed, or the group moves here.
+const SHORT_INTERVAL: Duration = Duration::from_millis(10);
+/// Unanswered probes after which the best node takes the group. Two may be lost.
+const MISSES: usize = 3;
+/// Rounds between two ranks. The rounds of two nodes are up to one apart.
+const ROUNDS_PER_RANK: usize = 2;
+/// Further rounds for which a node leaves the group to another one: to the target of a move, or to a better node whose
+/// first local check may still run. That check starts within a second.
+const GRACE_ROUNDS: usize = 15;
+/// How long a move counts.
+const MOVE_TIME: Duration = Duration::from_secs(3);
+/// How long a node must be ready before it preempts.
+const PREEMPT_DELAY: Duration = Duration::from_secs(1);
+/// How long a node yields first after it has seen no majority. It was probably the one that was cut off.
+const DOUBT_TIME: Duration = Duration::from_secs(3);
+
+/// Whether this host can serve a group, by its local checks and its interfaces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fitness {
+    /// All checks pass, and all interfaces have a carrier.
+    Fit,
+    /// A check has no result yet. The node keeps what it holds, and takes nothing.
+    Pending,
+    /// A check fails, or an interface has no carrier.
+    Unfit,
+}
+
+/// What a node knows at one step.
+#[derive(Clone, Copy)]
+pub struct Situation<'a> {
+    /// This node.
+    pub me: NodeId,
+    /// The VIP group.
+    pub group: &'a FloatingGroup,
+    /// The liveness of its peers.
+    pub view: &'a ClusterLiveness,
+    /// Whether this host can serve the group.
+    pub fitness: Fitness,
+}
+
+impl Situation<'_> {
+    fn others(&self) -> impl Iterator<Item = NodeId> {
+        self.group.nodes.iter().copied().filter(|node| *node != self.me)
+    }
+
+    fn better(&self) -> impl Iterator<Item = NodeId> {
+        self.group.nodes.iter().copied().take_while(|node| *node != self.me)
+    }
+
+    /// Returns the number of nodes that take the group before this one. A draining node comes last.
+    fn ahead(&self) -> usize {
+        let can_take = |node: &NodeId| self.view.can_take_over(*node);
+        match self.view.eligibility {
+            Eligibility::Ready => self.better().filter(can_take).count(),
+            _ => self.others().filter(can_take).count() + self.better().count(),
+        }
+    }
+
+    /// Returns whether most members are alive. Late agents count too: they do not show that this node is cut off.
+    fn hears_majority(&self) -> bool {
+        let members = &self.view.members;
+        members.iter().filter(|node| self.view.alive.is_alive(node.0)).count() * 2 > members.len()
+    }
+
+    fn is_barred(&self) -> bool {
+        let is_listed = self.group.nodes.contains(&self.me);
+        !is_listed || self.fitness == Fitness::Unfit || self.view.eligibility == Eligibility::Draining
+    }
+
+    fn may_take(&self) -> bool {
+        !self.is_barred() && self.fitness == Fitness::Fit && self.view.eligibility != Eligibility::Ineligible
+    }
+}
+
+/// The frames to send after a round.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Frames {
+    /// Whether to ask the segment who holds the group.
+    pub needs_probe: bool,
+    /// Whether another host has stopped answering. Clients may still have its address.
+    pub needs_announcement: bool,
+}
+
+/// The state of one group on this node.
+#[derive(Clone, Debug)]
+pub struct GroupStateMachine {
+    is_held: bool,
+    /// When the next round starts.
+    due: Time,
+    /// Whether the last round has sent a probe.
+    is_probing: bool,
+    /// Whether another host has claimed the group since the last round.
+    is_answered: bool,
+    /// Rounds in a row without an answer, while this node could take the group.
+    misses: usize,
+    /// Rounds in a row with an answer, while this node holds the group.
+    conflicts: usize,
+    has_seen_holder: bool,
+    /// Number of the group's other nodes that were alive in the last view.
+    alive: usize,
+    hurry_until: Time,
+    doubt_until: Time,
+    /// The target of a move, and until when it counts.
+    moving_to: Option<(NodeId, Time)>,
+    /// Whether this node has left the group to the others during its present drain.
+    has_yielded: bool,
+    ready_since: Option<Time>,
+    /// Whether this node has had its chance to preempt since it is ready. It gets only one, or two nodes could take turns.
+    has_preempted: bool,
+}
+
+impl GroupStateMachine {
+    /// Creates a state machine whose first round is due at once.
+    pub fn new(is_held: bool, now: Time) -> Self {
+        Self {
+            is_held,
+            due: now,
+            is_probing: false,
+            is_answered: false,
+            misses: 0,
+            conflicts: 0,
+            has_seen_holder: is_held,
+            alive: 0,
+            hurry_until: Time::ZERO,
+            doubt_until: Time::ZERO,
+            moving_to: None,
+            has_yielded: false,
+            ready_since: None,
+            has_preempted: false,
+        }
+    }
+
+    /// Returns whether this node holds the group.
+    pub fn is_held(&self) -> bool {
+        self.is_held
+    }
+
+    /// Returns when the next round is due.
+    pub fn due(&self) -> Time {
+        self.due
+    }
+
+    /// Notes that another host has answered for the group, or has announced it.
+    pub fn handle_answer(&mut self) {
+        (self.is_answered, self.has_seen_holder) = (true, true);
+    }
+
+    /// Notes that the probe of this round was not sent. So its silence means nothing.
+    pub fn handle_unsent_probe(&mut self) {
+        self.is_probing = false;
+    }
+
+    /// Notes that the order of the nodes has changed. A node may preempt again.
+    pub fn handle_new_order(&mut self) {
+        self.has_preempted = false;
+    }
+
+    /// Hurries if heartbeats have lost a node, and this node comes next. The others keep their pace, so the order holds.
+    pub fn handle_view(&mut self, situation: Situation<'_>, now: Time) {
+        let alive = situation.others().filter(|node| situation.view.alive.is_alive(node.0)).count();
+        if alive < std::mem::replace(&mut self.alive, alive) && !self.is_held && situation.ahead() == 0 {
+            self.hurry(now, INTERVAL);
+        }
+    }
+
+    /// Follows an operator's move: the holder releases, and the target takes the group as soon as no node answers.
+    pub fn handle_move(&mut self, me: NodeId, target: NodeId, now: Time) {
+        (self.moving_to, self.has_preempted) = (Some((target, now + MOVE_TIME)), true);
+        if target != me {
+            self.release();
+        } else if !self.is_held {
+            self.hurry(now, MOVE_TIME);
+        }
+    }
+
+    /// Runs a round. The caller must have passed on all answers that arrived before `now`.
+    pub fn run_round(&mut self, situation: Situation<'_>, now: Time) -> Frames {
+        let is_answered = std::mem::take(&mut self.is_answered);
+        let is_silent = self.is_probing && !is_answered;
+        if !situation.hears_majority() {
+            self.doubt_until = now + DOUBT_TIME;
+        }
+        let needs_announcement = self.is_held && is_silent && self.conflicts > 0;
+        self.conflicts = if self.is_held && is_answered { self.conflicts + 1 } else { 0 };
+        self.misses = if !self.is_held && is_silent && situation.may_take() { self.misses + 1 } else { 0 };
+        let (must_yield, may_preempt) = (self.must_yield(situation), self.may_preempt(situation, now));
+        if self.is_held {
+            if situation.is_barred() || must_yield || self.conflicts >= self.patience(situation, now) {
+                self.release();
+            }
+        } else if may_preempt {
+            self.take();
+            self.doubt_until = Time::ZERO;
+        } else if self.misses >= self.needed_misses(situation, now) {
+            self.take();
+        }
+        self.is_probing = self.is_held || situation.may_take();
+        self.due = now + if now < self.hurry_until { SHORT_INTERVAL } else { INTERVAL };
+        Frames { needs_probe: self.is_probing, needs_announcement: needs_announcement && self.is_held }
+    }
+
+    fn take(&mut self) {
+        (self.is_held, self.has_seen_holder, self.hurry_until) = (true, true, Time::ZERO);
+    }
+
+    fn release(&mut self) {
+        // The last probe went out while this node was the holder.
+        (self.is_held, self.is_probing, self.conflicts) = (false, false, 0);
+    }
+
+    fn hurry(&mut self, now: Time, time: Duration) {
+        self.hurry_until = self.hurry_until.max(now + time);
+        self.due = self.due.min(now + SHORT_INTERVAL);
+    }
+
+    /// Returns after how many unanswered probes this node takes the group.
+    fn needed_misses(&self, situation: Situation<'_>, now: Time) -> usize {
+        let by_rank = MISSES + ROUNDS_PER_RANK * situation.ahead();
+        match self.moving_to.filter(|(_, until)| now < *until) {
+            Some((target, _)) if target == situation.me => MISSES,
+            Some(_) => by_rank + GRACE_ROUNDS,
+            None if !self.has_seen_holder && by_rank > MISSES => by_rank + GRACE_ROUNDS,
+            None => by_rank,
+        }
+    }
+
+    /// Returns after how many rounds with another holder this node releases the group.
+    fn patience(&self, situation: Situation<'_>, now: Time) -> usize {
+        let all = situation.group.nodes.len();
+        let worse = situation.others().count() - situation.better().count();
+        let standing = match situation.view.eligibility {
+            Eligibility::Ineligible => 0,
+            _ if now < self.doubt_until => 1 + worse,
+            _ => 1 + worse + all,
+        };
+        ROUNDS_PER_RANK * (1 + standing)
+    }
+
+    /// Returns true once in a drain, when another node could take the group. If none does, this node takes it again.
+    fn must_yield(&mut self, situation: Situation<'_>) -> bool {
+        if situation.view.eligibility == Eligibility::Ready {
+            self.has_yielded = false;
+        }
+        let has_successor = situation.others().any(|node| situation.view.can_take_over(node));
+        let drains = situation.view.eligibility == Eligibility::LastResort;
+        drains && has_successor && !std::mem::replace(&mut self.has_yielded, true)
+    }
+
+    /// Returns true once after this node has become ready, if it is the best one that is alive.
+    fn may_preempt(&mut self, situation: Situation<'_>, now: Time) -> bool {
+        let view = situation.view;
+        if !situation.may_take() || view.eligibility != Eligibility::Ready {
+            (self.ready_since, self.has_preempted) = (None, false);
+            return false;
+        }
+        let is_steady = now - *self.ready_since.get_or_insert(now) >= PREEMPT_DELAY;
+        // A holder without an agent would never release.
+        let all_can_yield = !situation.others().any(|node| view.without_agent.is_alive(node.0));
+        if !situation.group.preempt || !is_steady || !all_can_yield || !situation.hears_majority() {
+            return false;
+        }
+        // A peer is heard before it counts as alive.
+        let is_ahead = |node: NodeId| view.peers.contains_key(&node) && !view.unwilling.is_alive(node.0);
+        !std::mem::replace(&mut self.has_preempted, true) && !situation.better().any(is_ahead)
+    }
+}

@@ -1,0 +1,184 @@
+//! Nodes on one segment, in steps of 10 ms.
+
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+use redirector_ebpf::tables::AliveNodes;
+
+use super::FloatingGroup;
+use crate::vip::floating::{Fitness, GroupStateMachine, Situation};
+use crate::vip::liveness::{ClusterLiveness, Eligibility};
+
+struct Node {
+    machine: GroupStateMachine,
+    fitness: Fitness,
+    eligibility: Eligibility,
+    /// Nodes with the same number reach each other.
+    side: u8,
+}
+
+struct Segment {
+    group: FloatingGroup,
+    nodes: Vec<Node>,
+    now: Time,
+    /// Position of the node whose announcement was the last one.
+    announced_by: Option<usize>,
+}
+
+impl Segment {
+    /// Returns a segment on which the first node holds the group.
+    fn new(nodes: u8, preempt: bool) -> Self {
+        let mut segment = Self::starting(nodes, preempt);
+        assert_eq!(segment.run(5000), [1]);
+        segment
+    }
+
+    fn starting(nodes: u8, preempt: bool) -> Self {
+        let now = Time::from_secs(100);
+        let node = |number: u8| Node {
+            // The rounds of the nodes are not in step.
+            machine: GroupStateMachine::new(false, now + Duration::from_millis(30) * u32::from(nodes - number)),
+            fitness: Fitness::Fit,
+            eligibility: Eligibility::Ready,
+            side: 0,
+        };
+        let group = FloatingGroup { vips: Vec::new(), nodes: NodeId::up_to(nodes).collect(), preempt };
+        Self { group, nodes: (1..=nodes).map(node).collect(), now, announced_by: None }
+    }
+
+    fn view(&self, of: usize) -> ClusterLiveness {
+        let members = self.group.nodes.iter().copied().collect();
+        let mut view = ClusterLiveness { members, eligibility: self.nodes[of].eligibility, ..Default::default() };
+        for (id, node) in self.group.nodes.iter().zip(&self.nodes).filter(|(_, node)| node.side == self.nodes[of].side)
+        {
+            view.alive.set(id.0, true);
+            view.unwilling.set(id.0, node.eligibility == Eligibility::LastResort);
+            view.peers.insert(*id, AliveNodes::default());
+        }
+        view
+    }
+
+    fn step(&mut self, at: usize) {
+        let (view, side) = (self.view(at), self.nodes[at].side);
+        let node = &mut self.nodes[at];
+        let situation = Situation { me: self.group.nodes[at], group: &self.group, view: &view, fitness: node.fitness };
+        node.machine.handle_view(situation, self.now);
+        if self.now < node.machine.due() {
+            return;
+        }
+        let (was_held, frames) = (node.machine.is_held(), node.machine.run_round(situation, self.now));
+        let announces = frames.needs_announcement || !was_held && node.machine.is_held();
+        let others: Vec<usize> =
+            (0..self.nodes.len()).filter(|one| *one != at && self.nodes[*one].side == side).collect();
+        if announces {
+            self.announced_by = Some(at);
+            others.iter().for_each(|other| self.nodes[*other].machine.handle_answer());
+        }
+        if frames.needs_probe && others.iter().any(|other| self.nodes[*other].machine.is_held()) {
+            self.nodes[at].machine.handle_answer();
+        }
+    }
+
+    /// Returns the ids of the holders after this time.
+    fn run(&mut self, ms: u32) -> Vec<u8> {
+        for _ in 0..ms / 10 {
+            self.now += Duration::from_millis(10);
+            (0..self.nodes.len()).for_each(|at| self.step(at));
+        }
+        (1..).zip(&self.nodes).filter(|(_, node)| node.machine.is_held()).map(|(id, _)| id).collect()
+    }
+
+    fn move_to(&mut self, target: u8) {
+        for (id, node) in self.group.nodes.iter().zip(&mut self.nodes) {
+            node.machine.handle_move(*id, NodeId(target), self.now);
+        }
+    }
+}
+
+#[test]
+fn best_node_gets_the_group_although_its_first_check_is_late() {
+    let mut segment = Segment::starting(3, false);
+    segment.nodes[0].fitness = Fitness::Pending;
+    assert_eq!(segment.run(1000), [0u8; 0]);
+    segment.nodes[0].fitness = Fitness::Fit;
+    assert_eq!(segment.run(5000), [1]);
+}
+
+#[test]
+fn group_follows_the_local_check_and_moves_back_only_with_preempt() {
+    for (preempt, expected) in [(false, 2), (true, 1)] {
+        let mut segment = Segment::new(3, preempt);
+        segment.nodes[0].fitness = Fitness::Unfit;
+        assert_eq!(segment.run(700), [2]);
+        segment.nodes[0].fitness = Fitness::Fit;
+        assert_eq!(segment.run(10_000), [expected]);
+        assert_eq!(segment.announced_by, Some(usize::from(expected) - 1));
+    }
+}
+
+#[test]
+fn next_node_takes_over_soon_after_heartbeats_lose_the_holder() {
+    for nodes in [2, 3] {
+        let mut segment = Segment::new(nodes, false);
+        segment.nodes[0].side = 1;
+        assert_eq!(segment.run(60), [1, 2]);
+    }
+}
+
+#[test]
+fn one_holder_remains_after_a_partition_and_announces() {
+    // Two nodes cannot know which one was cut off.
+    for (nodes, expected) in [(2, 1), (3, 2)] {
+        let mut segment = Segment::new(nodes, false);
+        segment.nodes[0].side = 1;
+        assert_eq!(segment.run(5000), [1, 2]);
+        (segment.nodes[0].side, segment.announced_by) = (0, None);
+        assert_eq!(segment.run(1200), [expected]);
+        assert_eq!(segment.announced_by, Some(usize::from(expected) - 1));
+    }
+}
+
+#[test]
+fn pending_check_and_flow_sync_release_nothing() {
+    let mut segment = Segment::new(2, false);
+    (segment.nodes[0].fitness, segment.nodes[0].eligibility) = (Fitness::Pending, Eligibility::Ineligible);
+    assert_eq!(segment.run(5000), [1]);
+}
+
+#[test]
+fn draining_node_yields_once_and_is_the_last_resort() {
+    let mut segment = Segment::new(2, false);
+    segment.nodes[0].eligibility = Eligibility::LastResort;
+    assert_eq!(segment.run(500), [2]);
+    segment.nodes[1].fitness = Fitness::Unfit;
+    assert_eq!(segment.run(1000), [1]);
+    (0..100).for_each(|_| assert_eq!(segment.run(50), [1]));
+}
+
+#[test]
+fn moved_group_stays_at_its_target() {
+    for preempt in [false, true] {
+        let mut segment = Segment::new(3, preempt);
+        segment.move_to(3);
+        assert_eq!(segment.run(50), [3]);
+        assert_eq!(segment.run(10_000), [3]);
+    }
+}
+
+#[test]
+fn move_to_a_failing_node_ends_at_the_best_one() {
+    let mut segment = Segment::new(3, false);
+    segment.nodes[2].fitness = Fitness::Unfit;
+    segment.move_to(3);
+    assert_eq!(segment.run(5000), [1]);
+}
+
+#[test]
+fn unlisted_node_releases() {
+    let mut segment = Segment::new(2, false);
+    let (view, group) = (segment.view(0), FloatingGroup { nodes: vec![NodeId(2)], ..segment.group.clone() });
+    let machine = &mut segment.nodes[0].machine;
+    machine.run_round(Situation { me: NodeId(1), group: &group, view: &view, fitness: Fitness::Fit }, segment.now);
+    assert!(!machine.is_held());
+}

@@ -1,0 +1,128 @@
+//! `convert`: writes the files of a cluster from those of keepalived.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::net::IpAddr;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use redirector_config::CLUSTER_FILE;
+use redirector_convert::{Converted, Source, node_file};
+
+use super::output::{self, wrap};
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Convert {
+    /// The keepalived.conf of one node, or that of each node. The nodes get their ids in this order.
+    #[arg(required = true, value_name = "FILE")]
+    files: Vec<PathBuf>,
+    /// The address of a node, once for each, in the order of the files [default: the addresses of unicast VRRP].
+    #[arg(long = "node", value_name = "ADDRESS")]
+    nodes: Vec<IpAddr>,
+    /// Directory for the new files. No file is overwritten.
+    #[arg(long, default_value = ".")]
+    dir: PathBuf,
+}
+
+impl Convert {
+    pub(super) fn run(self) -> Result<()> {
+        let sources: Vec<Source> = self.files.iter().map(|path| read(path)).collect::<Result<_>>()?;
+        let mut key = [0; 16];
+        getrandom::fill(&mut key).context("cannot get random bytes from the kernel")?;
+        let key = format!("{:032x}", u128::from_le_bytes(key));
+        let include = |pattern: &Path| read_matching(pattern).map_err(|error| format!("{error:#}"));
+        let converted = redirector_convert::convert(&sources, &include, &self.nodes, &key);
+        output::print(&converted.report)?;
+        ensure!(converted.has_vips, "nothing is written: no vrrp_instance and no virtual_server can be carried over");
+        let names = self.write(&converted)?;
+        let losses = match converted.losses {
+            0 => "nothing is lost".to_owned(),
+            count => format!("lines or blocks that are NOT carried over: {count}"),
+        };
+        output::print(format_args!("\nwrote {} in {}; {losses}\n\nNext:\n", names.join(", "), self.dir.display()))?;
+        output::print(next_steps(&converted, &self.dir))?;
+        converted.check().map(drop).map_err(|errors| anyhow!("correct these errors in the new files:\n{errors}"))
+    }
+
+    /// Writes all files, or none if one exists. Returns their names.
+    fn write(&self, converted: &Converted) -> Result<Vec<String>> {
+        // A node's file has the cluster's key.
+        let nodes = converted.nodes.iter().zip(1..).map(|(text, id)| (node_file(id), text, 0o600));
+        let files: Vec<_> = nodes.chain([(CLUSTER_FILE.to_owned(), &converted.cluster, 0o644)]).collect();
+        for path in files.iter().map(|(name, ..)| self.dir.join(name)) {
+            ensure!(path.symlink_metadata().is_err(), "{} exists: remove it, or choose another --dir", path.display());
+        }
+        fs::create_dir_all(&self.dir).with_context(|| format!("cannot create {}", self.dir.display()))?;
+        for (name, text, mode) in &files {
+            let path = self.dir.join(name);
+            let file = File::options().write(true).create_new(true).mode(*mode).open(&path);
+            file.and_then(|mut file| file.write_all(text.as_bytes()))
+                .with_context(|| format!("cannot write {}", path.display()))?;
+        }
+        Ok(files.into_iter().map(|(name, ..)| name).collect())
+    }
+}
+
+/// Reads a file. Comments often have another encoding than UTF-8.
+fn read(path: &Path) -> Result<Source> {
+    let bytes = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+    Ok(Source { path: path.to_owned(), text: String::from_utf8_lossy(&bytes).into_owned() })
+}
+
+/// Reads the files of an `include`, in the order of their names.
+fn read_matching(pattern: &Path) -> Result<Vec<Source>> {
+    let options = glob::MatchOptions { require_literal_leading_dot: true, ..glob::MatchOptions::new() };
+    let mut paths: Vec<PathBuf> = glob::glob_with(&pattern.to_string_lossy(), options)?.collect::<Result<_, _>>()?;
+    paths.retain(|path| path.is_file());
+    ensure!(!paths.is_empty(), "no file on this host matches {}", pattern.display());
+    paths.iter().map(|path| read(path)).collect()
+}
+
+/// Returns the list of what the user does before the first start.
+fn next_steps(converted: &Converted, directory: &Path) -> String {
+    let step = |text: &str| wrap("- ", "  ", text);
+    let (mut text, directory) =
+        (converted.tasks.iter().map(|task| step(task)).collect::<String>(), directory.display());
+    let is_cluster = converted.nodes.len() > 1;
+    if is_cluster {
+        text += &format!("- Create the certificates:\n    redirector pki init --dir {directory} --cluster 1\n");
+        text.extend(
+            (1..=converted.nodes.len()).map(|id| format!("    redirector pki issue --dir {directory} --node {id}\n")),
+        );
+    }
+    text += &format!("- Check the files:\n    redirector check {directory}/node.toml\n");
+    if is_cluster {
+        text += &step(
+            "Copy to /etc/redirector/ on each node: its file as node.toml, cluster.toml, ca.crt, and its node-ID.crt and \
+             node-ID.key. Keep ca.key secret.",
+        );
+        text + &step("Stop keepalived and start `redirector run` on each node. Then run `redirector init` on one.")
+    } else {
+        text + &step("Copy both files to /etc/redirector/. Stop keepalived, and start `redirector run`.")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn included_files_are_read_and_no_file_is_overwritten() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        fs::create_dir(path("conf.d")).unwrap();
+        fs::write(path("keepalived.conf"), b"# caf\xe9\ninclude conf.d/*.conf\ninclude missing.conf\n").unwrap();
+        fs::write(path("conf.d/web.conf"), "vrrp_instance a { virtual_ipaddress { 192.0.2.10 } }\n").unwrap();
+        let run = || Convert { files: vec![path("keepalived.conf")], nodes: Vec::new(), dir: path("new") }.run();
+        run().unwrap();
+        let cluster = fs::read_to_string(path("new/cluster.toml")).unwrap();
+        assert!(cluster.contains("192.0.2.10") && cluster.contains(":3: `include missing.conf`: no file"), "{cluster}");
+        let errors = redirector_config::load(&path("new/node-2.toml")).unwrap_err().to_string();
+        assert!(errors.contains("\"FILL-IN\" is not an IP address"), "{errors}");
+
+        fs::remove_file(path("new/node.toml")).unwrap();
+        assert!(run().unwrap_err().to_string().contains("node-2.toml exists"));
+        assert!(!path("new/node.toml").exists());
+    }
+}

@@ -1,0 +1,115 @@
+//! The loop of a supervisor without a group.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use redirector_base::clock::Time;
+use redirector_base::signals::ProcessSignals;
+use redirector_config::Config;
+use redirector_policy::lease::Token;
+use redirector_policy::lifecycle::{Goal, ServiceChange};
+use redirector_standby::Application;
+
+use super::health_endpoint::HealthEndpoint;
+use super::node_drain::NodeDrain;
+
+/// How often the supervisor checks the application.
+const TICK: Duration = Duration::from_millis(50);
+
+/// What is out of service while the application is unhealthy.
+pub(crate) enum SupervisedTarget {
+    /// This node. Its agent drains it.
+    Node(NodeDrain),
+    /// A backend. Its health endpoint rejects probes.
+    Backend(HealthEndpoint),
+}
+
+impl SupervisedTarget {
+    pub(crate) fn node(name: &str, config: &Config) -> Self {
+        Self::Node(NodeDrain::of(name, config))
+    }
+
+    pub(crate) async fn backend(at: SocketAddr) -> Result<Self> {
+        let endpoint = HealthEndpoint::shut_at(at).await;
+        Ok(Self::Backend(endpoint.with_context(|| format!("cannot listen for probes at {at}"))?))
+    }
+
+    /// Answers the next probe. Never returns for a node, because it has no health endpoint.
+    async fn answer(&self) -> io::Result<()> {
+        match self {
+            Self::Node(_) => std::future::pending().await,
+            Self::Backend(endpoint) => endpoint.answer().await,
+        }
+    }
+
+    /// Returns whether it is out of service when the supervisor starts.
+    fn is_out(&self) -> bool {
+        match self {
+            Self::Node(drain) => drain.is_out(),
+            Self::Backend(_) => true,
+        }
+    }
+
+    /// Takes it out of service, or puts it back. Logs errors. [`Self::look`] tries again.
+    async fn handle(&mut self, name: &str, change: ServiceChange) {
+        let why = if let ServiceChange::TakeOut(why) = change { Some(why) } else { None };
+        match (self, why) {
+            (Self::Node(drain), why) => drain.want(why),
+            (Self::Backend(endpoint), Some(why)) => {
+                tracing::warn!(name, "this backend is out: {why}");
+                endpoint.shut();
+            }
+            (Self::Backend(endpoint), None) => match endpoint.open().await {
+                Ok(()) => tracing::warn!(name, "application is healthy: this backend is in service"),
+                Err(error) => tracing::error!(name, %error, "application is healthy, but cannot listen for probes"),
+            },
+        }
+    }
+
+    /// Continues what could not be done at once.
+    async fn look(&mut self, name: &str, is_out: bool) {
+        match self {
+            Self::Node(drain) => drain.look(name).await,
+            // Another process may have used the address before.
+            Self::Backend(endpoint) => {
+                if !is_out && !endpoint.is_open() && endpoint.open().await.is_ok() {
+                    tracing::warn!(name, "this backend is in service");
+                }
+            }
+        }
+    }
+}
+
+/// Runs an application until SIGTERM or SIGINT. Its target is out of service after this many `failures` in a row.
+pub(crate) async fn run(
+    name: &str,
+    mut application: Application,
+    mut target: SupervisedTarget,
+    failures: u32,
+    mut signals: ProcessSignals,
+) {
+    let (mut goal, mut is_out) = (Goal::Active(Token::default()), target.is_out());
+    let mut tick = tokio::time::interval(TICK);
+    while goal != Goal::Off || !application.state().is_off() {
+        tokio::select! {
+            answered = target.answer() => {
+                if let Err(error) = answered {
+                    tracing::warn!(name, %error, "cannot answer a probe");
+                    tokio::time::sleep(TICK).await;
+                }
+            }
+            _ = tick.tick() => {
+                application.step(goal, None, Time::now());
+                if let Some(change) = application.state().service_change(is_out, failures) {
+                    is_out = change != ServiceChange::PutBack;
+                    target.handle(name, change).await;
+                }
+                target.look(name, is_out).await;
+            }
+            () = signals.stop() => goal = Goal::Off,
+        }
+    }
+    tracing::info!(name, "stopped with its application");
+}

@@ -1,0 +1,484 @@
+//! Drains this node while its application is unhealthy. Requests to the agent are repeated until they succeed, and
+//! never block.
+//!
+//! Several supervisors and the operator can drain the same node. It must drain as long as one supervisor wants it, and
+//! a supervisor ends only a drain that it started itself. So each one first checks whether the node drains already, and
+//! repeats its request if someone else has ended the drain. A marker file remembers the drain, so that the next
+//! supervisor can end it after a restart.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+use redirector_config::Config;
+use tokio::task::JoinHandle;
+
+use super::drain_marker::DrainMarker;
+use crate::api;
+use crate::api::{Changed, Client, ClientError, DrainState, Request};
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+const REQUEST_PAUSE: Duration = Duration::from_secs(2);
+
+/// Drains one node for one supervisor.
+pub(crate) struct NodeDrain {
+    /// Why the node must drain; `None` if it must serve.
+    drain_reason: Option<String>,
+    /// Whether this supervisor started the drain, or may have.
+    may_be_ours: bool,
+    agent: AgentClient,
+    /// The request in progress, and whether the node had to drain when it was sent.
+    request: Option<(bool, JoinHandle<StepResult>)>,
+    not_before: Time,
+    failed_requests: u32,
+    /// The last success since the goal changed. Each is logged once.
+    last_done: Option<Done>,
+}
+
+/// The wanted state, and what this supervisor has done so far.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Goal {
+    /// Whether the node must drain.
+    must_drain: bool,
+    /// Whether this supervisor started the drain, or may have.
+    may_be_ours: bool,
+}
+
+/// The next request to the agent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    Nothing,
+    Drain,
+    /// Sent even if the node does not drain: an earlier drain request may still take effect.
+    Undrain,
+}
+
+impl Goal {
+    /// Whether anything is left to do or to check.
+    fn is_open(self) -> bool {
+        self.must_drain || self.may_be_ours
+    }
+
+    fn step(self, drains: bool) -> Step {
+        match (self.must_drain, self.may_be_ours, drains) {
+            (true, _, false) => Step::Drain,
+            (false, true, _) => Step::Undrain,
+            (true, _, true) | (false, false, _) => Step::Nothing,
+        }
+    }
+}
+
+/// The result of a successful step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Done {
+    /// Nothing to do.
+    Unchanged,
+    Drained,
+    Undrained,
+}
+
+/// Whether this supervisor may have started the current drain, and the result of the step.
+type StepResult = (bool, Result<Done>);
+
+/// Sends requests to the agent, and keeps the marker file.
+#[derive(Clone)]
+struct AgentClient {
+    node: NodeId,
+    api: Client,
+    /// Exists while this supervisor, or an earlier one of the same name, drains the node.
+    marker: Arc<DrainMarker>,
+}
+
+impl AgentClient {
+    /// Checks the node's state and does the next step.
+    fn run_step(&self, goal: Goal) -> StepResult {
+        match self.drains().map(|drains| goal.step(drains)) {
+            Ok(Step::Nothing) => {
+                if goal.may_be_ours {
+                    self.marker.set();
+                }
+                (goal.may_be_ours, Ok(Done::Unchanged))
+            }
+            Ok(Step::Drain) => self.drain(),
+            Ok(Step::Undrain) => match self.api.ask::<Changed>(&Request::Undrain { node: self.node }) {
+                Ok(_) => {
+                    self.marker.clear();
+                    (false, Ok(Done::Undrained))
+                }
+                Err(error) => (true, Err(error.into())),
+            },
+            Err(error) => (goal.may_be_ours, Err(error)),
+        }
+    }
+
+    fn drains(&self) -> Result<bool> {
+        Ok(self.api.ask::<DrainState>(&Request::Draining { node: self.node })?.drains)
+    }
+
+    fn drain(&self) -> StepResult {
+        // Set the marker before the request: if no answer arrives, the drain may have started.
+        self.marker.set();
+        let request = Request::Drain { node: self.node, unless_last: true };
+        match self.api.ask::<Changed>(&request) {
+            Err(ClientError::Rejected(problem)) if !problem.is_unsure() => {
+                self.marker.clear();
+                (false, Err(problem.into()))
+            }
+            Ok(_) => (true, Ok(Done::Drained)),
+            Err(error) => (true, Err(error.into())),
+        }
+    }
+}
+
+impl NodeDrain {
+    /// Creates the drain for this configuration's node. `name` is the supervisor's name.
+    pub(crate) fn of(name: &str, config: &Config) -> Self {
+        Self::at(name, config.node.id, &config.node.data_dir, api::path(&config.node))
+    }
+
+    fn at(name: &str, node: NodeId, data: &Path, socket: PathBuf) -> Self {
+        let marker = Arc::new(DrainMarker::at(data.join(format!("supervisor-{name}.drains"))));
+        let may_be_ours = marker.exists();
+        Self {
+            drain_reason: may_be_ours.then(|| "it did so before the supervisor started".to_owned()),
+            may_be_ours,
+            agent: AgentClient { node, api: Client::new(socket).within(REQUEST_TIMEOUT), marker },
+            request: None,
+            not_before: Time::now(),
+            failed_requests: 0,
+            last_done: may_be_ours.then_some(Done::Drained),
+        }
+    }
+
+    /// Whether the node must drain.
+    pub(crate) fn is_out(&self) -> bool {
+        self.drain_reason.is_some()
+    }
+
+    /// Sets why the node must drain; `None` means that it must serve.
+    pub(crate) fn want(&mut self, why: Option<String>) {
+        (self.drain_reason, self.last_done) = (why, None);
+        self.not_before = Time::now();
+    }
+
+    /// Processes the agent's last answer, and sends the next request if one is due.
+    pub(crate) async fn look(&mut self, name: &str) {
+        if let Some((must_drain, request)) = self.request.take_if(|(_, request)| request.is_finished()) {
+            // If the goal has changed since, send the next request at once.
+            if must_drain == self.is_out() {
+                self.not_before = Time::now() + REQUEST_PAUSE;
+            }
+            match request.await {
+                Ok((may_be_ours, done)) => {
+                    self.may_be_ours = may_be_ours;
+                    self.log(name, must_drain, done);
+                }
+                Err(error) => self.log(name, must_drain, Err(error.into())),
+            }
+        }
+        let goal = Goal { must_drain: self.is_out(), may_be_ours: self.may_be_ours };
+        if self.request.is_some() || !goal.is_open() || Time::now() < self.not_before {
+            return;
+        }
+        let agent = self.agent.clone();
+        self.request = Some((goal.must_drain, tokio::task::spawn_blocking(move || agent.run_step(goal))));
+    }
+
+    /// Logs each success and each series of errors once.
+    fn log(&mut self, name: &str, must_drain: bool, done: Result<Done>) {
+        let done = match done {
+            Ok(done) => done,
+            Err(error) => {
+                self.failed_requests += 1;
+                if self.failed_requests == 1 {
+                    let what = if must_drain { "drain" } else { "serve again" };
+                    tracing::error!(
+                        name,
+                        "the agent was asked in vain to have this node {what}, and is asked again: {error:#}"
+                    );
+                }
+                return;
+            }
+        };
+        self.failed_requests = 0;
+        let before = self.last_done.replace(done);
+        match (done, &self.drain_reason) {
+            (Done::Drained, Some(why)) if before.is_some() => {
+                tracing::warn!(name, "drain was ended by the operator or another supervisor, node drains again: {why}");
+            }
+            (Done::Drained, Some(why)) => tracing::warn!(name, "node drains: {why}"),
+            (Done::Drained, None) => tracing::warn!(name, "node drains, but its application is healthy again"),
+            (Done::Unchanged, Some(why)) if before.is_none() => {
+                tracing::warn!(name, "node already drains: {why}");
+            }
+            (Done::Unchanged, _) => {}
+            (Done::Undrained, _) => tracing::warn!(name, "application is healthy again: node no longer drains"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::sync::Mutex;
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use redirector_agent::request::{Answer, Handle, Snapshot};
+    use redirector_config::ConfigVersion;
+
+    use super::*;
+
+    #[test]
+    fn next_step_for_every_goal_and_node_state() {
+        use Step::{Drain, Nothing, Undrain};
+        // `out` and `own`; then the step if the node serves, and if it drains.
+        for (must_drain, may_be_ours, serves, drains) in [
+            (false, false, Nothing, Nothing),
+            (false, true, Undrain, Undrain),
+            (true, false, Drain, Nothing),
+            (true, true, Drain, Nothing),
+        ] {
+            let goal = Goal { must_drain, may_be_ours };
+            assert_eq!((goal.step(false), goal.step(true)), (serves, drains), "{goal:?}");
+            assert_eq!(goal.is_open(), must_drain || may_be_ours);
+        }
+    }
+
+    /// A fake agent of node 7 at a real socket.
+    struct Node {
+        _directory: tempfile::TempDir,
+        data: PathBuf,
+        drains: Arc<AtomicBool>,
+        is_last: Arc<AtomicBool>,
+        /// Whether the agent answers "unsure" and leaves the drain to the test.
+        is_slow: Arc<AtomicBool>,
+        requests: Arc<Mutex<Vec<String>>>,
+    }
+
+    impl Node {
+        fn start() -> Self {
+            let directory = tempfile::tempdir().unwrap();
+            let data = directory.path().to_owned();
+            let mut config = redirector_config::parse("example", include_str!("../../example-small.toml")).unwrap();
+            (config.node.run_dir, config.node.name) = (data.clone(), "n7".into());
+            let (handle, mut queries) = Handle::new(Snapshot::default());
+            let server = api::listen(Path::new("example"), &config, handle).unwrap();
+            let node = Self {
+                _directory: directory,
+                data,
+                drains: Arc::default(),
+                is_last: Arc::default(),
+                is_slow: Arc::default(),
+                requests: Arc::default(),
+            };
+            let (drains, is_last, requests) = (node.drains.clone(), node.is_last.clone(), node.requests.clone());
+            let is_slow = node.is_slow.clone();
+            std::thread::spawn(move || {
+                let _server = server;
+                while let Some(query) = queries.blocking_recv() {
+                    let done = || Answer::Done {
+                        node: "n7".into(),
+                        version: ConfigVersion(1),
+                        changes: Vec::new(),
+                        warnings: Vec::new(),
+                        durable: None,
+                        lagging: Vec::new(),
+                    };
+                    let answer = match query.request {
+                        Request::Draining { node: NodeId(7) } => {
+                            Answer::Draining { drains: drains.load(Ordering::SeqCst) }
+                        }
+                        Request::Drain { node: NodeId(7), unless_last: true } if is_last.load(Ordering::SeqCst) => {
+                            requests.lock().unwrap().push("drain in vain".into());
+                            Answer::Rejected {
+                                reason: "the last".into(),
+                                present: None,
+                                is_unsure: false,
+                                is_temporary: false,
+                            }
+                        }
+                        Request::Drain { node: NodeId(7), unless_last: true } if is_slow.load(Ordering::SeqCst) => {
+                            requests.lock().unwrap().push("drain".into());
+                            Answer::Rejected {
+                                reason: "who knows".into(),
+                                present: None,
+                                is_unsure: true,
+                                is_temporary: false,
+                            }
+                        }
+                        Request::Drain { node: NodeId(7), unless_last: true } => {
+                            requests.lock().unwrap().push("drain".into());
+                            drains.store(true, Ordering::SeqCst);
+                            done()
+                        }
+                        Request::Undrain { node: NodeId(7) } => {
+                            requests.lock().unwrap().push("undrain".into());
+                            drains.store(false, Ordering::SeqCst);
+                            done()
+                        }
+                        other => panic!("{other:?}"),
+                    };
+                    query.answer.send(answer).unwrap();
+                }
+            });
+            node
+        }
+
+        fn supervisor(&self, name: &str) -> NodeDrain {
+            NodeDrain::at(name, NodeId(7), &self.data, self.data.join("n7.sock"))
+        }
+
+        fn drains(&self) -> bool {
+            self.drains.load(Ordering::SeqCst)
+        }
+
+        /// Returns the requests since the last call.
+        fn requests(&self) -> Vec<String> {
+            std::mem::take(&mut self.requests.lock().unwrap())
+        }
+    }
+
+    /// Sends one request and waits for its answer.
+    async fn look(drain: &mut NodeDrain) {
+        drain.not_before = Time::now();
+        drain.look("test").await;
+        while drain.request.is_some() {
+            // `not_before` prevents a second request.
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            if drain.request.as_ref().is_some_and(|(_, request)| request.is_finished()) {
+                drain.look("test").await;
+            }
+        }
+    }
+
+    fn unhealthy() -> Option<String> {
+        Some("application is unhealthy".to_owned())
+    }
+
+    #[tokio::test]
+    async fn node_drains_while_any_of_two_supervisors_wants_it() {
+        for first_out in [0, 1] {
+            for first_well in [0, 1] {
+                let node = Node::start();
+                let mut supervisors = [node.supervisor("a"), node.supervisor("b")];
+                for at in [first_out, 1 - first_out] {
+                    supervisors[at].want(unhealthy());
+                    look(&mut supervisors[at]).await;
+                    assert!(node.drains());
+                }
+                assert_eq!(node.requests(), ["drain"], "the second finds it draining");
+                supervisors[first_well].want(None);
+                look(&mut supervisors[first_well]).await;
+                look(&mut supervisors[1 - first_well]).await;
+                assert!(node.drains(), "the other supervisor wants it out still");
+                let again: &[&str] = if first_well == first_out { &["undrain", "drain"] } else { &[] };
+                assert_eq!(node.requests(), again);
+                supervisors[1 - first_well].want(None);
+                for supervisor in &mut supervisors {
+                    look(supervisor).await;
+                }
+                assert!(!node.drains(), "all are well");
+                assert_eq!(node.requests(), ["undrain"]);
+                assert_eq!(fs::read_dir(&node.data).unwrap().count(), 1, "nothing but the socket is left");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn drain_of_the_operator_is_kept_and_an_ended_drain_is_repeated() {
+        let node = Node::start();
+        node.drains.store(true, Ordering::SeqCst);
+        let mut supervisor = node.supervisor("a");
+        supervisor.want(unhealthy());
+        look(&mut supervisor).await;
+        supervisor.want(None);
+        look(&mut supervisor).await;
+        assert!(node.drains() && node.requests().is_empty(), "the operator's drain is none of the supervisor's");
+        node.drains.store(false, Ordering::SeqCst);
+        supervisor.want(unhealthy());
+        look(&mut supervisor).await;
+        node.drains.store(false, Ordering::SeqCst);
+        look(&mut supervisor).await;
+        assert!(node.drains(), "the drain is requested again after an operator has ended it");
+        assert_eq!(node.requests(), ["drain", "drain"]);
+        node.drains.store(false, Ordering::SeqCst);
+        supervisor.want(None);
+        look(&mut supervisor).await;
+        assert!(node.requests() == ["undrain"] && !supervisor.may_be_ours, "it serves already");
+    }
+
+    #[tokio::test]
+    async fn drain_with_unknown_result_is_ended() {
+        for is_done_before in [true, false] {
+            let node = Node::start();
+            node.is_slow.store(true, Ordering::SeqCst);
+            let mut supervisor = node.supervisor("a");
+            supervisor.want(unhealthy());
+            look(&mut supervisor).await;
+            assert!(supervisor.may_be_ours && node.supervisor("a").is_out(), "the next supervisor knows of it too");
+            node.drains.store(is_done_before, Ordering::SeqCst);
+            supervisor.want(None);
+            look(&mut supervisor).await;
+            assert_eq!(
+                (node.requests().as_slice(), node.drains()),
+                (["drain".to_owned(), "undrain".to_owned()].as_slice(), false)
+            );
+            assert!(!supervisor.may_be_ours);
+        }
+    }
+
+    #[tokio::test]
+    async fn next_supervisor_ends_the_drain_of_the_previous_one() {
+        let node = Node::start();
+        let mut supervisor = node.supervisor("a");
+        supervisor.want(unhealthy());
+        look(&mut supervisor).await;
+        drop(supervisor);
+        assert!(!node.supervisor("b").is_out(), "another application's supervisor");
+        let mut supervisor = node.supervisor("a");
+        assert!(supervisor.is_out());
+        look(&mut supervisor).await;
+        supervisor.want(None);
+        look(&mut supervisor).await;
+        assert_eq!(node.requests(), ["drain", "undrain"]);
+        assert!(!node.supervisor("a").is_out());
+    }
+
+    #[tokio::test]
+    async fn failing_disk_does_not_prevent_the_drain() {
+        let node = Node::start();
+        let absent = node.data.join("absent");
+        let mut supervisor = NodeDrain::at("a", NodeId(7), &absent, node.data.join("n7.sock"));
+        supervisor.want(unhealthy());
+        look(&mut supervisor).await;
+        assert!(node.drains() && supervisor.may_be_ours);
+        fs::create_dir(&absent).unwrap();
+        look(&mut supervisor).await;
+        assert!(NodeDrain::at("a", NodeId(7), &absent, node.data.join("n7.sock")).is_out());
+        assert_eq!(node.requests(), ["drain"]);
+    }
+
+    #[tokio::test]
+    async fn last_serving_node_does_not_drain() {
+        let node = Node::start();
+        node.is_last.store(true, Ordering::SeqCst);
+        let mut supervisor = node.supervisor("a");
+        supervisor.want(unhealthy());
+        look(&mut supervisor).await;
+        assert!(!node.drains() && !supervisor.may_be_ours && !node.supervisor("a").is_out(), "nothing was taken out");
+        // Another supervisor drains the node. This one did not start that drain.
+        node.drains.store(true, Ordering::SeqCst);
+        supervisor.want(None);
+        look(&mut supervisor).await;
+        assert_eq!(node.requests(), ["drain in vain"]);
+        node.drains.store(false, Ordering::SeqCst);
+        node.is_last.store(false, Ordering::SeqCst);
+        supervisor.want(unhealthy());
+        look(&mut supervisor).await;
+        assert!(node.drains() && supervisor.may_be_ours);
+    }
+}

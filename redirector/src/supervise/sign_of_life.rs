@@ -1,0 +1,88 @@
+//! What shows that the application is healthy: that it runs, its keepalives, or a probe.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use redirector_base::breaker::Breakers;
+use redirector_config::ProbeConfig;
+use redirector_dataplane::desired::checks::Target;
+use redirector_health::backend::probe::{ProbeResults, Prober};
+
+/// The time limit where none is given. An application is healthy again after three times as long.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The user as which a probe's command runs.
+const CHECK_USER: &str = "nobody";
+
+pub(crate) enum SignOfLife {
+    /// The application runs.
+    Running,
+    /// It sends keepalives, within this time.
+    Keepalives(Duration),
+    /// A probe succeeds.
+    Probe(Box<RunningProbe>),
+}
+
+pub(crate) struct RunningProbe {
+    /// The probe ends when this is dropped.
+    _prober: Prober,
+    results: Arc<ProbeResults>,
+    /// Number of successes at the last look.
+    succeeded: u64,
+    timeout: Duration,
+}
+
+impl SignOfLife {
+    /// Chooses the sign by `--timeout` and `--probe`, and starts the probe.
+    pub(crate) fn of(timeout: Option<Duration>, probe: Option<&ProbeConfig>) -> Result<Self> {
+        let Some(probe) = probe else { return Ok(timeout.map_or(Self::Running, Self::Keepalives)) };
+        // Jitter makes an interval up to half as long again.
+        let longest_interval = probe.interval * (100 + u32::from(probe.jitter)) / 100;
+        let timeout = timeout.unwrap_or((longest_interval * probe.fall + probe.timeout).max(DEFAULT_TIMEOUT));
+        ensure!(
+            timeout >= longest_interval + probe.timeout,
+            "--timeout {timeout:?} leaves no time for a probe: write at least {:?}, or a shorter `interval`",
+            longest_interval + probe.timeout
+        );
+        // Only probes through a path need the maps.
+        let mut prober = Prober::new(Path::new(""));
+        let targets = [(0, Target::local(probe.clone(), false, CHECK_USER))].into();
+        let results = prober.configure(targets, &Breakers::default()).context("cannot start the probe")?;
+        let results = results.into_values().next().context("cannot start the probe")?;
+        Ok(Self::Probe(Box::new(RunningProbe { _prober: prober, results, succeeded: 0, timeout })))
+    }
+}
+
+impl redirector_standby::SignOfLife for SignOfLife {
+    fn timeout(&self) -> Duration {
+        match self {
+            Self::Running => DEFAULT_TIMEOUT,
+            Self::Keepalives(timeout) => *timeout,
+            Self::Probe(probe) => probe.timeout,
+        }
+    }
+
+    fn needs_keepalives(&self) -> bool {
+        matches!(self, Self::Keepalives(_))
+    }
+
+    fn is_seen(&mut self, has_keepalive: bool) -> bool {
+        match self {
+            Self::Running => true,
+            Self::Keepalives(_) => has_keepalive,
+            Self::Probe(probe) => {
+                let succeeded = probe.results.status().succeeded;
+                std::mem::replace(&mut probe.succeeded, succeeded) < succeeded
+            }
+        }
+    }
+
+    fn failure(&self) -> Option<String> {
+        match self {
+            Self::Probe(probe) => probe.results.status().last_failure,
+            Self::Running | Self::Keepalives(_) => None,
+        }
+    }
+}

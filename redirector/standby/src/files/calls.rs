@@ -1,0 +1,219 @@
+//! The application's calls, by inode numbers and handles.
+
+use std::ffi::OsString;
+use std::fs::Metadata;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use parking_lot::MutexGuard;
+use rustix::fs::{OFlags, StatVfs};
+use rustix::io::Errno;
+
+use super::store::plain;
+use super::tree::Place;
+use super::{Files, State};
+use crate::stream::operation::{Attributes, Entry, EntryKind, FileChange, Operation, Timestamp};
+use crate::stream::source::{NoLease, Source};
+
+/// The rest of a call that has made its change here, and waits for a disk or for the standbys.
+pub(super) type Pending<T> = BoxFuture<'static, io::Result<T>>;
+
+/// A file, as the kernel gets it.
+pub(super) struct Inode {
+    pub(super) number: u64,
+    pub(super) metadata: Metadata,
+    pub(super) may_cache: bool,
+}
+
+pub(super) fn since_1970(time: SystemTime) -> Timestamp {
+    match time.duration_since(UNIX_EPOCH) {
+        Ok(after) => (after.as_secs() as i64, after.subsec_nanos().into()),
+        Err(before) => (-(before.duration().as_secs() as i64), 0),
+    }
+}
+
+/// Returns the time for a change. All hosts store that of the active instance, so that their manifests are equal.
+fn now() -> Timestamp {
+    since_1970(SystemTime::now())
+}
+
+/// Makes a change here, and returns its number in the stream.
+fn change(state: &mut State, source: &Source, change: FileChange) -> io::Result<u64> {
+    state.store.apply(&change)?;
+    Ok(source.send(&Operation::File(change)))
+}
+
+fn replicated(source: Arc<Source>, number: u64) -> Pending<()> {
+    async move { Ok(source.replicated(number).await?) }.boxed()
+}
+
+impl Files {
+    /// Passes the result of a call to `reply`, and does not wait for it. Waiting calls would use up the threads of FUSE.
+    pub(super) fn finish<T: 'static>(
+        &self,
+        call: io::Result<Pending<T>>,
+        reply: impl FnOnce(io::Result<T>) + Send + 'static,
+    ) {
+        let mut pending = match call {
+            Ok(pending) => pending,
+            Err(error) => return reply(Err(error)),
+        };
+        match pending.as_mut().now_or_never() {
+            Some(result) => reply(result),
+            None => drop(self.runtime.spawn(async move { reply(pending.await) })),
+        }
+    }
+
+    /// Locks for a change of an entry, when the standbys have room for it.
+    fn lock_for_change(&self) -> io::Result<(MutexGuard<'_, State>, Arc<Source>)> {
+        self.runtime.block_on(self.writer.source()?.room())?;
+        self.lock_active()
+    }
+
+    /// Returns whether the kernel may cache what it reads. On a standby, files change without its knowledge.
+    fn may_cache(&self, state: &State) -> bool {
+        self.writer.source().is_ok() && self.writer.epoch() == state.epoch
+    }
+
+    fn describe(&self, state: &mut State, number: u64) -> io::Result<Inode> {
+        let metadata = match state.tree.path(number) {
+            Some(path) => state.store.metadata(&path)?,
+            None => state.removed(number)?.metadata()?,
+        };
+        Ok(Inode { number, metadata, may_cache: self.may_cache(state) })
+    }
+
+    pub(super) fn look_up(&self, place: Place) -> io::Result<Inode> {
+        let mut state = self.lock();
+        let path = state.child(&place)?;
+        let metadata = state.store.metadata(&path)?;
+        Ok(Inode { number: state.tree.number(place), metadata, may_cache: self.may_cache(&state) })
+    }
+
+    pub(super) fn inode(&self, number: u64) -> io::Result<Inode> {
+        self.describe(&mut self.lock(), number)
+    }
+
+    pub(super) fn create(&self, place: Place, kind: EntryKind, attributes: Attributes) -> io::Result<Inode> {
+        let (mut state, source) = self.lock_for_change()?;
+        let attributes = Attributes { modified: Some(now()), ..attributes };
+        let entry = Entry { path: state.child(&place)?.into(), kind, attributes };
+        change(&mut state, &source, FileChange::Create(entry))?;
+        let number = state.tree.number(place);
+        self.describe(&mut state, number)
+    }
+
+    pub(super) fn set(&self, number: u64, mut attributes: Attributes) -> io::Result<Inode> {
+        if attributes.size.is_some() {
+            attributes.modified.get_or_insert_with(now);
+        }
+        self.with_repair(|| {
+            let (mut state, source) = self.lock_for_change()?;
+            match state.tree.path(number) {
+                Some(path) => drop(change(&mut state, &source, FileChange::Set { path: path.into(), attributes })?),
+                None => plain::set_unlinked(state.removed(number)?, &attributes)?,
+            }
+            self.describe(&mut state, number)
+        })
+    }
+
+    /// Like a rename, it waits for the standbys. Programs such as SQLite commit by either, and may not sync it.
+    pub(super) fn remove(&self, place: &Place) -> io::Result<Pending<()>> {
+        let (mut state, source) = self.lock_for_change()?;
+        let path = state.child(place)?.into();
+        let sent = change(&mut state, &source, FileChange::Remove { path })?;
+        state.tree.remove(place);
+        Ok(replicated(source, sent))
+    }
+
+    pub(super) fn rename(&self, from: &Place, to: Place) -> io::Result<Pending<()>> {
+        let (mut state, source) = self.lock_for_change()?;
+        let rename = FileChange::Rename { from: state.child(from)?.into(), to: state.child(&to)?.into() };
+        let sent = change(&mut state, &source, rename)?;
+        state.tree.rename(from, to);
+        Ok(replicated(source, sent))
+    }
+
+    /// Returns a handle, and whether the kernel may cache the content.
+    pub(super) fn open_file(&self, number: u64, is_for_writing: bool) -> io::Result<(u64, bool)> {
+        let mut state = self.lock();
+        let may_cache = self.may_cache(&state);
+        if is_for_writing && !may_cache {
+            return Err(NoLease.into());
+        }
+        // The kernel reads through a handle for writing to fill a page, and writes a mapped page through any handle.
+        let path = state.path(number)?;
+        let file = state.store.open(&path, if may_cache { OFlags::RDWR } else { OFlags::RDONLY })?;
+        state.last_handle += 1;
+        let handle = state.last_handle;
+        state.handles.insert(handle, (number, Arc::new(file)));
+        Ok((handle, may_cache))
+    }
+
+    pub(super) fn close(&self, handle: u64) {
+        self.lock().handles.remove(&handle);
+    }
+
+    pub(super) fn read(&self, number: u64, handle: u64, offset: u64, length: u64) -> io::Result<Vec<u8>> {
+        let mut state = self.lock();
+        let file = state.file(handle)?;
+        let Some(path) = state.tree.path(number) else { return plain::read(&file, offset, length as usize) };
+        let read = state.store.prepare_read(&path, offset, length)?;
+        drop(state);
+
+        // Only a read under the lock tells damage from a concurrent write.
+        read.run().or_else(|_| {
+            self.with_repair(|| {
+                let mut state = self.lock();
+                match state.tree.path(number) {
+                    Some(path) => state.store.read(&path, offset, length),
+                    None => plain::read(&*state.file(handle)?, offset, length as usize),
+                }
+            })
+        })
+    }
+
+    /// Its result is the number of bytes. A full disk may take only the first ones.
+    pub(super) fn write(&self, number: u64, handle: u64, offset: u64, data: &[u8]) -> io::Result<Pending<usize>> {
+        let (written, source) = self.with_repair(|| {
+            let (mut state, source) = self.lock_active()?;
+            let (file, modified) = (state.file(handle)?, now());
+            let Some(path) = state.tree.path(number) else {
+                state.store.check_room(data.len() as u64)?;
+                return Ok((file.write_at(data, offset)?, source));
+            };
+            let written = state.store.write(&path, offset, data, modified)?;
+            let write = FileChange::Write { path: path.into(), offset, data: data[..written].to_vec(), modified };
+            source.send(&Operation::File(write));
+            Ok((written, source))
+        })?;
+        Ok(async move { Ok(source.room().await.map(|()| written)?) }.boxed())
+    }
+
+    pub(super) fn link_target(&self, number: u64) -> io::Result<OsString> {
+        let state = self.lock();
+        match state.store.manifest().get(&state.path(number)?)?.kind() {
+            EntryKind::Symlink(target) => Ok(target.clone()),
+            EntryKind::File | EntryKind::Directory => Err(Errno::INVAL.into()),
+        }
+    }
+
+    /// Returns number, kind and name of each entry of a directory. It also lists those whose plain files are lost.
+    pub(super) fn children(&self, number: u64) -> io::Result<Vec<(u64, EntryKind, OsString)>> {
+        let state = &mut *self.lock();
+        let mut children = Vec::new();
+        for (path, item) in state.store.manifest().children(&state.path(number)?) {
+            let name = path.file_name().unwrap_or_default().to_owned();
+            children.push((state.tree.number((number, name.clone())), item.kind().clone(), name));
+        }
+        Ok(children)
+    }
+
+    pub(super) fn space(&self) -> io::Result<StatVfs> {
+        self.lock().store.space()
+    }
+}

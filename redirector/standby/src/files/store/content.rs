@@ -1,0 +1,153 @@
+//! Reads and writes of file content. Each block is checked before it is returned, or partly overwritten.
+
+use std::fs::File;
+use std::io;
+use std::num::NonZeroU64;
+use std::ops::Range;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::Path;
+
+use rustix::fs::{Advice, OFlags, fadvise};
+use rustix::io::Errno;
+
+use super::checksums::{BLOCK, EXTENT, checksum, units};
+use super::{Store, plain};
+use crate::stream::operation::Timestamp;
+
+/// A read, with the checksums that it must find. It can run without the store.
+pub(crate) struct CheckedRead {
+    file: File,
+    bytes: Range<u64>,
+    checksums: Vec<u64>,
+}
+
+impl CheckedRead {
+    /// Returns the bytes, or the blocks that do not match. They may also have been written since this was prepared.
+    pub(crate) fn run(&self) -> Result<Vec<u8>, Vec<u64>> {
+        let blocks = units(&self.bytes, BLOCK);
+        let start = blocks.start * BLOCK;
+        let Ok(mut data) = plain::read(&self.file, start, self.checksums.len() * BLOCK as usize) else {
+            return Err(blocks.collect());
+        };
+
+        let mut found = data.chunks(BLOCK as usize).map(checksum);
+        let bad = blocks.zip(&self.checksums).filter(|(_, expected)| found.next() != Some(**expected));
+        let bad: Vec<u64> = bad.map(|(block, _)| block).collect();
+        if !bad.is_empty() {
+            return Err(bad);
+        }
+        data.truncate((self.bytes.end - start) as usize);
+        data.drain(..data.len().min((self.bytes.start - start) as usize));
+        Ok(data)
+    }
+
+    /// Drops these bytes from the page cache, so that the read checks the disk.
+    pub(crate) fn bypass_cache(&self) {
+        release_cache(&self.file, &self.bytes);
+    }
+}
+
+/// Drops clean pages from the page cache, and starts to write the dirty ones.
+fn release_cache(file: &File, bytes: &Range<u64>) {
+    if let Some(length) = NonZeroU64::new(bytes.end - bytes.start) {
+        // It is only advice.
+        let _ = fadvise(file, bytes.start, Some(length), Advice::DontNeed);
+    }
+}
+
+impl Store {
+    /// Prepares a read. It ends at the end of the file.
+    pub(crate) fn prepare_read(&mut self, path: &Path, offset: u64, length: u64) -> io::Result<CheckedRead> {
+        let file = self.open(path, OFlags::RDONLY)?;
+        let item = self.manifest.get(path)?;
+        let end = offset.saturating_add(length).min(item.size());
+        let bytes = if offset < end { offset..end } else { 0..0 };
+        let checksums = units(&bytes, BLOCK).map(|block| item.checksums.get(block)).collect();
+        Ok(CheckedRead { file, bytes, checksums })
+    }
+
+    /// Reads up to `length` bytes.
+    ///
+    /// # Errors
+    /// `EIO` if a block is bad. The store remembers it.
+    pub(crate) fn read(&mut self, path: &Path, offset: u64, length: u64) -> io::Result<Vec<u8>> {
+        self.prepare_read(path, offset, length)?.run().map_err(|blocks| {
+            blocks.into_iter().for_each(|block| self.damage.add_block(path, block));
+            Errno::IO.into()
+        })
+    }
+
+    /// Writes, and returns how many bytes. A full disk may take only the first ones.
+    pub(crate) fn write(&mut self, path: &Path, offset: u64, data: &[u8], modified: Timestamp) -> io::Result<usize> {
+        let file = self.open(path, OFlags::RDWR)?;
+        let (size, end) = (self.manifest.get(path)?.size(), offset.checked_add(data.len() as u64).ok_or(Errno::FBIG)?);
+        // An application that has filled its file in advance relies on being able to overwrite it.
+        if end > size || file.metadata()?.blocks() * 512 < size {
+            self.check_room(data.len() as u64)?;
+        }
+        // A new checksum over a bad block would hide the damage for good.
+        for edge in [offset, end] {
+            let block = edge / BLOCK * BLOCK..size.min((edge / BLOCK + 1) * BLOCK);
+            if edge % BLOCK != 0 && !block.is_empty() && (block.start < offset || end < block.end) {
+                self.read(path, block.start, BLOCK)?;
+            }
+        }
+
+        self.withdraw_extents(path, units(&(offset..end), EXTENT), u64::MAX)?;
+        let written = file.write_at(data, offset)?;
+        self.note_write(path, &file, offset, &data[..written])?;
+        self.manifest.edit(path)?.attributes.modified = Some(modified);
+        plain::set_modified(&file, Some(modified))?;
+
+        // The disk writes a long file while the rest arrives, instead of at the `fsync`.
+        if end > size && end / EXTENT > offset / EXTENT {
+            release_cache(&file, &(offset / EXTENT * EXTENT..end / EXTENT * EXTENT));
+        }
+        Ok(written)
+    }
+
+    /// Updates size and checksums after a write.
+    fn note_write(&mut self, path: &Path, file: &File, offset: u64, data: &[u8]) -> io::Result<()> {
+        let end = offset + data.len() as u64;
+        let item = self.manifest.edit(path)?;
+        let size = item.size().max(end);
+        item.attributes.size = Some(size);
+
+        let blocks = units(&(offset..end), BLOCK);
+        for block in blocks.clone() {
+            let bytes = block * BLOCK..size.min((block + 1) * BLOCK);
+            let sum = if offset <= bytes.start && bytes.end <= end {
+                checksum(&data[(bytes.start - offset) as usize..(bytes.end - offset) as usize])
+            } else {
+                checksum(&plain::read(file, bytes.start, BLOCK as usize)?)
+            };
+            item.checksums.set(block, sum);
+        }
+        self.damage.clear_blocks(path, |block| blocks.contains(&block));
+        Ok(())
+    }
+
+    /// Sets the size of a file.
+    pub(super) fn resize(&mut self, path: &Path, size: u64) -> io::Result<()> {
+        let file = self.open(path, OFlags::WRONLY)?;
+        if size >= self.manifest.get(path)?.size() {
+            self.withdraw_extents(path, 0..0, u64::MAX)?;
+            file.set_len(size)?;
+            self.manifest.edit(path)?.attributes.size = Some(size);
+            return Ok(());
+        }
+
+        let last_block = self.read(path, size / BLOCK * BLOCK, size % BLOCK)?;
+        self.withdraw_extents(path, units(&(size..size), EXTENT), size)?;
+        file.set_len(size)?;
+
+        let now = self.manifest.tick();
+        let item = self.manifest.edit(path)?;
+        (item.attributes.size, item.placed_at) = (Some(size), now);
+        item.checksums.truncate(size / BLOCK);
+        item.checksums.set(size / BLOCK, checksum(&last_block));
+        item.dirty.split_off(&size.div_ceil(EXTENT));
+        self.damage.clear_blocks(path, |block| block >= size / BLOCK);
+        Ok(())
+    }
+}

@@ -1,0 +1,133 @@
+//! Builds the manifest from the journal and the plain files. Only data without a promise is read.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use redirector_policy::lease::History;
+use rustix::fs::OFlags;
+
+use super::checksums::EXTENT;
+use super::damage::Damage;
+use super::journal::{Journal, Record};
+use super::manifest::{Item, Manifest, take_subtree};
+use super::plain::Plain;
+use super::{Store, files_in};
+use crate::stream::operation::{Attributes, Entry, EntryKind};
+
+/// What the journal promises for one entry.
+struct Promise {
+    kind: EntryKind,
+    size: u64,
+    extents: BTreeMap<u64, Option<Vec<u64>>>,
+}
+
+impl Store {
+    /// Opens the copy in a storage directory.
+    pub(crate) fn load(storage: &Path) -> io::Result<Self> {
+        let plain = Plain::open(&files_in(storage))?;
+        fs::create_dir_all(storage.join("manifest"))?;
+        let (mut journal, records) = Journal::open(&storage.join("manifest/journal"))?;
+        fs::File::open(storage)?.sync_all()?;
+        let (history, mut promises) = replay(records);
+        // Until the copy is part of a group, the operator may put any files there.
+        if history.position.is_none() {
+            journal.commit(&[Record::Withdraw("".into())])?;
+            promises.clear();
+        }
+
+        let mut store = Self {
+            storage: storage.to_owned(),
+            plain,
+            journal,
+            history,
+            manifest: Manifest::default(),
+            damage: Damage::default(),
+            status: Default::default(),
+        };
+        for entry in store.plain.list(Path::new(""))? {
+            let path = PathBuf::from(&entry.path);
+            let is_kept = |it: &Promise| it.kind == entry.kind && it.size <= entry.attributes.size.unwrap_or(0);
+            match promises.get(&path).map(is_kept) {
+                Some(false) => {}
+                Some(true) | None => store.add_found(entry, promises.remove(&path))?,
+            }
+        }
+        for (path, promise) in promises {
+            let attributes = Attributes { size: Some(promise.size), ..Attributes::default() };
+            store.manifest.insert(path.clone(), promised_item(promise, attributes));
+            store.damage.lose(path);
+        }
+        store.publish();
+        Ok(store)
+    }
+
+    /// Adds an entry that is on the disk. What its promise does not cover is taken as it is.
+    fn add_found(&mut self, entry: Entry, promise: Option<Promise>) -> io::Result<()> {
+        let (path, now) = (PathBuf::from(entry.path), self.manifest.tick());
+        let mut item = match promise {
+            Some(promise) => promised_item(promise, entry.attributes),
+            None => Item::new(entry.kind, entry.attributes, now),
+        };
+
+        let beyond = item.promised.unwrap_or(0).div_ceil(EXTENT)..item.size().div_ceil(EXTENT);
+        if !beyond.is_empty() || !item.dirty.is_empty() {
+            let file = self.plain.file(&path, OFlags::RDONLY)?;
+            for &extent in item.dirty.keys() {
+                item.checksums.read(&file, extent..extent + 1)?;
+            }
+            let found = item.checksums.read(&file, beyond)?;
+            item.dirty.extend(found.into_iter().map(|extent| (extent, now)));
+        }
+        if !item.is_settled() {
+            item.changed_at = now;
+        }
+        self.manifest.insert(path, item);
+        Ok(())
+    }
+
+    /// Takes an entry, and everything below it, as it is on the disk.
+    pub(super) fn add_tree(&mut self, top: &Path) -> io::Result<()> {
+        self.plain.list(top)?.into_iter().try_for_each(|entry| self.add_found(entry, None))
+    }
+}
+
+fn promised_item(promise: Promise, attributes: Attributes) -> Item {
+    let mut item = Item::new(promise.kind, attributes, 0);
+    item.promised = Some(promise.size);
+    for (extent, checksums) in promise.extents {
+        match checksums {
+            Some(checksums) => item.checksums.set_extent(extent, checksums),
+            None => drop(item.dirty.insert(extent, 0)),
+        }
+    }
+    item
+}
+
+fn replay(records: Vec<Record>) -> (History, BTreeMap<PathBuf, Promise>) {
+    let (mut history, mut promises) = (History::default(), BTreeMap::new());
+    for record in records {
+        let (path, size, extents) = match record {
+            Record::History(next) => {
+                history = next;
+                continue;
+            }
+            Record::Withdraw(path) => {
+                take_subtree(&mut promises, path.as_ref());
+                continue;
+            }
+            Record::Promise { path, kind, size, extents } => {
+                promises.insert(path.clone().into(), Promise { kind, size, extents: BTreeMap::new() });
+                (path, size, extents)
+            }
+            Record::Amend { path, size, extents } => (path, size, extents),
+        };
+        if let Some(promise) = promises.get_mut(Path::new(&path)) {
+            promise.size = size;
+            promise.extents.extend(extents);
+            promise.extents.split_off(&size.div_ceil(EXTENT));
+        }
+    }
+    (history, promises)
+}

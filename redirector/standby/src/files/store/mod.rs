@@ -1,0 +1,260 @@
+//! One host's copy of the replicated directory: the plain files, and the proof of what they are.
+//!
+//! ```text
+//! STORAGE/files/             the plain files
+//! STORAGE/manifest/journal   the copy's history, and the checksums of what is durable
+//! STORAGE/set-aside/TIME/    what a forced or diverged resync has replaced
+//! ```
+//!
+//! The active instance and the standbys make their changes by the same functions. All of them block.
+
+pub(crate) mod checksums;
+mod content;
+mod damage;
+mod journal;
+mod load;
+mod manifest;
+pub(crate) mod plain;
+mod promises;
+mod resync;
+#[cfg(test)]
+mod tests;
+
+use std::fs::{self, File, Metadata};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use damage::{Damage, is_missing};
+use journal::Journal;
+use manifest::{Item, Manifest, moved};
+use parking_lot::Mutex;
+use plain::Plain;
+pub(crate) use promises::Flush;
+use redirector_policy::lease::{Condition, FileState, History, Origin, Token};
+use rustix::fs::{OFlags, StatVfs};
+use rustix::io::Errno;
+
+use crate::stream::operation::{Attributes, Entry, FileChange};
+
+/// The directory leaves this many bytes of its file system free, or a twentieth if that is less. The cluster's log may
+/// be on the same disk, and without it nobody can be promoted.
+const RESERVE: u64 = 64 << 20;
+
+/// Returns the directory of the plain files.
+pub(crate) fn files_in(storage: &Path) -> PathBuf {
+    storage.join("files")
+}
+
+/// Returns the directory of the files that were set aside.
+pub(crate) fn set_aside_in(storage: &Path) -> PathBuf {
+    storage.join("set-aside")
+}
+
+/// Returns how many more bytes the directory may take of a file system.
+pub(crate) fn room(space: &StatVfs) -> u64 {
+    let reserve = RESERVE.min(space.f_blocks.saturating_mul(space.f_frsize) / 20);
+    space.f_bavail.saturating_mul(space.f_frsize).saturating_sub(reserve)
+}
+
+pub(crate) struct Store {
+    storage: PathBuf,
+    plain: Plain,
+    journal: Journal,
+    history: History,
+    manifest: Manifest,
+    damage: Damage,
+    status: Arc<Mutex<Status>>,
+}
+
+/// What the supervisor reports. It is kept apart from the store, whose user may wait for a dead disk.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Status {
+    pub(crate) files: FileState,
+    /// What is damaged.
+    pub(crate) damage: Option<String>,
+    pub(crate) repairs: u32,
+}
+
+impl Store {
+    pub(crate) fn status(&self) -> Arc<Mutex<Status>> {
+        self.status.clone()
+    }
+
+    pub(crate) fn manifest(&self) -> &Manifest {
+        &self.manifest
+    }
+
+    pub(crate) fn history(&self) -> &History {
+        &self.history
+    }
+
+    /// Returns a number that grows with each change.
+    pub(crate) fn changes(&self) -> u64 {
+        self.manifest.clock
+    }
+
+    pub(crate) fn space(&self) -> io::Result<StatVfs> {
+        Ok(rustix::fs::fstatvfs(self.plain.root())?)
+    }
+
+    /// Fails with `ENOSPC` if so many more bytes would use up the reserve.
+    pub(crate) fn check_room(&self, bytes: u64) -> io::Result<()> {
+        if room(&self.space()?) < bytes.max(1) { Err(Errno::NOSPC.into()) } else { Ok(()) }
+    }
+
+    fn publish(&self) {
+        let damage = self.damage.describe(self.plain.path());
+        let condition = match (self.history.is_inconsistent, &damage) {
+            (true, _) => Condition::Inconsistent,
+            (false, Some(_)) => Condition::Damaged,
+            (false, None) => Condition::Consistent,
+        };
+        let (position, is_empty) = (self.history.position, self.manifest.is_empty());
+        let files = FileState { position, condition, is_empty, has_checkpoints: false };
+        *self.status.lock() = Status { files, damage, repairs: self.damage.repairs };
+    }
+
+    /// Stores the generation of a new holder. A forced promotion takes the files as they are.
+    pub(crate) fn begin_generation(&mut self, token: Token, origin: Origin) -> io::Result<()> {
+        if origin == Origin::Forced && !self.damage.is_empty() {
+            self.mark_inconsistent()?;
+            self.accept_damage()?;
+        }
+        let mut history = self.history.clone();
+        history.begin(token, origin, getrandom::u64()?);
+        // The first files must be promised, so that their loss is noticed.
+        if self.history.position.is_none() || self.history.is_inconsistent {
+            self.settle()?;
+        }
+        self.store_history(history)
+    }
+
+    fn mark_inconsistent(&mut self) -> io::Result<()> {
+        let mut history = self.history.clone();
+        history.is_inconsistent = true;
+        self.store_history(history)
+    }
+
+    /// Returns the metadata of an entry. `EIO` if its plain file is lost.
+    pub(crate) fn metadata(&mut self, path: &Path) -> io::Result<Metadata> {
+        self.manifest.get(path)?;
+        self.expect_entry(path, self.plain.metadata(path))
+    }
+
+    /// Opens a file or a directory. `EIO` if its plain file is lost.
+    pub(crate) fn open(&mut self, path: &Path, flags: OFlags) -> io::Result<File> {
+        self.manifest.get(path)?;
+        match self.plain.file(path, flags) {
+            Ok(file) => self.expect_entry(path, file.metadata()).map(|_| file),
+            Err(error) => self.metadata(path).and(Err(error)),
+        }
+    }
+
+    /// Makes a change. If it fails, the manifest still matches the plain files.
+    pub(crate) fn apply(&mut self, change: &FileChange) -> io::Result<()> {
+        let result = match change {
+            FileChange::Create(entry) => self.create(entry),
+            FileChange::Write { path, offset, data, modified } => {
+                let mut written = 0;
+                while written < data.len() {
+                    written += self.write(path.as_ref(), offset + written as u64, &data[written..], *modified)?;
+                }
+                Ok(())
+            }
+            FileChange::Set { path, attributes } => self.set(path.as_ref(), attributes),
+            FileChange::Remove { path } => self.remove(path.as_ref()),
+            FileChange::Rename { from, to } => self.rename(from.as_ref(), to.as_ref()),
+        };
+        self.publish();
+        result
+    }
+
+    fn create(&mut self, entry: &Entry) -> io::Result<()> {
+        let path = Path::new(&entry.path);
+        if self.manifest.get(path).is_ok() {
+            return Err(Errno::EXIST.into());
+        }
+        self.metadata(path.parent().ok_or(Errno::INVAL)?)?;
+        self.check_room(0)?;
+        match self.plain.create(entry) {
+            // Another program has put a file among the plain files.
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+                self.set_aside(path, &self.place_to_set_aside())?;
+                self.plain.create(entry)?;
+            }
+            result => result?,
+        }
+        let (attributes, now) = (self.plain.entry(path)?.attributes, self.manifest.tick());
+        self.manifest.insert(path.to_owned(), Item::new(entry.kind.clone(), attributes, now));
+        Ok(())
+    }
+
+    fn set(&mut self, path: &Path, attributes: &Attributes) -> io::Result<()> {
+        self.metadata(path)?;
+        if let Some(size) = attributes.size {
+            self.resize(path, size)?;
+        }
+        let result = self.plain.set(path, &Attributes { size: None, ..*attributes });
+        // A new owner also clears the setuid bit.
+        self.manifest.tick();
+        self.manifest.edit(path)?.attributes = self.plain.entry(path)?.attributes;
+        result
+    }
+
+    fn remove(&mut self, path: &Path) -> io::Result<()> {
+        self.manifest.get(path)?;
+        if self.manifest.subtree(path).nth(1).is_some() {
+            return Err(Errno::NOTEMPTY.into());
+        }
+        self.withdraw(&[path])?;
+        match self.plain.remove(path) {
+            Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {
+                self.set_aside(path, &self.place_to_set_aside())?;
+            }
+            Err(error) if !is_missing(&error) => return Err(error),
+            _ => {}
+        }
+        self.manifest.remove(path);
+        self.damage.remove(path);
+        Ok(())
+    }
+
+    fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
+        self.metadata(from)?;
+        self.metadata(to.parent().ok_or(Errno::INVAL)?)?;
+        if from == to {
+            return Ok(());
+        }
+        if self.manifest.subtree(to).nth(1).is_some() {
+            return Err(Errno::NOTEMPTY.into());
+        }
+        self.withdraw(&[from, to])?;
+        self.plain.rename(from, to)?;
+
+        self.manifest.remove(to);
+        let now = self.manifest.tick();
+        for (path, mut item) in self.manifest.remove(from) {
+            item.placed_at = now;
+            self.manifest.insert(moved(&path, from, to), item);
+        }
+        self.damage.remove(to);
+        self.damage.rename(from, to);
+        Ok(())
+    }
+
+    fn place_to_set_aside(&self) -> PathBuf {
+        set_aside_in(&self.storage).join(humantime::format_rfc3339_millis(SystemTime::now()).to_string())
+    }
+
+    /// Moves a plain file or directory to the same path below `place`.
+    fn set_aside(&self, path: &Path, place: &Path) -> io::Result<()> {
+        let target = place.join(path);
+        if !place.exists() {
+            tracing::warn!(directory = %place.display(), "replaced files are set aside");
+        }
+        fs::create_dir_all(target.parent().unwrap_or(place))?;
+        self.plain.move_out(path, &target)
+    }
+}

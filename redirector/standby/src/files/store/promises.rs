@@ -1,0 +1,235 @@
+//! Makes promises after a sync, and withdraws them before a change. See [`journal`](super::journal).
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use redirector_policy::lease::{History, Position};
+use rustix::fs::OFlags;
+
+use super::checksums::EXTENT;
+use super::journal::{Extents, Record};
+use super::manifest::Item;
+use super::{Store, plain};
+use crate::stream::operation::{EntryKind, SyncTarget};
+
+/// A sync of the disk. It runs without the store, so that other calls go on.
+pub(crate) struct Flush {
+    /// The manifest's clock when it began.
+    began_at: u64,
+    scope: Scope,
+    /// The entries that are durable afterwards, with their sizes.
+    covers: BTreeMap<PathBuf, u64>,
+}
+
+enum Scope {
+    /// Each file, and whether its data is enough.
+    Files(Vec<(File, bool)>),
+    /// The file system of this directory.
+    FileSystem(File),
+}
+
+impl Flush {
+    /// Waits for the disk.
+    pub(crate) fn run(&self) -> io::Result<()> {
+        match &self.scope {
+            Scope::Files(files) => files.iter().try_for_each(|(file, is_data_only)| plain::sync(file, *is_data_only)),
+            Scope::FileSystem(root) => Ok(rustix::fs::syncfs(root)?),
+        }
+    }
+
+    /// Returns the dirty extents of an item that may be promised afterwards.
+    fn cleans(&self, item: &Item) -> Vec<u64> {
+        // An extent that was overwritten will likely be overwritten again, and each withdrawal costs a sync.
+        let first = match self.scope {
+            Scope::Files(_) => item.promised.unwrap_or(0).div_ceil(EXTENT),
+            Scope::FileSystem(_) => 0,
+        };
+        item.dirty.range(first..).filter(|(_, at)| **at <= self.began_at).map(|(extent, _)| *extent).collect()
+    }
+}
+
+impl Store {
+    /// Prepares the sync of some entries, and of the directories that make them reachable.
+    pub(crate) fn flush(&mut self, targets: &[SyncTarget]) -> io::Result<Flush> {
+        let (mut paths, mut covers) = (BTreeMap::new(), BTreeMap::new());
+        for target in targets {
+            let mut path = Path::new(&target.path);
+            *paths.entry(path).or_insert(true) &= target.is_data_only;
+            covers.extend(self.synced_children(path)?);
+            loop {
+                let item = self.manifest.get(path)?;
+                covers.insert(path.to_owned(), item.size());
+                let Some(parent) = path.parent().filter(|_| item.promised.is_none()) else { break };
+                paths.insert(parent, false);
+                path = parent;
+            }
+        }
+
+        let mut files = Vec::new();
+        for (path, is_data_only) in paths.into_iter().rev() {
+            files.push((self.open(path, OFlags::RDONLY)?, is_data_only));
+        }
+        Ok(Flush { began_at: self.manifest.clock, scope: Scope::Files(files), covers })
+    }
+
+    /// Returns the entries of a directory that only need their new names to be durable, with their sizes.
+    fn synced_children(&self, directory: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
+        let mut children = Vec::new();
+        let below = self.manifest.unsettled.range(directory.to_owned()..).take_while(|it| it.starts_with(directory));
+        for path in below.filter(|path| path.parent() == Some(directory)) {
+            let item = self.manifest.get(path)?;
+            if item.promised.is_none() && item.changed_at <= item.synced_at {
+                children.push((path.clone(), item.size()));
+            }
+        }
+        Ok(children)
+    }
+
+    /// Prepares the sync of everything.
+    pub(crate) fn flush_all(&self) -> io::Result<Flush> {
+        let mut covers = BTreeMap::new();
+        for path in &self.manifest.unsettled {
+            covers.insert(path.clone(), self.manifest.get(path)?.size());
+        }
+        let scope = Scope::FileSystem(self.plain.root().try_clone()?);
+        Ok(Flush { began_at: self.manifest.clock, scope, covers })
+    }
+
+    /// Records what a flush has made durable, and the position that it has reached. Returns the journal, for a sync.
+    pub(crate) fn promise(&mut self, flush: &Flush, position: Option<Position>) -> io::Result<Arc<File>> {
+        let (mut records, mut promised) = (Vec::new(), Vec::new());
+        for (path, &size) in &flush.covers {
+            let Ok(item) = self.manifest.get(path) else { continue };
+            // A flush that began later may have finished earlier.
+            if item.placed_at.max(item.synced_at) > flush.began_at {
+                continue;
+            }
+            let clean = flush.cleans(item);
+            if item.promised != Some(size) || !clean.is_empty() {
+                records.push(record(path, item, size, &clean));
+            }
+            promised.push((path, size, clean));
+        }
+
+        // The role of this host may have changed during the flush.
+        let is_next =
+            |next: &Position| self.history.position.is_some_and(|it| it.token == next.token && it.is_behind(*next));
+        let history = position.filter(is_next).map(|position| {
+            let mut history = self.history.clone();
+            history.position = Some(position);
+            history
+        });
+        records.extend(history.clone().map(Record::History));
+        let journal = self.journal.append(&records)?;
+
+        for (path, size, clean) in promised {
+            let item = self.manifest.edit(path)?;
+            (item.promised, item.synced_at) = (Some(size), flush.began_at);
+            item.dirty.retain(|extent, _| clean.binary_search(extent).is_err());
+            if item.is_settled() {
+                self.manifest.unsettled.remove(path);
+            }
+        }
+        if let Some(history) = history {
+            self.history = history;
+            self.publish();
+        }
+        Ok(journal)
+    }
+
+    /// Syncs and promises everything.
+    pub(super) fn settle(&mut self) -> io::Result<()> {
+        let flush = self.flush_all()?;
+        flush.run()?;
+        self.promise(&flush, None)?.sync_data()
+    }
+
+    pub(super) fn store_history(&mut self, history: History) -> io::Result<()> {
+        self.journal.commit(&[Record::History(history.clone())])?;
+        self.history = history;
+        self.publish();
+        Ok(())
+    }
+
+    /// Withdraws the promises for these entries and everything below them.
+    pub(super) fn withdraw(&mut self, tops: &[&Path]) -> io::Result<()> {
+        let (mut records, mut promised) = (Vec::new(), Vec::new());
+        for top in tops {
+            let known = promised.len();
+            let below = self.manifest.subtree(top).filter(|(_, item)| item.promised.is_some());
+            promised.extend(below.map(|(path, _)| path.clone()));
+            if promised.len() > known {
+                records.push(Record::Withdraw(top.into()));
+            }
+        }
+        if !records.is_empty() {
+            self.journal.commit(&records)?;
+        }
+
+        let now = self.manifest.tick();
+        for path in promised {
+            let item = self.manifest.edit(&path)?;
+            (item.promised, item.placed_at) = (None, now);
+        }
+        Ok(())
+    }
+
+    /// Withdraws the promises for some extents of a file, and for its bytes beyond `size`.
+    pub(super) fn withdraw_extents(&mut self, path: &Path, extents: Range<u64>, size: u64) -> io::Result<()> {
+        let item = self.manifest.get(path)?;
+        if let Some(promised) = item.promised {
+            let is_promised = |extent: &u64| extent * EXTENT < promised && !item.dirty.contains_key(extent);
+            let withdrawn: Extents = extents.clone().filter(is_promised).map(|extent| (extent, None)).collect();
+            if !withdrawn.is_empty() || size < promised {
+                let size = size.min(promised);
+                self.journal.commit(&[Record::Amend { path: path.into(), size, extents: withdrawn }])?;
+            }
+        }
+
+        let now = self.manifest.tick();
+        let item = self.manifest.edit(path)?;
+        item.promised = item.promised.map(|promised| promised.min(size));
+        item.dirty.extend(extents.map(|extent| (extent, now)));
+        item.changed_at = now;
+        Ok(())
+    }
+
+    /// Rewrites the journal if it has become long.
+    pub(crate) fn compact(&mut self) -> io::Result<()> {
+        if !self.journal.is_long() {
+            return Ok(());
+        }
+        let mut records = vec![Record::History(self.history.clone())];
+        for (path, item) in self.manifest.starting_at(Path::new("")) {
+            records.extend(item.promised.map(|size| first_promise(path, item, size, &[])));
+        }
+        self.journal.rewrite(&records)
+    }
+}
+
+/// Returns the record that promises a size, and all extents that are not dirty or are in `clean`.
+fn record(path: &Path, item: &Item, size: u64, clean: &[u64]) -> Record {
+    let Some(promised) = item.promised else { return first_promise(path, item, size, clean) };
+    let is_news = |extent: &u64| extent * EXTENT >= promised || clean.binary_search(extent).is_ok();
+    Record::Amend { path: path.into(), size, extents: dirty_extents(item, clean).filter(|it| is_news(&it.0)).collect() }
+}
+
+fn first_promise(path: &Path, item: &Item, size: u64, clean: &[u64]) -> Record {
+    let mut extents: Extents = dirty_extents(item, clean).collect();
+    if item.kind == EntryKind::File {
+        let others = item.checksums.extents().filter(|extent| !item.dirty.contains_key(extent));
+        extents.extend(others.map(|extent| (extent, Some(item.checksums.extent(extent).to_vec()))));
+    }
+    Record::Promise { path: path.into(), kind: item.kind.clone(), size, extents }
+}
+
+/// Returns the dirty extents, with checksums for those in `clean`.
+fn dirty_extents(item: &Item, clean: &[u64]) -> impl Iterator<Item = (u64, Option<Vec<u64>>)> {
+    item.dirty
+        .keys()
+        .map(|&extent| (extent, clean.binary_search(&extent).is_ok().then(|| item.checksums.extent(extent).to_vec())))
+}

@@ -1,0 +1,208 @@
+use std::os::unix::fs::{FileExt as _, symlink};
+use std::process::Command;
+
+use fastrand::Rng;
+use tempfile::TempDir;
+
+use super::checksums::{BLOCK, EXTENT};
+use super::*;
+use crate::stream::operation::{EntryKind, SyncTarget};
+
+/// Returns the store of a first holder.
+fn begun() -> (TempDir, Store) {
+    let storage = tempfile::tempdir().unwrap();
+    let mut store = Store::load(storage.path()).unwrap();
+    store.begin_generation(Token(1), Origin::Recovered).unwrap();
+    (storage, store)
+}
+
+fn create(path: &str, kind: EntryKind) -> FileChange {
+    FileChange::Create(Entry { path: path.into(), kind, attributes: Attributes::default() })
+}
+
+fn write(path: &str, offset: u64, data: &[u8]) -> FileChange {
+    FileChange::Write { path: path.into(), offset, data: data.to_vec(), modified: (1, 0) }
+}
+
+fn fsync(store: &mut Store, path: &str) -> io::Result<()> {
+    let flush = store.flush(&[SyncTarget { path: path.into(), is_data_only: false }])?;
+    flush.run()?;
+    store.promise(&flush, None).map(drop)
+}
+
+fn put(store: &mut Store, path: &str, data: &[u8]) {
+    store.apply(&create(path, EntryKind::File)).unwrap();
+    store.apply(&write(path, 0, data)).unwrap();
+    fsync(store, path).unwrap();
+}
+
+fn condition(store: &Store) -> Condition {
+    store.status.lock().files.condition
+}
+
+/// Reads all files. Returns whether they match the manifest.
+fn is_intact(store: &mut Store) -> bool {
+    let files = store.manifest.starting_at("".as_ref()).filter(|(_, item)| item.kind == EntryKind::File);
+    let files: Vec<PathBuf> = files.map(|(path, _)| path.clone()).collect();
+    files.iter().all(|path| store.read(path, 0, u64::MAX).is_ok()) && store.damage.is_empty()
+}
+
+const PATHS: [&str; 6] = ["a", "b", "d", "d/a", "e", "e/a"];
+
+/// Draws a change near the borders of blocks and extents. It may be one that fails.
+fn random_change(random: &mut Rng) -> FileChange {
+    let [path, other] = [(); 2].map(|()| PATHS[random.usize(..PATHS.len())]);
+    let offset = [0, BLOCK, EXTENT][random.usize(..3)].saturating_add_signed(random.i64(-2..3) * 5_000);
+    match random.u8(..10) {
+        0..2 if matches!(path, "d" | "e") => create(path, EntryKind::Directory),
+        0..2 => create(path, EntryKind::File),
+        2 => FileChange::Remove { path: path.into() },
+        3 => FileChange::Rename { from: path.into(), to: other.into() },
+        4 => FileChange::Set { path: path.into(), attributes: Attributes { size: Some(offset), ..Default::default() } },
+        _ => write(path, offset, &vec![random.u8(..3); random.usize(1..40_000)]),
+    }
+}
+
+/// After a power cut, the disk has all, some or none of the changes since the last sync. The two extremes are tried.
+#[test]
+fn unsynced_changes_are_never_taken_for_damage() {
+    for seed in 0..12 {
+        let (mut random, (storage, mut store)) = (Rng::with_seed(seed), begun());
+        let (files, image) = (files_in(storage.path()), storage.path().join("image"));
+        for round in 0..4 {
+            for _ in 0..25 {
+                drop(store.apply(&random_change(&mut random)));
+                if random.bool() {
+                    drop(fsync(&mut store, ["", PATHS[random.usize(..PATHS.len())]][random.usize(..2)]));
+                }
+            }
+            assert!(Command::new("cp").arg("-a").args([&files, &image]).status().unwrap().success());
+            (0..10).for_each(|_| drop(store.apply(&random_change(&mut random))));
+            assert!(is_intact(&mut store), "seed {seed}, round {round}");
+
+            if random.bool() {
+                fs::remove_dir_all(&files).and_then(|()| fs::rename(&image, &files)).unwrap();
+            } else {
+                fs::remove_dir_all(&image).unwrap();
+            }
+            store = Store::load(storage.path()).unwrap();
+            assert!(is_intact(&mut store), "seed {seed}, round {round}: {:?}", store.status.lock().damage);
+        }
+    }
+}
+
+#[test]
+fn synced_file_that_is_missing_or_shorter_is_damage() {
+    let harms: [fn(&Path) -> io::Result<()>; 3] =
+        [|file| fs::remove_file(file), |file| fs::write(file, "d"), |file| fs::remove_dir_all(file.parent().unwrap())];
+    for harm in harms {
+        let (storage, mut store) = begun();
+        put(&mut store, "next", b"data");
+        store.apply(&FileChange::Rename { from: "next".into(), to: "file".into() }).unwrap();
+        fsync(&mut store, "").unwrap();
+        harm(&files_in(storage.path()).join("file")).unwrap();
+
+        assert_eq!(store.scan("".as_ref(), 10), None);
+        assert_eq!(condition(&store), Condition::Damaged);
+        let mut restarted = Store::load(storage.path()).unwrap();
+        assert_eq!(condition(&restarted), Condition::Damaged);
+        restarted.begin_generation(Token(2), Origin::Forced).unwrap();
+        assert!(condition(&restarted) == Condition::Consistent && is_intact(&mut restarted));
+    }
+}
+
+#[test]
+fn flipped_bit_is_neither_read_nor_hidden_by_a_write() {
+    let (storage, mut store) = begun();
+    let (file, data) = (Path::new("file"), vec![7; 3 * BLOCK as usize]);
+    put(&mut store, "file", &data);
+    let plain = File::options().write(true).open(files_in(storage.path()).join(file)).unwrap();
+    plain.write_all_at(&[6], BLOCK + 100).unwrap();
+
+    let mut store = Store::load(storage.path()).unwrap();
+    assert!(store.read(file, 0, BLOCK).is_ok() && store.read(file, BLOCK, 1).is_err());
+    assert!(store.apply(&write("file", BLOCK + 5, b"x")).is_err());
+    assert_eq!(store.bad_block(), Some((file.into(), 1)));
+    assert!(!store.repair(file, 1, &data[1..BLOCK as usize]).unwrap());
+    assert!(store.repair(file, 1, &data[..BLOCK as usize]).unwrap());
+    assert!(store.read(file, 0, u64::MAX).unwrap() == data);
+}
+
+#[test]
+fn rewritten_journal_keeps_history_and_promises() {
+    let (storage, mut store) = begun();
+    put(&mut store, "file", b"data");
+    while !store.journal.is_long() {
+        store.journal.append(&[journal::Record::Withdraw("x".repeat(100_000).into())]).unwrap();
+    }
+    store.compact().unwrap();
+    put(&mut store, "later", b"data");
+    assert!(!store.journal.is_long());
+
+    for name in ["file", "later"] {
+        fs::write(files_in(storage.path()).join(name), "dada").unwrap();
+    }
+    let mut restarted = Store::load(storage.path()).unwrap();
+    assert_eq!(restarted.history, store.history);
+    assert!(["file", "later"].iter().all(|name| restarted.read(name.as_ref(), 0, 4).is_err()));
+}
+
+#[test]
+fn only_a_diverged_copy_sets_its_files_aside() {
+    for (origin, is_kept) in [(Origin::InSync, false), (Origin::Forced, true)] {
+        let ((_here, mut active), there) = (begun(), tempfile::tempdir().unwrap());
+        let mut standby = Store::load(there.path()).unwrap();
+        let listing = active.listing(&standby.summary());
+        standby.adopt(&listing).unwrap();
+        standby.end_resync().unwrap();
+        put(&mut standby, "only here", b"precious");
+        put(&mut standby, "both", b"old");
+        active.begin_generation(Token(2), origin).unwrap();
+        put(&mut active, "both", b"new");
+
+        let listing = active.listing(&standby.summary());
+        assert_eq!(standby.adopt(&listing).unwrap().len(), 1);
+        assert_eq!(condition(&Store::load(there.path()).unwrap()), Condition::Inconsistent);
+        assert!(!files_in(there.path()).join("only here").exists());
+        assert_eq!(set_aside_in(there.path()).exists(), is_kept);
+        if is_kept {
+            let place = fs::read_dir(set_aside_in(there.path())).unwrap().next().unwrap().unwrap().path();
+            assert_eq!(
+                ["only here", "both"].map(|name| fs::read_to_string(place.join(name)).unwrap()),
+                ["precious", "old"]
+            );
+        }
+    }
+}
+
+#[test]
+fn without_room_to_set_aside_nothing_is_changed() {
+    let ((_here, mut active), (there, mut standby)) = (begun(), begun());
+    put(&mut active, "file", b"new");
+    put(&mut standby, "file", b"old");
+    let mut listing = active.listing(&standby.summary());
+    listing.entries.iter_mut().for_each(|listed| listed.data_bytes = 1 << 55);
+
+    assert!(standby.adopt(&listing).unwrap_err().to_string().contains("no room to set aside"));
+    assert_eq!(condition(&standby), Condition::Consistent);
+    assert_eq!(fs::read(files_in(there.path()).join("file")).unwrap(), b"old");
+}
+
+#[test]
+fn peer_cannot_write_outside_of_the_directory() {
+    let outside = tempfile::tempdir().unwrap();
+    let (inside, victim) = (files_in(outside.path()), outside.path().join("victim"));
+    fs::create_dir(&inside).unwrap();
+    fs::write(&victim, "intact").unwrap();
+    symlink(outside.path(), inside.join("up")).unwrap();
+    symlink(&victim, inside.join("link")).unwrap();
+    let mut store = Store::load(outside.path()).unwrap();
+    for path in ["../victim", "up/victim", victim.to_str().unwrap(), "link"] {
+        let attributes = Attributes { mode: Some(0), ..Attributes::default() };
+        assert!(store.apply(&create(path, EntryKind::File)).is_err(), "{path}");
+        assert!(store.apply(&write(path, 0, &[0])).is_err(), "{path}");
+        assert!(store.apply(&FileChange::Set { path: path.into(), attributes }).is_err(), "{path}");
+        assert_eq!(store.apply(&FileChange::Remove { path: path.into() }).is_ok(), path == "link");
+    }
+    assert_eq!(fs::read_to_string(victim).unwrap(), "intact");
+}

@@ -1,0 +1,91 @@
+use std::net::Ipv4Addr;
+use std::path::Path;
+
+use redirector_golden::Golden;
+use redirector_policy::codec::Kind;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio::net::TcpListener;
+
+use super::*;
+use crate::pki;
+use crate::pki::Authority;
+
+fn request(token: &Token) -> JoinRequest {
+    JoinRequest {
+        token: token.to_string(),
+        role: MemberRole::Node,
+        signing_request: "request".to_owned(),
+        id: Some(NodeId(2)),
+        interface: "eth0".to_owned(),
+        interfaces: vec!["eth0".to_owned()],
+        is_routed: false,
+    }
+}
+
+fn authority(directory: &Path) -> Authority {
+    let files = pki::init(directory, 7, false).unwrap();
+    Authority::read(&files.certificate, &files.key).unwrap()
+}
+
+/// Returns whether a server with this chain and key gets the token.
+async fn gets_token(token: &Token, chain: Vec<CertificateDer<'static>>, key: PrivateKeyDer<'static>) -> bool {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let (address, request) = (listener.local_addr().unwrap(), request(token));
+    let serve = async {
+        let mut stream = acceptor(chain, key).unwrap().accept(listener.accept().await?.0).await?;
+        receive::<JoinRequest>(&mut stream, REQUEST_BYTES_MAX).await
+    };
+    tokio::join!(serve, ask(address.ip(), address, token, &request)).0.is_ok()
+}
+
+#[tokio::test]
+async fn only_a_holder_of_the_cas_key_gets_the_token() {
+    let (own, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (ca, foreign) = (authority(own.path()), authority(other.path()));
+    let token = Token::new(own.path(), MemberRole::Node, 7, ca.fingerprint(), Duration::from_secs(60)).unwrap();
+    let (chain, key) = ca.join_server(7).unwrap();
+    let public_ca = chain[1].clone();
+    assert!(gets_token(&token, chain, key).await);
+
+    let (chain, key) = foreign.join_server(7).unwrap();
+    assert!(!gets_token(&token, chain.clone(), key.clone_key()).await, "another CA");
+    assert!(
+        !gets_token(&token, vec![chain[0].clone(), public_ca.clone()], key).await,
+        "a copy of the CA's certificate"
+    );
+
+    let witness = pki::issue(own.path(), 254, own.path(), 1).unwrap();
+    let chain = vec![pki::pem(&witness.certificate).unwrap().remove(0), public_ca];
+    assert!(!gets_token(&token, chain, PrivateKeyDer::from_pem_file(witness.key).unwrap()).await, "a member");
+}
+
+#[tokio::test]
+async fn long_request_is_not_read() {
+    let mut input = &(REQUEST_BYTES_MAX + 1).to_be_bytes()[..];
+    let error = receive::<String>(&mut input, REQUEST_BYTES_MAX).await.unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::InvalidData);
+}
+
+#[test]
+fn messages_match_their_golden_file() {
+    let token: Token = format!("rdr1.node.7.1700000000.{0}.{0}", "A".repeat(43)).parse().unwrap();
+    let interfaces = vec!["eth0".to_owned()];
+    let welcome = Welcome {
+        id: NodeId(2),
+        ca: "ca".to_owned(),
+        certificate: "certificate".to_owned(),
+        certificate_lifetime_s: 60,
+        slots: 256,
+        shared: "# text".to_owned(),
+        node: Some(NodeWelcome { ca_key: "key".to_owned(), key: [1; 16], path_heartbeat_key: None, interfaces }),
+    };
+    let mut golden = Golden::default();
+    golden.line(serde_json::to_string(&request(&token)).unwrap());
+    for answer in [Ok(welcome), JoinAnswer::Err("why".to_owned())] {
+        golden.line(serde_json::to_string(&answer).unwrap());
+    }
+    golden.message(Kind::SigningRequest, &"request".to_owned());
+    golden.message(Kind::SigningAnswer, &Ok::<String, String>("certificate".to_owned()));
+    golden.check("join.txt");
+}

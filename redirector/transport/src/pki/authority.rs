@@ -1,0 +1,189 @@
+//! Signs certificates for keys that stay on their hosts.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use rcgen::{
+    CertificateParams, CertificateSigningRequestParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair,
+    KeyUsagePurpose, SerialNumber,
+};
+use redirector_base::file::{self, SECRET};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+
+use super::certificate::{Certificate, pem};
+use super::{Error, NodeName, join_server_name};
+
+/// Certificates are valid from one day before their creation, for nodes whose clocks are slow.
+pub(crate) const CLOCKS_APART: Duration = Duration::from_secs(24 * 3600);
+
+/// A certificate authority (CA) with its key.
+pub struct Authority {
+    pub(super) certificate: Certificate,
+    pub(super) issuer: Issuer<'static, KeyPair>,
+    der: CertificateDer<'static>,
+}
+
+impl Authority {
+    /// Reads its two files. During a change of authority, `certificate` holds several. The first one signs.
+    ///
+    /// # Errors
+    /// A file cannot be read, other users can read the key, or the files do not fit together.
+    pub fn read(certificate: &Path, key: &Path) -> Result<Self, Error> {
+        for path in [certificate, key] {
+            if !path.exists() {
+                return Err(Error::NoAuthority(path.to_owned()));
+            }
+        }
+        let metadata = fs::metadata(key).map_err(|source| Error::File { path: key.to_owned(), source })?;
+        let mode = metadata.permissions().mode() & 0o777;
+        if mode & 0o077 != 0 {
+            return Err(Error::Exposed { path: key.to_owned(), mode });
+        }
+        let unusable = |what| Error::Content { path: certificate.to_owned(), what };
+        let der = pem(certificate)?.swap_remove(0);
+        let (parsed, pair) = (Certificate::from_der(&der).map_err(unusable)?, read_key(key)?);
+        if !has_key(&der, &pair) {
+            let what = format!("is not the key of {}", certificate.display());
+            return Err(Error::Content { path: key.to_owned(), what });
+        }
+        let issuer = Issuer::from_ca_cert_der(&der, pair).map_err(|error| unusable(error.to_string()))?;
+        Ok(Self { certificate: parsed, issuer, der })
+    }
+
+    /// Returns the SHA-256 hash of its certificate.
+    pub fn fingerprint(&self) -> [u8; 32] {
+        self.certificate.fingerprint
+    }
+
+    /// Returns a member's certificate for the key in a signing request. It ignores the names and rights that the request
+    /// asks for.
+    ///
+    /// # Errors
+    /// The request is not signed by its key, or the authority is not valid now.
+    pub fn sign(&self, request: &str, name: NodeName, lifetime: Duration) -> Result<String, Error> {
+        // A host with a wrong clock would replace a good certificate by one that all peers reject.
+        if !self.certificate.is_valid_at(SystemTime::now()) {
+            return Err(Error::AuthorityNotValid);
+        }
+        let key = CertificateSigningRequestParams::from_pem(request)?.public_key;
+        Ok(node_params(name, lifetime)?.signed_by(&key, &self.issuer)?.pem())
+    }
+
+    /// Returns a new key with its chain of certificates, for one connection of a host that joins.
+    pub fn join_server(&self, cluster: u32) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), Error> {
+        let name = join_server_name(cluster);
+        let mut wanted = params(&name, &name, CLOCKS_APART)?;
+        wanted.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        let key = new_key()?;
+        let chain = vec![wanted.signed_by(&key, &self.issuer)?.der().clone(), self.der.clone()];
+        Ok((chain, PrivatePkcs8KeyDer::from(key.serialize_der()).into()))
+    }
+}
+
+/// Creates a member's private key, unless the file exists.
+///
+/// # Errors
+/// The file cannot be written.
+pub fn create_key(path: &Path) -> Result<(), Error> {
+    if path.exists() { Ok(()) } else { write(path, &new_key()?.serialize_pem(), SECRET) }
+}
+
+/// Returns a signing request (RFC 2986) for the key in a file. It has the public key only.
+///
+/// # Errors
+/// The file cannot be read, or has no key in PKCS #8.
+pub fn signing_request(key: &Path) -> Result<String, Error> {
+    Ok(CertificateParams::default().serialize_request(&read_key(key)?)?.pem()?)
+}
+
+/// Returns whether less than half of `lifetime` is left of a validity. A certificate that a fast clock has made is due too.
+pub fn is_renewal_due((from, until): (SystemTime, SystemTime), lifetime: Duration) -> bool {
+    let now = SystemTime::now();
+    now < from || now + lifetime / 2 > until
+}
+
+pub(super) fn new_key() -> Result<KeyPair, Error> {
+    Ok(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)
+}
+
+fn read_key(path: &Path) -> Result<KeyPair, Error> {
+    let text = fs::read_to_string(path).map_err(|source| Error::File { path: path.to_owned(), source })?;
+    KeyPair::from_pem(&text).map_err(|error| Error::Content { path: path.to_owned(), what: error.to_string() })
+}
+
+pub(super) fn write(path: &Path, content: &str, mode: u32) -> Result<(), Error> {
+    file::replace(path, content.as_bytes(), mode).map_err(|source| Error::File { path: path.to_owned(), source })
+}
+
+/// Returns the common parameters of all kinds of certificate.
+pub(super) fn params(dns: &str, common_name: &str, lifetime: Duration) -> Result<CertificateParams, Error> {
+    let mut params = CertificateParams::new([dns.to_owned()])?;
+    params.distinguished_name = rcgen::DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, common_name);
+    // The default derives from the key, which a renewed certificate keeps.
+    let mut serial = [0; 16];
+    getrandom::fill(&mut serial)?;
+    params.serial_number = Some(SerialNumber::from_slice(&serial));
+    let now = x509_parser::time::ASN1Time::now().to_datetime();
+    params.not_before = now - CLOCKS_APART;
+    params.not_after = now + lifetime;
+    Ok(params)
+}
+
+/// Returns the parameters of a member's certificate.
+pub(super) fn node_params(name: NodeName, lifetime: Duration) -> Result<CertificateParams, Error> {
+    let NodeName { node, cluster } = name;
+    let mut wanted = params(&name.to_string(), &format!("Redirector cluster {cluster} node {node}"), lifetime)?;
+    wanted.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    wanted.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    wanted.use_authority_key_identifier_extension = true;
+    Ok(wanted)
+}
+
+/// Returns whether a certificate contains this key.
+fn has_key(certificate: &[u8], key: &KeyPair) -> bool {
+    use x509_parser::prelude::{FromDer as _, X509Certificate};
+    X509Certificate::from_der(certificate)
+        .is_ok_and(|(_, parsed)| *parsed.public_key().subject_public_key.data == *key.public_key_raw())
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, IsCa};
+    use redirector_base::node::NodeId;
+
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    #[test]
+    fn request_gets_only_the_name_that_the_signer_chooses() {
+        let scratch = tempfile::tempdir().unwrap();
+        let files = crate::pki::init(scratch.path(), 7, false).unwrap();
+        let authority = Authority::read(&files.certificate, &files.key).unwrap();
+        let (key, mut greedy) = (new_key().unwrap(), CertificateParams::new([join_server_name(7)]).unwrap());
+        greedy.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let request = greedy.serialize_request(&key).unwrap().pem().unwrap();
+        let (name, path) = (NodeName { node: NodeId(254), cluster: 7 }, scratch.path().join("node.crt"));
+        fs::write(&path, authority.sign(&request, name, HOUR).unwrap()).unwrap();
+        let signed = Certificate::read(&path).unwrap().remove(0);
+        assert_eq!((signed.node, signed.authority), (Some(name), false));
+        assert!(has_key(&pem(&path).unwrap()[0], &key));
+        assert!(authority.sign("no request", name, HOUR).is_err());
+    }
+
+    #[test]
+    fn renewal_is_due_after_half_of_the_lifetime() {
+        let now = SystemTime::now();
+        for (from, until, is_due) in [
+            (now - HOUR, now + 6 * HOUR, false),
+            (now - HOUR, now + 4 * HOUR, true),
+            (now - 2 * HOUR, now - HOUR, true),
+            (now + HOUR, now + 11 * HOUR, true),
+        ] {
+            assert_eq!(is_renewal_due((from, until), 10 * HOUR), is_due, "{from:?} to {until:?}");
+        }
+    }
+}

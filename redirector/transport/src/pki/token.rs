@@ -1,0 +1,209 @@
+//! Tokens with which hosts join a cluster.
+//!
+//! ```text
+//! rdr1.node.7.1798261200.<SHA-256 of the CA's certificate>.<secret>
+//!      role │ end of validity, in seconds since 1970
+//!           cluster
+//! ```
+//!
+//! The secret is the HMAC-SHA256 of all that precedes it. Its key is a file of the node that makes the token. So that node
+//! keeps no list of tokens, the same clock sets and checks the end, and a holder can change neither role nor end.
+
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{fmt, fs, io};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use redirector_base::file::{self, SECRET};
+use ring::hmac;
+use serde::{Deserialize, Serialize};
+
+use super::Error;
+
+const FORMAT: &str = "rdr1";
+
+/// Length of the key, and of a secret.
+const KEY_BYTES: usize = 32;
+
+/// What a host becomes when it joins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum MemberRole {
+    /// It forwards packets, and gets all keys.
+    Node,
+    /// It only votes, and gets no key.
+    Witness,
+}
+
+impl fmt::Display for MemberRole {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// A token. It has no `Debug`, so that no log line gets its secret by mistake.
+#[derive(Clone)]
+pub struct Token {
+    /// The most that its holder may become.
+    pub role: MemberRole,
+    /// The cluster's id.
+    pub cluster: u32,
+    /// SHA-256 hash of the CA's certificate.
+    pub ca: [u8; 32],
+    expires_at_s: u32,
+    secret: [u8; KEY_BYTES],
+}
+
+/// Why a token is not accepted.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages say it")]
+pub enum TokenError {
+    #[error("the token is incomplete: copy the whole command that `redirector token` prints")]
+    Malformed,
+    #[error(
+        "the token is wrong, revoked, or of another node: run `redirector token` on a node, and use the address that it \
+         prints"
+    )]
+    Wrong,
+    #[error("the token expired at {}: run `redirector token` on a node for a new one", humantime::format_rfc3339_seconds(*.0))]
+    Expired(SystemTime),
+}
+
+impl Token {
+    /// Makes a token that the node with this data directory accepts. The first call creates its key.
+    ///
+    /// # Errors
+    /// The key cannot be written.
+    pub fn new(data: &Path, role: MemberRole, cluster: u32, ca: [u8; 32], valid_for: Duration) -> Result<Self, Error> {
+        let end = UNIX_EPOCH.elapsed().unwrap_or_default().saturating_add(valid_for);
+        let expires_at_s = u32::try_from(end.as_secs()).unwrap_or(u32::MAX);
+        let mut token = Self { role, cluster, ca, expires_at_s, secret: [0; KEY_BYTES] };
+        let key = read_key(data).map_or_else(|| create_key(data), Ok)?;
+        let tag = hmac::sign(&key, token.claims().as_bytes());
+        token.secret.copy_from_slice(tag.as_ref());
+        Ok(token)
+    }
+
+    /// Checks that the node with this data directory has made the token, and that it is still valid. The comparison takes
+    /// constant time.
+    ///
+    /// # Errors
+    /// [`TokenError::Wrong`], [`TokenError::Expired`].
+    pub fn verify(&self, data: &Path) -> Result<(), TokenError> {
+        let key = read_key(data).ok_or(TokenError::Wrong)?;
+        hmac::verify(&key, self.claims().as_bytes(), &self.secret).map_err(|_| TokenError::Wrong)?;
+        if SystemTime::now() >= self.expires_at() { Err(TokenError::Expired(self.expires_at())) } else { Ok(()) }
+    }
+
+    /// Returns the end of its validity.
+    pub(crate) fn expires_at(&self) -> SystemTime {
+        UNIX_EPOCH + Duration::from_secs(self.expires_at_s.into())
+    }
+
+    /// Returns its text without the secret.
+    fn claims(&self) -> String {
+        let Self { role, cluster, ca, expires_at_s, secret: _ } = self;
+        format!("{FORMAT}.{role}.{cluster}.{expires_at_s}.{}", BASE64.encode(ca))
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let parts: Vec<&str> = text.trim().split('.').collect();
+        let [FORMAT, role, cluster, expires_at_s, ca, secret] = parts[..] else { return None };
+        let bytes = |text: &str| BASE64.decode(text).ok()?.try_into().ok();
+        Some(Self {
+            role: [MemberRole::Node, MemberRole::Witness].into_iter().find(|known| known.to_string() == role)?,
+            cluster: cluster.parse().ok()?,
+            ca: bytes(ca)?,
+            expires_at_s: expires_at_s.parse().ok()?,
+            secret: bytes(secret)?,
+        })
+    }
+}
+
+impl fmt::Display for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.claims(), BASE64.encode(self.secret))
+    }
+}
+
+impl FromStr for Token {
+    type Err = TokenError;
+
+    fn from_str(text: &str) -> Result<Self, TokenError> {
+        Self::parse(text).ok_or(TokenError::Malformed)
+    }
+}
+
+/// Makes all tokens invalid that the node with this data directory has made.
+///
+/// # Errors
+/// Their key cannot be removed.
+pub fn revoke_tokens(data: &Path) -> Result<(), Error> {
+    match fs::remove_file(key_file(data)) {
+        Err(source) if source.kind() != io::ErrorKind::NotFound => Err(Error::File { path: key_file(data), source }),
+        _ => Ok(()),
+    }
+}
+
+fn key_file(data: &Path) -> PathBuf {
+    data.join("token.key")
+}
+
+/// Returns `None` also for a file that is cut short. Anybody could guess an empty key.
+fn read_key(data: &Path) -> Option<hmac::Key> {
+    let bytes = fs::read(key_file(data)).ok().filter(|bytes| bytes.len() == KEY_BYTES)?;
+    Some(hmac::Key::new(hmac::HMAC_SHA256, &bytes))
+}
+
+fn create_key(data: &Path) -> Result<hmac::Key, Error> {
+    let (mut bytes, path) = ([0; KEY_BYTES], key_file(data));
+    getrandom::fill(&mut bytes)?;
+    let written = fs::create_dir_all(data).and_then(|()| file::replace(&path, &bytes, SECRET));
+    written.map_err(|source| Error::File { path, source })?;
+    Ok(hmac::Key::new(hmac::HMAC_SHA256, &bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_unchanged_token_of_this_node_is_accepted() {
+        let (own, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let make = |data: &Path, seconds| {
+            Token::new(data, MemberRole::Witness, 7, [1; 32], Duration::from_secs(seconds)).unwrap()
+        };
+        let check = |text: &str| text.parse::<Token>()?.verify(own.path());
+        let (token, expired) = (make(own.path(), 3600), make(own.path(), 0));
+        assert_eq!(check(&format!("{token}\n")), Ok(()));
+        assert_eq!(check(&expired.to_string()), Err(TokenError::Expired(expired.expires_at())));
+        for changed in [
+            Token { role: MemberRole::Node, ..token.clone() },
+            Token { cluster: 8, ..token.clone() },
+            Token { ca: [2; 32], ..token.clone() },
+            Token { expires_at_s: u32::MAX, ..expired },
+            Token { secret: [0; KEY_BYTES], ..token.clone() },
+            make(other.path(), 3600),
+        ] {
+            assert_eq!(check(&changed.to_string()), Err(TokenError::Wrong), "{changed}");
+        }
+        let text = token.to_string();
+        (0..text.len()).for_each(|end| assert_eq!(check(&text[..end]), Err(TokenError::Malformed), "{end}"));
+        revoke_tokens(own.path()).unwrap();
+        assert_eq!(check(&text), Err(TokenError::Wrong));
+        assert_eq!(check(&make(own.path(), 3600).to_string()), Ok(()));
+        assert_eq!(check(&text), Err(TokenError::Wrong));
+    }
+
+    #[test]
+    fn empty_key_accepts_no_token() {
+        let data = tempfile::tempdir().unwrap();
+        let mut forged = Token::new(data.path(), MemberRole::Node, 7, [1; 32], Duration::MAX).unwrap();
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &[]), forged.claims().as_bytes());
+        forged.secret.copy_from_slice(tag.as_ref());
+        fs::write(key_file(data.path()), "").unwrap();
+        assert_eq!(forged.verify(data.path()), Err(TokenError::Wrong));
+    }
+}

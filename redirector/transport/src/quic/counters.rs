@@ -1,0 +1,81 @@
+//! Counters of the transport.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use redirector_base::node::NodeId;
+use redirector_policy::version::ClusterVersion;
+use serde::{Deserialize, Serialize};
+
+use super::frame::HEADER;
+
+/// All counters of the transport.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Counters {
+    /// Counters by node id.
+    pub peers: BTreeMap<NodeId, PeerCounters>,
+    /// Nodes of this cluster that are not members here, and tried to connect in the last 10 s.
+    pub unlisted: BTreeSet<NodeId>,
+    /// Incoming connections that failed because either node rejected the other's certificate, or because the peer is
+    /// not a member.
+    pub unknown_senders: u64,
+    /// Incoming connections rejected because too many handshakes were running.
+    pub over_limit: u64,
+}
+
+/// Why an attempt to connect has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DialFailure {
+    /// Nothing came back.
+    NoAnswer,
+    /// The peer's certificate is not valid at this time.
+    PeerExpired,
+    /// The peer says that of this node's certificate.
+    OwnExpired,
+    /// One of the two does not trust the other's certificate.
+    Untrusted,
+    /// Any other reason.
+    Other,
+}
+
+/// Counters of one peer.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct PeerCounters {
+    pub connected: bool,
+    /// Whether the peer said at the last attempt to connect that this node is not a member.
+    pub refuses_this_node: bool,
+    /// The newest version that both nodes support; `None` without a connection.
+    pub version: Option<ClusterVersion>,
+    /// Whether the last attempt to connect failed because there is no such version.
+    pub has_no_common_version: bool,
+    /// Why the last attempt to connect has failed. `None` if there was a connection since.
+    pub dial_failure: Option<DialFailure>,
+    /// Connections established by either node.
+    pub connections: u64,
+    /// Valid frames received, including answers.
+    pub frames_in: u64,
+    pub frames_out: u64,
+    pub bytes_in: u64,
+    pub bytes_out: u64,
+    /// Messages not sent: peer disconnected, queue full, message too long, or connection lost.
+    pub dropped: u64,
+    /// Attempts to connect that failed because either node rejected the other's certificate.
+    pub rejected_certificates: u64,
+    /// Bad frames received: truncated, too long, invalid, or of an unknown version.
+    pub damaged_frames: u64,
+    /// Round-trip time measured by QUIC, in µs; `None` without a connection.
+    pub rtt_us: Option<u64>,
+}
+
+impl PeerCounters {
+    pub(super) fn count_received(&mut self, payload: &[u8]) {
+        self.frames_in += 1;
+        self.bytes_in += (HEADER + payload.len()) as u64;
+    }
+
+    pub(super) fn count_sent(&mut self, payload: &[u8]) {
+        self.frames_out += 1;
+        self.bytes_out += (HEADER + payload.len()) as u64;
+    }
+}

@@ -1,0 +1,326 @@
+//! API of the transport: start it, send messages, change members and identity, read counters.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::{Acquire, Relaxed};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::{Duration, SystemTime};
+use std::{fmt, io, thread};
+
+use quinn::{Connection, Endpoint, EndpointConfig, Runtime as _, TokioRuntime};
+use redirector_base::node::{NodeId, name};
+use redirector_config::ClusterConfig;
+use redirector_policy::version::SupportedVersions;
+use socket2::{Domain, Socket, Type};
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::{broadcast, mpsc, oneshot};
+use tokio::time::timeout;
+
+use super::log_limiter::LogLimiter;
+use super::peer::Peer;
+use super::queue::{REQUESTS_MAX, SendQueue};
+use super::shared::Shared;
+use super::socket::SilenceableSocket;
+use super::{
+    CertificateState, Channel, Counters, Identity, Inboxes, RequestError, StartError, accept, code, dial, send, tls,
+};
+
+/// How long a node that is not a member stays in [`Counters::unlisted`] after it has tried to connect.
+const UNLISTED_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Time limit for telling the peers that the connections close.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Capacity of an inbox. Further messages wait at their senders.
+const INBOX: usize = 64;
+
+/// Most request streams that a peer may open: all requests on three channels, twice. The second half is for abandoned
+/// requests whose end has not arrived yet.
+const REQUEST_STREAMS: u32 = (2 * 3 * REQUESTS_MAX) as u32;
+
+/// Sends messages to other agents. Clones share the same connections, which close when the last clone is dropped.
+#[derive(Clone)]
+pub struct Transport {
+    shared: Arc<Shared>,
+    _end: Arc<End>,
+}
+
+impl fmt::Debug for Transport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Transport({} at port {})", self.shared.own, self.port())
+    }
+}
+
+/// Ends the transport's thread when it is dropped.
+struct End {
+    shared: Arc<Shared>,
+    _thread: oneshot::Sender<()>,
+}
+
+impl Drop for End {
+    fn drop(&mut self) {
+        self.shared.end();
+    }
+}
+
+/// Starts listening, and dials all members. The transport has a thread of its own: the leader loses its followers if no
+/// message arrives for half a second, whatever the agent does. The socket is opened in the calling thread, and thus in its
+/// network namespace. With port 0, the kernel chooses a port.
+pub fn start(
+    identity: Identity,
+    own: NodeId,
+    port: u16,
+    members: Vec<(NodeId, SocketAddr)>,
+) -> Result<(Transport, Inboxes), StartError> {
+    if identity.name.node != own {
+        return Err(StartError::NotMine { certificate: identity.name.node, own });
+    }
+    identity.log_validity();
+    let configs = tls::configs(&identity, REQUEST_STREAMS, SupportedVersions::OWN)?;
+    let failed = |source| StartError::Socket { port, source };
+    let socket = bind(port).map_err(failed)?;
+    let port = socket.local_addr().map_err(failed)?.port();
+    let runtime = Builder::new_current_thread().enable_all().build().map_err(StartError::Thread)?;
+    let handle = runtime.handle().clone();
+    // The endpoint starts its tasks in the current runtime.
+    let entered = handle.enter();
+    let quic = EndpointConfig::default();
+    let socket = Arc::new(SilenceableSocket::new(TokioRuntime.wrap_udp_socket(socket).map_err(failed)?));
+    let endpoint =
+        Endpoint::new_with_abstract_socket(quic, Some(configs.server), socket.clone(), Arc::new(TokioRuntime))
+            .map_err(failed)?;
+    let (consensus, flows, control) = (mpsc::channel(INBOX), mpsc::channel(INBOX), mpsc::channel(INBOX));
+    let shared = Arc::new(Shared {
+        own: identity.name,
+        endpoint,
+        socket,
+        runtime: handle.clone(),
+        port,
+        client: RwLock::new(configs.client),
+        validity: Mutex::new(identity.validity()),
+        lifetime: identity.lifetime,
+        peers: RwLock::default(),
+        connection_changes: Arc::default(),
+        inboxes: [consensus.0, flows.0, control.0],
+        supervisors: broadcast::Sender::new(INBOX),
+        strangers: AtomicU64::new(0),
+        crowded: AtomicU64::new(0),
+        unlisted: Mutex::default(),
+        pace: LogLimiter::default(),
+    });
+    drop(shared.runtime.spawn(accept::accept(shared.clone())));
+    let (_thread, ended) = oneshot::channel();
+    let endpoint = shared.endpoint.clone();
+    let run = move || {
+        runtime.block_on(async {
+            // Fails when the sender is dropped. Then the peers learn that the connections close.
+            let _ = ended.await;
+            let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
+        });
+    };
+    thread::Builder::new().name("transport".to_owned()).spawn(run).map_err(StartError::Thread)?;
+    drop(entered);
+    let transport = Transport { _end: Arc::new(End { shared: shared.clone(), _thread }), shared };
+    transport.set_members(members);
+    Ok((transport, Inboxes { consensus: consensus.1, flows: flows.1, control: control.1 }))
+}
+
+/// Opens a socket that listens at all addresses of the host. Its addresses may change, also while the agent is away: then
+/// its peers reach it at the new one and tell it the change.
+pub(super) fn bind(port: u16) -> io::Result<UdpSocket> {
+    match Socket::new(Domain::IPV6, Type::DGRAM, None) {
+        Ok(socket) => {
+            socket.set_only_v6(false)?;
+            socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)).into())?;
+            Ok(socket.into())
+        }
+        // The kernel runs without IPv6.
+        Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => {
+            UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+impl Transport {
+    /// Returns the runtime of the transport's thread, for short tasks that handle messages.
+    pub fn runtime(&self) -> &Handle {
+        &self.shared.runtime
+    }
+
+    /// Returns the connections that supervisors on members make from now on.
+    pub fn supervisors(&self) -> broadcast::Receiver<(NodeId, Connection)> {
+        self.shared.supervisors.subscribe()
+    }
+
+    /// Loses all datagrams until this monotonic time, for a drill.
+    pub fn set_silent_until(&self, time_ns: u64) {
+        self.shared.socket.set_silent_until(time_ns);
+    }
+
+    /// Sends a one-way message. It is dropped and counted if the peer is disconnected or the queue is full. Order is
+    /// kept per peer and channel, while the connection lives.
+    pub fn send(&self, to: NodeId, channel: Channel, payload: Vec<u8>) {
+        match self.shared.peer(to) {
+            Some(peer) => send::tell(&peer, channel, payload),
+            None => tracing::debug!(to = name(to), ?channel, "message dropped: the node is not a member"),
+        }
+    }
+
+    /// Sends a request and waits for the answer of the peer's handler.
+    ///
+    /// # Errors
+    /// [`RequestError`], within the timeout. If the peer is disconnected, it fails at once.
+    pub async fn request(
+        &self,
+        to: NodeId,
+        channel: Channel,
+        payload: Vec<u8>,
+        timeout: Duration,
+    ) -> Result<Vec<u8>, RequestError> {
+        let peer = self.shared.peer(to).ok_or(RequestError::Unknown(to))?;
+        send::request(&peer, channel, payload, timeout).await
+    }
+
+    /// Returns how many datagrams have arrived on the connection to a peer. `None` without a connection. A peer whose
+    /// process runs acknowledges a request at once, even if its answer takes long.
+    pub fn datagrams_from(&self, id: NodeId) -> Option<u64> {
+        Some(self.shared.peer(id)?.connection()?.stats().udp_rx.datagrams)
+    }
+
+    /// Returns the connected peers, sorted by id.
+    pub fn connected(&self) -> Vec<NodeId> {
+        let peers = self.shared.peers.read().unwrap_or_else(PoisonError::into_inner);
+        peers.values().filter(|peer| peer.is_connected()).map(|peer| peer.id).collect()
+    }
+
+    /// Returns the connected peers, sorted by id, and how many connections each has made. A new connection may lead to
+    /// another agent than the last one.
+    pub fn connections(&self) -> Vec<(NodeId, u64)> {
+        let peers = self.shared.peers.read().unwrap_or_else(PoisonError::into_inner);
+        peers.values().filter(|peer| peer.is_connected()).map(|peer| (peer.id, peer.connections_made())).collect()
+    }
+
+    /// Returns a number that changes with [`Transport::connections`].
+    pub fn connection_changes(&self) -> u64 {
+        self.shared.connection_changes.load(Acquire)
+    }
+
+    /// Replaces the list of members. Connections to removed members close. New members are dialled, and those with a new
+    /// address too.
+    pub fn set_members(&self, members: Vec<(NodeId, SocketAddr)>) {
+        let mut members: BTreeMap<NodeId, SocketAddr> = members.into_iter().collect();
+        members.remove(&self.shared.own.node);
+        let mut peers = self.shared.peers.write().unwrap_or_else(PoisonError::into_inner);
+        peers.retain(|id, peer| match members.remove(id) {
+            Some(address) => {
+                peer.set_address(address);
+                true
+            }
+            None => {
+                peer.retire(code::NOT_A_MEMBER, b"not a member any more");
+                false
+            }
+        });
+        peers.extend(members.into_iter().map(|(id, address)| (id, self.add_peer(id, address))));
+    }
+
+    fn add_peer(&self, id: NodeId, address: SocketAddr) -> Arc<Peer> {
+        let shared = &self.shared;
+        let [consensus, flows, control] = Channel::ALL.map(|_| SendQueue::new());
+        let (queues, changes) = ([consensus.0, flows.0, control.0], shared.connection_changes.clone());
+        let peer = Peer::new(shared.own.node, id, address, queues, changes);
+        let mut tasks = Vec::new();
+        for (channel, waiting) in Channel::ALL.into_iter().zip([consensus.1, flows.1, control.1]) {
+            tasks.push(shared.runtime.spawn(send::drain(peer.clone(), channel, waiting)).abort_handle());
+        }
+        tasks.push(shared.runtime.spawn(dial::keep_connected(shared.clone(), peer.clone())).abort_handle());
+        peer.own_tasks(tasks);
+        peer
+    }
+
+    /// Replaces certificate, key and authorities. Existing connections stay open; new connections use the new identity.
+    ///
+    /// # Errors
+    /// The identity is for another node or cluster, or TLS rejects it. The old identity then stays in use.
+    pub fn set_identity(&self, identity: Identity) -> Result<(), StartError> {
+        let own = self.shared.own;
+        if identity.name.node != own.node {
+            return Err(StartError::NotMine { certificate: identity.name.node, own: own.node });
+        }
+        if identity.name.cluster != own.cluster {
+            return Err(StartError::Cluster { certificate: identity.name.cluster, own: own.cluster });
+        }
+        identity.log_validity();
+        let configs = tls::configs(&identity, REQUEST_STREAMS, SupportedVersions::OWN)?;
+        self.shared.endpoint.set_server_config(Some(configs.server));
+        *self.shared.client.write().unwrap_or_else(PoisonError::into_inner) = configs.client;
+        *self.shared.validity.lock().unwrap_or_else(PoisonError::into_inner) = identity.validity();
+        Ok(())
+    }
+
+    /// Returns start and end of the validity of the certificate that new connections use.
+    pub fn validity(&self) -> (SystemTime, SystemTime) {
+        *self.shared.validity.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether that certificate is valid now.
+    pub fn certificate_state(&self) -> CertificateState {
+        CertificateState::now(self.validity(), self.shared.lifetime)
+    }
+
+    /// Returns whether the agent renews that certificate.
+    pub fn is_renewed_by_agent(&self) -> bool {
+        self.shared.lifetime.is_some()
+    }
+
+    /// Returns whether the cluster has other members, connected or not.
+    pub fn has_peers(&self) -> bool {
+        !self.shared.peers.read().unwrap_or_else(PoisonError::into_inner).is_empty()
+    }
+
+    /// Returns this node's id.
+    pub fn own_id(&self) -> NodeId {
+        self.shared.own.node
+    }
+
+    /// Reads the certificate files again and applies them like [`Self::set_identity`]. Logs the result. If the files
+    /// are invalid, the agent keeps its old identity.
+    pub fn renew(&self, cluster: &ClusterConfig) {
+        let renewed = match Identity::load(cluster) {
+            Ok(Some(identity)) => self.set_identity(identity).map_err(anyhow::Error::new),
+            Ok(None) => return,
+            Err(error) => Err(error.into()),
+        };
+        match renewed {
+            Ok(()) => tracing::info!("certificate reread"),
+            Err(error) => tracing::error!("the certificate is not taken; what was in use stays: {error:#}"),
+        }
+    }
+
+    /// Closes all connections and waits until the peers know, so that they need not wait for a timeout. The transport
+    /// cannot be used afterwards. Call this with a timeout, because a dead peer delays it.
+    pub async fn close(&self) {
+        self.shared.end();
+        self.shared.endpoint.wait_idle().await;
+    }
+
+    /// Returns the port at which the transport listens.
+    pub fn port(&self) -> u16 {
+        self.shared.port
+    }
+
+    /// Returns all counters.
+    pub fn counters(&self) -> Counters {
+        let peers = self.shared.peers.read().unwrap_or_else(PoisonError::into_inner);
+        let mut unlisted = self.shared.unlisted.lock().unwrap_or_else(PoisonError::into_inner);
+        unlisted.retain(|id, at| at.elapsed() < UNLISTED_TIMEOUT && !peers.contains_key(id));
+        Counters {
+            peers: peers.iter().map(|(&id, peer)| (id, peer.counters())).collect(),
+            unlisted: unlisted.keys().copied().collect(),
+            unknown_senders: self.shared.strangers.load(Relaxed),
+            over_limit: self.shared.crowded.load(Relaxed),
+        }
+    }
+}

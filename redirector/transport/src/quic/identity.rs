@@ -1,0 +1,193 @@
+//! Identity of a node (certificate and key), and the authorities that it trusts.
+
+use std::fmt;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use redirector_config::{ClusterConfig, IdentityFiles};
+use rustls::RootCertStore;
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::ServerCertVerifier as _;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::sign::CertifiedKey;
+
+use crate::pki;
+use crate::pki::{Certificate, NodeName};
+
+/// Warn if the certificate expires within this time.
+const RENEW: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// Whether a certificate is valid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CertificateState {
+    /// Its validity has not begun.
+    NotYetValid,
+    /// It is valid, and needs no attention.
+    Valid,
+    /// It is valid, but must be renewed.
+    Expiring,
+    /// Its validity has ended.
+    Expired,
+}
+
+impl CertificateState {
+    /// Compares start and end of a validity with this host's wall clock. `lifetime` is that of a certificate that the
+    /// agent renews. Such a certificate needs attention only if its renewal is overdue.
+    pub(super) fn now((from, until): (SystemTime, SystemTime), lifetime: Option<Duration>) -> Self {
+        let warning = lifetime.map_or(RENEW, |lifetime| RENEW.min(lifetime / 4));
+        match SystemTime::now() {
+            now if now < from => Self::NotYetValid,
+            now if now > until => Self::Expired,
+            now if now + warning > until => Self::Expiring,
+            _ => Self::Valid,
+        }
+    }
+}
+
+/// The cluster's authorities, this node's certificate and its private key.
+#[derive(Clone)]
+pub struct Identity {
+    pub(super) name: NodeName,
+    pub(super) roots: Arc<RootCertStore>,
+    pub(super) key: Arc<CertifiedKey>,
+    /// The configured lifetime, if the agent renews the certificate.
+    pub(super) lifetime: Option<Duration>,
+    not_before: SystemTime,
+    not_after: SystemTime,
+}
+
+/// Why an identity cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages say it")]
+pub enum IdentityError {
+    #[error(transparent)]
+    File(#[from] pki::Error),
+    #[error("{}: names no node; create a certificate with `redirector pki issue`", .0.display())]
+    Nameless(PathBuf),
+    #[error("{}: is for cluster {theirs}, this is cluster {ours}", .path.display())]
+    Cluster { path: PathBuf, theirs: u32, ours: u32 },
+    #[error("{}: is not the key of {} ({source})", .key.display(), .certificate.display())]
+    Key { key: PathBuf, certificate: PathBuf, source: rustls::Error },
+    #[error("{}: not issued by an authority of {} ({source})", .certificate.display(), .ca.display())]
+    Foreign { certificate: PathBuf, ca: PathBuf, source: rustls::Error },
+    #[error("{}: invalid authority: {what}", .path.display())]
+    Authority { path: PathBuf, what: String },
+}
+
+impl Identity {
+    /// Reads the files named in the configuration. Returns `None` if it names none.
+    ///
+    /// An expired or not yet valid certificate is loaded too, because clocks may be wrong. But peers reject it: see
+    /// [`Identity::validity`].
+    ///
+    /// # Errors
+    /// A file cannot be read, the files do not fit together, or they are for another cluster.
+    pub fn load(cluster: &ClusterConfig) -> Result<Option<Self>, IdentityError> {
+        let Some(files) = &cluster.identity else { return Ok(None) };
+        let identity = Self::read(files)?;
+        if identity.name.cluster != cluster.id {
+            let (path, theirs) = (files.certificate.clone(), identity.name.cluster);
+            return Err(IdentityError::Cluster { path, theirs, ours: cluster.id });
+        }
+        Ok(Some(Self { lifetime: cluster.certificate_lifetime, ..identity }))
+    }
+
+    /// Reads an identity of any cluster.
+    ///
+    /// # Errors
+    /// A file cannot be read, or the files do not fit together.
+    pub fn read(files: &IdentityFiles) -> Result<Self, IdentityError> {
+        let IdentityFiles { ca, certificate, private_key } = files;
+        let roots = read_authorities(ca)?;
+        let chain = pki::pem(certificate)?;
+        let content = |what| pki::Error::Content { path: certificate.clone(), what };
+        let leaf = Certificate::from_der(&chain[0]).map_err(content)?;
+        let name = leaf.node.ok_or_else(|| IdentityError::Nameless(certificate.clone()))?;
+        let key = CertifiedKey::from_der(chain, read_key(private_key)?, &super::tls::provider()).map_err(|source| {
+            IdentityError::Key { key: private_key.clone(), certificate: certificate.clone(), source }
+        })?;
+        let foreign = |source| IdentityError::Foreign { certificate: certificate.clone(), ca: ca.clone(), source };
+        verify_issuer(&roots, &key.cert, name, &leaf).map_err(foreign)?;
+        let (not_before, not_after) = (leaf.not_before, leaf.not_after);
+        Ok(Self { name, roots, key: Arc::new(key), lifetime: None, not_before, not_after })
+    }
+
+    /// Returns the node and the cluster that the certificate names.
+    #[cfg(test)]
+    pub(crate) fn name(&self) -> NodeName {
+        self.name
+    }
+
+    /// Returns start and end of the certificate's validity.
+    pub fn validity(&self) -> (SystemTime, SystemTime) {
+        (self.not_before, self.not_after)
+    }
+
+    /// Logs a warning if peers reject the certificate because of its validity, or soon will.
+    pub(super) fn log_validity(&self) {
+        let [from, until] = [self.not_before, self.not_after].map(humantime::format_rfc3339_seconds);
+        match CertificateState::now(self.validity(), self.lifetime) {
+            CertificateState::NotYetValid | CertificateState::Expired => {
+                tracing::error!(%from, %until, "peers reject this node's certificate now: check the clock, or renew it");
+            }
+            CertificateState::Expiring if self.lifetime.is_none() => {
+                tracing::warn!(%until, "this node's certificate expires soon: renew it with `redirector pki issue`");
+            }
+            CertificateState::Expiring | CertificateState::Valid => {}
+        }
+    }
+}
+
+impl fmt::Debug for Identity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Identity({})", self.name)
+    }
+}
+
+fn read_authorities(path: &Path) -> Result<Arc<RootCertStore>, IdentityError> {
+    let wrong = |what| IdentityError::Authority { path: path.to_owned(), what };
+    let mut roots = RootCertStore::empty();
+    for (place, der) in pki::pem(path)?.into_iter().enumerate() {
+        let which = |error| wrong(format!("certificate {}: {error}", place + 1));
+        let certificate = Certificate::from_der(&der).map_err(which)?;
+        if !certificate.authority {
+            return Err(which(format!("{} may not sign others", certificate.subject)));
+        }
+        roots.add(der).map_err(|error| which(error.to_string()))?;
+    }
+    Ok(Arc::new(roots))
+}
+
+fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, pki::Error> {
+    use rustls::pki_types::pem::Error as Pem;
+    if path.metadata().is_ok_and(|metadata| metadata.permissions().mode() & 0o077 != 0) {
+        tracing::warn!(file = %path.display(), "other users can read this node's private key: run chmod 600 on it");
+    }
+    PrivateKeyDer::from_pem_file(path).map_err(|error| match error {
+        Pem::Io(source) => pki::Error::File { path: path.to_owned(), source },
+        Pem::NoItemsFound => {
+            pki::Error::Content { path: path.to_owned(), what: "holds no private key in PEM".to_owned() }
+        }
+        other => pki::Error::Content { path: path.to_owned(), what: format!("not PEM: {other}") },
+    })
+}
+
+/// Verifies the signatures only. It checks them for the last second of the certificate, so this host's clock does not
+/// matter.
+fn verify_issuer(
+    roots: &Arc<RootCertStore>,
+    chain: &[CertificateDer<'static>],
+    name: NodeName,
+    leaf: &Certificate,
+) -> Result<(), rustls::Error> {
+    let other = |error: &dyn fmt::Display| rustls::Error::General(error.to_string());
+    let verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), super::tls::provider())
+        .build()
+        .map_err(|error| other(&error))?;
+    let server = ServerName::try_from(name.to_string()).map_err(|error| other(&error))?;
+    let at = leaf.not_after.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    verifier.verify_server_cert(&chain[0], &chain[1..], &server, &[], UnixTime::since_unix_epoch(at)).map(drop)
+}

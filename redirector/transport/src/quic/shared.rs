@@ -1,0 +1,65 @@
+//! State that the tasks of the transport share.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::Duration;
+
+use quinn::{ClientConfig, Connection, Endpoint};
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+use tokio::runtime::Handle;
+use tokio::sync::{broadcast, mpsc};
+
+use super::clock::Validity;
+use super::log_limiter::LogLimiter;
+use super::peer::Peer;
+use super::socket::SilenceableSocket;
+use super::{Channel, Incoming, code};
+use crate::pki::NodeName;
+
+pub(super) struct Shared {
+    pub(super) own: NodeName,
+    pub(super) endpoint: Endpoint,
+    pub(super) socket: Arc<SilenceableSocket>,
+    pub(super) runtime: Handle,
+    /// Local port of the socket.
+    pub(super) port: u16,
+    pub(super) client: RwLock<ClientConfig>,
+    /// Validity of the certificate that new connections use.
+    pub(super) validity: Mutex<Validity>,
+    /// The configured lifetime of that certificate, if the agent renews it.
+    pub(super) lifetime: Option<Duration>,
+    pub(super) peers: RwLock<BTreeMap<NodeId, Arc<Peer>>>,
+    /// How often a connection for sending has changed.
+    pub(super) connection_changes: Arc<AtomicU64>,
+    pub(super) inboxes: [mpsc::Sender<Incoming>; 3],
+    /// New connections of supervisors.
+    pub(super) supervisors: broadcast::Sender<(NodeId, Connection)>,
+    pub(super) strangers: AtomicU64,
+    pub(super) crowded: AtomicU64,
+    /// Nodes of this cluster that are not members here, and when they last tried to connect.
+    pub(super) unlisted: Mutex<BTreeMap<NodeId, Time>>,
+    /// Limits log lines about connections from unknown nodes.
+    pub(super) pace: LogLimiter,
+}
+
+impl Shared {
+    pub(super) fn peer(&self, id: NodeId) -> Option<Arc<Peer>> {
+        self.peers.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
+    }
+
+    pub(super) fn client(&self) -> ClientConfig {
+        self.client.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(super) fn inbox(&self, channel: Channel) -> &mpsc::Sender<Incoming> {
+        &self.inboxes[usize::from(channel.byte())]
+    }
+
+    pub(super) fn end(&self) {
+        let peers = std::mem::take(&mut *self.peers.write().unwrap_or_else(PoisonError::into_inner));
+        peers.into_values().for_each(|peer| peer.retire(code::ENDED, b"the agent stops"));
+        self.endpoint.close(code::ENDED, b"the agent stops");
+    }
+}

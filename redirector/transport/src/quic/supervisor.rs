@@ -1,0 +1,66 @@
+//! The certificates of a supervisor. It uses those of its node, and another name for ALPN. So an agent can tell it from the
+//! node's agent, and passes its connection to [`Transport::supervisors`](super::Transport::supervisors).
+
+use std::io;
+use std::net::UdpSocket;
+use std::sync::{PoisonError, RwLock};
+
+use quinn::Connection;
+use redirector_base::node::NodeId;
+
+use super::accept::certificate_name;
+use super::tls::{self, Configs};
+use super::{Identity, StartError, endpoint};
+use crate::pki::NodeName;
+
+/// The TLS settings of a supervisor.
+pub struct SupervisorCredentials {
+    cluster: u32,
+    configs: RwLock<Configs>,
+}
+
+impl SupervisorCredentials {
+    /// Creates them from the node's identity.
+    ///
+    /// # Errors
+    /// TLS rejects the identity.
+    pub fn new(identity: &Identity) -> Result<Self, StartError> {
+        Ok(Self { cluster: identity.name.cluster, configs: RwLock::new(tls::supervisor_configs(identity)?) })
+    }
+
+    /// Uses a renewed identity for new connections.
+    ///
+    /// # Errors
+    /// TLS rejects it. The old one then stays in use.
+    pub fn renew(&self, identity: &Identity) -> Result<(), StartError> {
+        *self.configs.write().unwrap_or_else(PoisonError::into_inner) = tls::supervisor_configs(identity)?;
+        Ok(())
+    }
+
+    fn configs(&self) -> Configs {
+        self.configs.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Opens a socket at all addresses of the host. With port 0, the kernel chooses a port.
+    ///
+    /// # Errors
+    /// If the port is in use.
+    pub fn bind(&self, port: u16) -> io::Result<UdpSocket> {
+        endpoint::bind(port)
+    }
+
+    /// Returns the settings for a connection to a node, and the name in that node's certificate.
+    pub fn client(&self, node: NodeId) -> (quinn::ClientConfig, String) {
+        (self.configs().client, NodeName { node, cluster: self.cluster }.to_string())
+    }
+
+    /// Returns the settings for a connection from a node.
+    pub fn server(&self) -> quinn::ServerConfig {
+        self.configs().server
+    }
+
+    /// Returns the node of this cluster at the other end of a connection.
+    pub fn peer(&self, connection: &Connection) -> Option<NodeId> {
+        certificate_name(connection).ok().filter(|name| name.cluster == self.cluster).map(|name| name.node)
+    }
+}

@@ -1,0 +1,190 @@
+//! Admission control: which packets are denied at each shed level, the reply to the client, and the counters.
+
+use std::net::Ipv4Addr;
+
+use fixtures::decode::Body;
+use fixtures::node;
+use fixtures::node::send;
+use fixtures::packet::{Packet, tcp, udp};
+use redirector_dataplane::maps::in_memory::MemoryTables;
+use redirector_ebpf::packet::Packet as Parsed;
+use redirector_ebpf::pipeline::admission::{class, is_shed};
+use redirector_ebpf::reason::Reason;
+use redirector_ebpf::tables::{DeniedKey, DenyReason, Service};
+
+use super::ranks;
+
+const PRIORITIES: [u8; 4] = [class::CRITICAL, class::HIGH, class::NORMAL, class::LOW];
+
+/// Node 1 as the owner of all slots, at this shed level. All services have this priority.
+fn node_at(level: u8, class: u8) -> MemoryTables {
+    let mut tables = node::node(1);
+    ranks([1, 2, 0, 0])(&mut tables);
+    for service in tables.desired.services.values_mut().chain(tables.desired.ranges.values_mut()) {
+        service.class = class;
+    }
+    tables.service_cache = tables.desired.service_cache();
+    tables.desired.node.shed_level = level;
+    tables
+}
+
+fn stateless(client: u16) -> Packet {
+    tcp(&format!("192.0.2.7:{client}"), "198.51.100.1:80")
+}
+
+fn stateful(client: u16) -> Packet {
+    tcp(&format!("192.0.2.7:{client}"), "198.51.100.1:443")
+}
+
+fn sip(client: u16) -> Packet {
+    udp(&format!("192.0.2.7:{client}"), "198.51.100.1:5060")
+}
+
+fn reason_of(tables: &MemoryTables, packet: &Packet) -> Reason {
+    send(tables, &packet.bytes()).verdict.reason
+}
+
+/// Adds the flow of `first` while the shed level is 0.
+fn establish(tables: &mut MemoryTables, first: &Packet) {
+    let level = std::mem::take(&mut tables.desired.node.shed_level);
+    assert_eq!(reason_of(tables, first), Reason::Served);
+    tables.desired.node.shed_level = level;
+}
+
+#[test]
+fn shed_level_denies_its_priorities() {
+    for level in 0..=3 {
+        for class in PRIORITIES {
+            let label = format!("level {level}, priority {class}");
+            // Level 1 denies priority low, level 2 also normal, level 3 also high.
+            let is_denied = matches!((level, class), (1, 3) | (2, 2..) | (3, 1..));
+            assert_eq!(is_shed(class, level), is_denied, "{label}");
+            let mut tables = node_at(level, class);
+            let new = if is_denied { Reason::ShedNewFlow } else { Reason::Served };
+            assert_eq!(reason_of(&tables, &stateless(1).syn()), new, "{label}: SYN, stateless service");
+            assert_eq!(reason_of(&tables, &stateful(1).syn()), new, "{label}: SYN, stateful service");
+            assert_eq!(reason_of(&tables, &sip(1)), new, "{label}: datagram of an unknown flow, stateful service");
+            let old = if (level, class) == (3, 3) { Reason::ShedEstablished } else { Reason::Served };
+            assert_eq!(reason_of(&tables, &stateless(2)), old, "{label}: data, stateless service");
+            establish(&mut tables, &stateful(3).syn());
+            establish(&mut tables, &sip(3));
+            assert_eq!(reason_of(&tables, &stateful(3)), old, "{label}: data of a known flow");
+            assert_eq!(reason_of(&tables, &sip(3)), old, "{label}: datagram of a known flow");
+        }
+    }
+}
+
+#[test]
+fn denied_packets_are_counted_by_service_priority_and_reason() {
+    let mut tables = node_at(3, class::LOW);
+    let service = |packet: &Packet| send(&tables, &packet.bytes()).context.service.unwrap().id;
+    let (web, secure, phone) = (service(&stateless(1).syn()), service(&stateful(1).syn()), service(&sip(1)));
+    tables.denied.borrow_mut().clear();
+    establish(&mut tables, &sip(2));
+    for port in 10..13 {
+        assert_eq!(reason_of(&tables, &stateless(port).syn()), Reason::ShedNewFlow);
+    }
+    reason_of(&tables, &stateful(20).syn());
+    reason_of(&tables, &sip(2));
+    tables.desired.node.shed_level = 0;
+    tables.desired.node.new_flows_per_source = 1;
+    reason_of(&tables, &stateless(30).syn());
+    assert_eq!(reason_of(&tables, &stateless(31).syn()), Reason::SourceLimit);
+    tables.desired.node.new_flows_per_source = 0;
+    tables.desired.node.new_flows = 1;
+    reason_of(&tables, &stateless(32).syn());
+    assert_eq!(reason_of(&tables, &stateless(33).syn()), Reason::NewFlowLimit);
+    let expected = [
+        (web, DenyReason::Level, 3),
+        (secure, DenyReason::Level, 1),
+        (phone, DenyReason::Established, 1),
+        (web, DenyReason::Source, 1),
+        (web, DenyReason::NewFlows, 1),
+    ];
+    let expected = expected.map(|(service, reason, count)| (DeniedKey::new(service, class::LOW, reason), count));
+    assert_eq!(*tables.denied.borrow(), expected.into_iter().collect());
+    assert!(expected.iter().all(|(key, _)| {
+        let (service, class, reason) = key.parts();
+        DeniedKey::new(service, class, reason) == *key
+    }));
+}
+
+/// With `priority_from_dscp`, the class selector (upper three bits) of the DSCP sets the priority.
+/// Lower effort (RFC 8622) is DSCP 1.
+#[test]
+fn dscp_sets_priority_if_service_allows_it() {
+    let (default, lower_effort, ef, voice, af11, af21, af31, af41) = (0, 1, 46, 44, 10, 18, 26, 34);
+    for (dscp, expected) in [
+        (default, class::HIGH),
+        (lower_effort, class::LOW),
+        (2, class::HIGH),
+        (8, class::LOW),
+        (af11, class::LOW),
+        (16, class::NORMAL),
+        (af21, class::NORMAL),
+        (24, class::HIGH),
+        (af31, class::HIGH),
+        (32, class::HIGH),
+        (af41, class::HIGH),
+        (40, class::CRITICAL),
+        (voice, class::CRITICAL),
+        (ef, class::CRITICAL),
+        (48, class::CRITICAL),
+        (63, class::CRITICAL),
+    ] {
+        // The ECN bits must not matter.
+        let packet = Parsed { tos: dscp << 2 | 3, ..Parsed::default() };
+        let by =
+            |priority_from_dscp: u8| Service { class: class::HIGH, options: priority_from_dscp, ..Service::default() };
+        assert_eq!(redirector_ebpf::pipeline::admission::class(&by(1), &packet), expected, "{dscp}");
+        assert_eq!(redirector_ebpf::pipeline::admission::class(&by(0), &packet), class::HIGH, "{dscp}");
+    }
+    let mut tables = node_at(1, class::NORMAL);
+    tables.desired.services.values_mut().for_each(|service| service.options = 1);
+    tables.service_cache = tables.desired.service_cache();
+    assert_eq!(reason_of(&tables, &stateless(1).syn()), Reason::Served);
+    assert_eq!(reason_of(&tables, &stateless(1).syn().tos(1 << 2)), Reason::ShedNewFlow);
+    let counted = tables.denied.borrow().keys().map(|key| key.parts().1).collect::<Vec<_>>();
+    assert_eq!(counted, [class::LOW], "not counted under the packet's own priority");
+}
+
+#[test]
+fn denied_client_gets_reply_if_configured() {
+    let mut tables = node_at(3, class::LOW);
+    tables.desired.node.reply_to_denied = 1;
+    for packet in
+        [stateless(1).syn(), stateless(2), stateful(1).syn(), tcp("[2001:db8:7::7]:1", "[2001:db8:100::1]:80").syn()]
+    {
+        let done = send(&tables, &packet.bytes());
+        assert_eq!(done.verdict.reason, Reason::TcpResetSent);
+        let reply = fixtures::decode::decode(&done.bytes);
+        assert!(matches!(&reply.outer().body, Body::Tcp(tcp, _) if tcp.rst), "{reply:?}");
+    }
+    assert_eq!(reason_of(&tables, &sip(1)), Reason::IcmpUnreachableSent);
+    assert_eq!(tables.denied.borrow().values().sum::<u64>(), 5);
+    let reset = stateless(1).flags(|tcp| tcp.rst = true);
+    assert_eq!(reason_of(&tables, &reset), Reason::NoServiceDrop, "a reset must not get a reset");
+    tables.desired.node.replies = 1;
+    reason_of(&tables, &stateless(3).syn());
+    assert_eq!(reason_of(&tables, &stateless(4).syn()), Reason::ReplyLimit, "no reply above the reply limit");
+}
+
+#[test]
+fn forwarded_packet_is_not_denied_again() {
+    let tables = node_at(3, class::NORMAL);
+    let forwarded = stateful(1).syn().from(node::mac(2, 0));
+    assert_eq!(reason_of(&tables, &forwarded), Reason::Served);
+}
+
+#[test]
+fn flood_from_forged_sources_uses_up_no_limit_of_others() {
+    let mut tables = node_at(0, class::NORMAL);
+    tables.desired.node.new_flows_per_source = 1;
+    let syn = |prefix: u32| Packet { src: Ipv4Addr::from(prefix << 8).into(), ..stateless(1).syn() };
+    // The clock stands still, and these prefixes reach over a quarter of the cells.
+    for prefix in 0x10_0000..0x10_5000 {
+        assert_eq!(reason_of(&tables, &syn(prefix)), Reason::Served, "the first flow of prefix {prefix:x}");
+    }
+    let user = stateless(1).syn();
+    assert_eq!([(); 2].map(|()| reason_of(&tables, &user)), [Reason::Served, Reason::SourceLimit]);
+}

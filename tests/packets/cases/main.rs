@@ -1,0 +1,95 @@
+//! Packet tests: an input frame, the node's tables, and the expected result. An independent decoder reads the output.
+
+mod admission;
+mod canaries;
+mod decapsulation;
+mod drills;
+mod fragments;
+mod heartbeats;
+mod icmp;
+mod malformed;
+mod neighbours;
+mod nodes;
+mod owners;
+mod passive_checks;
+mod path_heartbeats;
+mod protocols;
+mod redispatch;
+mod services;
+mod transmit;
+mod vips;
+mod vlans;
+
+use fixtures::decode::{Seen, decode};
+use fixtures::node;
+use fixtures::node::Done;
+use fixtures::packet::Packet;
+use redirector_dataplane::maps::in_memory::MemoryTables;
+use redirector_ebpf::reason::{Reason, XdpAction};
+
+/// One packet for node 1 of the standard cluster, with fresh tables.
+struct Case {
+    label: &'static str,
+    input: Vec<u8>,
+    tables: MemoryTables,
+}
+
+fn case(label: &'static str, input: &Packet) -> Case {
+    case_of(label, input.bytes())
+}
+
+fn case_of(label: &'static str, input: Vec<u8>) -> Case {
+    Case { label, input, tables: node::node(1) }
+}
+
+impl Case {
+    /// Changes the node's tables first.
+    fn with(mut self, change: impl FnOnce(&mut MemoryTables)) -> Self {
+        change(&mut self.tables);
+        self
+    }
+
+    /// Asserts that the node passes or drops the packet with this reason, and also counts `notes`.
+    fn ends(self, reason: Reason, notes: &[Reason]) {
+        let done = self.done(reason, notes);
+        match reason.action() {
+            XdpAction::Pass => assert_eq!(done.bytes, self.input, "{}: passed, but changed", self.label),
+            XdpAction::Drop => {}
+            _ => panic!("{}: `{}` sends the packet: use `leaves`", self.label, reason.name()),
+        }
+    }
+
+    /// Asserts that the node sends the packet with this reason through interface `interface`, and also counts `notes`.
+    /// `check` checks the decoded output.
+    fn leaves(self, reason: Reason, interface: u8, notes: &[Reason], check: impl FnOnce(&Seen)) {
+        let done = self.done(reason, notes);
+        assert_eq!(done.verdict.interface, interface, "{}: the interface", self.label);
+        println!("{}", self.label);
+        check(&decode(&done.bytes));
+    }
+
+    fn done(&self, reason: Reason, notes: &[Reason]) -> Done {
+        let done = node::send(&self.tables, &self.input);
+        assert_eq!(done.verdict.reason, reason, "{}: {:#?}", self.label, done.context);
+        assert_eq!(done.notes, notes, "{}: counters besides the verdict", self.label);
+        done
+    }
+}
+
+/// Puts this backend into all Maglev entries of its pool.
+fn only(name: &'static str) -> impl Fn(&mut MemoryTables) {
+    use redirector_ebpf::tables::MaglevEntry;
+    move |tables| {
+        let id = node::backend(tables, name);
+        node::set_maglev_entries(
+            tables,
+            name.split('/').next().expect("pool/backend"),
+            MaglevEntry::new(id, id, false),
+        );
+    }
+}
+
+/// Gives all slots these owners: primary, secondary and two more.
+fn ranks(ranks: [u8; 4]) -> impl Fn(&mut MemoryTables) {
+    move |tables| tables.desired.slots.iter_mut().for_each(|slot| slot.ranks = ranks)
+}

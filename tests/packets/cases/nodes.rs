@@ -1,0 +1,246 @@
+//! Forwarding between nodes: by MAC address within a segment, with a forward header across routers.
+
+use std::sync::Arc;
+
+use fixtures::decode::{Body, decode};
+use fixtures::node;
+use fixtures::node::{Family, mac, mac_of, send};
+use fixtures::packet::{Mac, Packet, ROUTER, tcp, udp};
+use redirector_dataplane::maps::in_memory::MemoryTables;
+use redirector_ebpf::reason::Reason;
+use redirector_ebpf::tables::trace::switch;
+
+use super::{case, case_of, only, ranks};
+
+fn https() -> Packet {
+    tcp("192.0.2.7:40000", "198.51.100.1:443")
+}
+
+/// A node whose slots all have these owners and this previous owner.
+fn at(me: u8, order: [u8; 4], previous: u8) -> MemoryTables {
+    at_in(Family::V4, me, order, previous)
+}
+
+/// Like [`at`], with this address family between nodes.
+fn at_in(family: Family, me: u8, order: [u8; 4], previous: u8) -> MemoryTables {
+    let mut tables = node::node_in(family, me);
+    ranks(order)(&mut tables);
+    only("l2/a")(&mut tables);
+    tables.desired.slots.iter_mut().for_each(|slot| slot.previous = previous);
+    tables
+}
+
+#[test]
+fn first_alive_owner_serves() {
+    let with_down = |nodes: &'static [u8]| {
+        move |tables: &mut MemoryTables| {
+            only("l2/a")(tables);
+            nodes.iter().for_each(|node| tables.desired.alive.set(*node, false));
+        }
+    };
+    let recorded = &[Reason::FlowInserted];
+    let to_peer = |label, order, off| {
+        case(label, &https()).with(ranks(order)).with(with_down(off)).leaves(Reason::Forwarded, 0, &[], |out| {
+            assert_eq!((out.to, out.from), (mac(2, 0), mac(1, 0)));
+            assert_eq!((out.ips.len(), out.outer().ttl), (1, 62));
+        });
+    };
+    to_peer("primary owner is another node", [2, 1, 0, 0], &[]);
+    to_peer("primary down, secondary serves", [3, 2, 1, 0], &[3]);
+    to_peer("only the fourth owner alive", [3, 0, 4, 2], &[3, 4]);
+    for (label, order, off) in [
+        ("primary owner is this node", [1, 2, 3, 4], &[][..]),
+        ("owners before this node down", [2, 3, 1, 4], &[2, 3]),
+        ("no owner alive", [2, 3, 0, 0], &[2, 3]),
+        ("slot without owners", [0; 4], &[]),
+    ] {
+        case(label, &https()).with(ranks(order)).with(with_down(off)).leaves(Reason::Served, 0, recorded, |_| {});
+    }
+    case("owner without a next hop", &https())
+        .with(ranks([200, 0, 0, 0]))
+        .with(|tables| {
+            tables.desired.alive.set(200, true);
+        })
+        .ends(Reason::NextHopUnresolved, &[]);
+}
+
+#[test]
+fn packet_across_router_gets_forward_header() {
+    for (family, next, (local, remote)) in [
+        (Family::V4, "10.0.0.254", ("10.0.0.1", "10.3.0.3")),
+        (Family::V6, "2001:db8::fffe", ("2001:db8::1", "2001:db8:3::3")),
+    ] {
+        let in_family = |tables: &mut MemoryTables| *tables = node::node_in(family, 1);
+        case("owner across a router", &https()).with(in_family).with(ranks([3, 0, 0, 0])).leaves(
+            Reason::Forwarded,
+            0,
+            &[],
+            |out| {
+                assert_eq!(out.to, mac_of(next.parse().unwrap()));
+                let [outer, inner] = &out.ips[..] else { panic!("{out:?}") };
+                assert_eq!((outer.src, outer.dst), (local.parse().unwrap(), remote.parse().unwrap()));
+                assert!(outer.dont_fragment);
+                let Body::Tunnel(Some(udp)) = &outer.body else { panic!() };
+                assert_eq!((udp.destination_port, udp.checksum), (4199, 0));
+                assert_eq!((inner.dst, inner.ttl), ("198.51.100.1".parse().unwrap(), 62));
+            },
+        );
+    }
+}
+
+/// Sends `packet` to node 1, which forwards it. Delivers the forwarded frame to `receiver`, as the network would.
+fn forwarded(packet: &Packet, order: [u8; 4], receiver: &MemoryTables, receiver_mac: Mac, from: Mac) -> node::Done {
+    let family = if receiver.desired.node.hop4 == Default::default() { Family::V6 } else { Family::V4 };
+    let done = send(&at_in(family, 1, order, 0), &packet.bytes());
+    assert_eq!(done.verdict.reason, Reason::Forwarded);
+    let mut frame = done.bytes;
+    frame[..6].copy_from_slice(&receiver_mac);
+    frame[6..12].copy_from_slice(&from);
+    send(receiver, &frame)
+}
+
+#[test]
+fn receiver_serves_forwarded_packet_of_any_slot() {
+    // In the receivers' slot tables, another node owns the slot.
+    let segment = forwarded(&https(), [2, 0, 0, 0], &at(2, [1, 0, 0, 0], 0), mac(2, 0), mac(1, 0));
+    assert_eq!(segment.verdict.reason, Reason::Served);
+    for family in [Family::V4, Family::V6] {
+        let routed = forwarded(&https(), [3, 0, 0, 0], &at_in(family, 3, [1, 2, 0, 0], 0), mac(3, 0), ROUTER);
+        assert_eq!((routed.verdict.reason, routed.context.forwarded_by.sender()), (Reason::Served, 1), "{family:?}");
+        let seen = decode(&routed.bytes);
+        assert_eq!((seen.ips.len(), seen.outer().ttl), (1, 61), "no forward header, and one TTL step per node");
+    }
+}
+
+#[test]
+fn trace_names_the_node_that_forwarded_a_packet() {
+    let mut receiver = at(2, [1, 0, 0, 0], 0);
+    receiver.desired.node.trace = switch::LOG;
+    let traced = forwarded(&https(), [2, 0, 0, 0], &receiver, mac(2, 0), mac(1, 0));
+    assert_eq!((traced.verdict.reason, traced.context.forwarded_by.sender()), (Reason::Served, 1));
+}
+
+#[test]
+fn unknown_flow_is_forwarded_to_previous_owner() {
+    let third = forwarded(&https(), [2, 0, 0, 0], &at(2, [2, 0, 0, 0], 3), mac(2, 0), mac(1, 0));
+    assert_eq!((third.verdict.reason, third.context.owner), (Reason::ForwardedFinal, 3));
+    let mut frame = third.bytes;
+    frame[..6].copy_from_slice(&mac(3, 0));
+    frame[6..12].copy_from_slice(&ROUTER);
+    let final_packet = send(&at(3, [2, 0, 0, 0], 2), &frame);
+    assert_eq!(
+        final_packet.verdict.reason,
+        Reason::Served,
+        "a final packet is served although the slot table names another owner"
+    );
+    assert!(final_packet.context.forwarded_by.is_final() && final_packet.context.forwarded_by.sender() == 2);
+
+    let back = at(2, [2, 0, 0, 0], 1);
+    let served = forwarded(&https(), [2, 0, 0, 0], &back, mac(2, 0), mac(1, 0));
+    assert_eq!(served.verdict.reason, Reason::Served, "a packet was forwarded back to its sender");
+    let opened = forwarded(&https().syn(), [2, 0, 0, 0], &at(2, [2, 0, 0, 0], 3), mac(2, 0), mac(1, 0));
+    assert_eq!(opened.verdict.reason, Reason::Served, "a SYN is served by the new owner");
+    let mut with_down = at(2, [2, 0, 0, 0], 3);
+    with_down.desired.alive.set(3, false);
+    let served = forwarded(&https(), [2, 0, 0, 0], &with_down, mac(2, 0), mac(1, 0));
+    assert_eq!(served.verdict.reason, Reason::Served, "served by the new owner while the previous owner is down");
+}
+
+#[test]
+fn final_packet_has_a_mark_and_the_senders_own_mac() {
+    let straight = at(1, [1, 0, 0, 0], 2);
+    let done = send(&straight, &https().bytes());
+    assert_eq!(done.verdict.reason, Reason::ForwardedFinal);
+    let seen = decode(&done.bytes);
+    assert_eq!((seen.to, seen.from, seen.mark), (mac(2, 0), mac(1, 0), Some(fixtures::packet::FINAL)));
+    let final_packet = send(&at(2, [3, 0, 0, 0], 3), &done.bytes);
+    assert_eq!(final_packet.verdict.reason, Reason::Served);
+}
+
+#[test]
+fn previous_owner_serves_known_flow_and_forwards_unknown() {
+    let tables = at(1, [1, 0, 0, 0], 0);
+    assert_eq!(send(&tables, &https().syn().bytes()).verdict.reason, Reason::Served);
+    let mut tables = tables;
+    tables.desired.slots.iter_mut().for_each(|slot| (slot.ranks, slot.previous) = ([2, 0, 0, 0], 1));
+    let known = send(&tables, &https().bytes());
+    assert_eq!((known.verdict.reason, known.context.has_flow_entry), (Reason::Served, true));
+    let unknown = send(&tables, &tcp("192.0.2.7:41111", "198.51.100.1:443").bytes());
+    assert_eq!(unknown.verdict.reason, Reason::Forwarded);
+}
+
+/// A valid frame with node 1's forward header, as node 3 receives it.
+fn frame_at_node_3() -> Vec<u8> {
+    let mut frame = send(&at(1, [3, 0, 0, 0], 0), &https().bytes()).bytes;
+    frame[..6].copy_from_slice(&mac(3, 0));
+    frame[6..12].copy_from_slice(&ROUTER);
+    frame
+}
+
+#[test]
+fn invalid_forward_header_is_dropped() {
+    // Offsets: the forward header starts at 42 (Ethernet 14, IPv4 20, UDP 8), the inner packet at 66.
+    let changed = |at: usize, value: u8| {
+        let mut frame = frame_at_node_3();
+        frame[at] = value;
+        frame
+    };
+    let mut service_elsewhere = frame_at_node_3();
+    service_elsewhere[85] = 99;
+    for (label, frame, reason) in [
+        ("unknown version", changed(44, 2), Reason::ForwardMalformed),
+        ("unknown kind", changed(45, 3), Reason::ForwardMalformed),
+        ("wrong magic", changed(42, 0), Reason::ForwardMalformed),
+        ("another cluster", changed(53, 8), Reason::ForwardMalformed),
+        ("reserved byte set", changed(47, 1), Reason::ForwardMalformed),
+        ("inner packet neither IPv4 nor IPv6", changed(66, 0x55), Reason::ForwardMalformed),
+        ("truncated", frame_at_node_3()[..14 + 20 + 8 + 20].to_vec(), Reason::MalformedIpv4),
+        ("sender id of no member", changed(46, 99), Reason::ForwardUnknownNode),
+        ("sender id of the receiver", changed(46, 3), Reason::ForwardUnknownNode),
+        ("sender id of another member", changed(46, 2), Reason::ForwardUnknownNode),
+        ("source address of no member", changed(29, 99), Reason::ForwardUnknownNode),
+        ("wrong authentication tag", changed(60, 0xff), Reason::ForwardBadAuth),
+        ("final flag changed after authentication", changed(45, 2), Reason::ForwardBadAuth),
+        ("inner flow changed after authentication", changed(87, 0x01), Reason::ForwardBadAuth),
+        ("inner destination is no VIP", service_elsewhere, Reason::TunnelNotVip),
+    ] {
+        case_of(label, frame).with(|tables| *tables = at(3, [3, 0, 0, 0], 0)).ends(reason, &[]);
+    }
+    let mut without_service = changed(60, 0xff);
+    without_service[88] = 0xfe;
+    case_of("wrong authentication tag, port without a service", without_service)
+        .with(|tables| *tables = at(3, [3, 0, 0, 0], 0))
+        .ends(Reason::ForwardBadAuth, &[]);
+    let other_port = udp("10.0.0.77:5000", "10.3.0.3:4200").to(mac(3, 0));
+    case("UDP to another port of this host", &other_port)
+        .with(|tables| *tables = at(3, [3, 0, 0, 0], 0))
+        .ends(Reason::NotVip, &[]);
+}
+
+#[test]
+fn reply_to_forwarded_packet_uses_kernel_route() {
+    let long = https().sized(1_470).from(mac(1, 0)).to(mac(2, 0));
+    let mut tables = at(2, [2, 0, 0, 0], 0);
+    Arc::make_mut(&mut tables.desired.paths).values_mut().for_each(|path| path.mtu = 1_400);
+    let via_kernel = send(&tables, &long.bytes());
+    assert_eq!(via_kernel.verdict.reason, Reason::ReplyViaKernel);
+    assert_eq!(decode(&via_kernel.bytes).to, mac(2, 0), "the kernel accepts only frames with its own MAC address");
+    let client = redirector_dataplane::maps::address::address("192.0.2.7".parse().unwrap());
+    let next_hop = redirector_dataplane::maps::address::mac_word([2, 5, 5, 5, 5, 5]);
+    tables.routes.insert(client, redirector_ebpf::tables::Route::new(1, 0, next_hop));
+    let done = send(&tables, &long.bytes());
+    assert_eq!((done.verdict.reason, done.verdict.interface), (Reason::IcmpTooBigSent, 1));
+    let seen = decode(&done.bytes);
+    assert_eq!((seen.to, seen.from), ([2, 5, 5, 5, 5, 5], mac(2, 1)));
+}
+
+/// Switches and hypervisors with spoof checks drop frames from any other address.
+#[test]
+fn final_packet_in_a_forward_header_has_the_interfaces_own_mac_address() {
+    let mut config = node::configuration(1);
+    config.members.iter_mut().for_each(|member| member.forward = redirector_config::Forward::Udp);
+    let mut tables = node::tables(&config);
+    tables.desired.slots.iter_mut().for_each(|slot| (slot.ranks, slot.previous) = ([1, 0, 0, 0], 2));
+    let done = send(&tables, &https().bytes());
+    assert_eq!((done.verdict.reason, decode(&done.bytes).from), (Reason::ForwardedFinal, mac(1, 0)));
+}

@@ -1,0 +1,169 @@
+//! ARP and neighbour discovery for VIPs: only the VIP's holder replies.
+
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use etherparse::icmpv6::NeighborAdvertisementHeader;
+use etherparse::{ArpOperation, ArpPacketSlice, EtherType, Ethernet2Header, Icmpv6Type};
+use fixtures::decode::{Body, Seen};
+use fixtures::neighbour::{BROADCAST, arp, group_mac, solicitation, solicited_node, source_option, who_has};
+use fixtures::node::{mac, send};
+use fixtures::packet::{Mac, Packet};
+use redirector_ebpf::reason::Reason;
+
+use crate::{Case, case_of};
+
+const VIP4: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
+const VIP6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0x100, 0, 0, 0, 0, 1);
+const NEIGHBOUR: Mac = [2, 0xaa, 0, 0, 0, 7];
+const NEIGHBOUR4: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 77);
+const NEIGHBOUR6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 7);
+const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+
+/// A frame for node 1, which holds both VIPs on its first interface.
+fn held(label: &'static str, input: Vec<u8>) -> Case {
+    case_of(label, input).with(|tables| {
+        let interface = tables.desired.interfaces[0].ifindex;
+        tables.held.extend([(VIP4.into(), interface), (VIP6.into(), interface)]);
+    })
+}
+
+/// Asserts that the frame gets an ARP reply for this sender address.
+fn assert_arp_reply(case: Case, sender: Ipv4Addr) {
+    let done = send(&case.tables, &case.input);
+    assert_eq!((done.verdict.reason, done.verdict.interface), (Reason::ArpReplySent, 0), "{}", case.label);
+    let (link, rest) = Ethernet2Header::from_slice(&done.bytes).expect("an Ethernet header");
+    assert_eq!(
+        (link.destination, link.source, link.ether_type),
+        (NEIGHBOUR, mac(1, 0), EtherType::ARP),
+        "{}",
+        case.label
+    );
+    let reply = ArpPacketSlice::from_slice(rest).expect("an ARP packet");
+    assert_eq!(reply.operation(), ArpOperation::REPLY, "{}", case.label);
+    assert_eq!((reply.sender_hw_addr(), reply.sender_protocol_addr()), (&mac(1, 0)[..], &VIP4.octets()[..]));
+    assert_eq!((reply.target_hw_addr(), reply.target_protocol_addr()), (&NEIGHBOUR[..], &sender.octets()[..]));
+}
+
+/// Asserts that the frame gets a neighbour advertisement to this address, with this solicited flag.
+fn assert_advertisement(case: Case, to: (Mac, Ipv6Addr), solicited: bool) {
+    let label = case.label;
+    case.leaves(Reason::NdReplySent, 0, &[], |seen: &Seen| {
+        let ip = seen.outer();
+        assert_eq!((seen.to, seen.from), (to.0, mac(1, 0)), "{label}");
+        assert_eq!((ip.src, ip.dst, ip.ttl, ip.len), (VIP6.into(), to.1.into(), 255, 72), "{label}");
+        let Body::Icmp6(header, rest) = &ip.body else { panic!("{label}: no ICMPv6") };
+        let flags = NeighborAdvertisementHeader { router: false, solicited, r#override: true };
+        assert_eq!(header.icmp_type, Icmpv6Type::NeighborAdvertisement(flags), "{label}");
+        assert_eq!(rest[..], [&VIP6.octets()[..], &[2, 1], &mac(1, 0)].concat(), "{label}: target and option");
+    });
+}
+
+/// Asserts that the frame gets a solicited advertisement.
+fn assert_solicited(case: Case) {
+    assert_advertisement(case, (NEIGHBOUR, NEIGHBOUR6), true);
+}
+
+#[test]
+fn arp_request_for_held_vip_gets_reply() {
+    assert_arp_reply(held("broadcast", who_has(VIP4, (NEIGHBOUR, NEIGHBOUR4))), NEIGHBOUR4);
+    let request = |to| arp(ArpOperation::REQUEST, to, (NEIGHBOUR, NEIGHBOUR4), (mac(1, 0), VIP4));
+    assert_arp_reply(held("unicast request", request(mac(1, 0))), NEIGHBOUR4);
+    assert_arp_reply(
+        held("ARP probe (RFC 5227)", who_has(VIP4, (NEIGHBOUR, Ipv4Addr::UNSPECIFIED))),
+        Ipv4Addr::UNSPECIFIED,
+    );
+    let padded = [who_has(VIP4, (NEIGHBOUR, NEIGHBOUR4)), vec![0; 18]].concat();
+    assert_arp_reply(held("padded to the minimum frame size", padded), NEIGHBOUR4);
+}
+
+#[test]
+fn other_arp_packets_pass_to_kernel() {
+    let request = who_has(VIP4, (NEIGHBOUR, NEIGHBOUR4));
+    case_of("VIP not held", request.clone()).ends(Reason::OtherHost, &[]);
+    held("VIP held on another interface", request.clone())
+        .with(|tables| tables.ingress = 1)
+        .ends(Reason::OtherHost, &[]);
+    held("request for another address", who_has(Ipv4Addr::new(198, 51, 100, 2), (NEIGHBOUR, NEIGHBOUR4)))
+        .ends(Reason::OtherHost, &[]);
+    held("ARP announcement", who_has(VIP4, (NEIGHBOUR, VIP4))).ends(Reason::OtherHost, &[]);
+    let reply = |to| arp(ArpOperation::REPLY, to, (NEIGHBOUR, NEIGHBOUR4), (mac(1, 0), VIP4));
+    held("ARP reply", reply(mac(1, 0))).ends(Reason::NotIp, &[]);
+    held("ARP reply by broadcast", reply(BROADCAST)).ends(Reason::OtherHost, &[]);
+    let to_another = arp(ArpOperation::REQUEST, mac(2, 0), (NEIGHBOUR, NEIGHBOUR4), ([0; 6], VIP4));
+    held("request to the MAC address of another host", to_another).ends(Reason::OtherHost, &[]);
+    let mut tagged = request.clone();
+    tagged.splice(12..12, [0x81, 0, 0, 100]);
+    held("request in a VLAN that the host lacks", tagged).ends(Reason::OtherHost, &[]);
+    held("sender MAC address is a multicast address", who_has(VIP4, (BROADCAST, NEIGHBOUR4)))
+        .ends(Reason::OtherHost, &[]);
+    // Hardware type, protocol type and address lengths.
+    for at in [14, 15, 16, 17, 18, 19] {
+        let mut odd = request.clone();
+        odd[at] ^= 0x10;
+        held("other hardware type, protocol or address length", odd).ends(Reason::OtherHost, &[]);
+    }
+    for len in 14..request.len() {
+        held("truncated request", request[..len].to_vec()).ends(Reason::OtherHost, &[]);
+    }
+}
+
+#[test]
+fn solicitation_for_held_vip_gets_advertisement() {
+    let request = solicitation(VIP6, NEIGHBOUR, NEIGHBOUR6, &source_option(NEIGHBOUR));
+    assert_solicited(held("with the source link-layer address option", request.bytes()));
+    assert_solicited(held("without options", solicitation(VIP6, NEIGHBOUR, NEIGHBOUR6, &[]).bytes()));
+    let nonce = [&source_option(NEIGHBOUR)[..], &[14, 1, 1, 2, 3, 4, 5, 6]].concat();
+    assert_solicited(held("with a nonce", solicitation(VIP6, NEIGHBOUR, NEIGHBOUR6, &nonce).bytes()));
+    let long = [&[14, 2][..], &[7; 14]].concat();
+    assert_solicited(held("with a 16-byte option", solicitation(VIP6, NEIGHBOUR, NEIGHBOUR6, &long).bytes()));
+    assert_solicited(held("with padding", [request.bytes(), vec![0; 5]].concat()));
+    let unicast = Packet { dst: VIP6.into(), ..request.to(mac(1, 0)) };
+    assert_solicited(held("unicast solicitation", unicast.bytes()));
+}
+
+#[test]
+fn duplicate_address_detection_gets_multicast_advertisement() {
+    for options in [&[][..], &[14, 1, 1, 2, 3, 4, 5, 6]] {
+        let request = solicitation(VIP6, NEIGHBOUR, Ipv6Addr::UNSPECIFIED, options);
+        assert_advertisement(
+            held("duplicate address detection", request.bytes()),
+            (group_mac(ALL_NODES), ALL_NODES),
+            false,
+        );
+    }
+}
+
+#[test]
+fn other_solicitations_pass_to_kernel() {
+    let option = source_option(NEIGHBOUR);
+    let request = solicitation(VIP6, NEIGHBOUR, NEIGHBOUR6, &option);
+    let passes = |label, packet: &Packet| held(label, packet.bytes()).ends(Reason::OtherHost, &[]);
+    case_of("VIP not held", request.bytes()).ends(Reason::OtherHost, &[]);
+    passes("solicitation for another address", &solicitation(Ipv6Addr::LOCALHOST, NEIGHBOUR, NEIGHBOUR6, &option));
+    passes("hop limit 254", &request.clone().ttl(254));
+    passes("in a VLAN that the host lacks", &request.clone().tags(&[100]));
+    passes("with an extension header", &request.clone().extensions(&[fixtures::packet::Extension::HopByHop]));
+    passes("source is a multicast address", &solicitation(VIP6, NEIGHBOUR, ALL_NODES, &option));
+    passes("source MAC address is a multicast address", &request.clone().from([3; 6]));
+    passes("to the wrong solicited-node group", &Packet { dst: solicited_node(NEIGHBOUR6).into(), ..request.clone() });
+    passes(
+        "unspecified source with a link-layer address option",
+        &solicitation(VIP6, NEIGHBOUR, Ipv6Addr::UNSPECIFIED, &option),
+    );
+    passes("option with length 0", &solicitation(VIP6, NEIGHBOUR, NEIGHBOUR6, &[1, 0, 0, 0, 0, 0, 0, 0]));
+    passes("option longer than the packet", &solicitation(VIP6, NEIGHBOUR, NEIGHBOUR6, &[1, 2, 0, 0, 0, 0, 0, 0]));
+    passes("truncated option", &solicitation(VIP6, NEIGHBOUR, NEIGHBOUR6, &[1, 1, 0, 0]));
+    passes("three options", &solicitation(VIP6, NEIGHBOUR, NEIGHBOUR6, &[&option[..], &option, &option].concat()));
+    let frame = request.bytes();
+    for at in 54..frame.len() {
+        let mut damaged = frame.clone();
+        damaged[at] ^= 0x40;
+        held("one bit flipped", damaged).ends(Reason::OtherHost, &[]);
+    }
+    for len in 54..frame.len() {
+        held("truncated solicitation", frame[..len].to_vec()).ends(Reason::OtherHost, &[]);
+    }
+    let unicast = Packet { dst: VIP6.into(), ..request.to(mac(1, 0)) };
+    case_of("unicast solicitation, VIP not held", unicast.bytes()).ends(Reason::NdPass, &[]);
+    held("unicast solicitation with hop limit 64", unicast.ttl(64).bytes()).ends(Reason::IcmpUnsupported, &[]);
+}

@@ -1,0 +1,107 @@
+//! Flow events for replication: the host code and the compiled program emit the same ones.
+
+use std::thread::sleep;
+use std::time::Duration;
+
+use fixtures::node;
+use fixtures::packet::{Packet, tcp_between, udp_between};
+use redirector_ebpf::reason::Reason;
+use redirector_ebpf::tables::MaglevEntry;
+use redirector_ebpf::tables::flow::{FlowState, LASTING};
+use redirector_ebpf::tables::flow_event::FlowEvent;
+
+use super::NOT_ROOT;
+use super::kernel::Kernel;
+
+/// Longer than a tick of the kernel's coarse clock, so that a flow's second packet makes it assured.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// An event without its times, since the clocks differ.
+fn timeless(event: &FlowEvent) -> FlowEvent {
+    FlowEvent { time: 0, since: 0, ..*event }
+}
+
+#[test]
+fn flow_event_is_emitted_when_flow_becomes_assured_or_closes() {
+    assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
+    let config = node::configuration(1);
+    let mut host = node::tables(&config);
+    assert_eq!(host.desired.node.emit_flow_events, 1, "flow events must be on in a cluster with other members");
+    host.desired.slots.iter_mut().enumerate().for_each(|(at, slot)| {
+        (slot.ranks, slot.version) = ([1, 2, 0, 0], at as u64 + 1);
+    });
+    let backend = node::backend(&host, "l2/a");
+    node::set_maglev_entries(&mut host, "l2", MaglevEntry::new(backend, backend, false));
+    let mut kernel = Kernel::load(&config, &host);
+
+    let client = |port: u16| (std::net::Ipv4Addr::new(10, 9, 0, 1), port).into();
+    let tcp = |port| tcp_between(client(port), "198.51.100.1:443".parse().unwrap());
+    let udp = |port| udp_between(client(port), "198.51.100.1:5060".parse().unwrap());
+    let client6 = "[2001:db8:9::1]:40000".parse().unwrap();
+    let tcp6 = || tcp_between(client6, "[2001:db8:100::1]:443".parse().unwrap());
+    let fin = |packet: Packet| packet.flags(|header| header.fin = true);
+    // Label, packet to send, and states of the expected flow events.
+    let steps: Vec<(&str, Packet, &[FlowState])> = vec![
+        ("first SYN", tcp(1).syn(), &[]),
+        ("first datagram", udp(2), &[]),
+        ("retransmitted SYN", tcp(1).syn(), &[]),
+        ("ACK assures the flow", tcp(1), &[FlowState::Established]),
+        ("second datagram assures the flow", udp(2), &[FlowState::UdpStream]),
+        ("more data", tcp(1), &[]),
+        ("more data", udp(2), &[]),
+        ("FIN closes the flow", fin(tcp(1)), &[FlowState::Closing]),
+        ("retransmitted FIN", fin(tcp(1)), &[]),
+        ("new SYN on the closed flow", tcp(1).syn(), &[]),
+        ("ACK assures the flow again", tcp(1), &[FlowState::Established]),
+        ("data of a midstream flow", tcp(3), &[]),
+        ("data of a midstream flow", tcp(3), &[]),
+        ("FIN of a midstream flow", fin(tcp(3)), &[]),
+        ("data of another midstream flow", tcp(4), &[]),
+        ("IPv6: first SYN", tcp6().syn(), &[]),
+        ("IPv6: ACK assures the flow", tcp6(), &[FlowState::Established]),
+        ("IPv6: FIN closes the flow", fin(tcp6()), &[FlowState::Closing]),
+        ("midstream flow after its minimum age", tcp(4), &[FlowState::Established]),
+    ];
+    for (label, packet, states) in steps {
+        if label == "midstream flow after its minimum age" {
+            sleep(Duration::from_millis(LASTING));
+            host.now.set(host.now.get() + LASTING * 1_000_000);
+        }
+        let frame = packet.bytes();
+        let done = node::send(&host, &frame);
+        assert_eq!(done.verdict.reason, Reason::Served, "{label}");
+        kernel.run(&frame);
+        let expected: Vec<FlowEvent> = host.flow_events.take().iter().map(timeless).collect();
+        assert_eq!(kernel.flow_events().iter().map(timeless).collect::<Vec<_>>(), expected, "{label}");
+        let emitted: Vec<u8> = expected.iter().map(|event| event.state).collect();
+        assert_eq!(emitted, states.iter().map(|state| *state as u8).collect::<Vec<_>>(), "{label}");
+        assert!(
+            expected.iter().all(|event| event.backend == backend && event.slot_version != 0),
+            "{label}: {expected:?}"
+        );
+        sleep(PAUSE);
+        host.now.set(host.now.get() + PAUSE.as_nanos() as u64);
+    }
+}
+
+/// If the agent does not read the ring buffer, XDP counts the events that do not fit. So the agent notices the loss.
+#[test]
+fn full_ring_buffer_loses_events_but_no_packets() {
+    assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
+    const FLOWS: u16 = 40_000;
+    let mut config = node::configuration(1);
+    config.map_sizes.flows4 = 1 << 18;
+    let mut host = node::tables_of(node::desired(&config), &config);
+    host.desired.slots.iter_mut().for_each(|slot| slot.ranks = [1, 2, 0, 0]);
+    let mut kernel = Kernel::load(&config, &host);
+    let flow =
+        |port| udp_between((std::net::Ipv4Addr::new(10, 9, 0, 1), port).into(), "198.51.100.1:5060".parse().unwrap());
+    let frames: Vec<Vec<u8>> = (1..=FLOWS).map(|port| flow(port).bytes()).collect();
+    frames.iter().for_each(|frame| drop(kernel.run(frame)));
+    sleep(PAUSE);
+    frames.iter().for_each(|frame| drop(kernel.run(frame)));
+    let (emitted, lost) = (kernel.flow_events().len() as u64, kernel.counted(Reason::FlowEventLost));
+    println!("{emitted} flow events read, {lost} lost");
+    assert!(lost > 0 && emitted + lost == u64::from(FLOWS));
+    assert_eq!(kernel.counted(Reason::Served), 2 * u64::from(FLOWS));
+}

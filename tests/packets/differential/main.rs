@@ -1,0 +1,221 @@
+//! Differential tests: the packet logic as host code against the compiled BPF program.
+//!
+//! Both get the same tables and the same packets, and must give the same results. Both keep their flow tables during a
+//! seed, so the effects of a packet on later packets are compared as well.
+
+mod decapsulation;
+mod flow_events;
+mod garbage_collection;
+mod heartbeats;
+mod jumbo;
+mod kernel;
+mod routes;
+mod sites;
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Instant;
+
+use fixtures::generate::{REQUESTED4, REQUESTED6, Source, VLAN};
+use fixtures::node;
+use fixtures::node::Family;
+use fixtures::random::Random;
+use kernel::Kernel;
+use redirector_dataplane::maps::in_memory::MemoryTables;
+use redirector_ebpf::abi::PATHS;
+use redirector_ebpf::reason::{Reason, XdpAction};
+use redirector_ebpf::tables::flow::FlowEntry;
+use redirector_ebpf::tables::path::alive;
+use redirector_ebpf::tables::service::option;
+use redirector_ebpf::tables::{BackendState, MaglevEntry, SegmentId, XdpInterface};
+
+const SEEDS: u64 = 8;
+const PACKETS: usize = 15_000;
+
+/// Environment variables: `SEED` runs one seed only, `SEEDS` sets the number of seeds.
+const SEED_ENV: &str = "SEED";
+const SEEDS_ENV: &str = "SEEDS";
+
+const NOT_ROOT: &str =
+    "running BPF programs needs root: `sudo -E env PATH=$PATH cargo test -p suite --test differential`";
+
+/// Changes the node's tables at random.
+fn randomize(tables: &mut MemoryTables, random: &mut Random) {
+    let me = tables.desired.node.id;
+    for slot in &mut tables.desired.slots {
+        slot.ranks = [0; 4].map(|_: u8| random.pick(&[0, 1, 2, 3, 4, me, me, me]));
+        slot.previous = random.pick(&[0, 0, 1, 2, 3, 4]);
+        slot.version = random.number() >> 20;
+    }
+    (1..=5).for_each(|id| tables.desired.alive.set(id, !random.once_in(4)));
+    for path in tables.desired.paths.keys() {
+        let word = random.pick(&[alive::ON, alive::ON, alive::ON, alive::OFF, alive::UNPLUGGED]);
+        if word != alive::ON {
+            tables.paths_off.insert(*path, word);
+        }
+    }
+    tables.desired.node.shed_level = random.pick(&[0, 0, 1, 2, 3]);
+    tables.desired.node.is_relay = u8::from(random.once_in(5));
+    tables.desired.node.has_relayed = u8::from(random.once_in(3));
+    tables.desired.node.reply_to_denied = random.pick(&[0, 1]);
+    // Sort by key: the order in a hash map would make a seed unrepeatable.
+    let mut services: Vec<_> = tables.desired.services.iter_mut().collect();
+    services.sort_by_key(|(key, _)| key.words());
+    for (_, service) in services {
+        service.options |= random.pick(&[0, option::DSCP]);
+        service.class = random.pick(&[0, 1, 2, 3]);
+    }
+    node::divert_randomly(tables, random);
+    let migrating_until = random.pick(&[0, u64::MAX]);
+    for id in tables.desired.neighbours.keys().filter(|_| random.once_in(12)) {
+        tables.neighbours.borrow_mut().remove(id);
+    }
+    if random.once_in(4) {
+        tables.desired.interfaces[1].ifindex = 0;
+    }
+    if random.once_in(4) {
+        let id = node::backend(tables, "gue4/a");
+        Arc::make_mut(&mut tables.desired.backends).get_mut(&id).expect("the backend exists").paths = [0; 3];
+    }
+    let card = tables.desired.interfaces[0];
+    let vlan = XdpInterface { ifindex: 100, ..card };
+    tables.desired.vlans.insert(SegmentId::new(0, VLAN), vlan);
+    let held = REQUESTED4.iter().chain(&REQUESTED6).filter_map(|vip| {
+        Some((vip.parse().expect("an address"), random.pick(&[None, Some(card), Some(vlan)])?.ifindex))
+    });
+    tables.held = held.collect();
+    let backends = tables.desired.backends.clone();
+    let states = backends.keys().map(|id| (*id, BackendState::from_number(random.below(24) as u32)));
+    tables.desired.backend_states = states.collect();
+    // Iterate over the ordered map: the order in a hash map would make a seed unrepeatable.
+    for id in tables.desired.pools.keys() {
+        let pool = tables.pools.get_mut(id).expect("the pool exists");
+        pool.migrating_until = migrating_until;
+        pool.is_panic_mode = random.pick(&[0, 0, 0, 1]);
+        let mut own: Vec<u16> = backends.iter().filter(|(_, backend)| backend.pool == *id).map(|(id, _)| *id).collect();
+        // List the pool's own backends twice, so that they are picked more often than invalid ones.
+        // Backend 0 means none, and 1 and 2 mostly belong to other pools. XDP must use neither.
+        own.extend(own.clone());
+        own.extend([0, 1, 2].iter().filter(|_| random.once_in(3)));
+        for maglev_entry in tables.tables.get_mut(&pool.table).expect("each pool has a table") {
+            if random.once_in(2) {
+                *maglev_entry = MaglevEntry::new(random.pick(&own), random.pick(&own), random.once_in(2));
+            }
+        }
+    }
+}
+
+/// The expected return value of the program (`enum xdp_action`).
+fn xdp_action(action: XdpAction, same_interface: bool) -> u32 {
+    match action {
+        XdpAction::Drop => 1,
+        XdpAction::Pass => 2,
+        XdpAction::Transmit | XdpAction::Redirect if same_interface => 3,
+        XdpAction::Transmit | XdpAction::Redirect => 4,
+    }
+}
+
+/// Runs a frame on the host and in the kernel. The error describes the difference.
+fn send(host: &MemoryTables, kernel: &Kernel, counted: &mut [u64], frame: &[u8]) -> Result<(), String> {
+    let done = node::send(host, frame);
+    let reason = done.verdict.reason;
+    done.notes.iter().chain([&reason]).for_each(|reason| counted[*reason as usize] += 1);
+    let (verdict, bytes) = kernel.run(frame);
+    let expected = xdp_action(reason.action(), done.verdict.interface == host.ingress);
+    if verdict != expected {
+        return Err(format!(
+            "`{}` is {expected} on the host, {verdict} in the kernel\n{:?}",
+            reason.name(),
+            done.context
+        ));
+    }
+    if kernel.counted(reason) != counted[reason as usize] {
+        return Err(format!("`{}` is not the kernel's reason\n{:?}", reason.name(), done.context));
+    }
+    // The bytes of a dropped packet do not matter.
+    if reason.action() != XdpAction::Drop && bytes != done.bytes {
+        return Err(format!("`{}`, the bytes\nhost   {:02x?}\nkernel {bytes:02x?}", reason.name(), done.bytes));
+    }
+    Ok(())
+}
+
+/// Returns the time that the kernel's program reads, in nanoseconds. It changes with the kernel's tick.
+fn coarse_time() -> u64 {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the argument is valid for the call.
+    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC_COARSE, &raw mut time) };
+    time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
+}
+
+/// Runs one seed. Adds the reasons that occurred to `reached`, and returns the number of packets.
+fn compare(seed: u64, reached: &mut HashSet<&'static str>) -> usize {
+    let (family, me) = [(Family::V4, 1), (Family::V4, 3), (Family::V6, 4)][seed as usize % 3];
+    let mut config = node::configuration_in(family, me);
+    // Make the flow tables so large that no entry is evicted. Eviction depends on the clocks, which differ.
+    (config.map_sizes.flows4, config.map_sizes.flows6) = (1 << 18, 1 << 18);
+    let mut host = node::tables_of(node::desired(&config), &config);
+    randomize(&mut host, &mut Random::new(seed));
+    host.desired.node.is_silent = u8::from(seed == 6);
+    host.monitor_rules.sampling = 1 + seed as u8 % 2;
+    let kernel = Kernel::load(&config, &host);
+    let mut source = Source::new(seed, family, me);
+    let mut counted = vec![0u64; Reason::ALL.len()];
+    for at in 0..PACKETS {
+        let frame = source.frame();
+        host.now.set(coarse_time());
+        send(&host, &kernel, &mut counted, &frame).unwrap_or_else(|difference| {
+            let again = format!("{SEED_ENV}={seed} cargo test -p suite --test differential");
+            panic!("seed {seed}, packet {at}: {difference}\nframe  {frame:02x?}\nagain: {again}")
+        });
+    }
+    for reason in Reason::ALL {
+        assert_eq!(kernel.counted(*reason), counted[*reason as usize], "seed {seed}: `{}` counted", reason.name());
+    }
+    let mut denied: Vec<_> = host.denied.borrow().iter().map(|(key, count)| (key.parts(), *count)).collect();
+    denied.sort_unstable_by_key(|(key, _)| (key.0, key.1, key.2 as u8));
+    assert_eq!(kernel.denied(), denied, "seed {seed}: denied packets by service, priority and reason");
+    for (&id, rank) in host.desired.backends.keys().flat_map(|id| (0..PATHS as u8).map(move |rank| (id, rank))) {
+        let (kernel_stats, host_stats) =
+            (kernel.tcp_stats(id, rank), &host.signals[usize::from(id)][usize::from(rank)]);
+        // Retransmissions are recognized by time, and the clocks differ.
+        let host_stats = (host_stats.syns.load(), host_stats.resets.load());
+        assert_eq!(
+            (kernel_stats.syns, kernel_stats.resets),
+            host_stats,
+            "seed {seed}: passive check counters of path {rank} of backend {id}"
+        );
+    }
+    let of = |v6| host.entries(v6).into_iter().map(move |(_, word)| fields((v6, FlowEntry(word))));
+    let mut flows: Vec<_> = of(false).chain(of(true)).collect();
+    flows.sort_unstable();
+    assert_eq!(kernel.flows(), flows, "seed {seed}: flow entries");
+    println!("seed {seed}: node {me}, {} flow entries", flows.len());
+    reached.extend(Reason::ALL.iter().filter(|reason| counted[**reason as usize] > 0).map(|reason| reason.name()));
+    PACKETS
+}
+
+/// The fields of a flow entry that do not depend on the clock.
+fn fields((v6, entry): (bool, FlowEntry)) -> (bool, u32, u16, bool) {
+    (v6, entry.tag(), entry.backend(), entry.ambiguous())
+}
+
+#[test]
+fn program_gives_same_results_as_host_code() {
+    assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
+    let started = Instant::now();
+    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
+    let seeds = match number(SEED_ENV) {
+        Some(seed) => seed..seed + 1,
+        None => 0..number(SEEDS_ENV).unwrap_or(SEEDS),
+    };
+    let mut reached = HashSet::new();
+    let packets: usize = seeds.into_iter().map(|seed| compare(seed, &mut reached)).sum();
+    let never: Vec<_> = Reason::ALL.iter().map(|reason| reason.name()).filter(|name| !reached.contains(name)).collect();
+    println!("reasons never reached: {}", never.join(", "));
+    let is_custom_run = number(SEED_ENV).is_some() || number(SEEDS_ENV).is_some();
+    assert!(
+        is_custom_run || reached.contains(Reason::FlowRedispatched.name()),
+        "no new flow was redispatched from a suspect backend"
+    );
+    println!("{packets} packets compared, 0 differences, in {:.1?}", started.elapsed());
+}

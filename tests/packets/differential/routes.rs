@@ -1,0 +1,94 @@
+//! Replies follow the kernel's routes.
+
+use std::net::IpAddr;
+use std::process::Command;
+use std::sync::Arc;
+
+use fixtures::node;
+use fixtures::node::mac;
+use fixtures::packet::{echo, tcp, udp};
+use redirector_dataplane::maps::address::{address, mac_word};
+use redirector_dataplane::maps::in_memory::MemoryTables;
+use redirector_ebpf::reason::Reason;
+use redirector_ebpf::tables::{Route, SegmentId, XdpInterface};
+
+use super::NOT_ROOT;
+use super::kernel::Kernel;
+
+pub(crate) const GATEWAY: [u8; 6] = [2, 0xaa, 0, 0, 0, 1];
+
+/// A client behind the same gateway in VLAN 12.
+pub(crate) const TAGGED_CLIENT: &str = "192.0.2.12";
+/// The kernel's index of the interface for that VLAN.
+const VLAN_INDEX: u32 = 12;
+
+fn run(command: &str) {
+    let mut words = command.split_whitespace();
+    let status = Command::new(words.next().expect("a command")).args(words).status();
+    assert!(status.expect("iproute2 is needed").success(), "{command}");
+}
+
+/// Gives the host's tables the VLAN of [`TAGGED_CLIENT`], and its route.
+pub(crate) fn add_vlan(host: &mut MemoryTables) {
+    let vlan = XdpInterface { ifindex: VLAN_INDEX, mtu: 1_400, ..host.desired.interfaces[0] };
+    host.desired.vlans.insert(SegmentId::new(0, 12), vlan);
+    host.routes.insert(address(TAGGED_CLIENT.parse().unwrap()), Route::new(0, 12, mac_word(GATEWAY)));
+}
+
+/// Adds routes to the clients over eth0 in this thread's network namespace.
+pub(crate) fn routes() {
+    for interface in ["eth0", "eth1"] {
+        run(&format!("ip link set {interface} up"));
+        for family in ["ipv4", "ipv6"] {
+            // The kernel's FIB lookup for forwarded packets succeeds only if forwarding is enabled.
+            std::fs::write(format!("/proc/sys/net/{family}/conf/{interface}/forwarding"), "1")
+                .expect("allow forwarding");
+        }
+    }
+    run("ip address add 10.0.0.1/24 dev eth0");
+    run("ip address add 2001:db8::1/64 dev eth0 nodad");
+    run("ip route add default via 10.0.0.254 dev eth0");
+    run("ip route add default via 2001:db8::ffff dev eth0");
+    for gateway in ["10.0.0.254", "2001:db8::ffff"] {
+        run(&format!("ip neighbour add {gateway} lladdr 02:aa:00:00:00:01 nud permanent dev eth0"));
+    }
+    // XDP knows a VLAN only by its index, and not every kernel has VLANs.
+    run(&format!("ip link add vlan index {VLAN_INDEX} up type bridge"));
+    run(&format!("ip route add {TAGGED_CLIENT} via 10.12.0.254 dev vlan onlink"));
+    run("ip neighbour add 10.12.0.254 lladdr 02:aa:00:00:00:01 nud permanent dev vlan");
+}
+
+#[test]
+fn reply_follows_kernel_route() {
+    assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
+    let config = node::configuration(1);
+    let mut host = node::tables(&config);
+    host.desired.slots.iter_mut().for_each(|slot| slot.ranks = [1, 0, 0, 0]);
+    for path in Arc::make_mut(&mut host.desired.paths).values_mut() {
+        path.mtu = 1_300;
+    }
+    let (v4, v6): (IpAddr, IpAddr) = ("192.0.2.7".parse().unwrap(), "2001:db8:7::7".parse().unwrap());
+    for client in [v4, v6] {
+        host.routes.insert(address(client), Route::new(0, 0, mac_word(GATEWAY)));
+    }
+    add_vlan(&mut host);
+    let kernel = Kernel::load(&config, &host);
+    routes();
+    for (label, packet, reason) in [
+        ("too big", tcp("192.0.2.7:40000", "198.51.100.1:443").sized(1_400), Reason::IcmpTooBigSent),
+        ("too big, IPv6", tcp("[2001:db8:7::7]:40000", "[2001:db8:100::1]:443").sized(1_400), Reason::IcmpTooBigSent),
+        ("reset", tcp("192.0.2.7:40000", "198.51.100.2:22"), Reason::TcpResetSent),
+        ("unreachable, IPv6", udp("[2001:db8:7::7]:40000", "[2001:db8:100::1]:22"), Reason::IcmpUnreachableSent),
+        ("too big, in a VLAN", tcp("192.0.2.12:40000", "198.51.100.1:443").sized(1_400), Reason::IcmpTooBigSent),
+        ("echo, in a VLAN", echo(TAGGED_CLIENT, "198.51.100.1", 7), Reason::IcmpEchoReplySent),
+    ] {
+        for frame in [packet.clone().from(mac(2, 0)).bytes(), packet.bytes(), packet.tags(&[5, 6]).bytes()] {
+            let done = node::send(&host, &frame);
+            assert_eq!(done.verdict.reason, reason, "{label}");
+            let (verdict, bytes) = kernel.run(&frame);
+            assert_eq!((verdict, kernel.counted(reason) > 0), (3, true), "{label}");
+            assert_eq!(bytes[..6], GATEWAY, "{label}");
+            assert_eq!(bytes, done.bytes, "{label}");
+        }
+    }
+}

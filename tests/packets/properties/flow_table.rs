@@ -1,0 +1,262 @@
+//! The flow table under floods: assured flows stay, and new flows still get in.
+
+use fixtures::node;
+use fixtures::packet::{Packet, tcp_between, udp_between};
+use fixtures::random::Random;
+use proptest::prelude::*;
+use redirector_dataplane::flows::is_over;
+use redirector_dataplane::maps::in_memory::MemoryTables;
+use redirector_ebpf::reason::Reason;
+use redirector_ebpf::tables::flow::{FlowEntry, FlowState, LASTING, WAYS};
+use redirector_ebpf::tables::{BackendState, MaglevEntry};
+
+/// Node 1 as the only owner, with a flow table of two main buckets.
+fn small() -> MemoryTables {
+    with_buckets(2)
+}
+
+fn with_buckets(buckets: usize) -> MemoryTables {
+    let config = node::configuration(1);
+    let mut tables = MemoryTables::new(node::desired(&config), buckets);
+    let known = node::node(1).neighbours;
+    tables.neighbours = known;
+    tables.desired.slots.iter_mut().for_each(|slot| slot.ranks = [1, 0, 0, 0]);
+    let backend = node::backend(&tables, "l2/a");
+    node::set_maglev_entries(&mut tables, "l2", MaglevEntry::new(backend, backend, false));
+    tables
+}
+
+fn flow(random: &mut Random, datagrams: bool) -> Packet {
+    let client = (std::net::Ipv4Addr::from(random.number() as u32), random.number() as u16 | 1).into();
+    if datagrams {
+        udp_between(client, "198.51.100.1:5060".parse().unwrap())
+    } else {
+        tcp_between(client, "198.51.100.1:443".parse().unwrap())
+    }
+}
+
+fn advance_ms(tables: &MemoryTables, milliseconds: u64) {
+    tables.now.set(tables.now.get() + milliseconds * 1_000_000);
+}
+
+#[test]
+fn flood_never_evicts_assured_flows() {
+    for (label, datagrams, shape) in [
+        ("SYN", false, Packet::syn as fn(Packet) -> Packet),
+        ("ACK", false, |packet| packet),
+        ("UDP", true, |packet| packet),
+    ] {
+        let (mut tables, mut random) = (small(), Random::new(4));
+        let assured: Vec<Packet> = (0..12)
+            .map(|_| flow(&mut random, datagrams))
+            .filter(|packet| {
+                let opening = if datagrams { packet.clone() } else { packet.clone().syn() };
+                let first = node::send(&tables, &opening.bytes());
+                advance_ms(&tables, 2);
+                let second = node::send(&tables, &packet.bytes());
+                first.notes == [Reason::FlowInserted] && second.context.has_flow_entry
+            })
+            .collect();
+        assert!(assured.len() > 6, "only {} flows got an entry", assured.len());
+        // New flows now get another backend, so a lost entry is noticed.
+        let old_backend = node::backend(&tables, "l2/a");
+        let other = node::backend(&tables, "l2/b");
+        node::set_maglev_entries(&mut tables, "l2", MaglevEntry::new(other, other, false));
+        for round in 0..20_000 {
+            node::send(&tables, &shape(flow(&mut random, datagrams)).bytes());
+            if round % 100 == 0 {
+                advance_ms(&tables, 1);
+            }
+        }
+        for packet in &assured {
+            let done = node::send(&tables, &packet.bytes());
+            assert!(
+                done.context.has_flow_entry && done.context.backend == old_backend,
+                "{label}: an assured flow was evicted"
+            );
+        }
+    }
+}
+
+/// However long an ACK flood lasts, half of each bucket stays free for flows whose SYN the node saw.
+#[test]
+fn ack_flood_fills_at_most_half_of_each_bucket() {
+    let (tables, mut random) = (small(), Random::new(8));
+    let assured = || {
+        let all = tables.entries(false);
+        let is_assured = |bucket: usize| {
+            move |(place, word): &&(u32, u64)| *place as usize / WAYS == bucket && FlowEntry(*word).is_assured()
+        };
+        [0, 1].map(|bucket| all.iter().filter(is_assured(bucket)).count())
+    };
+    let flood: Vec<Packet> = (0..12).map(|_| flow(&mut random, false)).collect();
+    let mut start = None;
+    for round in 0..600 {
+        for packet in &flood {
+            let done = node::send(&tables, &packet.bytes());
+            assert_eq!(done.verdict.reason, Reason::Served, "a packet of an unknown flow must be served");
+        }
+        let so_far = assured();
+        assert!(so_far.iter().all(|assured| *assured <= WAYS / 2), "{so_far:?} flows are assured");
+        if so_far != [0, 0] && start.is_none() {
+            start = Some(round * 100);
+        }
+        advance_ms(&tables, 100);
+    }
+    let start = start.expect("some flows of the flood become assured");
+    assert!(start >= LASTING as usize, "assured after {start} ms");
+    assert_eq!(assured(), [WAYS / 2; 2], "the flood must fill exactly its half");
+    for _ in 0..WAYS {
+        let new_flow = flow(&mut random, false);
+        let before: usize = assured().iter().sum();
+        node::send(&tables, &new_flow.clone().syn().bytes());
+        advance_ms(&tables, 2);
+        node::send(&tables, &new_flow.bytes());
+        let now = assured();
+        assert!(now.iter().sum::<usize>() == before + 1 || now.contains(&WAYS), "a new flow was not assured: {now:?}");
+    }
+}
+
+/// During a flood, a new flow still has time to become assured: the oldest flow that is not assured is evicted first.
+#[test]
+fn oldest_unassured_flow_is_evicted_first() {
+    let (tables, mut random) = (small(), Random::new(5));
+    for _ in 0..64 {
+        node::send(&tables, &flow(&mut random, false).syn().bytes());
+        advance_ms(&tables, 1);
+    }
+    for _ in 0..100 {
+        let new_flow = flow(&mut random, false);
+        node::send(&tables, &new_flow.clone().syn().bytes());
+        for _ in 0..3 {
+            advance_ms(&tables, 1);
+            node::send(&tables, &flow(&mut random, false).syn().bytes());
+        }
+        assert!(
+            node::send(&tables, &new_flow.clone().syn().bytes()).context.has_flow_entry,
+            "evicted by three newer flows"
+        );
+    }
+}
+
+#[test]
+fn full_bucket_serves_flow_untracked_and_expired_entry_is_replaced() {
+    let (tables, mut random) = (small(), Random::new(6));
+    for _ in 0..100 {
+        let packet = flow(&mut random, true);
+        node::send(&tables, &packet.bytes());
+        advance_ms(&tables, 2);
+        node::send(&tables, &packet.bytes());
+    }
+    assert_eq!(tables.entries(false).len(), 24, "all three buckets must be full of assured flows");
+    let full = node::send(&tables, &flow(&mut random, true).bytes());
+    assert_eq!((full.verdict.reason, &full.notes[..]), (Reason::Served, &[Reason::FlowBucketFull][..]));
+    let timeout = u64::from(tables.desired.node.idle[4]);
+    advance_ms(&tables, (timeout + 2) * 1_000);
+    let late = node::send(&tables, &flow(&mut random, true).bytes());
+    assert_eq!((late.verdict.reason, &late.notes[..]), (Reason::Served, &[Reason::FlowEvicted][..]));
+}
+
+/// Opens a connection within the same millisecond. Returns the backends of its SYN and of its ACK.
+fn connect(tables: &MemoryTables, packet: &Packet) -> [u16; 2] {
+    [packet.clone().syn(), packet.clone()].map(|packet| node::send(tables, &packet.bytes()).context.backend)
+}
+
+#[test]
+fn table_that_is_80_per_cent_full_records_nearly_all_flows() {
+    const BUCKETS: usize = 2_048;
+    let (tables, mut random) = (with_buckets(BUCKETS), Random::new(9));
+    let key = tables.desired.node.hash_key;
+    let (mut opened, mut missed) = (0, 0);
+    // Flows that come and go fill more buckets than the first ones do.
+    for round in 0..64 {
+        let before = tables.entries(false).len();
+        let count = BUCKETS * WAYS * 8 / 10 - before;
+        (0..count).for_each(|_| _ = connect(&tables, &flow(&mut random, false)));
+        opened += count;
+        missed += before + count - tables.flows.iter(&key).filter(|flow| flow.entry.is_assured()).count();
+        tables.flows.sweep((0, 1), &key, |_| false, |entry, _| entry.tag() >> 26 == round % 16, |_, _, _| {});
+    }
+    println!("{missed} of {opened} flows were not recorded");
+    assert!(missed * 1_000 < opened);
+}
+
+#[test]
+fn connection_without_room_goes_where_its_later_packets_go() {
+    for (state, expected) in [
+        (BackendState::Active, "l2/a"),
+        (BackendState::Draining, "l2/a"),
+        (BackendState::Silent, "l2/b"),
+        (BackendState::Rehashed, "l2/b"),
+    ] {
+        let (mut tables, mut random) = (small(), Random::new(10));
+        (0..100).for_each(|_| _ = connect(&tables, &flow(&mut random, false)));
+        let [previous, current, expected] = ["l2/a", "l2/b", expected].map(|name| node::backend(&tables, name));
+        node::set_maglev_entries(&mut tables, "l2", MaglevEntry::new(current, previous, true));
+        tables.desired.backend_states.insert(previous, state);
+        assert_eq!(connect(&tables, &flow(&mut random, false)), [expected; 2], "{state:?}");
+    }
+}
+
+/// A sweep reads the clock once, at its start. Packets that arrive during the sweep are newer than that.
+#[test]
+fn flow_refreshed_during_sweep_stays() {
+    const SECOND: u64 = 1_000_000_000;
+    let mut random = Random::new(7);
+    for _ in 0..200 {
+        let (tables, packet) = (small(), flow(&mut random, false));
+        tables.now.set((random.number() % 20_000 + 1) * SECOND - 3_000_000);
+        node::send(&tables, &packet.clone().syn().bytes());
+        advance_ms(&tables, 2);
+        node::send(&tables, &packet.bytes());
+        let start = tables.now.get();
+        advance_ms(&tables, 1 + random.number() % 30_000);
+        node::send(&tables, &packet.bytes());
+        let (key, idle) = (tables.desired.node.hash_key, tables.desired.node.idle);
+        let swept = tables.flows.sweep(
+            (0, 1),
+            &key,
+            |_| false,
+            |entry, record| is_over(entry, record, &idle, start),
+            |_, _, _| {},
+        );
+        assert_eq!(swept, 0, "the sweep removed a flow that was just refreshed");
+        assert!(node::send(&tables, &packet.bytes()).context.has_flow_entry);
+    }
+}
+
+proptest! {
+    #[test]
+    fn midstream_flow_is_assured_after_minimum_age(
+        (now, passed) in (10_000_000..20_000_000u64, 0..8_128u64),
+        state in proptest::sample::select(vec![1, 2, 3, 4, 5, 6, 7]),
+    ) {
+        let state = FlowState::from_bits(state);
+        let entry = FlowEntry::first(1, 1, state, false, (now - passed) * 1_000_000);
+        let needs_minimum_age = matches!(state, FlowState::Midstream | FlowState::Closing);
+        prop_assert_eq!(entry.needs_minimum_age(), needs_minimum_age);
+        prop_assert_eq!(entry.can_assure(now * 1_000_000), passed >= if needs_minimum_age { LASTING } else { 1 });
+        let from_other_cpu = FlowEntry::first(1, 1, state, false, now * 1_000_000 + 3_000_000);
+        prop_assert!(!from_other_cpu.can_assure(now * 1_000_000), "assured with a timestamp in the future");
+        prop_assert!(!entry.refreshed(state, true, now * 1_000_000).needs_minimum_age());
+    }
+
+    #[test]
+    fn flow_entry_expires_after_idle_timeout(
+        (now, passed, ahead) in (10_000_000..20_000_000u64, 0..8_000u64, 0..64u64), limit in 1..7_200u16,
+    ) {
+        const MILLISECOND: u64 = 1_000_000;
+        let (second, idle) = (1_000 * MILLISECOND, [limit; 8]);
+        let first = |at| FlowEntry::first(1, 1, FlowState::Established, false, at);
+        let assured = |at| first(at).refreshed(FlowState::Established, true, at);
+        let (seconds, milliseconds) = (now * second, now * MILLISECOND);
+        prop_assert_eq!(assured(seconds - passed * second).expired(&idle, seconds), passed > u64::from(limit));
+        prop_assert_eq!(assured(seconds - passed * second).idle(seconds), passed);
+        let not_assured = first(milliseconds - passed * MILLISECOND);
+        prop_assert_eq!(not_assured.expired(&idle, milliseconds), passed >= (u64::from(limit) + 1) * 1_000);
+        let (later_assured, later) = (assured(seconds + ahead * second), first(milliseconds + ahead * MILLISECOND));
+        for (entry, now) in [(later_assured, seconds), (later, milliseconds)] {
+            prop_assert!(entry.idle(now) == 0 && !entry.expired(&idle, now));
+        }
+    }
+}

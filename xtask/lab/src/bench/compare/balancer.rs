@@ -1,0 +1,204 @@
+//! The balancers and their configurations. Each has its own host and VIP. None writes a log of requests.
+
+use std::net::Ipv4Addr;
+
+use anyhow::Result;
+
+use super::servers::{self, DNS_PORT, IPERF_PORT, SERVICES};
+use crate::testbed::{Config, Lab, Pool, Ports, Role, Service, Vip, vip4};
+use crate::traffic::HTTP_PORT;
+
+const BACKEND: Role = Role::Backend(1);
+
+/// A second address of the backend. Replies from it go through the node that translates.
+pub(super) const NAT_BACKEND: Ipv4Addr = Ipv4Addr::new(10, 77, 2, 101);
+
+/// A way to the backend. Its number is that of its host and its VIP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Balancer {
+    Direct,
+    Redirector,
+    Haproxy,
+    Nginx,
+    Nftables,
+    Ipvs,
+    /// Redirector in mode `nat`.
+    Nat,
+    /// Redirector with the servers on its own host.
+    Local,
+}
+
+impl Balancer {
+    pub(super) const ALL: [Self; 8] = [
+        Self::Direct,
+        Self::Redirector,
+        Self::Haproxy,
+        Self::Nginx,
+        Self::Nftables,
+        Self::Ipvs,
+        Self::Nat,
+        Self::Local,
+    ];
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Direct => "direct",
+            Self::Redirector => "Redirector",
+            Self::Haproxy => "HAProxy",
+            Self::Nginx => "nginx stream",
+            Self::Nftables => "nftables DNAT",
+            Self::Ipvs => "IPVS",
+            Self::Nat => "Redirector, NAT",
+            Self::Local => "Redirector, local",
+        }
+    }
+
+    /// Returns the address that clients use.
+    pub(super) fn address(self) -> Ipv4Addr {
+        if self == Self::Direct { BACKEND.v4() } else { vip4(self as u8) }
+    }
+
+    fn host(self) -> String {
+        format!("n{}", self as u8)
+    }
+
+    /// Returns why it cannot run on this kernel, if so.
+    pub(super) fn missing_in_kernel(self, lab: &Lab) -> Result<Option<&'static str>> {
+        let masquerade = "table ip test { chain out { type nat hook postrouting priority srcnat; masquerade; }; }";
+        let (program, args, reason) = match self {
+            Self::Nftables => ("nft", ["--check", masquerade], "this kernel has no NAT in nftables"),
+            Self::Ipvs => ("ipvsadm", ["--list", "--numeric"], "this kernel has no IPVS"),
+            _ => return Ok(None),
+        };
+        let output = lab.host(&self.host())?.command(program).args(args).output()?;
+        Ok((!output.status.success()).then_some(reason))
+    }
+
+    /// Starts it, and returns when it serves.
+    pub(super) fn start(self, lab: &Lab) -> Result<()> {
+        let (name, vip) = (self.host(), self.address());
+        if !matches!(self, Self::Direct | Self::Redirector | Self::Nat | Self::Local) {
+            let host = lab.host(&name)?;
+            host.ip(&[format!("address add {vip}/32 dev eth0")])?;
+            // A proxy would run out of source ports within seconds. The backend ignores ARP requests from a VIP.
+            host.sysctl(&[("ipv4/tcp_tw_reuse", "1"), ("ipv4/conf/all/arp_announce", "2")])?;
+        }
+        match self {
+            Self::Direct => Ok(()),
+            Self::Redirector => self.start_redirector(lab, "l2", BACKEND.v4()),
+            Self::Nat => {
+                let route = format!("route add default via {} table 100", Role::Node(self as u8).v4());
+                lab.host(servers::HOST)?.ip(&[route, format!("rule add from {NAT_BACKEND} table 100")])?;
+                self.start_redirector(lab, "nat", NAT_BACKEND)
+            }
+            Self::Local => {
+                servers::start(lab, &name, &[vip])?;
+                self.start_redirector(lab, "l2", Role::Node(self as u8).v4())
+            }
+            Self::Haproxy => start_haproxy(lab, &name),
+            Self::Nginx => servers::start_nginx(lab, &name, &nginx_stream(vip)),
+            Self::Nftables => lab.host(&name)?.feed("nft", "nftables", &["-f", "-"], &dnat(vip)),
+            Self::Ipvs => lab.host(&name)?.feed("ipvsadm", "ipvsadm", &["--restore"], &direct_routing(vip)),
+        }
+    }
+
+    /// Starts a single node with the default kind of service: stateless, with service checks.
+    fn start_redirector(self, lab: &Lab, mode: &str, backend: Ipv4Addr) -> Result<()> {
+        let (host, vip) = (&self.host(), self.address());
+        let service = |(protocol, port): (&str, u16)| Service {
+            name: format!("{protocol}{port}"),
+            vip: vip.to_string(),
+            protocol: protocol.into(),
+            ports: Ports::One(port),
+            priority: "normal".into(),
+            stateful: false,
+            pool: format!("{protocol}{port}"),
+        };
+        let service = SERVICES.map(service).to_vec();
+        let mut pool: Vec<Pool> =
+            service.iter().map(|one| Pool::of_all(lab.topology(), &one.pool, mode, false)).collect();
+        for one in pool.iter_mut().flat_map(|pool| &mut pool.backend) {
+            (one.address, one.path) = (backend.into(), Vec::new());
+        }
+        // iperf3 closes its port between two runs.
+        for pool in pool.iter_mut().filter(|pool| pool.name == format!("tcp{IPERF_PORT}")) {
+            pool.health.service_check = Some("off".into());
+        }
+        let members = [(self as u8, 1)].into();
+        let config = Config { vip: vec![Vip::new(vip.into())], service, pool, members, ..Config::default() };
+        lab.configure(&config.with_holders())?;
+        lab.start_agent(host)?.wait_until("it holds the VIP", || Ok(!lab.held_vips(host)?.is_empty()))
+    }
+}
+
+/// Starts HAProxy in TCP mode before all backends of the lab. It has a thread for each CPU.
+///
+/// The options are those that its configuration manual names to save packets and copies.
+pub(in crate::bench) fn start_haproxy(lab: &Lab, host: &str) -> Result<()> {
+    let servers = |options: &str| -> String {
+        let server = |number| format!("server b{number} {}{options}\n", Role::Backend(number).v4());
+        (1..=lab.topology().backends).map(server).collect()
+    };
+    // A check would occupy iperf3, which serves one client at a time.
+    let (web, iperf) = (servers(&format!(":{HTTP_PORT} check")), servers(&format!(":{IPERF_PORT}")));
+    let config = format!(
+        "global
+            maxconn 1500
+        defaults
+            mode tcp
+            balance roundrobin
+            option tcp-smart-accept
+            option tcp-smart-connect
+            option splice-auto
+            timeout connect 5s
+            timeout client 1m
+            timeout server 1m
+        listen web
+            bind :{HTTP_PORT}
+            {web}
+        listen iperf
+            bind :{IPERF_PORT}
+            {iperf}"
+    );
+    let mut haproxy = lab.host(host)?.command("haproxy");
+    haproxy.args(["-db", "-f"]).arg(lab.write_file(&format!("{host}-haproxy.cfg"), &config)?);
+    lab.start_server(host, "haproxy", haproxy, HTTP_PORT)
+}
+
+/// Returns the `stream` block of nginx. Its manual asks for `reuseport` with UDP, and for the number of replies.
+fn nginx_stream(vip: Ipv4Addr) -> String {
+    let backend = BACKEND.v4();
+    format!(
+        "stream {{
+            server {{ listen {vip}:{HTTP_PORT} reuseport backlog=4096; proxy_pass {backend}:{HTTP_PORT}; }}
+            server {{ listen {vip}:{IPERF_PORT} reuseport; proxy_pass {backend}:{IPERF_PORT}; }}
+            server {{ listen {vip}:{DNS_PORT} udp reuseport; proxy_responses 1; proxy_pass {backend}:{DNS_PORT}; }}
+        }}"
+    )
+}
+
+/// Returns the rules of nftables. Client and backend share a segment, so only source NAT brings the replies back.
+fn dnat(vip: Ipv4Addr) -> String {
+    let backend = BACKEND.v4();
+    format!(
+        "table ip balance {{
+            chain prerouting {{
+                type nat hook prerouting priority dstnat
+                ip daddr {vip} dnat to numgen inc mod 1 map {{ 0 : {backend} }}
+            }}
+            chain postrouting {{
+                type nat hook postrouting priority srcnat
+                ct status dnat masquerade
+            }}
+        }}"
+    )
+}
+
+/// Returns the rules of IPVS for direct routing, its default and fastest method.
+fn direct_routing(vip: Ipv4Addr) -> String {
+    let rules = |(protocol, port)| {
+        let (service, backend) = (format!("--{protocol}-service {vip}:{port}"), BACKEND.v4());
+        format!("-A {service} --scheduler rr\n-a {service} --real-server {backend}:{port} --gatewaying\n")
+    };
+    SERVICES.map(rules).concat()
+}

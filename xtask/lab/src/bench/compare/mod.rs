@@ -1,0 +1,138 @@
+//! `bench compare`: real clients and servers behind Redirector, behind other balancers, and without a balancer.
+//!
+//! ```text
+//!  wrk, iperf3, dnsperf ─┬──────────── direct ────────────┬─► nginx, iperf3, NSD
+//!                        └─► one host for each balancer ──┘
+//! ```
+//!
+//! In each round, a workload runs once through every balancer. Its result is divided by that of direct in the same
+//! round, so a slow minute of the machine changes little. All hosts share the machine's CPUs.
+
+mod balancer;
+mod servers;
+mod workload;
+
+use anyhow::{Context as _, Result};
+pub(super) use balancer::start_haproxy;
+use balancer::{Balancer, NAT_BACKEND};
+use serde::Serialize;
+use serde_json::json;
+use workload::{Sample, Workload};
+
+use super::machine::{Disturbance, DisturbanceMeter};
+use super::percentiles::{Ratios, median};
+use super::rows::{ROUNDS_MIN, Rows};
+use crate::testbed::{Lab, Topology};
+
+/// Rounds of the full version, and the seconds of each run.
+const FULL: (usize, u32) = (7, 2);
+/// The same for the short version. The clients take whole seconds.
+const SHORT: (usize, u32) = (ROUNDS_MIN, 1);
+
+/// The result of one workload through one balancer.
+#[derive(Serialize)]
+struct Row {
+    workload: &'static str,
+    balancer: &'static str,
+    /// Number of rounds.
+    samples: usize,
+    /// What `rate` counts per second.
+    unit: &'static str,
+    rate: Figure,
+    p99_ms: Option<Figure>,
+    /// CPU time of the whole machine per unit.
+    cpu_us: Figure,
+    /// Requests without a good reply, in all rounds.
+    failed: u64,
+    #[serde(flatten)]
+    disturbance: Disturbance,
+}
+
+/// The median of a value, and its shares of direct.
+#[derive(Serialize)]
+struct Figure {
+    median: f64,
+    #[serde(flatten)]
+    share: Ratios,
+}
+
+impl Figure {
+    /// Returns `None` if the samples lack the value.
+    fn of(own: &[Sample], direct: &[Sample], value: fn(&Sample) -> Option<f64>) -> Result<Option<Self>> {
+        let values = |samples: &[Sample]| samples.iter().map(value).collect::<Option<Vec<f64>>>();
+        let (Some(own), Some(direct)) = (values(own), values(direct)) else { return Ok(None) };
+        let share = Ratios::of(own.iter().zip(direct).map(|(own, direct)| own / direct))?;
+        Ok(Some(Self { median: median(own)?, share }))
+    }
+}
+
+/// Measures all workloads through all balancers.
+pub(super) fn run(short: bool, rows: &mut Rows) -> Result<()> {
+    // With one backend, direct does the same work as the others.
+    let lab =
+        Lab::up(&Topology { nodes: Balancer::ALL.len() as u8 - 1, backends: 1, ..Topology::for_test("compare") })?;
+    lab.route_vips_on_link()?;
+    lab.host(servers::HOST)?.ip(&[format!("address add {NAT_BACKEND}/16 dev eth0")])?;
+    servers::start(&lab, servers::HOST, &[&Balancer::ALL.map(Balancer::address)[..], &[NAT_BACKEND]].concat())?;
+    let mut missing = Vec::new();
+    for balancer in Balancer::ALL {
+        match balancer.missing_in_kernel(&lab)? {
+            Some(reason) => missing.push((balancer, reason)),
+            None => balancer.start(&lab).with_context(|| format!("cannot start {}", balancer.name()))?,
+        }
+    }
+    for workload in Workload::ALL {
+        let mut missing = missing.clone();
+        if workload == Workload::Dns {
+            missing.push((Balancer::Haproxy, "HAProxy does not balance UDP"));
+        }
+        let mut balancers = Balancer::ALL.to_vec();
+        balancers.retain(|balancer| missing.iter().all(|(other, _)| other != balancer));
+        measure(&lab, workload, &balancers, if short { SHORT } else { FULL }, rows)?;
+        for (balancer, reason) in missing {
+            rows.push(&json!({"workload": workload.name(), "balancer": balancer.name(), "not_measured": reason}))?;
+        }
+    }
+    lab.down()
+}
+
+/// Measures one workload. The first balancer is direct.
+fn measure(
+    lab: &Lab,
+    workload: Workload,
+    balancers: &[Balancer],
+    (rounds, seconds): (usize, u32),
+    rows: &mut Rows,
+) -> Result<()> {
+    println!("{}: {rounds} rounds of {seconds} s", workload.name());
+    let meter = DisturbanceMeter::start();
+    let mut samples = vec![Vec::new(); balancers.len()];
+    for round in 0..rounds {
+        // Each round starts with another balancer.
+        for index in (0..balancers.len()).map(|turn| (round + turn) % balancers.len()) {
+            let sample = workload.run(lab, balancers[index].address(), seconds);
+            samples[index].push(sample.with_context(|| format!("{}, {}", workload.name(), balancers[index].name()))?);
+        }
+    }
+    for (balancer, own) in balancers.iter().zip(&samples) {
+        let figure = |value| Figure::of(own, &samples[0], value);
+        let row = Row {
+            workload: workload.name(),
+            balancer: balancer.name(),
+            samples: rounds,
+            unit: workload.unit(),
+            rate: figure(|sample| Some(sample.rate))?.context("no rate")?,
+            p99_ms: figure(|sample| sample.p99_ms)?,
+            cpu_us: figure(|sample| Some(sample.cpu_us))?.context("no CPU time")?,
+            failed: own.iter().map(|sample| sample.failed).sum(),
+            disturbance: meter.disturbance(),
+        };
+        let Ratios { ratio_median, ratio_p10, ratio_p90 } = row.rate.share;
+        println!(
+            "  {:<18} {:>8.0} {}/s, {ratio_median:.2} of direct ({ratio_p10:.2}..{ratio_p90:.2}), {} failed",
+            row.balancer, row.rate.median, row.unit, row.failed
+        );
+        rows.push(&row)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,195 @@
+//! keepalived instead of Redirector, with the same lab, stream and fault.
+//!
+//! Every node forwards the VIP's packets to a backend by a hash of the flow, as IPVS with direct routing does: nftables
+//! rewrites the destination MAC at ingress. So no state is lost with a node, and the gap is only that of VRRP. With
+//! HAProxy, only the UDP stream takes this way.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use anyhow::{Result, bail, ensure};
+use fastrand::Rng;
+use xtask::step;
+
+use super::fault_run::FaultRun;
+use super::figures::Kill;
+use super::scenario::Scenario;
+use super::{Args, TestSystem};
+use crate::bench::compare::start_haproxy;
+use crate::testbed::{Lab, Role, Topology, vip4};
+use crate::traffic::{ECHO_PORT, HTTP_PORT, Stream, ask};
+
+const LAB: &str = "keepalived";
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(30);
+const REPLY_TIMEOUT: Duration = Duration::from_millis(200);
+const POLL: Duration = Duration::from_millis(20);
+
+/// Timing of VRRP.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Vrrp {
+    /// An advertisement each second.
+    Default,
+    /// Version 3 at its shortest interval, 10 ms, with real-time priority.
+    Fastest,
+}
+
+/// What balances the TCP connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TcpBalancer {
+    Nftables,
+    Haproxy,
+}
+
+/// Nodes with keepalived. One holds the VIP.
+pub(super) struct Keepalived {
+    lab: Lab,
+    tcp: TcpBalancer,
+    rate: u32,
+    flows: u32,
+}
+
+impl Keepalived {
+    /// Brings the nodes up and waits until one holds the VIP.
+    pub(super) fn up(args: &Args, vrrp: Vrrp, tcp: TcpBalancer) -> Result<Self> {
+        let topology = Topology { nodes: args.nodes, ..Topology::new(format!("{LAB}{}", std::process::id())) };
+        let mut lab = Lab::up(&topology)?;
+        lab.serve_realtime()?;
+        let vip = vip4(1);
+        for backend in lab.backends() {
+            lab.host(&backend)?.ip(&[format!("address add {vip}/32 dev lo")])?;
+        }
+        lab.route_vips_on_link()?;
+        for (node, number) in lab.nodes().iter().zip(1..) {
+            lab.host(node)?.feed("nft", "nftables", &["-f", "-"], &balance(&topology, number, tcp))?;
+            lab.write_file(&format!("{node}-keepalived.conf"), &configuration(&topology, number, vrrp))?;
+        }
+        let system = Self { lab, tcp, rate: args.rate, flows: args.flows };
+        system.lab.nodes().iter().try_for_each(|node| system.start(node))?;
+        system.holder()?;
+        Ok(system)
+    }
+
+    fn start(&self, node: &str) -> Result<()> {
+        if self.tcp == TcpBalancer::Haproxy {
+            start_haproxy(&self.lab, node)?;
+        }
+        let file = |end: &str| self.lab.directory().join(format!("{node}-keepalived.{end}"));
+        for stale in ["pid", "vrrp.pid"] {
+            let _ = fs::remove_file(file(stale));
+        }
+        let mut command = self.lab.host(node)?.command("keepalived");
+        command.args(["--dont-fork", "--vrrp", "--log-console"]);
+        command
+            .arg("--use-file")
+            .arg(file("conf"))
+            .arg("--pid")
+            .arg(file("pid"))
+            .arg("--vrrp_pid")
+            .arg(file("vrrp.pid"));
+        self.lab.spawn(node, "keepalived", command).map(drop)
+    }
+
+    /// Waits until one node holds the VIP and the client has its MAC. Returns that node.
+    fn holder(&self) -> Result<String> {
+        let deadline = Instant::now() + HOLDER_TIMEOUT;
+        loop {
+            // Makes the client resolve the VIP. Fails while the VIP moves.
+            let _ = self.lab.client().run(|| ask((vip4(1), ECHO_PORT).into(), None, b"where", REPLY_TIMEOUT))?;
+            let neighbours =
+                step::read(self.lab.client().command("ip").args(["neighbour", "show", &vip4(1).to_string()]))?;
+            let mut holders = Vec::new();
+            for (node, number) in self.lab.nodes().into_iter().zip(1..) {
+                if self.holds(&node)? {
+                    holders.push((node, neighbours.contains(&Role::Node(number).mac())));
+                }
+            }
+            match holders.as_slice() {
+                [(holder, true)] => return Ok(holder.clone()),
+                _ if Instant::now() < deadline => thread::sleep(POLL),
+                [(holder, false)] => {
+                    bail!("{holder} has the VIP, but the client has another neighbour entry: {neighbours}")
+                }
+                [] => bail!("no node holds the VIP; log of keepalived on n1:\n{}", self.log("n1")),
+                several => bail!("several nodes hold the VIP: {several:?}; log of n1:\n{}", self.log("n1")),
+            }
+        }
+    }
+
+    fn holds(&self, node: &str) -> Result<bool> {
+        let addresses = step::read(self.lab.host(node)?.command("ip").args(["-o", "address", "show", "dev", "eth0"]))?;
+        Ok(addresses.contains(&format!(" {}/32 ", vip4(1))))
+    }
+
+    fn log(&self, node: &str) -> String {
+        self.lab.process(&format!("{node}-keepalived")).map(|process| process.log_tail()).unwrap_or_default()
+    }
+
+    /// Restarts a killed node as a backup, without the VIP.
+    fn revive(&self, node: &str) -> Result<()> {
+        self.lab.host(node)?.ip(&[format!("address flush dev eth0 to {}/32", vip4(1))])?;
+        self.lab.heal()?;
+        self.start(node)?;
+        let holder = self.holder()?;
+        ensure!(holder != node, "{node} holds the VIP again despite `nopreempt`");
+        Ok(())
+    }
+}
+
+impl TestSystem for Keepalived {
+    fn inject(&mut self, scenario: Scenario, _: u32, connections: usize, random: &mut Rng) -> Result<Kill> {
+        let holder = self.holder()?;
+        let web = [(vip4(1), HTTP_PORT).into()];
+        let stream = Stream::new(self.rate, &[SocketAddr::from((vip4(1), ECHO_PORT))], self.flows as usize);
+        let run = FaultRun { lab: &self.lab, node: &holder, stream: &stream, web: &web, connections };
+        run.measure(random, &scenario.fault(&holder), || self.revive(&holder))
+    }
+}
+
+/// Returns the nftables rules that forward the VIP's packets to the backends. All nodes have them, but only the holder
+/// gets such packets. Without a fixed seed, hashes would differ between nodes. The source MAC becomes the node's, since
+/// otherwise the bridge learns the client's MAC at the node's port.
+fn balance(topology: &Topology, node: u8, tcp: TcpBalancer) -> String {
+    let backends = (0..topology.backends).map(|index| format!("{index} : {}", Role::Backend(index + 1).mac()));
+    let backends = backends.collect::<Vec<_>>().join(", ");
+    let (vip, number, own) = (vip4(1), topology.backends, Role::Node(node).mac());
+    let protocols: &[&str] = if tcp == TcpBalancer::Nftables { &["udp", "tcp"] } else { &["udp"] };
+    let rules = protocols.iter().map(|protocol| {
+        format!(
+            "ip daddr {vip} ether daddr set jhash ip saddr . {protocol} sport mod {number} seed 1 map {{ {backends} }} \
+             ether saddr set {own} fwd to eth0;"
+        )
+    });
+    let hook = "type filter hook ingress device eth0 priority 0;";
+    format!("table netdev balance {{ chain ingress {{ {hook} {} }}; }}", rules.collect::<String>())
+}
+
+/// Returns the configuration of a node. `nopreempt` makes the VIP move only once per fault. Priorities are far apart,
+/// so that two nodes do not take over at once.
+fn configuration(topology: &Topology, number: u8, vrrp: Vrrp) -> String {
+    let (tuning, interval) = match vrrp {
+        Vrrp::Default => ("", ""),
+        Vrrp::Fastest => ("vrrp_version 3\nvrrp_rt_priority 50\nvrrp_no_swap", "advert_int 0.01"),
+    };
+    let node = Role::Node(number).name(topology.fabric);
+    let priority = 254 - u32::from(number - 1) * 253 / u32::from(topology.nodes);
+    let vip = vip4(1);
+    format!(
+        "global_defs {{
+    router_id {node}
+    {tuning}
+}}
+vrrp_instance vip {{
+    state BACKUP
+    nopreempt
+    interface eth0
+    virtual_router_id 77
+    priority {priority}
+    {interval}
+    virtual_ipaddress {{
+        {vip}/32
+    }}
+}}
+"
+    )
+}

@@ -1,0 +1,324 @@
+//! Fields in the rows of each measurement: keys, which identify a row, and figures.
+
+use serde_json::Value;
+
+/// A measurement's rows.
+#[derive(Debug)]
+pub(super) struct Shape {
+    pub(super) name: &'static str,
+    pub(super) title: &'static str,
+    /// Method, and how it differs from a real network.
+    pub(super) how: &'static str,
+    /// Fields that identify a row.
+    pub(super) keys: &'static [&'static str],
+    pub(super) figures: &'static [Figure],
+    /// Index of the figure to which a row's field `target` applies.
+    pub(super) target: usize,
+}
+
+/// A measured value of a row.
+#[derive(Debug)]
+pub(super) struct Figure {
+    /// Path in the row's JSON, such as `gap_ms.p99`.
+    pub(super) path: &'static str,
+    pub(super) label: &'static str,
+    pub(super) more_is_better: bool,
+    /// Relative and absolute change up to which a difference is noise. `None`: not compared.
+    pub(super) noise: Option<(f64, f64)>,
+}
+
+const fn less(path: &'static str, label: &'static str, part: f64, least: f64) -> Figure {
+    Figure { path, label, more_is_better: false, noise: Some((part, least)) }
+}
+
+const fn more(path: &'static str, label: &'static str, part: f64, least: f64) -> Figure {
+    Figure { path, label, more_is_better: true, noise: Some((part, least)) }
+}
+
+const fn shown(path: &'static str, label: &'static str) -> Figure {
+    Figure { path, label, more_is_better: false, noise: None }
+}
+
+/// All measurements, in the order of the page.
+pub(super) const ALL: &[Shape] = &[
+    Shape {
+        name: "compare",
+        title: "Beside other balancers",
+        how: "Runs wrk, dnsperf and iperf3 against one backend, through each balancer in turn. Each result is divided \
+              by that without a balancer in the same round. All hosts share this machine's CPUs, and CPU time is that \
+              of all. They are joined by veth without offloads.",
+        keys: &["workload", "balancer"],
+        figures: &[
+            shown("rate.median", "requests/s or Mbit/s"),
+            more("rate.ratio_median", "rate, share of direct", 0.25, 0.1),
+            shown("rate.ratio_p10", "p10"),
+            shown("rate.ratio_p90", "p90"),
+            shown("p99_ms.median", "p99 ms"),
+            shown("p99_ms.ratio_median", "p99, share of direct"),
+            shown("cpu_us.median", "CPU µs each"),
+            less("cpu_us.ratio_median", "CPU, share of direct", 0.25, 0.1),
+            shown("failed", "failed"),
+            shown("steal_pct", "steal %"),
+        ],
+        target: 0,
+    },
+    Shape {
+        name: "host-death",
+        title: "Death of the active host",
+        how: "Kills the VIP holder silently under 200 open TCP connections. Gap: the longest time without a reply to a \
+              UDP stream through the VIP. Beside HAProxy, nftables forwards that stream.",
+        keys: &["system"],
+        figures: &[
+            shown("kills", "kills"),
+            less("gap_ms.p50", "gap ms p50", 0.5, 5.0),
+            shown("gap_ms.max", "max"),
+            less("broken_connections", "connections broken", 0.0, 0.5),
+            shown("connections", "of"),
+        ],
+        target: 0,
+    },
+    Shape {
+        name: "packet",
+        title: "Time per packet",
+        how: "Runs the loaded program with BPF_PROG_TEST_RUN: no driver, no DMA, warm caches. The floor is a program \
+              that swaps two MAC addresses. Both run alternately, in the same wrapper.",
+        keys: &["cell", "flows"],
+        figures: &[
+            less("ratio_median", "ratio", 0.10, 0.15),
+            shown("ratio_p10", "p10"),
+            shown("ratio_p90", "p90"),
+            shown("ns_median", "ns"),
+            less("net_ns_median", "ns without the wrapper", 0.10, 4.0),
+            shown("floor_ns_median", "floor ns"),
+            shown("wrapper_ns_median", "wrapper ns"),
+            shown("slices_dropped", "slices dropped"),
+            shown("slices_disturbed", "disturbed slices kept"),
+            shown("steal_pct", "steal %"),
+            shown("load", "load"),
+        ],
+        target: 0,
+    },
+    Shape {
+        name: "forward",
+        title: "Packets per second over veth",
+        how: "Sends frames through a veth pair with native XDP. The same CPU creates, transmits, handles and counts \
+              a frame. The floor is a minimal program in the same place. A veth is not a network card.",
+        keys: &["way", "cores", "flows"],
+        figures: &[
+            more("ratio_median", "of the floor", 0.10, 0.02),
+            shown("ratio_p10", "p10"),
+            shown("ratio_p90", "p90"),
+            shown("packets_per_second", "packets/s"),
+            shown("floor_packets_per_second", "floor packets/s"),
+            shown("lost_pct", "frames lost %"),
+            shown("floor_lost_pct", "floor's lost %"),
+            shown("slices_dropped", "slices dropped"),
+            shown("slices_disturbed", "disturbed slices kept"),
+            shown("steal_pct", "steal %"),
+            shown("load", "load"),
+        ],
+        target: 0,
+    },
+    Shape {
+        name: "failover",
+        title: "Interruption of a stream by faults",
+        how: "Sends a paced stream through real agents and data planes in network namespaces on one machine. Gap: \
+              the longest time without a reply. The time of a fault is random, and so is the node, unless the fault \
+              is that of the leader or a VIP's holder.",
+        keys: &["fault", "profile"],
+        figures: &[
+            shown("kills", "kills"),
+            less("gap_ms.p50", "gap ms p50", 0.25, 3.0),
+            less("gap_ms.p99", "p99", 0.25, 5.0),
+            shown("gap_ms.max", "max"),
+            less("lost.p50", "lost p50", 0.25, 5.0),
+            less("lost.max", "max", 0.25, 10.0),
+            shown("first_ms.p50", "first at new owner, ms p50"),
+            shown("duplicated", "duplicated"),
+            shown("reordered", "reordered"),
+            less("broken_connections", "connections broken", 0.0, 0.5),
+            shown("connections", "of"),
+            shown("wait_ms.max", "longest wait of one, ms"),
+            less("return_lost.max", "lost on return, max", 0.25, 10.0),
+            shown("lateness_ms_max", "own lateness ms"),
+            shown("steal_pct", "steal %"),
+        ],
+        target: 2,
+    },
+    Shape {
+        name: "standby",
+        title: "Hot standby",
+        how: "Runs the example call server on two nodes, with a witness. Gap: from the silent death of the active host to \
+              the first answer of the other one. A commit has 256 bytes, and its floor is a UDP round trip between the \
+              nodes. The floor of file writes is the same disk without replication. Both copies share that disk and \
+              this machine's CPUs. Standby again: from the start of a switchover, or from the end of a pause of the \
+              standby, until `get groups` shows a standby.",
+        keys: &["cell"],
+        figures: &[
+            less("gap_ms.p50", "gap ms p50", 0.25, 20.0),
+            shown("gap_ms.max", "max"),
+            less("standby_again_ms.p50", "standby again ms p50", 0.5, 200.0),
+            more("per_second", "per second", 0.25, 10.0),
+            shown("latency_us", "latency µs"),
+            less("round_trips", "in round trips", 0.25, 0.5),
+            shown("floor_per_second", "floor per second"),
+            more("ratio_median", "of the floor", 0.25, 0.05),
+        ],
+        target: 0,
+    },
+    Shape {
+        name: "replicate",
+        title: "Flow replication",
+        how: "Runs two real agents on one machine, with QUIC over veth. The loaded program inserts the flows with \
+              BPF_PROG_TEST_RUN. Lag: the time from a flow's change to the peer's acknowledgement, for flows with a \
+              flow event. Bytes on the wire are without QUIC and UDP. Bytes in memory are the maximum of tables and \
+              indexes.",
+        keys: &["flows", "flush_ms"],
+        figures: &[
+            more("flows_per_second", "flows/s", 0.15, 1000.0),
+            less("lag_ms.p50", "lag ms p50", 0.25, 5.0),
+            less("lag_ms.p99", "p99", 0.25, 10.0),
+            shown("lag_ms.max", "max"),
+            less("wire_bytes", "bytes on the wire", 0.05, 1.0),
+            less("memory_bytes", "in memory", 0.05, 1.0),
+            less("bytes", "in all", 0.05, 1.0),
+            less("events_lost", "events lost", 0.0, 0.5),
+            less("agents_cpu_pct", "CPU % of both", 0.25, 10.0),
+            shown("steal_pct", "steal %"),
+            shown("load", "load"),
+        ],
+        target: 0,
+    },
+    Shape {
+        name: "rewrite",
+        title: "Time from a committed membership change to the new slot table",
+        how: "Runs the cluster's state machine and the agent's code on the maps of a loaded node. The time ends when \
+              the data plane's map has the new table. `ranks` includes the leader's computation of all owners.",
+        keys: &["change", "nodes"],
+        figures: &[
+            shown("ms.p50", "ms p50"),
+            less("ms.p99", "p99", 0.3, 1.0),
+            shown("ms.max", "max"),
+            shown("ranks_ms.p50", "of it ranks, p50"),
+            shown("returned_ms.p50", "call returned, p50"),
+            shown("steal_pct", "steal %"),
+            shown("load", "load"),
+        ],
+        target: 1,
+    },
+    Shape {
+        name: "scale",
+        title: "Time per packet and memory at scale",
+        how: "Runs the loaded program as for the time per packet. Memory is what the kernel charges for all maps of \
+              the node.",
+        keys: &["axis", "count", "cell"],
+        figures: &[
+            less("ratio_median", "ratio", 0.10, 0.2),
+            shown("ratio_p10", "p10"),
+            shown("ratio_p90", "p90"),
+            shown("ns_median", "ns"),
+            less("memory_bytes", "memory bytes", 0.05, 1e6),
+            shown("steal_pct", "steal %"),
+            shown("load", "load"),
+        ],
+        target: 0,
+    },
+    Shape {
+        name: "sites",
+        title: "Many services",
+        how: "Starts real agents with this many services and backends, with default checks, and times the commands that \
+              an operator runs. In a cluster, a change counts as done when it is in force on all nodes.",
+        keys: &["nodes", "services", "backends_each"],
+        figures: &[
+            less("start_s", "start s", 0.25, 0.5),
+            less("idle_cpu_pct", "idle CPU %", 0.25, 0.5),
+            less("one_weight_s", "one weight s", 0.25, 0.1),
+            less("many_weights_s", "500 weights s", 0.25, 0.3),
+            less("list_s", "get backends s", 0.25, 0.1),
+            less("scrape_s", "scrape s", 0.25, 0.1),
+            less("skipped_by_scrapes", "heartbeats skipped during scrapes", 0.5, 2.0),
+            less("all_services_s", "all services s", 0.25, 0.5),
+            less("leader_changes", "changes of leader", 0.0, 0.0),
+            less("gap_at_death_ms", "gap at a death ms", 0.5, 10.0),
+            shown("steal_pct", "steal %"),
+            shown("load", "load"),
+        ],
+        target: 0,
+    },
+    Shape {
+        name: "cpu",
+        title: "CPU and memory of agents",
+        how: "Runs five real agents on one machine, connected by veth. Shows each agent's share of one core and its \
+              resident memory. The CPU time of sending a heartbeat over veth, including its reception, counts for \
+              the sender.",
+        keys: &["profile", "at"],
+        figures: &[
+            less("cpu_pct.p50", "CPU % p50", 0.25, 0.3),
+            shown("cpu_pct.max", "max"),
+            less("resident_mib.p50", "resident MiB p50", 0.15, 5.0),
+            shown("own_mib.p50", "of it own"),
+            shown("flows_per_second", "flows/s"),
+            shown("steal_pct", "steal %"),
+            shown("load", "load"),
+        ],
+        target: 0,
+    },
+];
+
+impl Shape {
+    pub(super) fn label(&self, row: &Value) -> String {
+        let words = self.keys.iter().filter_map(|key| {
+            let value = row.get(key)?;
+            Some(match value.as_str() {
+                Some(text) => text.to_owned(),
+                None => counted(value.as_f64()?, key),
+            })
+        });
+        words.collect::<Vec<_>>().join(", ")
+    }
+
+    /// Returns whether two rows have the same keys.
+    pub(super) fn is_same(&self, one: &Value, other: &Value) -> bool {
+        self.keys.iter().all(|key| one.get(key) == other.get(key))
+    }
+}
+
+/// Formats a numeric key: 1 flow, 3 nodes, flush 10 ms.
+fn counted(count: f64, key: &str) -> String {
+    let count_text = number(count);
+    match key.strip_suffix("_ms") {
+        Some(what) => format!("{what} {count_text} ms"),
+        None if count == 1.0 => format!("{count_text} {}", key.trim_end_matches('s')),
+        None => format!("{count_text} {key}"),
+    }
+}
+
+/// Returns a figure of a row by its path.
+pub(super) fn figure(row: &Value, path: &str) -> Option<f64> {
+    path.split('.').try_fold(row, |value, key| value.get(key))?.as_f64()
+}
+
+/// Returns a key of a row that is a text.
+pub(super) fn text(row: &Value, key: &str) -> String {
+    row[key].as_str().unwrap_or_default().to_owned()
+}
+
+/// Formats a number with three significant digits and thousands separators.
+pub(super) fn number(value: f64) -> String {
+    let digits = match value.abs() {
+        size if size >= 100.0 || value.fract() == 0.0 => 0,
+        size if size >= 10.0 => 1,
+        _ => 2,
+    };
+    let text = format!("{value:.digits$}");
+    let (whole, fraction) = text.split_at(text.find('.').unwrap_or(text.len()));
+    let mut grouped = String::new();
+    for (at, digit) in whole.chars().enumerate() {
+        let left = whole.len() - at;
+        if at > 0 && left.is_multiple_of(3) && !grouped.ends_with('-') {
+            grouped.push(',');
+        }
+        grouped.push(digit);
+    }
+    grouped + fraction
+}

@@ -1,0 +1,165 @@
+//! Tests of the product with network cards that qemu emulates: a virtual machine runs it, and real clients and backends
+//! use it from outside.
+
+mod checks;
+mod testbed;
+
+use std::panic::resume_unwind;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Instant;
+use std::{env, thread};
+
+use anyhow::{Context as _, Result, ensure};
+use checks::{Outcome, check_mode};
+use testbed::Testbed;
+use xtask::step;
+
+use crate::kernel::KERNEL_ENV;
+use crate::vm::{Archive, Kernel, QEMU};
+
+/// Kernel of the machines. Debian's kernels for virtual machines lack most drivers.
+const SERIES: &[&str] = &["6.12"];
+const FLAVOUR: &str = "amd64";
+
+/// If set, only machines whose name contains this text are tested.
+const FILTER_ENV: &str = "REDIRECTOR_CARDS";
+
+/// A network card.
+#[derive(Clone, Copy)]
+struct Card {
+    /// Name of qemu's device.
+    device: &'static str,
+    /// Kernel modules of its driver.
+    modules: &'static [&'static str],
+    queues: u8,
+    native: Native,
+    /// Whether the emulator delivers frames of 9000 bytes to it.
+    has_jumbo: bool,
+}
+
+/// What a driver's native XDP can do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Native {
+    /// There is none.
+    Missing,
+    /// It works with an MTU up to about 3000.
+    ShortFrames,
+    /// It works with an MTU of 9000 too.
+    Works,
+}
+
+const VIRTIO: Card = Card {
+    device: "virtio-net-pci",
+    modules: &["virtio_pci", "virtio_net"],
+    queues: 1,
+    native: Native::Works,
+    has_jumbo: true,
+};
+const VIRTIO_4: Card = Card { queues: 4, ..VIRTIO };
+const VMXNET3: Card =
+    Card { device: "vmxnet3", modules: &["vmxnet3"], queues: 1, native: Native::ShortFrames, has_jumbo: false };
+const IGB: Card = Card { device: "igb", modules: &["igb"], queues: 1, native: Native::ShortFrames, has_jumbo: true };
+const E1000E: Card =
+    Card { device: "e1000e", modules: &["e1000e"], queues: 1, native: Native::Missing, has_jumbo: true };
+
+/// The cards of each machine: `eth0` and `eth1`.
+const MACHINES: [[Card; 2]; 6] = [[VIRTIO; 2], [VIRTIO_4; 2], [VMXNET3; 2], [IGB; 2], [E1000E; 2], [VIRTIO, IGB]];
+
+/// XDP mode, as the product's option `--mode` calls it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mode {
+    Native,
+    Generic,
+}
+
+impl Mode {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Native => "native",
+            Self::Generic => "generic",
+        }
+    }
+}
+
+/// Runs the product with all cards in both modes, and prints a table. Returns why cards were skipped.
+pub fn check(product: &Path) -> Result<Vec<String>> {
+    ensure!(env::consts::ARCH == "x86_64", "the emulated cards are for x86_64");
+    let archive = Archive::open()?;
+    let kernel = match env::var_os(KERNEL_ENV) {
+        Some(image) => Kernel::at(PathBuf::from(image)),
+        None => archive.newest(SERIES, FLAVOUR)?,
+    };
+    let mut skipped = Vec::new();
+    let mut machines = Vec::new();
+    let filter = env::var(FILTER_ENV).unwrap_or_default();
+    for cards in MACHINES.into_iter().filter(|cards| name(cards).contains(&filter)) {
+        match emulator(&archive, &cards) {
+            Ok(qemu) => machines.push((qemu, cards)),
+            Err(error) => skipped.push(format!("{} was not tested: {error:#}", name(&cards))),
+        }
+    }
+    let mut outcomes = Vec::new();
+    for some in machines.chunks(step::cpus()) {
+        thread::scope(|scope| {
+            let check = |(qemu, cards): &(PathBuf, [Card; 2])| check_machine(qemu, &kernel, product, cards);
+            let running: Vec<_> = some.iter().map(|machine| scope.spawn(move || check(machine))).collect();
+            for machine in running {
+                outcomes.extend(machine.join().unwrap_or_else(|panic| resume_unwind(panic)));
+            }
+        });
+    }
+    println!("\nnetwork cards on Linux {}", kernel.release);
+    outcomes.iter().for_each(|outcome| println!("{outcome}"));
+    let failed: Vec<String> = outcomes.iter().filter_map(Outcome::failure).collect();
+    ensure!(failed.is_empty(), "{}", failed.join("; "));
+    Ok(skipped)
+}
+
+/// Tests the modes one after the other in one machine. Stops after a failure, which may leave anything behind.
+fn check_machine(qemu: &Path, kernel: &Kernel, product: &Path, cards: &[Card; 2]) -> Vec<Outcome> {
+    let mut testbed = None;
+    let mut outcomes = Vec::new();
+    for mode in [Mode::Native, Mode::Generic] {
+        let started = Instant::now();
+        let running = match &mut testbed {
+            Some(testbed) => Ok(testbed),
+            none => Testbed::start(qemu, kernel, product, cards).map(|testbed| none.insert(testbed)),
+        };
+        let result = running.and_then(|testbed| check_mode(testbed, cards, mode));
+        let outcome = Outcome { cards: name(cards), mode, result, elapsed: started.elapsed() };
+        println!("  {outcome}");
+        let has_failed = outcome.result.is_err();
+        outcomes.push(outcome);
+        if has_failed {
+            println!("{}", testbed.as_mut().map(Testbed::logs).unwrap_or_default());
+            break;
+        }
+    }
+    outcomes
+}
+
+/// Returns the installed emulator, or Debian's newer one if that lacks one of the cards.
+fn emulator(archive: &Archive, cards: &[Card; 2]) -> Result<PathBuf> {
+    let has_all = |qemu: &Path| {
+        cards.iter().all(|card| {
+            let help = Command::new(qemu).args(["-device", &format!("{},help", card.device)]).output();
+            help.is_ok_and(|help| !help.stdout.is_empty())
+        })
+    };
+    if has_all(Path::new(QEMU)) {
+        return Ok(QEMU.into());
+    }
+    let newer = archive.emulator().context("the installed qemu lacks a card")?;
+    ensure!(has_all(&newer), "the installed qemu lacks a card, and that of Debian 12 does not run here");
+    Ok(newer)
+}
+
+fn name(cards: &[Card; 2]) -> String {
+    let name = |card: &Card| match card.queues {
+        1 => card.device.to_owned(),
+        queues => format!("{}, {queues} queues", card.device),
+    };
+    let [first, second] = cards.each_ref().map(name);
+    if first == second { first } else { format!("{first} and {second}") }
+}

@@ -1,0 +1,188 @@
+//! `cargo xtask chaos`: random faults and changes in real clusters, judged by what clients see.
+//!
+//! ```text
+//! round: one site ─► episode ─► episode ─► …
+//!                    redundant ─► one or two faults ─► healing ─► redundant ─► verdict
+//! ```
+//!
+//! Seed and round select site and faults. Timing and ports differ from run to run.
+
+mod draw;
+mod layout;
+mod router;
+mod site;
+mod standby;
+mod verdict;
+
+use std::sync::LazyLock;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use clap::ValueEnum;
+use clap::builder::PossibleValue;
+use fastrand::Rng;
+pub use layout::Layout;
+use site::{Shape, Site};
+pub use standby::run_standby_round;
+use verdict::Episode;
+use xtask::step;
+
+use crate::testbed::Fault;
+use crate::traffic::{ANSWER_TIMEOUT, CONNECTION_TIMEOUT, ECHO_PORT, HTTP_PORT, Pattern, Workload};
+
+/// Episodes in each round. Later ones meet the migrations and idle connections of earlier ones.
+const EPISODES: usize = 4;
+
+/// Further idle connections in each episode.
+const IDLE_CONNECTIONS: usize = 60;
+
+/// Every so many rounds, each change of the network gets an episode instead. The shapes repeat with another period.
+const NETWORK_ROUNDS: u64 = 3;
+
+/// How long faults last. The last one is long enough for the cluster to commit that a node is down.
+const DURATIONS_S: [u64; 4] = [4, 5, 7, 13];
+
+/// How long and what to run.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Start no further round after this time. Eight rounds cover all shapes of a cluster, in about twelve minutes
+    #[arg(long, default_value_t = 10)]
+    minutes: u64,
+    /// Select the faults
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Run only this round of the seed
+    #[arg(long, conflicts_with = "minutes")]
+    round: Option<u64>,
+    /// The kind of site
+    #[arg(long, value_enum, default_value = "tier")]
+    site: SiteKind,
+}
+
+/// What a site promises, and so how it is judged.
+#[derive(Clone, Copy, Debug)]
+enum SiteKind {
+    /// Requests get answers, and flows keep their backends.
+    Balancer(Layout),
+    /// No acknowledged write is lost.
+    Standby,
+}
+
+impl ValueEnum for SiteKind {
+    fn value_variants<'a>() -> &'a [Self] {
+        static ALL: LazyLock<Vec<SiteKind>> = LazyLock::new(|| {
+            Layout::value_variants().iter().copied().map(SiteKind::Balancer).chain([SiteKind::Standby]).collect()
+        });
+        &ALL
+    }
+
+    fn to_possible_value(&self) -> Option<PossibleValue> {
+        match self {
+            Self::Balancer(layout) => layout.to_possible_value(),
+            Self::Standby => {
+                Some(PossibleValue::new("standby").help("A standby group with PostgreSQL, and power cuts"))
+            }
+        }
+    }
+}
+
+/// Runs rounds, and prints each failure with the command that replays it.
+pub fn command(args: &Args) -> Result<()> {
+    let (started, mut failures) = (Instant::now(), Vec::new());
+    for round in args.round.unwrap_or(1).. {
+        failures.extend(match args.site {
+            SiteKind::Balancer(layout) => run_round(layout, args.seed, round)?,
+            SiteKind::Standby => run_standby_round(args.seed, round)?,
+        });
+        if args.round.is_some() || started.elapsed().as_secs() / 60 >= args.minutes {
+            break;
+        }
+    }
+    failures.iter().for_each(|failure| println!("\n{failure}"));
+    ensure!(failures.is_empty(), "failed episodes: {}", failures.len());
+    println!("no failure in {:.1} minutes", started.elapsed().as_secs_f64() / 60.0);
+    Ok(())
+}
+
+/// Runs one round. Returns a report for each episode that has failed.
+///
+/// # Errors
+/// The lab does not start.
+pub fn run_round(layout: Layout, seed: u64, round: u64) -> Result<Vec<String>> {
+    let mut random = Rng::with_seed(seed << 32 ^ round);
+    let shape = Shape::nth(layout, seed.wrapping_add(round));
+    println!("round {round}: {shape}");
+    let site = Site::up(shape)?;
+    let mut workload = start_workload(&site)?;
+    let logs = step::target().join(format!("chaos/{layout}-{seed}-{round}"));
+    let mut reports = Vec::new();
+    let mut changes = match round.is_multiple_of(NETWORK_ROUNDS) {
+        true => draw::network_changes(shape, &site.config, &mut random),
+        false => Vec::new(),
+    };
+    for _ in 0..EPISODES.max(changes.len()) {
+        let faults = changes.pop().map_or_else(|| draw::faults(shape, &mut random), |change| vec![change]);
+        let names = faults.iter().map(ToString::to_string).collect::<Vec<_>>().join(" + ");
+        let (failures, can_go_on) = match run_episode(&site, &mut workload, faults, &mut random) {
+            Ok(episode) => {
+                println!("  {names}: {}", episode.summary());
+                (episode.failures(), true)
+            }
+            Err(error) => (vec![format!("{error:#}")], false),
+        };
+        if !failures.is_empty() {
+            println!("  FAILED: {}", failures.join("; "));
+            let replay = format!("cargo xtask chaos --site {layout} --seed {seed} --round {round}");
+            let (failures, logs) = (failures.join("\n  "), logs.display());
+            reports.push(format!("{shape}: {names}\n  {failures}\n  logs: {logs}\n  replay: {replay}"));
+        }
+        if !can_go_on {
+            break;
+        }
+    }
+    if !reports.is_empty() {
+        site.lab.save_logs(&logs)?;
+    }
+    Ok(reports)
+}
+
+fn start_workload(site: &Site) -> Result<Workload> {
+    let web = site.config.targets(HTTP_PORT);
+    let echo = site.config.targets(ECHO_PORT);
+    let web_pattern = if site.shape.layout == Layout::Nat { Pattern::NatWeb } else { Pattern::Web };
+
+    let mut workload = Workload::new(&site.lab);
+    workload.start_clients(web_pattern, &web, 8)?;
+    workload.start_clients(Pattern::Dns, &echo, 8)?;
+    workload.start_clients(Pattern::Sip, &echo, 24)?;
+    workload.start_clients(Pattern::Busy, &web, 24)?;
+    Ok(workload)
+}
+
+fn run_episode(site: &Site, workload: &mut Workload, faults: Vec<Fault>, random: &mut Rng) -> Result<Episode> {
+    let duration = Duration::from_secs(DURATIONS_S[random.usize(..DURATIONS_S.len())]);
+    let pause = Duration::from_millis(if random.bool() { 0 } else { random.u64(..2_000) });
+    workload.open_idle(&site.config.targets(HTTP_PORT), IDLE_CONNECTIONS, ANSWER_TIMEOUT * 3, CONNECTION_TIMEOUT)?;
+    // Their copies are on the way for some milliseconds.
+    thread::sleep(Duration::from_millis(100));
+    site.wait_until_whole()?;
+    let (began, mut disturbances) = (Instant::now(), Vec::new());
+    for (number, fault) in faults.iter().enumerate() {
+        thread::sleep(pause * number as u32);
+        let start = Instant::now();
+        site.inject(fault).with_context(|| format!("cannot inject `{fault}`"))?;
+        disturbances.push(start..Instant::now());
+    }
+    thread::sleep(duration - Duration::from_secs(1));
+    workload.wake_some_idle();
+    thread::sleep(Duration::from_secs(1));
+    let healing = Instant::now();
+    site.lab.heal()?;
+    disturbances.push(healing..Instant::now());
+    faults.iter().try_for_each(|fault| fault.undo(&site.lab))?;
+    site.wait_until_whole()?;
+    let recovery = healing.elapsed();
+    let observations = workload.collect();
+    Ok(Episode { shape: site.shape, faults, began, disturbances, recovery, observations })
+}

@@ -1,0 +1,145 @@
+//! The clusters that chaos runs on. All settings have their defaults.
+
+use std::fmt;
+
+use anyhow::{Result, ensure};
+use xtask::step;
+
+use super::layout::Layout;
+use super::router::{self, Router};
+use crate::testbed::{Config, Fabric, Fault, FaultKind, Json, Lab, Topology, retry};
+use crate::traffic::Server;
+
+/// Number of backends. Each pool begins with three of them.
+pub(super) const BACKENDS: u8 = 4;
+
+/// The shape of a site.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Shape {
+    pub(super) layout: Layout,
+    pub(super) nodes: u8,
+    pub(super) has_witness: bool,
+    /// Whether a router spreads the flows. Otherwise one node holds each VIP.
+    pub(super) is_routed: bool,
+    /// Whether heartbeats and agents use another card than the VIPs.
+    pub(super) has_two_cards: bool,
+}
+
+impl Shape {
+    /// Returns the eight shapes in turn. Every other time, three nodes with ARP have two cards.
+    pub(super) fn nth(layout: Layout, number: u64) -> Self {
+        if layout.is_on_nodes() {
+            return Self { layout, nodes: 2, has_witness: number % 2 == 1, is_routed: false, has_two_cards: false };
+        }
+        let (nodes, has_witness) = [(2, false), (2, true), (3, false), (5, false)][number as usize % 4];
+        if layout == Layout::Tunnels {
+            return Self { layout, nodes, has_witness, is_routed: true, has_two_cards: false };
+        }
+        Self { layout, nodes, has_witness, is_routed: number % 8 >= 4, has_two_cards: number % 16 == 10 }
+    }
+}
+
+impl fmt::Display for Shape {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let witness = if self.has_witness { " and a witness" } else { "" };
+        let cards = if self.has_two_cards { " with two cards" } else { "" };
+        write!(f, "{} nodes{witness}{cards}, {}", self.nodes, if self.is_routed { "ECMP" } else { "ARP" })
+    }
+}
+
+/// A running cluster.
+pub(super) struct Site {
+    pub(super) shape: Shape,
+    /// Before the lab, so that it stops first.
+    _router: Option<Router>,
+    /// The application, if it runs on the nodes.
+    _servers: Vec<Server>,
+    pub(super) lab: Lab,
+    pub(super) config: Config,
+}
+
+impl Site {
+    /// Starts the site, and waits until it is whole.
+    pub(super) fn up(shape: Shape) -> Result<Self> {
+        let topology = Topology {
+            nodes: shape.nodes,
+            backends: if shape.layout.is_on_nodes() { 0 } else { BACKENDS },
+            fabric: if shape.layout == Layout::Tunnels { Fabric::Routed } else { Fabric::Switched },
+            between: shape.has_two_cards,
+            ..Topology::for_test("chaos")
+        };
+        let config = Config { has_witness: shape.has_witness, ..shape.layout.config(&topology, shape.is_routed) };
+        let mut lab = Lab::up(&topology)?;
+        lab.serve()?;
+        lab.nodes().iter().try_for_each(|node| lab.give_disk(node))?;
+        lab.configure(&config)?;
+        shape.layout.prepare(&lab)?;
+        let hosts = if shape.layout.is_on_nodes() { lab.nodes() } else { Vec::new() };
+        let servers = hosts.iter().map(|node| lab.host(node)?.run(|| Server::start(node))?).collect::<Result<_>>()?;
+        if shape.layout == Layout::Tunnels {
+            lab.start_decaps()?;
+        }
+        if shape.has_two_cards {
+            lab.join_nodes_by_fabric_a()?;
+        }
+        if shape.has_witness {
+            lab.start_witness()?;
+        }
+        lab.start_agents()?;
+        if !shape.is_routed {
+            lab.route_vips_on_link()?;
+        }
+        let router = shape.is_routed.then(|| Router::start(&lab)).transpose()?;
+        let site = Self { shape, _router: router, _servers: servers, lab, config };
+        site.wait_until_whole()?;
+        Ok(site)
+    }
+
+    /// Injects a fault, with its effects on the routes of the site.
+    pub(super) fn inject(&self, fault: &Fault) -> Result<()> {
+        match (fault.kind, fault.inject(&self.lab)) {
+            (FaultKind::Delay, Err(_)) => println!("  skipped {fault}: this kernel has no netem"),
+            (_, Err(error)) => return Err(error),
+            // A power failure ends the routes of a node too.
+            (FaultKind::Kill, _) if self.shape.is_routed => {
+                step::run(self.lab.host(&fault.target)?.command("ip").args([
+                    "route",
+                    "flush",
+                    "table",
+                    router::TABLE,
+                ]))?;
+            }
+            (FaultKind::DeadSite, _) => retry(|| self.ensure_routes_withdrawn())?,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn ensure_routes_withdrawn(&self) -> Result<()> {
+        for node in self.lab.nodes() {
+            ensure!(!router::announces(&self.lab, &node)?, "{node} has not withdrawn its routes");
+        }
+        Ok(())
+    }
+
+    /// Waits until every node says that the cluster is redundant, all members are up and all backends are well.
+    pub(super) fn wait_until_whole(&self) -> Result<()> {
+        retry(|| self.lab.nodes().iter().try_for_each(|node| self.ensure_whole_at(node)))
+    }
+
+    fn ensure_whole_at(&self, node: &str) -> Result<()> {
+        for one in self.lab.ask::<Vec<Json>>(node, &["get", "nodes"])? {
+            let (name, state) = (&one["name"], &one["cluster_state"]["state"]);
+            ensure!(*state == "up" && one["alive"] == true || *state == "witness", "{name} does not serve for {node}");
+            if one["self"] == true {
+                ensure!(one["consensus"]["redundant"] == true, "{node} is not redundant: {}", one["consensus"]);
+            }
+        }
+        for one in self.lab.ask::<Vec<Json>>(node, &["get", "backends"])? {
+            let state = &one["health"]["state"];
+            let is_well = ["alive", "unwatched", "active", "standby"].iter().any(|well| *state == *well);
+            ensure!(is_well, "{} is {state} for {node}", one["name"]);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,166 @@
+//! `--site standby`: PostgreSQL in the replicated directory of a group, on two nodes with a witness.
+//!
+//! After each episode the group must become redundant without an operator, and have every acknowledged write.
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use anyhow::{Context as _, Result, ensure};
+use fastrand::Rng;
+use xtask::{setup, step};
+
+use crate::testbed::{Fault, FaultKind, GROUP, GroupOptions, GroupSite, Lab, retry};
+use crate::traffic::{POSTGRES_PORT, Workload};
+
+const WRITERS: usize = 4;
+
+/// Writes that must be acknowledged before the faults, and after them. So a saved image lacks some.
+const PROGRESS_WRITES: usize = 50;
+
+/// Runs the rest of a command line as the user of the database.
+///
+/// Its System V memory is in an IPC namespace of its own. Otherwise all hosts would share it, and a power cut would leak it.
+const AS_POSTGRES: [&str; 6] =
+    ["unshare", "--ipc", "setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"];
+
+/// Settings of the database. The small log makes it write checkpoints and recycle files within a round.
+const SETTINGS: [&str; 5] = [
+    "--listen_addresses=*",
+    "--unix_socket_directories=",
+    "--dynamic_shared_memory_type=sysv",
+    "--min_wal_size=2MB",
+    "--max_wal_size=4MB",
+];
+
+/// Runs one round with a standby group. Returns the report of the episode that has failed, if one has.
+///
+/// # Errors
+/// The lab does not start.
+pub fn run_standby_round(seed: u64, round: u64) -> Result<Vec<String>> {
+    let mut random = Rng::with_seed(seed << 32 ^ round);
+    println!("round {round}: PostgreSQL on 2 nodes and a witness");
+    let site = GroupSite::up("chaos", GroupOptions { tcp_port: Some(POSTGRES_PORT), ..GroupOptions::default() })?;
+    create_database(&site, "n1")?;
+    start_supervisors(&site)?;
+    site.wait_until_redundant()?;
+    let mut workload = Workload::new(&site.lab);
+    retry(|| workload.start_writers(site.target, WRITERS))?;
+
+    for faults in draw(&mut random) {
+        let names = faults.iter().map(ToString::to_string).collect::<Vec<_>>().join(" + ");
+        match run_episode(&site, &workload, &faults, &mut random) {
+            Ok(summary) => println!("  {names}: {summary}"),
+            // Later episodes would report the same loss again.
+            Err(error) => {
+                println!("  {names}: FAILED: {error:#}");
+                let logs = step::target().join(format!("chaos/standby-{seed}-{round}"));
+                site.lab.save_logs(&logs)?;
+                let replay = format!("cargo xtask chaos --site standby --seed {seed} --round {round}");
+                return Ok(vec![format!("{names}\n  {error:#}\n  logs: {}\n  replay: {replay}", logs.display())]);
+            }
+        }
+    }
+    Ok(Vec::new())
+}
+
+/// Returns the faults of each episode. All leave one copy with every acknowledged write.
+fn draw(random: &mut Rng) -> Vec<Vec<Fault>> {
+    let mut on_node = |kind| Fault::new(kind, if random.bool() { "n1" } else { "n2" });
+    let blackout = Fault::new(FaultKind::Blackout, "all");
+    let witness = Fault::new(FaultKind::KillWitness, Lab::WITNESS_HOST);
+    let isolation = on_node(FaultKind::Partition);
+    let others = format!("{},{}", GroupSite::other(&isolation.target), Lab::WITNESS_HOST);
+    let mut episodes = vec![
+        vec![Fault::new(FaultKind::Switchover, GROUP)],
+        vec![on_node(FaultKind::PartitionFromOne)],
+        vec![isolation.with(others)],
+        vec![on_node(FaultKind::PowerCut)],
+        vec![on_node(FaultKind::OlderDisk)],
+        vec![blackout.clone(), witness],
+        vec![blackout, on_node(FaultKind::OlderDisk)],
+    ];
+    random.shuffle(&mut episodes);
+    episodes
+}
+
+/// Injects faults and heals them. Returns what they have cost, in one line.
+fn run_episode(site: &GroupSite, workload: &Workload, faults: &[Fault], random: &mut Rng) -> Result<String> {
+    let lab = &site.lab;
+    let older = faults.iter().find(|fault| fault.kind == FaultKind::OlderDisk).map(|fault| &fault.target);
+    if let Some(node) = older {
+        lab.save_disk(node)?;
+    }
+    wait_for_writes(workload)?;
+    thread::sleep(Duration::from_millis(random.u64(..1_000)));
+    site.wait_until_redundant()?;
+
+    for fault in faults {
+        fault.inject(lab).with_context(|| format!("cannot inject `{fault}`"))?;
+    }
+    // With the witness, this node has a quorum while the good copy is still off.
+    if let Some(node) = older {
+        lab.boot(node)?;
+        supervise(site, node)?;
+    }
+    thread::sleep(Duration::from_millis(random.u64(2_000..6_000)));
+
+    let healing = Instant::now();
+    lab.heal()?;
+    faults.iter().try_for_each(|fault| fault.undo(lab))?;
+    start_supervisors(site)?;
+    site.wait_until_redundant()?;
+    let recovery = healing.elapsed();
+
+    wait_for_writes(workload)?;
+    let report = retry(|| workload.check_writes())?;
+    let (lost, all) = (report.lost.len(), report.acknowledged);
+    ensure!(lost == 0, "{lost} of {all} acknowledged writes are lost; the first has the id {}", report.lost[0]);
+    Ok(format!(
+        "all {all} writes kept, longest gap {:.1} s, redundant {:.0} s after healing",
+        report.longest_gap.as_secs_f64(),
+        recovery.as_secs_f64()
+    ))
+}
+
+fn wait_for_writes(workload: &Workload) -> Result<()> {
+    let goal = workload.acknowledged_writes() + PROGRESS_WRITES;
+    retry(|| {
+        ensure!(workload.acknowledged_writes() >= goal, "the database takes no writes");
+        Ok(())
+    })
+}
+
+/// Puts a new database among the plain files of a node, as an operator does with existing data.
+fn create_database(site: &GroupSite, node: &str) -> Result<()> {
+    // The user may not enter the storage.
+    let (new, files) = (site.lab.directory().join("db"), site.storage(node).join("files"));
+    step::run(Command::new("install").args(["-d", "-o", "postgres"]).arg(&new))?;
+    let mut initdb = Command::new(AS_POSTGRES[0]);
+    initdb.args(&AS_POSTGRES[1..]).arg(program("initdb")?).current_dir(&new);
+    step::read(initdb.args(["--auth=trust", "--no-locale", "--data-checksums", "--wal-segsize=1"]).arg(&new))?;
+    fs::write(new.join("pg_hba.conf"), "host all all all trust\n")?;
+
+    step::run(Command::new("install").arg("-d").arg(&files))?;
+    step::run(Command::new("mv").arg(&new).arg(&files))?;
+    step::run(Command::new("sync").arg("--file-system").arg(&files))
+}
+
+/// Starts the supervisors that do not run, as systemd would.
+fn start_supervisors(site: &GroupSite) -> Result<()> {
+    let has_ended = |node: &String| !site.supervisor(node).is_ok_and(|supervisor| supervisor.alive());
+    site.lab.nodes().into_iter().filter(has_ended).try_for_each(|node| supervise(site, &node))
+}
+
+fn supervise(site: &GroupSite, node: &str) -> Result<()> {
+    let directory = site.path(node, "mount").display().to_string();
+    let postgres = [program("postgres")?, "-D".to_owned(), format!("{directory}/db")];
+    let command = [&AS_POSTGRES[..], &postgres.each_ref().map(String::as_str), &SETTINGS].concat();
+    site.supervise(node, &["--directory", &directory], &command).map(drop)
+}
+
+fn program(name: &str) -> Result<String> {
+    let path =
+        setup::find(name).with_context(|| format!("{name} is missing: run `cargo xtask setup --for standby-chaos`"))?;
+    Ok(path.display().to_string())
+}

@@ -1,0 +1,205 @@
+//! The kernel matrix: runs one test executable under qemu on Debian's kernels, from the oldest supported to the newest.
+
+use std::collections::VecDeque;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+use std::{env, thread};
+
+use anyhow::{Context as _, Result, ensure};
+use xtask::step;
+
+use crate::budget::{self, Cost, Costs};
+use crate::vm::{Archive, Initramfs, Kernel, Machine};
+
+/// A kernel image to use instead of Debian's.
+pub(crate) const KERNEL_ENV: &str = "REDIRECTOR_KERNEL";
+
+const OLDEST: &[&str] = &["6.1"];
+/// Newer kernels: the newest release of each group.
+const NEWER: [&[&str]; 3] = [&["6.12"], &["6.18", "6.19"], &["7"]];
+/// Debian's small kernel for virtual machines.
+const FLAVOUR: &str = "cloud-amd64";
+
+/// The tests take 90 s on an emulated CPU, and the long ones some minutes. This leaves room for a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(1200);
+
+/// The guest's clock counts instructions, and skips idle time. So its timeouts hold on a slow or busy host too.
+const INSTRUCTION_CLOCK: [&str; 2] = ["-icount", "shift=0,sleep=off"];
+
+/// Script of a virtual machine. It tests the product only if the kernel's modules are there: without veth, the product
+/// has no network.
+const WORK: &str = r#"
+echo "Linux $(busybox uname -r)"
+export REDIRECTOR_BIN=/bin/redirector
+if [ -e /lib/modules/$(busybox uname -r) ]; then tests=; else
+    echo "testing only the BPF programs"
+    tests=programs
+fi
+exec test-kernel $tests $skipped --nocapture --test-threads=1
+"#;
+
+/// Which kernels to test.
+#[derive(Clone, Copy, Debug)]
+pub enum Matrix {
+    All,
+    OldestAndNewest,
+}
+
+struct Outcome {
+    kernel: String,
+    costs: Costs,
+    elapsed: Duration,
+    result: Result<()>,
+}
+
+/// Runs the test executable on the kernels, and prints the cost of each program on each kernel. Also tests the product if
+/// `redirector` is given. `record` writes the greatest costs as the new budget. Returns why kernels were skipped.
+pub fn check(matrix: Matrix, executable: &Path, redirector: Option<&Path>, record: bool) -> Result<Vec<String>> {
+    ensure!(env::consts::ARCH == "x86_64", "the kernel matrix is for x86_64");
+    let (kernels, skipped) = kernels(matrix)?;
+    let folder = tempfile::tempdir().context("cannot make a temporary directory")?;
+    let initramfs = initramfs(folder.path(), executable, redirector, &kernels, &settings(matrix, record))?;
+    let mut outcomes = vec![run_on_host(executable, record)?];
+    outcomes.extend(run_on_all(kernels, &initramfs));
+    print_table(&outcomes);
+    let failures: Vec<String> = outcomes
+        .iter()
+        .filter_map(|outcome| Some(format!("{}: {:#}", outcome.kernel, outcome.result.as_ref().err()?)))
+        .collect();
+    ensure!(failures.is_empty(), "{}", failures.join("; "));
+    if record {
+        budget::record(&greatest(&outcomes))?;
+    }
+    Ok(skipped)
+}
+
+/// Returns the kernels to boot, and why others are unavailable. Fails without the oldest.
+fn kernels(matrix: Matrix) -> Result<(Vec<Kernel>, Vec<String>)> {
+    if let Some(image) = env::var_os(KERNEL_ENV) {
+        return Ok((vec![Kernel::at(PathBuf::from(image))], Vec::new()));
+    }
+    let archive = Archive::open()?;
+    let oldest = archive.newest(OLDEST, FLAVOUR);
+    let mut kernels = vec![oldest.with_context(|| format!("set {KERNEL_ENV}=IMAGE to use your own kernel"))?];
+    let mut skipped = Vec::new();
+    let newer = match matrix {
+        Matrix::All => &NEWER[..],
+        Matrix::OldestAndNewest => &NEWER[NEWER.len() - 1..],
+    };
+    for series in newer {
+        match archive.newest(series, FLAVOUR) {
+            Ok(kernel) => kernels.push(kernel),
+            Err(error) => skipped.push(format!("Linux {} was not tested: {error:#}", series.join(" or "))),
+        }
+    }
+    Ok((kernels, skipped))
+}
+
+/// Returns the lines before [`WORK`].
+fn settings(matrix: Matrix, record: bool) -> String {
+    let record_line = if record { format!("export {}=1\n", budget::RECORD_ENV) } else { String::new() };
+    match matrix {
+        Matrix::All => record_line,
+        Matrix::OldestAndNewest => record_line + "skipped='--skip long::'\n",
+    }
+}
+
+/// Builds one userspace for all kernels.
+fn initramfs(
+    folder: &Path,
+    executable: &Path,
+    redirector: Option<&Path>,
+    kernels: &[Kernel],
+    settings: &str,
+) -> Result<PathBuf> {
+    let initramfs = Initramfs::new(folder.join("root"))?;
+    initramfs.program(executable, "test-kernel")?;
+    if let Some(redirector) = redirector {
+        initramfs.program(redirector, "redirector")?;
+        ["ip", "nsenter"].into_iter().try_for_each(|program| initramfs.installed(program))?;
+        for kernel in kernels {
+            initramfs.modules(kernel, &["8021q", "bonding", "bridge", "fou", "ip6_tunnel", "ipip", "tun", "veth"])?;
+        }
+    }
+    let archive = folder.join("initramfs");
+    initramfs.pack(&[settings, WORK].concat(), &archive)?;
+    Ok(archive)
+}
+
+/// Measures the programs on this machine's kernel. `cargo test` covers the other tests here.
+fn run_on_host(executable: &Path, record: bool) -> Result<Outcome> {
+    let started = Instant::now();
+    let mut test = Command::new(executable);
+    test.args(["programs", "--nocapture", "--test-threads=1"]);
+    if record {
+        test.env(budget::RECORD_ENV, "1");
+    }
+    let costs = step::read(&mut test)?.lines().filter_map(Cost::from_line).collect();
+    let release = step::read(Command::new("uname").arg("-r"))?;
+    Ok(Outcome { kernel: format!("here: {}", release.trim()), costs, elapsed: started.elapsed(), result: Ok(()) })
+}
+
+/// Boots one kernel on each CPU. Returns the outcomes in the order of the kernels.
+fn run_on_all(kernels: Vec<Kernel>, initramfs: &Path) -> Vec<Outcome> {
+    let queue = Mutex::new(VecDeque::from_iter(kernels.into_iter().enumerate()));
+    let next = || queue.lock().ok()?.pop_front();
+    let work = || {
+        let mut outcomes = Vec::new();
+        while let Some((index, kernel)) = next() {
+            outcomes.push((index, run_on(&kernel, initramfs)));
+        }
+        outcomes
+    };
+    let mut outcomes: Vec<(usize, Outcome)> = thread::scope(|scope| {
+        let workers: Vec<_> = (0..step::cpus()).map(|_| scope.spawn(work)).collect();
+        workers.into_iter().flat_map(|worker| worker.join().expect("the work does not panic")).collect()
+    });
+    outcomes.sort_by_key(|(index, _)| *index);
+    outcomes.into_iter().map(|(_, outcome)| outcome).collect()
+}
+
+fn run_on(kernel: &Kernel, initramfs: &Path) -> Outcome {
+    let name = kernel.release.trim_end_matches(FLAVOUR).trim_end_matches('-').to_owned();
+    let (started, mut costs) = (Instant::now(), Costs::new());
+    let machine = Machine { kernel, initramfs, devices: &INSTRUCTION_CLOCK.map(str::to_owned) };
+    let result = machine.run(TIMEOUT, |line| {
+        println!("  {name} | {line}");
+        costs.extend(Cost::from_line(line));
+    });
+    Outcome { kernel: name, costs, elapsed: started.elapsed(), result }
+}
+
+/// Returns the greatest cost of each program over all kernels.
+fn greatest(outcomes: &[Outcome]) -> Costs {
+    let mut greatest = Costs::new();
+    for (name, cost) in outcomes.iter().flat_map(|outcome| &outcome.costs) {
+        let max = greatest.entry(name.clone()).or_default();
+        *max = max.max(*cost);
+    }
+    greatest
+}
+
+fn print_table(outcomes: &[Outcome]) {
+    let widths: Vec<usize> = outcomes.iter().map(|outcome| outcome.kernel.len().max(7) + 2).collect();
+    let line = |first: &str, second: &str, cells: Vec<String>| {
+        let cells: String = cells.iter().zip(&widths).map(|(cell, width)| format!("{cell:>width$}")).collect();
+        println!("{first:<18}{second:>6}{cells}");
+    };
+    println!("\nverified instructions, and bytes of stack as Linux 6.1 counts them");
+    line("", "stack", outcomes.iter().map(|outcome| outcome.kernel.clone()).collect());
+    for (program, Cost { stack_bytes, .. }) in greatest(outcomes) {
+        let cost = |outcome: &Outcome| match outcome.costs.get(&program) {
+            Some(cost) => cost.verified_instructions.to_string(),
+            None => "-".to_owned(),
+        };
+        line(&program, &stack_bytes.to_string(), outcomes.iter().map(cost).collect());
+    }
+    line("seconds", "", outcomes.iter().map(|outcome| format!("{:.0}", outcome.elapsed.as_secs_f32())).collect());
+    line(
+        "",
+        "",
+        outcomes.iter().map(|outcome| if outcome.result.is_ok() { "ok" } else { "FAILED" }.to_owned()).collect(),
+    );
+}

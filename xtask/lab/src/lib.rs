@@ -1,0 +1,13 @@
+//! Real clusters on one machine, for the demo, the tests, chaos and the benchmarks.
+#![forbid(unsafe_code)]
+
+pub mod bench;
+pub mod budget;
+pub mod cards;
+pub mod chaos;
+pub mod cli;
+pub mod demo;
+pub mod kernel;
+pub mod testbed;
+pub mod traffic;
+pub mod vm;

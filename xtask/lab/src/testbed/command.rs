@@ -1,0 +1,233 @@
+//! `cargo xtask lab`.
+
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::process::CommandExt;
+use std::time::Instant;
+
+use anyhow::{Context, Result, bail};
+use clap::Subcommand;
+use xtask::user;
+
+use super::{Config, Fabric, Fault, FaultKind, LISTENER, Lab, Role, Topology, bring_up, down, vip4};
+
+/// The faults that `lab fault` has injected, one per line, so that `lab heal` can undo them.
+const FAULTS_FILE: &str = "faults.jsonl";
+
+/// A cluster in network namespaces.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Bring up a client, nodes, backends with servers, and their network
+    Up(Up),
+    /// Take a lab down. Succeeds if the lab does not exist
+    Down {
+        #[command(flatten)]
+        lab: Name,
+    },
+    /// Run a command on a host: `c1`, `n1`, `b1`, `bridge` or `r1`
+    Exec {
+        #[command(flatten)]
+        lab: Name,
+        host: String,
+        /// The command and its arguments
+        #[arg(last = true, required = true)]
+        command: Vec<OsString>,
+    },
+    /// Show a lab's hosts and their processes
+    Status {
+        #[command(flatten)]
+        lab: Name,
+    },
+    /// Serve the console to this host's browser, and send 50 requests per second, until Ctrl-C
+    Console {
+        #[command(flatten)]
+        lab: Name,
+        /// Port at 127.0.0.1
+        #[arg(long, default_value_t = LISTENER.port())]
+        port: u16,
+    },
+    /// Inject a fault. It lasts until `heal`
+    Fault {
+        #[command(flatten)]
+        lab: Name,
+        #[command(flatten)]
+        fault: FaultArgs,
+    },
+    /// End all faults, and restart killed agents
+    Heal {
+        #[command(flatten)]
+        lab: Name,
+    },
+}
+
+/// A fault, with flags that select a variant of it.
+#[derive(Debug, clap::Args)]
+struct FaultArgs {
+    #[command(flatten)]
+    fault: Fault,
+    /// With `partition`: the same as `partition-one-way`
+    #[arg(long, group = "variant")]
+    one_way: bool,
+    /// With `partition`: the same as `partition-heartbeats`
+    #[arg(long, group = "variant")]
+    heartbeats_only: bool,
+    /// With `disk`, which is short for `frozen-disk`: the same as `full-disk`
+    #[arg(long, group = "variant")]
+    full: bool,
+    /// With `cpu`: the number of busy loops
+    #[arg(long, default_value_t = 4, conflicts_with = "argument")]
+    programs: u16,
+}
+
+impl FaultArgs {
+    fn into_fault(self) -> Result<Fault> {
+        let fault = self.fault;
+        Ok(match fault.kind {
+            FaultKind::Partition if self.one_way => Fault { kind: FaultKind::PartitionOneWay, ..fault },
+            FaultKind::Partition if self.heartbeats_only => Fault { kind: FaultKind::PartitionHeartbeats, ..fault },
+            FaultKind::FrozenDisk if self.full => Fault { kind: FaultKind::FullDisk, ..fault },
+            _ if self.one_way || self.heartbeats_only || self.full => bail!("`{fault}` does not have this flag"),
+            FaultKind::Cpu if fault.argument.is_none() => fault.with(self.programs),
+            _ => fault,
+        })
+    }
+}
+
+#[derive(Debug, clap::Args)]
+struct Name {
+    /// Name of the lab. Several labs can be up at once
+    #[arg(long, default_value = "lab")]
+    name: String,
+}
+
+#[derive(Debug, clap::Args)]
+struct Up {
+    #[command(flatten)]
+    lab: Name,
+    /// Number of nodes
+    #[arg(long, default_value_t = 3)]
+    nodes: u8,
+    /// Number of backends
+    #[arg(long, default_value_t = 3)]
+    backends: u8,
+    /// Connect every host by its own link to a router, instead of a bridge for all
+    #[arg(long)]
+    routed: bool,
+    /// Add the fabrics A and B between nodes and backends. Each backend then has three paths
+    #[arg(long, conflicts_with = "routed")]
+    fabrics: bool,
+    /// Give each node its own disk, which can fail
+    #[arg(long, conflicts_with = "bare")]
+    disks: bool,
+    /// MTU of the nodes' and backends' links
+    #[arg(long, default_value_t = 1600)]
+    mtu: u16,
+    /// Let one node hold each VIP and answer ARP for it. Without this, the client routes to all nodes
+    #[arg(long, conflicts_with_all = ["routed", "bare"])]
+    arp: bool,
+    /// Start only network and servers, no agents
+    #[arg(long)]
+    bare: bool,
+}
+
+pub fn command(args: Args) -> Result<()> {
+    user::become_root("use network namespaces and BPF programs")?;
+    match args.action {
+        Action::Up(args) => up(args),
+        Action::Down { lab } => down(&lab.name),
+        Action::Exec { lab, host, command } => exec(&lab.name, &host, &command),
+        Action::Status { lab } => status(&lab.name),
+        Action::Console { lab, port } => Lab::open(&lab.name)?.serve_console(port),
+        Action::Fault { lab, fault } => inject(&Lab::open(&lab.name)?, &fault.into_fault()?),
+        Action::Heal { lab } => heal(&Lab::open(&lab.name)?),
+    }
+}
+
+fn inject(lab: &Lab, fault: &Fault) -> Result<()> {
+    fault.inject(lab)?;
+    let mut file = File::options().create(true).append(true).open(lab.directory().join(FAULTS_FILE))?;
+    Ok(writeln!(file, "{}", serde_json::to_string(fault)?)?)
+}
+
+fn heal(lab: &Lab) -> Result<()> {
+    lab.heal()?;
+    let faults = fs::read_to_string(lab.directory().join(FAULTS_FILE)).unwrap_or_default();
+    lab.write_file(FAULTS_FILE, "")?;
+    faults.lines().rev().try_for_each(|line| serde_json::from_str::<Fault>(line)?.undo(lab))
+}
+
+fn up(args: Up) -> Result<()> {
+    let started = Instant::now();
+    let fabric = if args.routed { Fabric::Routed } else { Fabric::Switched };
+    let topology = Topology {
+        name: args.lab.name,
+        nodes: args.nodes,
+        backends: args.backends,
+        fabric,
+        between: args.fabrics,
+        mtu: args.mtu,
+    };
+    let mut lab = if args.bare {
+        let lab = Lab::up(&topology)?;
+        lab.serve_in_processes()?;
+        lab
+    } else {
+        let config = Config::standard(&topology);
+        let config = if args.fabrics { config.with_fabrics(&topology) } else { config };
+        bring_up(&topology, &if args.arp { config.with_holders() } else { config }, args.disks)?
+    };
+    if args.arp {
+        lab.route_vips_on_link()?;
+    }
+    lab.keep()?;
+    println!("lab `{}` is up after {:.1} s", topology.name, started.elapsed().as_secs_f32());
+    print_status(&lab)?;
+    let server = if args.bare { Role::Backend(1).v4() } else { vip4(1) };
+    println!("\ntry: cargo xtask lab exec --name {} c1 -- curl http://{server}/", topology.name);
+    println!("take it down: cargo xtask lab down --name {}", topology.name);
+    Ok(())
+}
+
+fn exec(lab: &str, host: &str, command: &[OsString]) -> Result<()> {
+    let (program, args) = command.split_first().context("name a command to run")?;
+    let error = Lab::open(lab)?.host(host)?.command(program).args(args).exec();
+    Err(error).with_context(|| format!("cannot run {}", program.display()))
+}
+
+fn status(name: &str) -> Result<()> {
+    print_status(&Lab::open(name)?)
+}
+
+fn print_status(lab: &Lab) -> Result<()> {
+    let topology = lab.topology();
+    let processes = lab.processes()?;
+    // `println!` would panic if the reader closes the pipe.
+    let mut out = std::io::stdout().lock();
+    writeln!(out, "{:<8}{:<14}{:<14}runs", "host", "IPv4", "IPv6")?;
+    for role in std::iter::once(Role::Fabric).chain(topology.hosts()) {
+        let name = role.name(topology.fabric);
+        let prefix = format!("{name}-");
+        let mut runs: Vec<String> = processes
+            .iter()
+            .filter_map(|process| {
+                let what = process.label.strip_prefix(&prefix)?;
+                Some(if process.alive() { format!("{what} (pid {})", process.pid) } else { format!("{what} (ended)") })
+            })
+            .collect();
+        if lab.is_dead(&name) {
+            runs.push("dead: drops all frames".into());
+        }
+        let [v4, v6] = role.addresses().map(|address| address.to_string());
+        let (v4, v6) = if name == "bridge" { ("-", "-") } else { (v4.as_str(), v6.as_str()) };
+        writeln!(out, "{name:<8}{v4:<14}{v6:<14}{}", runs.join(", "))?;
+    }
+    writeln!(out, "files: {}", lab.directory().display())?;
+    Ok(())
+}

@@ -1,0 +1,46 @@
+//! HTTP connections that stay open, and send nothing between two requests.
+
+use std::io::BufReader;
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+
+use super::client::{connect, request};
+use super::http::Head;
+use crate::testbed::client_addresses;
+
+/// An open connection.
+#[derive(Debug)]
+pub struct KeptConnection {
+    stream: TcpStream,
+    pub source: SocketAddr,
+    pub target: SocketAddr,
+    /// The backend of the last response. Empty before the first.
+    pub backend: String,
+}
+
+impl KeptConnection {
+    /// Connects, and sends nothing. `number` selects the target and the client's address.
+    pub fn open(targets: &[SocketAddr], number: usize, timeout: Duration) -> Result<Self> {
+        let target = targets[number % targets.len()];
+        let sources = client_addresses(target.ip());
+        let stream = connect(target, Some(sources[number / targets.len() % sources.len()]), timeout)?;
+        Ok(Self { source: stream.local_addr()?, stream, target, backend: String::new() })
+    }
+
+    /// Sends a request.
+    pub fn send(&self) -> Result<()> {
+        request(&self.stream, self.target, "/kept", "Connection: keep-alive")
+    }
+
+    /// Waits for the response to a request.
+    pub fn receive(&mut self, timeout: Duration) -> Result<()> {
+        self.stream.set_read_timeout(Some(timeout.max(Duration::from_millis(1))))?;
+        let mut input = BufReader::new(&self.stream);
+        let body = Head::read(&mut input)?.context("the server closed the connection")?.read_body(&mut input)?;
+        let backend = body.lines().find_map(|line| line.strip_prefix("backend: "));
+        backend.context("no backend in the response")?.clone_into(&mut self.backend);
+        Ok(())
+    }
+}

@@ -1,0 +1,124 @@
+//! HTTP requests at a fixed rate, each over a new connection.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use serde::Serialize;
+
+use super::{Response, fetch};
+use crate::testbed::client_addresses;
+
+const ERRORS_KEPT: usize = 10;
+
+/// Requests to send. The rate does not depend on responses: a late one does not delay other requests while threads are
+/// free.
+#[derive(Clone, Debug)]
+pub struct Load {
+    /// Servers, which get requests in turn.
+    pub targets: Vec<SocketAddr>,
+    pub per_second: u32,
+    pub duration: Duration,
+    /// Maximum number of simultaneous requests.
+    pub threads: usize,
+    /// Time after which a request counts as failed.
+    pub timeout: Duration,
+}
+
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct LoadReport {
+    pub sent: u64,
+    /// Requests with a correct response.
+    pub ok: u64,
+    pub failed: u64,
+    pub backends: BTreeMap<String, u64>,
+    /// Messages of the first failures.
+    pub errors: Vec<String>,
+    pub median_us: u64,
+    pub p99_us: u64,
+    pub max_us: u64,
+    /// Greatest delay of a request after its planned time. More than a few milliseconds mean that CPU time or `threads`
+    /// were too few.
+    pub lateness_max_us: u64,
+}
+
+impl Load {
+    /// Returns a load with 64 threads and a timeout of 5 seconds.
+    pub fn new(targets: Vec<SocketAddr>, per_second: u32, duration: Duration) -> Self {
+        Self { targets, per_second, duration, threads: 64, timeout: Duration::from_secs(5) }
+    }
+
+    /// Sends all requests and waits for the last response.
+    pub fn run(&self) -> LoadReport {
+        self.run_until(&AtomicBool::new(false), |_, _| {})
+    }
+
+    /// As [`Load::run`], but ends early if `stop` is set, and calls `on_response` with the number and response of each
+    /// request.
+    pub fn run_until(&self, stop: &AtomicBool, on_response: impl Fn(u64, &Response) + Sync) -> LoadReport {
+        let rate = f64::from(self.per_second.max(1));
+        let total = if self.targets.is_empty() { 0 } else { (rate * self.duration.as_secs_f64()) as u64 };
+        let next = AtomicU64::new(0);
+        let started = Instant::now();
+        let outcome = Mutex::new((LoadReport::default(), Vec::new()));
+        thread::scope(|scope| {
+            for _ in 0..self.threads {
+                scope.spawn(|| {
+                    while !stop.load(Ordering::Relaxed) {
+                        let number = next.fetch_add(1, Ordering::Relaxed);
+                        if number >= total {
+                            return;
+                        }
+                        let due = started + Duration::from_secs_f64(number as f64 / rate);
+                        thread::sleep(due.saturating_duration_since(Instant::now()));
+                        let late = due.elapsed();
+                        let result = self.send(number);
+                        if let Ok(response) = &result {
+                            on_response(number, response);
+                        }
+                        let mut outcome = outcome.lock().expect("no thread panics while it counts");
+                        let (report, times) = &mut *outcome;
+                        report.count(result, started.elapsed(), late, times);
+                    }
+                });
+            }
+        });
+        let (mut report, mut times) = outcome.into_inner().expect("no thread panics while it counts");
+        times.sort_unstable();
+        let at = |share: f64| times.get((times.len() as f64 * share) as usize).copied().unwrap_or_default();
+        (report.median_us, report.p99_us) = (at(0.5), at(0.99));
+        report.max_us = times.last().copied().unwrap_or_default();
+        report
+    }
+
+    fn send(&self, number: u64) -> anyhow::Result<Response> {
+        let target = self.targets[number as usize % self.targets.len()];
+        // Change the source only after all targets had their turn, so that every pair of source and target occurs.
+        let sources = client_addresses(target.ip());
+        let source = sources[(number as usize / self.targets.len()) % sources.len()];
+        fetch(target, &format!("/{number}"), Some(source), self.timeout)
+    }
+}
+
+impl LoadReport {
+    fn count(&mut self, result: anyhow::Result<Response>, at: Duration, late: Duration, times: &mut Vec<u64>) {
+        self.sent += 1;
+        self.lateness_max_us = self.lateness_max_us.max(late.as_micros() as u64);
+        match result {
+            Ok(response) => {
+                self.ok += 1;
+                *self.backends.entry(response.backend).or_default() += 1;
+                times.push(response.elapsed.as_micros() as u64);
+            }
+            Err(error) => {
+                self.failed += 1;
+                if self.errors.len() < ERRORS_KEPT {
+                    self.errors.push(format!("after {:.1} s: {error:#}", at.as_secs_f64()));
+                }
+            }
+        }
+    }
+}

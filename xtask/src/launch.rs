@@ -1,0 +1,95 @@
+//! The commands of the program `lab`. Each installs and builds what it needs, and passes its command line on.
+
+use std::env;
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+
+use anyhow::{Context as _, Result};
+
+use crate::build::{Built, CALL_SERVER, LAB, Profile, REDIRECTOR};
+use crate::setup::{self, Purpose};
+use crate::{step, user};
+
+/// Arguments that only `lab` parses.
+#[derive(clap::Args, Debug)]
+#[command(disable_help_flag = true)]
+pub struct Args {
+    /// Run this command with --help to list them.
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    arguments: Vec<OsString>,
+}
+
+impl Args {
+    fn has(&self, word: &str) -> bool {
+        self.arguments.iter().any(|argument| argument == word)
+    }
+
+    fn asks_for_help(&self) -> bool {
+        self.has("--help") || self.has("-h")
+    }
+}
+
+/// Runs `cargo xtask demo`.
+pub fn demo(args: &Args) -> Result<()> {
+    if args.asks_for_help() {
+        return without_product();
+    }
+    user::become_root(setup::WHY_ROOT)?;
+
+    println!("The demo runs in network namespaces on this machine. Times measured on 2 cores:");
+    if !step::target().join("debug/redirector").exists() {
+        println!("    7 minutes  install missing tools and build, the first time only");
+    }
+    if args.has("standby") {
+        println!("   40 seconds  make 100 calls and kill their server, twice\n");
+        return with_product(Purpose::StandbyDemo, Profile::Dev);
+    }
+    println!("   20 seconds  send requests through a cluster of 3 nodes, and kill one of them\n");
+    with_product(Purpose::Demo, Profile::Dev)
+}
+
+/// Runs `cargo xtask lab`. Only `up` builds the product, so that its binary does not change under a running lab.
+pub fn lab(args: &Args) -> Result<()> {
+    let is_up = args.arguments.first().is_some_and(|action| action == "up");
+    if !is_up || args.asks_for_help() {
+        return without_product();
+    }
+    with_product(Purpose::Demo, Profile::Dev)
+}
+
+/// Runs `cargo xtask chaos`.
+pub fn chaos(args: &Args) -> Result<()> {
+    if args.asks_for_help() {
+        return without_product();
+    }
+    let has_group = args.has("standby") || args.has("--site=standby");
+    with_product(if has_group { Purpose::StandbyChaos } else { Purpose::Demo }, Profile::Dev)
+}
+
+/// Runs `cargo xtask bench`. Measurements that need other programs install them.
+pub fn bench(args: &Args) -> Result<()> {
+    if args.asks_for_help() || args.has("--from") {
+        return without_product();
+    }
+    with_product(Purpose::Demo, Profile::Release)
+}
+
+fn with_product(purpose: Purpose, profile: Profile) -> Result<()> {
+    user::become_root(setup::WHY_ROOT)?;
+    if env::var_os("REDIRECTOR_BIN").is_some() {
+        setup::install_programs(purpose)?;
+        return exec(&profile.build(&[LAB])?);
+    }
+    exec(&setup::install_during(purpose, || profile.build(&[REDIRECTOR, CALL_SERVER, LAB]))?)
+}
+
+fn without_product() -> Result<()> {
+    exec(&Profile::Dev.build(&[LAB])?)
+}
+
+/// Replaces this process by `lab`, which must get Ctrl-C to take its hosts down.
+fn exec(built: &Built) -> Result<()> {
+    let lab = built.program(LAB)?;
+    Err(Command::new(lab).args(env::args_os().skip(1)).exec()).with_context(|| format!("cannot run {}", lab.display()))
+}

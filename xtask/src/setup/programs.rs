@@ -1,0 +1,116 @@
+//! The programs that commands need, and where they come from.
+
+use clap::ValueEnum;
+
+const NGINX_STREAM: &str = "nginx/modules/ngx_stream_module.so";
+
+/// What to prepare the machine for. Each includes the build.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Purpose {
+    /// Build everything.
+    Build,
+    /// Run the demo, the lab and chaos.
+    Demo,
+    /// Run the demo of hot standby.
+    StandbyDemo,
+    /// Run chaos with a standby group.
+    StandbyChaos,
+    /// Build the packages.
+    Package,
+    /// Run the default tier of tests.
+    Test,
+    /// Run the tests of CI.
+    Ci,
+    /// Run the long tests too.
+    LongTests,
+    /// Run all tests, and check the dependencies.
+    Full,
+    /// Run the benchmarks that compare with other balancers.
+    Bench,
+}
+
+impl Purpose {
+    /// Returns whether this purpose needs all programs of the other.
+    pub(super) fn includes(self, other: Self) -> bool {
+        let smaller: &[Self] = match self {
+            Self::Build | Self::Demo | Self::Package => &[],
+            Self::StandbyDemo | Self::StandbyChaos | Self::Test | Self::Bench => &[Self::Demo],
+            Self::Ci => &[Self::Test, Self::StandbyDemo, Self::Package],
+            Self::LongTests => &[Self::Ci, Self::StandbyChaos],
+            Self::Full => &[Self::LongTests],
+        };
+        self == other || smaller.iter().any(|purpose| purpose.includes(other))
+    }
+}
+
+/// A program that a command runs.
+pub(super) struct Program {
+    pub(super) name: &'static str,
+    pub(super) source: Source,
+    pub(super) purpose: Purpose,
+    pub(super) why: &'static str,
+}
+
+impl Program {
+    /// Returns the name of the service that its package may start.
+    pub(super) fn service(&self) -> &'static str {
+        if self.name == "initdb" { "postgresql" } else { self.name }
+    }
+}
+
+pub(super) enum Source {
+    Debian { package: &'static str },
+    Cargo { version: &'static str },
+}
+
+const fn debian(name: &'static str, package: &'static str, purpose: Purpose, why: &'static str) -> Program {
+    Program { name, source: Source::Debian { package }, purpose, why }
+}
+
+const fn cargo(name: &'static str, version: &'static str, purpose: Purpose, why: &'static str) -> Program {
+    Program { name, source: Source::Cargo { version }, purpose, why }
+}
+
+pub(super) const PROGRAMS: &[Program] = &[
+    debian("ip", "iproute2", Purpose::Demo, "creates the lab's network namespaces"),
+    debian("ethtool", "ethtool", Purpose::Demo, "disables offloads that change packets before XDP sees them"),
+    debian("nft", "nftables", Purpose::Demo, "partitions the lab's hosts"),
+    debian("mkfs.ext4", "e2fsprogs", Purpose::Demo, "formats the disks of the lab's hosts"),
+    debian("sipp", "sip-tester", Purpose::StandbyDemo, "makes the calls in the demo of hot standby"),
+    debian("initdb", "postgresql", Purpose::StandbyChaos, "creates the database whose writes chaos checks"),
+    debian("strip", "binutils", Purpose::Package, "removes the symbols from the packaged binary"),
+    debian("dpkg-deb", "dpkg", Purpose::Package, "builds the .deb"),
+    debian("rpmbuild", "rpm", Purpose::Package, "builds the .rpm"),
+    debian("debootstrap", "debootstrap", Purpose::LongTests, "installs a clean Debian for the test of the package"),
+    debian("systemd-nspawn", "systemd-container", Purpose::LongTests, "boots it"),
+    debian("keepalived", "keepalived", Purpose::Bench, "is the reference in failover measurements"),
+    debian("haproxy", "haproxy", Purpose::Bench, "is a balancer to compare with"),
+    debian("ipvsadm", "ipvsadm", Purpose::Bench, "configures IPVS, a balancer to compare with"),
+    debian("nginx", "nginx", Purpose::Bench, "is the web server in the comparison"),
+    debian("nginx", "nginx", Purpose::Test, "is the application in the tests of the examples"),
+    debian(NGINX_STREAM, "libnginx-mod-stream", Purpose::Bench, "makes nginx a balancer to compare with"),
+    debian("nsd", "nsd", Purpose::Bench, "is the DNS server in the comparison"),
+    debian("wrk", "wrk", Purpose::Bench, "sends HTTP requests"),
+    debian("dnsperf", "dnsperf", Purpose::Bench, "sends DNS queries"),
+    debian("iperf3", "iperf3", Purpose::Bench, "measures throughput"),
+    debian("qemu-system-x86_64", "qemu-system-x86", Purpose::Ci, "boots other kernels"),
+    debian("busybox", "busybox-static", Purpose::Ci, "is the userspace of those kernels"),
+    debian("bird", "bird2", Purpose::Test, "announces the routes to VIPs by BGP"),
+    debian("script", "bsdutils", Purpose::Ci, "gives a command a terminal"),
+    debian("sysctl", "procps", Purpose::Test, "is a fix that `status` proposes"),
+    debian("curl", "curl", Purpose::Test, "is the client in the tests of the API"),
+    debian("prometheus", "prometheus", Purpose::Test, "scrapes the metrics, and evaluates the alerts"),
+    debian("promtool", "prometheus", Purpose::Test, "checks the names of the metrics, and the alerts"),
+    debian("chromium", "chromium", Purpose::Ci, "opens the console"),
+    debian("mariadbd", "mariadb-server-core", Purpose::Ci, "counts connections of probes that it takes for errors"),
+    debian("knotd", "knot", Purpose::Ci, "is the DNS server in tests"),
+    debian("redis-server", "redis-server", Purpose::Test, "is the database in the test of one active backend"),
+    debian("nsupdate", "bind9-dnsutils", Purpose::Ci, "changes its records; `dig` reads them"),
+    debian("openssl", "openssl", Purpose::Test, "makes and serves old certificates"),
+    debian("sqlite3", "sqlite3", Purpose::Ci, "is a database in the replicated directory"),
+    debian("cpio", "cpio", Purpose::Ci, "packs the initramfs for other kernels"),
+    debian("xz", "xz-utils", Purpose::Ci, "decompresses their modules"),
+    cargo("cargo-nextest", "0.9.143", Purpose::Test, "runs the tests"),
+    cargo("fsx", "0.3.2", Purpose::Ci, "exercises the replicated directory"),
+    cargo("cargo-deny", "0.22.3", Purpose::Full, "checks the licences of dependencies"),
+];

@@ -1,0 +1,81 @@
+//! The three tiers of tests, as filtersets of nextest. Each tier contains the one before it.
+
+use crate::build::Profile;
+use crate::setup::Purpose;
+
+/// The cluster tests of the default tier: one for each promise of the README.
+pub(super) const PROMISES: &[&str] = &[
+    // Connections survive the death of a node.
+    "nodes::failures::silent_node_failure_breaks_no_connection",
+    // The next owner already has a copy of the connection.
+    "connections::replicated::replicated_flows_survive_failure_of_any_node",
+    // All nodes are active, for IPv4 and IPv6.
+    "traffic::services::all_services_reply",
+    // A cluster with one command on each host.
+    "sites::getting_started::getting_started_leads_to_a_redundant_cluster_that_serves",
+    // Each kind of site.
+    "sites::two_servers::two_servers_share_the_load_and_survive_each_other",
+    "sites::floating::floating_addresses_follow_the_application_and_do_not_move_back",
+    "sites::database::only_one_server_takes_writes",
+    "standby::example::example_fails_over_with_an_application_of_another_user",
+    "sites::nat::translated_connections_survive_a_node",
+    "vips::bgp::router_sends_only_to_nodes_that_announce_routes",
+    "sites::convert::converted_pair_serves_and_fails_over",
+    // Every node has a console and metrics.
+    "monitoring::listener::listener_only_reads_and_survives_hostile_clients",
+    // The everyday commands: `get` and `why`, `apply`, `drain`, `upgrade`.
+    "cli::matches_traffic::commands_match_traffic_during_node_failure",
+    "cluster::consensus::config_change_reaches_all_nodes_and_migrations_end",
+    "nodes::drain::drained_node_fails_and_returns_without_loss",
+    "upgrades::two_nodes_and_a_witness_are_upgraded_without_a_broken_connection",
+];
+
+/// Tests that take many minutes, boot systemd, or build the product again.
+const LONG_TESTS: &str = "test(/(^|::)long::/) | test(=known_bugs_are_found)";
+
+/// How much a run covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Tier {
+    /// Lint, all tests without a cluster, the simulation, and [`PROMISES`].
+    Default,
+    /// Also all other cluster tests, and two kernels.
+    Ci,
+    /// Also the long tests, all kernels and NICs, and the rules for dependencies.
+    Full,
+}
+
+impl Tier {
+    /// Returns the filterset of its tests.
+    pub(super) fn filter(self) -> String {
+        match self {
+            Self::Default => {
+                let promises: Vec<String> = PROMISES.iter().map(|name| format!("test(={name})")).collect();
+                format!("(not (binary(e2e) | {LONG_TESTS}) | {})", promises.join(" | "))
+            }
+            Self::Ci => format!("(not ({LONG_TESTS}))"),
+            Self::Full => "all()".to_owned(),
+        }
+    }
+
+    pub(super) fn profile(self) -> Profile {
+        if self == Self::Default { Profile::Dev } else { Profile::Optimised }
+    }
+
+    pub(super) fn purpose(self) -> Purpose {
+        match self {
+            Self::Default => Purpose::Test,
+            Self::Ci => Purpose::Ci,
+            Self::Full => Purpose::Full,
+        }
+    }
+
+    /// Returns the number of seeds for the simulation, besides those that its tests use.
+    pub(super) fn seeds(self) -> u64 {
+        if self == Self::Default { 4 } else { 50 }
+    }
+
+    /// Returns how many clusters share a CPU. The default tier must also pass on a busy machine.
+    pub(super) fn clusters_per_cpu(self) -> usize {
+        if self == Self::Default { 1 } else { 2 }
+    }
+}
