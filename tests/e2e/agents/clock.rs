@@ -70,7 +70,7 @@ fn no_decision_reads_the_wall_clock() -> Result<()> {
         "transport/src/pki/",
         "src/cli/",
         "base/src/moment.rs",
-        "standby/src/files/fuse.rs",
+        "standby/src/files/calls.rs",
         "health/src/doctor/latency_check.rs",
         "health/src/shedding/capacity.rs",
         "agent/src/member/commands.rs",

@@ -200,13 +200,42 @@ fn scrub_repairs_a_block_without_a_reader(site: &GroupSite) -> Result<()> {
     wait_for_repair(site, repairs, "unread", &data)
 }
 
+fn changes_on_stopped_hosts_destroy_nothing(site: &GroupSite) -> Result<()> {
+    let data = pattern(1 << 20);
+    let (active, _) = site.wait_until_redundant()?;
+    let path = mount(site, &active).join("overwritten");
+    write_synced(&path, &vec![1; data.len()])?;
+    let file = File::options().write(true).open(&path)?;
+    file.write_all_at(&data, 0)?;
+    file.sync_all()?;
+    drop(file);
+
+    // The host that stops last is the only one in sync, so its copy is promoted.
+    for node in [GroupSite::other(&active), &active] {
+        let supervisor = site.supervisor(node)?;
+        supervisor.signal(libc::SIGTERM);
+        wait_until("the supervisor ends", || Ok(!supervisor.alive()))?;
+    }
+    flip_bit(&plain(site, &active).join("overwritten"), 300_000)?;
+    fs::write(plain(site, GroupSite::other(&active)).join("added"), "by an operator")?;
+    heal(site, |node| start(site, node))?;
+
+    wait_at_most(SCRUB_TIMEOUT, "both hosts have the good block", || {
+        Ok(BOTH.iter().all(|node| has(&plain(site, node).join("overwritten"), &data)))
+    })?;
+    let kept = set_aside(site, GroupSite::other(&active))?;
+    ensure!(kept.iter().any(|directory| has(&directory.join("added"), b"by an operator")), "not in {kept:?}");
+    Ok(())
+}
+
 #[test]
 fn damaged_copy_is_repaired_from_the_good_one() -> Result<()> {
     with_site("damaged", GroupOptions::default(), |site| {
         heal(site, |node| start(site, node))?;
         emptied_active_host_hands_over_and_is_repaired(site).context("removed plain files")?;
         good_block_wins_after_a_switchover(site).context("a flipped bit")?;
-        scrub_repairs_a_block_without_a_reader(site).context("the scrub")
+        scrub_repairs_a_block_without_a_reader(site).context("the scrub")?;
+        changes_on_stopped_hosts_destroy_nothing(site).context("stopped hosts")
     })
 }
 

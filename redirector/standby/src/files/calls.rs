@@ -37,7 +37,7 @@ pub(super) fn since_1970(time: SystemTime) -> Timestamp {
 }
 
 /// Returns the time for a change. All hosts store that of the active instance, so that their manifests are equal.
-fn now() -> Timestamp {
+pub(super) fn now() -> Timestamp {
     since_1970(SystemTime::now())
 }
 

@@ -23,7 +23,7 @@ use rustix::fs::{Mode, OFlags};
 use rustix::mount::{UnmountFlags, unmount};
 
 use super::Files;
-use super::calls::{Inode, since_1970};
+use super::calls::{Inode, now, since_1970};
 use super::store;
 use crate::stream::operation::{Attributes, EntryKind, Timestamp};
 
@@ -141,7 +141,10 @@ fn caching(may_cache: bool) -> FopenFlags {
 }
 
 fn timestamp(time: TimeOrNow) -> Timestamp {
-    since_1970(if let TimeOrNow::SpecificTime(time) = time { time } else { SystemTime::now() })
+    match time {
+        TimeOrNow::SpecificTime(time) => since_1970(time),
+        TimeOrNow::Now => now(),
+    }
 }
 
 impl Directory {

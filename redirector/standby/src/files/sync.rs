@@ -81,6 +81,12 @@ impl Files {
         Ok(sent)
     }
 
+    /// Makes all changes durable, and stores their checksums.
+    pub(crate) fn settle(&self) -> io::Result<()> {
+        let flush = self.lock().store.flush_all()?;
+        self.complete(&flush, None)
+    }
+
     /// Runs a flush without the lock, and records its result.
     pub(super) fn complete(&self, flush: &Flush, position: Option<Position>) -> io::Result<()> {
         flush.run()?;

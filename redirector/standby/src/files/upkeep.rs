@@ -81,15 +81,12 @@ impl Upkeep {
             return Ok(());
         }
         self.settle_at = Time::now() + SETTLE_INTERVAL;
-        let state = files.lock();
-        let changes = state.store.changes();
+        let changes = files.lock().store.changes();
         if changes == self.settled_changes {
             return Ok(());
         }
-        let flush = state.store.flush_all()?;
-        drop(state);
 
-        files.complete(&flush, None)?;
+        files.settle()?;
         self.settled_changes = changes;
         // An older image must be behind this copy even if the application never syncs. On a standby, this does nothing.
         drop(files.sync(ROOT, None, true));

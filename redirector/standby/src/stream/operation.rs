@@ -1,10 +1,10 @@
 //! What the active instance sends to a standby. Paths are relative to the replicated directory.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::sync::Arc;
 
-use redirector_policy::lease::{History, Position};
+use redirector_policy::lease::{History, Position, Token};
 use serde::{Deserialize, Serialize};
 
 use crate::files::store::checksums::Checksums;
@@ -40,6 +40,19 @@ pub(crate) struct Listing {
     pub(crate) buckets: BTreeSet<u16>,
     /// All entries of these buckets, each after its parent.
     pub(crate) entries: Vec<ListedEntry>,
+    pub(crate) recovered: RecoveredFiles,
+}
+
+/// The files that a copy could not verify when it was promoted after a crash, by their paths at that time.
+pub(crate) type RecoveredFiles = BTreeMap<OsString, Recovered>;
+
+/// One of the [`RecoveredFiles`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Recovered {
+    /// The generation that began with it.
+    pub(crate) token: Token,
+    /// A digest of its checksums at that time.
+    pub(crate) content: u64,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

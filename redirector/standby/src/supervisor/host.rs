@@ -19,7 +19,7 @@ use tokio::net::UnixListener;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::storage::{lock, take_over_mode};
 use crate::application::Program;
@@ -34,6 +34,9 @@ use crate::stream::Writer;
 
 /// Time between two checks of all sections against their checksums.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long an ending supervisor waits for its disk.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a supervisor needs to know.
 #[derive(Clone, Debug)]
@@ -103,6 +106,15 @@ impl Host {
         let (is_fit, problem, news) = (AtomicBool::new(false), Mutex::default(), Notify::new());
         let replica = Arc::new(Replica { copy, writer, checkpoints, files, credentials, is_fit, problem, news });
         Ok(Self { replica, disk, damage, data, _mount: mount, _runtime: runtime })
+    }
+
+    /// Stores the checksums of all data, so that the next supervisor can verify all of it.
+    pub(super) async fn settle_files(&self) {
+        let Some(files) = self.replica.files.clone() else { return };
+        let settled = async { timeout(SETTLE_TIMEOUT, self.data.spawn_blocking(move || files.settle())).await?? };
+        if let Err(error) = settled.await {
+            tracing::warn!(%error, "cannot sync the replicated directory: the next start treats this stop as a crash");
+        }
     }
 }
 

@@ -86,6 +86,7 @@ pub async fn run(
         }
         supervisor.step(Time::now())?;
         if supervisor.has_ended(Time::now()) {
+            supervisor.host.settle_files().await;
             return Ok(());
         }
         tokio::select! {

@@ -18,7 +18,7 @@ use redirector_base::file;
 use redirector_policy::lease::History;
 use serde::{Deserialize, Serialize};
 
-use crate::stream::operation::EntryKind;
+use crate::stream::operation::{EntryKind, RecoveredFiles};
 
 const FORMAT: &[u8] = b"redirector-manifest-1\n";
 
@@ -47,6 +47,8 @@ pub(super) enum Record {
     },
     /// Withdraws the promises for an entry and everything below it.
     Withdraw(OsString),
+    /// Replaces the last record of this kind.
+    Recovered(RecoveredFiles),
 }
 
 pub(super) struct Journal {

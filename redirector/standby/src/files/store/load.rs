@@ -10,17 +10,26 @@ use rustix::fs::OFlags;
 
 use super::checksums::EXTENT;
 use super::damage::Damage;
-use super::journal::{Journal, Record};
+use super::journal::{Extents, Journal, Record};
 use super::manifest::{Item, Manifest, take_subtree};
 use super::plain::Plain;
+use super::unverified::{Author, Unverified};
 use super::{Store, files_in};
-use crate::stream::operation::{Attributes, Entry, EntryKind};
+use crate::stream::operation::{Attributes, Entry, EntryKind, RecoveredFiles};
 
 /// What the journal promises for one entry.
 struct Promise {
     kind: EntryKind,
     size: u64,
     extents: BTreeMap<u64, Option<Vec<u64>>>,
+}
+
+/// What the journal says after its last record.
+#[derive(Default)]
+struct Replayed {
+    history: History,
+    promises: BTreeMap<PathBuf, Promise>,
+    recovered: RecoveredFiles,
 }
 
 impl Store {
@@ -30,7 +39,7 @@ impl Store {
         fs::create_dir_all(storage.join("manifest"))?;
         let (mut journal, records) = Journal::open(&storage.join("manifest/journal"))?;
         fs::File::open(storage)?.sync_all()?;
-        let (history, mut promises) = replay(records);
+        let Replayed { history, mut promises, recovered } = replay(records);
         // Until the copy is part of a group, the operator may put any files there.
         if history.position.is_none() {
             journal.commit(&[Record::Withdraw("".into())])?;
@@ -44,6 +53,7 @@ impl Store {
             history,
             manifest: Manifest::default(),
             damage: Damage::default(),
+            unverified: Unverified { found: BTreeMap::new(), recovered },
             status: Default::default(),
         };
         for entry in store.plain.list(Path::new(""))? {
@@ -83,6 +93,11 @@ impl Store {
         if !item.is_settled() {
             item.changed_at = now;
         }
+        if !item.is_settled() && item.kind == EntryKind::File {
+            // A crash between the creation of a file and its mark leaves an empty file.
+            let is_own = item.promised.is_some() || item.size() == 0 || self.plain.is_own(&path)?;
+            self.unverified.found.insert(path.clone(), if is_own { Author::Group } else { Author::OtherProgram });
+        }
         self.manifest.insert(path, item);
         Ok(())
     }
@@ -105,29 +120,32 @@ fn promised_item(promise: Promise, attributes: Attributes) -> Item {
     item
 }
 
-fn replay(records: Vec<Record>) -> (History, BTreeMap<PathBuf, Promise>) {
-    let (mut history, mut promises) = (History::default(), BTreeMap::new());
+impl Promise {
+    fn amend(&mut self, size: u64, extents: Extents) {
+        self.size = size;
+        self.extents.extend(extents);
+        self.extents.split_off(&size.div_ceil(EXTENT));
+    }
+}
+
+fn replay(records: Vec<Record>) -> Replayed {
+    let mut replayed = Replayed::default();
     for record in records {
-        let (path, size, extents) = match record {
-            Record::History(next) => {
-                history = next;
-                continue;
-            }
-            Record::Withdraw(path) => {
-                take_subtree(&mut promises, path.as_ref());
-                continue;
-            }
+        match record {
+            Record::History(history) => replayed.history = history,
+            Record::Recovered(recovered) => replayed.recovered = recovered,
+            Record::Withdraw(path) => drop(take_subtree(&mut replayed.promises, path.as_ref())),
             Record::Promise { path, kind, size, extents } => {
-                promises.insert(path.clone().into(), Promise { kind, size, extents: BTreeMap::new() });
-                (path, size, extents)
+                let mut promise = Promise { kind, size, extents: BTreeMap::new() };
+                promise.amend(size, extents);
+                replayed.promises.insert(path.into(), promise);
             }
-            Record::Amend { path, size, extents } => (path, size, extents),
-        };
-        if let Some(promise) = promises.get_mut(Path::new(&path)) {
-            promise.size = size;
-            promise.extents.extend(extents);
-            promise.extents.split_off(&size.div_ceil(EXTENT));
+            Record::Amend { path, size, extents } => {
+                if let Some(promise) = replayed.promises.get_mut(Path::new(&path)) {
+                    promise.amend(size, extents);
+                }
+            }
         }
     }
-    (history, promises)
+    replayed
 }

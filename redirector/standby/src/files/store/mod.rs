@@ -19,12 +19,13 @@ mod promises;
 mod resync;
 #[cfg(test)]
 mod tests;
+mod unverified;
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, UNIX_EPOCH};
 
 use damage::{Damage, is_missing};
 use journal::Journal;
@@ -32,9 +33,11 @@ use manifest::{Item, Manifest, moved};
 use parking_lot::Mutex;
 use plain::Plain;
 pub(crate) use promises::Flush;
+use redirector_base::moment::Moment;
 use redirector_policy::lease::{Condition, FileState, History, Origin, Token};
 use rustix::fs::{OFlags, StatVfs};
 use rustix::io::Errno;
+use unverified::Unverified;
 
 use crate::stream::operation::{Attributes, Entry, FileChange};
 
@@ -65,6 +68,7 @@ pub(crate) struct Store {
     history: History,
     manifest: Manifest,
     damage: Damage,
+    unverified: Unverified,
     status: Arc<Mutex<Status>>,
 }
 
@@ -124,6 +128,11 @@ impl Store {
         }
         let mut history = self.history.clone();
         history.begin(token, origin, getrandom::u64()?);
+        // The standbys of a new lineage set aside all files that differ.
+        if history.contains(&self.history) {
+            self.record_recovered(token)?;
+        }
+        self.accept_unverified();
         // The first files must be promised, so that their loss is noticed.
         if self.history.position.is_none() || self.history.is_inconsistent {
             self.settle()?;
@@ -245,7 +254,8 @@ impl Store {
     }
 
     fn place_to_set_aside(&self) -> PathBuf {
-        set_aside_in(&self.storage).join(humantime::format_rfc3339_millis(SystemTime::now()).to_string())
+        let time = UNIX_EPOCH + Duration::from_millis(Moment::now().at_ms);
+        set_aside_in(&self.storage).join(humantime::format_rfc3339_millis(time).to_string())
     }
 
     /// Moves a plain file or directory to the same path below `place`.

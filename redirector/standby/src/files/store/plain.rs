@@ -15,6 +15,10 @@ use rustix::io::Errno;
 
 use crate::stream::operation::{Attributes, Entry, EntryKind, Timestamp};
 
+/// The extended attribute of the files that the group has created. Its value is the inode number, so it is not valid on
+/// a copy of the file. Unlike a record in the journal, it reaches the disk together with the file, and costs no sync.
+const OWN_MARK: &str = "user.redirector";
+
 pub(super) struct Plain {
     path: PathBuf,
     root: File,
@@ -76,12 +80,31 @@ impl Plain {
         let path = Path::new(&entry.path);
         let ((parent, name), private) = (self.parent(path)?, Mode::RWXU);
         match &entry.kind {
-            EntryKind::File => at::mknodat(parent, name, at::FileType::RegularFile, private, 0)?,
+            EntryKind::File => {
+                at::mknodat(parent, name, at::FileType::RegularFile, private, 0)?;
+                self.mark_as_own(path);
+            }
             EntryKind::Directory => at::mkdirat(parent, name, private)?,
             EntryKind::Symlink(target) => at::symlinkat(target, parent, name)?,
         }
         // A change that has failed is not replicated, so nothing of it may stay.
         self.set(path, &entry.attributes).inspect_err(|_| drop(self.remove(path)))
+    }
+
+    /// Marks a file as one of the group. If the file system cannot, a resync only sets aside more than it must.
+    pub(super) fn mark_as_own(&self, path: &Path) {
+        if let Ok(file) = self.file(path, OFlags::RDONLY)
+            && let Ok(metadata) = file.metadata()
+        {
+            let _ = at::fsetxattr(&file, OWN_MARK, &metadata.ino().to_le_bytes(), at::XattrFlags::empty());
+        }
+    }
+
+    /// Returns whether a file has the mark of [`Self::mark_as_own`].
+    pub(super) fn is_own(&self, path: &Path) -> io::Result<bool> {
+        let file = self.file(path, OFlags::RDONLY)?;
+        let mut mark = [0; 8];
+        Ok(at::fgetxattr(&file, OWN_MARK, &mut mark).is_ok() && u64::from_le_bytes(mark) == file.metadata()?.ino())
     }
 
     pub(super) fn remove(&self, path: &Path) -> io::Result<()> {

@@ -92,7 +92,7 @@ impl Store {
     /// Prepares the sync of everything.
     pub(crate) fn flush_all(&self) -> io::Result<Flush> {
         let mut covers = BTreeMap::new();
-        for path in &self.manifest.unsettled {
+        for path in self.manifest.unsettled.iter().filter(|path| !self.unverified.found.contains_key(*path)) {
             covers.insert(path.clone(), self.manifest.get(path)?.size());
         }
         let scope = Scope::FileSystem(self.plain.root().try_clone()?);
@@ -203,7 +203,8 @@ impl Store {
         if !self.journal.is_long() {
             return Ok(());
         }
-        let mut records = vec![Record::History(self.history.clone())];
+        let mut records =
+            vec![Record::History(self.history.clone()), Record::Recovered(self.unverified.recovered.clone())];
         for (path, item) in self.manifest.starting_at(Path::new("")) {
             records.extend(item.promised.map(|size| first_promise(path, item, size, &[])));
         }

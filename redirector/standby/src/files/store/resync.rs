@@ -6,17 +6,27 @@ use std::path::{Path, PathBuf};
 
 use super::Store;
 use super::manifest::BUCKETS;
-use crate::stream::operation::{Differences, Entry, EntryKind, ListedEntry, Listing, Summary};
+use crate::stream::operation::{Differences, Entry, EntryKind, ListedEntry, Listing, RecoveredFiles, Summary};
 
-/// What a standby must change. Both lists have parents before their children.
+/// What a standby must change. All lists have parents before their children.
 #[derive(Default)]
 struct Plan {
     /// Entries that the active instance does not have, or has with another kind.
     obsolete: Vec<PathBuf>,
     /// Files with other content or another size.
     outdated: Vec<PathBuf>,
-    /// Size of the data in the files that are outdated or missing.
+    /// Entries of either sort that are set aside instead, since they may be the only good version.
+    kept: Vec<PathBuf>,
+    /// Size of the data in the files that are missing, or that replace kept ones.
     incoming_bytes: u64,
+}
+
+/// Which of the entries that a resync replaces are set aside.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Keep {
+    All,
+    /// See [`unverified`](super::unverified).
+    Unverified,
 }
 
 impl Store {
@@ -44,13 +54,15 @@ impl Store {
             let entry = Entry { path: path.into(), kind: item.kind.clone(), attributes: item.attributes };
             entries.push(ListedEntry { entry, content: digest.content, data_bytes: item.checksums.data_bytes() });
         }
-        Listing { history: self.history.clone(), is_damaged: !self.damage.is_empty(), buckets, entries }
+        let recovered = self.unverified.recovered.clone();
+        Listing { history: self.history.clone(), is_damaged: !self.damage.is_empty(), buckets, entries, recovered }
     }
 
     /// Takes over the history and the entries of the active instance. Returns the files whose content must follow.
     pub(crate) fn adopt(&mut self, listing: &Listing) -> io::Result<Differences> {
         let mut history = listing.history.clone();
         if listing.buckets.is_empty() {
+            self.accept_unverified();
             self.settle()?;
             self.store_history(history)?;
             return Ok(Differences::new());
@@ -58,24 +70,21 @@ impl Store {
 
         // A damaged source may be unable to finish. After its first attempt, nothing of value is left to keep.
         let is_last_good_copy = listing.is_damaged && !self.history.is_inconsistent;
-        let must_keep = is_last_good_copy || !history.contains(&self.history);
-        if must_keep {
-            let plan = self.plan(listing);
-            self.check_room_to_set_aside(&plan)?;
-        }
+        let keep = if is_last_good_copy || !history.contains(&self.history) { Keep::All } else { Keep::Unverified };
+        let plan = self.plan(listing, keep);
+        self.check_room_to_set_aside(&plan)?;
 
         self.mark_inconsistent()?;
         if listing.buckets.len() == BUCKETS {
             self.damage.is_being_repaired |= !self.damage.is_empty();
             self.accept_damage()?;
         }
-        let plan = self.plan(listing);
-        self.withdraw(&plan.obsolete.iter().chain(&plan.outdated).map(PathBuf::as_path).collect::<Vec<_>>())?;
-        if must_keep {
-            self.set_aside_all(&plan)?;
-        } else {
-            plan.obsolete.iter().rev().try_for_each(|path| self.remove(path))?;
-        }
+        let plan = self.plan(listing, keep);
+        let replaced = plan.obsolete.iter().chain(&plan.outdated).chain(&plan.kept);
+        self.withdraw(&replaced.map(PathBuf::as_path).collect::<Vec<_>>())?;
+        self.set_aside_all(&plan)?;
+        plan.obsolete.iter().rev().try_for_each(|path| self.remove(path))?;
+        self.accept_unverified();
 
         // From here on, an interrupted resync has nothing more to set aside.
         history.is_inconsistent = true;
@@ -86,6 +95,7 @@ impl Store {
     /// Makes the copy durable, and consistent. The active instance has sent all that differed.
     pub(crate) fn end_resync(&mut self) -> io::Result<()> {
         self.settle()?;
+        self.store_recovered(RecoveredFiles::new())?;
         if !self.history.is_inconsistent {
             return Ok(());
         }
@@ -98,17 +108,26 @@ impl Store {
         self.store_history(history)
     }
 
-    fn plan(&mut self, listing: &Listing) -> Plan {
+    fn plan(&mut self, listing: &Listing, keep: Keep) -> Plan {
         let mut listed: BTreeMap<&Path, &ListedEntry> =
             listing.entries.iter().map(|listed| (Path::new(&listed.entry.path), listed)).collect();
+        let token = self.history.position.map(|position| position.token).unwrap_or_default();
+
         let mut plan = Plan::default();
         for (path, digest, item) in self.manifest.digests().filter(|(_, it, _)| listing.buckets.contains(&it.bucket)) {
+            let is_file = item.kind == EntryKind::File;
+            let must_keep =
+                keep == Keep::All || is_file && self.unverified.must_keep(path, digest.content, token, listing);
             match listed.get(path.as_path()).filter(|listed| listed.entry.kind == item.kind) {
-                None => plan.obsolete.push(path.clone()),
-                Some(it) if it.content != digest.content || it.entry.attributes.size != item.attributes.size => {
+                Some(it) if it.content == digest.content && it.entry.attributes.size == item.attributes.size => {
+                    listed.remove(path.as_path());
+                }
+                _ if must_keep => plan.kept.push(path.clone()),
+                Some(_) => {
+                    listed.remove(path.as_path());
                     plan.outdated.push(path.clone());
                 }
-                Some(_) => drop(listed.remove(path.as_path())),
+                None => plan.obsolete.push(path.clone()),
             }
         }
         plan.incoming_bytes = listed.values().map(|listed| listed.data_bytes).sum();
@@ -116,7 +135,7 @@ impl Store {
     }
 
     fn check_room_to_set_aside(&self, plan: &Plan) -> io::Result<()> {
-        if plan.obsolete.is_empty() && plan.outdated.is_empty() || self.check_room(plan.incoming_bytes).is_ok() {
+        if plan.kept.is_empty() || self.check_room(plan.incoming_bytes).is_ok() {
             return Ok(());
         }
         let why = format!(
@@ -129,8 +148,11 @@ impl Store {
     }
 
     fn set_aside_all(&mut self, plan: &Plan) -> io::Result<()> {
+        if plan.kept.is_empty() {
+            return Ok(());
+        }
         let place = self.place_to_set_aside();
-        for path in plan.obsolete.iter().chain(&plan.outdated) {
+        for path in &plan.kept {
             // It may have moved with its directory.
             if self.manifest.get(path).is_ok() {
                 self.set_aside(path, &place)?;

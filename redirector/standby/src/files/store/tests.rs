@@ -175,6 +175,85 @@ fn only_a_diverged_copy_sets_its_files_aside() {
     }
 }
 
+/// Begins a resync, and ends it without the content of the files.
+fn resync(active: &mut Store, standby: &mut Store) {
+    let listing = active.listing(&standby.summary());
+    standby.adopt(&listing).unwrap();
+    standby.end_resync().unwrap();
+}
+
+/// Returns a standby of an empty store.
+fn standby_of(active: &mut Store) -> (TempDir, Store) {
+    let storage = tempfile::tempdir().unwrap();
+    let mut standby = Store::load(storage.path()).unwrap();
+    resync(active, &mut standby);
+    (storage, standby)
+}
+
+/// Restarts twice, with a background sync in between.
+fn restart(storage: &TempDir) -> Store {
+    Store::load(storage.path()).unwrap().settle().unwrap();
+    Store::load(storage.path()).unwrap()
+}
+
+/// Returns the content of a file that was set aside.
+fn kept(storage: &TempDir, path: &str) -> Option<String> {
+    let mut places = fs::read_dir(set_aside_in(storage.path())).ok()?;
+    places.find_map(|place| fs::read_to_string(place.unwrap().path().join(path)).ok())
+}
+
+#[test]
+fn files_of_other_programs_are_set_aside_and_unfinished_writes_are_not() {
+    let (_here, mut active) = begun();
+    let (there, mut standby) = standby_of(&mut active);
+    standby.apply(&create("unfinished", EntryKind::File)).unwrap();
+    standby.apply(&write("unfinished", 0, b"data")).unwrap();
+    put(&mut active, "taken", b"of the group");
+
+    let files = files_in(there.path());
+    let script = "mkdir new; printf added >new/file; printf mine >taken; cp -a unfinished backup";
+    assert!(Command::new("sh").args(["-ec", script]).current_dir(&files).status().unwrap().success());
+    let has_marks = standby.plain.is_own("unfinished".as_ref()).unwrap();
+    resync(&mut active, &mut restart(&there));
+
+    assert_eq!(["new/file", "taken", "backup"].map(|path| kept(&there, path).unwrap()), ["added", "mine", "data"]);
+    // tmpfs has no extended attributes for users before Linux 6.6.
+    let has_attributes = rustix::fs::setxattr(&files, "user.test", b"", rustix::fs::XattrFlags::empty()).is_ok();
+    assert_eq!(has_marks, has_attributes);
+    assert_eq!(kept(&there, "unfinished").is_none(), has_attributes);
+    assert_eq!(fs::read_dir(files).unwrap().count(), 1);
+}
+
+#[test]
+fn unverified_content_of_a_recovered_copy_does_not_destroy_the_other_version() {
+    let (here, mut active) = begun();
+    let (there, mut standby) = standby_of(&mut active);
+    for store in [&mut active, &mut standby] {
+        for path in ["damaged", "intact"] {
+            put(store, path, b"old!");
+            store.apply(&write(path, 0, b"good")).unwrap();
+            fsync(store, path).unwrap();
+        }
+    }
+    fs::write(files_in(here.path()).join("damaged"), "food").unwrap();
+
+    let mut active = restart(&here);
+    active.begin_generation(Token(2), Origin::Recovered).unwrap();
+    active.apply(&write("intact", 0, b"next")).unwrap();
+    active.settle().unwrap();
+    let mut active = restart(&here);
+    active.begin_generation(Token(3), Origin::Recovered).unwrap();
+    let mut standby = restart(&there);
+    resync(&mut active, &mut standby);
+    assert_eq!(kept(&there, "damaged").as_deref(), Some("good"));
+    assert_eq!(kept(&there, "intact"), None);
+
+    fs::remove_dir_all(set_aside_in(there.path())).unwrap();
+    active.apply(&write("damaged", 0, b"next")).unwrap();
+    resync(&mut active, &mut standby);
+    assert_eq!(kept(&there, "damaged"), None, "a standby that has been compared keeps nothing more");
+}
+
 #[test]
 fn without_room_to_set_aside_nothing_is_changed() {
     let ((_here, mut active), (there, mut standby)) = (begun(), begun());

@@ -1,0 +1,78 @@
+//! Files that the journal did not fully promise when they were loaded.
+//!
+//! Most are writes that a crash has interrupted, and a resync may replace them. Two cases look the same, but may leave
+//! the only good version on a standby. The standby sets its file aside then:
+//!
+//! - Another program has put the file among the plain files.
+//! - The active host was promoted with other content that it could not verify. That content may be damaged.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use redirector_policy::lease::Token;
+
+use super::Store;
+use super::journal::Record;
+use crate::stream::operation::{Listing, Recovered, RecoveredFiles};
+
+#[derive(Default)]
+pub(super) struct Unverified {
+    /// These files get no promise until the copy is promoted or compared, so another restart finds them again.
+    pub(super) found: BTreeMap<PathBuf, Author>,
+    /// The files that this copy was promoted with, until it is a standby again.
+    pub(super) recovered: RecoveredFiles,
+}
+
+/// Who has created a file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Author {
+    Group,
+    OtherProgram,
+}
+
+impl Store {
+    /// Records the unverified content with which a generation begins.
+    pub(super) fn record_recovered(&mut self, token: Token) -> io::Result<()> {
+        if self.unverified.found.is_empty() {
+            return Ok(());
+        }
+        let mut recovered = self.unverified.recovered.clone();
+        for (path, digest, _) in self.manifest.digests() {
+            if self.unverified.found.contains_key(path) {
+                recovered.insert(path.into(), Recovered { token, content: digest.content });
+            }
+        }
+        self.store_recovered(recovered)
+    }
+
+    pub(super) fn store_recovered(&mut self, recovered: RecoveredFiles) -> io::Result<()> {
+        if recovered != self.unverified.recovered {
+            self.journal.commit(&[Record::Recovered(recovered.clone())])?;
+            self.unverified.recovered = recovered;
+        }
+        Ok(())
+    }
+
+    /// Makes the files that were found a part of the group's data.
+    pub(super) fn accept_unverified(&mut self) {
+        for (path, author) in std::mem::take(&mut self.unverified.found) {
+            if author == Author::OtherProgram {
+                self.plain.mark_as_own(&path);
+            }
+            // Only a change triggers the sync that promises them.
+            self.manifest.tick();
+        }
+    }
+}
+
+impl Unverified {
+    /// Returns whether a standby's file may be the only good version. `token` is the generation of the standby.
+    pub(super) fn must_keep(&self, path: &Path, content: u64, token: Token, listing: &Listing) -> bool {
+        if self.found.get(path) == Some(&Author::OtherProgram) {
+            return true;
+        }
+        let recovered = listing.recovered.get(path.as_os_str());
+        recovered.is_some_and(|recovered| token < recovered.token && content != recovered.content)
+    }
+}
