@@ -138,9 +138,13 @@ pub(crate) fn answering_host(lab: &Lab, target: SocketAddr, timeout: Duration) -
 
 /// Adds the last lines of all processes of a lab to an error.
 pub(crate) fn with_logs<T>(lab: &Lab, result: Result<T>) -> Result<T> {
-    result.with_context(|| {
-        let processes = lab.processes().unwrap_or_default();
-        processes.iter().map(|process| format!("\n--- {}\n{}", process.label, process.log_tail())).collect::<String>()
+    result.map_err(|error| {
+        // The error comes first, since the progress of a run shows only one line.
+        let mut text = format!("{error:#}");
+        for process in lab.processes().unwrap_or_default() {
+            text += &format!("\n--- {}\n{}", process.label, process.log_tail());
+        }
+        error.context(text)
     })
 }
 
