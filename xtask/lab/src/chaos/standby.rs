@@ -11,9 +11,11 @@ use fastrand::Rng;
 use xtask::{setup, step};
 
 use crate::testbed::{Fault, FaultKind, GROUP, GroupOptions, GroupSite, Lab, retry};
+use crate::traffic::postgres::Session;
 use crate::traffic::{POSTGRES_PORT, Workload};
 
 const WRITERS: usize = 4;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Writes that must be acknowledged before the faults, and after them. So a saved image lacks some.
 const PROGRESS_WRITES: usize = 50;
@@ -94,6 +96,8 @@ fn run_episode(site: &GroupSite, workload: &Workload, faults: &[Fault], random: 
     wait_for_writes(workload)?;
     thread::sleep(Duration::from_millis(random.u64(..1_000)));
     site.wait_until_redundant()?;
+    // With SIGTERM as its stop signal, PostgreSQL would wait for this client.
+    let _idle = retry(|| lab.client().run(|| Session::open(site.target, CONNECT_TIMEOUT))?)?;
 
     for fault in faults {
         fault.inject(lab).with_context(|| format!("cannot inject `{fault}`"))?;
@@ -156,7 +160,7 @@ fn supervise(site: &GroupSite, node: &str) -> Result<()> {
     let directory = site.path(node, "mount").display().to_string();
     let postgres = [program("postgres")?, "-D".to_owned(), format!("{directory}/db")];
     let command = [&AS_POSTGRES[..], &postgres.each_ref().map(String::as_str), &SETTINGS].concat();
-    site.supervise(node, &["--directory", &directory], &command).map(drop)
+    site.supervise(node, &["--directory", &directory, "--kill-signal", "SIGINT"], &command).map(drop)
 }
 
 fn program(name: &str) -> Result<String> {

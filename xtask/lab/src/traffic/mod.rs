@@ -9,7 +9,7 @@ mod http;
 mod kept;
 mod load;
 mod long;
-mod postgres;
+pub(crate) mod postgres;
 mod realtime;
 mod recorded;
 mod server;

@@ -10,11 +10,11 @@ use anyhow::{Context as _, Result, bail};
 const STARTUP: &[u8] = b"\0\x03\0\0user\0postgres\0\0";
 
 /// A session of the user `postgres`.
-pub(super) struct Session(BufReader<TcpStream>);
+pub(crate) struct Session(BufReader<TcpStream>);
 
 impl Session {
     /// Connects, and waits until the server is ready. The time limit applies to each step.
-    pub(super) fn open(target: SocketAddr, timeout: Duration) -> Result<Self> {
+    pub(crate) fn open(target: SocketAddr, timeout: Duration) -> Result<Self> {
         let stream = TcpStream::connect_timeout(&target, timeout)?;
         stream.set_read_timeout(Some(timeout))?;
         let mut session = Self(BufReader::new(stream));

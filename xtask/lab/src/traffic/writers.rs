@@ -19,7 +19,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 const TABLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time between two writes of a client.
 const PAUSE: Duration = Duration::from_millis(10);
-/// Writes in each session. After SIGTERM, PostgreSQL waits until all sessions have ended.
+/// Writes in each session.
 const SESSION_WRITES: usize = 50;
 
 /// What the database has kept.
