@@ -7,7 +7,8 @@
 //! | 2 | version, 1 |
 //! | 3 | kind: 1 forwarded, 2 final |
 //! | 4 | id of the sender |
-//! | 5..8 | zero |
+//! | 5 | id of the heartbeat key; 0 if no agent has set one |
+//! | 6..8 | zero |
 //! | 8..12 | cluster id, big endian |
 //! | 12..16 | low half of the slot's version at the sender, big endian |
 //! | 16..24 | tag: SipHash-2-4 of bytes 0..16 and of the inner flow's hash, little endian |
@@ -21,11 +22,11 @@ use crate::packet::headers::{Ipv4, Udp, Wire};
 use crate::packet::{Frame, Packet, protocol};
 use crate::reason::{Reason, StageResult};
 use crate::siphash;
-use crate::tables::{ForwardedBy, LocalNode, Tables};
+use crate::tables::{ForwardedBy, HeartbeatConfig, LocalNode, Tables};
 
 /// The header as integers.
 #[repr(C)]
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct ForwardHeader {
     /// Magic, version, kind, sender and zeros.
     pub start: u64,
@@ -46,15 +47,24 @@ pub const OVERHEAD: usize = 8 + core::mem::size_of::<ForwardHeader>();
 
 /// Creates the header for a packet that `node` forwards.
 #[inline(always)]
-pub fn header(node: &LocalNode, forwarded_by: ForwardedBy, version: u64, hash: FlowHash) -> ForwardHeader {
+pub fn header(
+    node: &LocalNode,
+    keys: &HeartbeatConfig,
+    forwarded_by: ForwardedBy,
+    version: u64,
+    hash: FlowHash,
+) -> ForwardHeader {
     let kind = 1 + u64::from(forwarded_by.is_final());
-    let start = (MAGIC | VERSION << 16 | kind << 24 | u64::from(node.id) << 32).to_le();
+    let start =
+        (MAGIC | VERSION << 16 | kind << 24 | u64::from(node.id) << 32 | u64::from(keys.key_ids[0]) << 40).to_le();
     let middle = (u64::from(node.cluster) << 32 | version & 0xffff_ffff).to_be();
-    ForwardHeader {
-        start,
-        middle,
-        tag: siphash::tag(&node.forward_auth_key, &[start, middle, hash.position_bits()]).to_le(),
-    }
+    ForwardHeader { start, middle, tag: tag(node, &keys.keys[0], &[start, middle, hash.position_bits()]).to_le() }
+}
+
+/// Computes a tag. Its key includes the heartbeat key, so one rotation replaces both.
+#[inline(always)]
+fn tag(node: &LocalNode, heartbeat_key: &[u64; 2], words: &[u64; 3]) -> u64 {
+    siphash::tag(&[node.forward_auth_key[0] ^ heartbeat_key[0], node.forward_auth_key[1] ^ heartbeat_key[1]], words)
 }
 
 /// A forward header that was removed from its packet. Its tag must still be verified with the inner flow.
@@ -67,9 +77,10 @@ pub struct UnverifiedForward {
 impl UnverifiedForward {
     /// Returns who forwarded the packet, if the tag matches the inner flow.
     #[inline(always)]
-    pub fn verify(&self, node: &LocalNode, hash: FlowHash) -> StageResult<ForwardedBy> {
-        let expected =
-            siphash::tag(&node.forward_auth_key, &[self.header.start, self.header.middle, hash.position_bits()]);
+    pub fn verify(&self, node: &LocalNode, keys: &HeartbeatConfig, hash: FlowHash) -> StageResult<ForwardedBy> {
+        let id = (u64::from_le(self.header.start) >> 40) as u8;
+        let key = if id != 0 && id == keys.key_ids[1] { &keys.keys[1] } else { &keys.keys[0] };
+        let expected = tag(node, key, &[self.header.start, self.header.middle, hash.position_bits()]);
         if u64::from_le(self.header.tag) == expected { Ok(self.forwarded_by) } else { Err(Reason::ForwardBadAuth) }
     }
 }
@@ -108,7 +119,7 @@ pub fn unwrap<F: Frame, T: Tables>(
         2 => ForwardedBy::forwarded_final(sender),
         _ => return Err(Reason::ForwardMalformed),
     };
-    if start & 0xff_ffff != MAGIC | VERSION << 16 || start >> 40 != 0 || (middle >> 32) as u32 != node.cluster {
+    if start & 0xff_ffff != MAGIC | VERSION << 16 || start >> 48 != 0 || (middle >> 32) as u32 != node.cluster {
         return Err(Reason::ForwardMalformed);
     }
     let known = match tables.peer(sender) {

@@ -128,7 +128,9 @@ impl Node {
 
     /// Gives all nodes the addresses of the others, so that they connect.
     pub(crate) fn connect_all(nodes: &[&Self]) {
-        let address = |node: &&Self| (NodeId(node.id), SocketAddr::from((Ipv4Addr::LOCALHOST, node.transport.port())));
+        let address = |node: &&Self| {
+            quic::Member::node(NodeId(node.id), SocketAddr::from((Ipv4Addr::LOCALHOST, node.transport.port())))
+        };
         let addresses: Vec<_> = nodes.iter().map(address).collect();
         nodes.iter().for_each(|node| node.transport.set_members(addresses.clone()));
     }

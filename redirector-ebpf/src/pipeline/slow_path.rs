@@ -91,7 +91,7 @@ fn choose_destination<F: Frame, T: Subprograms>(
 
     if context.packet.is_fragment() {
         context.hash = FlowHash::of_fragment(&node.hash_key, &context.packet.tuple, context.packet.v6);
-        check_sender(node, &vip, context)?;
+        check_sender(tables, node, &vip, context)?;
         if let Some(destination) = fragment::choose_destination(tables, node, &vip, context)? {
             return Ok(destination);
         }
@@ -100,7 +100,7 @@ fn choose_destination<F: Frame, T: Subprograms>(
     let destination_hash = DestinationHash::of(&node.hash_key, tuple, *v6);
     context.hash = FlowHash::from(&node.hash_key, destination_hash, &tuple.src, tuple.sport, *v6);
     if !context.packet.is_fragment() {
-        check_sender(node, &vip, context)?;
+        check_sender(tables, node, &vip, context)?;
     }
     let cached = tables
         .service_cache_set(service_cache::set_of(destination_hash))
@@ -164,9 +164,15 @@ fn find_vip<F: Frame, T: Subprograms>(
 /// # Errors
 /// The tag is wrong, or [`Reason::Delivered`]: another node has balanced the packet.
 #[inline(always)]
-fn check_sender(node: &LocalNode, vip: &Vip, context: &mut PacketContext) -> StageResult<()> {
+fn check_sender<T: Subprograms>(
+    tables: &T,
+    node: &LocalNode,
+    vip: &Vip,
+    context: &mut PacketContext,
+) -> StageResult<()> {
     if let Some(unverified) = &context.unverified {
-        context.forwarded_by = unverified.verify(node, context.hash)?;
+        let keys = tables.heartbeat_config().ok_or(Reason::ForwardBadAuth)?;
+        context.forwarded_by = unverified.verify(node, keys, context.hash)?;
     }
     if vip.is_local != 0 && context.forwarded_by.is_delivered() {
         return Err(Reason::Delivered);
@@ -361,7 +367,13 @@ fn send_on_path<F: Frame, T: Subprograms>(
         PacketKind::FirstFragment => FlowHash::of_fragment(&node.hash_key, &packet.tuple, packet.v6),
         _ => context.hash,
     };
-    let forward = (path.kind == kind::HOP).then(|| forward_header::header(node, forwarded_by, context.version, hash));
+    let forward = if path.kind == kind::HOP {
+        let keys = tables.heartbeat_config().ok_or(Reason::ForwardBadAuth)?;
+        forward_header::header(node, keys, forwarded_by, context.version, hash)
+    } else {
+        // With `None`, LLVM spills registers without a value, which the verifier rejects.
+        forward_header::ForwardHeader::default()
+    };
     let reason = match path.kind {
         kind::LOCAL => Reason::Delivered,
         _ => transmit::send_any(frame, tables, packet, path, hash, forwarded_by, forward).map(|()| reason)?,

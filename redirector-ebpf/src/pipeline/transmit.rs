@@ -108,7 +108,7 @@ pub(super) fn tag_len(vlan: u16) -> u8 {
 }
 
 /// Sends a packet with any link-layer header over any path, with its [mark](super::mark). `forward` is the header for
-/// another node across routers.
+/// another node across routers; other paths ignore it.
 ///
 /// # Errors
 /// Those of [`Link::of`], and [`Reason::ResizeFailed`].
@@ -120,10 +120,10 @@ pub(super) fn send_any<F: Frame, T: Tables>(
     path: &Path,
     hash: FlowHash,
     forwarded_by: ForwardedBy,
-    forward: Option<ForwardHeader>,
+    forward: ForwardHeader,
 ) -> StageResult<()> {
     let link = Link::of(tables, packet, path)?;
-    send(frame, packet, path, &link, hash, packet.v6, forward).ok_or(Reason::ResizeFailed)?;
+    send(frame, packet, path, &link, hash, packet.v6, Some(forward)).ok_or(Reason::ResizeFailed)?;
     let mark = match path.kind {
         kind::L2 if forwarded_by.is_final() => ethertype::FINAL,
         kind::NODE => ethertype::DELIVER,
@@ -152,25 +152,25 @@ pub(super) fn send<F: Frame>(
     match (path.kind, path.outer_v6, forward) {
         (kind::IPIP, 0, _) => _ = outer4::<F, 34>(frame, packet, path, hash, inner)?,
         (kind::IPIP, ..) => _ = outer6::<F, 54>(frame, packet, path, hash, inner)?,
-        (_, 0, None) => {
-            let mut head = outer4::<F, 46>(frame, packet, path, hash, protocol::UDP)?;
-            head.put::<34, _>(udp(packet, path, hash, 12));
-            head.put::<42, _>(Gue { variant: 0, protocol: inner, flags: 0 });
-        }
-        (_, _, None) => {
-            let mut head = outer6::<F, 66>(frame, packet, path, hash, protocol::UDP)?;
-            head.put::<54, _>(udp(packet, path, hash, 12));
-            head.put::<62, _>(Gue { variant: 0, protocol: inner, flags: 0 });
-        }
-        (_, 0, Some(header)) => {
+        (kind::HOP, 0, Some(header)) => {
             let mut head = outer4::<F, 66>(frame, packet, path, hash, protocol::UDP)?;
             head.put::<34, _>(udp(packet, path, hash, 32));
             head.put::<42, _>(header);
         }
-        (_, _, Some(header)) => {
+        (kind::HOP, _, Some(header)) => {
             let mut head = outer6::<F, 86>(frame, packet, path, hash, protocol::UDP)?;
             head.put::<54, _>(udp(packet, path, hash, 32));
             head.put::<62, _>(header);
+        }
+        (_, 0, _) => {
+            let mut head = outer4::<F, 46>(frame, packet, path, hash, protocol::UDP)?;
+            head.put::<34, _>(udp(packet, path, hash, 12));
+            head.put::<42, _>(Gue { variant: 0, protocol: inner, flags: 0 });
+        }
+        _ => {
+            let mut head = outer6::<F, 66>(frame, packet, path, hash, protocol::UDP)?;
+            head.put::<54, _>(udp(packet, path, hash, 12));
+            head.put::<62, _>(Gue { variant: 0, protocol: inner, flags: 0 });
         }
     }
     link.write(frame, path.vlan, path.outer_v6 != 0)

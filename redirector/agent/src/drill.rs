@@ -15,14 +15,14 @@ use redirector_base::event_log::{Fact, FactKind, Kind};
 use redirector_base::moment::Moment;
 use redirector_base::node::{NodeId, name};
 use redirector_dataplane::maps::peers::LivenessTables as _;
-use redirector_policy::codec;
+use redirector_policy::access::author;
 use redirector_policy::state::{Command, Drill, DrillResult, LogIndex};
-use redirector_transport::quic::{Channel, Incoming};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::change::outcome::{ApplyError, PendingChange, summary};
+use super::request::peer::{CallError, Caller, call};
 use super::request::{Answer, Reply, rejected, unavailable, wrong};
 use super::{Agent, ConsensusStatus, LivenessStatus};
 
@@ -56,11 +56,12 @@ pub struct DrillOptions {
 }
 
 /// The request to the node that should fall silent.
-#[derive(Serialize, Deserialize)]
-struct DrillRequest {
-    options: DrillOptions,
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct DrillRequest {
+    /// For how long, and what is allowed.
+    pub options: DrillOptions,
     /// Who asks for it.
-    by: String,
+    pub by: String,
 }
 
 /// Why a drill is refused.
@@ -126,22 +127,15 @@ impl Agent {
         });
     }
 
-    /// Answers another agent that asks for a drill of this node. Returns any other message.
-    pub(super) fn answer_drill_request(&mut self, incoming: Incoming) -> Option<Incoming> {
-        let cluster = self.config.in_force.cluster.id.into();
-        let Ok(DrillRequest { options, by }) = codec::open(codec::Kind::DrillRequest, cluster, &incoming.payload)
-        else {
-            return Some(incoming);
-        };
-        let (reply, (answer, answered)) = (incoming.reply?, oneshot::channel());
-        self.start_drill(self.config.in_force.node.id, options, by, answer);
+    /// Answers another agent that asks for a drill of this node.
+    pub(super) fn serve_drill_request(&mut self, request: DrillRequest, caller: Caller) {
+        let (answer, answered) = oneshot::channel();
+        self.start_drill(self.config.in_force.node.id, request.options, author(&request.by, &name(caller.id)), answer);
         tokio::spawn(async move {
             if let Ok(answer) = answered.await {
-                // The peer may have given up.
-                let _ = reply.send(codec::seal(codec::Kind::StatusAnswer, cluster, &answer));
+                caller.responder(&request).send(&answer);
             }
         });
-        None
     }
 
     /// Proposes the result of the last drill.
@@ -172,11 +166,10 @@ impl Agent {
 
     fn forward_drill(&self, node: NodeId, request: DrillRequest) -> Result<Started, DrillError> {
         let transport = self.cluster.messaging.as_ref().ok_or(ApplyError::NoCluster)?.transport().clone();
-        let cluster = self.config.in_force.cluster.id.into();
-        let question = codec::seal(codec::Kind::DrillRequest, cluster, &request);
         Ok(tokio::spawn(async move {
-            match transport.request(node, Channel::Control, question, ANSWER_TIMEOUT).await {
-                Ok(bytes) => codec::open(codec::Kind::StatusAnswer, cluster, &bytes).unwrap_or_else(wrong),
+            match call(&transport, node, request, ANSWER_TIMEOUT).await {
+                Ok(answer) => answer,
+                Err(error @ CallError::Denied(_)) => wrong(error),
                 Err(error) => unavailable(&format!("{} does not answer, and may fall silent: {error}", name(node))),
             }
         }))

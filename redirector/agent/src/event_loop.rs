@@ -18,9 +18,10 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use super::member::connections::PeerMessaging;
 use super::reconcile::{Node as _, Part, reconcile};
-use super::request::{Handle, Snapshot, StatusPeers, answer_peer};
+use super::request::peer::Gate;
+use super::request::{Handle, Snapshot, StatusPeers};
 use super::upgrade::Ending;
-use super::{Agent, data_dir, handle, renewal};
+use super::{Agent, data_dir, handle};
 use crate::vip::Vips;
 
 /// Interval of checks that repair what an event may have missed.
@@ -72,9 +73,9 @@ pub async fn run<S>(
     let (snapshot, mut publish_at) = (Snapshot::default(), Time::now());
     let (mut requests, mut requested) = Handle::new(snapshot.clone());
     requests.last_scan = node.data_plane.last_scan.clone();
-    let cluster = node.config.in_force.cluster.id;
+    let mut gate = Gate::new(node.config.in_force.cluster.id, node.events.event_log.clone());
     let transport = node.cluster.messaging.as_ref().map(|messaging| messaging.transport().clone());
-    let requests = requests.with_peers(transport.map(|transport| StatusPeers { transport, cluster }));
+    let requests = requests.with_peers(transport.map(|transport| StatusPeers { transport }));
     node.start_signing(&requests);
     let _server = serve(&node.config.in_force, requests.clone())?;
     let [mut tick, mut checks, mut repair, mut refresh] =
@@ -103,11 +104,8 @@ pub async fn run<S>(
                 node.parts.mark(Part::Vips);
             }
             Some(question) = next_question(&mut questions), if is_settled => {
-                if let Some(question) = answer_peer(&requests, cluster, question)
-                    && let Some(question) = renewal::answer(&node.config.in_force.cluster, question)
-                    && let Some(question) = node.answer_drill_request(question)
-                {
-                    node.answer_peer(question).await;
+                if let Some((request, caller)) = gate.admit(question) {
+                    handle::answer_peer(&mut node, &requests, request, caller).await;
                 }
             }
             Ok(()) = sessions.changed() => node.cluster.liveness.set_sessions(sessions.borrow_and_update().clone()),
@@ -129,6 +127,8 @@ pub async fn run<S>(
             }
             _ = repair.tick(), if is_settled => {
                 node.parts.mark_for_repair();
+                // Consensus and flow sync get their transport only at the start. Forwarding goes on during a restart.
+                node.must_restart |= node.cluster.has_port_become_free();
                 if node.is_unsaved {
                     node.save();
                 }

@@ -1,4 +1,4 @@
-//! Answers requests from the control socket.
+//! Answers requests from the control socket, and from other agents.
 
 use std::net::IpAddr;
 
@@ -11,12 +11,13 @@ use redirector_config::ConfigVersion;
 use redirector_policy::lease::Force;
 use redirector_policy::state::backup::Backup;
 
-use super::Agent;
 use super::change::outcome::{Applied, ApplyError, Change, PendingChange, summary};
 use super::change::warnings::Warnings;
 use super::member::connections::PeerMessaging;
 use super::rates::ServedRates;
-use super::request::{Answer, Query, Reply, Request, Snapshot, Status, rejected, wrong};
+use super::request::peer::{Caller, PeerRequest};
+use super::request::{Answer, Handle, Query, Reply, Request, Snapshot, Status, rejected, wrong};
+use super::{Agent, credentials};
 
 /// Pause before the next snapshot, as a multiple of the time that the last one took. So they take half a percent of a core.
 const PUBLISH_PAUSE: u32 = 200;
@@ -159,8 +160,8 @@ pub(crate) async fn answer(node: &mut Agent, query: Query) {
         Request::ReportDrill { node: id, result } => {
             return answer_when_committed(node, node.report_drill(id, result), Warnings::default(), by, answer);
         }
-        Request::RotateHeartbeatKey => {
-            return answer_when_committed(node, node.rotate_heartbeat_key(), Warnings::default(), by, answer);
+        Request::RotateKeys => {
+            return answer_when_committed(node, node.rotate_keys(), Warnings::default(), by, answer);
         }
         Request::Restart => {
             node.must_restart = true;
@@ -197,6 +198,23 @@ pub(crate) async fn answer(node: &mut Agent, query: Query) {
     };
     // The client may have disconnected.
     let _ = answer.send(now);
+}
+
+/// Answers a request that has passed the gate.
+pub(super) async fn answer_peer(node: &mut Agent, handle: &Handle, request: PeerRequest, caller: Caller) {
+    let Some(messaging) = &node.cluster.messaging else { return };
+    let transport = messaging.transport();
+    let cluster = &node.config.in_force.cluster;
+    match request {
+        PeerRequest::Status(status) => handle.serve_status(status, caller),
+        PeerRequest::Config(request) => node.serve_config_request(request, caller).await,
+        PeerRequest::Drill(request) => node.serve_drill_request(request, caller),
+        PeerRequest::Signing(request) => credentials::serve_signing_request(cluster, transport, request, caller),
+        PeerRequest::CaKey(request) => {
+            credentials::serve_ca_key(cluster, &node.cluster.state().unwrap_or_default(), request, caller);
+        }
+        PeerRequest::MemberKeys(request) => caller.responder(&request).send(&transport.member_keys()),
+    }
 }
 
 /// Answers a change of the configuration: at once, or when the cluster has decided.

@@ -11,6 +11,7 @@
 
 mod backends;
 pub mod change;
+mod credentials;
 mod data_dir;
 pub mod diagnosis;
 mod dns;
@@ -27,7 +28,6 @@ pub mod logging;
 pub mod member;
 pub mod rates;
 pub mod reconcile;
-mod renewal;
 pub mod request;
 mod start;
 pub mod upgrade;

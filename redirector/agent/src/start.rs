@@ -27,7 +27,7 @@ use super::member::{Cluster, connections};
 use super::reconcile::installer::DataPlane;
 use super::reconcile::{Part, Parts};
 use super::upgrade::Upgrade;
-use super::{Agent, Handle, join, renewal};
+use super::{Agent, Handle, credentials, join};
 
 impl Agent {
     /// Starts a node from its configuration files. If there is a committed configuration, a node with peers
@@ -72,13 +72,14 @@ impl Agent {
         })
     }
 
-    /// Starts to renew this node's certificate, and to answer hosts that join, if its configuration asks for that.
+    /// Starts to keep this node's credentials current, and to answer hosts that join if its configuration asks for that.
     pub(super) fn start_signing(&self, requests: &Handle) {
         let Some(messaging) = &self.cluster.messaging else { return };
         let (config, transport, event_log) = (&self.config.in_force, messaging.transport(), &self.events.event_log);
-        renewal::start(&config.cluster, transport, event_log);
+        let Some(consensus) = &self.cluster.consensus else { return };
+        credentials::start(config, transport, consensus.handle(), event_log);
         if config.accepts_joins()
-            && let Err(error) = join::start(config, transport, requests, event_log)
+            && let Err(error) = join::start(config, transport, consensus.handle(), requests, event_log)
         {
             // Forwarding does not depend on it.
             let what = format!("no host can join through this node: {error:#}");

@@ -26,14 +26,15 @@ use redirector_transport::quic::{Identity, Incoming, Transport};
 use tokio::sync::mpsc;
 use tokio::time::interval;
 
+use super::credentials;
 use super::data_dir::{self, DISK};
 use super::diagnosis::Findings;
 use super::events::EventRecorder;
 use super::member::commands;
 use super::member::connections::members;
 use super::member::status::ConsensusStatus;
-use super::renewal;
-use super::request::{self, Answer, Reply, Request, Snapshot, Status, answer_peer, rejected};
+use super::request::peer::{Gate, PeerRequest};
+use super::request::{self, Answer, Reply, Request, Snapshot, Status, rejected};
 use super::upgrade::{Condition, Ending, Upgrade};
 
 /// Interval of checks for new events.
@@ -78,7 +79,8 @@ pub async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Handle) ->
     let mut recorder = EventRecorder::new(EventLog::start(&config.node.data_dir, breakers.breaker("event log", DISK)));
     let mut upgrade = Upgrade::start(path, &config.node, &recorder.event_log);
     let (mut witness, mut questions) = Witness::start(config, identity, breakers)?;
-    renewal::start(&witness.config.cluster, &witness.transport, &recorder.event_log);
+    credentials::start(&witness.config, &witness.transport, &witness.handle, &recorder.event_log);
+    let mut gate = Gate::new(witness.config.cluster.id, recorder.event_log.clone());
     let mut events = witness.handle.events();
     let mut decisions = witness.handle.state();
     let mut checks = interval(CHECK_INTERVAL);
@@ -88,7 +90,12 @@ pub async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Handle) ->
     let ending = loop {
         tokio::select! {
             Some(query) = queries.recv() => witness.handle_request(query.request, query.answer),
-            Some(question) = questions.recv() => drop(answer_peer(&handle, witness.config.cluster.id, question)),
+            Some(question) = questions.recv() => {
+                // All other requests are for nodes.
+                if let Some((PeerRequest::Status(status), caller)) = gate.admit(question) {
+                    handle.serve_status(status, caller);
+                }
+            }
             Ok(()) = decisions.changed() => witness.apply_members(),
             Ok(event) = events.recv() => recorder.consensus_event(&event),
             _ = checks.tick() => {
@@ -122,7 +129,10 @@ impl Witness {
     /// Returns the witness, and the inbox for questions of other agents.
     fn start(config: Config, identity: Identity, breakers: Breakers) -> Result<(Self, mpsc::Receiver<Incoming>)> {
         let members = members(&config, None);
-        ensure!(members.iter().any(|(id, _)| *id == config.node.id), "the configuration does not list this witness");
+        ensure!(
+            members.iter().any(|member| member.id == config.node.id),
+            "the configuration does not list this witness"
+        );
         let (transport, inboxes) = quic::start(identity, config.node.id, config.cluster.agent_port, members)?;
         let mut seed = [0; 16];
         getrandom::fill(&mut seed)

@@ -89,6 +89,11 @@ impl Objects {
         member.or_else(|| witnesses.iter().find(|witness| witness.id == id).map(|witness| witness.address))
     }
 
+    /// Returns whether an id is listed as that of a witness.
+    pub fn lists_witness(&self, id: NodeId) -> bool {
+        self.settings.witnesses.iter().any(|witness| witness.id == id)
+    }
+
     /// Returns how long a node may be silent before it is suspect.
     pub fn heartbeat_timeout(&self) -> Duration {
         self.settings.liveness.heartbeat.timeout()

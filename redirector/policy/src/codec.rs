@@ -40,26 +40,16 @@ pub enum Kind {
     Answer = 10,
     /// A node's flow counts on draining backends.
     Tally = 11,
-    /// A question to another node about its configuration.
-    ConfigRequest = 12,
-    /// The answer to it.
-    ConfigAnswer = 13,
+    /// A request to another agent.
+    PeerRequest = 12,
+    /// The reply to it.
+    PeerReply = 13,
     /// A batch of flows.
     Flows = 14,
     /// The answer to it.
     FlowsAnswer = 15,
-    /// A question to another node about a part of its state.
-    StatusRequest = 16,
-    /// The answer to it.
-    StatusAnswer = 17,
     /// Objects and text of the configuration in force.
     Content = 18,
-    /// A member's request for a new certificate.
-    SigningRequest = 24,
-    /// The certificate, or why there is none.
-    SigningAnswer = 25,
-    /// A request to another node to fall silent. The answer is a [`Kind::StatusAnswer`].
-    DrillRequest = 26,
 }
 
 impl Kind {
@@ -73,13 +63,8 @@ impl Kind {
             | Self::Ask
             | Self::Answer
             | Self::Tally
-            | Self::ConfigRequest
-            | Self::ConfigAnswer
-            | Self::SigningRequest
-            | Self::SigningAnswer
-            | Self::DrillRequest
-            | Self::StatusRequest
-            | Self::StatusAnswer => true,
+            | Self::PeerRequest
+            | Self::PeerReply => true,
             Self::Identity
             | Self::Position
             | Self::Entry

@@ -12,6 +12,7 @@
 //! | [`codec`], [`version`] | the frame of all that is stored or sent, and its version |
 #![deny(missing_docs, unsafe_code)]
 
+pub mod access;
 pub mod backend;
 pub mod codec;
 pub mod flap_damping;

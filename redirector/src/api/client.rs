@@ -127,7 +127,7 @@ impl Call {
                 Self::new(Method::POST, format!("/v1/nodes/{node}/drill")).json(&options)?
             }
             Request::ReportDrill { .. } => return Err(Problem::bad_request("only an agent reports a drill").into()),
-            Request::RotateHeartbeatKey => Self::new(Method::POST, "/v1/cluster/heartbeat-key"),
+            Request::RotateKeys => Self::new(Method::POST, "/v1/cluster/keys"),
         })
     }
 }

@@ -1,4 +1,4 @@
-//! `leave`, `drain`, `undrain`, `witness`, `unsafe-recover`: the members of the cluster.
+//! `leave`, `drain`, `undrain`, `witness`, `unsafe-recover`, `rotate-keys`: the members of the cluster.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -110,6 +110,14 @@ impl Member {
         find_member(&members, &self.which).map(|member| (member.node, member.name.clone()))
     }
 
+    /// The same for a host that has joined, but whose agent has never started. Only the configuration knows it.
+    fn find_in_configuration(&self, agent: &NodeAgent) -> Result<Option<(NodeId, String)>> {
+        let Ok(id) = self.which.strip_prefix('n').unwrap_or(&self.which).parse::<NodeId>() else { return Ok(None) };
+        let (_, text) = agent.configuration()?;
+        let config = redirector_config::merge("the running configuration", &text, &self.node.config()?)?;
+        Ok(config.voters().any(|(listed, _)| listed == id).then(|| (id, format!("n{id}"))))
+    }
+
     /// Requests a change of the member. Returns the agent, the member's id and name, and how durable the change is.
     fn change(&self, request: impl FnOnce(NodeId) -> Request) -> Result<(NodeAgent, NodeId, String, String)> {
         let agent = self.node.agent()?;
@@ -120,7 +128,10 @@ impl Member {
 
     pub(super) fn leave(self) -> Result<()> {
         let agent = self.node.agent()?;
-        let (id, name) = self.find(&agent)?;
+        let (id, name) = match self.find(&agent) {
+            Ok(member) => member,
+            Err(error) => self.find_in_configuration(&agent)?.ok_or(error)?,
+        };
         if id == agent.0.id {
             bail!("{name} cannot remove itself: run the command on another node");
         }
@@ -205,24 +216,25 @@ fn if_stopped(members: &[MemberStatus], id: NodeId) -> &'static str {
 }
 
 #[derive(Debug, clap::Args)]
-pub(super) struct RotateHeartbeatKey {
+pub(super) struct RotateKeys {
     #[command(flatten)]
     node: Node,
-    /// Longest time to wait until all nodes use the new key, in seconds.
+    /// Longest time to wait until all members use the new keys, in seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     wait: u64,
 }
 
-impl RotateHeartbeatKey {
+impl RotateKeys {
     pub(super) fn run(self) -> Result<()> {
         let agent = self.node.agent()?;
-        agent.change(&Request::RotateHeartbeatKey)?;
+        let cluster = self.node.config()?.cluster;
+        agent.change(&Request::RotateKeys)?;
         let until = Time::now() + Duration::from_secs(self.wait);
-        while agent.consensus()?.rotates_heartbeat_key {
+        while agent.consensus()?.rotates_keys {
             if Time::now() > until {
                 bail!(
-                    "not all nodes use the new key after {} s, and the cluster continues: `redirector get nodes` shows \
-                     which node or agent does not answer",
+                    "not all members use the new keys after {} s, and the cluster continues: `redirector get nodes` shows \
+                     which one is unreachable, and `redirector events` on a member shows why it cannot follow",
                     self.wait
                 );
             }
@@ -234,6 +246,15 @@ impl RotateHeartbeatKey {
         match &down[..] {
             [] => println!("all nodes use the new heartbeat key"),
             down => println!("all other nodes use the new heartbeat key; {} will when back", down.join(", ")),
+        }
+        if cluster.ca_key.is_some() {
+            let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
+            println!("the CA is replaced, and all join tokens are void. The members are: {}", names.join(", "));
+        } else if cluster.identity.is_some() {
+            println!("the CA is NOT replaced, since this node has no `ca_key`");
+        }
+        if cluster.path_heartbeat_key.is_some() {
+            println!("`path_heartbeat_key` is NOT replaced, since the backends have it in their files");
         }
         Ok(())
     }

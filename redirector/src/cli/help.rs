@@ -11,7 +11,7 @@ const GROUPS: [(&str, &str); 8] = [
     ("Find a fault", "doctor why trace maps drill"),
     ("Change the configuration", "check diff apply confirm set add remove edit canary history rollback convert"),
     ("Run a node", "run reload load unload measure-capacity upgrade"),
-    ("Create and change a cluster", "init join token leave drain undrain move witness rotate-heartbeat-key pki"),
+    ("Create and change a cluster", "init join token leave drain undrain move witness rotate-keys pki"),
     ("Recover a cluster", "backup restore unsafe-recover"),
     ("Run on a backend", "prepare-backend decap"),
     ("Keep an application running", "supervise switchover"),

@@ -120,8 +120,8 @@ enum Command {
     Move(move_vip::Move),
     /// Make a standby of a group active. No acknowledged or timed change is lost.
     Switchover(switchover::Switchover),
-    /// Replace the key of heartbeats between nodes, without an interruption.
-    RotateHeartbeatKey(cluster::RotateHeartbeatKey),
+    /// Replace the CA, all certificates, the heartbeat key and the join tokens, without an interruption.
+    RotateKeys(cluster::RotateKeys),
     /// Show the whole cluster and its problems. The exit status is 0 only if all is well.
     Status(status::Status),
     /// Show the state of nodes, services, backends, flows and more.
@@ -190,7 +190,7 @@ pub fn main(arguments: Arguments) -> ExitCode {
         Command::Drill(command) => command.run(),
         Command::Move(command) => command.run(),
         Command::Switchover(command) => command.run(),
-        Command::RotateHeartbeatKey(command) => command.run(),
+        Command::RotateKeys(command) => command.run(),
         Command::Status(command) => command.run(),
         Command::Get(command) => command.run(),
         Command::Events(command) => command.run(),

@@ -142,6 +142,7 @@ mod tests {
     fn certificate_is_listed_with_validity_and_fingerprint() {
         let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         let certificate = Certificate {
+            key: redirector_policy::access::KeyHash([0; 32]),
             subject: "CN=one".to_owned(),
             issuer: "CN=ca".to_owned(),
             node: Some(pki::NodeName { node: NodeId(1), cluster: 7 }),

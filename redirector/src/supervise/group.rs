@@ -9,11 +9,11 @@ use std::{fs, thread};
 
 use anyhow::{Context as _, Result, bail};
 use redirector_base::node::NodeId;
-use redirector_config::{ClusterConfig, Config};
-use redirector_transport::quic::{Identity, SupervisorCredentials};
+use redirector_config::{ClusterConfig, Config, IdentityFiles};
+use redirector_transport::quic::{Identity, SupervisorCredentials, member_keys_file};
 
-/// Time between two reads of the certificate files, which the agent renews.
-const RENEW_INTERVAL: Duration = Duration::from_secs(5);
+/// Time between two reads of the certificate files, which the agent writes. Each step of a new CA waits longer.
+const RENEW_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Locks the directory of a group's sockets, so that a second supervisor does not replace the sockets of the first.
 pub(crate) fn lock(directory: &Path) -> Result<fs::File> {
@@ -30,24 +30,31 @@ pub(crate) fn agents(config: &Config) -> BTreeMap<NodeId, SocketAddr> {
     all.map(|(node, address)| (node, SocketAddr::new(address, config.cluster.agent_port))).collect()
 }
 
-/// Loads the node's certificate, and starts a thread that reads it again from time to time.
+/// Loads the node's certificate, and starts a thread that follows changes of it, of the CAs and of the members' keys.
 pub(crate) fn credentials(cluster: &ClusterConfig) -> Result<Arc<SupervisorCredentials>> {
     let missing = "this node has no certificate: a group needs a cluster, which `redirector init` and `join` create";
     let identity = Identity::load(cluster)?.context(missing)?;
     let credentials = Arc::new(SupervisorCredentials::new(&identity)?);
-    let (shared, cluster, mut validity) = (credentials.clone(), cluster.clone(), identity.validity());
+    let shared = credentials.clone();
+    let cluster = cluster.clone();
+    let mut in_use = None;
     let renew = move || {
         loop {
             thread::sleep(RENEW_INTERVAL);
+            let on_disk = cluster.identity.as_ref().map(read_public_files);
             // The agent reports files that are wrong.
-            if let Ok(Some(identity)) = Identity::load(&cluster)
-                && identity.validity() != validity
+            if on_disk != in_use
+                && let Ok(Some(identity)) = Identity::load(&cluster)
                 && shared.renew(&identity).is_ok()
             {
-                validity = identity.validity();
+                in_use = on_disk;
             }
         }
     };
     thread::Builder::new().name("certificate".to_owned()).spawn(renew).context("cannot start a thread")?;
     Ok(credentials)
+}
+
+fn read_public_files(files: &IdentityFiles) -> [Option<Vec<u8>>; 3] {
+    [&files.ca, &files.certificate, &member_keys_file(&files.certificate)].map(|path| fs::read(path).ok())
 }

@@ -54,7 +54,9 @@ pub(crate) async fn dial(
     transport.initial_rtt(INITIAL_RTT);
     config.transport_config(Arc::new(transport));
     let connecting = endpoint.connect_with(config, address, &name).map_err(io::Error::other)?;
-    Ok(timeout(HANDSHAKE_TIMEOUT, connecting).await??)
+    let connection = timeout(HANDSHAKE_TIMEOUT, connecting).await??;
+    credentials.peer(&connection)?;
+    Ok(connection)
 }
 
 /// The connections to the voters.
@@ -117,12 +119,18 @@ async fn keep_connected(
         match dial(&endpoint, &credentials, voter, transport).await {
             Ok(connection) => {
                 *current.lock() = Some(connection.clone());
-                while let Ok(Ok(datagram)) = timeout(SILENCE, connection.read_datagram()).await {
-                    last_error.clear();
-                    if let Some(answer) = Answer::decode(&datagram) {
-                        // The next answer replaces one that is dropped.
-                        let _ = answers.try_send((voter.0, answer));
+                let receive = async {
+                    while let Ok(Ok(datagram)) = timeout(SILENCE, connection.read_datagram()).await {
+                        last_error.clear();
+                        if let Some(answer) = Answer::decode(&datagram) {
+                            // The next answer replaces one that is dropped.
+                            let _ = answers.try_send((voter.0, answer));
+                        }
                     }
+                };
+                tokio::select! {
+                    () = receive => {}
+                    _ = credentials.close_when_revoked(&connection) => {}
                 }
                 *current.lock() = None;
             }

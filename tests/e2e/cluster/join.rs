@@ -20,11 +20,11 @@ use crate::harness::traffic::{CONNECTIONS, Idle, ensure_unbroken};
 use crate::harness::{Cluster, WAIT_TIMEOUT, output_text, wait_until};
 
 const README_FILE: &str = include_str!("../../../redirector/example-small.toml");
-const WITNESS: &str = Lab::WITNESS_HOST;
-const BACKENDS: [&str; 2] = ["b1", "b2"];
+pub(super) const WITNESS: &str = Lab::WITNESS_HOST;
+pub(super) const BACKENDS: [&str; 2] = ["b1", "b2"];
 
 /// Returns a lab whose node files have only what hosts on one machine need: names, directories and small maps.
-fn blank_hosts(topology: &Topology) -> Result<Cluster> {
+pub(super) fn blank_hosts(topology: &Topology) -> Result<Cluster> {
     let config = Config { vip: vec![Vip::new(vip4(1).into())], has_witness: true, ..Config::default() };
     let mut lab = Lab::up(topology)?;
     lab.serve()?;
@@ -39,18 +39,24 @@ fn blank_hosts(topology: &Topology) -> Result<Cluster> {
     Ok(Cluster { lab, config })
 }
 
-fn path(cluster: &Cluster, host: &str, name: &str) -> PathBuf {
+pub(super) fn path(cluster: &Cluster, host: &str, name: &str) -> PathBuf {
     cluster.lab.config_file(host).with_file_name(name)
 }
 
 /// Returns the arguments of the commands `redirector join …` in an output.
-fn join_commands(output: &str) -> Vec<Vec<&str>> {
+pub(super) fn join_commands(output: &str) -> Vec<Vec<&str>> {
     let commands = output.lines().filter_map(|line| line.trim().strip_prefix("redirector "));
     commands.filter(|command| command.starts_with("join ")).map(|command| command.split(' ').collect()).collect()
 }
 
+/// Lets a host join with a new token of the first node, and returns the output. No agent is started.
+pub(super) fn join(cluster: &Cluster, host: &str) -> Result<String> {
+    let token: &[&str] = if host == WITNESS { &["token", "--witness"] } else { &["token"] };
+    cluster.run_ok(host, &join_commands(&cluster.run_ok("n1", token)?)[0])
+}
+
 /// Waits until these hosts are voters, and the nodes among them say that the cluster is redundant.
-fn wait_until_redundant(cluster: &Cluster, hosts: &[&str]) -> Result<()> {
+pub(super) fn wait_until_redundant(cluster: &Cluster, hosts: &[&str]) -> Result<()> {
     let names: Vec<String> = hosts.iter().filter(|host| **host != WITNESS).map(|host| (*host).to_owned()).collect();
     wait_until(&format!("{hosts:?} are a redundant cluster"), || {
         for node in &names {
@@ -71,13 +77,20 @@ fn single_node_grows_without_a_broken_connection_and_is_outlived() -> Result<()>
     with_logs(&cluster.lab, grow_and_outlive(&cluster))
 }
 
-fn grow_and_outlive(cluster: &Cluster) -> Result<()> {
-    let (lab, web) = (&cluster.lab, [SocketAddr::from((vip4(1), HTTP_PORT))]);
+/// Adds the small example to the file of the first node. Returns the address of its service.
+pub(super) fn add_web_service(lab: &Lab) -> Result<[SocketAddr; 1]> {
+    let web = [SocketAddr::from((vip4(1), HTTP_PORT))];
     let [b1, b2] = [1, 2].map(|number| Role::Backend(number).v4().into());
     let readme = replace_addresses(README_FILE, &[("192.0.2.10", web[0].ip()), ("192.0.2.21", b1), ("192.0.2.22", b2)]);
     let own = fs::read_to_string(lab.config_file("n1"))?;
     // All nodes share the machine's CPUs, so each would count the soft interrupts of all nodes as its own.
     fs::write(lab.config_file("n1"), format!("{own}\n{readme}\n[shedding]\ncount_softirq = false\n"))?;
+    Ok(web)
+}
+
+fn grow_and_outlive(cluster: &Cluster) -> Result<()> {
+    let lab = &cluster.lab;
+    let web = add_web_service(lab)?;
     let agent = lab.start_agent("n1")?;
     wait_for_hosts(lab, &web, &BACKENDS, Instant::now())?;
     let mut idle = Idle::open(cluster, &web, 100)?;
@@ -125,7 +138,7 @@ fn certificate(cluster: &Cluster, host: &str) -> Result<Certificate> {
     Ok(Certificate::read(&path(cluster, host, "node.crt"))?.remove(0))
 }
 
-fn secrets_are_only_where_they_belong(cluster: &Cluster) -> Result<()> {
+pub(super) fn secrets_are_only_where_they_belong(cluster: &Cluster) -> Result<()> {
     let read = |host, name| fs::read_to_string(path(cluster, host, name));
     for name in ["ca.key", "cluster.key"] {
         ensure!(read("n1", name)? == read("n3", name)?, "the nodes differ in {name}");

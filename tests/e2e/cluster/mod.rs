@@ -1,5 +1,6 @@
 //! Consensus: members, disks, certificates and recovery.
 
+mod access;
 mod consensus;
 mod disk;
 mod join;
@@ -7,4 +8,5 @@ mod membership;
 mod recovery;
 mod removed_member;
 mod renewal;
+mod theft;
 mod witness;

@@ -62,7 +62,7 @@ fn ensure_only_reads(cluster: &Cluster) -> Result<()> {
         ("GET /metrics?omit=all", "n1", 400),
         ("PUT /v1/nodes/2/drain", "n1", 405),
         ("PATCH /v1/config", "n1", 405),
-        ("POST /v1/cluster/heartbeat-key", "n1", 405),
+        ("POST /v1/cluster/keys", "n1", 405),
         ("GET /v1/config", "n1", 404),
         ("GET /v1/cluster/backup", "n1", 404),
         ("GET /internal/status/configuration", "n1", 404),

@@ -2,12 +2,13 @@
 
 use std::net::UdpSocket;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use lab::testbed::{Fabric, Role, Topology};
 use redirector_ebpf::abi::FORWARD_PORT;
 use redirector_ebpf::reason::Reason;
 
 use crate::harness::requests::{check_datagrams, check_icmp_echo, check_requests, ports_without_service_are_rejected};
+use crate::harness::traffic::ensure_unbroken;
 use crate::harness::{Cluster, all_service_kinds, wait_until};
 
 #[test]
@@ -20,7 +21,19 @@ fn all_services_reply_across_routers() -> Result<()> {
     check_datagrams(&cluster, &[b'x'; 4000], 12)?;
     check_icmp_echo(&cluster)?;
     ports_without_service_are_rejected(&cluster)?;
+    forwarded_packets_survive_a_new_key(&cluster)?;
     invalid_forward_headers_are_dropped(&cluster)
+}
+
+fn forwarded_packets_survive_a_new_key(cluster: &Cluster) -> Result<()> {
+    let traffic = cluster.start_workload()?;
+    cluster.run_ok("n1", &["rotate-keys"])?;
+    check_requests(cluster)?;
+    ensure_unbroken(&traffic.finish()?.1)?;
+    for node in cluster.lab.nodes() {
+        ensure!(cluster.count(&node, Reason::ForwardBadAuth)? == 0, "{node} has rejected forwarded packets");
+    }
+    Ok(())
 }
 
 /// Sends node 2's forward header with a wrong authentication tag, then from an address that is not a node's.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use redirector_base::clock::Time;
 use redirector_base::node::{NodeId, name};
+use redirector_policy::access::Permission;
 use redirector_policy::codec;
 use redirector_policy::codec::{FrameError, Kind};
 use redirector_transport::quic::Incoming;
@@ -55,6 +56,7 @@ impl PeerDrainCounts {
         tokio::spawn(async move {
             while let Some(incoming) = inbox.recv().await {
                 match incoming.reply {
+                    None if !incoming.role.has(Permission::SyncFlows) => {}
                     None => receiver.receive(cluster, incoming.from, &incoming.payload, Time::now()),
                     // If the queue is full, the peer learns that there is no answer.
                     Some(_) => drop(requests.try_send(incoming)),

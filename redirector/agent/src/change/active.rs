@@ -5,6 +5,7 @@
 //! would remove them.
 
 use std::borrow::Cow;
+use std::collections::hash_map::{Entry, HashMap};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
@@ -14,7 +15,9 @@ use redirector_base::breaker::Breaker;
 use redirector_base::clock::Time;
 use redirector_cluster::peers;
 use redirector_config::{CLUSTER_FILE, Config, ConfigFiles, ConfigVersion, Diagnostics, Key, NamedText, XdpMode};
-use redirector_policy::state::{ClusterState, Content};
+use redirector_policy::access::KeyHash;
+use redirector_policy::state::{ClusterState, Content, KeySeed};
+use redirector_transport::pki::CaKeys;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
@@ -33,6 +36,8 @@ pub(crate) struct ActiveConfig {
     pub(crate) saved: SavedConfig,
     /// The key from which the cluster's other keys are derived.
     pub(crate) key: [u8; 16],
+    /// The secrets that derive from the keys of CAs. Each is read once, so a disk that fails changes no heartbeat key.
+    ca_secrets: Mutex<HashMap<KeyHash, u128>>,
     /// Replaces the XDP mode of all configurations.
     mode: Option<XdpMode>,
     /// `apply` sends a text twice, to compare and to apply it. A large one takes long to read.
@@ -91,6 +96,7 @@ impl ActiveConfig {
         let proposed_at = UNIX_EPOCH + Duration::from_millis(saved.history.present.at_ms);
         Ok(Self {
             key: key_of(&in_force)?,
+            ca_secrets: Mutex::default(),
             mode,
             last_read: Mutex::default(),
             last_diff: Mutex::default(),
@@ -115,8 +121,21 @@ impl ActiveConfig {
 
     /// Returns the heartbeat keys that this node accepts. It sends with the first one.
     pub(crate) fn heartbeat_keys(&self) -> Vec<Key> {
-        let salts = self.saved.heartbeat_keys.salts();
-        salts.map(|salt| peers::heartbeat_key(self.key, salt)).collect()
+        self.saved.heartbeat_keys.seeds().map(|seed| self.heartbeat_key(seed)).collect()
+    }
+
+    /// Derives a heartbeat key. It may read the key of a CA from the disk.
+    pub(crate) fn heartbeat_key(&self, seed: KeySeed) -> Key {
+        let Some(ca) = seed.ca else { return peers::heartbeat_key(self.key, seed.salt) };
+        let mut secrets = self.ca_secrets.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Entry::Vacant(entry) = secrets.entry(ca) {
+            match self.in_force.cluster.ca_key.as_ref().and_then(|path| CaKeys::at(path).secret(ca)) {
+                Some(secret) => _ = entry.insert(secret),
+                // A new node passes through the keys of earlier CAs while it reads the log.
+                None => tracing::warn!("the heartbeat key is of another CA: if peers reject it, restore `ca_key`"),
+            }
+        }
+        peers::heartbeat_key(self.key, seed.salt ^ secrets.get(&ca).unwrap_or(&0))
     }
 
     /// Reads a configuration. If it has no table of a single node, this node's own apply.

@@ -6,11 +6,14 @@ use redirector_base::event_log::EventLog;
 use redirector_base::node::NodeId;
 use redirector_config::ConfigVersion;
 use redirector_golden::{Golden, samples};
+use redirector_policy::access::KeyHash;
 use redirector_policy::codec::Kind;
 use redirector_policy::state::{Content, ContentChange};
 
 use super::preflight::{ConfigAnswer, ConfigRequest};
 use super::store::{self, SavedConfig};
+use crate::DrillOptions;
+use crate::request::peer::{CaKeyRequest, DrillRequest, MemberKeysRequest, PeerReply, PeerRequest, SigningRequest};
 
 #[test]
 fn saved_configuration_keeps_its_format() {
@@ -45,8 +48,19 @@ fn saved_configuration_keeps_its_format() {
 fn questions_keep_their_format() {
     let mut golden = Golden::default();
     let change = ContentChange::between(&samples::state().config.content, &Content::default());
-    golden.message(Kind::ConfigRequest, &ConfigRequest::Check { base: ConfigVersion(3), change, force: true });
-    golden.message(Kind::ConfigRequest, &ConfigRequest::Version);
+    let options = DrillOptions { duration_ms: 2000, force: true, only_check: false };
+    for request in [
+        PeerRequest::Config(ConfigRequest::Check { base: ConfigVersion(3), change, force: true }),
+        PeerRequest::Config(ConfigRequest::Version),
+        PeerRequest::Drill(DrillRequest { options, by: "root on n1".to_owned() }),
+        PeerRequest::Signing(SigningRequest("request".to_owned())),
+        PeerRequest::CaKey(CaKeyRequest(KeyHash([1; 32]))),
+        PeerRequest::MemberKeys(MemberKeysRequest),
+    ] {
+        golden.message(Kind::PeerRequest, &request);
+    }
+    golden.message(Kind::PeerReply, &PeerReply::<()>::Denied);
+    golden.message(Kind::PeerReply, &PeerReply::Done(Ok::<String, String>("certificate".to_owned())));
     let answer = ConfigAnswer {
         version: ConfigVersion(3),
         problem: Some("a problem".to_owned()),
@@ -55,6 +69,6 @@ fn questions_keep_their_format() {
         half_failures: vec!["has a fault".to_owned()],
         has_unsynced_flows: true,
     };
-    golden.message(Kind::ConfigAnswer, &answer);
+    golden.message(Kind::PeerReply, &PeerReply::Done(answer));
     golden.check("questions.txt");
 }

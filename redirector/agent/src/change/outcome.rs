@@ -181,6 +181,12 @@ pub enum ApplyError {
     /// This node cannot ask the others.
     #[error("{0}: correct this, and restart the agent")]
     NoMessaging(String),
+    /// A new CA needs all members.
+    #[error("{0} is not connected, and would be locked out: start it, or remove it by `redirector leave {0}`")]
+    NotConnected(String),
+    /// A new CA cannot be stored.
+    #[error("cannot create a new CA")]
+    Ca(#[from] redirector_transport::pki::Error),
     /// There is a cluster already.
     #[error(transparent)]
     Bootstrap(#[from] BootstrapError),

@@ -11,15 +11,15 @@ use redirector_base::node::NodeId;
 use redirector_cluster::raft::driver;
 use redirector_cluster::raft::node::BootstrapError;
 use redirector_config::ConfigVersion;
-use redirector_policy::codec;
-use redirector_policy::codec::{FrameError, Kind};
 use redirector_policy::state::{ClusterState, ContentChange};
-use redirector_transport::quic::{Channel, RequestError, Transport};
+use redirector_transport::quic::{RequestError, Transport};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
+
+use crate::request::peer::{CallError, call};
 
 /// How long a node may take to check a configuration. A silent one does not prevent a change.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,7 +46,8 @@ const ASK_INTERVAL_PER_NODE: Duration = Duration::from_millis(250);
 
 /// A question to another node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) enum ConfigRequest {
+#[expect(missing_docs, reason = "the fields are those that the text names")]
+pub enum ConfigRequest {
     /// Whether the node could put a change of the committed version `base` in force. `force` allows it to remove services
     /// that have traffic.
     Check { base: ConfigVersion, change: ContentChange, force: bool },
@@ -57,7 +58,7 @@ pub(super) enum ConfigRequest {
 /// The answer of a node.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct ConfigAnswer {
+pub struct ConfigAnswer {
     /// The version in force.
     pub(crate) version: ConfigVersion,
     /// Why the configuration does not fit, or why a newer version is not in force.
@@ -84,25 +85,10 @@ pub struct LaggingNode {
     pub is_down: bool,
 }
 
-impl ConfigRequest {
-    /// Decodes a request.
-    pub(crate) fn open(cluster: u32, bytes: &[u8]) -> Result<Self, FrameError> {
-        codec::open(Kind::ConfigRequest, cluster.into(), bytes)
-    }
-}
-
-impl ConfigAnswer {
-    /// Encodes the answer.
-    pub(crate) fn seal(&self, cluster: u32) -> Vec<u8> {
-        codec::seal(Kind::ConfigAnswer, cluster.into(), self)
-    }
-}
-
 /// The other nodes of a configuration.
 #[derive(Clone, Debug)]
 pub(crate) struct ConfigPeers {
     pub(crate) transport: Transport,
-    pub(crate) cluster: u32,
     /// Their names, by id.
     pub(crate) nodes: BTreeMap<NodeId, String>,
     /// Those that are down: the cluster has committed it, or they do not reply to heartbeats. Their agents may still
@@ -208,7 +194,6 @@ impl ConfigPeers {
         nodes: BTreeSet<NodeId>,
         request: &ConfigRequest,
     ) -> Vec<(NodeId, Result<ConfigAnswer, String>)> {
-        let request = codec::seal(Kind::ConfigRequest, self.cluster.into(), request);
         self.dead.retain(|id| self.silent_agents.borrow().contains(id));
         let mut asked = JoinSet::new();
         for &node in nodes.difference(&self.dead) {
@@ -226,8 +211,8 @@ impl ConfigPeers {
         answers
     }
 
-    /// Sends a sealed request to a node. Returns `None` if its agent is dead.
-    async fn ask_one(&self, node: NodeId, request: Vec<u8>) -> Option<Result<ConfigAnswer, String>> {
+    /// Sends a request to a node. Returns `None` if its agent is dead.
+    async fn ask_one(&self, node: NodeId, request: ConfigRequest) -> Option<Result<ConfigAnswer, String>> {
         let is_silent = || self.silent_agents.borrow().contains(&node);
         let is_dead = async {
             let received = self.transport.datagrams_from(node);
@@ -237,14 +222,12 @@ impl ConfigPeers {
             }
         };
         let answer = tokio::select! {
-            answer = self.transport.request(node, Channel::Control, request, CHECK_TIMEOUT) => answer,
+            answer = call(&self.transport, node, request, CHECK_TIMEOUT) => answer,
             () = is_dead => return None,
         };
         match answer {
-            Ok(bytes) => {
-                Some(codec::open(Kind::ConfigAnswer, self.cluster.into(), &bytes).map_err(|error| error.to_string()))
-            }
-            Err(RequestError::Away(_)) if is_silent() => None,
+            Ok(answer) => Some(Ok(answer)),
+            Err(CallError::Transport(RequestError::Away(_))) if is_silent() => None,
             Err(error) => Some(Err(error.to_string())),
         }
     }

@@ -6,8 +6,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use redirector_base::netlink;
-use redirector_base::node::name;
-use redirector_cluster::peers;
 use redirector_cluster::raft::driver::ProposeError;
 use redirector_cluster::raft::node::{BootstrapError, ProposalError};
 use redirector_config::{Config, ConfigFiles, ConfigVersion, NamedText, ObjectEdit};
@@ -18,8 +16,8 @@ use redirector_health::backend::probe::authorities;
 use redirector_health::doctor::latency_check;
 use redirector_health::heartbeat::PeerState;
 use redirector_policy::state::backup::Backup;
-use redirector_policy::state::{Content, ContentChange, History};
-use redirector_transport::quic::Incoming;
+use redirector_policy::state::{Command, CommandError, Content, ContentChange, History, KeySeed};
+use redirector_transport::pki::CaKeys;
 use tokio::sync::oneshot;
 
 use super::active::replaces;
@@ -31,6 +29,7 @@ use super::warnings::Warnings;
 use crate::Agent;
 use crate::member::commands;
 use crate::reconcile::routes;
+use crate::request::peer::Caller;
 
 impl Agent {
     /// Proposes a configuration to the cluster. All nodes apply it after the decision. They return to the version before
@@ -202,21 +201,13 @@ impl Agent {
     }
 
     /// Answers another agent's question about this node's configuration.
-    pub(crate) async fn answer_peer(&self, incoming: Incoming) {
-        let Incoming { from, payload, reply: Some(reply) } = incoming else { return };
-        let cluster = self.config.in_force.cluster.id;
+    pub(crate) async fn serve_config_request(&self, request: ConfigRequest, caller: Caller) {
         let mut answer = self.config_answer();
-        match ConfigRequest::open(cluster, &payload) {
-            Ok(ConfigRequest::Version) => {}
-            Ok(ConfigRequest::Check { base, change, force }) => {
-                let checked = self.check_for_peer(base, &change, force).await;
-                answer.problem = checked.err().map(|error| format!("{:#}", anyhow::Error::new(error)));
-            }
-            // A newer version may ask other questions. Without an answer, the peer goes on.
-            Err(error) => return tracing::debug!(from = name(from), %error, "cannot read a peer's question"),
+        if let ConfigRequest::Check { base, change, force } = &request {
+            let checked = self.check_for_peer(*base, change, *force).await;
+            answer.problem = checked.err().map(|error| format!("{:#}", anyhow::Error::new(error)));
         }
-        // The peer may have given up.
-        let _ = reply.send(answer.seal(cluster));
+        caller.responder(&request).send(&answer);
     }
 
     /// Returns which version this node uses, and why it could not use a newer one.
@@ -332,19 +323,35 @@ impl Agent {
         Ok(self.cluster.consensus()?.bootstrap(&next, &restored, BTreeMap::new(), &[], &[], begun))
     }
 
-    /// Proposes to rotate the heartbeat key. The leader then takes each step when all nodes are ready for it.
-    pub(crate) fn rotate_heartbeat_key(&self) -> Result<PendingChange, ApplyError> {
+    /// Proposes to replace the heartbeat key, and before that the CA if this node has its key. The leader then takes each
+    /// step when the members are ready for it.
+    pub(crate) fn rotate_keys(&self) -> Result<PendingChange, ApplyError> {
         self.cluster.check_membership()?;
         let consensus = self.cluster.consensus()?;
-        let number = |salt| peers::heartbeat_key(self.config.key, salt).number();
-        let current = self.config.saved.heartbeat_keys.current;
-        let mut salt = current;
-        // Receivers tell keys apart by their numbers.
-        while number(salt) == number(current) {
+        let state = consensus.state().ok_or(ApplyError::NoCluster)?;
+        if !state.can_rotate_keys() {
+            return Err(ProposeError::Rejected(CommandError::KeyIsChanging).into());
+        }
+        let ca = match &self.config.in_force.cluster.ca_key {
+            Some(ca_key) => {
+                self.cluster.check_all_connected(&state)?;
+                Some(CaKeys::at(ca_key).create_next(self.config.in_force.cluster.id)?)
+            }
+            None => None,
+        };
+
+        let current = self.config.heartbeat_key(state.heartbeat_keys.current);
+        let salt = loop {
             let mut random = [0; 16];
             getrandom::fill(&mut random).map_err(std::io::Error::other)?;
-            salt = u128::from_le_bytes(random);
-        }
-        Ok(PendingChange::of(consensus.rotate_heartbeat_key(salt), "the heartbeat key is rotated".to_owned()))
+            let seed = KeySeed { salt: u128::from_le_bytes(random), ca: ca.as_ref().map(|ca| ca.key) };
+            // Receivers tell keys apart by their numbers.
+            if self.config.heartbeat_key(seed).number() != current.number() {
+                break seed.salt;
+            }
+        };
+        let what =
+            if ca.is_some() { "a new CA, new certificates, and a new heartbeat key" } else { "a new heartbeat key" };
+        Ok(PendingChange::of(consensus.proposal(Some(Command::RotateKeys { salt, ca })), what.to_owned()))
     }
 }

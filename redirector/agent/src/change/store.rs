@@ -312,7 +312,9 @@ mod tests {
     use super::*;
 
     fn record() -> SavedConfig {
-        let heartbeat_keys = HeartbeatKeys { current: u128::MAX, previous: Some(7), ..HeartbeatKeys::default() };
+        let seed = |salt| redirector_policy::state::KeySeed { salt, ca: None };
+        let heartbeat_keys =
+            HeartbeatKeys { current: seed(u128::MAX), previous: Some(seed(7)), ..HeartbeatKeys::default() };
         SavedConfig {
             resolved: ResolvedBackends::default(),
             version: ConfigVersion(3),

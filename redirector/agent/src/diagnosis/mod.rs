@@ -154,6 +154,7 @@ mod tests {
 
     use super::*;
     use crate::Answer;
+    use crate::request::peer::PeerReply;
 
     #[test]
     fn findings_match_their_golden_file() {
@@ -168,7 +169,7 @@ mod tests {
             certificate_expires_at_s: Some(1_800_000_000),
         };
         let mut golden = Golden::default();
-        golden.message(Kind::StatusAnswer, &Answer::Findings { findings: Box::new(findings) });
+        golden.message(Kind::PeerReply, &PeerReply::Done(Answer::Findings { findings: Box::new(findings) }));
         golden.check("findings.txt");
     }
 }

@@ -8,6 +8,7 @@ use redirector_golden::Golden;
 use redirector_policy::codec::Kind;
 
 use super::{Ledger, NodeHistory, PastEvent, store};
+use crate::request::peer::{PeerReply, PeerRequest};
 use crate::{Answer, Status};
 
 #[test]
@@ -31,8 +32,8 @@ fn ledger_and_history_keep_their_format() {
     let events = vec![PastEvent { at: now, kind: EventKind::Service, message: "text".to_owned(), fact }];
     let failing = ["web".to_owned()].into();
     let history = NodeHistory { node: "n1".to_owned(), now, events, failing, has_majority: true, ledger };
-    golden.message(Kind::StatusRequest, &Status::History);
-    golden.message(Kind::StatusAnswer, &Answer::History { history: Box::new(history) });
-    golden.message(Kind::StatusAnswer, &Answer::Clock { now });
+    golden.message(Kind::PeerRequest, &PeerRequest::Status(Status::History));
+    golden.message(Kind::PeerReply, &PeerReply::Done(Answer::History { history: Box::new(history) }));
+    golden.message(Kind::PeerReply, &PeerReply::Done(Answer::Clock { now }));
     golden.check("history.txt");
 }

@@ -5,10 +5,10 @@
 mod place;
 mod refusals;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use std::{fs, io, thread};
 
@@ -17,10 +17,13 @@ use place::Place;
 use redirector_base::clock::Time;
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::node::NodeId;
+use redirector_cluster::raft::driver;
 use redirector_config::{Config, ConfigVersion, ObjectEdit};
+use redirector_policy::access::KeyHash;
+use redirector_policy::state::{ClusterState, Command};
 use redirector_transport::join;
 use redirector_transport::join::{JoinAnswer, JoinRequest, NodeWelcome, REQUEST_BYTES_MAX, Welcome};
-use redirector_transport::pki::{Authority, MemberRole, NodeName, Token};
+use redirector_transport::pki::{self, Authority, MemberRole, NodeName, Token};
 use redirector_transport::quic::Transport;
 use refusals::Refusals;
 use socket2::{Domain, Socket, Type};
@@ -33,6 +36,12 @@ use super::request::{Answer, Handle, Request, Status};
 /// Most connections at a time. It exceeds what [`ACCEPT_PAUSE`] lets in during [`REQUEST_TIMEOUT`], so idle connections
 /// cannot take all places.
 const CONNECTIONS_MAX: usize = 128;
+
+/// Most connections from one address. Further ones are closed at once, so one host cannot delay the others.
+const PER_ADDRESS_MAX: usize = 4;
+
+/// Time between two attempts to listen at a port that is in use.
+const BIND_PAUSE: Duration = Duration::from_secs(1);
 
 /// Pause after each new connection. It limits the CPU time of handshakes.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -58,6 +67,7 @@ struct Server {
     ca_key: PathBuf,
     lifetime: Duration,
     transport: Transport,
+    consensus: driver::Handle,
     agent: Handle,
     event_log: EventLog,
     refusals: Mutex<Refusals>,
@@ -66,8 +76,14 @@ struct Server {
 /// Starts to listen at the agents' port, by TCP.
 ///
 /// # Errors
-/// The port is in use, or the thread cannot start.
-pub(super) fn start(config: &Config, transport: &Transport, agent: &Handle, event_log: &EventLog) -> Result<()> {
+/// The thread cannot start.
+pub(super) fn start(
+    config: &Config,
+    transport: &Transport,
+    consensus: &driver::Handle,
+    agent: &Handle,
+    event_log: &EventLog,
+) -> Result<()> {
     let cluster = &config.cluster;
     let (Some(files), Some(ca_key), Some(lifetime)) =
         (&cluster.identity, &cluster.ca_key, cluster.certificate_lifetime)
@@ -81,17 +97,14 @@ pub(super) fn start(config: &Config, transport: &Transport, agent: &Handle, even
         ca_key: ca_key.clone(),
         lifetime,
         transport: transport.clone(),
+        consensus: consensus.clone(),
         agent: agent.clone(),
         event_log: event_log.clone(),
         refusals: Mutex::default(),
     };
-    let port = cluster.agent_port;
-    let listener = bind(port).with_context(|| format!("cannot listen on TCP port {port}"))?;
+    // A host may join as soon as the agent is ready.
+    let listener = bind(cluster.agent_port).ok();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let listener = {
-        let _entered = runtime.enter();
-        TcpListener::from_std(listener)?
-    };
     thread::Builder::new()
         .name("join".to_owned())
         .spawn(move || runtime.block_on(Arc::new(server).accept(listener)))?;
@@ -116,13 +129,46 @@ fn bind(port: u16) -> io::Result<std::net::TcpListener> {
 }
 
 impl Server {
-    async fn accept(self: Arc<Self>, listener: TcpListener) {
+    /// Waits until the port is free.
+    async fn listen(&self) -> TcpListener {
+        let port = self.own.cluster.agent_port;
+        let mut is_logged = false;
+        loop {
+            match bind(port).and_then(TcpListener::from_std) {
+                Ok(listener) => return listener,
+                Err(_) if is_logged => {}
+                Err(error) => {
+                    let what =
+                        format!("no host can join through this node until it can listen on TCP port {port}: {error}");
+                    tracing::error!("{what}");
+                    self.event_log.note(Kind::Agent, None, what);
+                    is_logged = true;
+                }
+            }
+            sleep(BIND_PAUSE).await;
+        }
+    }
+
+    async fn accept(self: Arc<Self>, listener: Option<std::net::TcpListener>) {
+        let listener = match listener.map(TcpListener::from_std) {
+            Some(Ok(listener)) => listener,
+            _ => self.listen().await,
+        };
         let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        let mut sources: Vec<Weak<IpAddr>> = Vec::new();
         while let Ok(place) = places.clone().acquire_owned().await {
             if let Ok((stream, source)) = listener.accept().await {
+                let source = Arc::new(source.ip().to_canonical());
+                sources.retain(|other| other.strong_count() > 0);
+                if sources.iter().filter_map(Weak::upgrade).filter(|other| *other == source).count() >= PER_ADDRESS_MAX
+                {
+                    continue;
+                }
+                sources.push(Arc::downgrade(&source));
+
                 let server = self.clone();
                 tokio::spawn(async move {
-                    if let Err(error) = server.serve(stream, source.ip().to_canonical()).await {
+                    if let Err(error) = server.serve(stream, *source).await {
                         tracing::debug!(%source, "join failed: {error:#}");
                     }
                     drop(place);
@@ -185,6 +231,12 @@ impl Server {
             token.role == MemberRole::Node || request.role == MemberRole::Witness,
             "the token is for a witness: add `--witness`, or use a token for a node"
         );
+        ensure!(token.ca == authority.fingerprint(), "the token is of a CA that was replaced: make a new one");
+        ensure!(!self.state().rotates_keys(), "the cluster replaces its keys: wait, and then make a new token");
+        let key = pki::requested_key(&request.signing_request)?;
+
+        // The holder of a token for a node gets all secrets anyway.
+        let mut may_change_cluster = token.role == MemberRole::Node;
         let deadline = Time::now() + COMMIT_TIMEOUT;
         loop {
             let (version, shared) = self.configuration().await?;
@@ -197,13 +249,51 @@ impl Server {
             };
             let name = NodeName { node: id, cluster: config.cluster.id };
             let certificate = authority.sign(&request.signing_request, name, self.lifetime)?;
-            let Some(edit) = edit else {
+            let member_keys = self.state().member_keys.clone();
+            if edit.is_none() && member_keys.get(id) == Some(key) {
                 let (certificate_lifetime_s, slots) = (self.lifetime.as_secs(), config.cluster.slots);
                 let ca = read(&self.ca)?;
-                return Ok(Welcome { id, ca, certificate, certificate_lifetime_s, slots, shared, node });
-            };
-            self.commit(edit, version, source, deadline).await?;
+                return Ok(Welcome { id, ca, certificate, member_keys, certificate_lifetime_s, slots, shared, node });
+            }
+            let keys = self.keys_to_commit(id, key)?;
+
+            may_change_cluster = may_change_cluster || token.spend(&self.own.node.data_dir)?;
+            ensure!(may_change_cluster, "the token was used already: run `redirector token --witness` for a new one");
+            match edit {
+                Some(edit) => self.commit(edit, version, source, deadline).await?,
+                None => self.commit_keys(keys, deadline).await?,
+            }
         }
+    }
+
+    fn state(&self) -> Arc<ClusterState> {
+        self.consensus.state().borrow().clone()
+    }
+
+    /// Returns the key of a new member. The first join adds those of the present members, which it would lock out.
+    fn keys_to_commit(&self, id: NodeId, key: KeyHash) -> Result<BTreeMap<NodeId, KeyHash>> {
+        let state = self.state();
+        let mut keys = BTreeMap::from([(id, key)]);
+        if state.member_keys.is_unused() {
+            for member in state.members.keys().copied().chain([self.own.node.id]).filter(|member| *member != id) {
+                let absent =
+                    || format!("the first join needs all members, and {} is not connected", state.name(member));
+                keys.insert(member, self.transport.key_of(member).with_context(absent)?);
+            }
+        }
+        Ok(keys)
+    }
+
+    /// Proposes keys. It also succeeds if a later attempt may work: the caller reads the state again.
+    async fn commit_keys(&self, keys: BTreeMap<NodeId, KeyHash>, deadline: Time) -> Result<()> {
+        let proposed = self.consensus.propose(Command::SetMemberKeys(keys)).await;
+        if Time::now() >= deadline {
+            proposed.context("the cluster cannot commit its key")?;
+            bail!("the cluster has not committed its key in time: try again");
+        }
+        // This node may learn of the commit later than the leader.
+        sleep(RETRY_PAUSE).await;
+        Ok(())
     }
 
     async fn configuration(&self) -> Result<(ConfigVersion, String)> {

@@ -69,8 +69,7 @@ pub(super) fn find(
     Ok(Place { id, edit: None })
 }
 
-/// Nodes count up, and witnesses count down. So the certificate of a former witness does not name a later node. Gaps are
-/// used last, since a removed member may come back with its certificate.
+/// Nodes count up, and witnesses count down. Gaps are used last, since events and history name members by their ids.
 fn free_id(config: &Config, in_use: &BTreeSet<NodeId>, role: MemberRole) -> Option<NodeId> {
     let mut ids: Vec<NodeId> = NodeId::all().collect();
     let same_role = match role {

@@ -14,9 +14,10 @@ use redirector_cluster::flow_sync::targets::{FlowSync, FlowSyncStatus, SyncInput
 use redirector_cluster::flow_sync::{Counters, Received, Replication, ReplicationSettings};
 use redirector_config::Config;
 use redirector_dataplane::desired::host_addresses;
+use redirector_policy::access::PeerRole;
 use redirector_policy::state::ClusterState;
 use redirector_transport::quic;
-use redirector_transport::quic::{Channel, Identity, Incoming, Transport};
+use redirector_transport::quic::{Channel, Identity, Incoming, Member, Transport};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
@@ -37,8 +38,8 @@ pub(crate) struct PeerMessaging {
     requests: Option<mpsc::Receiver<Incoming>>,
 }
 
-/// Returns the agent addresses of all members. Removed ones count until they have left the cluster, since their votes do.
-pub(crate) fn members(config: &Config, state: Option<&ClusterState>) -> Vec<(NodeId, SocketAddr)> {
+/// Returns all members. Removed ones count until they have left the cluster, since their votes do.
+pub(crate) fn members(config: &Config, state: Option<&ClusterState>) -> Vec<Member> {
     let configured = config.voters().map(|(id, address)| (id, SocketAddr::new(address, config.cluster.agent_port)));
     let mut members: BTreeMap<NodeId, SocketAddr> = BTreeMap::new();
     for (&id, member) in state.into_iter().flat_map(|state| &state.members) {
@@ -47,7 +48,23 @@ pub(crate) fn members(config: &Config, state: Option<&ClusterState>) -> Vec<(Nod
         }
     }
     members.extend(configured);
-    members.into_iter().collect()
+    members.into_iter().map(|(id, address)| Member { id, address, role: role(id, config, state) }).collect()
+}
+
+/// Returns the role of a member. The running configuration and the committed state may differ: the lesser role counts.
+fn role(id: NodeId, config: &Config, state: Option<&ClusterState>) -> PeerRole {
+    if config.witnesses.iter().any(|witness| witness.id == id) {
+        return PeerRole::Witness;
+    }
+    let Some(state) = state else { return PeerRole::Node };
+    let objects = &state.config.content.objects;
+    if objects.lists_witness(id) || state.members.get(&id).is_some_and(|member| member.is_witness()) {
+        PeerRole::Witness
+    } else if objects.lists_member(id) {
+        PeerRole::Node
+    } else {
+        PeerRole::LeavingNode
+    }
 }
 
 /// Waits until this host has the address of its member, or another node accepts it at a new address. A copy of another

@@ -30,6 +30,7 @@ use redirector_health::heartbeat::PeerState;
 use redirector_policy::lease::{Force, Successor};
 use redirector_policy::state::{ClusterState, Command, LogIndex, MemberState};
 use redirector_policy::vip::liveness::ClusterLiveness;
+use redirector_transport::quic::{self, StartError};
 use status::ConsensusStatus;
 use tokio::sync::watch;
 
@@ -50,6 +51,8 @@ pub(super) struct Cluster {
     pub(crate) consensus: Option<ConsensusClient>,
     /// Why there is no messaging although there are peers, or no consensus.
     pub(super) problem: Option<String>,
+    /// The agents' port, if another program had it at the start.
+    busy_port: Option<u16>,
     /// Whether the committed configuration lacks this node.
     is_unlisted: bool,
     peer_versions: PeerVersions,
@@ -70,10 +73,16 @@ impl Cluster {
         let keys = config.heartbeat_keys();
         let liveness = Liveness::start(directory, in_force, &keys, &data_plane.desired, &host.breakers, event_log)?;
         load::start_timer(&mut load::open(directory, in_force, 0)?)?;
+        let mut busy_port = None;
         let (mut messaging, problem) = match PeerMessaging::start(in_force, directory) {
             Ok(messaging) => (messaging, None),
             Err(error) => {
                 tracing::error!("cannot talk to other agents: {error:#}");
+                if let Some(StartError::Socket { port, source }) = error.downcast_ref()
+                    && source.kind() == std::io::ErrorKind::AddrInUse
+                {
+                    busy_port = Some(*port);
+                }
                 (None, Some(format!("this node cannot talk to other agents: {error:#}")))
             }
         };
@@ -87,9 +96,28 @@ impl Cluster {
             messaging,
             consensus: consensus.ok(),
             problem,
+            busy_port,
             is_unlisted: false,
             peer_versions: PeerVersions::default(),
         })
+    }
+
+    /// Returns whether the agents' port was in use at the start, and is free now.
+    pub(super) fn has_port_become_free(&self) -> bool {
+        self.busy_port.is_some_and(|port| quic::bind(port).is_ok())
+    }
+
+    /// Checks that all other members are connected.
+    ///
+    /// # Errors
+    /// [`ApplyError::NotConnected`], [`ApplyError::NoCluster`].
+    pub(super) fn check_all_connected(&self, state: &ClusterState) -> Result<(), ApplyError> {
+        let transport = self.messaging.as_ref().ok_or(ApplyError::NoCluster)?.transport();
+        let connected = transport.connected();
+        match state.members.keys().find(|id| **id != transport.own_id() && !connected.contains(id)) {
+            Some(id) => Err(ApplyError::NotConnected(state.name(*id))),
+            None => Ok(()),
+        }
     }
 
     /// Returns consensus.
@@ -277,11 +305,9 @@ impl Cluster {
         };
         let decisions = self.decisions();
         let install_timeout = limit_wait(INSTALL_TIMEOUT, next.confirm_within);
-        let cluster = next.cluster.id;
         let (silent_agents, dead) = (self.liveness.silent_agents.subscribe(), BTreeSet::new());
         Some(ConfigPeers {
             transport,
-            cluster,
             nodes,
             down,
             silent_agents,

@@ -69,6 +69,9 @@ pub(crate) struct ConsensusClient {
     reported: Option<(NodeReport, Time)>,
 }
 
+/// How long a proposal waits until this node learns of its commit.
+const STATE_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// How far this node has applied what the cluster has committed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Progress {
@@ -233,9 +236,9 @@ impl ConsensusClient {
         Proposal { apply_timeout, ..proposal }
     }
 
-    /// Proposes to rotate the heartbeat key.
-    pub(crate) fn rotate_heartbeat_key(&self, salt: u128) -> Proposal {
-        self.proposal(Some(Command::RotateHeartbeatKey { salt }))
+    /// Returns the handle of the consensus thread, for tasks that run beside the agent's loop.
+    pub(crate) fn handle(&self) -> &Handle {
+        &self.handle
     }
 
     /// Proposes to drain a node, or to end its drain.
@@ -284,14 +287,15 @@ impl ConsensusClient {
         let genesis = commands::genesis(config, &saved.content.text, saved.version, sizes, incarnation);
         let genesis = commands::genesis_of(genesis, config, peers, slots);
         let heartbeat_keys = saved.heartbeat_keys.in_new_cluster();
-        // A cluster that has lost all its Raft logs keeps its history.
+        // A cluster that has lost all its Raft logs keeps the keys of its members, and its history.
+        let member_keys = self.transport.as_ref().map(Transport::member_keys).unwrap_or_default();
         let mut history = saved.history.clone();
         if history.present.at_ms == 0 {
             history.present.at_ms = commands::unix_ms();
         }
         let resolved = saved.resolved.clone();
         let genesis = Box::new(move |disk| {
-            let mut state = ClusterState { heartbeat_keys, history, ..genesis(disk) };
+            let mut state = ClusterState { member_keys, heartbeat_keys, history, ..genesis(disk) };
             state.adopt_resolved(&resolved);
             state
         });
@@ -376,6 +380,9 @@ impl Proposal {
             None => (self.version, None),
             Some(command) => {
                 let done = self.handle.propose(command).await?;
+                // The leader's reply may come first, and the client's next request must see the change.
+                let mut state = self.handle.state();
+                let _ = timeout(STATE_TIMEOUT, state.wait_for(|state| state.index >= done.index)).await;
                 (done.version, Some(Durability { on: done.durable_on, of: done.of }))
             }
         };

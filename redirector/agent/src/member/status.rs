@@ -118,9 +118,9 @@ pub struct ConsensusStatus {
     /// Invalid input since the agent started.
     #[serde(default)]
     pub invalid_input: InvalidInputStats,
-    /// Whether the heartbeat key is being rotated.
+    /// Whether the CA or the heartbeat key is being replaced.
     #[serde(default)]
-    pub rotates_heartbeat_key: bool,
+    pub rotates_keys: bool,
     /// The last drill.
     #[serde(default)]
     pub last_drill: Option<Drill>,
@@ -281,7 +281,7 @@ impl ConsensusStatus {
                 disk_failures: counters.disk_failures,
             },
             invalid_input: InvalidInputStats::of(transport, &counters),
-            rotates_heartbeat_key: state.heartbeat_keys.is_changing(),
+            rotates_keys: state.rotates_keys(),
             last_drill: state.drill,
             members: state.members.iter().map(member).collect(),
             vips: state.vips.clone(),

@@ -73,6 +73,26 @@ impl Agent {
         Ok((Some(next), saved))
     }
 
+    /// Logs an event if the text of a version, which is all that operators see, differs from its objects. Nodes never
+    /// propose that, but a witness that leads can commit anything.
+    fn compare_with_text(&self, next: &Config, saved: &SavedConfig) {
+        if self.config.in_force.witnesses.is_empty() || self.config.saved.differs_by_dns_only(saved) {
+            return;
+        }
+        let next = next.clone();
+        let text = saved.content.text.clone();
+        let version = saved.version;
+        let event_log = self.events.event_log.clone();
+        // A large text takes a second to parse.
+        tokio::task::spawn_blocking(move || {
+            if let Some(hidden) = hidden_changes(&text, &next) {
+                let what = format!("version {version} differs from the text that `get config` shows: {hidden}");
+                tracing::error!("{what}");
+                event_log.note(Kind::InvalidInput, None, what);
+            }
+        });
+    }
+
     /// Takes the next step with the committed configuration: starts the slow work, or uses its result.
     pub(super) async fn install_committed(&mut self, state: &ClusterState) -> Result<Installed> {
         // The cluster may have committed another version, or other backends from DNS, during the slow work.
@@ -119,6 +139,7 @@ impl Agent {
             true => (self.changes_by_dns(&saved.resolved), "backends have changed in DNS".to_owned()),
             false => (self.config.changes_to(&next), format!("version {version} is in force")),
         };
+        self.compare_with_text(&next, &saved);
         self.put_in_force(next, desired, saved, refreshed).await?;
         tracing::info!(%version, changes = changes.len(), "committed configuration applied");
         let message = format!("{cause}: {}", summary(&changes));
@@ -292,5 +313,28 @@ impl Agent {
         self.unchecked_since.get_or_insert(self.config.saved.version_in_force());
         (self.config.in_force, self.config.saved) = (next, saved);
         Ok(())
+    }
+}
+
+/// Describes what a configuration has that its text does not say.
+fn hidden_changes(text: &str, config: &Config) -> Option<String> {
+    let Ok(mut shown) = redirector_config::merge("the text", text, config) else {
+        return Some("the text is invalid".to_owned());
+    };
+    shown.confirm_within = config.confirm_within;
+    let changes: Vec<String> = redirector_config::diff(&shown, config).iter().map(ToString::to_string).collect();
+    (!changes.is_empty()).then(|| summary(&changes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn object_that_the_text_lacks_is_named() {
+        let vip = "[[vip]]\naddress = '192.0.2.1'\n";
+        let config = redirector_config::parse("node.toml", &format!("[[interface]]\nname = 'eth0'\n{vip}")).unwrap();
+        assert_eq!(hidden_changes(vip, &config), None);
+        assert!(hidden_changes("# nothing", &config).unwrap().contains("192.0.2.1"));
     }
 }

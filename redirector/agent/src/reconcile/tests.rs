@@ -3,7 +3,7 @@
 use anyhow::ensure;
 use redirector_base::node::NodeId;
 use redirector_config::ConfigVersion;
-use redirector_policy::state::{HeartbeatKeys, LogIndex};
+use redirector_policy::state::{HeartbeatKeys, KeySeed, LogIndex};
 
 use super::*;
 
@@ -136,14 +136,14 @@ async fn failed_step_after_the_maps_is_reported_and_retried_until_it_works() {
 #[tokio::test]
 async fn failed_change_of_the_heartbeat_key_is_retried() {
     let mut node = Recorder { do_checks_fail: true, ..Recorder::with_committed(1) };
-    node.state.heartbeat_keys.next = Some(7);
+    node.state.heartbeat_keys.next = Some(KeySeed { salt: 7, ca: None });
     // The leader takes the next step of a rotation when all nodes have applied the state completely.
     assert_eq!(node.update(Part::Configuration).await, "checks, slots of an incomplete state, VIPs, peers");
     assert_eq!(node.update(Part::Configuration).await, "slots of an incomplete state, VIPs, peers");
     assert_eq!((node.keys_in_use.next, node.parts.problem().is_some()), (None, true));
     node.do_checks_fail = false;
     assert_eq!(node.repair().await, "checks, slots, VIPs, peers");
-    assert_eq!((node.keys_in_use.next, node.parts.problem()), (Some(7), None));
+    assert_eq!((node.keys_in_use.next, node.parts.problem()), (Some(KeySeed { salt: 7, ca: None }), None));
 }
 
 #[tokio::test]

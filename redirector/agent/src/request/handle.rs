@@ -5,12 +5,10 @@ use std::time::Duration;
 
 use redirector_base::moment::Moment;
 use redirector_dataplane::flows::scan_thread::LastScan;
-use redirector_policy::codec;
-use redirector_policy::codec::Kind;
-use redirector_transport::quic::Incoming;
 use tokio::sync::{mpsc, oneshot};
 
-use super::peers::{PeerAnswer, StatusPeers};
+use super::peer::Caller;
+use super::survey::{PeerAnswer, StatusPeers};
 use super::{Answer, Query, Request, Snapshot, Status, unavailable};
 use crate::rates::{RateMeter, ServedRates};
 
@@ -87,28 +85,21 @@ impl Handle {
             None => (Arc::new(unavailable("the agent is busy")), None),
         }
     }
-}
 
-/// Starts a task that answers a peer's question for a status. Returns any other message.
-pub(crate) fn answer_peer(agent: &Handle, cluster: u32, incoming: Incoming) -> Option<Incoming> {
-    let Ok(status) = codec::open::<Status>(Kind::StatusRequest, cluster.into(), &incoming.payload) else {
-        return Some(incoming);
-    };
-    let (agent, reply) = (agent.clone(), incoming.reply?);
-    if status == Status::Clock {
-        // Each further step would blur the time. The peer may have given up.
-        let _ = reply.send(codec::seal(Kind::StatusAnswer, cluster.into(), &Answer::Clock { now: Moment::now() }));
-        return None;
-    }
-    tokio::spawn(async move {
-        let (answer, _) = agent.status(status).await;
-        // The answer of a large site has megabytes, and the agent's loop runs on this thread.
-        tokio::task::spawn_blocking(move || {
-            // The peer may have given up.
-            let _ = reply.send(codec::seal(Kind::StatusAnswer, cluster.into(), Arc::as_ref(&answer)));
+    /// Starts a task that sends a part of the agent's state to a peer.
+    pub(crate) fn serve_status(&self, status: Status, caller: Caller) {
+        let responder = caller.responder(&status);
+        if status == Status::Clock {
+            // Each further step would blur the time.
+            return responder.send(&Answer::Clock { now: Moment::now() });
+        }
+        let agent = self.clone();
+        tokio::spawn(async move {
+            let (answer, _) = agent.status(status).await;
+            // The answer of a large site has megabytes, and the agent's loop runs on this thread.
+            tokio::task::spawn_blocking(move || responder.send(&answer));
         });
-    });
-    None
+    }
 }
 
 #[cfg(test)]

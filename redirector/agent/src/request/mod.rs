@@ -1,7 +1,8 @@
 //! What clients ask an agent or a witness, and what it answers.
 
 mod handle;
-mod peers;
+pub mod peer;
+mod survey;
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -9,9 +10,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 pub use handle::Handle;
-pub(crate) use handle::answer_peer;
-pub use peers::PeerAnswer;
-pub(crate) use peers::StatusPeers;
 use redirector_base::breaker;
 use redirector_base::clock::Time;
 use redirector_base::moment::Moment;
@@ -21,6 +19,8 @@ use redirector_health::bfd;
 use redirector_policy::state::backup::Backup;
 use redirector_policy::state::{DrillResult, RolloutRequest};
 use serde::{Deserialize, Serialize};
+pub use survey::PeerAnswer;
+pub(crate) use survey::StatusPeers;
 use tokio::sync::oneshot;
 
 use super::diagnosis::Findings;
@@ -160,8 +160,8 @@ pub enum Request {
         /// What the drill has shown.
         result: DrillResult,
     },
-    /// Starts to rotate the heartbeat key.
-    RotateHeartbeatKey,
+    /// Starts to replace the CA and the secrets of the cluster.
+    RotateKeys,
 }
 
 /// A part of the agent's state.

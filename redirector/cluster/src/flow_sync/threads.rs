@@ -132,7 +132,7 @@ fn receive_batches(
             }
         })
     };
-    while let Some(Incoming { from, payload, reply }) = next() {
+    while let Some(Incoming { from, payload, reply, .. }) = next() {
         let known = shared.known();
         let flows = shared.flows(&known);
         let outcome = lock(&shared.receiver).handle_batch(from, &payload, &flows, &known.names, Time::now());

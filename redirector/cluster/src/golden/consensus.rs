@@ -5,11 +5,12 @@ use redirector_base::node::NodeId;
 use redirector_config::{ConfigVersion, Objects};
 use redirector_golden::samples::{DISK, backend, commands, genesis, named, rollout_commands, state};
 use redirector_golden::{CLUSTER, Golden, hex};
+use redirector_policy::access::KeyHash;
 use redirector_policy::codec::Kind;
 use redirector_policy::planner::NodeReport;
 use redirector_policy::state::backup::Backup;
 use redirector_policy::state::{
-    ActiveStep, ClusterState, Command, CommandError, Content, Drill, DrillResult, LogIndex, OneActive,
+    ActiveStep, ClusterState, Command, CommandError, Content, Drill, DrillResult, LogIndex, NewCa, OneActive,
 };
 use redirector_policy::version::{ClusterVersion, SupportedVersions};
 
@@ -35,6 +36,25 @@ fn commands_keep_their_format() {
         assert_eq!(Command::open(&frame), Ok(command));
     }
     golden.check("commands.txt");
+}
+
+fn key_commands() -> [Command; 2] {
+    let key = KeyHash([1; 32]);
+    let ca = Some(NewCa { certificate: "certificate".to_owned(), key });
+    [Command::SetMemberKeys([(NodeId(1), key)].into()), Command::RotateKeys { salt: u128::MAX, ca }]
+}
+
+#[test]
+fn keys_keep_their_format() {
+    let mut state = genesis();
+    let mut golden = Golden::default();
+    for command in key_commands() {
+        state.apply(state.index.next(), &command).unwrap();
+        golden.message(Kind::Command, &command);
+    }
+    golden.message(Kind::Snapshot, &state.member_keys);
+    golden.message(Kind::Snapshot, &state.ca_rotation);
+    golden.check("keys.txt");
 }
 
 /// Returns the commands for a new pool `db` with `one_active`.
@@ -93,6 +113,7 @@ fn each_command_has_a_sample() {
         rollout_commands(),
         active_commands(),
         drill_commands(),
+        key_commands(),
         super::groups::commands(),
     ))
     .unwrap();
@@ -133,6 +154,7 @@ fn report_keeps_its_format() {
         dead: backend("a"),
         has_withdrawn: true,
         name: "left".to_owned(),
+        ca_step: LogIndex(28),
         versions: SupportedVersions::new(1, 2),
         turn: None,
         refusing: backend("b"),

@@ -89,11 +89,12 @@ fn heartbeats_keep_their_format() {
 
 #[test]
 fn forward_header_keeps_its_format() {
+    let keys = HeartbeatConfig { keys: [[4, 8], [0; 2]], key_ids: [9, 0], ..HeartbeatConfig::default() };
     let node = LocalNode { id: 1, cluster: CLUSTER, forward_auth_key: [1, 2], ..LocalNode::default() };
     let (tuple, v6) = tuple(FLOWS[0]);
     let mut golden = Golden::default();
     for (name, by) in [("forwarded", ForwardedBy::forwarded(1)), ("final", ForwardedBy::forwarded_final(1))] {
-        let header = forward_header::header(&node, by, 300, FlowHash::of(&hash_key(), &tuple, v6));
+        let header = forward_header::header(&node, &keys, by, 300, FlowHash::of(&hash_key(), &tuple, v6));
         let bytes = [header.start, header.middle, header.tag].map(u64::to_ne_bytes);
         golden.line(format_args!("{name} {}", hex(bytes.as_flattened())));
     }

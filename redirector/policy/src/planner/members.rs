@@ -1,4 +1,4 @@
-//! Plans the removal of members, their names and versions, and the rotation of their heartbeat key.
+//! Plans the removal of members, their names and versions, and the rotation of their keys.
 
 use std::collections::BTreeMap;
 
@@ -12,13 +12,19 @@ use crate::state::{ClusterState, Command};
 const NAME_LENGTH: usize = 63;
 
 impl Planner {
-    /// Plans the next step of the heartbeat key's rotation, after every present node has installed the one before.
-    pub(super) fn heartbeat_key(&self, state: &ClusterState, now: Time) -> Option<Command> {
+    /// Plans the next step of a rotation of keys, after the members have taken the one before.
+    pub(super) fn key_rotation(&self, state: &ClusterState, now: Time) -> Option<Command> {
+        // It also waits for a member that is down: after a missed step, that member could never connect again.
+        if let Some(rotation) = &state.ca_rotation {
+            let has_taken = |id: &NodeId| self.report(*id, now).is_some_and(|report| report.ca_step == rotation.since);
+            return state.members.keys().all(has_taken).then_some(Command::KeyRotationStep { since: rotation.since });
+        }
+
         let since = state.heartbeat_keys.since;
         let has_installed = |id| self.report(id, now).is_some_and(|report| report.installed >= since);
         let mut present = state.members.iter().filter(|(_, member)| member.is_present());
         let is_due = state.heartbeat_keys.is_changing() && present.all(|(&id, _)| has_installed(id));
-        is_due.then_some(Command::HeartbeatKeyStep { since })
+        is_due.then_some(Command::KeyRotationStep { since })
     }
 
     /// Removes a member that the configuration has not listed for a while. The last voter stays.

@@ -24,7 +24,7 @@
 //! | a member or configured node has a new disk | remove the old disk, add the new one as learner |
 //! | there are fewer than seven voters, or more | make a learner a voter, or a voter a learner |
 //! | a voter has failed for a while, and a learner can replace it | make it a learner |
-//! | every node has installed a step of the heartbeat key's rotation | take the next step |
+//! | the members have taken a step of a rotation of keys | take the next step |
 //! | a node reports another name, or supports other cluster versions | set them |
 //! | a member has done a step of a rolling upgrade, or has failed in it | take the next step, or stop |
 //!
@@ -139,7 +139,7 @@ pub enum ProposalKind {
     /// Voters and learners.
     Memberships,
     /// The heartbeat key.
-    HeartbeatKey,
+    Keys,
     /// Names of nodes.
     Names,
     /// Cluster versions that members support.
@@ -164,7 +164,7 @@ impl ProposalKind {
         Self::Deadlines,
         Self::Pools,
         Self::Memberships,
-        Self::HeartbeatKey,
+        Self::Keys,
         Self::Names,
         Self::Versions,
         Self::Rollout,
@@ -349,7 +349,7 @@ impl Planner {
                 ProposalKind::Memberships => {
                     self.removal(view, now).or_else(|| self.voters.step(view, now, self.timeouts.voter))
                 }
-                ProposalKind::HeartbeatKey => self.heartbeat_key(view.state, now),
+                ProposalKind::Keys => self.key_rotation(view.state, now),
                 ProposalKind::Names => self.names(view.state, now),
                 ProposalKind::Versions => self.supported_versions(view.state, now),
                 ProposalKind::Rollout => self.rollout(view, now),

@@ -42,6 +42,8 @@ pub struct NodeReport {
     pub name: String,
     /// The cluster versions that it supports.
     pub versions: SupportedVersions,
+    /// Log index of the last step that it has taken in a replacement of the CA.
+    pub ca_step: LogIndex,
     /// How far it is, if it has the turn in a rolling upgrade.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub turn: Option<TurnReport>,
@@ -110,6 +112,7 @@ impl Default for NodeReport {
             has_withdrawn: false,
             name: String::new(),
             versions: SupportedVersions::OWN,
+            ca_step: LogIndex::NONE,
             turn: None,
             refusing: BTreeMap::new(),
             unreachable: BTreeMap::new(),
@@ -121,6 +124,12 @@ impl Default for NodeReport {
 }
 
 impl NodeReport {
+    /// Returns the part that counts if a witness sends it. A witness has no say about nodes and backends.
+    #[must_use]
+    pub fn of_witness(self) -> Self {
+        Self { name: self.name, versions: self.versions, ca_step: self.ca_step, turn: self.turn, ..Self::default() }
+    }
+
     /// Encodes the report.
     pub fn seal(&self, cluster: u32) -> Vec<u8> {
         codec::seal(Kind::Report, cluster.into(), self)

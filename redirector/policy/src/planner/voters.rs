@@ -18,6 +18,9 @@ use crate::state::{Command, LogIndex};
 /// Most voters of a cluster, with its witnesses. Three of seven may fail at the same time.
 const MAX_VOTERS: usize = 7;
 
+/// Most witnesses among them.
+const MAX_WITNESSES: usize = MAX_VOTERS / 2;
+
 /// A learner becomes a voter when it lacks at most this many log entries.
 const MAX_LAG: u64 = 16;
 
@@ -88,31 +91,50 @@ impl Voters {
     }
 }
 
-/// Returns the next step towards [`MAX_VOTERS`] voters that work, or towards votes for all members of a smaller
-/// cluster. Witnesses always vote.
+impl RaftMember {
+    fn promote(&self) -> Command {
+        Command::Promote { id: self.id, disk: self.disk }
+    }
+
+    fn demote(&self) -> Command {
+        Command::Demote { id: self.id, disk: self.disk }
+    }
+}
+
+/// Returns the next step towards [`MAX_VOTERS`] voters that work, or towards votes for all nodes of a smaller cluster.
+///
+/// Witnesses get fewer votes than the nodes, so healthy nodes have a quorum without them.
 fn change_votes(members: &[RaftMember]) -> Option<Command> {
-    let promote = |member: &RaftMember| Command::Promote { id: member.id, disk: member.disk };
-    let demote = |member: &RaftMember| Command::Demote { id: member.id, disk: member.disk };
-    let voters = members.iter().filter(|member| member.votes).count();
-    let worst = members.iter().filter(|member| member.votes && !member.is_witness && !member.is_leader);
-    let worst = worst.min_by_key(|member| (member.health, Reverse(member.id)));
-    let mut learners =
-        members.iter().filter(|member| !member.votes && member.has_log && member.health == Health::Working);
-    if let Some(witness) = learners.clone().find(|member| member.is_witness) {
-        return Some(promote(witness));
+    let (witnesses, nodes): (Vec<_>, Vec<_>) = members.iter().partition(|member| member.is_witness);
+    let node_seats = MAX_VOTERS - count_votes(&witnesses).min(MAX_WITNESSES);
+    let witness_seats = count_votes(&nodes).saturating_sub(1).min(MAX_WITNESSES);
+    fill_seats(&nodes, node_seats).or_else(|| fill_seats(&witnesses, witness_seats))
+}
+
+fn count_votes(members: &[&RaftMember]) -> usize {
+    members.iter().filter(|member| member.votes).count()
+}
+
+/// Returns the next step towards so many working voters among these members.
+fn fill_seats(members: &[&RaftMember], seats: usize) -> Option<Command> {
+    let followers = members.iter().filter(|member| member.votes && !member.is_leader);
+    let worst = followers.min_by_key(|member| (member.health, Reverse(member.id)));
+    if count_votes(members) > seats {
+        return Some(worst?.demote());
     }
-    if voters > MAX_VOTERS {
-        return worst.map(demote);
+    let learner = members.iter().find(|member| !member.votes && member.has_log && member.health == Health::Working)?;
+    if count_votes(members) < seats {
+        return Some(learner.promote());
     }
-    let learner = learners.next()?;
-    if voters < MAX_VOTERS {
-        return Some(promote(learner));
-    }
-    worst.filter(|member| member.health == Health::Failed).map(demote)
+    Some(worst.filter(|member| member.health == Health::Failed)?.demote())
 }
 
 /// Returns the next step to add a join candidate. Its node's old disk is removed first.
 fn add_candidate(view: &PlannerInput<'_>, id: NodeId, candidate: &JoinCandidate) -> Option<Command> {
+    // The candidate names its own role. A witness that claims to be a node would get slots and flows.
+    if !candidate.witness && view.state.config.content.objects.lists_witness(id) {
+        return None;
+    }
     let member = view.state.members.get(&id);
     match member {
         Some(member) if member.is_witness() != candidate.witness => return None,
@@ -172,10 +194,15 @@ mod tests {
             ("VFFFVVVLLL", demote(NodeId(4)), "one after the other"),
             ("VVVVVVVVV", demote(NodeId(9)), "a cluster of an older version has too many voters"),
             ("VVVFVVVVs", demote(NodeId(4)), "those that work keep their votes"),
-            ("VVVVVVVw", promote(NodeId(8)), "a witness always votes"),
+            ("VVVVVVVw", promote(NodeId(8)), "a witness votes in a large cluster too"),
             ("VVVVVVVW", demote(NodeId(7)), "and counts"),
             ("VVVVVVXL", None, "and is not replaced"),
-            ("VWw", promote(NodeId(3)), "there may be several"),
+            ("VVVWw", promote(NodeId(5)), "there may be several"),
+            ("VVVWWw", None, "but healthy nodes keep a quorum without them"),
+            ("VVVVWWWw", None, "also in a large cluster"),
+            ("Vw", None, "a single node needs no witness"),
+            ("VVXW", demote(NodeId(3)), "a node has left"),
+            ("VVXw", demote(NodeId(3)), "another witness replaces a failed one"),
         ] {
             assert_eq!(change_votes(&members(letters)), expected, "{letters}: {why}");
         }

@@ -27,7 +27,16 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, command: &Command
     ) {
         rest_backends(state, index);
     }
+    if matches!(command, Command::Apply(_) | Command::Leave(_) | Command::SetMemberKeys(_)) {
+        revoke_keys_of_removed_members(state);
+    }
     Ok(())
+}
+
+/// A member that the configuration has dropped keeps its key until it has left Raft, since its vote may be needed.
+fn revoke_keys_of_removed_members(state: &mut ClusterState) {
+    let objects = &state.config.content.objects;
+    state.member_keys.retain(|id| objects.lists_member(id) || state.members.contains_key(&id));
 }
 
 fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Result<(), CommandError> {
@@ -106,8 +115,14 @@ fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Resul
             state.panicking.retain(|name, _| state.pools.contains_key(name));
             Ok(())
         }
-        Command::RotateHeartbeatKey { salt } => state.heartbeat_keys.rotate(*salt, index),
-        Command::HeartbeatKeyStep { since } => state.heartbeat_keys.advance(*since, index),
+        Command::RotateKeys { salt, ca } => state.rotate_keys(*salt, ca.clone(), index),
+        Command::KeyRotationStep { since } => state.step_key_rotation(*since, index),
+        // The new member would get a certificate of the old CA, and miss the steps that replace it.
+        Command::SetMemberKeys(_) if state.rotates_keys() => Err(CommandError::KeyIsChanging),
+        Command::SetMemberKeys(keys) => {
+            state.member_keys.set(keys);
+            Ok(())
+        }
         Command::SetSupportedVersions(versions) => {
             state.set_supported_versions(versions);
             Ok(())

@@ -8,7 +8,8 @@ use redirector_config::{BackendConfig, ConfigVersion};
 use serde::{Deserialize, Serialize};
 
 use super::pool::{EntrySelection, OneActive};
-use super::{ContentChange, Drill, DrillResult, Origin, RolloutProgress, RolloutRequest};
+use super::{ContentChange, Drill, DrillResult, NewCa, Origin, RolloutProgress, RolloutRequest};
+use crate::access::KeyHash;
 use crate::codec;
 use crate::codec::{FrameError, Kind};
 use crate::lease::{Change, Refusal, Successor};
@@ -74,10 +75,12 @@ pub enum Command {
     Elapse { pool: String, version: ConfigVersion, parts: BTreeMap<String, u8> },
     /// Sets the pools in panic mode, each with its share of healthy backends in per cent.
     Panic(BTreeMap<String, u8>),
-    /// Starts to rotate the heartbeat key. `salt` is that of the new key.
-    RotateHeartbeatKey { salt: u128 },
-    /// Takes the next step of the heartbeat key's rotation, if the last one was at log index `since`.
-    HeartbeatKeyStep { since: LogIndex },
+    /// Starts to replace the CA, if there is a new one, and then the heartbeat key. `salt` is that of the new key.
+    RotateKeys { salt: u128, ca: Option<NewCa> },
+    /// Takes the next step of that rotation, if the last one was at log index `since`.
+    KeyRotationStep { since: LogIndex },
+    /// Sets the keys with which these members may connect.
+    SetMemberKeys(BTreeMap<NodeId, KeyHash>),
     /// Sets the cluster versions that these members support.
     SetSupportedVersions(BTreeMap<NodeId, SupportedVersions>),
     /// Raises the cluster version. Fails unless all members support the new one, also those that are down.
@@ -198,7 +201,7 @@ pub enum CommandError {
     OtherKind(NodeId),
     #[error("{} is a witness and cannot own slots", name(*.0))]
     Witness(NodeId),
-    #[error("the heartbeat key is being rotated already: all nodes that are up must take each step")]
+    #[error("the keys are being replaced: wait until all members have taken each step")]
     KeyIsChanging,
     #[error("an upgrade is running: `redirector upgrade follow` shows it, and `redirector upgrade abort` ends it")]
     Upgrading,
@@ -252,14 +255,20 @@ impl Command {
 
     /// Returns whether an operator can ask for it. All others are the leader's own.
     pub fn is_of_operator(&self) -> bool {
-        if let Self::Rollout(_) = self {
-            return true;
-        }
-        use Command::{Apply, Drain, MoveVip, RaiseClusterVersion, RotateHeartbeatKey, Undrain};
         matches!(
             self,
-            Apply(_) | Drain(_) | Undrain(_) | MoveVip { .. } | RotateHeartbeatKey { .. } | RaiseClusterVersion(_)
-        ) || matches!(self, Self::StartDrill(_) | Self::ReportDrill { .. } | Self::Switchover { .. })
+            Self::Apply(_)
+                | Self::Drain(_)
+                | Self::Undrain(_)
+                | Self::MoveVip { .. }
+                | Self::Switchover { .. }
+                | Self::StartDrill(_)
+                | Self::ReportDrill { .. }
+                | Self::RotateKeys { .. }
+                | Self::SetMemberKeys(_)
+                | Self::Rollout(_)
+                | Self::RaiseClusterVersion(_)
+        )
     }
 
     /// Returns whether it changes voters or learners.

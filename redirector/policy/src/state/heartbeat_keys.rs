@@ -4,19 +4,29 @@
 use serde::{Deserialize, Serialize};
 
 use super::command::CommandError;
+use crate::access::KeyHash;
 use crate::state::LogIndex;
 
-/// Salts of the heartbeat keys. Each node derives the keys from the cluster's key and a salt, so the Raft log contains no
-/// key.
+/// The public inputs of a heartbeat key. Each node adds its secrets, so the Raft log contains no key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct KeySeed {
+    /// A random number.
+    pub salt: u128,
+    /// The CA whose private key is a second secret, besides the cluster's key. A node that was removed before lacks it.
+    pub ca: Option<KeyHash>,
+}
+
+/// The keys that authenticate heartbeats, and packets that nodes forward across routers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HeartbeatKeys {
     /// The key that nodes send with.
-    pub current: u128,
+    pub current: KeySeed,
     /// A new key, which nodes accept already.
-    pub next: Option<u128>,
+    pub next: Option<KeySeed>,
     /// The key before, which nodes still accept.
-    pub previous: Option<u128>,
+    pub previous: Option<KeySeed>,
     /// Log index of the last step.
     pub since: LogIndex,
 }
@@ -27,8 +37,8 @@ impl HeartbeatKeys {
         self.next.is_some() || self.previous.is_some()
     }
 
-    /// Returns the salts of all accepted keys. The first one is that of the key in use.
-    pub fn salts(&self) -> impl Iterator<Item = u128> {
+    /// Returns the seeds of all accepted keys. The first one is that of the key in use.
+    pub fn seeds(&self) -> impl Iterator<Item = KeySeed> {
         std::iter::once(self.current).chain(self.next).chain(self.previous)
     }
 
@@ -37,12 +47,9 @@ impl HeartbeatKeys {
         Self { since: if self.is_changing() { LogIndex::FIRST } else { LogIndex::NONE }, ..self }
     }
 
-    pub(super) fn rotate(&mut self, salt: u128, index: LogIndex) -> Result<(), CommandError> {
-        if self.is_changing() {
-            return Err(CommandError::KeyIsChanging);
-        }
-        (self.next, self.since) = (Some(salt), index);
-        Ok(())
+    pub(super) fn rotate(&mut self, seed: KeySeed, index: LogIndex) {
+        self.next = Some(seed);
+        self.since = index;
     }
 
     /// Takes the next step: uses the new key, then forgets the old one.

@@ -8,6 +8,7 @@
 
 mod apply;
 pub mod backup;
+mod ca_rotation;
 mod command;
 mod content;
 mod cut;
@@ -29,10 +30,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+pub use ca_rotation::{CaRotation, CaStep, NewCa};
 pub use command::{ActiveStep, Command, CommandError, ConfigChange, MigrationStep, NextHome, PoolStep};
 pub use content::{Content, ContentChange};
 pub use drill::{Drill, DrillResult};
-pub use heartbeat_keys::HeartbeatKeys;
+pub use heartbeat_keys::{HeartbeatKeys, KeySeed};
 pub use history::{History, Origin};
 pub use log_index::LogIndex;
 pub use pool::{
@@ -46,6 +48,7 @@ use siphasher::sip::SipHasher24;
 pub use slots::Slot;
 use text_change::TextChange;
 
+use crate::access::MemberKeys;
 use crate::codec;
 use crate::lease::GroupRecord;
 use crate::slots::Ranks;
@@ -97,6 +100,10 @@ pub struct ClusterState {
     pub drains: BTreeMap<String, BTreeMap<String, u8>>,
     /// Pools in panic mode, with the share of healthy backends in per cent when it began.
     pub panicking: BTreeMap<String, u8>,
+    /// The keys with which members may connect.
+    pub member_keys: MemberKeys,
+    /// Set while the CA is being replaced.
+    pub ca_rotation: Option<CaRotation>,
     /// The heartbeat keys.
     pub heartbeat_keys: HeartbeatKeys,
     /// Names of nodes and witnesses. All others are called `n` and their id.

@@ -400,8 +400,8 @@ fn commands() -> impl Strategy<Value = Command> {
             .prop_map(|(pool, steps)| Command::Warm { pool, steps }),
         ("web|no", (0u64..5).prop_map(ConfigVersion), prop::collection::btree_map("[ab]", 1u8..9, 0..3))
             .prop_map(|(pool, version, parts)| Command::Elapse { pool, version, parts }),
-        any::<u128>().prop_map(|salt| Command::RotateHeartbeatKey { salt }),
-        (0u64..40).prop_map(LogIndex).prop_map(|since| Command::HeartbeatKeyStep { since }),
+        any::<u128>().prop_map(|salt| Command::RotateKeys { salt, ca: None }),
+        (0u64..40).prop_map(LogIndex).prop_map(|since| Command::KeyRotationStep { since }),
         prop::collection::btree_set("[ab]", 0..3)
             .prop_map(|out| Command::SetOut(BTreeMap::from([("web".to_owned(), out)]))),
     ]

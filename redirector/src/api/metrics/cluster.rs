@@ -92,7 +92,9 @@ pub(super) fn consensus(out: &mut Encoder, status: Option<&ConsensusStatus>) -> 
     t.gauge("cluster_spare_voter", "Whether the majority survives a failure.", |status| status.has_spare_voter)?;
     t.gauge("cluster_flows_in_sync", "Whether all peers have this node's flows.", |status| status.flows_in_sync)?;
     t.gauge("cluster_version", "Version of the formats between members.", |status| status.cluster_version)?;
-    t.gauge("cluster_key_rotation", "Whether the heartbeat key changes.", |status| status.rotates_heartbeat_key)?;
+    t.gauge("cluster_key_rotation", "Whether the CA or the heartbeat key is being replaced.", |status| {
+        status.rotates_keys
+    })?;
     t.gauge("config_version", "Version of the committed configuration.", |status| status.version.0)?;
     t.gauge("config_unconfirmed_seconds", "Time left to confirm that version.", |status| status.unconfirmed_s)?;
     t.gauges("cluster_faults", "Faults that `get nodes` names, by kind.", "kind", faults)?;

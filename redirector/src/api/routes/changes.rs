@@ -46,7 +46,7 @@ pub(super) fn restricted() -> Routes {
         .routes(routes!(backup))
         .routes(routes!(restore))
         .routes(routes!(recover))
-        .routes(routes!(rotate_heartbeat_key))
+        .routes(routes!(rotate_keys))
         .routes(routes!(drain, undrain))
         .routes(routes!(move_vip))
         .routes(routes!(switch_over))
@@ -221,10 +221,10 @@ async fn recover(node: Node, user: User, JsonBody(Recovery { lost, only_check })
     change(node, user, Request::Recover { lost, only_check }).await
 }
 
-/// Start to replace the key of heartbeats between nodes.
-#[utoipa::path(post, path = "/v1/cluster/heartbeat-key", tag = "admin", responses((status = OK, body = Changed)))]
-async fn rotate_heartbeat_key(node: Node, user: User) -> Outcome {
-    change(node, user, Request::RotateHeartbeatKey).await
+/// Start to replace the CA, all certificates, the heartbeat key and the join tokens.
+#[utoipa::path(post, path = "/v1/cluster/keys", tag = "admin", responses((status = OK, body = Changed)))]
+async fn rotate_keys(node: Node, user: User) -> Outcome {
+    change(node, user, Request::RotateKeys).await
 }
 
 /// Show whether a node is draining or drained.

@@ -36,13 +36,16 @@ async fn scrape(node: Node, Query(options): Query<ScrapeOptions>) -> Outcome {
     .await
 }
 
-/// Succeeds while the agent's loop runs. A failure means that a restart may help.
+/// Succeeds while the agent's loop runs, and its part in the cluster has started. A failure means that a restart may help.
 async fn healthz(node: Node) -> Outcome {
-    respond(node, |source| match (source.status(Status::Version)?, source.age()) {
+    respond(node, |source| match (source.status(Status::Nodes)?, source.age()) {
         (_, Some(age)) if age > STUCK_AFTER => {
             Err(Problem::unavailable(format!("the agent has not answered for {} s: restart it", age.as_secs())))
         }
-        (Answer::Done { .. }, _) => Ok("ok\n".into_response()),
+        (Answer::Nodes { consensus, .. }, _) => match consensus.and_then(|consensus| consensus.problem) {
+            Some(problem) => Err(Problem::unavailable(problem)),
+            None => Ok("ok\n".into_response()),
+        },
         (other, _) => Err(other.into()),
     })
     .await

@@ -6,6 +6,8 @@ use std::{fs, io};
 use anyhow::{Context as _, Result};
 use redirector_base::file::{self, PUBLIC, SECRET};
 use redirector_config::{CLUSTER_FILE, Config, NodeConfig, text};
+use redirector_policy::access::MemberKeys;
+use redirector_transport::quic::store_member_keys;
 use toml_edit::{ArrayOfTables, DocumentMut, Item, Table, Value};
 
 /// Names of the files beside the node file.
@@ -110,6 +112,10 @@ impl NodeFiles {
 
     pub(super) fn write_certificate(&self, certificate: &str) -> Result<()> {
         write(&self.beside(CERTIFICATE), certificate, PUBLIC)
+    }
+
+    pub(super) fn write_member_keys(&self, keys: &MemberKeys) -> Result<()> {
+        Ok(store_member_keys(&self.beside(CERTIFICATE), keys)?)
     }
 
     /// Writes a file that all users may read.

@@ -170,6 +170,8 @@ fn create_certificates(files: &NodeFiles, config: &Config) -> Result<()> {
         _ => bail!("only one of {} and {} exists: add the other one, or remove it", ca.display(), ca_key.display()),
     }
     pki::create_key(&key)?;
+    // This host may have been in another cluster.
+    files.write_member_keys(&Default::default())?;
     let name = NodeName { node: config.node.id, cluster: config.cluster.id };
     let lifetime = config.cluster.certificate_lifetime.context("[cluster] has no `ca_key`")?;
     files.write_certificate(&Authority::read(&ca, &ca_key)?.sign(&pki::signing_request(&key)?, name, lifetime)?)

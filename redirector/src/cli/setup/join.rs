@@ -53,6 +53,7 @@ impl Join {
         pki::create_key(&files.beside(PRIVATE_KEY))?;
         let welcome = runtime()?.block_on(self.ask(server, &token, &files, id))?;
         println!("this host is {} {} of the cluster", self.role(), welcome.id);
+        files.write_member_keys(&welcome.member_keys)?;
         match id {
             // Its other files are complete, and the operator may have changed them.
             Some(_) => files.write_certificate(&welcome.certificate)?,
@@ -118,7 +119,7 @@ fn own_id(files: &NodeFiles, token: &Token) -> Result<Option<NodeId>> {
 }
 
 fn write_files(files: &mut NodeFiles, welcome: &Welcome, cluster: u32, port: u16) -> Result<()> {
-    let Welcome { id, ca, certificate, certificate_lifetime_s, slots, shared, node } = welcome;
+    let Welcome { id, ca, certificate, certificate_lifetime_s, slots, shared, node, .. } = welcome;
     files.write_public(CA, ca)?;
     files.write_certificate(certificate)?;
     files.remove(&["key", "key_file", "path_heartbeat_key", "ca_key"]);

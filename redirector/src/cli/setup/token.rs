@@ -31,7 +31,7 @@ fn validity(text: &str) -> Result<Duration> {
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct NewToken {
-    /// Make a token with which a host can only become a witness.
+    /// Make a token with which one host can become a witness.
     #[arg(long)]
     witness: bool,
     #[command(flatten)]

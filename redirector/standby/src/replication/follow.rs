@@ -73,6 +73,7 @@ async fn connect_and_apply(replica: &Arc<Replica>, upstream: Upstream, epoch: Ep
     let Err(ended) = tokio::select! {
         ended = read(&mut receive, frames) => ended,
         ended = reply(&mut send, applied, replica) => ended,
+        revoked = credentials.close_when_revoked(&connection) => Err(revoked),
     };
     connection.close(0u32.into(), b"");
     // The next connection must not overtake this one.

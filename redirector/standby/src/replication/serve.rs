@@ -6,9 +6,10 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quinn::{Endpoint, RecvStream, SendStream};
+use quinn::{Connection, Endpoint, RecvStream, SendStream};
 use redirector_base::node::{NodeId, name};
 use redirector_policy::lease::{CopyId, View};
+use redirector_transport::quic::{Handshakes, Place};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
@@ -20,19 +21,16 @@ use crate::stream::frame::Frame;
 use crate::stream::operation::{Operation, Summary};
 use crate::stream::source::{Link, Queue, Source};
 
-/// Most connections at a time. A group has at most four standbys.
-const CONNECTIONS_MAX: usize = 32;
-
 /// Serves the standbys that connect, whenever this instance is active.
 pub(crate) async fn listen(endpoint: Endpoint, replica: Arc<Replica>, view: watch::Receiver<Option<View>>) {
     let mut connections = JoinSet::new();
+    let mut handshakes = Handshakes::default();
     while let Some(incoming) = endpoint.accept().await {
         while connections.try_join_next().is_some() {}
-        if connections.len() >= CONNECTIONS_MAX / 2 && !incoming.remote_address_validated() {
-            // It fails only for validated addresses.
-            let _ = incoming.retry();
-        } else if connections.len() < CONNECTIONS_MAX {
-            connections.spawn(serve(incoming, replica.clone(), view.clone()));
+        let is_instance =
+            |address| view.borrow().iter().flat_map(|view| view.hosts.values()).any(|host| host.address == address);
+        if let Some((incoming, place)) = handshakes.admit(incoming, is_instance) {
+            connections.spawn(serve(incoming, place, replica.clone(), view.clone()));
         }
     }
 }
@@ -43,12 +41,18 @@ struct Standby {
     copy: CopyId,
     summary: Summary,
     source: Arc<Source>,
+    connection: Connection,
     streams: (SendStream, RecvStream),
     /// How long it may be silent.
     patience: Duration,
 }
 
-async fn serve(incoming: quinn::Incoming, replica: Arc<Replica>, view: watch::Receiver<Option<View>>) {
+async fn serve(
+    incoming: quinn::Incoming,
+    place: Place,
+    replica: Arc<Replica>,
+    mut view: watch::Receiver<Option<View>>,
+) {
     let address = incoming.remote_address();
     let standby = match timeout(2 * HANDSHAKE_TIMEOUT, greet(incoming, &replica, &view)).await {
         Ok(Ok(standby)) => standby,
@@ -56,9 +60,18 @@ async fn serve(incoming: quinn::Incoming, replica: Arc<Replica>, view: watch::Re
         Ok(Err(error)) => return tracing::debug!(%address, %error, "a connection is not taken"),
         Err(_) => return,
     };
-    let node = name(standby.node);
+    drop(place);
+
+    let id = standby.node;
+    let node = name(id);
+    let connection = standby.connection.clone();
     tracing::info!(node, "a standby has connected");
-    let Err(error) = replicate(standby, &replica).await;
+    let has_left = |view: &Option<View>| view.as_ref().is_none_or(|view| !view.hosts.contains_key(&id));
+    let Err(error) = tokio::select! {
+        ended = replicate(standby, &replica) => ended,
+        revoked = replica.credentials.close_when_revoked(&connection) => Err(revoked),
+        _ = view.wait_for(has_left) => Err(io::Error::other("it has left the group")),
+    };
     tracing::warn!(node, %error, "replication to a standby has ended");
     replica.news.notify_one();
 }
@@ -71,16 +84,24 @@ async fn greet(
     let mut config = replica.credentials.server();
     config.transport_config(Arc::new(transport()));
     let connection = incoming.accept_with(Arc::new(config))?.await?;
-    let (node, view) = (replica.credentials.peer(&connection), view.borrow().clone());
-    let known = node.zip(view).filter(|(node, view)| view.hosts.contains_key(node));
-    let (node, view) = known.ok_or_else(|| io::Error::other("it is not in this group"))?;
+    let node = replica.credentials.peer(&connection)?;
+    let view = view.borrow().clone().filter(|view| view.hosts.contains_key(&node));
+    let view = view.ok_or_else(|| io::Error::other("it is not in this group"))?;
     let (mut send, mut receive) = connection.accept_bi().await?;
     let Hello { token, copy } = Frame::read(&mut receive).await?.1.decode()?;
     let source = replica.writer.source().ok().filter(|source| source.token == token);
     let source = source.ok_or_else(|| io::Error::other("it wants another holder"))?;
     Frame::encode(&Welcome { contents: replica.contents() }).write(0, &mut send).await?;
     let summary = Frame::read(&mut receive).await?.1.decode()?;
-    Ok(Standby { node, copy, summary, source, streams: (send, receive), patience: view.lease.max(5 * KEEPALIVE) })
+    Ok(Standby {
+        node,
+        copy,
+        summary,
+        source,
+        connection,
+        streams: (send, receive),
+        patience: view.lease.max(5 * KEEPALIVE),
+    })
 }
 
 /// Closes a link when it is dropped.
@@ -93,7 +114,7 @@ impl Drop for Open {
 }
 
 async fn replicate(standby: Standby, replica: &Arc<Replica>) -> io::Result<Infallible> {
-    let Standby { node, copy, summary, source, streams: (mut send, mut receive), patience } = standby;
+    let Standby { node, copy, summary, source, streams: (mut send, mut receive), patience, .. } = standby;
     source.release(node).await.map_err(io::Error::other)?;
     let shared = replica.clone();
     let begun = spawn_blocking(move || begin(&shared, &source, node, copy, &summary)).await?;

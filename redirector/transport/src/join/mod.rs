@@ -17,6 +17,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use redirector_base::node::NodeId;
+use redirector_policy::access::MemberKeys;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 pub use tls::{acceptor, tls_error};
@@ -68,6 +69,8 @@ pub struct Welcome {
     pub ca: String,
     /// The member's certificate, in PEM.
     pub certificate: String,
+    /// The keys of all members. The new one needs them before it has the Raft log.
+    pub member_keys: MemberKeys,
     /// Lifetime of renewed certificates, in seconds.
     pub certificate_lifetime_s: u64,
     /// The cluster's number of slots.

@@ -2,7 +2,6 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 
 use redirector_golden::Golden;
-use redirector_policy::codec::Kind;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::net::TcpListener;
@@ -69,12 +68,13 @@ async fn long_request_is_not_read() {
 
 #[test]
 fn messages_match_their_golden_file() {
-    let token: Token = format!("rdr1.node.7.1700000000.{0}.{0}", "A".repeat(43)).parse().unwrap();
+    let token: Token = format!("rdr1.node.7.1700000000.{0}.1f.{0}", "A".repeat(43)).parse().unwrap();
     let interfaces = vec!["eth0".to_owned()];
     let welcome = Welcome {
         id: NodeId(2),
         ca: "ca".to_owned(),
         certificate: "certificate".to_owned(),
+        member_keys: MemberKeys::default(),
         certificate_lifetime_s: 60,
         slots: 256,
         shared: "# text".to_owned(),
@@ -85,7 +85,5 @@ fn messages_match_their_golden_file() {
     for answer in [Ok(welcome), JoinAnswer::Err("why".to_owned())] {
         golden.line(serde_json::to_string(&answer).unwrap());
     }
-    golden.message(Kind::SigningRequest, &"request".to_owned());
-    golden.message(Kind::SigningAnswer, &Ok::<String, String>("certificate".to_owned()));
     golden.check("join.txt");
 }

@@ -7,12 +7,13 @@ use std::time::{Duration, SystemTime};
 
 use rcgen::{
     CertificateParams, CertificateSigningRequestParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair,
-    KeyUsagePurpose, SerialNumber,
+    KeyUsagePurpose, PublicKeyData, SerialNumber,
 };
 use redirector_base::file::{self, SECRET};
+use redirector_policy::access::KeyHash;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
-use super::certificate::{Certificate, pem};
+use super::certificate::{Certificate, pem, sha256};
 use super::{Error, NodeName, join_server_name};
 
 /// Certificates are valid from one day before their creation, for nodes whose clocks are slow.
@@ -26,7 +27,7 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Reads its two files. During a change of authority, `certificate` holds several. The first one signs.
+    /// Reads its two files. During a change of authority, `certificate` holds several. The one with this key signs.
     ///
     /// # Errors
     /// A file cannot be read, other users can read the key, or the files do not fit together.
@@ -42,12 +43,12 @@ impl Authority {
             return Err(Error::Exposed { path: key.to_owned(), mode });
         }
         let unusable = |what| Error::Content { path: certificate.to_owned(), what };
-        let der = pem(certificate)?.swap_remove(0);
-        let (parsed, pair) = (Certificate::from_der(&der).map_err(unusable)?, read_key(key)?);
-        if !has_key(&der, &pair) {
+        let mut trusted = pem(certificate)?.into_iter().zip(Certificate::read(certificate)?);
+        let pair = read_key(key)?;
+        let Some((der, parsed)) = trusted.find(|(der, _)| has_key(der, &pair)) else {
             let what = format!("is not the key of {}", certificate.display());
             return Err(Error::Content { path: key.to_owned(), what });
-        }
+        };
         let issuer = Issuer::from_ca_cert_der(&der, pair).map_err(|error| unusable(error.to_string()))?;
         Ok(Self { certificate: parsed, issuer, der })
     }
@@ -98,6 +99,14 @@ pub fn signing_request(key: &Path) -> Result<String, Error> {
     Ok(CertificateParams::default().serialize_request(&read_key(key)?)?.pem()?)
 }
 
+/// Identifies the key in a signing request.
+///
+/// # Errors
+/// The request is malformed, or not signed by its key.
+pub fn requested_key(request: &str) -> Result<KeyHash, Error> {
+    Ok(hash_of(&CertificateSigningRequestParams::from_pem(request)?.public_key))
+}
+
 /// Returns whether less than half of `lifetime` is left of a validity. A certificate that a fast clock has made is due too.
 pub fn is_renewal_due((from, until): (SystemTime, SystemTime), lifetime: Duration) -> bool {
     let now = SystemTime::now();
@@ -108,7 +117,11 @@ pub(super) fn new_key() -> Result<KeyPair, Error> {
     Ok(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)
 }
 
-fn read_key(path: &Path) -> Result<KeyPair, Error> {
+pub(super) fn hash_of(key: &impl PublicKeyData) -> KeyHash {
+    KeyHash(sha256(key.der_bytes()))
+}
+
+pub(super) fn read_key(path: &Path) -> Result<KeyPair, Error> {
     let text = fs::read_to_string(path).map_err(|source| Error::File { path: path.to_owned(), source })?;
     KeyPair::from_pem(&text).map_err(|error| Error::Content { path: path.to_owned(), what: error.to_string() })
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use redirector_policy::access::KeyHash;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
@@ -29,6 +30,8 @@ pub struct Certificate {
     pub not_after: SystemTime,
     /// SHA-256 hash of its DER form.
     pub fingerprint: [u8; 32],
+    /// Identifies its key.
+    pub key: KeyHash,
 }
 
 impl Certificate {
@@ -59,6 +62,7 @@ impl Certificate {
             not_before: time(parsed.validity().not_before.timestamp()),
             not_after: time(parsed.validity().not_after.timestamp()),
             fingerprint: sha256(der),
+            key: KeyHash(sha256(&parsed.public_key().subject_public_key.data)),
         })
     }
 

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use rcgen::{BasicConstraints, GeneralSubtree, IsCa, KeyUsagePurpose, NameConstraints};
+use rcgen::{BasicConstraints, GeneralSubtree, IsCa, KeyPair, KeyUsagePurpose, NameConstraints};
 use redirector_base::file::{PUBLIC, SECRET};
 use redirector_base::node::NodeId;
 
@@ -37,6 +37,15 @@ pub fn init(directory: &Path, cluster: u32, force: bool) -> Result<Issued, Error
             return Err(Error::Exists(path.clone()));
         }
     }
+    let key = new_key()?;
+    let certificate = authority_certificate(cluster, &key)?;
+    write(&made.key, &key.serialize_pem(), SECRET)?;
+    write(&made.certificate, &certificate, PUBLIC)?;
+    Ok(made)
+}
+
+/// Returns the self-signed certificate of a cluster's authority, in PEM.
+pub(super) fn authority_certificate(cluster: u32, key: &KeyPair) -> Result<String, Error> {
     let domain = name::domain(cluster);
     let mut wanted = params(&domain, &format!("Redirector cluster {cluster} CA"), DAY * AUTHORITY_DAYS)?;
     wanted.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -45,11 +54,7 @@ pub fn init(directory: &Path, cluster: u32, force: bool) -> Result<Issued, Error
         permitted_subtrees: vec![GeneralSubtree::DnsName(domain)],
         excluded_subtrees: Vec::new(),
     });
-    let key = new_key()?;
-    let certificate = wanted.self_signed(&key)?;
-    write(&made.key, &key.serialize_pem(), SECRET)?;
-    write(&made.certificate, &certificate.pem(), PUBLIC)?;
-    Ok(made)
+    Ok(wanted.self_signed(key)?.pem())
 }
 
 /// Issues a certificate with a new key for a node: `node-ID.crt` and `node-ID.key` in `out`. Replaces existing files,

@@ -4,6 +4,7 @@
 //! ```text
 //! ca.crt  ca.key                  the authority
 //! node.crt  node.key  ca.crt      the files of a member that made its own key, by `init` or `join`
+//! node.peers                      the hashes of the keys that this member accepts
 //! node-ID.crt node-ID.key ca.crt  the files that `pki issue` makes for a member
 //! ```
 //!
@@ -12,6 +13,7 @@
 //! ECDSA P-256.
 
 mod authority;
+mod ca_keys;
 mod certificate;
 pub mod issue;
 mod name;
@@ -23,7 +25,8 @@ use std::io;
 use std::path::PathBuf;
 
 pub(crate) use authority::CLOCKS_APART;
-pub use authority::{Authority, create_key, is_renewal_due, signing_request};
+pub use authority::{Authority, create_key, is_renewal_due, requested_key, signing_request};
+pub use ca_keys::CaKeys;
 pub use certificate::Certificate;
 pub(crate) use certificate::{pem, sha256};
 pub use issue::{Issued, init, issue};

@@ -1,13 +1,13 @@
 //! Tokens with which hosts join a cluster.
 //!
 //! ```text
-//! rdr1.node.7.1798261200.<SHA-256 of the CA's certificate>.<secret>
+//! rdr1.node.7.1798261200.<SHA-256 of the CA's certificate>.<serial number>.<secret>
 //!      role │ end of validity, in seconds since 1970
 //!           cluster
 //! ```
 //!
 //! The secret is the HMAC-SHA256 of all that precedes it. Its key is a file of the node that makes the token. So that node
-//! keeps no list of tokens, the same clock sets and checks the end, and a holder can change neither role nor end.
+//! lists only spent tokens, the same clock sets and checks the end, and a holder can change neither role nor end.
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -53,6 +53,8 @@ pub struct Token {
     /// SHA-256 hash of the CA's certificate.
     pub ca: [u8; 32],
     expires_at_s: u32,
+    /// Distinguishes tokens that were made in the same second.
+    serial: u32,
     secret: [u8; KEY_BYTES],
 }
 
@@ -79,7 +81,7 @@ impl Token {
     pub fn new(data: &Path, role: MemberRole, cluster: u32, ca: [u8; 32], valid_for: Duration) -> Result<Self, Error> {
         let end = UNIX_EPOCH.elapsed().unwrap_or_default().saturating_add(valid_for);
         let expires_at_s = u32::try_from(end.as_secs()).unwrap_or(u32::MAX);
-        let mut token = Self { role, cluster, ca, expires_at_s, secret: [0; KEY_BYTES] };
+        let mut token = Self { role, cluster, ca, expires_at_s, serial: getrandom::u32()?, secret: [0; KEY_BYTES] };
         let key = read_key(data).map_or_else(|| create_key(data), Ok)?;
         let tag = hmac::sign(&key, token.claims().as_bytes());
         token.secret.copy_from_slice(tag.as_ref());
@@ -97,6 +99,25 @@ impl Token {
         if SystemTime::now() >= self.expires_at() { Err(TokenError::Expired(self.expires_at())) } else { Ok(()) }
     }
 
+    /// Records that the token has been used. Returns `false` if it was used before.
+    ///
+    /// # Errors
+    /// The list of spent tokens cannot be read or written.
+    pub fn spend(&self, data: &Path) -> Result<bool, Error> {
+        let path = data.join("spent-tokens");
+        let spent = match fs::read_to_string(&path) {
+            Ok(spent) => spent,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+            Err(source) => return Err(Error::File { path, source }),
+        };
+        let claims = self.claims();
+        if spent.lines().any(|line| line == claims) {
+            return Ok(false);
+        }
+        super::authority::write(&path, &format!("{spent}{claims}\n"), SECRET)?;
+        Ok(true)
+    }
+
     /// Returns the end of its validity.
     pub(crate) fn expires_at(&self) -> SystemTime {
         UNIX_EPOCH + Duration::from_secs(self.expires_at_s.into())
@@ -104,19 +125,20 @@ impl Token {
 
     /// Returns its text without the secret.
     fn claims(&self) -> String {
-        let Self { role, cluster, ca, expires_at_s, secret: _ } = self;
-        format!("{FORMAT}.{role}.{cluster}.{expires_at_s}.{}", BASE64.encode(ca))
+        let Self { role, cluster, ca, expires_at_s, serial, secret: _ } = self;
+        format!("{FORMAT}.{role}.{cluster}.{expires_at_s}.{}.{serial:x}", BASE64.encode(ca))
     }
 
     fn parse(text: &str) -> Option<Self> {
         let parts: Vec<&str> = text.trim().split('.').collect();
-        let [FORMAT, role, cluster, expires_at_s, ca, secret] = parts[..] else { return None };
+        let [FORMAT, role, cluster, expires_at_s, ca, serial, secret] = parts[..] else { return None };
         let bytes = |text: &str| BASE64.decode(text).ok()?.try_into().ok();
         Some(Self {
             role: [MemberRole::Node, MemberRole::Witness].into_iter().find(|known| known.to_string() == role)?,
             cluster: cluster.parse().ok()?,
             ca: bytes(ca)?,
             expires_at_s: expires_at_s.parse().ok()?,
+            serial: u32::from_str_radix(serial, 16).ok()?,
             secret: bytes(secret)?,
         })
     }
@@ -181,6 +203,7 @@ mod tests {
         assert_eq!(check(&expired.to_string()), Err(TokenError::Expired(expired.expires_at())));
         for changed in [
             Token { role: MemberRole::Node, ..token.clone() },
+            Token { serial: !token.serial, ..token.clone() },
             Token { cluster: 8, ..token.clone() },
             Token { ca: [2; 32], ..token.clone() },
             Token { expires_at_s: u32::MAX, ..expired },

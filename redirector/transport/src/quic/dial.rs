@@ -38,6 +38,8 @@ enum DialError {
     NoCommonVersion,
     #[error("no answer within {HANDSHAKE:?}")]
     Late,
+    #[error("{0}")]
+    UnknownKey(String),
 }
 
 /// Keeps a connection to the peer until the peer is removed.
@@ -103,7 +105,7 @@ async fn dial(shared: &Shared, peer: &Peer) -> Result<Connection, DialError> {
     // accepts us.
     let mut stream = connection.accept_uni().await?;
     match read_last_frame(&mut stream, Kind::Accepted, None).await {
-        Ok(_) => Ok(connection),
+        Ok(_) => shared.keys.check(&connection).map(|()| connection).map_err(DialError::UnknownKey),
         Err(FrameReadError::Frame(error)) => {
             let code = if matches!(error, FrameError::Version { .. }) { code::VERSION } else { code::DAMAGED };
             connection.close(code, error.to_string().as_bytes());
@@ -122,6 +124,7 @@ fn report_failure(peer: &Peer, error: &DialError) {
             (is_refused, is_refused)
         }
         DialError::Connection(error) => (false, is_rejection(error)),
+        DialError::UnknownKey(_) => (false, true),
         DialError::Connect(_) | DialError::Welcome(_) | DialError::NoCommonVersion | DialError::Late => (false, false),
     };
     let failure = match error {
@@ -131,6 +134,7 @@ fn report_failure(peer: &Peer, error: &DialError) {
         }
         DialError::Connection(error) if is_expiry(error) => DialFailure::OwnExpired,
         DialError::Connection(error) if is_rejection(error) => DialFailure::Untrusted,
+        DialError::UnknownKey(_) => DialFailure::Untrusted,
         _ => DialFailure::Other,
     };
     let is_connected = peer.is_connected();

@@ -11,6 +11,7 @@ use std::{fmt, io, thread};
 use quinn::{Connection, Endpoint, EndpointConfig, Runtime as _, TokioRuntime};
 use redirector_base::node::{NodeId, name};
 use redirector_config::ClusterConfig;
+use redirector_policy::access::{KeyHash, MemberKeys, PeerRole};
 use redirector_policy::version::SupportedVersions;
 use socket2::{Domain, Socket, Type};
 use tokio::runtime::{Builder, Handle};
@@ -18,12 +19,14 @@ use tokio::sync::{broadcast, mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::log_limiter::LogLimiter;
+use super::member_keys::{AcceptedKeys, identify};
 use super::peer::Peer;
 use super::queue::{REQUESTS_MAX, SendQueue};
 use super::shared::Shared;
 use super::socket::SilenceableSocket;
 use super::{
-    CertificateState, Channel, Counters, Identity, Inboxes, RequestError, StartError, accept, code, dial, send, tls,
+    CertificateState, Channel, Counters, Identity, Inboxes, Member, RequestError, StartError, accept, code, dial, send,
+    tls,
 };
 
 /// How long a node that is not a member stays in [`Counters::unlisted`] after it has tried to connect.
@@ -71,7 +74,7 @@ pub fn start(
     identity: Identity,
     own: NodeId,
     port: u16,
-    members: Vec<(NodeId, SocketAddr)>,
+    members: Vec<Member>,
 ) -> Result<(Transport, Inboxes), StartError> {
     if identity.name.node != own {
         return Err(StartError::NotMine { certificate: identity.name.node, own });
@@ -93,6 +96,8 @@ pub fn start(
     let (consensus, flows, control) = (mpsc::channel(INBOX), mpsc::channel(INBOX), mpsc::channel(INBOX));
     let shared = Arc::new(Shared {
         own: identity.name,
+        own_key: Mutex::new(identity.key_hash),
+        keys: AcceptedKeys::new(identity.member_keys.clone()),
         endpoint,
         socket,
         runtime: handle.clone(),
@@ -128,7 +133,10 @@ pub fn start(
 
 /// Opens a socket that listens at all addresses of the host. Its addresses may change, also while the agent is away: then
 /// its peers reach it at the new one and tell it the change.
-pub(super) fn bind(port: u16) -> io::Result<UdpSocket> {
+///
+/// # Errors
+/// The port is in use.
+pub fn bind(port: u16) -> io::Result<UdpSocket> {
     match Socket::new(Domain::IPV6, Type::DGRAM, None) {
         Ok(socket) => {
             socket.set_only_v6(false)?;
@@ -195,6 +203,12 @@ impl Transport {
         peers.values().filter(|peer| peer.is_connected()).map(|peer| peer.id).collect()
     }
 
+    /// Returns those of them that have the role of a node.
+    pub fn connected_nodes(&self) -> Vec<NodeId> {
+        let peers = self.shared.peers.read().unwrap_or_else(PoisonError::into_inner);
+        peers.values().filter(|peer| peer.is_connected() && peer.role() == PeerRole::Node).map(|peer| peer.id).collect()
+    }
+
     /// Returns the connected peers, sorted by id, and how many connections each has made. A new connection may lead to
     /// another agent than the last one.
     pub fn connections(&self) -> Vec<(NodeId, u64)> {
@@ -209,13 +223,13 @@ impl Transport {
 
     /// Replaces the list of members. Connections to removed members close. New members are dialled, and those with a new
     /// address too.
-    pub fn set_members(&self, members: Vec<(NodeId, SocketAddr)>) {
-        let mut members: BTreeMap<NodeId, SocketAddr> = members.into_iter().collect();
+    pub fn set_members(&self, members: Vec<Member>) {
+        let mut members: BTreeMap<NodeId, Member> = members.into_iter().map(|member| (member.id, member)).collect();
         members.remove(&self.shared.own.node);
         let mut peers = self.shared.peers.write().unwrap_or_else(PoisonError::into_inner);
         peers.retain(|id, peer| match members.remove(id) {
-            Some(address) => {
-                peer.set_address(address);
+            Some(member) => {
+                peer.update(member);
                 true
             }
             None => {
@@ -223,14 +237,32 @@ impl Transport {
                 false
             }
         });
-        peers.extend(members.into_iter().map(|(id, address)| (id, self.add_peer(id, address))));
+        peers.extend(members.into_iter().map(|(id, member)| (id, self.add_peer(member))));
     }
 
-    fn add_peer(&self, id: NodeId, address: SocketAddr) -> Arc<Peer> {
+    /// Returns the keys with which members may connect.
+    pub fn member_keys(&self) -> MemberKeys {
+        self.shared.keys.get()
+    }
+
+    /// Replaces those keys. Connections with any other key close, also those of supervisors.
+    pub fn set_member_keys(&self, keys: MemberKeys) {
+        self.shared.keys.set(keys);
+    }
+
+    /// Returns the key of this member, or the key that a peer has proved. `None` if the peer is not connected.
+    pub fn key_of(&self, id: NodeId) -> Option<KeyHash> {
+        if id == self.own_id() {
+            return Some(*self.shared.own_key.lock().unwrap_or_else(PoisonError::into_inner));
+        }
+        identify(&self.shared.peer(id)?.connection()?).ok().map(|(_, key)| key)
+    }
+
+    fn add_peer(&self, member: Member) -> Arc<Peer> {
         let shared = &self.shared;
         let [consensus, flows, control] = Channel::ALL.map(|_| SendQueue::new());
         let (queues, changes) = ([consensus.0, flows.0, control.0], shared.connection_changes.clone());
-        let peer = Peer::new(shared.own.node, id, address, queues, changes);
+        let peer = Peer::new(shared.own.node, member, queues, changes);
         let mut tasks = Vec::new();
         for (channel, waiting) in Channel::ALL.into_iter().zip([consensus.1, flows.1, control.1]) {
             tasks.push(shared.runtime.spawn(send::drain(peer.clone(), channel, waiting)).abort_handle());
@@ -257,6 +289,7 @@ impl Transport {
         self.shared.endpoint.set_server_config(Some(configs.server));
         *self.shared.client.write().unwrap_or_else(PoisonError::into_inner) = configs.client;
         *self.shared.validity.lock().unwrap_or_else(PoisonError::into_inner) = identity.validity();
+        *self.shared.own_key.lock().unwrap_or_else(PoisonError::into_inner) = identity.key_hash;
         Ok(())
     }
 
@@ -283,6 +316,11 @@ impl Transport {
     /// Returns this node's id.
     pub fn own_id(&self) -> NodeId {
         self.shared.own.node
+    }
+
+    /// Returns the cluster's id.
+    pub fn cluster_id(&self) -> u32 {
+        self.shared.own.cluster
     }
 
     /// Reads the certificate files again and applies them like [`Self::set_identity`]. Logs the result. If the files

@@ -1,12 +1,14 @@
 //! Identity of a node (certificate and key), and the authorities that it trusts.
 
-use std::fmt;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+use std::{fmt, fs, io};
 
+use redirector_base::file::{self, PUBLIC};
 use redirector_config::{ClusterConfig, IdentityFiles};
+use redirector_policy::access::{KeyHash, MemberKeys};
 use rustls::RootCertStore;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier as _;
@@ -53,6 +55,9 @@ pub struct Identity {
     pub(super) name: NodeName,
     pub(super) roots: Arc<RootCertStore>,
     pub(super) key: Arc<CertifiedKey>,
+    pub(super) key_hash: KeyHash,
+    /// The keys that it accepted when it last ran.
+    pub(super) member_keys: MemberKeys,
     /// The configured lifetime, if the agent renews the certificate.
     pub(super) lifetime: Option<Duration>,
     not_before: SystemTime,
@@ -112,7 +117,17 @@ impl Identity {
         let foreign = |source| IdentityError::Foreign { certificate: certificate.clone(), ca: ca.clone(), source };
         verify_issuer(&roots, &key.cert, name, &leaf).map_err(foreign)?;
         let (not_before, not_after) = (leaf.not_before, leaf.not_after);
-        Ok(Self { name, roots, key: Arc::new(key), lifetime: None, not_before, not_after })
+        let member_keys = read_member_keys(&member_keys_file(certificate))?;
+        Ok(Self {
+            name,
+            roots,
+            key: Arc::new(key),
+            key_hash: leaf.key,
+            member_keys,
+            lifetime: None,
+            not_before,
+            not_after,
+        })
     }
 
     /// Returns the node and the cluster that the certificate names.
@@ -144,6 +159,32 @@ impl Identity {
 impl fmt::Debug for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Identity({})", self.name)
+    }
+}
+
+/// Returns the file with the accepted keys, which is beside the member's certificate.
+pub fn member_keys_file(certificate: &Path) -> PathBuf {
+    certificate.with_extension("peers")
+}
+
+/// Stores the accepted keys, for the next start and for the supervisors of this host.
+///
+/// # Errors
+/// The file cannot be written.
+pub fn store_member_keys(certificate: &Path, keys: &MemberKeys) -> Result<(), pki::Error> {
+    let path = member_keys_file(certificate);
+    let text = serde_json::to_vec_pretty(keys).map_err(io::Error::from);
+    text.and_then(|text| file::replace(&path, &text, PUBLIC)).map_err(|source| pki::Error::File { path, source })
+}
+
+fn read_member_keys(path: &Path) -> Result<MemberKeys, pki::Error> {
+    match fs::read(path) {
+        Ok(text) => serde_json::from_slice(&text).map_err(|error| pki::Error::Content {
+            path: path.to_owned(),
+            what: format!("{error}: copy this file from another member"),
+        }),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(MemberKeys::default()),
+        Err(source) => Err(pki::Error::File { path: path.to_owned(), source }),
     }
 }
 

@@ -5,8 +5,8 @@
 //! request ─► stream of its own ═══════════════════════════════════════► inbox of the channel, answer back
 //! ```
 //!
-//! - **Identity**: a node's certificate says who it is. An authority of this cluster must have issued it, for a member.
-//!   IP addresses and frame contents prove nothing.
+//! - **Identity**: a node's certificate says who it is. An authority of this cluster must have issued it, for a member
+//!   and [its committed key](redirector_policy::access). IP addresses and frame contents prove nothing.
 //! - **Version**: TLS chooses the newest cluster version that both nodes support, by ALPN. Without one, there is no
 //!   connection.
 //! - **Order** is kept within a channel of a peer, while the connection lives. There is no order between channels.
@@ -29,8 +29,10 @@ mod dial;
 mod endpoint;
 mod error;
 mod frame;
+mod handshakes;
 mod identity;
 mod log_limiter;
+mod member_keys;
 mod peer;
 mod queue;
 mod receive;
@@ -43,12 +45,16 @@ mod supervisor;
 mod tests;
 mod tls;
 
+use std::net::SocketAddr;
+
 pub use counters::{Counters, DialFailure, PeerCounters};
-pub use endpoint::{Transport, start};
+pub use endpoint::{Transport, bind, start};
 pub use error::{RequestError, StartError};
 pub use frame::FrameError;
-pub use identity::{CertificateState, Identity, IdentityError};
+pub use handshakes::{Handshakes, Place};
+pub use identity::{CertificateState, Identity, IdentityError, member_keys_file, store_member_keys};
 use redirector_base::node::NodeId;
+use redirector_policy::access::PeerRole;
 pub use supervisor::SupervisorCredentials;
 use tokio::sync::{mpsc, oneshot};
 
@@ -63,11 +69,31 @@ pub enum Channel {
     Control = 2,
 }
 
+/// A node or witness that may connect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Member {
+    /// The id in its certificate.
+    pub id: NodeId,
+    /// Address of its agent.
+    pub address: SocketAddr,
+    /// Decides what it may send.
+    pub role: PeerRole,
+}
+
+impl Member {
+    /// Returns a member with the role of a node.
+    pub fn node(id: NodeId, address: SocketAddr) -> Self {
+        Self { id, address, role: PeerRole::Node }
+    }
+}
+
 /// A received message.
 #[derive(Debug)]
 pub struct Incoming {
     /// Node id of the sender, from its certificate.
     pub from: NodeId,
+    /// Role of the sender, from the list of members.
+    pub role: PeerRole,
     /// Payload.
     pub payload: Vec<u8>,
     /// Sends the answer to a request; `None` for a one-way message. If it is dropped, the peer learns that there is no

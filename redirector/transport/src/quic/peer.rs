@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use quinn::{Connection, VarInt};
 use redirector_base::node::NodeId;
+use redirector_policy::access::PeerRole;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 
@@ -17,7 +18,7 @@ use super::log_limiter::LogLimiter;
 use super::queue::SendQueue;
 use super::stream::FrameStream;
 use super::tls::negotiated_version;
-use super::{Channel, code};
+use super::{Channel, Member, code};
 
 /// How long a superseded connection stays open for reading.
 const GRACE: Duration = Duration::from_secs(5);
@@ -26,7 +27,7 @@ const GRACE: Duration = Duration::from_secs(5);
 pub(super) struct Peer {
     pub(super) id: NodeId,
     own: NodeId,
-    address: Mutex<SocketAddr>,
+    member: Mutex<Member>,
     /// Tells that the address has changed.
     pub(super) moved: Notify,
     connections: Mutex<Connections>,
@@ -51,17 +52,11 @@ struct Connections {
 }
 
 impl Peer {
-    pub(super) fn new(
-        own: NodeId,
-        id: NodeId,
-        address: SocketAddr,
-        lanes: [SendQueue; 3],
-        changes: Arc<AtomicU64>,
-    ) -> Arc<Self> {
+    pub(super) fn new(own: NodeId, member: Member, lanes: [SendQueue; 3], changes: Arc<AtomicU64>) -> Arc<Self> {
         Arc::new(Self {
-            id,
+            id: member.id,
             own,
-            address: Mutex::new(address),
+            member: Mutex::new(member),
             moved: Notify::new(),
             connections: Mutex::default(),
             current: watch::Sender::new(None),
@@ -74,13 +69,17 @@ impl Peer {
     }
 
     pub(super) fn address(&self) -> SocketAddr {
-        *self.address.lock().unwrap_or_else(PoisonError::into_inner)
+        self.member.lock().unwrap_or_else(PoisonError::into_inner).address
     }
 
-    /// Sets the address. If it is new, the peer is dialled there, also while it is connected.
-    pub(super) fn set_address(&self, address: SocketAddr) {
-        let before = std::mem::replace(&mut *self.address.lock().unwrap_or_else(PoisonError::into_inner), address);
-        if before != address {
+    pub(super) fn role(&self) -> PeerRole {
+        self.member.lock().unwrap_or_else(PoisonError::into_inner).role
+    }
+
+    /// Sets role and address. If the address is new, the peer is dialled there, also while it is connected.
+    pub(super) fn update(&self, member: Member) {
+        let before = std::mem::replace(&mut *self.member.lock().unwrap_or_else(PoisonError::into_inner), member);
+        if before.address != member.address {
             self.moved.notify_one();
         }
     }

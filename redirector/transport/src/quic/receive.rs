@@ -2,12 +2,14 @@
 //!
 //! While an inbox is full, its streams are not read. QUIC flow control then stops their senders, but no other channel.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
 use quinn::{Connection, RecvStream, SendStream};
 use redirector_base::node::name;
+use redirector_policy::access::Permission;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
@@ -34,8 +36,10 @@ pub(super) async fn read_connection(shared: Arc<Shared>, peer: Arc<Peer>, connec
     tracing::info!(peer = name(peer.id), address = %connection.remote_address(), "connected");
     let context = Arc::new(PeerConnection { shared, peer, connection, strikes: AtomicU32::new(0) });
     let mut streams = JoinSet::new();
+    let mut revoked = pin!(context.shared.keys.close_when_revoked(&context.connection));
     let error = loop {
         tokio::select! {
+            _ = &mut revoked => break context.connection.closed().await,
             stream = context.connection.accept_uni() => match stream {
                 Ok(stream) => drop(streams.spawn(read_messages(context.clone(), stream))),
                 Err(error) => break error,
@@ -70,7 +74,12 @@ impl PeerConnection {
 
     async fn deliver(&self, channel: Channel, payload: Vec<u8>, reply: Option<oneshot::Sender<Vec<u8>>>) {
         self.peer.count(|counters| counters.count_received(&payload));
-        let incoming = Incoming { from: self.peer.id, payload, reply };
+        let role = self.peer.role();
+        // The other channels carry several kinds of messages, so their receivers check the role.
+        if channel == Channel::Flows && !role.has(Permission::SyncFlows) {
+            return;
+        }
+        let incoming = Incoming { from: self.peer.id, role, payload, reply };
         // If the inbox was dropped, `reply` is dropped with the message. The peer then learns that there is no answer.
         let _ = self.shared.inbox(channel).send(incoming).await;
     }

@@ -1,6 +1,7 @@
 //! State that the tasks of the transport share.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
@@ -8,11 +9,13 @@ use std::time::Duration;
 use quinn::{ClientConfig, Connection, Endpoint};
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
+use redirector_policy::access::KeyHash;
 use tokio::runtime::Handle;
 use tokio::sync::{broadcast, mpsc};
 
 use super::clock::Validity;
 use super::log_limiter::LogLimiter;
+use super::member_keys::AcceptedKeys;
 use super::peer::Peer;
 use super::socket::SilenceableSocket;
 use super::{Channel, Incoming, code};
@@ -20,6 +23,9 @@ use crate::pki::NodeName;
 
 pub(super) struct Shared {
     pub(super) own: NodeName,
+    /// The key that new connections use.
+    pub(super) own_key: Mutex<KeyHash>,
+    pub(super) keys: AcceptedKeys,
     pub(super) endpoint: Endpoint,
     pub(super) socket: Arc<SilenceableSocket>,
     pub(super) runtime: Handle,
@@ -47,6 +53,12 @@ pub(super) struct Shared {
 impl Shared {
     pub(super) fn peer(&self, id: NodeId) -> Option<Arc<Peer>> {
         self.peers.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
+    }
+
+    /// Returns whether a member has an address. This node's supervisors dial from the loopback address.
+    pub(super) fn is_member_address(&self, address: IpAddr) -> bool {
+        let peers = self.peers.read().unwrap_or_else(PoisonError::into_inner);
+        address.is_loopback() || peers.values().any(|peer| peer.address().ip() == address)
     }
 
     pub(super) fn client(&self) -> ClientConfig {

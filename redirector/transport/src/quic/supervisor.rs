@@ -8,7 +8,7 @@ use std::sync::{PoisonError, RwLock};
 use quinn::Connection;
 use redirector_base::node::NodeId;
 
-use super::accept::certificate_name;
+use super::member_keys::{AcceptedKeys, identify};
 use super::tls::{self, Configs};
 use super::{Identity, StartError, endpoint};
 use crate::pki::NodeName;
@@ -17,6 +17,7 @@ use crate::pki::NodeName;
 pub struct SupervisorCredentials {
     cluster: u32,
     configs: RwLock<Configs>,
+    keys: AcceptedKeys,
 }
 
 impl SupervisorCredentials {
@@ -25,14 +26,19 @@ impl SupervisorCredentials {
     /// # Errors
     /// TLS rejects the identity.
     pub fn new(identity: &Identity) -> Result<Self, StartError> {
-        Ok(Self { cluster: identity.name.cluster, configs: RwLock::new(tls::supervisor_configs(identity)?) })
+        Ok(Self {
+            cluster: identity.name.cluster,
+            configs: RwLock::new(tls::supervisor_configs(identity)?),
+            keys: AcceptedKeys::new(identity.member_keys.clone()),
+        })
     }
 
-    /// Uses a renewed identity for new connections.
+    /// Uses a renewed identity for new connections, and its list of keys for all.
     ///
     /// # Errors
     /// TLS rejects it. The old one then stays in use.
     pub fn renew(&self, identity: &Identity) -> Result<(), StartError> {
+        self.keys.set(identity.member_keys.clone());
         *self.configs.write().unwrap_or_else(PoisonError::into_inner) = tls::supervisor_configs(identity)?;
         Ok(())
     }
@@ -59,8 +65,21 @@ impl SupervisorCredentials {
         self.configs().server
     }
 
-    /// Returns the node of this cluster at the other end of a connection.
-    pub fn peer(&self, connection: &Connection) -> Option<NodeId> {
-        certificate_name(connection).ok().filter(|name| name.cluster == self.cluster).map(|name| name.node)
+    /// Returns the member at the other end of a connection.
+    ///
+    /// # Errors
+    /// The peer is of another cluster, or its key is not that of a member.
+    pub fn peer(&self, connection: &Connection) -> io::Result<NodeId> {
+        self.keys.check(connection).map_err(io::Error::other)?;
+        let (name, _) = identify(connection).map_err(io::Error::other)?;
+        if name.cluster != self.cluster {
+            return Err(io::Error::other(format!("{name} is in another cluster")));
+        }
+        Ok(name.node)
+    }
+
+    /// Waits until the peer's key is revoked, closes the connection, and returns why.
+    pub async fn close_when_revoked(&self, connection: &Connection) -> io::Error {
+        io::Error::other(self.keys.close_when_revoked(connection).await)
     }
 }

@@ -12,7 +12,7 @@ use redirector_policy::codec;
 use redirector_policy::codec::Kind;
 use redirector_policy::planner::{NodeReport, Planner, PlannerInput, PlannerTimeouts, PoolTimers, ProposalKind};
 use redirector_policy::raft_status::{RaftStatus, Role};
-use redirector_policy::state::{ClusterState, Command};
+use redirector_policy::state::{ClusterState, Command, LogIndex};
 
 use super::{CommitResult, ConsensusOverview, ProposeError};
 use crate::raft::log::disk::Disk;
@@ -103,7 +103,10 @@ impl<D: Disk, A> Coordinator<D, A> {
     pub fn handle_message(&mut self, from: NodeId, payload: &[u8], now: Time) {
         if codec::says(payload, Kind::Report) {
             match NodeReport::open(self.cluster, payload) {
-                Ok(report) => {
+                Ok(mut report) => {
+                    if self.state().members.get(&from).is_some_and(|member| member.is_witness()) {
+                        report = report.of_witness();
+                    }
                     if self.machine.admit(from, report.versions) {
                         self.planner.handle_report(from, report, now);
                     }
@@ -151,13 +154,19 @@ impl<D: Disk, A> Coordinator<D, A> {
     /// Sets this node's report. It stays valid until the next call.
     pub fn handle_report(&mut self, report: NodeReport, now: Time) {
         let config = self.machine.config();
-        let report = NodeReport { name: config.name.clone(), versions: config.versions, ..report };
+        let report =
+            NodeReport { name: config.name.clone(), versions: config.versions, ca_step: self.report.ca_step, ..report };
         if report != self.report {
             self.report = report;
             self.reported = None;
             self.send_report(&self.machine.status(), now);
             self.plan_early(now);
         }
+    }
+
+    /// Sets the part of the report that [`Self::handle_report`] keeps.
+    pub(super) fn set_ca_step(&mut self, since: LogIndex) {
+        self.report.ca_step = since;
     }
 
     /// Plans at once if clients wait for the decision.

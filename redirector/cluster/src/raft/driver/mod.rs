@@ -22,11 +22,12 @@ use redirector_base::breaker::Breaker;
 use redirector_base::clock::Time;
 use redirector_base::node::{NodeId, name};
 use redirector_base::waker::{ThreadWaker, WakingSender};
+use redirector_policy::access::{PeerRole, Permission, author};
 use redirector_policy::codec;
 use redirector_policy::codec::Kind;
 use redirector_policy::planner::{NodeReport, PlannerTimeouts};
 use redirector_policy::raft_status::RaftStatus;
-use redirector_policy::state::{ClusterState, Command, LogIndex, ServingState};
+use redirector_policy::state::{ClusterState, Command, LogIndex};
 use redirector_transport::quic;
 use redirector_transport::quic::{Channel, Incoming, Transport};
 use thread::{Call, Thread};
@@ -147,9 +148,9 @@ pub fn start(
 
 /// Passes messages from the transport to the thread. If the queue is full, messages are dropped; Raft allows that.
 async fn receive(mut inbox: mpsc::Receiver<Incoming>, handle: Handle) {
-    while let Some(Incoming { from, payload, reply }) = inbox.recv().await {
+    while let Some(Incoming { from, role, payload, reply }) = inbox.recv().await {
         if let Some(reply) = reply {
-            tokio::spawn(propose_for(handle.clone(), from, payload, reply));
+            tokio::spawn(propose_for(handle.clone(), from, role, payload, reply));
             continue;
         }
         let call = move |thread: &mut Thread| {
@@ -164,10 +165,15 @@ async fn receive(mut inbox: mpsc::Receiver<Incoming>, handle: Handle) {
 }
 
 /// Proposes a command that another node has forwarded, and sends it the result.
-async fn propose_for(handle: Handle, from: NodeId, payload: Vec<u8>, reply: oneshot::Sender<Vec<u8>>) {
+async fn propose_for(handle: Handle, from: NodeId, role: PeerRole, payload: Vec<u8>, reply: oneshot::Sender<Vec<u8>>) {
     let cluster = handle.cluster.into();
-    let result = match codec::open(Kind::Ask, cluster, &payload) {
-        Ok(command) if may_ask(&handle.state.borrow(), from, &command) => handle.propose_here(command).await,
+    let result = match codec::open::<Command>(Kind::Ask, cluster, &payload) {
+        Ok(mut command) if role.has(Permission::Propose) && command.is_of_operator() => {
+            if let Command::Apply(change) = &mut command {
+                change.origin.by = author(&change.origin.by, &handle.state.borrow().name(from));
+            }
+            handle.propose_here(command).await
+        }
         Ok(_) => {
             // Fails if nobody records events.
             let _ = handle.events.send(Event::Refused(from));
@@ -177,13 +183,6 @@ async fn propose_for(handle: Handle, from: NodeId, payload: Vec<u8>, reply: ones
     };
     // The requester may have gone.
     let _ = reply.send(codec::seal(Kind::Answer, cluster, &result));
-}
-
-/// Returns whether a member may have this command proposed: a node passes on what an operator asked for. A witness only
-/// votes.
-fn may_ask(state: &ClusterState, from: NodeId, command: &Command) -> bool {
-    let is_witness = state.members.get(&from).is_some_and(|member| member.serving_state == ServingState::Witness);
-    command.is_of_operator() && !is_witness
 }
 
 impl Handle {
@@ -281,6 +280,11 @@ impl Handle {
         self.call(|thread| {
             thread.coordinator.handle_report(report, Time::now());
         })
+    }
+
+    /// Sets [`NodeReport::ca_step`] in all further reports. If the queue is full it does nothing, so repeat the call.
+    pub fn report_ca_step(&self, since: LogIndex) {
+        self.call(move |thread| thread.coordinator.set_ca_step(since));
     }
 
     /// Replaces the planner's part of the configuration.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use redirector_base::breaker::{Breaker, Policy};
 use redirector_base::node::NodeId;
 use redirector_config::{ConfigVersion, IdentityFiles};
+use redirector_policy::access::PeerRole;
 use redirector_policy::planner::{NodeReport, PlannerTimeouts};
 use redirector_policy::raft_status::Role;
 use redirector_policy::state::{Command, CommandError, MemberState};
@@ -83,10 +84,12 @@ impl Cluster {
         let settings = ConsensusSettings { machine, file, breaker, timeouts: PlannerTimeouts::default(), planner };
         let handle = driver::start(settings, Some((transport.clone(), inboxes.consensus))).unwrap();
         self.nodes.insert(id, (handle, transport));
-        let members: Vec<_> = self.nodes.iter().map(|(&id, (_, transport))| (id, local_address(transport))).collect();
-        for (&own, (_, transport)) in &self.nodes {
-            transport.set_members(members.iter().copied().filter(|member| member.0 != own).collect());
+        let mut members = Vec::new();
+        for (&id, (_, transport)) in &self.nodes {
+            let role = if self.witness == Some(id) { PeerRole::Witness } else { PeerRole::Node };
+            members.push(quic::Member { id, address: local_address(transport), role });
         }
+        self.nodes.values().for_each(|(_, transport)| transport.set_members(members.clone()));
     }
 
     async fn end(&mut self, id: NodeId) {
@@ -220,7 +223,7 @@ async fn witness_gives_majority_and_lost_majority_is_recovered() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_version_rises_after_node_and_witness_are_upgraded() {
     let mut cluster = Cluster::of(2, Some(NodeId(2))).await;
-    cluster.wait_until("both vote", |handle| handle.state().borrow().voters().count() == 2).await;
+    cluster.wait_until("both are members", |handle| handle.state().borrow().members.len() == 2).await;
     let (raise, upgraded) = (Command::RaiseClusterVersion(ClusterVersion(2)), SupportedVersions::new(1, 2));
     for id in [1, 2].map(NodeId) {
         let refusal = cluster.nodes[&NodeId(1)].0.propose(raise.clone()).await.unwrap_err().to_string();

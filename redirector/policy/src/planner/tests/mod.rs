@@ -447,8 +447,8 @@ fn slot_share_follows_health_unless_all_are_unhealthy() {
 fn each_step_of_a_new_heartbeat_key_waits_for_all_nodes() {
     let mut world = World::of(3);
     world.settle();
-    world.state.apply(world.state.index.next(), &Command::RotateHeartbeatKey { salt: 7 }).unwrap();
-    let salts = |world: &World| world.state.heartbeat_keys.salts().collect::<Vec<_>>();
+    world.state.apply(world.state.index.next(), &Command::RotateKeys { salt: 7, ca: None }).unwrap();
+    let salts = |world: &World| world.state.heartbeat_keys.seeds().map(|seed| seed.salt).collect::<Vec<_>>();
     for accepted in [vec![0, 7], vec![7, 0], vec![7]] {
         assert_eq!(salts(&world), accepted);
         world.catch_up();
@@ -457,6 +457,32 @@ fn each_step_of_a_new_heartbeat_key_waits_for_all_nodes() {
         world.catch_up();
         assert_eq!(world.pass().len(), usize::from(accepted.len() > 1));
     }
+}
+
+#[test]
+fn each_step_of_a_new_ca_waits_for_all_members() {
+    use crate::access::KeyHash;
+    use crate::state::{CaStep, KeySeed, NewCa};
+
+    let mut world = World::of(3);
+    world.settle();
+    let key = KeyHash([1; 32]);
+    let rotate = Command::RotateKeys { salt: 7, ca: Some(NewCa { certificate: String::new(), key }) };
+    world.state.apply(world.state.index.next(), &rotate).unwrap();
+    for step in [CaStep::TrustNew, CaStep::SignWithNew, CaStep::Renew, CaStep::DistrustOld] {
+        let restart = world.state.apply(world.state.index.next(), &rotate);
+        assert_eq!(restart.is_ok(), step == CaStep::TrustNew, "a new rotation during {step:?}");
+        let rotation = world.state.ca_rotation.clone().unwrap();
+        assert_eq!(rotation.step, step);
+        world.catch_up();
+        for node in NodeId::up_to(3) {
+            assert!(world.pass().is_empty(), "node {node} has not taken {step:?}");
+            world.reports.get_mut(&node).unwrap().ca_step = rotation.since;
+        }
+        assert_eq!(world.pass().len(), 1);
+    }
+    assert_eq!(world.state.ca_rotation, None);
+    assert_eq!(world.state.heartbeat_keys.next, Some(KeySeed { salt: 7, ca: Some(key) }));
 }
 
 #[test]

@@ -27,7 +27,7 @@ async fn three_nodes_exchange_messages_on_all_channels() {
         for (channel, inbox) in Channel::ALL.into_iter().zip([consensus, flows, control]) {
             let mut senders = Vec::new();
             for _ in 0..2 {
-                let Incoming { from, payload, reply } = next(inbox).await;
+                let Incoming { from, payload, reply, .. } = next(inbox).await;
                 assert_eq!(payload, [from.0, channel.byte()]);
                 assert!(reply.is_none());
                 senders.push(from);
@@ -50,7 +50,7 @@ async fn request_is_answered_declined_or_fails() {
     let (_authority, one, mut two) = pair().await;
     let handler = tokio::spawn(async move {
         let mut kept = Vec::new();
-        while let Some(Incoming { from, payload, reply }) = two.inboxes.control.recv().await {
+        while let Some(Incoming { from, payload, reply, .. }) = two.inboxes.control.recv().await {
             let reply = reply.expect("a request");
             match payload.as_slice() {
                 b"decline" => drop(reply),
@@ -183,7 +183,7 @@ async fn restarted_peer_is_connected_again() {
     // The old socket closes after QUIC has ended its connections.
     let begin = Instant::now();
     let (transport, mut inboxes) = loop {
-        match start(authority.identity(NodeId(2)), NodeId(2), address_entry.1.port(), vec![one.address_entry()]) {
+        match start(authority.identity(NodeId(2)), NodeId(2), address_entry.address.port(), vec![one.address_entry()]) {
             Ok(started) => break started,
             Err(error) => assert!(begin.elapsed() < TIMEOUT, "{error:?}"),
         }
@@ -246,9 +246,9 @@ async fn silent_connection_times_out_and_is_replaced() {
     let (one, mut two) = (authority.node(NodeId(1)), authority.node(NodeId(2)));
     let forwards = Arc::new(AtomicBool::new(true));
     let between = relay(two.address(), forwards.clone()).await;
-    one.transport.set_members(vec![(NodeId(2), between)]);
+    one.transport.set_members(vec![Member::node(NodeId(2), between)]);
     // The port of `discard`, where nothing listens.
-    two.transport.set_members(vec![(NodeId(1), SocketAddr::from((Ipv4Addr::LOCALHOST, 9)))]);
+    two.transport.set_members(vec![Member::node(NodeId(1), SocketAddr::from((Ipv4Addr::LOCALHOST, 9)))]);
     for _ in 0..2 {
         one.wait_connected(NodeId(2)).await;
         two.wait_connected(NodeId(1)).await;
@@ -314,7 +314,7 @@ async fn blocked_channel_does_not_block_others() {
 async fn connected_peer_is_dialled_at_its_new_address() {
     let (_authority, one, two) = pair().await;
     let connections = one.counts(NodeId(2)).connections;
-    one.transport.set_members(vec![(NodeId(2), SocketAddr::from(([127, 0, 0, 2], two.transport.port())))]);
+    one.transport.set_members(vec![Member::node(NodeId(2), SocketAddr::from(([127, 0, 0, 2], two.transport.port())))]);
     until("the new connection", || one.counts(NodeId(2)).connections > connections).await;
     one.wait_connected(NodeId(2)).await;
     two.wait_connected(NodeId(1)).await;
@@ -325,10 +325,12 @@ async fn node_is_reached_at_all_addresses_of_its_host() {
     let authority = Authority::of(7);
     let (one, two, three) = (authority.node(NodeId(1)), authority.node(NodeId(2)), authority.node(NodeId(3)));
     // The host has all addresses of 127.0.0.0/8. Node 3 knows no address of its peers.
-    one.transport.set_members(vec![(NodeId(3), SocketAddr::from(([127, 0, 0, 3], three.transport.port())))]);
-    two.transport.set_members(vec![(NodeId(3), SocketAddr::from((Ipv6Addr::LOCALHOST, three.transport.port())))]);
+    one.transport
+        .set_members(vec![Member::node(NodeId(3), SocketAddr::from(([127, 0, 0, 3], three.transport.port())))]);
+    two.transport
+        .set_members(vec![Member::node(NodeId(3), SocketAddr::from((Ipv6Addr::LOCALHOST, three.transport.port())))]);
     let nowhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 9));
-    three.transport.set_members(vec![(NodeId(1), nowhere), (NodeId(2), nowhere)]);
+    three.transport.set_members(vec![Member::node(NodeId(1), nowhere), Member::node(NodeId(2), nowhere)]);
     three.wait_connected(NodeId(1)).await;
     three.wait_connected(NodeId(2)).await;
 }

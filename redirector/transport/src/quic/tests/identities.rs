@@ -6,7 +6,7 @@ use super::*;
 
 /// Makes `at` a member on node `from` under this id, but not the other way round.
 fn point(from: &TestNode, id: NodeId, at: &TestNode) {
-    from.transport.set_members(vec![(id, at.address())]);
+    from.transport.set_members(vec![Member::node(id, at.address())]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

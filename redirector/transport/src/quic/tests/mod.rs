@@ -1,5 +1,6 @@
 //! Tests with real sockets on the loopback interface and real certificates. Only a fault reaches the timeouts.
 
+mod access;
 mod codec;
 mod conversation;
 mod identities;
@@ -84,8 +85,8 @@ impl TestNode {
         Self { id, transport, inboxes }
     }
 
-    fn address_entry(&self) -> (NodeId, SocketAddr) {
-        (self.id, self.address())
+    fn address_entry(&self) -> Member {
+        Member::node(self.id, self.address())
     }
 
     fn address(&self) -> SocketAddr {

@@ -60,7 +60,7 @@ async fn connected_rogue() -> (TestNode, Rogue, Connection) {
     let node = authority.node(NodeId(1));
     let rogue = Rogue::new(&authority.identity(NodeId(2)));
     // Nothing listens at this address, so only the rogue dials.
-    node.transport.set_members(vec![(NodeId(2), SocketAddr::from((Ipv4Addr::LOCALHOST, 9)))]);
+    node.transport.set_members(vec![Member::node(NodeId(2), SocketAddr::from((Ipv4Addr::LOCALHOST, 9)))]);
     let connection = rogue.dial(&node).await;
     node.wait_connected(NodeId(2)).await;
     (node, rogue, connection)
@@ -126,7 +126,7 @@ async fn second_host_does_not_replace_a_connected_peer() {
 async fn certificate_must_name_exactly_one_other_member() {
     let authority = Authority::of(7);
     let node = authority.node(NodeId(1));
-    node.transport.set_members(vec![(NodeId(2), SocketAddr::from((Ipv4Addr::LOCALHOST, 9)))]);
+    node.transport.set_members(vec![Member::node(NodeId(2), SocketAddr::from((Ipv4Addr::LOCALHOST, 9)))]);
     let two = "node-2.cluster-7.redirector";
     let identities = [
         (authority.identity(NodeId(1)), "is the name of the node that was dialled"),
@@ -236,7 +236,7 @@ async fn unknown_version_closes_the_connection_and_names_both_versions() {
 async fn newer_node_connects_with_the_common_version() {
     let authority = Authority::of(7);
     let node = authority.node(NodeId(1));
-    node.transport.set_members(vec![(NodeId(2), SocketAddr::from((Ipv4Addr::LOCALHOST, 9)))]);
+    node.transport.set_members(vec![Member::node(NodeId(2), SocketAddr::from((Ipv4Addr::LOCALHOST, 9)))]);
     let newer = Rogue::with_versions(ANY, &authority.identity(NodeId(2)), SupportedVersions::new(1, 3));
     let connection = newer.dial(&node).await;
     node.wait_connected(NodeId(2)).await;
@@ -249,7 +249,7 @@ async fn node_without_a_common_version_is_reported() {
     let authority = Authority::of(7);
     let node = authority.node(NodeId(1));
     let newer = Rogue::with_versions(ANY, &authority.identity(NodeId(2)), SupportedVersions::new(2, 3));
-    node.transport.set_members(vec![(NodeId(2), newer.endpoint.local_addr().unwrap())]);
+    node.transport.set_members(vec![Member::node(NodeId(2), newer.endpoint.local_addr().unwrap())]);
     assert!(timeout(TIMEOUT, newer.endpoint.accept()).await.unwrap().unwrap().await.is_err());
     until("the report", || node.counts(NodeId(2)).has_no_common_version).await;
     assert_eq!((node.counts(NodeId(2)).connections, node.counts(NodeId(2)).rejected_certificates), (0, 0));
@@ -260,7 +260,7 @@ async fn dialled_node_of_unknown_version_is_rejected() {
     let authority = Authority::of(7);
     let node = authority.node(NodeId(1));
     let rogue = Rogue::new(&authority.identity(NodeId(2)));
-    node.transport.set_members(vec![(NodeId(2), rogue.endpoint.local_addr().unwrap())]);
+    node.transport.set_members(vec![Member::node(NodeId(2), rogue.endpoint.local_addr().unwrap())]);
     let connection = timeout(TIMEOUT, rogue.endpoint.accept()).await.unwrap().unwrap().await.unwrap();
     let mut welcome = header(Channel::Control, Kind::Accepted, b"");
     welcome[4] = VERSION + 1;

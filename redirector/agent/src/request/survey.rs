@@ -8,13 +8,12 @@ use std::time::Duration;
 
 use redirector_base::clock::now;
 use redirector_base::node::{NodeId, name};
-use redirector_policy::codec;
-use redirector_policy::codec::Kind;
-use redirector_transport::quic::{Channel, Transport};
+use redirector_transport::quic::Transport;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use super::peer::call;
 use super::{Answer, Status};
 
 /// How long a peer may take to answer. A busy agent sends its last known state after one second.
@@ -44,7 +43,6 @@ pub struct PeerAnswer {
 #[derive(Clone, Debug)]
 pub(crate) struct StatusPeers {
     pub(crate) transport: Transport,
-    pub(crate) cluster: u32,
 }
 
 impl StatusPeers {
@@ -91,17 +89,14 @@ impl StatusPeers {
     }
 
     async fn ask_one(&self, node: NodeId, status: Status) -> Result<Answer, String> {
-        let question = codec::seal(Kind::StatusRequest, self.cluster.into(), &status);
         let received = self.transport.datagrams_from(node);
         let is_dead = async {
             sleep(ACK_TIMEOUT).await;
             self.transport.datagrams_from(node) == received
         };
-        let bytes = tokio::select! {
-            answer = self.transport.request(node, Channel::Control, question, ANSWER_TIMEOUT) => answer,
-            true = is_dead => return Err("its agent does not run, or cannot be reached".to_owned()),
-        };
-        let bytes = bytes.map_err(|error| error.to_string())?;
-        codec::open(Kind::StatusAnswer, self.cluster.into(), &bytes).map_err(|error| error.to_string())
+        tokio::select! {
+            answer = call(&self.transport, node, status, ANSWER_TIMEOUT) => answer.map_err(|error| error.to_string()),
+            true = is_dead => Err("its agent does not run, or cannot be reached".to_owned()),
+        }
     }
 }

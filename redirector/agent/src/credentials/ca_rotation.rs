@@ -1,0 +1,102 @@
+//! This member's part in each step of a [`CaRotation`]. A step can be repeated, so a restart needs no record of it.
+
+use std::fs;
+
+use anyhow::{Context as _, Result, bail};
+use redirector_base::event_log::Kind;
+use redirector_config::{ClusterConfig, IdentityFiles};
+use redirector_policy::access::KeyHash;
+use redirector_policy::state::{CaRotation, CaStep, ClusterState, LogIndex};
+use redirector_transport::pki::CaKeys;
+use tokio::task::spawn_blocking;
+
+use super::{Credentials, REPLY_TIMEOUT, replace_checked};
+use crate::request::peer::{CaKeyRequest, Caller, call};
+
+/// Starts a task that sends the key of the new CA to another node.
+pub(crate) fn serve_ca_key(cluster: &ClusterConfig, state: &ClusterState, request: CaKeyRequest, caller: Caller) {
+    // A state with this rotation also has each removal before it, even if the transport does not know of that yet.
+    let is_new_ca = state.ca_rotation.as_ref().is_some_and(|rotation| rotation.ca.key == request.0);
+    let is_node = state.is_node(caller.id) && state.config.content.objects.lists_member(caller.id);
+    let keys = cluster.ca_key.as_deref().map(CaKeys::at).filter(|_| is_new_ca && is_node);
+    spawn_blocking(move || caller.responder(&request).send(&keys.and_then(|keys| keys.find(request.0))));
+}
+
+impl Credentials {
+    /// Takes the present step, or reports it. `taken` is the last step that this member has taken.
+    ///
+    /// The report comes one call later, so that the supervisors of this host have read the files.
+    pub(super) async fn follow_ca_rotation(&self, taken: &mut LogIndex) -> Result<()> {
+        // A member that reads its log again must not repeat the steps of an earlier rotation.
+        if !self.is_current() {
+            return Ok(());
+        }
+        let Some(rotation) = self.consensus.state().borrow().ca_rotation.clone() else { return Ok(()) };
+        if rotation.since == *taken {
+            self.consensus.report_ca_step(*taken);
+            return Ok(());
+        }
+        self.take_ca_step(&rotation).await?;
+        *taken = rotation.since;
+        Ok(())
+    }
+
+    /// Includes the earlier steps, which a member that has just started for the first time has missed.
+    async fn take_ca_step(&self, rotation: &CaRotation) -> Result<()> {
+        let key = rotation.ca.key;
+        let certificate = rotation.ca.certificate.clone();
+        self.on_disk(move |this| this.also_trust(&certificate)).await?;
+
+        if !self.is_witness {
+            self.fetch_ca_key(key).await?;
+            if rotation.step >= CaStep::SignWithNew {
+                self.on_disk(move |this| Ok(this.ca_keys()?.sign_with(key)?)).await?;
+            }
+        }
+        if rotation.step == CaStep::Renew {
+            self.renew().await?;
+        }
+        if rotation.step == CaStep::DistrustOld {
+            let certificate = rotation.ca.certificate.clone();
+            if let Err(error) = self.on_disk(move |this| this.trust(&certificate)).await {
+                // Its own certificate may still be of the old CA.
+                return self.renew().await.and(Err(error));
+            }
+            tracing::info!("CA replaced");
+            self.event_log.note(Kind::Agent, None, "the CA is replaced: its certificates and join tokens are void");
+        }
+        Ok(())
+    }
+
+    fn ca_keys(&self) -> Result<CaKeys> {
+        Ok(CaKeys::at(self.cluster.ca_key.as_deref().context("this node has no `ca_key` in [cluster]")?))
+    }
+
+    async fn fetch_ca_key(&self, ca: KeyHash) -> Result<()> {
+        if self.on_disk(move |this| Ok(this.ca_keys()?.find(ca).is_some())).await? {
+            return Ok(());
+        }
+        for node in self.transport.connected_nodes() {
+            if let Ok(Some(key)) = call(&self.transport, node, CaKeyRequest(ca), REPLY_TIMEOUT).await {
+                return self.on_disk(move |this| Ok(this.ca_keys()?.store_next(ca, &key)?)).await;
+            }
+        }
+        bail!("no connected node has its key. If that node is lost, remove it, and run `redirector rotate-keys` again")
+    }
+
+    fn also_trust(&self, certificate: &str) -> Result<()> {
+        let path = &self.files.ca;
+        let trusted = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+        if trusted.contains(certificate) {
+            return Ok(());
+        }
+        self.trust(&format!("{certificate}{trusted}"))
+    }
+
+    /// Trusts exactly these CAs. It fails if none of them has issued this member's own certificate.
+    fn trust(&self, certificates: &str) -> Result<()> {
+        replace_checked(&self.files.ca, certificates, |copy| {
+            self.use_files(IdentityFiles { ca: copy.to_owned(), ..self.files.clone() })
+        })
+    }
+}

@@ -1,0 +1,123 @@
+//! Keeps the files current by which a member proves its identity and checks that of others.
+//!
+//! | module | keeps |
+//! |---|---|
+//! | `member_keys` | the keys with which peers may connect |
+//! | `renewal` | this member's certificate |
+//! | `ca_rotation` | the trusted CAs, and the key that signs |
+
+mod ca_rotation;
+mod member_keys;
+mod renewal;
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+pub(super) use ca_rotation::serve_ca_key;
+use redirector_base::clock::Time;
+use redirector_base::event_log::{EventLog, Kind};
+use redirector_base::file::{self, PUBLIC};
+use redirector_cluster::raft::driver;
+use redirector_config::{ClusterConfig, Config, IdentityFiles};
+use redirector_policy::state::LogIndex;
+use redirector_transport::quic::{Identity, Transport};
+pub(super) use renewal::serve_signing_request;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+/// Time between two checks for work, and between two attempts.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a peer may take to reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Starts the tasks of a node or witness.
+pub(super) fn start(config: &Config, transport: &Transport, consensus: &driver::Handle, event_log: &EventLog) {
+    let Some(files) = config.cluster.identity.clone() else { return };
+    let credentials = Credentials {
+        cluster: config.cluster.clone(),
+        files,
+        is_witness: config.is_witness(),
+        transport: transport.clone(),
+        consensus: consensus.clone(),
+        event_log: event_log.clone(),
+    };
+    tokio::spawn(credentials.clone().follow_member_keys());
+    tokio::spawn(credentials.keep_certificate());
+}
+
+#[derive(Clone)]
+struct Credentials {
+    cluster: ClusterConfig,
+    files: IdentityFiles,
+    is_witness: bool,
+    transport: Transport,
+    consensus: driver::Handle,
+    event_log: EventLog,
+}
+
+impl Credentials {
+    /// Renewals and the steps of a new CA share one task, since both write the certificate.
+    async fn keep_certificate(self) {
+        let mut renew_at = Time::now();
+        let mut renewal_error = None;
+        let mut rotation_error = None;
+        let mut ca_step = LogIndex::NONE;
+        loop {
+            if Time::now() >= renew_at {
+                renew_at = Time::now() + self.renewal_interval();
+                let renewed = self.renew_if_due().await.context("cannot renew the certificate, will retry");
+                self.log_new_error(renewed, &mut renewal_error);
+            }
+            let stepped =
+                self.follow_ca_rotation(&mut ca_step).await.context("cannot change to the new CA, will retry");
+            self.log_new_error(stepped, &mut rotation_error);
+            sleep(INTERVAL).await;
+        }
+    }
+
+    fn log_new_error(&self, result: Result<()>, last: &mut Option<String>) {
+        let error = result.err().map(|error| format!("{error:#}"));
+        if let Some(what) = error.as_ref().filter(|_| error != *last) {
+            tracing::warn!("{what}");
+            self.event_log.note(Kind::Agent, None, what.clone());
+        }
+        *last = error;
+    }
+
+    /// Returns whether this member has a leader, and has applied its own log.
+    fn is_current(&self) -> bool {
+        let overview = self.consensus.overview();
+        let status = &overview.borrow().status;
+        status.has_quorum && status.applied >= status.last
+    }
+
+    /// Uses the identity in some files for new connections.
+    fn use_files(&self, files: IdentityFiles) -> Result<()> {
+        let identity = Identity::load(&ClusterConfig { identity: Some(files), ..self.cluster.clone() })?;
+        Ok(self.transport.set_identity(identity.context("no certificate is configured")?)?)
+    }
+
+    /// Runs work on another thread, since the agent's loop runs on this one.
+    async fn on_disk<T: Send + 'static>(&self, work: impl FnOnce(&Self) -> Result<T> + Send + 'static) -> Result<T> {
+        let this = self.clone();
+        spawn_blocking(move || work(&this)).await?
+    }
+}
+
+/// Replaces a file by a text that passes a check. `check` gets the path of a copy, so a bad text replaces nothing.
+fn replace_checked(path: &Path, text: &str, check: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+    let cannot_write = || format!("cannot write {}", path.display());
+    let copy = path.with_extension("unchecked");
+    fs::write(&copy, text).with_context(cannot_write)?;
+    let checked = check(&copy);
+    fs::remove_file(&copy).with_context(cannot_write)?;
+    checked?;
+
+    file::replace(path, text.as_bytes(), PUBLIC).with_context(cannot_write)?;
+    // The agent's umask has reduced the mode.
+    fs::set_permissions(path, fs::Permissions::from_mode(PUBLIC)).with_context(cannot_write)
+}

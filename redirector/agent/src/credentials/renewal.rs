@@ -1,0 +1,107 @@
+//! Renews the certificate of a node or witness after half of its lifetime.
+//!
+//! A node with the CA's key signs its own. A witness asks the nodes, which sign only the name and the key that it has proved
+//! by TLS. The private key stays the same. So one file changes, and no crash can leave a certificate without its key.
+
+use std::time::Duration;
+
+use anyhow::{Result, anyhow, bail, ensure};
+use redirector_base::event_log::Kind;
+use redirector_base::node::{NodeId, name};
+use redirector_config::{ClusterConfig, IdentityFiles};
+use redirector_policy::access::KeyHash;
+use redirector_transport::pki;
+use redirector_transport::pki::{Authority, NodeName};
+use redirector_transport::quic::Transport;
+use tokio::task::spawn_blocking;
+
+use super::{Credentials, REPLY_TIMEOUT, replace_checked};
+use crate::request::peer::{Caller, SigningRequest, call};
+
+/// Checks during a lifetime. So a renewal has five attempts before `status` warns, and five more before the end.
+const CHECKS: u32 = 20;
+
+/// Longest time between two checks.
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(60);
+
+/// Starts a task that answers a peer's signing request.
+pub(crate) fn serve_signing_request(
+    cluster: &ClusterConfig,
+    transport: &Transport,
+    request: SigningRequest,
+    caller: Caller,
+) {
+    let cluster = cluster.clone();
+    let proven_key = transport.key_of(caller.id);
+    spawn_blocking(move || {
+        let signed = sign(&cluster, &request.0, caller.id, proven_key);
+        if signed.is_ok() {
+            tracing::info!(peer = name(caller.id), "certificate signed");
+        }
+        caller.responder(&request).send(&signed.map_err(|error| format!("{error:#}")));
+    });
+}
+
+/// Returns a new certificate for the key that a member uses. It reads the disk.
+fn sign(cluster: &ClusterConfig, request: &str, node: NodeId, key: Option<KeyHash>) -> Result<String> {
+    let (Some(files), Some(ca_key), Some(lifetime)) =
+        (&cluster.identity, &cluster.ca_key, cluster.certificate_lifetime)
+    else {
+        bail!("it has no `ca_key`");
+    };
+    ensure!(
+        Some(pki::requested_key(request)?) == key,
+        "a renewal must keep the key: `redirector join` accepts a new one"
+    );
+    Ok(Authority::read(&files.ca, ca_key)?.sign(request, NodeName { node, cluster: cluster.id }, lifetime)?)
+}
+
+impl Credentials {
+    /// Returns the time between two calls of [`Self::renew_if_due`].
+    pub(super) fn renewal_interval(&self) -> Duration {
+        self.cluster
+            .certificate_lifetime
+            .map_or(CHECK_INTERVAL_MAX, |lifetime| CHECK_INTERVAL_MAX.min(lifetime / CHECKS))
+    }
+
+    pub(super) async fn renew_if_due(&self) -> Result<()> {
+        match self.cluster.certificate_lifetime {
+            Some(lifetime) if pki::is_renewal_due(self.transport.validity(), lifetime) => self.renew().await,
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) async fn renew(&self) -> Result<()> {
+        let request = self.on_disk(|this| Ok(pki::signing_request(&this.files.private_key)?)).await?;
+        if self.cluster.ca_key.is_some() {
+            let me = self.transport.own_id();
+            let key = self.transport.key_of(me);
+            return self.on_disk(move |this| this.install(&sign(&this.cluster, &request, me, key)?)).await;
+        }
+        let mut error = anyhow!("no node is connected. After the certificate's end, run `redirector join` again");
+        for peer in self.transport.connected_nodes() {
+            match self.renew_by(peer, &request).await {
+                Ok(()) => return Ok(()),
+                Err(failure) => error = failure.context(format!("asked {}", name(peer))),
+            }
+        }
+        Err(error)
+    }
+
+    async fn renew_by(&self, peer: NodeId, request: &str) -> Result<()> {
+        let signed = call(&self.transport, peer, SigningRequest(request.to_owned()), REPLY_TIMEOUT).await?;
+        let certificate = signed.map_err(anyhow::Error::msg)?;
+        self.on_disk(move |this| this.install(&certificate)).await
+    }
+
+    /// Uses a certificate for new connections, and keeps it. One that does not fit this member replaces nothing.
+    fn install(&self, certificate: &str) -> Result<()> {
+        replace_checked(&self.files.certificate, certificate, |copy| {
+            self.use_files(IdentityFiles { certificate: copy.to_owned(), ..self.files.clone() })
+        })?;
+        let until = humantime::format_rfc3339_seconds(self.transport.validity().1);
+        tracing::info!(%until, "certificate renewed");
+        self.event_log.note(Kind::Agent, None, format!("the certificate is renewed, and valid until {until}"));
+        Ok(())
+    }
+}

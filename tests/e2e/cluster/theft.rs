@@ -1,0 +1,234 @@
+//! A node is stolen with all its keys. The cluster removes it, and replaces its keys under open connections.
+
+use std::fs;
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use lab::testbed::{GROUP, Role, Topology};
+use lab::traffic::LongConnections;
+use quinn::{ConnectionError, Endpoint};
+use redirector_base::node::NodeId;
+use redirector_config::IdentityFiles;
+use redirector_dataplane::maps::peers::LivenessTables as _;
+use redirector_ebpf::reason::Reason;
+use redirector_transport::pki::{self, Certificate};
+use redirector_transport::quic::{Identity, SupervisorCredentials};
+use serde_json::Value;
+use tokio::runtime::{Builder, Runtime};
+use tokio::time::{sleep, timeout};
+use xtask::step;
+
+use super::access::{AGENT_PORT, identity};
+use super::join::{
+    BACKENDS, WITNESS, add_web_service, blank_hosts, join, join_commands, path, secrets_are_only_where_they_belong,
+    wait_until_redundant,
+};
+use crate::harness::examples::{wait_for_hosts, with_logs};
+use crate::harness::traffic::{CONNECTIONS, Idle, ensure_unbroken};
+use crate::harness::{Cluster, WAIT_TIMEOUT, wait_until};
+
+const GROUP_PORT: u16 = 4203;
+const MEMBERS: [&str; 3] = ["n1", "n2", WITNESS];
+
+/// A flood has this many handshakes at each port, 100 in a second.
+const FLOOD_HANDSHAKES: usize = 12_000;
+
+/// A program on a backend's host that dials the first node as a supervisor does.
+struct Intruder {
+    endpoint: Endpoint,
+    runtime: Runtime,
+}
+
+impl Intruder {
+    fn start(cluster: &Cluster) -> Result<Self> {
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+        let endpoint = cluster.lab.host("b1")?.run(|| {
+            let _entered = runtime.enter();
+            Endpoint::client((Ipv4Addr::UNSPECIFIED, 0).into())
+        })??;
+        Ok(Self { endpoint, runtime })
+    }
+
+    /// Returns whether the active supervisor accepts an identity. It then waits for a greeting, and ends without an error.
+    fn is_accepted(&self, identity: &Identity) -> Result<bool> {
+        let (config, name) = SupervisorCredentials::new(identity)?.client(NodeId(1));
+        let end = self.runtime.block_on(async {
+            anyhow::Ok(match self.endpoint.connect_with(config, first_node(GROUP_PORT), &name)?.await {
+                Ok(connection) => connection.closed().await,
+                Err(error) => error,
+            })
+        })?;
+        match end {
+            ConnectionError::ApplicationClosed(close) => Ok(close.error_code == 0u32.into()),
+            ConnectionError::ConnectionClosed(_) => Ok(false),
+            other => bail!("the supervisor has not decided: {other}"),
+        }
+    }
+
+    /// Begins handshakes and finishes none, until it is dropped. It does prove its address.
+    fn flood(&self, cluster: &Cluster, identity: &Identity) -> Result<()> {
+        let only_retries = format!(
+            "add table inet deaf; add chain inet deaf in {{ type filter hook input priority 0; }}; \
+             add rule inet deaf in udp sport {{ {AGENT_PORT}, {GROUP_PORT} }} udp length > 300 drop"
+        );
+        step::run(cluster.lab.host("b1")?.command("nft").arg(only_retries))?;
+        let (config, name) = SupervisorCredentials::new(identity)?.client(NodeId(1));
+        let endpoint = self.endpoint.clone();
+        self.runtime.spawn(async move {
+            for _ in 0..FLOOD_HANDSHAKES {
+                for port in [AGENT_PORT, GROUP_PORT] {
+                    tokio::spawn(timeout(
+                        Duration::from_secs(5),
+                        endpoint.connect_with(config.clone(), first_node(port), &name)?,
+                    ));
+                }
+                sleep(Duration::from_millis(10)).await;
+            }
+            anyhow::Ok(())
+        });
+        wait_until("the flood has begun", || Ok(self.endpoint.stats().outgoing_handshakes > 300))
+    }
+}
+
+fn first_node(port: u16) -> SocketAddr {
+    (Role::Node(1).v4(), port).into()
+}
+
+/// Starts a supervisor, and waits until its instance has a role. Returns the fencing token.
+fn supervise(cluster: &Cluster, node: &str, role: &str) -> Result<Value> {
+    let mut command = cluster.lab.redirector(node, &["supervise", "--group", GROUP, "--checkpoints"])?;
+    command.args(["--", "sleep", "1000"]);
+    cluster.lab.spawn(node, "supervisor", command)?;
+    wait_until(&format!("{node} is {role}"), || has_role(cluster, node, role))?;
+    Ok(group(cluster)?["token"].take())
+}
+
+fn group(cluster: &Cluster) -> Result<Value> {
+    let groups: Vec<Value> = serde_json::from_str(&cluster.run_ok("n1", &["get", "groups", "-o", "json"])?)?;
+    groups.into_iter().next().context("there is no group")
+}
+
+fn has_role(cluster: &Cluster, node: &str, role: &str) -> Result<bool> {
+    let group = group(cluster)?;
+    Ok(group["instances"].as_array().into_iter().flatten().any(|it| it["node"] == node && it["role"] == role))
+}
+
+/// Starts two nodes and a witness, with a group. The third node joins, and is stolen before it starts.
+fn set_up(cluster: &Cluster) -> Result<()> {
+    let lab = &cluster.lab;
+    cluster.run_ok("n1", &["init"])?;
+    lab.start_agent("n1")?;
+    ["n2", "n3", WITNESS].into_iter().try_for_each(|host| join(cluster, host).map(drop))?;
+    lab.start_agent("n2")?;
+    lab.start_witness()?;
+    cluster.run_ok("n1", &["leave", "n3"])?;
+    wait_until_redundant(cluster, &MEMBERS)?;
+
+    let backends = [1, 2].map(|id| format!("{{ name = 'n{id}', address = '{}' }}", Role::Node(id).v4())).join(", ");
+    let pool = format!("\n[[pool]]\nname = '{GROUP}'\ngroup = {{ lease = '3s' }}\nbackend = [{backends}]\n");
+    let file = lab.write_file("group.toml", &(cluster.run_ok("n1", &["get", "config"])? + &pool))?;
+    cluster.run_ok("n1", &["apply", &file.display().to_string()]).map(drop)
+}
+
+/// Returns an identity of the second node that the thief has issued with the stolen CA.
+fn forged_identity(cluster: &Cluster) -> Result<Identity> {
+    let out = tempfile::tempdir()?;
+    let issued = pki::issue(&path(cluster, "n3", "."), 2, out.path(), 1)?;
+    let ca = path(cluster, "n3", "ca.crt");
+    Ok(Identity::read(&IdentityFiles { ca, certificate: issued.certificate, private_key: issued.key })?)
+}
+
+fn replace_keys(cluster: &Cluster, intruder: &Intruder) -> Result<()> {
+    let read = |host, name| fs::read_to_string(path(cluster, host, name));
+    let heartbeat_keys = |node| anyhow::Ok(cluster.maps(node)?.liveness.watch()?.keys);
+    let old_ca = read("n1", "ca.crt")?;
+    let old_certificate = cluster.lab.write_file("old.crt", &read("n2", "node.crt")?)?;
+    let old_heartbeat_key = heartbeat_keys("n1")?[0];
+    let old_token = cluster.run_ok("n1", &["token"])?;
+
+    let output = cluster.run_ok("n2", &["rotate-keys"])?;
+    ensure!(output.contains("the CA is replaced"), "{output}");
+    let new_ca = read("n1", "ca.crt")?;
+    for host in MEMBERS {
+        ensure!(read(host, "ca.crt")? == new_ca && !new_ca.contains(&old_ca), "{host} trusts the old CA");
+    }
+    for node in ["n1", "n2"] {
+        wait_until("the old heartbeat key is gone", || Ok(!heartbeat_keys(node)?.contains(&old_heartbeat_key)))?;
+        ensure!(cluster.count(node, Reason::HeartbeatBadAuth)? == 0, "{node} has rejected heartbeats");
+    }
+
+    let ca = cluster.lab.write_file("both.crt", &(old_ca + &new_ca))?;
+    let files = IdentityFiles { ca, certificate: old_certificate, private_key: path(cluster, "n2", "node.key") };
+    wait_until("the supervisor refuses the old CA", || Ok(!intruder.is_accepted(&Identity::read(&files)?)?))?;
+    ensure_token_is_void(cluster, intruder, join_commands(&old_token)[0][3])
+}
+
+/// `redirector join` would stop at the new CA, but a thief sends the token anyway.
+fn ensure_token_is_void(cluster: &Cluster, intruder: &Intruder, token: &str) -> Result<()> {
+    let request = redirector_transport::join::JoinRequest {
+        token: token.to_owned(),
+        role: pki::MemberRole::Node,
+        signing_request: pki::signing_request(&path(cluster, "n3", "node.key"))?,
+        id: None,
+        interface: "eth0".to_owned(),
+        interfaces: vec!["eth0".to_owned()],
+        is_routed: false,
+    };
+    let mut trusting: pki::Token = token.parse()?;
+    trusting.ca = Certificate::read(&path(cluster, "n1", "ca.crt"))?[0].fingerprint;
+    let ask = redirector_transport::join::ask(Role::Node(3).v4().into(), first_node(AGENT_PORT), &trusting, &request);
+    let refusal =
+        cluster.lab.host("n3")?.run(|| intruder.runtime.block_on(ask))?.err().context("the thief has joined")?;
+    ensure!(refusal.to_string().contains("a CA that was replaced"), "{refusal}");
+    Ok(())
+}
+
+/// The agent and the supervisor of the second node start again, and must get through to the first node.
+fn members_connect_despite_a_busy_port_and_a_flood(cluster: &Cluster, intruder: Intruder) -> Result<()> {
+    let lab = &cluster.lab;
+    lab.process("n2-supervisor")?.stop()?;
+    wait_until("the standby is gone", || Ok(!has_role(cluster, "n2", "standby")?))?;
+    lab.process("n2-agent")?.stop()?;
+    let squatter = lab.host("n2")?.run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, AGENT_PORT)))??;
+    lab.spawn("n2", "agent", lab.redirector("n2", &["run"])?)?;
+    wait_until("/healthz names the port", || {
+        Ok(lab.get("n2", "/healthz").is_ok_and(|reply| reply.status == 503 && reply.body.contains("UDP port 4201")))
+    })?;
+    drop(squatter);
+    wait_until("the agent has its port", || Ok(lab.get_ok("n2", "/healthz").is_ok()))?;
+
+    intruder.flood(cluster, &forged_identity(cluster)?)?;
+    supervise(cluster, "n2", "standby").map(drop)
+}
+
+#[test]
+fn stolen_node_is_locked_out_without_a_broken_connection() -> Result<()> {
+    let cluster = &blank_hosts(&Topology { backends: 2, ..Topology::for_test("theft") })?;
+    let test = || {
+        let web = add_web_service(&cluster.lab)?;
+        set_up(cluster)?;
+        let token = supervise(cluster, "n1", "active")?;
+        supervise(cluster, "n2", "standby")?;
+        let intruder = Intruder::start(cluster)?;
+        ensure!(intruder.is_accepted(&identity(cluster, "n2")?)?, "the standby's own key is refused");
+        ensure!(!intruder.is_accepted(&identity(cluster, "n3")?)?, "the removed node is accepted");
+        ensure!(!intruder.is_accepted(&forged_identity(cluster)?)?, "the stolen CA makes members");
+
+        wait_for_hosts(&cluster.lab, &web, &BACKENDS, Instant::now())?;
+        let mut idle = Idle::open(cluster, &web, 50)?;
+        let open = || LongConnections::open(&web, CONNECTIONS, Duration::from_millis(150), WAIT_TIMEOUT);
+        let busy = cluster.lab.client().run(open)??;
+        replace_keys(cluster, &intruder).context("rotate-keys")?;
+        ensure_unbroken(&busy.finish())?;
+        ensure!(group(cluster)?["token"] == token, "the group has failed over");
+
+        members_connect_despite_a_busy_port_and_a_flood(cluster, intruder)?;
+        join(cluster, "n3")?;
+        cluster.lab.start_agent("n3")?;
+        wait_until_redundant(cluster, &["n1", "n2", "n3", WITNESS]).context("a node that joins later")?;
+        secrets_are_only_where_they_belong(cluster)?;
+        idle.ensure_on(&BACKENDS)
+    };
+    with_logs(&cluster.lab, test())
+}
