@@ -202,6 +202,7 @@ async fn run_checks(node: &mut Agent) {
     node.drops.update(&node.data_plane.desired, &node.data_plane.maps);
     node.replies.update(&node.data_plane.desired, &node.data_plane.maps);
     node.veths.update(&node.config.in_force, &node.data_plane.desired.host_interfaces, node.data_plane.mode()).await;
+    node.data_plane.check_host_filter().await;
     node.update_flow_scan();
     node.check_programs().await;
     node.update_upgrade();

@@ -1,5 +1,6 @@
 //! The kinds of sites in `redirector/examples/`, with real servers.
 
+mod closed;
 mod convert;
 mod database;
 mod floating;

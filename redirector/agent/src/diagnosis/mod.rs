@@ -72,6 +72,7 @@ impl Agent {
         problems.extend(self.backend_problems());
         problems.extend(self.dns_problems());
         problems.extend(self.vip_conflicts());
+        problems.extend(self.exposure());
         for service in self.backends.down_services().iter().take(PROBLEMS_PER_KIND) {
             let cause = "no backend of its pool passes the checks";
             problems.push(ClusterProblem::new(ProblemKind::ServiceDown, service, cause, "redirector get backends"));
@@ -115,6 +116,26 @@ impl Agent {
             ClusterProblem::new(ProblemKind::VipConflict, vip.to_string(), cause, format!("ip neighbour | grep {mac}"))
         };
         self.vips.iter().flat_map(vip::Vips::foreign_hosts).map(problem).collect()
+    }
+
+    fn exposure(&self) -> Option<ClusterProblem> {
+        let open_ports = &self.data_plane.desired.host_filter.open_ports;
+        let cause = match &self.data_plane.host_filter.failure {
+            Some(failure) => format!(
+                "its nftables rules are not applied, so neighbours can bypass `clients` and `default_action`, and \
+                 cluster ports may answer at VIPs: {failure}"
+            ),
+            None if open_ports.is_empty() => return None,
+            None => {
+                let ports: Vec<String> = open_ports.iter().take(PROBLEMS_PER_KIND).map(ToString::to_string).collect();
+                format!(
+                    "all its neighbours can reach {}, since nodes probe there from unlisted addresses: list these in \
+                     `clients` of a service with that port",
+                    ports.join(", ")
+                )
+            }
+        };
+        Some(self.own_problem(ProblemKind::VipExposed, cause, "nft list table inet redirector"))
     }
 
     /// Only the leader asks DNS, so only it has such problems.

@@ -32,6 +32,7 @@ use redirector_ebpf::tables::names::kind;
 use redirector_health::host::{Neighbours, Unresolved};
 
 use super::audit::AuditLoop;
+use super::host_filter::FilterWatch;
 use super::reattach::{Attachments, Programs};
 use super::routes::{RouteWatch, Routed};
 use super::{next_hops, routes, tables};
@@ -59,6 +60,7 @@ pub(crate) struct DataPlane {
     /// Whether the kernel may have deleted its entries of next hops.
     may_lack_next_hops: bool,
     routes: RouteWatch,
+    pub(crate) host_filter: FilterWatch,
     programs: Programs,
     attachments: Attachments,
     pub(crate) log: BpfLog,
@@ -179,6 +181,8 @@ impl DataPlane {
         one_active::carry_over(&mut desired, adopted);
         let refreshed_by_agent = next_hops::resolve(&next_hops::added(&BTreeMap::new(), &desired.neighbours)).await;
         next_hops::learn(&mut maps, &desired, &BTreeMap::new()).await;
+        let mut host_filter = FilterWatch::default();
+        host_filter.keep(&directory, &desired.host_filter).await;
         host_setup::keep_local_vips(&directory, &desired.local_vips())?;
         install::install(&mut maps, &desired)?;
         desired.forget_old_names();
@@ -196,6 +200,7 @@ impl DataPlane {
             refreshed_by_agent,
             may_lack_next_hops: false,
             routes: RouteWatch::default(),
+            host_filter,
             programs: Programs::default(),
             attachments: Attachments::new(mode, wanted.iter().map(|(interface, _)| *interface)),
             log,
@@ -289,6 +294,7 @@ impl DataPlane {
         let is_used: HashSet<&NextHop> = desired.neighbours.values().collect();
         self.refreshed_by_agent.retain(|hop| is_used.contains(hop));
         self.refreshed_by_agent.extend(refreshed_by_agent);
+        self.host_filter.keep(&self.directory, &desired.host_filter).await;
         // Until the maps have changed, packets for the earlier VIPs pass too.
         let (local_vips, earlier) = (desired.local_vips(), self.desired.local_vips());
         if !local_vips.is_subset(&earlier) {
@@ -312,6 +318,11 @@ impl DataPlane {
         self.keep_vlan_tags().await;
         self.read_next_hops().await;
         Ok(())
+    }
+
+    /// Writes the host filter again if the kernel has lost it.
+    pub(crate) async fn check_host_filter(&mut self) {
+        self.host_filter.keep(&self.directory, &self.desired.host_filter).await;
     }
 
     /// Switches off VLAN stripping on interfaces where a path uses a VLAN, or the host has a VLAN interface.

@@ -1,9 +1,10 @@
 //! A netlink socket that handles one request at a time.
 
 use std::io;
+use std::os::fd::AsRawFd as _;
 
 use netlink_packet_core::{NLM_F_ACK_TLVS, NLM_F_CAPPED, NLM_F_DUMP_INTR, NLMSG_DONE, NLMSG_ERROR};
-use netlink_sys::protocols::NETLINK_ROUTE;
+use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use netlink_sys::{Socket, SocketAddr};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -128,8 +129,17 @@ impl<T> Reply<T> {
 
 /// As [`Connection::query`], for links, addresses or routes, and without a runtime.
 pub(super) fn query_blocking<T>(request: &Request, parse: impl Fn(Message<'_>) -> Option<T>) -> Result<Vec<T>, Error> {
+    query_blocking_in(NETLINK_ROUTE, request, parse)
+}
+
+/// As [`query_blocking`], for any protocol of netlink.
+pub(super) fn query_blocking_in<T>(
+    protocol: isize,
+    request: &Request,
+    parse: impl Fn(Message<'_>) -> Option<T>,
+) -> Result<Vec<T>, Error> {
     let failed = |doing| move |source| Error::Socket { doing, source };
-    let socket = open_socket(NETLINK_ROUTE).map_err(failed("open a socket"))?;
+    let socket = open_socket(protocol).map_err(failed("open a socket"))?;
     set_filter(&socket, request)?;
     for sequence in 1..=DUMPS_MAX as u32 {
         socket.send_to(&request.encode(sequence), &SocketAddr::new(0, 0), 0).map_err(failed("send a request"))?;
@@ -140,6 +150,33 @@ pub(super) fn query_blocking<T>(request: &Request, parse: impl Fn(Message<'_>) -
         }
     }
     Err(Error::Inconsistent(request.what))
+}
+
+/// Sends requests to nftables as one transaction. Blocks.
+pub(super) fn execute_batch(what: &'static str, requests: &[Request]) -> Result<(), Error> {
+    let Some((last, others)) = requests.split_last() else { return Ok(()) };
+    let delimiter = |kind: i32| Request::raw(what, kind as u16, 0, vec![0, 0, 0, libc::NFNL_SUBSYS_NFTABLES as u8]);
+    // Only the last request is acknowledged, so the first reply is the result of all.
+    let mut bytes = delimiter(libc::NFNL_MSG_BATCH_BEGIN).encode_unacknowledged(1);
+    bytes.extend(others.iter().flat_map(|request| request.encode_unacknowledged(1)));
+    bytes.extend(last.encode(1));
+    bytes.extend(delimiter(libc::NFNL_MSG_BATCH_END).encode_unacknowledged(1));
+
+    let failed = |doing| move |source| Error::Socket { doing, source };
+    let socket = open_socket(NETLINK_NETFILTER).map_err(failed("open a socket for nftables"))?;
+    // After one error, thousands may follow. The first must still be read.
+    socket.set_no_enobufs(true).map_err(failed("open a socket for nftables"))?;
+    // The transaction is one datagram. If the buffer cannot grow and is too small, sending fails.
+    let size = libc::c_int::try_from(bytes.len()).unwrap_or(libc::c_int::MAX);
+    let length = size_of_val(&size) as libc::socklen_t;
+    // SAFETY: the value outlives the call, and its size is given.
+    unsafe {
+        libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, (&raw const size).cast(), length)
+    };
+
+    socket.send_to(&bytes, &SocketAddr::new(0, 0), 0).map_err(failed("send a request"))?;
+    let (reply, _) = socket.recv_from_full().map_err(failed("receive a reply"))?;
+    wire::messages(&reply).try_for_each(|message| check_result(what, message))
 }
 
 /// Sends a request about links, addresses or routes that has no reply but its result.

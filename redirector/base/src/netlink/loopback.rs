@@ -16,7 +16,7 @@ use super::wire::{self, Message, Request};
 use super::{Error, interface};
 
 /// Index of `lo` in every network namespace.
-const LOOPBACK: u32 = 1;
+pub(super) const LOOPBACK: u32 = 1;
 /// The attribute with an address's protocol number, since Linux 5.18.
 const IFA_PROTO: u16 = 11;
 

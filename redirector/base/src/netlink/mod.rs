@@ -2,7 +2,7 @@
 //!
 //! This module reads and watches them, maintains neighbour entries, and adds routes with its own protocol number to its
 //! own table. [`loopback`] adds and removes VIPs on `lo`. Interfaces, other addresses and other routes of the host never
-//! change. `link_setup` sets up a namespace of this process.
+//! change. `link_setup` sets up a namespace of this process. [`nftables`] maintains one table of the firewall.
 //!
 //! ```text
 //! interfaces, neighbours, routes, features ─► Request ─► Connection ─► kernel
@@ -24,6 +24,7 @@ pub mod link_stats;
 pub mod loopback;
 pub mod multicast;
 mod neighbour;
+pub mod nftables;
 mod own_route;
 mod route;
 mod route_lookup;

@@ -50,11 +50,25 @@ impl Request {
         Self { what, kind: family, flags: 0, is_filtered: false, body }
     }
 
+    /// Creates a request with an encoded body.
+    pub(super) fn raw(what: &'static str, kind: u16, flags: u16, body: Vec<u8>) -> Self {
+        Self { what, kind, flags, is_filtered: false, body }
+    }
+
     pub(super) fn encode(&self, sequence: u32) -> Vec<u8> {
+        self.encode_with(NLM_F_ACK, sequence)
+    }
+
+    /// Encodes the request so that the kernel replies only if it fails.
+    pub(super) fn encode_unacknowledged(&self, sequence: u32) -> Vec<u8> {
+        self.encode_with(0, sequence)
+    }
+
+    fn encode_with(&self, flags: u16, sequence: u32) -> Vec<u8> {
         let mut header = NetlinkHeader::default();
         header.length = (HEADER + self.body.len()) as u32;
         header.message_type = self.kind;
-        header.flags = NLM_F_REQUEST | NLM_F_ACK | self.flags;
+        header.flags = NLM_F_REQUEST | flags | self.flags;
         header.sequence_number = sequence;
         [&encode(&header)[..], &self.body].concat()
     }

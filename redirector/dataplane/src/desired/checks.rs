@@ -8,6 +8,10 @@ use redirector_ebpf::tables::Path;
 /// Greatest number of services that are checked on one path.
 pub const SERVICES_MAX: usize = 16;
 
+/// The time to live of checks and probes of a VIP. It is enough for a container on the backend, but not for the way back
+/// to a node: a backend that forwards packets to a VIP that it does not have would else get another backend's answer.
+pub const CHECK_TTL: u8 = 2;
+
 /// The services that the end of a path must serve.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceChecks {

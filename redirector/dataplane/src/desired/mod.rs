@@ -3,6 +3,7 @@
 pub mod checks;
 mod cluster;
 pub mod host_addresses;
+pub mod host_filter;
 pub mod ids;
 pub mod interfaces;
 mod nat;
@@ -18,6 +19,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use host_filter::HostFilter;
 use ids::{IdsExhausted, Registry};
 pub use interfaces::Vlan;
 pub use pools::PoolInputs;
@@ -162,6 +164,8 @@ pub struct DesiredTables {
     pub ranges: HashMap<(ServiceKey, u32), Service>,
     /// By prefix length, and the list's number with the address. The value is 1 for IPv6.
     pub clients: HashMap<(u32, [u32; 5]), u8>,
+    /// The rules for the VIPs that the kernel accepts.
+    pub host_filter: Arc<HostFilter>,
     pub nat_sources: HashMap<NatKey, NatSource>,
     pub pools: DesiredPools,
     /// From what the entries of the pools were computed.
@@ -364,7 +368,8 @@ pub fn compile_after(
     desired.members(config, links)?;
     desired.pools(config, links, before)?;
     desired.services(config, links)?;
-    desired.mark_local_vips(config, before);
+    let local_services = desired.mark_local_vips(config, before);
+    desired.host_filter = Arc::new(HostFilter::of(config, links, &desired, &local_services));
     desired.add_nat_sources(config, before);
     desired.add_next_hops();
     Ok(desired)

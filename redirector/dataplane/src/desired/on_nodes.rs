@@ -41,12 +41,14 @@ impl DesiredTables {
     }
 
     /// Marks the VIPs that a backend on this node may serve. It may be removed, or in a service's earlier pool.
-    pub(super) fn mark_local_vips(&mut self, config: &Config, before: &Self) {
+    /// Returns the names of these services.
+    pub(super) fn mark_local_vips<'a>(&mut self, config: &'a Config, before: &Self) -> HashSet<&'a str> {
+        let mut services = HashSet::new();
         let registry = &self.registry;
         let paths: HashSet<u16> =
             registry.paths.iter().filter(|(_, path)| path.kind == kind::LOCAL).map(|(id, _)| *id).collect();
         if paths.is_empty() {
-            return;
+            return services;
         }
         let local = registry.backends.values().filter(|backend| paths.contains(&backend.paths[0]));
         let pools: HashSet<u16> = local.map(|backend| backend.pool).collect();
@@ -60,8 +62,10 @@ impl DesiredTables {
                 && let Some(vip) = self.vips.get_mut(&service.vip)
             {
                 vip.is_local = 1;
+                services.insert(service.name.as_str());
             }
         }
+        services
     }
 
     /// Returns the services of a backend's pool if it runs on another node. Otherwise none.

@@ -54,7 +54,7 @@ impl PoolChecks {
 }
 
 /// Returns what to check of these services.
-fn checked_services(services: &[&ServiceConfig], registry: &Registry) -> Vec<(u16, CheckedService)> {
+pub(super) fn checked_services(services: &[&ServiceConfig], registry: &Registry) -> Vec<(u16, CheckedService)> {
     /// The discard service. At a port where nobody listens, a host resets the connection.
     const DISCARD: u16 = 9;
     let mut checked = Vec::new();

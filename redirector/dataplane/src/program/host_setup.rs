@@ -1,4 +1,5 @@
-//! Prepares this host's own stack for VIPs: puts them on `lo`, and keeps the kernel from answering ARP for them.
+//! Prepares this host's own stack for VIPs: puts them on `lo`, filters their packets, and keeps the kernel from
+//! answering ARP for them.
 //!
 //! Addresses and routes carry a protocol number, so those of the operator stay as they are. A pinned map records the
 //! former value of each setting. Both outlive the agent, and `unload` undoes both. All functions block.
@@ -15,6 +16,7 @@ use aya::maps::{HashMap, Map, MapData, MapError};
 use aya_obj::generated::bpf_map_type::BPF_MAP_TYPE_HASH;
 use redirector_base::netlink;
 use redirector_base::netlink::loopback::{self, LocalPrefix};
+use redirector_base::netlink::nftables::{self, Rule};
 use redirector_config::Prefix;
 
 use super::offloads::namespace;
@@ -61,7 +63,7 @@ pub type FormerSettings = BTreeMap<String, u32>;
 /// The host cannot be prepared for a VIP.
 #[derive(Debug, thiserror::Error)]
 pub enum HostSetupError {
-    /// An address, a route or a multicast group cannot be changed.
+    /// An address, a route, a multicast group or the filter cannot be changed.
     #[error("cannot set up the kernel for the VIPs")]
     Netlink(#[from] netlink::Error),
     /// A setting cannot be read or written.
@@ -126,6 +128,41 @@ pub fn keep_multicast_groups(directory: &Path, vips: &BTreeSet<(u32, Ipv6Addr)>)
     Ok(netlink::multicast::keep_groups(vips)?)
 }
 
+/// Writes the rules of the [host filter](crate::desired::host_filter), unless the kernel's still have the fingerprint
+/// `written`. Returns their fingerprint.
+///
+/// # Errors
+/// [`HostSetupError`].
+pub fn keep_filter(directory: &Path, rules: &[Rule], written: Option<u64>) -> Result<Option<u64>, HostSetupError> {
+    if rules.is_empty() {
+        if directory.join(PIN).exists() {
+            remove_filter()?;
+        }
+        return Ok(None);
+    }
+    if written.is_some() {
+        if nftables::fingerprint()? == written {
+            return Ok(written);
+        }
+        tracing::warn!("another program has changed the nftables table `inet redirector`: writing it again");
+    }
+
+    let changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+    prepare(directory, &BTreeSet::new(), &[])?;
+    // The takeover of a floating VIP must not wait for nftables.
+    drop(changing);
+    nftables::replace(rules)?;
+    Ok(nftables::fingerprint()?)
+}
+
+fn remove_filter() -> Result<(), netlink::Error> {
+    match nftables::fingerprint() {
+        Ok(Some(_)) | Err(netlink::Error::Inconsistent(_)) => nftables::replace(&[]),
+        // A kernel without nftables has no filter.
+        Ok(None) | Err(_) => Ok(()),
+    }
+}
+
 /// Adds the settings to `former` that [`add_backend_vips`] will change. Changes nothing on the host.
 ///
 /// # Errors
@@ -175,7 +212,7 @@ pub fn remove_backend_vips(
     Ok(())
 }
 
-/// Removes the VIPs that agents have added, and restores the settings that nobody has changed since.
+/// Removes the VIPs and the filter that agents have added, and restores the settings that nobody has changed since.
 pub(super) fn undo(directory: &Path) -> Result<(), HostSetupError> {
     if !directory.join(PIN).exists() {
         return Ok(());
@@ -190,7 +227,8 @@ pub(super) fn undo(directory: &Path) -> Result<(), HostSetupError> {
             setting.restore(value)?;
         }
     }
-    Ok(netlink::multicast::keep_groups(&BTreeSet::new())?)
+    netlink::multicast::keep_groups(&BTreeSet::new())?;
+    Ok(remove_filter()?)
 }
 
 /// Changes the settings that these VIPs need. That comes before the addresses, or the kernel would answer for them.

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use etherparse::{TcpHeader, TcpHeaderSlice, TcpOptionElement, UdpHeader};
 use redirector_base::net::packet::{IpPacket, port, word};
 use redirector_base::net::reserved_port::BLOCK;
-use redirector_dataplane::desired::checks::CheckedService;
+use redirector_dataplane::desired::checks::{CHECK_TTL, CheckedService};
 use redirector_ebpf::packet::protocol;
 
 use crate::path_frame::{FrameAddresses, Payload, write_payload};
@@ -50,10 +50,6 @@ pub(super) enum Request {
     Datagram,
 }
 
-/// The time to live of requests. It is enough for a container on the backend, but not for the way back to a node: a
-/// backend that forwards packets to a VIP that it does not have would else get another backend's answer.
-const TTL: u8 = 2;
-
 /// The time to live of requests to a host's own address.
 const ROUTED_TTL: u8 = 64;
 
@@ -66,7 +62,7 @@ pub(super) fn write(
     service: &CheckedService,
     addresses: &FrameAddresses,
 ) {
-    write_with_ttl(frame, request, secret, host, (service.port, TTL), addresses);
+    write_with_ttl(frame, request, secret, host, (service.port, CHECK_TTL), addresses);
 }
 
 /// As [`write`], for a request to a port at the host's own address. It may pass routers.

@@ -30,7 +30,7 @@ use redirector_base::net::reserved_port::mute;
 use redirector_base::net::socket::register;
 use redirector_base::netlink;
 use redirector_config::ProbeKind;
-use redirector_dataplane::desired::checks::VipPath;
+use redirector_dataplane::desired::checks::{CHECK_TTL, VipPath};
 use redirector_dataplane::maps;
 use redirector_dataplane::maps::MapsError;
 use socket2::{Domain, Protocol, Socket, Type};
@@ -44,8 +44,6 @@ use crate::path_frame::FrameAddresses;
 const PORTS: Ports = Ports { value: 0xf000, mask: 0xf000 };
 /// How many ports are tried for a connection.
 const ATTEMPTS: usize = 16;
-/// Time to live of requests, as for service checks: a backend without the VIP cannot pass them on to another one.
-const TTL: u32 = 2;
 
 /// Probes cannot start on this host.
 #[derive(Debug, thiserror::Error)]
@@ -178,8 +176,8 @@ impl VipConnection {
         let domain = Domain::for_address(self.source);
         let socket = self.shared.namespace.open(|| Socket::new(domain, kind, protocol))?;
         match self.source {
-            SocketAddr::V4(_) => socket.set_ttl_v4(TTL)?,
-            SocketAddr::V6(_) => socket.set_unicast_hops_v6(TTL)?,
+            SocketAddr::V4(_) => socket.set_ttl_v4(CHECK_TTL.into())?,
+            SocketAddr::V6(_) => socket.set_unicast_hops_v6(CHECK_TTL.into())?,
         }
         socket.bind(&self.source.into())?;
         Ok(socket)
