@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use redirector_base::file::read_regular;
 use redirector_base::node::NodeId;
 use redirector_ebpf::abi::BACKENDS_MAX;
 
@@ -16,6 +17,8 @@ use super::{listener, values, vips};
 use crate::model::{bfd, canary, decap, hook, host};
 use crate::*;
 
+/// Largest `key_file`. It has 32 digits, and perhaps white space.
+const KEY_FILE_BYTES_MAX: u64 = 4096;
 /// Node ids. 0 means none, and 255 is reserved for the wire format.
 const NODES: RangeInclusive<u8> = 1..=254;
 /// Bits of an IPv6 address that stand for a client. A host may use many addresses of its /64.
@@ -165,10 +168,10 @@ fn cluster(mut r: Reader<'_>, beside: Option<&Path>) -> ClusterConfig {
     let key = r.parsed("key", values::key);
     let key_of_file = r.parsed("key_file", |name| {
         let path = beside.unwrap_or(Path::new("")).join(name);
-        let content = fs::read_to_string(&path).map_err(|error| {
+        let content = read_regular(&path, KEY_FILE_BYTES_MAX).map_err(|error| {
             InvalidValue::new(format!("cannot read {}: {error}", path.display()), "check the path and its permissions")
         })?;
-        values::key(&content)
+        values::key(&String::from_utf8_lossy(&content))
             .map_err(|wrong| InvalidValue::new(format!("in {}: {}", path.display(), wrong.message), wrong.fix))
     });
     if r.has("key") && r.has("key_file") {

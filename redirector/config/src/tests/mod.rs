@@ -411,3 +411,9 @@ fn wrong_hooks_are_reported() {
         assert!(mistakes.list().len() == 1 && mistakes.to_string().contains(expected), "{fields}: {mistakes}");
     }
 }
+
+#[test]
+fn key_file_must_be_a_regular_file() {
+    let errors = parse("node.toml", "[cluster]\nkey_file = \"/dev/zero\"\n").unwrap_err().to_string();
+    assert!(errors.contains("not a regular file"), "{errors}");
+}

@@ -3,10 +3,14 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use redirector_base::file::read_regular;
 use redirector_config::{Config, ProbeConfig, ProbeKind};
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
+
+/// Largest file with authorities. All public ones together have about 250 KiB.
+const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// A probe's file with authorities cannot be used on this host.
 #[derive(Debug, thiserror::Error)]
@@ -38,9 +42,22 @@ pub fn check(config: &Config) -> Result<(), AuthorityError> {
 /// # Errors
 /// Why the file cannot be used.
 pub fn read(file: &Path) -> Result<RootCertStore, String> {
+    let pem = read_regular(file, FILE_BYTES_MAX).map_err(|error| error.to_string())?;
     let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_file_iter(file).map_err(|error| error.to_string())? {
-        roots.add(certificate.map_err(|error| error.to_string())?).map_err(|error| error.to_string())?;
+    for certificate in CertificateDer::pem_slice_iter(&pem) {
+        // The error of the parser may quote the file.
+        let certificate = certificate.map_err(|_| "it is not valid PEM")?;
+        roots.add(certificate).map_err(|error| error.to_string())?;
     }
     if roots.is_empty() { Err("it has no certificate".to_owned()) } else { Ok(roots) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn device_is_not_read() {
+        assert_eq!(read(Path::new("/dev/zero")).unwrap_err(), "it is not a regular file");
+    }
 }

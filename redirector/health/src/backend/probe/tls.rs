@@ -1,19 +1,18 @@
 //! TLS of a probe, with or without a check of the server's identity.
 
-use std::fmt::Display;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
 use redirector_policy::backend::down_cause::CheckFailure;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
+use super::authorities;
 use super::connect::Deadline;
 
 /// Starts TLS. With `ca`, the certificate must be signed by one of these authorities, for `host` or else for the
@@ -33,11 +32,8 @@ pub(super) async fn start(
             config.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate)).with_no_client_auth()
         }
         Some(file) => {
-            let wrong = |error: &dyn Display| CheckFailure::unwell(format!("{}: {error}", file.display()));
-            let mut roots = RootCertStore::empty();
-            for certificate in CertificateDer::pem_file_iter(file).map_err(|error| wrong(&error))? {
-                roots.add(certificate.map_err(|error| wrong(&error))?).map_err(|error| wrong(&error))?;
-            }
+            let roots = authorities::read(file)
+                .map_err(|reason| CheckFailure::unwell(format!("{}: {reason}", file.display())))?;
             config.with_root_certificates(roots).with_no_client_auth()
         }
     };
