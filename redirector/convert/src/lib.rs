@@ -136,7 +136,6 @@ fn read_site(parsed: &Parsed, addresses: &[IpAddr]) -> (Site, Vec<Vec<Hook>>) {
 fn tasks(site: &Site) -> Vec<String> {
     let has_vip = |is_wanted: fn(&Role) -> bool| site.vips.iter().any(|vip| is_wanted(&vip.role));
     let has_mode = |mode| site.pools.iter().any(|pool| pool.mode == mode);
-    let has_shell = site.check_commands().iter().any(|program| ["/bin/sh", "/bin/bash"].contains(&program.as_str()));
     let tasks = [
         (site.members.contains(&None), "Replace each FILL-IN in cluster.toml by the address of that node."),
         (site.interfaces.is_empty(), "The files name no interface: correct eth0 in the new files."),
@@ -160,10 +159,6 @@ fn tasks(site: &Site) -> Vec<String> {
         (
             !site.check_commands().is_empty() && site.check_user.as_deref().is_none_or(|user| user == "root"),
             "Probes run as root, as keepalived's scripts do by default. Set another `check_user` if they allow it.",
-        ),
-        (
-            has_shell,
-            "`check_commands` allows a shell, so a change of the cluster can run any program. Prefer a script in a file.",
         ),
     ];
     tasks.into_iter().filter(|(applies, _)| *applies).map(|(_, task)| task.to_owned()).collect()

@@ -114,18 +114,18 @@ pub(super) struct Hook {
 }
 
 impl Site {
-    /// Returns the programs that probes run.
-    pub(super) fn check_commands(&self) -> BTreeSet<&String> {
+    /// Returns the commands that probes run.
+    pub(super) fn check_commands(&self) -> BTreeSet<&Vec<String>> {
         let of_vips = self.vips.iter().filter_map(|vip| match &vip.role {
             Role::Floating { probe, .. } => probe.as_ref(),
             _ => None,
         });
         let probes = of_vips.chain(self.pools.iter().filter_map(|pool| pool.probe.as_ref()));
-        let programs = probes.filter_map(|probe| match &probe.question {
-            Question::Command(command) => command.first(),
+        let commands = probes.filter_map(|probe| match &probe.question {
+            Question::Command(command) => Some(command),
             Question::Network(..) => None,
         });
-        programs.collect()
+        commands.collect()
     }
 
     /// Returns the file of one node.
@@ -133,7 +133,8 @@ impl Site {
         let mut text = format!("\n[node]\nid = {id}\n");
         let commands = self.check_commands();
         if !commands.is_empty() {
-            text += &format!("check_commands = {}\n", list(commands));
+            let commands: Vec<String> = commands.into_iter().map(list).collect();
+            text += &format!("check_commands = [{}]\n", commands.join(", "));
             text += &format!("check_user = {}\n", string(self.check_user.as_deref().unwrap_or("root")));
         }
         if !self.members.is_empty() {

@@ -156,7 +156,7 @@ fn vrrp_becomes_floating_vips() {
     assert_has(
         &site.nodes[1],
         &[
-            "id = 2\ncheck_commands = [\"/usr/local/bin/check\"]\ncheck_user = \"www-data\"",
+            "id = 2\ncheck_commands = [[\"/usr/local/bin/check\", \"web\"]]\ncheck_user = \"www-data\"",
             "vip-acquired@192.0.2.10) /usr/local/bin/up;;",
             "runuser -u www-data -- /usr/local/bin/check web; then",
             "else /usr/local/bin/fault; fi",
@@ -186,7 +186,8 @@ fn virtual_servers_become_services() {
         ],
     );
     assert_has(&site.nodes[0], &["backend-down@203.0.113.1-udp-53/198.51.100.13) /usr/local/bin/page;;"]);
-    assert_has(&site.tasks.concat(), &["FILL-IN", "no vrrp_instance", "decap", "as root", "allows a shell"]);
+    assert_has(&site.tasks.concat(), &["FILL-IN", "no vrrp_instance", "decap", "as root"]);
+    assert_has(&site.nodes[0], &["check_commands = [[\"/bin/sh\", \"-c\", "]);
     assert_eq!(losses(&site), "");
 }
 

@@ -88,8 +88,8 @@ pub struct NodeConfig {
     pub http: Option<SocketAddr>,
     /// Host names under which that listener answers, besides addresses, `localhost` and the node's name.
     pub http_names: Vec<String>,
-    /// Programs that `command` probes may run on this node, by path.
-    pub check_commands: Vec<String>,
+    /// Commands that `command` probes may run on this node: each is a program with all its arguments.
+    pub check_commands: Vec<Vec<String>>,
     /// The user as which they run.
     pub check_user: String,
     /// Format of the log on standard error. It is read at the start.

@@ -408,7 +408,7 @@ fn status_range(text: &str) -> Result<StatusRange, InvalidValue> {
     }
 }
 
-fn plain(text: &str) -> Result<String, InvalidValue> {
+pub(crate) fn plain(text: &str) -> Result<String, InvalidValue> {
     match (1..=TEXT_MAX).contains(&text.len()) && !text.contains('\0') {
         true => Ok(text.to_owned()),
         false => Err(InvalidValue::new(

@@ -188,7 +188,7 @@ impl<'a> Item<'a> {
         Self { value: value.get_ref(), table: self.table.clone(), index: Some(index), ..*self }
     }
 
-    fn wrong<T>(&self, wrong: InvalidValue) -> Option<T> {
+    pub(super) fn wrong<T>(&self, wrong: InvalidValue) -> Option<T> {
         self.notes.report(&self.field(), wrong.message, wrong.fix);
         None
     }

@@ -14,7 +14,7 @@ use super::pools::{pool, weight};
 use super::reader::{Item, Reader};
 use super::values::{InvalidValue, NOWHERE, VLANS};
 use super::{listener, values, vips};
-use crate::model::{bfd, canary, decap, hook, host};
+use crate::model::{bfd, canary, decap, hook, host, probe};
 use crate::*;
 
 /// Largest `key_file`. It has 32 digits, and perhaps white space.
@@ -124,9 +124,9 @@ pub(crate) fn node(root: &mut Reader<'_>) -> NodeConfig {
         }
     }
     listener::read(&mut r, &mut node);
-    let fix = "write a list of absolute paths, as in [\"/usr/local/bin/check\"]";
+    let fix = "write a list of whole commands, as in [[\"/usr/local/bin/check\", \"web\"]]";
     let commands = r.item("check_commands").and_then(|item| item.elements(fix)).unwrap_or_default();
-    node.check_commands = commands.iter().filter_map(|item| item.parsed(command_path)).collect();
+    node.check_commands = commands.iter().filter_map(|item| check_command(item, fix)).collect();
     node.check_user = r.parsed("check_user", values::name).unwrap_or(node.check_user);
     node.log_format = r.choice("log_format").unwrap_or_default();
     r.done();
@@ -138,8 +138,13 @@ fn host_name() -> String {
     values::name(name.trim()).unwrap_or_else(|_| "node".to_owned())
 }
 
-fn command_path(text: &str) -> Result<String, InvalidValue> {
-    directory(text).map(|_| text.to_owned())
+/// Reads one of `check_commands`.
+fn check_command(item: &Item<'_>, fix: &str) -> Option<Vec<String>> {
+    let words = item.list(fix, |word| word.parsed(probe::plain))?;
+    if !words.first()?.starts_with('/') {
+        return item.wrong(InvalidValue::new("the command does not begin with an absolute path", fix));
+    }
+    Some(words)
 }
 
 fn directory(text: &str) -> Result<PathBuf, InvalidValue> {

@@ -103,11 +103,12 @@ fn check_accepted(config: &Config, accepts: impl Fn(IpAddr) -> bool) -> Result<(
     }
 }
 
-/// Rejects a local check that runs a program which this node does not allow.
+/// Rejects a local check that runs a command which this node does not allow.
 pub(super) fn check_local_commands(config: &Config) -> Result<(), CompileError> {
     for vip in &config.vips {
         if let Some(ProbeKind::Command { command }) = vip.probe.as_ref().map(|probe| &probe.question)
-            && let Some(program) = command.first().filter(|program| !config.node.check_commands.contains(program))
+            && let Some(program) = command.first()
+            && !config.node.check_commands.contains(command)
         {
             return Err(CompileError::LocalCommandNotAllowed { vip: vip.address, program: program.clone() });
         }
@@ -147,12 +148,18 @@ mod tests {
     }
 
     #[test]
-    fn local_check_runs_only_allowed_programs() {
+    fn local_check_runs_only_allowed_commands() {
         let probe = "[vip.probe]\nkind = \"command\"\ncommand = [\"/bin/true\"]\n";
         let mut config = config(&format!("[[vip]]\naddress = \"192.0.2.1\"\nadvertise = \"floating\"\n{probe}"));
         let rejected = check_local_commands(&config).unwrap_err().to_string();
         assert!(rejected.contains("192.0.2.1") && rejected.contains("check_commands"), "{rejected}");
-        config.node.check_commands.push("/bin/true".to_owned());
+        config.node.check_commands.push(vec!["/bin/true".to_owned()]);
+        check_local_commands(&config).unwrap();
+
+        let command = vec!["/bin/true".to_owned(), "/etc/nologin".to_owned()];
+        config.vips[0].probe.as_mut().unwrap().question = ProbeKind::Command { command: command.clone() };
+        check_local_commands(&config).unwrap_err();
+        config.node.check_commands.push(command);
         check_local_commands(&config).unwrap();
     }
 

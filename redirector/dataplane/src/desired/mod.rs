@@ -292,10 +292,10 @@ pub enum CompileError {
         /// The sysctl.
         setting: &'static str,
     },
-    /// A probe runs a program that this node does not allow.
+    /// A probe runs a command that this node does not allow.
     #[error(
-        "pool `{pool}` probes by `{program}`, which this node does not allow: add it to `check_commands` in [node], and \
-         restart the agent"
+        "pool `{pool}` probes by `{program}`, which this node does not allow with these arguments: add the whole \
+         command to `check_commands` in [node], and restart the agent"
     )]
     CommandNotAllowed {
         /// The pool.
@@ -303,10 +303,10 @@ pub enum CompileError {
         /// The program.
         program: String,
     },
-    /// The local check of a floating VIP runs a program that this node does not allow.
+    /// The local check of a floating VIP runs a command that this node does not allow.
     #[error(
-        "VIP {vip} is checked by `{program}`, which this node does not allow: add it to `check_commands` in [node], and \
-         restart the agent"
+        "VIP {vip} is checked by `{program}`, which this node does not allow with these arguments: add the whole \
+         command to `check_commands` in [node], and restart the agent"
     )]
     LocalCommandNotAllowed {
         /// The VIP.

@@ -29,12 +29,14 @@ const SETTLE_TIME: Duration = Duration::from_secs(60);
 /// The interface `lo`. It has this index in every network namespace.
 const LOOPBACK: XdpInterface = XdpInterface { mac: 0, ifindex: 1, mtu: 0 };
 
-/// Rejects a probe that runs a program which only another node allows.
+/// Rejects a probe that runs a command which only another node allows.
 fn check_command(config: &Config, pool: &PoolConfig) -> Result<(), CompileError> {
     let Some(ProbeKind::Command { command }) = pool.probe.as_ref().map(|probe| &probe.question) else { return Ok(()) };
-    match command.first().filter(|program| !config.node.check_commands.contains(program)) {
-        Some(program) => Err(CompileError::CommandNotAllowed { pool: pool.name.clone(), program: program.clone() }),
-        None => Ok(()),
+    match command.first() {
+        Some(program) if !config.node.check_commands.contains(command) => {
+            Err(CompileError::CommandNotAllowed { pool: pool.name.clone(), program: program.clone() })
+        }
+        _ => Ok(()),
     }
 }
 

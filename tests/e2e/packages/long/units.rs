@@ -18,7 +18,7 @@ fn node_file() -> String {
     let (vip4, vip6, backend) = (vip4(1), vip6(1), Role::Backend(1).v4());
     format!(
         r#"[node]
-check_commands = ["/usr/local/bin/identify"]
+check_commands = [["/usr/local/bin/identify"]]
 [[interface]]
 name = "eth0"
 [[hook]]
