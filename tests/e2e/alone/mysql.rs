@@ -98,6 +98,7 @@ fn mysql_probes_do_not_block_the_node() -> Result<()> {
     })??;
     wait_until("the server has blocked the node", || {
         let reason = health(&cluster, "b2")?.reason.unwrap_or_default();
-        Ok(reason.contains("is blocked because of many connection errors"))
+        // ER_HOST_IS_BLOCKED
+        Ok(reason.contains("server returned error 1129"))
     })
 }

@@ -36,6 +36,8 @@ impl DownCause {
 }
 
 /// Why a check failed: the cause, and the reason in one line.
+///
+/// The HTTP listener shows the reason to any client, so it must quote neither the texts of a probe nor a reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckFailure {
     /// The cause.
@@ -43,7 +45,7 @@ pub struct CheckFailure {
     reason: String,
 }
 
-/// Maximum length of a reason in characters. Parts of it come from the server.
+/// Maximum length of a reason in characters.
 const REASON_MAX: usize = 200;
 
 impl CheckFailure {

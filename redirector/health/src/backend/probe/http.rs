@@ -64,7 +64,8 @@ pub(super) async fn ask(
     let result = drive(connection, talk).await;
     match stream.foreign_protocol() {
         Some(reply) if result.is_err() => {
-            Err(CheckFailure::unwell(format!("HTTP error: the reply {reply:?} is not HTTP")))
+            tracing::debug!(?reply, "http probe got a reply that is not HTTP");
+            Err(CheckFailure::unwell("HTTP error: the reply is not HTTP"))
         }
         _ => result,
     }
@@ -162,7 +163,11 @@ fn check_grpc_status(headers: &hyper::HeaderMap) -> Result<(), CheckFailure> {
         Some("5") => Err(CheckFailure::unwell("unknown service (gRPC status 5)")),
         Some("12") => Err(CheckFailure::unwell("server has no health check (gRPC status 12)")),
         Some(status) => {
-            Err(CheckFailure::unwell(format!("gRPC status {status}: {}", text("grpc-message").unwrap_or_default())))
+            tracing::debug!(status, reply = ?text("grpc-message"), "grpc probe got an error");
+            match status.parse::<u8>() {
+                Ok(number) => Err(CheckFailure::unwell(format!("gRPC status {number}"))),
+                Err(_) => Err(CheckFailure::unwell("gRPC status is not valid")),
+            }
         }
     }
 }

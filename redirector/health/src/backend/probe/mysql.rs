@@ -35,7 +35,7 @@ async fn log_in(stream: &mut dyn Stream, user: &str) -> Result<(), CheckFailure>
     match greeting.payload.first() {
         Some(&PROTOCOL) => {}
         Some(&ERROR) if greeting.error_number() == Some(HOST_DENIED) => return Ok(()),
-        Some(&ERROR) => return Err(CheckFailure::unwell(format!("server returned {:?}", greeting.error().1))),
+        Some(&ERROR) => return Err(greeting.failure()),
         _ => return Err(CheckFailure::unwell("the server does not greet as MySQL does")),
     }
     send(stream, greeting.number.wrapping_add(1), &login(user)).await?;
@@ -48,12 +48,8 @@ async fn log_in(stream: &mut dyn Stream, user: &str) -> Result<(), CheckFailure>
             Some(&OTHER_METHOD) => send(stream, answer.number.wrapping_add(1), &[]).await?,
             Some(&ERROR) => {
                 // SQLSTATE 28000: invalid authorisation.
-                let (state, message) = answer.error();
-                return if state == "28000" {
-                    Ok(())
-                } else {
-                    Err(CheckFailure::unwell(format!("server returned {message:?}")))
-                };
+                let (state, _) = answer.error();
+                return if state == "28000" { Ok(()) } else { Err(answer.failure()) };
             }
             _ => return Err(CheckFailure::unwell("the server does not answer the login as MySQL does")),
         }
@@ -105,6 +101,12 @@ impl Packet {
 
     fn error_number(&self) -> Option<u16> {
         self.payload.get(1..)?.first_chunk().map(|number| u16::from_le_bytes(*number))
+    }
+
+    /// Returns the failure for an error. It leaves out the message, which may name users and hosts.
+    fn failure(&self) -> CheckFailure {
+        tracing::debug!(reply = ?self.error().1, "mysql probe got an error");
+        CheckFailure::unwell(format!("server returned error {}", self.error_number().unwrap_or_default()))
     }
 
     /// Returns SQLSTATE and message of an error. They follow its first byte and its number.

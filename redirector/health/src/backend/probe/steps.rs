@@ -51,6 +51,6 @@ async fn expect(
             Err(_) => break,
         }
     }
-    let reply = String::from_utf8_lossy(unmatched);
-    Err(CheckFailure::unwell(format!("{step} expects {wanted:?}, but got {:?}", reply.trim())))
+    tracing::debug!(step, reply = ?String::from_utf8_lossy(unmatched), "tcp probe got an unexpected reply");
+    Err(CheckFailure::unwell(format!("{step} got {} bytes without the expected text", unmatched.len())))
 }

@@ -57,9 +57,9 @@ async fn tcp_probe_takes_its_steps_in_order() {
     assert_eq!(probe(with_steps(port, &[("PING", "+PONG"), ("INFO", "role:slave"), ("QUIT", "")])).await, Ok(()));
     assert_eq!(probe(with_steps(port, &[("INFO", "role"), ("", "up")])).await, Ok(()), "one reply for two steps");
     let why = probe(with_steps(port, &[("PING", "+PONG"), ("INFOQUIT", "role:master")])).await.unwrap_err();
-    assert_eq!(why, r#"step 2 expects "role:master", but got "role:slave, up""#);
+    assert_eq!(why, "step 2 got 14 bytes without the expected text");
     let why = probe(with_steps(port, &[("PING", "+PONG"), ("QUIT", "+PONG")])).await.unwrap_err();
-    assert_eq!(why, r#"step 2 expects "+PONG", but got """#, "a reply counts once");
+    assert_eq!(why, "step 2 got 0 bytes without the expected text", "a reply counts once");
 }
 
 #[tokio::test]
@@ -75,7 +75,7 @@ async fn tcp_probe_compares_the_banner() {
     });
     assert_eq!(probe(banner(port, "220 mail.example")).await, Ok(()), "the banner arrives in two parts");
     let why = probe(banner(port, "SSH-2.0")).await.unwrap_err();
-    assert_eq!(why, r#"step 1 expects "SSH-2.0", but got "220 mail.example ESMTP""#);
+    assert_eq!(why, "step 1 got 24 bytes without the expected text");
     let silent = server(b"", b"", NOW, true).await;
     assert_timeout(banner(silent, "220"), "step 1 took longer than 300ms").await;
 }

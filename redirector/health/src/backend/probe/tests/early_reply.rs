@@ -27,8 +27,8 @@ async fn http_probe_accepts_a_reply_before_the_request_is_read() {
 #[tokio::test]
 async fn http_probe_says_what_is_wrong_with_a_reply() {
     for (reply, why) in [
-        (&b"SSH-2.0-OpenSSH_9.2\r\n"[..], r#"the reply "SSH-2.0-OpenSSH_9.2\r\n" is not HTTP"#),
-        (b"I am healthy\n", r#"the reply "I am healthy\n" is not HTTP"#),
+        (&b"SSH-2.0-OpenSSH_9.2\r\n"[..], "the reply is not HTTP"),
+        (b"I am healthy\n", "the reply is not HTTP"),
         (b"HTTP/1.1 200 OK\r\n", "the server closed the connection before the end of the headers"),
         (b"", "the server closed the connection before the end of the headers"),
     ] {

@@ -275,6 +275,8 @@ async fn grpc_probe_checks_the_serving_status() {
         (&[0, 0, 0], "0", "reply is truncated: 3 bytes"),
         (&[0, 0, 0, 1, 0, 8, 1], "0", "reply has a wrong message length"),
         (&[0; 2000], "0", "reply of more than 1024 bytes is not a health check"),
+        (&[], "13", "gRPC status 13"),
+        (&[], "secret", "gRPC status is not valid"),
         (&[], "5", "unknown service (gRPC status 5)"),
         (&[], "12", "server has no health check (gRPC status 12)"),
     ] {
