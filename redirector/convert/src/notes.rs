@@ -61,6 +61,12 @@ const KEYWORDS: &[(Fate, &str, &str)] = &[
     (Fate::Lost, "~SEQ* ~LST*", "loops are not expanded: write their lines out"),
 ];
 
+/// The reason for all other keywords.
+const UNKNOWN: &str = "the converter does not know this keyword in this block";
+
+/// Stands for a line that the report must not quote.
+const HIDDEN: &str = "...";
+
 /// The headings of the report.
 const HEADINGS: [(Fate, &str); 3] = [
     (Fate::Unneeded, "Not needed"),
@@ -95,7 +101,10 @@ fn visit(statement: &Statement, around: Option<&Note>, notes: &mut BTreeSet<Note
     };
     let covers_block = matches!(fate, Fate::Lost | Fate::Unneeded);
     let last_line = if covers_block { statement.last_line } else { statement.place.line };
-    let note = Note { place: statement.place.clone(), last_line, fate, text: quote(statement), reason };
+    // Any word in this block may be the password.
+    let is_secret = around.is_some_and(|around| around.text.starts_with("auth") || around.text == HIDDEN);
+    let text = if is_secret { HIDDEN.to_owned() } else { quote(statement) };
+    let note = Note { place: statement.place.clone(), last_line, fate, text, reason };
     statement.block.iter().for_each(|inner| visit(inner, covers_block.then_some(&note), notes));
     // An included file is outside of the lines that the other note names.
     let is_covered = around.is_some_and(|around| around.fate == fate && around.place.file == note.place.file);
@@ -108,14 +117,24 @@ fn explain(keyword: &str) -> (Fate, String) {
     let matches = |known: &str| known.strip_suffix('*').map_or(known == keyword, |prefix| keyword.starts_with(prefix));
     match KEYWORDS.iter().find(|(_, keywords, _)| keywords.split(' ').any(matches)) {
         Some(&(fate, _, reason)) => (fate, reason.to_owned()),
-        None => (Fate::Lost, "the converter does not know this keyword in this block".to_owned()),
+        None => (Fate::Lost, UNKNOWN.to_owned()),
     }
 }
 
 /// Returns the words of a statement. Passwords must not reach the cluster's history.
 fn quote(statement: &Statement) -> String {
-    let secret = statement.words.iter().position(|word| word == "auth_pass" || word == "password");
-    statement.words[..secret.map_or(statement.words.len(), |index| index + 1)].join(" ")
+    // An unknown keyword may be a misspelt `auth_pass`.
+    let is_unknown = statement.verdict().is_none() && explain(statement.word(0)).1 == UNKNOWN;
+    let mut words = Vec::new();
+    for word in &statement.words {
+        let lower_case = word.to_lowercase();
+        if is_unknown || lower_case.starts_with("auth") || lower_case.contains("pass") {
+            words.extend(word.split(['=', ':', ' ']).next());
+            break;
+        }
+        words.push(word.as_str());
+    }
+    words.join(" ")
 }
 
 /// Returns the report, one note in a line. The losses are last, where a terminal still shows them.

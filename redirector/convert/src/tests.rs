@@ -236,7 +236,7 @@ fn losses_are_named_with_their_lines() {
         (FLOATING, "$NET=", "include n1\n$NET=", "n1:6: `include n1`: the files include each other"),
         (FLOATING, "$NET=", "}\n$NET=", "n1:6: `}`: this brace closes no block"),
         (FLOATING, "$NET=", "~SEQ(i, 2) x\n$NET=", "n1:6: `~SEQ(i, 2) x`: loops are not expanded"),
-        (FLOATING, "$NET=", "auth x auth_pass y\n$NET=", "n1:6: `auth x auth_pass`: the converter does not know"),
+        (FLOATING, "$NET=", "auth x auth_pass y\n$NET=", "n1:6: `auth`: the converter does not know"),
         (BALANCED, "192.0.2.10 80", "fwmark 1", "n1:8-34: `virtual_server fwmark 1`: XDP runs before"),
         (BALANCED, "path /health", "path /other", "n1:26-32: `HTTP_GET`: a pool has one probe"),
         (BALANCED, "}\nvirtual_server_group", second_vip, "n1:35: `virtual_server 192.0.2.11 80`: in mode \"nat\""),
@@ -294,5 +294,17 @@ fn damaged_input_gives_valid_files() {
     }
     for text in ["{ ".repeat(10_000), "$A=$A $A\n$A".into(), "@\n@^\n$=\ninclude".into()] {
         assert!(valid(&[&text]).losses > 0);
+    }
+}
+
+#[test]
+fn misspelt_password_is_not_copied() {
+    let anywhere = ["auth_pas hunter2", "auht_psas hunter2", "AUTH_PASS=hunter2", "auth_type PASS atuh_pas hunter2"];
+    let in_block = anywhere.iter().chain(&["auth_passhunter2", "auth_pass\nhunter2"]);
+    let in_block = in_block.map(|line| FLOATING.replace("auth_pass hunter2", line));
+    for text in in_block.chain(anywhere.map(|line| FLOATING.replace("nopreempt", line))) {
+        let site = valid(&[&text]);
+        let output = [site.nodes.concat(), site.cluster, site.report].concat();
+        assert!(!output.contains("hunter2"), "{output}");
     }
 }
