@@ -1,6 +1,6 @@
 //! The check of a new binary, before anything changes. The old agent starts it, and the new binary does it.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -13,6 +13,7 @@ use redirector_dataplane::program::load;
 use redirector_ebpf::abi::ABI_VERSION;
 use redirector_health::backend::test_packets::{PacketTest, Reaches};
 use redirector_policy::version::{ClusterVersion, SupportedVersions};
+use rustix::fs::Mode;
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 use tokio::task::spawn_blocking;
@@ -103,26 +104,35 @@ impl Check {
 
 fn copy_unless_own(store: &Store, named: Option<&Path>) -> Result<Option<Digest>> {
     let path = named.map_or_else(process::installed, Path::to_owned);
-    let mut binary = File::open(&path).with_context(|| format!("cannot open {}", path.display()))?;
     if named.is_some() {
-        check_trust(&path, &binary)?;
+        check_trust(&path)?;
     }
+    let mut binary = File::open(&path).with_context(|| format!("cannot open {}", path.display()))?;
     let new =
         store.keep(&mut binary).with_context(|| format!("cannot copy {} to the data directory", path.display()))?;
     Ok((new != digest(Path::new(OWN_BINARY)).context("cannot read the running binary")?).then_some(new))
 }
 
 /// Checks a path that has come through the cluster. It must not let another host run any program here.
-pub(super) fn check_trust(path: &Path, binary: &File) -> Result<()> {
+pub(super) fn check_trust(path: &Path) -> Result<()> {
     let has_name = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"redirector"));
     ensure!(path.is_absolute() && has_name, "{} is no absolute path of a file `redirector…`", path.display());
-    let metadata = binary.metadata()?;
-    let is_owned = [0, rustix::process::geteuid().as_raw()].contains(&metadata.uid());
-    ensure!(
-        metadata.is_file() && is_owned && metadata.mode() & 0o022 == 0,
-        "other users can change {0}: run `chown root {0}` and `chmod go-w {0}`",
-        path.display()
-    );
+
+    // From the root down, so that no other user can replace a part after its check.
+    let parts: Vec<&Path> = path.ancestors().collect();
+    for part in parts.into_iter().rev() {
+        let name = part.display();
+        let metadata = fs::symlink_metadata(part).with_context(|| format!("cannot open {}", path.display()))?;
+        ensure!(!metadata.is_symlink(), "{name} is a symbolic link: write the path that it leads to");
+
+        let is_owned = [0, rustix::process::geteuid().as_raw()].contains(&metadata.uid());
+        let is_sticky = metadata.is_dir() && metadata.mode() & Mode::SVTX.bits() != 0;
+        ensure!(
+            is_owned && (is_sticky || metadata.mode() & 0o022 == 0),
+            "other users can change {name}: install the binary as root, for example in /usr/local/bin"
+        );
+    }
+    ensure!(path.is_file(), "{} is not a regular file", path.display());
     Ok(())
 }
 

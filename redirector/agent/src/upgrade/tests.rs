@@ -1,5 +1,5 @@
 use std::fs::{self, File, Permissions};
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::time::Duration;
 
 use redirector_base::clock::Time;
@@ -204,12 +204,26 @@ fn start_runs_the_winner_until_another_binary_is_installed() {
 #[test]
 fn named_binary_needs_its_name_and_safe_permissions() {
     let directory = tempfile::tempdir().unwrap();
+    let set_mode = |mode| fs::set_permissions(&directory, Permissions::from_mode(mode)).unwrap();
+    set_mode(0o755);
     for (name, mode, is_trusted) in [("redirector-2", 0o755, true), ("redirector", 0o775, false), ("sh", 0o755, false)]
     {
         let path = directory.path().join(name);
         let binary = File::create(&path).unwrap();
         binary.set_permissions(Permissions::from_mode(mode)).unwrap();
-        assert_eq!(check_trust(&path, &binary).is_ok(), is_trusted, "{name}");
+        assert_eq!(check_trust(&path).is_ok(), is_trusted, "{name}");
+    }
+
+    let path = |name| directory.path().join(name);
+    symlink("sh", path("redirector-link")).unwrap();
+    symlink(".", path("link")).unwrap();
+    rustix::fs::mkfifoat(rustix::fs::CWD, path("redirector-fifo"), rustix::fs::Mode::RWXU).unwrap();
+    for name in ["redirector-link", "link/redirector-2", "redirector-fifo"] {
+        assert!(check_trust(&path(name)).is_err(), "{name}");
+    }
+    for (mode, is_trusted) in [(0o777, false), (0o1777, true)] {
+        set_mode(mode);
+        assert_eq!(check_trust(&path("redirector-2")).is_ok(), is_trusted, "directory with mode {mode:o}");
     }
 }
 
