@@ -78,6 +78,7 @@ fn witness_joins(witness: &Container, printed: &str) -> Result<()> {
     witness.run(INSTALL)?;
     witness.run(join_command(printed, |line| line.contains("--witness"))?)?;
     witness.run("systemctl reload redirector-witness; systemctl restart redirector-witness; redirector get nodes")?;
+    witness.run("grep -E '^CapBnd:.0+$' /proc/$(systemctl show -P MainPID redirector-witness)/status")?;
     let fed_at = || property(witness, "redirector-witness", "WatchdogTimestampMonotonic");
     let first = fed_at()?;
     wait_until("the witness sends keepalives", || Ok(fed_at()? != first))?;
