@@ -14,6 +14,7 @@
 #![deny(missing_docs, unsafe_code)]
 
 mod diff;
+mod duration;
 mod edit;
 mod known_pools;
 mod model;
@@ -31,6 +32,7 @@ use std::io::Read as _;
 use std::path::Path as FilePath;
 
 pub use diff::{Change, Kind, What, diff};
+pub use duration::parse_duration;
 pub use edit::{EditAction, EditError, ObjectEdit, ObjectKind};
 pub use known_pools::read_changes;
 pub use model::bfd::{BfdAuthKind, BfdConfig, BfdKey, KEY_MAX};

@@ -186,7 +186,7 @@ impl Apply {
 
 /// Reads the time limit for a confirmation.
 fn confirmation(text: &str) -> Result<Duration, String> {
-    let time = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let time = redirector_config::parse_duration(text).map_err(|error| error.to_string())?;
     match redirector_config::CONFIRMATION.contains(&time) {
         true => Ok(time),
         false => Err(format!(

@@ -27,10 +27,10 @@ pub(super) struct Drill {
     #[arg(long, conflicts_with = "which")]
     next: bool,
     /// How long the node is silent, 2s to 60s.
-    #[arg(long = "for", value_name = "TIME", default_value = "5s", value_parser = humantime::parse_duration)]
+    #[arg(long = "for", value_name = "TIME", default_value = "5s", value_parser = redirector_config::parse_duration)]
     duration: Duration,
     /// Do nothing if the cluster had a drill within this time, such as 20d.
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = redirector_config::parse_duration)]
     unless_within: Option<Duration>,
     /// Allow it to break the connections of the node's floating VIPs, and of backends on the node.
     #[arg(long)]

@@ -23,7 +23,7 @@ const MIN_DURATION: Duration = Duration::from_secs(1);
 #[derive(Debug, clap::Args)]
 pub(super) struct Learn {
     /// How long to count packets and the CPU time that they take.
-    #[arg(long = "duration", value_name = "TIME", default_value = "10s", value_parser = humantime::parse_duration)]
+    #[arg(long = "duration", value_name = "TIME", default_value = "10s", value_parser = redirector_config::parse_duration)]
     time: Duration,
     /// Print the result without saving it in the node's data directory, for the agent.
     #[arg(long)]

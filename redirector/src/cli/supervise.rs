@@ -50,7 +50,7 @@ pub(crate) struct Supervise {
     name: Option<String>,
     /// Expect keepalives, at most this far apart. With --probe: the longest time without a successful probe. Without
     /// both flags, the application is healthy while it runs.
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = redirector_config::parse_duration)]
     timeout: Option<Duration>,
     /// The application is healthy while this probe of 127.0.0.1 succeeds. It has the fields of [pool.probe], as in
     /// '{ kind = "http", port = 80 }'.
@@ -58,10 +58,10 @@ pub(crate) struct Supervise {
     probe: Option<Box<ProbeConfig>>,
     /// The longest time from a start to the first keepalive or successful probe, and for a promotion [default: 30s, or
     /// --timeout if that is longer].
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = redirector_config::parse_duration)]
     timeout_start: Option<Duration>,
     /// The longest time for an orderly stop or a demotion. Then the application is killed.
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = "30s")]
+    #[arg(long, value_name = "TIME", value_parser = redirector_config::parse_duration, default_value = "30s")]
     timeout_stop: Duration,
     /// The signal that asks the application to stop.
     #[arg(long, value_name = "SIGNAL", value_parser = kill_signal, default_value = "SIGTERM")]

@@ -33,10 +33,10 @@ pub(super) struct Upgrade {
     #[arg(long, value_name = "FILE")]
     binary: Option<String>,
     /// How long each node is watched with a small share, and then in full service [default: 30s].
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = redirector_config::parse_duration)]
     watch: Option<Duration>,
     /// How long the new binary may be silent, or fail to serve [default: 60s].
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = redirector_config::parse_duration)]
     timeout: Option<Duration>,
     /// Go on also where connections break. That happens only if the new binary has another map layout.
     #[arg(long)]

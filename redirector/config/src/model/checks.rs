@@ -108,7 +108,7 @@ fn timing(text: &str) -> Result<ServiceCheckTiming, InvalidValue> {
     let fix = "write \"off\", or 100ms to 1m and 1 to 10 failures, as in \"500ms x 3\"";
     let wrong = || InvalidValue::new(format!("{text:?} is not the timing of service checks"), fix);
     let (interval, fall) = text.split_once('x').ok_or_else(wrong)?;
-    let interval = humantime::parse_duration(interval.trim()).map_err(|_| wrong())?;
+    let interval = crate::parse_duration(interval.trim()).map_err(|_| wrong())?;
     let fall = fall.trim().parse().map_err(|_| wrong())?;
     let fits = (Duration::from_millis(100)..=Duration::from_secs(60)).contains(&interval) && (1..=10).contains(&fall);
     if fits { Ok(ServiceCheckTiming { interval, fall }) } else { Err(wrong()) }

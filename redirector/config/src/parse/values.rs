@@ -61,7 +61,7 @@ pub(crate) fn heartbeats(text: &str) -> Result<HeartbeatTiming, InvalidValue> {
         "extreme" => HeartbeatTiming::EXTREME,
         other => {
             let (interval, multiplier) = other.split_once('x').ok_or_else(wrong)?;
-            let interval = humantime::parse_duration(interval.trim()).map_err(|_| wrong())?;
+            let interval = crate::parse_duration(interval.trim()).map_err(|_| wrong())?;
             HeartbeatTiming { interval, multiplier: multiplier.trim().parse().map_err(|_| wrong())? }
         }
     };
@@ -149,7 +149,7 @@ pub(crate) fn usable(address: IpAddr) -> Result<(), InvalidValue> {
 
 /// Parses a duration with its unit, such as `30s` or `1h 30m`.
 pub(crate) fn duration(text: &str) -> Result<Duration, InvalidValue> {
-    humantime::parse_duration(text).map_err(|error| {
+    crate::parse_duration(text).map_err(|error| {
         InvalidValue::new(format!("{text:?} is not a duration: {error}"), "write \"30s\", \"5m\" or \"2h\"")
     })
 }

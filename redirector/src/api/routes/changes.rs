@@ -116,7 +116,7 @@ async fn replace(node: Node, user: User, JsonBody(body): JsonBody<Replacement>) 
 }
 
 fn confirmation_time(text: &str) -> Result<Duration, Problem> {
-    humantime::parse_duration(text).ok().filter(|time| CONFIRMATION.contains(time)).ok_or_else(|| {
+    redirector_config::parse_duration(text).ok().filter(|time| CONFIRMATION.contains(time)).ok_or_else(|| {
         let (least, most) = (CONFIRMATION.start(), CONFIRMATION.end());
         Problem::bad_request(format!("`confirm` is {text:?}: write a time from {least:?} to {most:?}"))
     })

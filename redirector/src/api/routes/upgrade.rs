@@ -60,7 +60,7 @@ async fn start_upgrade(node: Node, user: User, JsonBody(body): JsonBody<UpgradeO
 }
 
 fn time(field: &str, text: &str, range: &RangeInclusive<Duration>) -> Result<Duration, Problem> {
-    humantime::parse_duration(text).ok().filter(|time| range.contains(time)).ok_or_else(|| {
+    redirector_config::parse_duration(text).ok().filter(|time| range.contains(time)).ok_or_else(|| {
         let [least, most] = [range.start(), range.end()].map(|time| humantime::format_duration(*time));
         Problem::bad_request(format!("`{field}` is {text:?}: write a time from {least} to {most}"))
     })

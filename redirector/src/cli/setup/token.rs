@@ -24,7 +24,7 @@ pub(super) struct Validity {
 }
 
 fn validity(text: &str) -> Result<Duration> {
-    let time = humantime::parse_duration(text)?;
+    let time = redirector_config::parse_duration(text)?;
     ensure!(time <= VALIDITY_MAX, "write at most 30d");
     Ok(time)
 }

@@ -44,7 +44,7 @@ pub(super) struct Trace {
     #[arg(long, value_name = "N")]
     count: Option<u64>,
     /// Stop after this time, such as 10s.
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = redirector_config::parse_duration)]
     duration: Option<Duration>,
     /// Also write the first 512 bytes of each packet to this file, as it leaves the node.
     #[arg(long, value_name = "FILE")]
