@@ -24,6 +24,7 @@ pub struct Counters {
     /// Flows received from peers.
     pub received: Received,
     /// Flows sent to peers, by node id.
+    #[schema(value_type = BTreeMap<String, PeerCounters>)]
     pub peers: BTreeMap<NodeId, PeerCounters>,
 }
 
