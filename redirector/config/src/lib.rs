@@ -16,6 +16,7 @@
 mod diff;
 mod duration;
 mod edit;
+mod fuzz;
 mod known_pools;
 mod model;
 mod objects;
@@ -34,6 +35,7 @@ use std::path::Path as FilePath;
 pub use diff::{Change, Kind, What, diff};
 pub use duration::parse_duration;
 pub use edit::{EditAction, EditError, ObjectEdit, ObjectKind};
+pub use fuzz::fuzz;
 pub use known_pools::read_changes;
 pub use model::bfd::{BfdAuthKind, BfdConfig, BfdKey, KEY_MAX};
 pub use model::canary::{CanaryConfig, CanaryShare};

@@ -101,6 +101,19 @@ pub fn convert(sources: &[Source], include: Include<'_>, addresses: &[IpAddr], k
     }
 }
 
+/// Converts any bytes and checks the result, for fuzzing. Every `include` finds the same file again.
+///
+/// # Panics
+/// Only if it has found a bug.
+pub fn fuzz(bytes: &[u8]) {
+    let sources = [Source { path: "keepalived.conf".into(), text: String::from_utf8_lossy(bytes).into_owned() }];
+    let converted = convert(&sources, &|_| Ok(sources.to_vec()), &[], "000102030405060708090a0b0c0d0e0f");
+    assert!(converted.report.chars().all(|c| c == '\n' || !c.is_control()));
+    if let Err(errors) = converted.check() {
+        assert!(!errors.to_string().is_empty());
+    }
+}
+
 /// Returns the site, and the hooks of each node that has a file.
 fn read_site(parsed: &Parsed, addresses: &[IpAddr]) -> (Site, Vec<Vec<Hook>>) {
     let groups: Vec<_> = parsed.nodes.iter().zip(1..).flat_map(|(node, id)| instances::groups(id, node)).collect();

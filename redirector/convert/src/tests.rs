@@ -308,3 +308,18 @@ fn misspelt_password_is_not_copied() {
         assert!(!output.contains("hunter2"), "{output}");
     }
 }
+
+#[test]
+fn mutated_words_cause_no_panic() {
+    let mut random = fastrand::Rng::with_seed(1);
+    let numbers = ["0\n", "4294967295\n", "18446744073709551615\n", "1.8e19\n", "nan\n"];
+    for text in [FLOATING, BALANCED].repeat(200) {
+        let mut words: Vec<&str> = text.split_inclusive([' ', '\n']).filter(|word| *word != " ").collect();
+        for _ in 0..random.usize(1..8) {
+            let index = random.usize(..words.len());
+            let choices = if words[index].trim().parse::<u32>().is_ok() { &numbers[..] } else { &words[..] };
+            words[index] = choices[random.usize(..choices.len())];
+        }
+        fuzz(words.concat().as_bytes());
+    }
+}

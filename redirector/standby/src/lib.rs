@@ -23,6 +23,7 @@ mod application;
 mod checkpoints;
 mod error;
 mod files;
+mod fuzz;
 mod network;
 mod replication;
 pub mod stream;
@@ -30,4 +31,5 @@ mod supervisor;
 
 pub use application::{Application, Program, SignOfLife, StandbyMode};
 pub use error::Error;
+pub use fuzz::fuzz;
 pub use supervisor::{Settings, run};

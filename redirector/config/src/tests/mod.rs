@@ -417,3 +417,31 @@ fn key_file_must_be_a_regular_file() {
     let errors = parse("node.toml", "[cluster]\nkey_file = \"/dev/zero\"\n").unwrap_err().to_string();
     assert!(errors.contains("not a regular file"), "{errors}");
 }
+
+#[test]
+fn mutated_values_cause_no_panic() {
+    let values = [
+        "0",
+        "-1",
+        "65535",
+        "9223372036854775807",
+        "nan",
+        "[]",
+        "[[]]",
+        "{}",
+        "\"é",
+        "''",
+        "'0s'",
+        "'100years'",
+        "'::/0'",
+        "'18446744073709551615s 1000000000ns'",
+        "'18446744073709551615s 1000000000ns x 3'",
+    ];
+    let lines: Vec<&str> = EXAMPLE.lines().filter(|line| !line.starts_with('#')).collect();
+    let mut random = fastrand::Rng::with_seed(1);
+    for (index, line) in lines.iter().enumerate() {
+        let Some((key, _)) = line.split_once(" = ") else { continue };
+        let mutated = format!("{key} = {}", values[random.usize(..values.len())]);
+        fuzz([&lines[..index], &[mutated.as_str()], &lines[index + 1..]].concat().join("\n").as_bytes());
+    }
+}

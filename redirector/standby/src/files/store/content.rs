@@ -81,6 +81,10 @@ impl Store {
     pub(crate) fn write(&mut self, path: &Path, offset: u64, data: &[u8], modified: Timestamp) -> io::Result<usize> {
         let file = self.open(path, OFlags::RDWR)?;
         let (size, end) = (self.manifest.get(path)?.size(), offset.checked_add(data.len() as u64).ok_or(Errno::FBIG)?);
+        // No file is larger, and the end of the last block must not overflow.
+        if i64::try_from(end).is_err() {
+            return Err(Errno::FBIG.into());
+        }
         // An application that has filled its file in advance relies on being able to overwrite it.
         if end > size || file.metadata()?.blocks() * 512 < size {
             self.check_room(data.len() as u64)?;
