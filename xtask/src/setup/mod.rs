@@ -21,6 +21,9 @@ pub const WHY_ROOT: &str = "install missing packages, load BPF programs and crea
 
 const BPF_LINKER: &str = "bpf-linker@0.13.0";
 
+/// The virtual environment for Python programs that Debian does not have.
+const PYTHON_ENVIRONMENT: &str = "/opt/redirector-tests";
+
 /// Installs what `purpose` needs.
 pub fn command(purpose: Purpose) -> Result<()> {
     install_during(purpose, || Ok(()))?;
@@ -88,10 +91,15 @@ fn announce_missing(purpose: Purpose) -> Result<Vec<&'static Program>> {
 fn install(programs: &[&Program]) -> Result<()> {
     let mut packages = Vec::new();
     let mut crates = Vec::new();
+    let mut python_packages = Vec::new();
     for program in programs {
         match program.source {
             Source::Debian { package } => packages.push(package),
             Source::Cargo { version } => crates.push(format!("{}@{version}", program.name)),
+            Source::Python { version } => {
+                packages.push("python3-venv");
+                python_packages.push(format!("{}=={version}", program.name));
+            }
         }
     }
 
@@ -102,6 +110,11 @@ fn install(programs: &[&Program]) -> Result<()> {
     for name in crates {
         println!("setup: compiling {name}");
         step::read(&mut cargo_install(&name))?;
+    }
+    for name in python_packages {
+        println!("setup: installing {name} in {PYTHON_ENVIRONMENT}");
+        step::read(Command::new("python3").args(["-m", "venv", PYTHON_ENVIRONMENT]))?;
+        step::read(Command::new(Path::new(PYTHON_ENVIRONMENT).join("bin/pip")).args(["install", &name]))?;
     }
     Ok(())
 }
@@ -188,7 +201,7 @@ fn is_installed(program: &str) -> bool {
 pub fn find(program: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     let others = ["/usr/sbin", "/sbin", "/usr/lib", "/usr/lib64"].map(PathBuf::from);
-    let others = others.into_iter().chain([ebpf::cargo_home().join("bin")]);
+    let others = others.into_iter().chain([ebpf::cargo_home().join("bin"), Path::new(PYTHON_ENVIRONMENT).join("bin")]);
     // Debian keeps the server programs of each release of PostgreSQL out of PATH.
     let releases = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let others = others.chain(releases.map(|release| release.path().join("bin")));

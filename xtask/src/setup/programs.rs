@@ -61,6 +61,7 @@ impl Program {
 pub(super) enum Source {
     Debian { package: &'static str },
     Cargo { version: &'static str },
+    Python { version: &'static str },
 }
 
 const fn debian(name: &'static str, package: &'static str, purpose: Purpose, why: &'static str) -> Program {
@@ -69,6 +70,10 @@ const fn debian(name: &'static str, package: &'static str, purpose: Purpose, why
 
 const fn cargo(name: &'static str, version: &'static str, purpose: Purpose, why: &'static str) -> Program {
     Program { name, source: Source::Cargo { version }, purpose, why }
+}
+
+const fn python(name: &'static str, version: &'static str, purpose: Purpose, why: &'static str) -> Program {
+    Program { name, source: Source::Python { version }, purpose, why }
 }
 
 pub(super) const PROGRAMS: &[Program] = &[
@@ -110,6 +115,7 @@ pub(super) const PROGRAMS: &[Program] = &[
     debian("sqlite3", "sqlite3", Purpose::Ci, "is a database in the replicated directory"),
     debian("cpio", "cpio", Purpose::Ci, "packs the initramfs for other kernels"),
     debian("xz", "xz-utils", Purpose::Ci, "decompresses their modules"),
+    python("schemathesis", "4.32.5", Purpose::LongTests, "tests the API against its description"),
     cargo("cargo-nextest", "0.9.143", Purpose::Test, "runs the tests"),
     cargo("fsx", "0.3.2", Purpose::Ci, "exercises the replicated directory"),
     cargo("cargo-deny", "0.22.3", Purpose::Full, "checks the licences of dependencies"),
