@@ -445,3 +445,10 @@ fn mutated_values_cause_no_panic() {
         fuzz([&lines[..index], &[mutated.as_str()], &lines[index + 1..]].concat().join("\n").as_bytes());
     }
 }
+
+#[test]
+fn list_of_only_wrong_ports_is_reported() {
+    let service = "[[service]]\nname = \"web\"\nvip = \"192.0.2.1\"\nprotocol = \"tcp\"\nports = [70000]\n";
+    let errors = parse("node.toml", service).unwrap_err().to_string();
+    assert!(errors.contains("70000"), "{errors}");
+}

@@ -294,7 +294,8 @@ fn overlaps(services: &[ServiceConfig], notes: &DiagnosticCollector) {
     }
     for mut group in groups.into_values() {
         group.sort();
-        let mut farthest = group[0];
+        // A service has no ports if all elements of its list are wrong.
+        let Some(mut farthest) = group.first().copied() else { continue };
         for &(ports, index) in &group[1..] {
             if ports.first <= farthest.0.last && index != farthest.1 {
                 let (earlier, later) = (index.min(farthest.1), index.max(farthest.1));
