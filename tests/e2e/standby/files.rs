@@ -133,7 +133,8 @@ fn ensure_waiting_fsyncs_block_no_lookup(site: &GroupSite) -> Result<()> {
 
 #[test]
 fn exerciser_passes_and_both_copies_are_equal() -> Result<()> {
-    with_site("fsx", GroupOptions::default(), |site| {
+    // No step expects a failover, so a stall of the machine must not end the lease.
+    with_site("fsx", GroupOptions { lease: Some("3s"), ..GroupOptions::default() }, |site| {
         let (active, _) = heal(site, |node| start(site, node))?;
         let (here, there) = (mount(site, &active), mount(site, GroupSite::other(&active)));
         let mut fsx = Command::new(setup::find("fsx").context("fsx is missing: run `cargo xtask setup --for ci`")?);
