@@ -249,3 +249,19 @@ fn each_role_may_send_only_what_it_needs() -> Result<()> {
     };
     with_logs(&cluster.lab, test())
 }
+
+#[test]
+fn mutated_requests_cause_no_panic() -> Result<()> {
+    let change =
+        ContentChange::between(&Content::of_text("# größe\n[limits]\n"), &Content::of_text("# grüße\n[limits]\n"));
+    let partial = PeerRequest::Config(ConfigRequest::Check { base: ConfigVersion::NONE, change, force: false });
+    for request in requests().into_iter().chain([partial]) {
+        let json = serde_json::to_vec(&request)?;
+        for at in 0..json.len() {
+            for other in ["", "5", "-1", "18446744073709551615", "\"", "null"] {
+                redirector_agent::request::peer::fuzz(&[&json[..at], other.as_bytes(), &json[at + 1..]].concat());
+            }
+        }
+    }
+    Ok(())
+}
