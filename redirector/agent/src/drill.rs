@@ -11,11 +11,12 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use redirector_base::clock::Time;
-use redirector_base::event_log::{Fact, FactKind, Kind};
+use redirector_base::event_log::Kind;
 use redirector_base::moment::Moment;
 use redirector_base::node::{NodeId, name};
 use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_policy::access::author;
+use redirector_policy::event::Event;
 use redirector_policy::state::{Command, Drill, DrillResult, LogIndex};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -268,7 +269,7 @@ impl Agent {
     }
 
     fn has_found_others(&self) -> bool {
-        self.events.has_quorum() && self.cluster.liveness.others_serve()
+        self.events.quorum() == Some(true) && self.cluster.liveness.others_serve()
     }
 
     fn fall_silent(&mut self, duration: Duration) {
@@ -276,34 +277,18 @@ impl Agent {
         let condition = self.cluster.liveness.maps.condition();
         condition.last_loss.store(0);
         condition.silent_until.store((Time::now() + duration).as_nanos());
-        let what = format!("this node is silent for a drill of {}", humantime::format_duration(duration));
-        self.log_drill(FactKind::DrillStarted, &what, Time::now());
-        tracing::warn!("{what}");
+        self.events.publish(Event::DrillStarted { node: self.config.in_force.node.id, duration });
     }
 
-    fn log_end_of_silence(&self, until: Time) {
+    fn log_end_of_silence(&mut self, until: Time) {
         let condition = self.cluster.liveness.maps.condition();
         let last_loss = Time::from_nanos(condition.last_loss.load());
+        let node = self.config.in_force.node.id;
         if last_loss != Time::ZERO {
-            self.log_drill(
-                FactKind::DrillLoss,
-                "the drill has dropped its last packet of a client",
-                last_loss.min(until),
-            );
+            self.events.publish(Event::DrillLoss { node, at: last_loss.min(until) });
         }
-        self.log_drill(FactKind::DrillEnded, "the drill is over: this node answers again", until);
-        tracing::info!("the drill is over");
+        self.events.publish(Event::DrillEnded { node, at: until });
         condition.silent_until.store(0);
-    }
-
-    fn log_drill(&self, kind: FactKind, what: &str, at: Time) {
-        let fact = Fact::new(kind, [name(self.config.in_force.node.id)]);
-        self.events.event_log.note_fact(
-            Kind::Own,
-            None,
-            what,
-            Fact { delay_ms: at.elapsed().as_millis() as u64, ..fact },
-        );
     }
 }
 

@@ -3,16 +3,17 @@
 
 use std::collections::BTreeMap;
 
-use redirector_base::clock::now;
-use redirector_base::event_log::{EventLog, Fact, FactKind, Kind};
-use redirector_base::node::{NodeId, name};
+use redirector_base::clock::Time;
+use redirector_base::event_log::{EventLog, Kind};
+use redirector_base::node::NodeId;
 use redirector_cluster::flow_sync::Received;
 use redirector_cluster::raft::driver::ConsensusOverview;
-use redirector_cluster::raft::node::Event;
+use redirector_cluster::raft::node::Event as RaftEvent;
 use redirector_health::heartbeat::{PeerState, SelfState};
+use redirector_policy::event::{Detection, Event};
 use redirector_transport::quic;
 
-use super::history::FailoverTimes;
+use super::history::{FailoverTimes, log};
 use super::member::heartbeats::{Liveness, Silence};
 
 /// Calls without a pause of detection until detection counts as resumed.
@@ -26,6 +27,8 @@ const REPEAT_AFTER: u32 = 20;
 #[derive(Default)]
 pub(crate) struct EventRecorder {
     pub(super) event_log: EventLog,
+    /// Events that the event log has, and the hooks and the outage log do not have yet.
+    pub(super) undelivered: Vec<Event>,
     pub(super) failover_times: FailoverTimes,
     peers: BTreeMap<NodeId, (PeerState, u64)>,
     own: Option<SelfState>,
@@ -54,42 +57,29 @@ impl EventRecorder {
         Self { event_log, ..Self::default() }
     }
 
+    /// Logs an event at once, so that it has the right time. The other subscribers get it at the end of the tick.
+    pub(crate) fn publish(&mut self, event: Event) {
+        log::record(&self.event_log, &event);
+        self.undelivered.push(event);
+    }
+
     /// Reports the states of the peers and of this node. `services_of` returns the services that depend on a peer.
     pub(super) fn states(&mut self, liveness: &Liveness, services_of: impl Fn(NodeId) -> Vec<String>) {
         let (detector, own) = liveness.states();
-        for (id, _) in self.peers.extract_if(.., |id, _| !detector.peers().contains_key(id)) {
-            self.event_log.note_fact(
-                Kind::Peer,
-                Some(id),
-                "it is no peer any more",
-                Fact::new(FactKind::NodeBack, [name(id)]),
-            );
+        let removed: Vec<_> = self.peers.extract_if(.., |id, _| !detector.peers().contains_key(id)).collect();
+        for (node, _) in removed {
+            self.publish(Event::NodeRemoved(node));
         }
-        for (&id, peer) in detector.peers() {
-            let Some((state, false_before)) = self.peers.insert(id, (peer.state, peer.false_suspicions)) else {
-                continue;
-            };
-            if state == peer.state {
-                continue;
-            }
-            let what = match peer.state {
-                PeerState::Unknown => "no state known any more",
-                PeerState::Disabled => "disabled in the configuration",
-                PeerState::Syncing => "it replies, and receives flows before it serves",
-                PeerState::Alive if peer.false_suspicions > false_before => "it serves again: the suspicion was false",
-                PeerState::Alive => "it serves",
-                PeerState::AgentSilent => "it serves, but its agent is inactive",
-                PeerState::Suspect => "suspected: the next owners serve its slots",
-            };
+        for (&node, peer) in detector.peers() {
+            let before = self.peers.insert(node, (peer.state, peer.false_suspicions));
+            let Some((state, false_suspicions)) = before.filter(|(state, _)| *state != peer.state) else { continue };
             let has_served = matches!(state, PeerState::Alive | PeerState::AgentSilent);
-            let fact = match peer.state {
-                PeerState::Suspect if has_served => Some(self.suspicion(id, liveness.silence(id), services_of(id))),
-                PeerState::Alive if !has_served => Some(Fact::new(FactKind::NodeBack, [name(id)])),
-                _ => None,
-            };
-            match fact {
-                Some(fact) => self.event_log.note_fact(Kind::Peer, Some(id), what, fact),
-                None => self.event_log.note(Kind::Peer, Some(id), what),
+            match peer.state {
+                PeerState::Suspect if has_served => self.suspect(node, liveness.silence(node), services_of(node)),
+                PeerState::Alive if !has_served => {
+                    self.publish(Event::NodeServing { node, was_alive: peer.false_suspicions > false_suspicions });
+                }
+                state => self.event_log.note(Kind::Peer, Some(node), describe(state)),
             }
         }
         if self.own.replace(own).is_some_and(|before| before != own) {
@@ -102,17 +92,17 @@ impl EventRecorder {
         }
     }
 
-    /// Measures how long the suspicion of a peer took, and returns its fact.
-    fn suspicion(&mut self, node: NodeId, silence: Silence, services: Vec<String>) -> Fact {
+    /// Publishes the suspicion of a peer, and measures how long it took.
+    fn suspect(&mut self, node: NodeId, silence: Silence, services: Vec<String>) {
         self.failover_times.suspected.record(silence.detect_ms());
-        let since = |at_ms: u64| (now() / 1_000_000).saturating_sub(at_ms);
-        let (silent_ms, delay_ms) = (since(silence.heard_at_ms), since(silence.suspected_at_ms));
-        Fact { services, silent_ms, delay_ms, ..Fact::new(FactKind::NodeSuspected, [name(node)]) }
+        let last_seen = Time::from_millis(silence.heard_at_ms);
+        let fault = Detection { last_seen, detected_at: Time::from_millis(silence.suspected_at_ms), services };
+        self.publish(Event::NodeSuspected { node, fault });
     }
 
-    /// Returns whether this node reached a majority at the last report.
-    pub(super) fn has_quorum(&self) -> bool {
-        self.quorum == Some(true)
+    /// Returns whether this node had a quorum at the last report. `None` before the first one.
+    pub(super) fn quorum(&self) -> Option<bool> {
+        self.quorum
     }
 
     /// Reports the interface for packets to a peer, and whether it is the preferred one.
@@ -149,14 +139,7 @@ impl EventRecorder {
 
     /// Reports the status and the counters of consensus.
     pub(crate) fn consensus(&mut self, overview: &ConsensusOverview) {
-        let quorum = overview.status.has_quorum;
-        if self.quorum.replace(quorum).is_some_and(|before| before != quorum) {
-            let (what, kind) = match quorum {
-                true => ("quorum reached: changes are possible", FactKind::MajorityBack),
-                false => ("quorum lost: no changes are possible", FactKind::MajorityLost),
-            };
-            self.event_log.note_fact(Kind::Consensus, None, what, Fact::new(kind, []));
-        }
+        self.quorum = Some(overview.status.has_quorum);
         let counters = &overview.counters;
         for (kind, what, count) in [
             (Kind::Damage, "consensus messages with a wrong checksum", counters.bad_checksums),
@@ -220,20 +203,20 @@ impl EventRecorder {
     }
 
     /// Logs an event of consensus.
-    pub(super) fn consensus_event(&mut self, event: &Event) {
+    pub(super) fn consensus_event(&mut self, event: &RaftEvent) {
         let kind = match event {
-            Event::Role { .. } => Kind::Role,
-            Event::OtherCluster(_) | Event::Recovered(_) | Event::Removed(_) => Kind::Consensus,
-            Event::Damaged { .. } | Event::Rejoining { .. } | Event::Stopped(_) => Kind::Damage,
-            Event::Newer { .. } | Event::Refused(_) => Kind::InvalidInput,
-            Event::Repaired { .. } | Event::Refetched { .. } => Kind::Repair,
-            Event::DiskFails(_) | Event::DiskWorks => Kind::Disk,
+            RaftEvent::Role { .. } => Kind::Role,
+            RaftEvent::OtherCluster(_) | RaftEvent::Recovered(_) | RaftEvent::Removed(_) => Kind::Consensus,
+            RaftEvent::Damaged { .. } | RaftEvent::Rejoining { .. } | RaftEvent::Stopped(_) => Kind::Damage,
+            RaftEvent::Newer { .. } | RaftEvent::Refused(_) => Kind::InvalidInput,
+            RaftEvent::Repaired { .. } | RaftEvent::Refetched { .. } => Kind::Repair,
+            RaftEvent::DiskFails(_) | RaftEvent::DiskWorks => Kind::Disk,
         };
         let about = match event {
-            Event::OtherCluster(node)
-            | Event::Removed(node)
-            | Event::Refused(node)
-            | Event::Newer { from: node, .. } => Some(*node),
+            RaftEvent::OtherCluster(node)
+            | RaftEvent::Removed(node)
+            | RaftEvent::Refused(node)
+            | RaftEvent::Newer { from: node, .. } => Some(*node),
             _ => None,
         };
         self.event_log.note(kind, about, event.to_string());
@@ -252,6 +235,17 @@ impl EventRecorder {
         *known = Count { noted: count, pause: REPEAT_AFTER };
         self.event_log.note(kind, node, format!("{more} {what}"));
         more
+    }
+}
+
+fn describe(state: PeerState) -> &'static str {
+    match state {
+        PeerState::Unknown => "no state known any more",
+        PeerState::Disabled => "disabled in the configuration",
+        PeerState::Syncing => "it replies, and receives flows before it serves",
+        PeerState::Alive => "it serves",
+        PeerState::AgentSilent => "it serves, but its agent is inactive",
+        PeerState::Suspect => "suspected: the next owners serve its slots",
     }
 }
 
@@ -309,7 +303,7 @@ mod tests {
     fn newer_versions_are_logged_with_peer_and_remedy() {
         let text = logged(|events| {
             [7, 7, 9].into_iter().for_each(|unknown| events.heartbeats(unknown));
-            events.consensus_event(&Event::Newer { from: NodeId(2), found: 9, known: 2 });
+            events.consensus_event(&RaftEvent::Newer { from: NodeId(2), found: 9, known: 2 });
         });
         assert_eq!(lines(&text, "\"2 heartbeats of an unknown version"), 1, "{text}");
         assert_eq!((lines(&text, "in format 9"), lines(&text, "\"node\":2")), (1, 1), "{text}");

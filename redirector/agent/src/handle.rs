@@ -47,13 +47,13 @@ fn status(node: &Agent, status: Status) -> Answer {
         Status::Findings => Answer::Findings { findings: Box::new(node.findings()) },
         Status::Bfd => Answer::Bfd { sessions: liveness.sessions() },
         Status::Paths => Answer::Paths { paths: liveness.path_status() },
-        Status::Services => Answer::Services { down: node.backends.down_services().clone() },
+        Status::Services => Answer::Services { down: node.backends.policy.summary().down_services.clone() },
         Status::Failovers => Answer::Failovers { times: node.events.failover_times.clone() },
         Status::Floating => Answer::Floating { groups: node.floating_status() },
         Status::History => Answer::History { history: Box::new(node.history()) },
         Status::Clock => Answer::Clock { now: Moment::now() },
         Status::Backends => {
-            let backends = node.backends.status(&node.data_plane.desired, &liveness.paths, &node.drains);
+            let backends = node.backends.status(&node.data_plane.desired, &liveness.paths);
             Answer::Backends { backends, configured: configured_backends(node) }
         }
     }

@@ -9,7 +9,7 @@
 //! When the agent stops, the data plane keeps forwarding. The next agent adopts it.
 #![deny(missing_docs, unsafe_code)]
 
-mod backends;
+pub mod backends;
 pub mod change;
 mod credentials;
 mod data_dir;
@@ -37,10 +37,7 @@ pub mod witness;
 use std::time::Duration;
 
 pub use backends::BackendStatus;
-use backends::BackendTracker;
-use backends::drain::BackendDrains;
-pub use backends::drain::DrainStatus;
-use backends::one_active::Voters;
+use backends::Backends;
 use change::active::ActiveConfig;
 use change::canary::LastAbort;
 pub(crate) use change::outcome::summary;
@@ -73,6 +70,7 @@ use redirector_ebpf::tables::AliveNodes;
 pub use redirector_health::backend::checker::status::PathStatus;
 pub use redirector_health::backend::passive::counters::PassiveCheckStatus;
 pub use redirector_health::shedding::shedder::LoadStatus;
+pub use redirector_policy::backend::drain::DrainStatus;
 use redirector_policy::planner::NodeReport;
 use redirector_policy::vip::liveness::ClusterLiveness;
 pub use request::{Answer, Handle, PeerAnswer, Request, Status};
@@ -90,8 +88,7 @@ struct Agent {
     data_plane: DataPlane,
     host: HostHealth,
     cluster: Cluster,
-    backends: BackendTracker,
-    drains: BackendDrains,
+    backends: Backends,
     last_abort: LastAbort,
     drills: Drills,
     drops: DropWatch,
@@ -101,9 +98,8 @@ struct Agent {
     events: EventRecorder,
     observer: Observer,
     upgrade: Upgrade,
-    /// When the peers were last checked, and how many changes of paths the leader knew then. `None`: the next tick
-    /// checks the peers.
-    quiet_since: Option<(Time, Option<u64>)>,
+    /// `None`: the next tick checks the peers.
+    quiet: Option<Quiet>,
     /// `None` until the maps have the committed state that this node knows at its start.
     vips: Option<vip::Vips>,
     parts: Parts,
@@ -119,36 +115,42 @@ struct Agent {
     must_restart: bool,
 }
 
+/// The last full tick, if it had no news.
+struct Quiet {
+    since: Time,
+    /// How many changes of paths the leader knew then.
+    path_changes: u64,
+}
+
 impl Agent {
-    /// Runs one agent tick: measures this host, sends the keepalive to XDP, updates the alive bits, reports to the leader,
-    /// and checks the backends. `announces` says whether this node may still announce routes to VIPs.
+    /// Runs one agent tick: measures this host, sends the keepalive to XDP, updates the alive bits, checks the backends,
+    /// and reports to the leader. `announces` says whether this node may still announce routes to VIPs.
     fn run_tick(&mut self, announces: bool) {
-        // Else the first report of an agent would say that all backends are healthy.
-        if self.backends.checked().is_none() {
-            self.update_backends();
-        }
         self.measure_host();
-        let Self { data_plane, cluster, backends, upgrade, .. } = self;
-        let Cluster { liveness, messaging, consensus, .. } = cluster;
+        let Cluster { liveness, messaging, consensus, .. } = &mut self.cluster;
         // If the maps cannot be read, a VIP may still be there.
-        let holds_none = || vip::held(&data_plane.maps).is_ok_and(|held| held.is_empty());
+        let holds_none = || vip::held(&self.data_plane.maps).is_ok_and(|held| held.is_empty());
         let has_withdrawn = liveness.controller.drains() && !announces && holds_none();
         let reconciler = consensus.as_mut().map(|consensus| &mut consensus.reconciler);
-        let report = liveness.tick(&data_plane.desired, messaging.as_mut(), reconciler);
-        let (mut is_quiet, reported) = (liveness.controller.all_serve(), backends.checked());
-        if let (Some(consensus), Some(report)) = (consensus, report) {
-            is_quiet &= report.resynced == report.installed;
-            let report = NodeReport { has_withdrawn, turn: upgrade.report(), ..report };
-            is_quiet &= !consensus.report(backends.report(&data_plane.desired, report));
-        }
-        self.quiet_since = is_quiet.then(|| (Time::now(), reported));
+        let report = liveness.tick(&self.data_plane.desired, messaging.as_mut(), reconciler);
+        let mut is_quiet = liveness.controller.all_serve();
+
+        // Before the report, since the leader takes it as proof that a stopped backend is fenced here.
         self.update_backends();
+        if let (Some(consensus), Some(report)) = (&mut self.cluster.consensus, report) {
+            let is_syncing = report.resynced != report.installed;
+            let report = NodeReport { has_withdrawn, turn: self.upgrade.report(), ..report };
+            let was_due = consensus.send_report_if_due(self.backends.policy.complete_report(report));
+            is_quiet = is_quiet && !is_syncing && !was_due;
+        }
+        self.quiet =
+            is_quiet.then(|| Quiet { since: Time::now(), path_changes: self.cluster.liveness.paths.changes() });
     }
 
     /// Returns whether the next agent tick can skip the peers.
     fn is_quiet(&self) -> bool {
-        let changes = Some(self.cluster.liveness.paths.changes());
-        self.quiet_since.is_some_and(|(at, reported)| at.elapsed() < PEERS_INTERVAL && reported == changes)
+        let changes = self.cluster.liveness.paths.changes();
+        self.quiet.as_ref().is_some_and(|quiet| quiet.since.elapsed() < PEERS_INTERVAL && quiet.path_changes == changes)
     }
 
     /// Runs one agent tick without the peers.
@@ -162,24 +164,7 @@ impl Agent {
         let Self { config, data_plane, host, cluster, backends, .. } = self;
         let Cluster { liveness, messaging, .. } = cluster;
         let of_host = host.measure(&config.in_force, data_plane, messaging.as_ref(), || liveness.heard_first());
-        liveness.controller.set_condition(backends.lower_report(of_host, &data_plane.desired, &liveness.paths));
-    }
-
-    /// Checks the backends, and applies their states.
-    fn update_backends(&mut self) {
-        let has_majority = self.cluster.consensus.as_ref().is_some_and(ConsensusClient::has_majority);
-        let (state, paths) = (self.cluster.state(), &self.cluster.liveness.paths);
-        if let Some(state) = &state {
-            let (liveness, me) = (&self.cluster.liveness, self.config.in_force.node.id);
-            let voters = || {
-                let (alive, ahead) =
-                    (liveness.maps.alive(), liveness.controller.ahead(&liveness.maps, Some(state.index)));
-                Voters::new(state, |id| id == me || alive.is_alive(id.0), ahead)
-            };
-            self.backends.contact.observe(has_majority, voters, Time::now());
-        }
-        let DataPlane { desired, maps, .. } = &mut self.data_plane;
-        self.backends.update(desired, paths, state.as_deref(), has_majority, maps, &self.events);
+        liveness.controller.set_condition(backends.lower_report(of_host, Time::now()));
     }
 
     /// Returns what this node knows about the cluster, for VIP failover.
@@ -196,7 +181,7 @@ impl Agent {
     /// Describes what works only by a detour or a stand-in. The cluster is not redundant then.
     fn half_failures(&self) -> Vec<String> {
         let mut failures = self.floating_half_failures();
-        let unreached = Vec::from_iter(self.backends.unreached());
+        let unreached = self.unreached_backends();
         if !unreached.is_empty() {
             failures.push(format!("does not reach {}", summary(&unreached)));
         }
@@ -272,33 +257,24 @@ impl Agent {
         }
     }
 
-    /// Updates the progress of draining backends.
-    fn update_drains(&mut self) {
-        let Some(state) = self.cluster.state() else { return };
-        let (alive, messaging) = (self.cluster.liveness.maps.alive(), self.cluster.messaging.as_ref());
-        let (config, desired) = (&self.config.in_force, &self.data_plane.desired);
-        self.drains.update(config, desired, &state, &alive, messaging, &self.events.event_log);
-    }
-
     /// Uses the result of the last scan of the flow tables, and requests the next one.
     fn update_flow_scan(&mut self) {
-        let (draining, alive) = (self.drains.countable().collect(), self.cluster.liveness.maps.alive());
+        let (draining, alive) =
+            (self.backends.drains.countable(Time::now()).map(|id| id.0).collect(), self.cluster.liveness.maps.alive());
         let is_migrating = self.cluster.consensus.as_ref().is_some_and(ConsensusClient::is_migrating);
         let Some(scan) = self.data_plane.scan_flows(draining, is_migrating, &alive) else { return };
-        self.quiet_since = None;
+        self.quiet = None;
         if let Some(consensus) = &mut self.cluster.consensus
             && let Err(error) =
                 consensus.reconciler.set_old_flows(&scan, &self.data_plane.maps, &self.data_plane.desired)
         {
             tracing::error!("cannot check migrating Maglev entries for old flows: {:#}", anyhow::Error::new(error));
         }
-        self.backends.diversions.note_scan(&scan, &self.data_plane.desired, Time::now());
+        self.backends.handle_scan(&scan, Time::now());
         if self.data_plane.collect_garbage(&scan) {
             // Removed backends need no checks after their last flow.
-            self.backends.forget();
             self.parts.mark(Part::Checks);
         }
-        self.drains.set_served(scan.served);
     }
 
     /// Writes changes to the event log, and logs errors of the BPF programs. `all` includes counters that need no check in

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use redirector_base::breaker::{Breaker, Breakers};
+use redirector_base::clock::Time;
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::netlink;
 use redirector_config::{ConfigFiles, XdpMode};
@@ -12,8 +13,7 @@ use redirector_dataplane::desired::host_addresses;
 use redirector_health::doctor::latency_check;
 use tokio::task::JoinSet;
 
-use super::backends::BackendTracker;
-use super::backends::drain::BackendDrains;
+use super::backends::Backends;
 use super::change::active::ActiveConfig;
 use super::change::store;
 use super::data_dir::{self, DISK};
@@ -45,13 +45,13 @@ impl Agent {
         parts.record(Part::Checks, cluster.liveness.start_error.take().map_or(Ok(()), Err));
         let observer = Observer::start(&config.in_force, &host.breakers, &event_log)?;
         let upgrade = Upgrade::start(Path::new(files.node_file()), &config.in_force.node, &event_log);
+        let backends = Backends::new(&data_plane.desired, Time::now());
         Ok(Self {
             config,
             data_plane,
             host,
             cluster,
-            backends: BackendTracker::default(),
-            drains: BackendDrains::default(),
+            backends,
             last_abort: None,
             drills: Drills::default(),
             drops: DropWatch::default(),
@@ -61,7 +61,7 @@ impl Agent {
             events: EventRecorder::new(event_log),
             observer,
             upgrade,
-            quiet_since: None,
+            quiet: None,
             vips: None,
             parts,
             jobs: JoinSet::new(),

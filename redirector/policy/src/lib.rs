@@ -9,12 +9,14 @@
 //! | [`vip`] | which node holds a VIP |
 //! | [`lease`] | which instance of a standby group is active |
 //! | [`lifecycle`] | when a supervised application is started, promoted, demoted and killed |
+//! | [`event`] | the changes that the event log, hooks and the outage log subscribe to |
 //! | [`codec`], [`version`] | the frame of all that is stored or sent, and its version |
 #![deny(missing_docs, unsafe_code)]
 
 pub mod access;
 pub mod backend;
 pub mod codec;
+pub mod event;
 pub mod flap_damping;
 pub mod lease;
 pub mod lifecycle;

@@ -10,6 +10,8 @@ use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::service::CANARY_CLIENTS;
 use redirector_ebpf::tables::{BackendState, Diversion};
+use redirector_policy::backend::overlay::Overlay;
+use redirector_policy::backend::{BackendId, ServiceId};
 
 use super::ranks;
 
@@ -19,8 +21,8 @@ fn with_canary(canary_share: u16) -> MemoryTables {
     ranks([1, 0, 0, 0])(&mut tables);
     let (home_pool, canary_pool) = (pool(&tables, "l2"), pool(&tables, "ranked"));
     let diversion = Diversion { home_pool, canary_pool, canary_share, ..Diversion::default() };
-    let diversions = BTreeMap::from([(service(&tables), diversion)]);
-    tables.desired.divert(diversions, &BTreeSet::new());
+    let diversions = BTreeMap::from([(ServiceId(service(&tables)), diversion)]);
+    tables.desired.set_overlay(Overlay { diversions, ..Overlay::default() });
     tables.service_cache = tables.desired.service_cache();
     tables
 }
@@ -65,7 +67,7 @@ fn open_connections_stay_on_their_side() {
     let mut tables = with_canary(10_000);
     let (older, during) = (from("192.0.2.7", 2000), from("192.0.2.7", 2001));
     assert!(!reaches_canary(&tables, &older) && reaches_canary(&tables, &during.clone().syn()));
-    tables.desired.diversions.values_mut().for_each(|diversion| diversion.canary_share = 0);
+    tables.desired.overlay.diversions.values_mut().for_each(|diversion| diversion.canary_share = 0);
     assert!(!reaches_canary(&tables, &older) && reaches_canary(&tables, &during));
 }
 
@@ -74,7 +76,7 @@ fn own_pool_serves_while_the_canary_is_down() {
     let mut tables = with_canary(10_000);
     let ranked = pool(&tables, "ranked");
     let backends = tables.desired.backends.iter().filter(|(_, backend)| backend.pool == ranked);
-    let states = backends.map(|(id, _)| (*id, BackendState::Fenced)).collect();
-    tables.desired.backend_states = states;
+    let states = backends.map(|(id, _)| (BackendId(*id), BackendState::Fenced)).collect();
+    tables.desired.overlay.states = states;
     assert_eq!(chosen(&tables, "192.0.2.7").len(), 0);
 }

@@ -8,6 +8,7 @@ use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState};
 use redirector_ebpf::tables::{BackendState, MaglevEntry};
+use redirector_policy::backend::BackendId;
 
 use super::ranks;
 
@@ -100,7 +101,7 @@ fn change_state(tables: &mut MemoryTables, state: BackendState) {
     let previous = backend(tables, "l2/a");
     let maglev_entry = MaglevEntry::new(backend(tables, "l2/b"), previous, true);
     set_maglev_entries(tables, "l2", maglev_entry);
-    tables.desired.backend_states.insert(previous, state);
+    tables.desired.overlay.states.insert(BackendId(previous), state);
 }
 
 /// The previous backend of the Maglev entries is down, and its clients must get a TCP reset.
@@ -210,7 +211,7 @@ fn closed_and_fenced_backends_reject_clients() {
         for packet in [https(1).syn(), https(1), sip(1), https6(1).syn(), https6(1), sip6(1)] {
             assert_eq!(send(&tables, &packet.bytes()).verdict.reason, Served);
         }
-        tables.desired.backend_states = tables.desired.backends.keys().map(|id| (*id, state)).collect();
+        tables.desired.overlay.states = tables.desired.backends.keys().map(|id| (BackendId(*id), state)).collect();
         if state == BackendState::Paused {
             for packet in [https(1), https(3).syn(), sip(1), http(1)] {
                 assert_eq!(send(&tables, &packet.bytes()).verdict.reason, Reason::ForwardedFinal);

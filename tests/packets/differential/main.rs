@@ -28,6 +28,7 @@ use redirector_ebpf::tables::flow::FlowEntry;
 use redirector_ebpf::tables::path::alive;
 use redirector_ebpf::tables::service::option;
 use redirector_ebpf::tables::{BackendState, MaglevEntry, SegmentId, XdpInterface};
+use redirector_policy::backend::BackendId;
 
 const SEEDS: u64 = 8;
 const PACKETS: usize = 15_000;
@@ -85,8 +86,8 @@ fn randomize(tables: &mut MemoryTables, random: &mut Random) {
     });
     tables.held = held.collect();
     let backends = tables.desired.backends.clone();
-    let states = backends.keys().map(|id| (*id, BackendState::from_number(random.below(24) as u32)));
-    tables.desired.backend_states = states.collect();
+    let states = backends.keys().map(|id| (BackendId(*id), BackendState::from_number(random.below(24) as u32)));
+    tables.desired.overlay.states = states.collect();
     // Iterate over the ordered map: the order in a hash map would make a seed unrepeatable.
     for id in tables.desired.pools.keys() {
         let pool = tables.pools.get_mut(id).expect("the pool exists");

@@ -10,6 +10,7 @@ use redirector_ebpf::pipeline::{self, PacketContext};
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::path::alive;
 use redirector_ebpf::tables::{BackendState, MaglevEntry};
+use redirector_policy::backend::BackendId;
 
 const SEEDS: u64 = 36;
 const PACKETS: usize = 3_000;
@@ -43,8 +44,8 @@ fn tables(seed: u64, family: Family, me: u8) -> MemoryTables {
         tables.neighbours.borrow_mut().remove(id);
     }
     let backends: Vec<(u16, u16)> = tables.desired.backends.iter().map(|(id, backend)| (*id, backend.pool)).collect();
-    let states = backends.iter().map(|(id, _)| (*id, BackendState::from_number(random.below(24) as u32)));
-    tables.desired.backend_states = states.collect();
+    let states = backends.iter().map(|(id, _)| (BackendId(*id), BackendState::from_number(random.below(24) as u32)));
+    tables.desired.overlay.states = states.collect();
     node::divert_randomly(&mut tables, random);
     for (id, pool) in tables.desired.pools.keys().map(|id| (*id, tables.pools[id])).collect::<Vec<_>>() {
         let mut own: Vec<u16> = backends.iter().filter(|(_, of)| *of == id).map(|(backend, _)| *backend).collect();

@@ -9,6 +9,7 @@ use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState, LASTING, WAYS};
 use redirector_ebpf::tables::{BackendState, MaglevEntry};
+use redirector_policy::backend::BackendId;
 
 /// Node 1 as the only owner, with a flow table of two main buckets.
 fn small() -> MemoryTables {
@@ -193,7 +194,7 @@ fn connection_without_room_goes_where_its_later_packets_go() {
         (0..100).for_each(|_| _ = connect(&tables, &flow(&mut random, false)));
         let [previous, current, expected] = ["l2/a", "l2/b", expected].map(|name| node::backend(&tables, name));
         node::set_maglev_entries(&mut tables, "l2", MaglevEntry::new(current, previous, true));
-        tables.desired.backend_states.insert(previous, state);
+        tables.desired.overlay.states.insert(BackendId(previous), state);
         assert_eq!(connect(&tables, &flow(&mut random, false)), [expected; 2], "{state:?}");
     }
 }

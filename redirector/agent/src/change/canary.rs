@@ -19,8 +19,8 @@ pub(crate) type LastAbort = Option<(ConfigVersion, Time)>;
 impl Agent {
     /// On the leader: proposes to remove a canary that fails its checks.
     pub(crate) async fn check_canaries(&mut self) {
-        let Some((service, failed)) = self.backends.failed_canary(&self.data_plane.desired) else { return };
-        let (service, failed, version) = (service.to_owned(), failed.to_owned(), self.config.saved.version);
+        let Some((service, failed)) = self.backends.policy.failed_canary() else { return };
+        let (service, version) = (service.to_owned(), self.config.saved.version);
         let status = self.cluster.consensus.as_ref().map(|consensus| consensus.overview().status);
         let is_pending = self.last_abort.is_some_and(|(tried, at)| tried == version && at.elapsed() < RETRY);
         if is_pending || !status.is_some_and(|status| status.role == Role::Leader && status.has_quorum) {

@@ -166,7 +166,7 @@ impl Agent {
         let addresses: Vec<_> = interfaces.iter().flat_map(|interface| interface.addresses.clone()).collect();
         let mut warnings = redirector_config::warnings(&next, &addresses);
         let hops = rules::new_next_hops(&self.config.in_force, &next, &interfaces);
-        warnings.extend(self.backends.panics_after(&next, &self.data_plane.desired));
+        warnings.extend(self.panic_warnings(&next));
         warnings.extend(rules::lost_pools(&self.data_plane.desired, &next));
         warnings.extend(rules::removals(&self.config.in_force, &next));
         warnings.extend(self.config.warning_about_file(&next));

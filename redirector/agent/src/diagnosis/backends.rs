@@ -62,7 +62,7 @@ impl Agent {
         };
         // A replica fails the probe that asks for the primary.
         let is_normal = |problem: &ClusterProblem| {
-            problem.kind == ProblemKind::BackendDown && self.backends.is_standby(&problem.subject)
+            problem.kind == ProblemKind::BackendDown && self.backends.policy.summary().is_standby(&problem.subject)
         };
         faulty.iter().filter_map(problems_of).flatten().filter(|problem| !is_normal(problem)).collect()
     }

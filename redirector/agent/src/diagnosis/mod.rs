@@ -73,7 +73,7 @@ impl Agent {
         problems.extend(self.dns_problems());
         problems.extend(self.vip_conflicts());
         problems.extend(self.exposure());
-        for service in self.backends.down_services().iter().take(PROBLEMS_PER_KIND) {
+        for service in self.backends.policy.summary().down_services.iter().take(PROBLEMS_PER_KIND) {
             let cause = "no backend of its pool passes the checks";
             problems.push(ClusterProblem::new(ProblemKind::ServiceDown, service, cause, "redirector get backends"));
         }

@@ -10,6 +10,7 @@ mod failover_times;
 #[cfg(test)]
 mod golden;
 mod ledger;
+pub(crate) mod log;
 mod observer;
 mod reader;
 mod store;

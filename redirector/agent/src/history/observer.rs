@@ -1,17 +1,22 @@
-//! Finds out what has changed about nodes, backends, services and VIPs. The event log, the ledger and the hooks all learn
-//! it here, so they agree.
+//! Finds out what has changed about nodes, backends, services and VIPs, and delivers each [`Event`] to its subscribers.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use redirector_base::breaker::Breakers;
-use redirector_base::event_log::{EventLog, Fact, FactKind, Kind};
+use redirector_base::clock::Time;
+use redirector_base::event_log::EventLog;
 use redirector_base::moment::Moment;
 use redirector_base::node::{NodeId, name};
 use redirector_config::{Config, ConfigVersion, HookEvent, Prefix};
 use redirector_dataplane::maps::peers::LivenessTables as _;
+use redirector_ebpf::tables::names::kind;
 use redirector_health::heartbeat::PeerState;
+use redirector_policy::backend::BackendId;
+use redirector_policy::backend::summary::BackendSummary;
+use redirector_policy::event::{Detection, Event};
 use redirector_policy::state::{ClusterState, LogIndex, ServingState};
 
 use super::NodeHistory;
@@ -19,7 +24,6 @@ use super::ledger::Ledger;
 use super::reader::EventReader;
 use super::store::{self, LedgerWriter};
 use super::takeovers::Takeovers;
-use crate::change::outcome::summary;
 use crate::data_dir::DISK;
 use crate::hooks::Hooks;
 use crate::member::Cluster;
@@ -49,26 +53,24 @@ pub(crate) struct Observer {
     /// `None` until the agent has settled.
     observed_at: Option<u64>,
     save_at: u64,
-    /// The version in force, and since when.
+    /// The running version, and since when.
     version: Option<(ConfigVersion, u64)>,
-    has_majority: bool,
-    /// Log index of the last committed state, and the nodes that are not down in it.
-    present: (LogIndex, BTreeSet<NodeId>),
-    /// Nodes that are committed as down. Without a majority, also the suspect ones.
+    /// Whether this node has a quorum. `None` until consensus has reported.
+    quorum: Option<bool>,
+    /// Log index of the last committed state.
+    index: LogIndex,
+    /// The nodes that are not down in it.
+    present: BTreeSet<NodeId>,
+    /// Nodes that are committed as down. Without a quorum, also the suspect ones.
     down_nodes: BTreeSet<NodeId>,
     /// Until when to look whether the cluster is redundant again.
     degraded_until: u64,
-    /// The tracker's revision of the next three.
-    revision: u64,
-    /// Backends that this node does not reach, or that are down.
-    troubled_backends: BTreeSet<String>,
-    down_backends: BTreeSet<String>,
-    down_services: BTreeSet<String>,
+    backends: Arc<BackendSummary>,
     takeovers: Takeovers,
 }
 
 impl Observer {
-    /// Reads the ledger, and starts the hooks.
+    /// Reads the outage log, and starts the hooks.
     pub(crate) fn start(config: &Config, breakers: &Breakers, event_log: &EventLog) -> Result<Self> {
         let mut ledger = store::read(&config.node.data_dir, event_log);
         ledger.end_span();
@@ -83,30 +85,44 @@ impl Observer {
             observed_at: None,
             save_at: u64::MAX,
             version: None,
-            has_majority: false,
+            quorum: None,
+            index: LogIndex::NONE,
             present: Default::default(),
             down_nodes: BTreeSet::new(),
             degraded_until: 0,
-            revision: 0,
-            troubled_backends: BTreeSet::new(),
-            down_backends: BTreeSet::new(),
-            down_services: BTreeSet::new(),
+            backends: Arc::default(),
             takeovers: Takeovers::default(),
         })
     }
 
-    /// Adds the events on the disk to a history, and answers with it.
+    /// Adds the events on the disk to a history, and responds with it.
     pub(crate) fn answer_with_events(&self, history: NodeHistory, answer: Reply) {
         self.reader.answer(history, answer);
     }
 
-    /// Stores the ledger for the next agent.
+    /// Stores the outage log for the next agent.
     pub(crate) fn end(&mut self) {
         self.ledger.outages.append(&mut self.takeovers.in_doubt);
         if self.observed_at.is_some() {
             self.save(Moment::now());
         }
         self.writer.take().into_iter().for_each(LedgerWriter::end);
+    }
+
+    /// The outage log as a subscriber.
+    fn count_downtime(&mut self, event: &Event, now: Moment) {
+        match event {
+            // The first span begins with the services that are down then.
+            _ if self.observed_at.is_none() => return,
+            Event::ServicesDown(services) => {
+                // The spans of the last agent may be near, but this one knows nothing from before it has settled.
+                let settled_at = self.started_at + SETTLING_MS;
+                self.ledger.open(services.iter().map(|(name, at)| (name.clone(), at.as_millis().max(settled_at))), now);
+            }
+            Event::ServicesBack { up, removed } => self.ledger.close(&up.iter().chain(removed).cloned().collect()),
+            _ => return,
+        }
+        self.save_at = 0;
     }
 
     fn save(&mut self, now: Moment) {
@@ -117,31 +133,43 @@ impl Observer {
 }
 
 impl Agent {
-    /// Records what has changed since the last call. `all` includes what needs no check in each tick.
+    /// Publishes what has changed since the last call. `all` includes what needs no check in each tick.
     pub(crate) fn observe(&mut self, all: bool) {
         let now = Moment::now();
         // A node in a drill sees faults that do not exist. They must run no hooks, and count as no downtime.
         if self.drills.is_away() {
-            return self.observe_vips(now);
+            self.observe_vips(now);
+            return self.deliver_events(now);
         }
         self.observe_time(now);
         self.observe_version(now);
+        self.observe_quorum();
         self.observe_nodes(now);
         self.observe_vips(now);
-        if self.observer.revision != self.backends.revision() {
-            self.observer.revision = self.backends.revision();
-            self.observe_backends(now);
-            self.observe_services(now);
+        if !Arc::ptr_eq(&self.observer.backends, self.backends.policy.summary()) {
+            let before = std::mem::replace(&mut self.observer.backends, self.backends.policy.summary().clone());
+            self.observe_backends(&before);
+            self.observe_services(&before);
         }
+        self.deliver_events(now);
+
         if all {
             self.observe_redundancy(now);
-            for outage in self.observer.takeovers.confirm(now, self.backends.cut_off_at_ms()) {
+            for outage in self.observer.takeovers.confirm(now, self.backends.policy.isolated_at().map(Time::as_millis))
+            {
                 self.observer.ledger.outages.push(outage);
                 self.observer.save_at = 0;
             }
             if now.uptime_ms >= self.observer.save_at {
                 self.observer.save(now);
             }
+        }
+    }
+
+    fn deliver_events(&mut self, now: Moment) {
+        for event in self.events.undelivered.drain(..) {
+            self.observer.hooks.handle(&event);
+            self.observer.count_downtime(&event, now);
         }
     }
 
@@ -159,9 +187,9 @@ impl Agent {
             events: Vec::new(),
             failing: nodes
                 .chain(stood_in)
-                .chain(observer.troubled_backends.union(&observer.down_services).cloned())
+                .chain(observer.backends.backends.keys().chain(&observer.backends.down_services).cloned())
                 .collect(),
-            has_majority: observer.has_majority,
+            has_majority: observer.quorum == Some(true),
             ledger: observer.ledger.clone(),
         }
     }
@@ -173,7 +201,7 @@ impl Agent {
             return;
         }
         let before = observer.observed_at.replace(now.uptime_ms);
-        let down = observer.down_services.iter().map(|service| (service.clone(), now.uptime_ms));
+        let down = observer.backends.down_services.iter().map(|service| (service.clone(), now.uptime_ms));
         match before {
             Some(before) if now.uptime_ms <= before + PAUSE_MS => return observer.ledger.advance(now),
             Some(_) => observer.ledger.resume(down, now),
@@ -194,13 +222,15 @@ impl Agent {
             return;
         }
         self.observer.version = Some((version, now.uptime_ms));
-        self.observer.hooks.notify(HookEvent::VersionInstalled, [version.to_string()]);
+        self.events.publish(Event::VersionInstalled(version));
+        // Hooks get it as a change, before they get it as a part of the present state.
+        self.deliver_events(now);
         if self.observer.observed_at.is_some() {
             self.publish_present(now);
         }
     }
 
-    /// Gives the ledger and the hooks the objects of the configuration in force.
+    /// Gives the outage log and the hooks the objects of the running configuration.
     fn publish_present(&mut self, now: Moment) {
         let services = self.config.in_force.services.iter().map(|service| &service.name);
         self.observer.ledger.set_services(services, now);
@@ -215,7 +245,7 @@ impl Agent {
         let (config, observer) = (&self.config.in_force, &self.observer);
         let mut state = vec![
             (VersionInstalled, self.config.saved.version_in_force().to_string()),
-            (if observer.has_majority { MajorityBack } else { MajorityLost }, String::new()),
+            (if observer.quorum == Some(true) { MajorityBack } else { MajorityLost }, String::new()),
         ];
         if let Ok(held) = vip::held(&self.data_plane.maps) {
             let vips = config.vips.iter().filter(|vip| vip.has_holder()).map(|vip| vip.address.address());
@@ -226,61 +256,74 @@ impl Agent {
             state.push((if observer.down_nodes.contains(&node) { NodeDown } else { NodeUp }, name(node)));
         }
         for service in config.services.iter().map(|service| service.name.clone()) {
-            state.push((if observer.down_services.contains(&service) { ServiceDown } else { ServiceUp }, service));
+            state.push((
+                if observer.backends.down_services.contains(&service) { ServiceDown } else { ServiceUp },
+                service,
+            ));
         }
         for pool in &config.pools {
             let backends = pool.backends.iter().chain(self.config.saved.resolved.added_to(pool));
             for backend in backends.map(|backend| format!("{}/{}", pool.name, backend.name)) {
-                state.push((if observer.down_backends.contains(&backend) { BackendDown } else { BackendUp }, backend));
+                state.push((if observer.backends.is_down(&backend) { BackendDown } else { BackendUp }, backend));
             }
         }
         state
     }
 
+    fn observe_quorum(&mut self) {
+        let before = std::mem::replace(&mut self.observer.quorum, self.events.quorum());
+        match (before, self.observer.quorum) {
+            (Some(true), Some(false)) => self.events.publish(Event::QuorumLost),
+            (Some(false), Some(true)) => self.events.publish(Event::QuorumRestored),
+            _ => {}
+        }
+    }
+
     fn observe_nodes(&mut self, now: Moment) {
-        let (state, has_majority) = (self.cluster.state().unwrap_or_default(), self.events.has_quorum());
-        if self.observer.present.0 != state.index {
-            self.observe_commits(&state, now);
+        let state = self.cluster.state().unwrap_or_default();
+        let suspects: BTreeSet<NodeId> = self.cluster.liveness.controller.peers_in(&[PeerState::Suspect]).collect();
+        if self.observer.index != state.index {
+            self.observe_commits(&state, &suspects);
         }
-        let (observer, controller) = (&mut self.observer, &self.cluster.liveness.controller);
-        if std::mem::replace(&mut observer.has_majority, has_majority) != has_majority {
-            let event = if has_majority { HookEvent::MajorityBack } else { HookEvent::MajorityLost };
-            observer.hooks.notify(event, [String::new()]);
+
+        let observer = &mut self.observer;
+        let mut down = BTreeSet::new();
+        for node in state.members.keys().copied().filter(|id| state.is_node(*id)) {
+            let was_down = observer.down_nodes.contains(&node);
+            let is_down = if was_down {
+                // It stays down while it syncs, and while a new quorum has not committed its death yet.
+                !state.is_up(node) || suspects.contains(&node)
+            } else {
+                !observer.present.contains(&node) || observer.quorum != Some(true) && suspects.contains(&node)
+            };
+            if is_down != was_down {
+                self.events.publish(if is_down { Event::NodeDown(node) } else { Event::NodeUp(node) });
+            }
+            down.extend(is_down.then_some(node));
         }
-        let silent: BTreeSet<NodeId> = controller.peers_in(&[PeerState::Suspect]).collect();
-        // A node that is down stays so while it syncs, and while a new majority has not committed it yet.
-        let is_down = |id: &NodeId| match observer.down_nodes.contains(id) {
-            true => !state.is_up(*id) || silent.contains(id),
-            false => !observer.present.1.contains(id) || !has_majority && silent.contains(id),
-        };
-        let down: BTreeSet<NodeId> =
-            state.members.keys().copied().filter(|id| state.is_node(*id)).filter(is_down).collect();
-        let back = observer.down_nodes.difference(&down).filter(|id| state.members.contains_key(id));
-        observer.hooks.notify(HookEvent::NodeUp, back.map(|id| name(*id)));
-        observer.hooks.notify(HookEvent::NodeDown, down.difference(&observer.down_nodes).map(|id| name(*id)));
-        if down != observer.down_nodes || silent.iter().any(|id| !down.contains(id)) {
+        if down != observer.down_nodes || !suspects.is_subset(&down) {
             observer.degraded_until = now.uptime_ms + REDUNDANCY_WATCH_MS;
         }
         observer.down_nodes = down;
     }
 
-    /// Logs the nodes that a new committed state has as down.
-    fn observe_commits(&mut self, state: &ClusterState, now: Moment) {
+    /// Publishes the nodes that a new committed state has as down.
+    fn observe_commits(&mut self, state: &ClusterState, suspects: &BTreeSet<NodeId>) {
         let (down, present): (BTreeSet<NodeId>, _) =
             state.members.keys().partition(|id| state.members[id].serving_state == ServingState::Down);
-        let (_, before) = std::mem::replace(&mut self.observer.present, (state.index, present));
+        let before = std::mem::replace(&mut self.observer.present, present);
+        self.observer.index = state.index;
         // A new agent goes through commits that were made without it.
         if self.observer.observed_at.is_none() {
             return;
         }
-        let is_suspect = |id| self.cluster.liveness.controller.peers_in(&[PeerState::Suspect]).any(|peer| peer == id);
         for &node in down.intersection(&before).filter(|id| **id != self.config.in_force.node.id) {
-            let mut fact = Fact::new(FactKind::NodeDown, [name(node)]);
-            if is_suspect(node) {
-                fact.silent_ms = now.uptime_ms.saturating_sub(self.cluster.liveness.silence(node).heard_at_ms);
-                self.events.failover_times.committed.record(fact.silent_ms);
+            let last_seen =
+                suspects.get(&node).map(|_| Time::from_millis(self.cluster.liveness.silence(node).heard_at_ms));
+            if let Some(last_seen) = last_seen {
+                self.events.failover_times.committed.record(last_seen.elapsed().as_millis() as u64);
             }
-            self.events.event_log.note_fact(Kind::Peer, Some(node), "committed as down", fact);
+            self.events.publish(Event::NodeEjected { node, last_seen });
         }
     }
 
@@ -291,81 +334,90 @@ impl Agent {
         let status = self.cluster.consensus_status(self.config.in_force.node.id, &self.config_answer(), &self.view());
         if status.is_some_and(|status| status.redundant) {
             self.observer.degraded_until = 0;
-            let fact = Fact::new(FactKind::Redundant, []);
-            self.events.event_log.note_fact(Kind::Consensus, None, "each slot and VIP has a second node again", fact);
+            self.events.publish(Event::Redundant);
         }
     }
 
     fn observe_vips(&mut self, now: Moment) {
         for change in self.vips.iter().flat_map(vip::Vips::changes) {
-            let event = if change.is_held { HookEvent::VipAcquired } else { HookEvent::VipReleased };
-            self.observer.hooks.notify(event, [change.vip.to_string()]);
+            // The VIP thread has logged it, with the exact time.
+            let event = if change.is_held { Event::VipAcquired(change.vip) } else { Event::VipReleased(change.vip) };
+            self.events.undelivered.push(event);
             self.observer.takeovers.observe(change, now, &self.config.in_force, &self.cluster, &mut self.events);
         }
     }
 
-    fn observe_backends(&mut self, now: Moment) {
-        let (config, desired, paths) = (&self.config.in_force, &self.data_plane.desired, &self.cluster.liveness.paths);
-        let (observer, event_log) = (&mut self.observer, &self.events.event_log);
-        let (troubled, down) = (self.backends.troubled_backends(), self.backends.down_backends());
-        let new: Vec<String> = troubled.difference(&observer.troubled_backends).cloned().collect();
-        let alive_at = new.iter().filter_map(|backend| self.backends.backend_alive_at_ms(backend, desired, paths));
-        if let Some(alive_at) = alive_at.min() {
-            let silent_ms = now.uptime_ms.saturating_sub(alive_at);
-            let (what, services) =
-                (format!("{}: suspected, no path works", summary(&new)), services_of_backends(config, &new));
-            let fact = Fact { services, silent_ms, ..Fact::new(FactKind::BackendSuspected, new) };
-            event_log.note_fact(Kind::Backend, None, what, fact);
+    fn observe_backends(&mut self, before: &BackendSummary) {
+        let present = self.observer.backends.clone();
+        let backends = keys_not_in(&present.backends, &before.backends);
+        if let Some(last_seen) = backends.iter().filter_map(|backend| self.backend_last_seen(backend)).min() {
+            let services = services_of_backends(&self.config.in_force, &backends);
+            let fault = Detection { last_seen, detected_at: Time::now(), services };
+            self.events.publish(Event::BackendsSuspected { backends, fault });
         }
-        let back: Vec<String> = observer.troubled_backends.difference(&troubled).cloned().collect();
-        if !back.is_empty() {
-            let what = format!("{}: no longer suspect", summary(&back));
-            event_log.note_fact(Kind::Backend, None, what, Fact::new(FactKind::BackendBack, back));
+        for event in present.decisions_since(before, |backend| self.configured_backend(backend).is_some()) {
+            self.events.publish(event);
         }
-        let is_configured = |backend: &&String| {
-            let id = backend.split_once('/').and_then(|(pool, backend)| desired.backend_id(pool, backend));
-            id.is_some_and(|id| desired.backends.contains_key(&id))
-        };
-        let up = observer.down_backends.difference(&down).filter(is_configured);
-        observer.hooks.notify(HookEvent::BackendUp, up.cloned());
-        observer.hooks.notify(HookEvent::BackendDown, down.difference(&observer.down_backends).cloned());
-        (observer.troubled_backends, observer.down_backends) = (troubled, down);
+        let recovered = keys_not_in(&before.backends, &present.backends);
+        if !recovered.is_empty() {
+            self.events.publish(Event::BackendsRecovered(recovered));
+        }
     }
 
-    fn observe_services(&mut self, now: Moment) {
-        let (desired, paths) = (&self.data_plane.desired, &self.cluster.liveness.paths);
-        let (observer, event_log, down) = (&mut self.observer, &self.events.event_log, self.backends.down_services());
-        let back: BTreeSet<String> = observer.down_services.difference(down).cloned().collect();
-        if !back.is_empty() {
-            observer.ledger.close(&back);
-            let configured = self.config.in_force.services.iter().map(|service| &service.name);
-            observer.hooks.notify(HookEvent::ServiceUp, configured.filter(|service| back.contains(*service)).cloned());
-            let fact = Fact::new(FactKind::ServiceBack, back);
-            event_log.note_fact(Kind::Service, None, format!("{}: no longer down", summary(&fact.subjects)), fact);
+    fn observe_services(&mut self, before: &BackendSummary) {
+        let down = &self.observer.backends.down_services;
+        if !before.down_services.is_subset(down) {
+            let back = before.down_services.difference(down).cloned();
+            let (up, removed) =
+                back.partition(|name| self.data_plane.desired.registry.id(kind::SERVICE, name).is_some());
+            self.events.publish(Event::ServicesBack { up, removed });
         }
-        // The version in force may have taken the last working backend away, long after the others had failed.
-        let changed_at = observer.version.map_or(0, |(_, since)| since);
-        let alive_at = |service: &String| self.backends.service_alive_at_ms(service, desired, paths).max(changed_at);
-        let new: Vec<_> = down.difference(&observer.down_services).map(|one| (one.clone(), alive_at(one))).collect();
-        if let Some(alive_at) = new.iter().map(|(_, at)| *at).min() {
-            let fact = Fact::new(FactKind::ServiceDown, new.iter().map(|(service, _)| service.clone()));
-            let fact =
-                Fact { silent_ms: now.uptime_ms.saturating_sub(alive_at), services: fact.subjects.clone(), ..fact };
-            observer.hooks.notify(HookEvent::ServiceDown, fact.subjects.iter().cloned());
-            let what = format!("{}: down, no backend passes its checks", summary(&fact.subjects));
-            event_log.note_fact(Kind::Service, None, what, fact);
+
+        // The running version may have taken the last working backend away, long after the others had failed.
+        let changed_at = Time::from_millis(self.observer.version.map_or(0, |(_, since)| since));
+        let mut services = BTreeMap::new();
+        for service in down.difference(&before.down_services) {
+            services.insert(service.clone(), self.service_last_seen(service).unwrap_or_default().max(changed_at));
         }
-        if observer.observed_at.is_some() && observer.down_services != *down {
-            // The spans of the last agent may be near, but this one knows nothing about the time before it has settled.
-            let settled_at = observer.started_at + SETTLING_MS;
-            observer.ledger.open(new.into_iter().map(|(service, alive_at)| (service, alive_at.max(settled_at))), now);
-            observer.save_at = 0;
+        if !services.is_empty() {
+            self.events.publish(Event::ServicesDown(services));
         }
-        observer.down_services.clone_from(down);
+    }
+
+    fn configured_backend(&self, name: &str) -> Option<BackendId> {
+        let id = self.data_plane.desired.registry.id(kind::BACKEND, name)? as u16;
+        self.data_plane.desired.backends.contains_key(&id).then_some(BackendId(id))
+    }
+
+    /// Returns when a backend such as `web/b1` last passed its checks. `None` if this node reaches it.
+    fn backend_last_seen(&self, name: &str) -> Option<Time> {
+        let id = self.configured_backend(name)?;
+        let failure = self.backends.policy.records().get(&id)?.failure?;
+        Some(
+            self.cluster
+                .liveness
+                .paths
+                .alive_at(&self.data_plane.desired.backends[&id.0].paths, None)
+                .min(failure.since),
+        )
+    }
+
+    /// Returns when a backend of a service's pool or of its backup last passed the checks for the service.
+    fn service_last_seen(&self, name: &str) -> Option<Time> {
+        let desired = &self.data_plane.desired;
+        let service = desired.registry.id(kind::SERVICE, name)? as u16;
+        let own = desired.service_pools.get(&service)?;
+        let pools = [own].into_iter().chain(desired.backups.get(own)).filter_map(|pool| desired.pools.get(pool));
+        let backends = pools.flat_map(|pool| &pool.members).filter_map(|member| desired.backends.get(&member.id));
+        backends.map(|backend| self.cluster.liveness.paths.alive_at(&backend.paths, Some(service))).max()
     }
 }
 
-/// Returns the services whose packets pass a node that has just fallen silent. Those are all, except the stateless ones at
+fn keys_not_in<V>(one: &BTreeMap<String, V>, other: &BTreeMap<String, V>) -> Vec<String> {
+    one.keys().filter(|key| !other.contains_key(*key)).cloned().collect()
+}
+
+/// Returns the services whose packets pass a node that has just timed out. Those are all, except the stateless ones at
 /// VIPs that other nodes hold.
 pub(crate) fn services_of_node(config: &Config, cluster: &Cluster, node: NodeId) -> Vec<String> {
     let (Some(state), alive) = (cluster.followed(), cluster.liveness.maps.alive()) else { return Vec::new() };

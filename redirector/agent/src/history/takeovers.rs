@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use redirector_base::event_log::{Fact, FactKind, Kind};
+use redirector_base::clock::Time;
 use redirector_base::moment::Moment;
 use redirector_base::node::NodeId;
 use redirector_config::{Config, Prefix};
+use redirector_policy::event::{Detection, Event};
 use redirector_policy::vip::watch::SILENT_AFTER;
 
 use super::ledger::{OutageCause, RecordedOutage};
@@ -42,13 +43,7 @@ impl Takeovers {
         let HolderChange { vip, is_held, is_stand_in, at_ms, .. } = change;
         if !is_held {
             if self.stood_in.remove(&vip) {
-                let fact = Fact::new(FactKind::VipBack, [vip.to_string()]);
-                events.event_log.note_fact(
-                    Kind::Takeover,
-                    None,
-                    format!("this node no longer stands in for {vip}"),
-                    fact,
-                );
+                events.publish(Event::VipHandedBack(vip));
             }
             return;
         }
@@ -72,15 +67,9 @@ impl Takeovers {
         if is_stand_in {
             self.stood_in.insert(vip);
             // The suspicion comes before the takeover in a timeline.
-            let delay_ms = now.uptime_ms.saturating_sub(at_ms) + 1;
-            let fact = Fact::new(FactKind::VipSilent, [vip.to_string()]);
-            let fact = Fact { services, silent_ms: length_ms + delay_ms, delay_ms, ..fact };
-            events.event_log.note_fact(
-                Kind::Takeover,
-                None,
-                format!("the holder of {vip} does not answer for it"),
-                fact,
-            );
+            let detected_at = Time::from_millis(at_ms.saturating_sub(1));
+            let fault = Detection { last_seen: Time::from_millis(silence.heard_at_ms), detected_at, services };
+            events.publish(Event::VipUnreachable { vip, fault });
         }
     }
 

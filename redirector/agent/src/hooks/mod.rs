@@ -15,7 +15,9 @@ use outbox::Outbox;
 use redirector_base::breaker::{Breaker, Breakers, Policy};
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::moment::Moment;
+use redirector_base::node::name;
 use redirector_config::{Config, HookConfig, HookEvent};
+use redirector_policy::event::Event;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -77,8 +79,26 @@ impl Hooks {
         Ok(Self { node: config.node.name.clone(), hooks, has_state: false })
     }
 
+    /// Passes on an event, if hooks can subscribe to it.
+    pub(super) fn handle(&self, event: &Event) {
+        match event {
+            Event::VersionInstalled(version) => self.notify(HookEvent::VersionInstalled, [version.to_string()]),
+            Event::QuorumLost => self.notify(HookEvent::MajorityLost, [String::new()]),
+            Event::QuorumRestored => self.notify(HookEvent::MajorityBack, [String::new()]),
+            Event::NodeDown(node) => self.notify(HookEvent::NodeDown, [name(*node)]),
+            Event::NodeUp(node) => self.notify(HookEvent::NodeUp, [name(*node)]),
+            Event::VipAcquired(vip) => self.notify(HookEvent::VipAcquired, [vip.to_string()]),
+            Event::VipReleased(vip) => self.notify(HookEvent::VipReleased, [vip.to_string()]),
+            Event::BackendDown(backend) => self.notify(HookEvent::BackendDown, [backend.clone()]),
+            Event::BackendUp { backend, .. } => self.notify(HookEvent::BackendUp, [backend.clone()]),
+            Event::ServicesDown(services) => self.notify(HookEvent::ServiceDown, services.keys().cloned()),
+            Event::ServicesBack { up, .. } => self.notify(HookEvent::ServiceUp, up.iter().cloned()),
+            _ => {}
+        }
+    }
+
     /// Passes on changes of the same kind.
-    pub(super) fn notify(&self, event: HookEvent, subjects: impl IntoIterator<Item = String>) {
+    fn notify(&self, event: HookEvent, subjects: impl IntoIterator<Item = String>) {
         for subject in subjects.into_iter().filter(|_| self.has_state) {
             let notice = self.notice(event, subject);
             for hook in self.hooks.iter().filter(|hook| hook.config.on.contains(&event)) {

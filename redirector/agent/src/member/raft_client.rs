@@ -217,7 +217,7 @@ impl ConsensusClient {
 
     /// Sends a report to the leader if it has changed, if the last attempt failed, or after [`REPORT_INTERVAL`].
     /// Returns whether it had to be sent.
-    pub(crate) fn report(&mut self, report: NodeReport) -> bool {
+    pub(crate) fn send_report_if_due(&mut self, report: NodeReport) -> bool {
         let is_known = |(known, at): &(NodeReport, Time)| *known == report && at.elapsed() < REPORT_INTERVAL;
         if self.reported.as_ref().is_some_and(is_known) {
             return false;

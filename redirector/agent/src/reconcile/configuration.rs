@@ -9,7 +9,7 @@ use std::io;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use redirector_base::clock::now;
+use redirector_base::clock::Time;
 use redirector_base::event_log::Kind;
 use redirector_base::netlink;
 use redirector_cluster::raft::node::BootstrapError;
@@ -21,7 +21,6 @@ use tokio::time::timeout;
 
 use super::{Installed, Part, next_hops};
 use crate::Agent;
-use crate::backends::{diversions, one_active};
 use crate::change::outcome::{ApplyError, summary};
 use crate::change::store::SavedConfig;
 use crate::member::commands;
@@ -301,15 +300,10 @@ impl Agent {
     ) -> Result<(), ApplyError> {
         let shed_level = self.host.load_shedder.level(&next);
         desired.node.shed_level = shed_level;
-        let before = &self.data_plane.desired;
-        diversions::carry_over(&mut desired, before, &before.services_on_backup(), now());
-        one_active::carry_over(&mut desired, before);
-        if let Some(state) = self.cluster.state() {
-            self.backends.decide(&mut desired, &state);
-        }
+        desired.inherit_overlay(&self.data_plane.desired, Time::now());
+        self.backends.step(&mut desired, self.cluster.state().as_deref(), Time::now());
         self.data_plane.install(desired, refreshed).await?;
         self.host.load_shedder.was_written(shed_level);
-        self.backends.forget();
         self.unchecked_since.get_or_insert(self.config.saved.version_in_force());
         (self.config.in_force, self.config.saved) = (next, saved);
         Ok(())

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use redirector_base::bpf::link::Mode;
-use redirector_base::clock::{Time, now};
+use redirector_base::clock::Time;
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::netlink;
 use redirector_base::netlink::Neighbour;
@@ -21,7 +21,7 @@ use redirector_dataplane::desired::{DesiredTables, HostInterface, Links, NextHop
 use redirector_dataplane::flows::scan::{ScanResult, ScanTask};
 use redirector_dataplane::flows::scan_thread::{FlowScanner, LastScan};
 use redirector_dataplane::maps::install::GcStats;
-use redirector_dataplane::maps::{Maps, install};
+use redirector_dataplane::maps::{Maps, install, overlay};
 use redirector_dataplane::program::log::BpfLog;
 use redirector_dataplane::program::{attach, host_setup, load, offloads};
 use redirector_ebpf::abi::EVERY_INTERFACE;
@@ -30,13 +30,13 @@ use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::AliveNodes;
 use redirector_ebpf::tables::names::kind;
 use redirector_health::host::{Neighbours, Unresolved};
+use redirector_policy::backend::overlay::Overlay;
 
 use super::audit::AuditLoop;
 use super::host_filter::FilterWatch;
 use super::reattach::{Attachments, Programs};
 use super::routes::{RouteWatch, Routed};
 use super::{next_hops, routes, tables};
-use crate::backends::{diversions, one_active};
 use crate::change::outcome::ApplyError;
 use crate::events::EventRecorder;
 use crate::member::heartbeats::Liveness;
@@ -49,6 +49,8 @@ pub(crate) struct DataPlane {
     pub(crate) desired: DesiredTables,
     /// Whether the last change was written only in part.
     is_incomplete: bool,
+    /// The same for the last change of the overlay.
+    is_overlay_incomplete: bool,
     /// The tables of the last configuration that was checked.
     checked: Mutex<Option<Checked>>,
     /// Directory of the pinned maps and programs.
@@ -149,7 +151,7 @@ impl DataPlane {
         let log =
             BpfLog::open(load::open(&directory, config, 0)?).context("cannot open the log of the BPF programs")?;
         let mut maps = Maps::open(&directory)?;
-        let (present, on_backup) = diversions::read_present(&maps)?;
+        let present = overlay::read_present(&maps)?;
         let all = routes::interfaces(config, &present).await?;
         host_addresses::check_ports(config, &all)?;
         let routed = RouteWatch::default().complete(config, &all, &present).await?;
@@ -174,11 +176,7 @@ impl DataPlane {
             programs.push((interface.name.clone(), load::fast_path(&mut ebpf)?));
         }
         tables::adopt(committed, &mut desired, maps.slots()?, &mut maps.liveness)?;
-        diversions::carry_over(&mut desired, &present, &on_backup, now());
-        // Only committed state can have taken a backend out, or made it the active one.
-        let adopted = if desired.committed_entries.is_some() { &present } else { &DesiredTables::default() };
-        desired.backend_states.clone_from(&adopted.backend_states);
-        one_active::carry_over(&mut desired, adopted);
+        tables::adopt_overlay(&mut desired, present, Time::now());
         let refreshed_by_agent = next_hops::resolve(&next_hops::added(&BTreeMap::new(), &desired.neighbours)).await;
         next_hops::learn(&mut maps, &desired, &BTreeMap::new()).await;
         let mut host_filter = FilterWatch::default();
@@ -194,6 +192,7 @@ impl DataPlane {
             maps,
             desired,
             is_incomplete: false,
+            is_overlay_incomplete: false,
             checked: Mutex::default(),
             directory,
             neighbours: Neighbours::default(),
@@ -318,6 +317,19 @@ impl DataPlane {
         self.keep_vlan_tags().await;
         self.read_next_hops().await;
         Ok(())
+    }
+
+    /// Writes the overlay if it has replaced one `before`, or if the last write has failed.
+    pub(crate) fn write_overlay(&mut self, before: Option<&Overlay>) {
+        let result = match before {
+            _ if self.is_overlay_incomplete => overlay::write_all(&mut self.maps, &self.desired),
+            Some(before) => overlay::write_changes(&mut self.maps, &self.desired, before),
+            None => return,
+        };
+        self.is_overlay_incomplete = result.is_err();
+        if let Err(error) = result {
+            tracing::error!("cannot write the states of backends, will retry: {:#}", anyhow::Error::new(error));
+        }
     }
 
     /// Writes the host filter again if the kernel has lost it.
@@ -488,7 +500,7 @@ impl DataPlane {
             }
         }
         // Some seconds do not matter to a migration of minutes or hours.
-        let is_short = self.desired.pools.values().any(|pool| pool.settle < Duration::from_secs(30));
+        let is_short = self.desired.pools.values().any(|pool| pool.rules.settle < Duration::from_secs(30));
         let is_urgent = is_migrating && is_short || !draining.is_empty();
         let is_served = |slot| [0, self.desired.node.id].contains(&first_alive(slot, alive));
         let task = || ScanTask::new(&self.desired, draining, self.desired.slots.iter().map(is_served).collect());

@@ -29,7 +29,7 @@ impl Node for Agent {
     }
 
     fn committed(&mut self) -> Option<Arc<ClusterState>> {
-        self.quiet_since = None;
+        self.quiet = None;
         if self.cluster.consensus.as_mut().is_some_and(ConsensusClient::notice_loss) {
             self.config.propose_again();
         }
@@ -146,8 +146,13 @@ impl Node for Agent {
     async fn update_vip_view(&mut self) {
         self.log_events(false);
         if let Some(vips) = &mut self.vips {
-            vips.follow_services(&self.config.in_force, self.backends.down_services(), &self.events.event_log).await;
-            vips.follow_pause(&self.config.in_force, self.backends.is_paused()).await;
+            vips.follow_services(
+                &self.config.in_force,
+                &self.backends.policy.summary().down_services,
+                &self.events.event_log,
+            )
+            .await;
+            vips.follow_pause(&self.config.in_force, self.backends.policy.is_paused()).await;
         }
         let view = self.view();
         let Some(handle) = self.vips.as_ref().filter(|vips| vips.is_news(&view)).map(vip::Vips::handle) else { return };

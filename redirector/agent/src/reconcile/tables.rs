@@ -19,6 +19,7 @@ use redirector_ebpf::tables::liveness::HeartbeatConfig;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::{AliveNodes, MaglevEntry, Slot};
 use redirector_health::heartbeat::PeerState as Peer;
+use redirector_policy::backend::BackendId;
 use redirector_policy::maglev::idle_entries::IdleEntries;
 use redirector_policy::planner::NodeReport;
 use redirector_policy::slots::Ranks;
@@ -49,6 +50,16 @@ pub fn adopt(
         liveness.set_watch(&HeartbeatConfig { incarnation: 0, ..watch })?;
     }
     Ok(())
+}
+
+/// Takes over the overlay of the `present` tables, after [`adopt`].
+pub fn adopt_overlay(desired: &mut DesiredTables, mut present: DesiredTables, now: Time) {
+    // Only a committed state can have taken a backend out, or made it the active one.
+    if desired.committed_entries.is_none() {
+        present.overlay.states.clear();
+        Arc::make_mut(&mut present.catalog).backends.clear();
+    }
+    desired.inherit_overlay(&present, now);
 }
 
 /// Records which part of the committed state is in this node's data plane.
@@ -340,13 +351,14 @@ impl Reconciler {
         if scan.is_incomplete {
             self.idle_entries.clear();
         }
-        let keeps_connections = |id| desired.backend_states.get(&id).is_none_or(|state| state.keeps_connections());
+        let keeps_connections = |id| desired.overlay.state(BackendId(id)).keeps_connections();
         for (&id, pool) in &scan.migrating {
             let name = desired.registry.name(kind::POOL, u32::from(id));
             let Some((name, target)) = name.zip(desired.pools.get(&id)) else { continue };
             let Some(scanned) = pool.entries(&tables.pool(id)?) else { continue };
             let idle = self.idle_entries.entry(name.to_owned()).or_default();
-            let mut busy = idle.update(scanned, keeps_connections, target.idle_time, Time::from_nanos(tables.now()));
+            let mut busy =
+                idle.update(scanned, keeps_connections, target.rules.idle_time, Time::from_nanos(tables.now()));
             busy.retain(|index| scanned[*index].entry.is_migrating());
             // Thousands of pools may migrate for hours. Reports leave them out while no entry can settle.
             if busy.len() < scanned.iter().filter(|scanned| scanned.entry.is_migrating()).count() {

@@ -45,7 +45,7 @@ impl Agent {
         if self.upgrade.is_due(&state) {
             let condition = self.upgrade_condition(&state);
             self.upgrade.update(&state, condition);
-            self.quiet_since = None;
+            self.quiet = None;
         }
     }
 
@@ -81,7 +81,7 @@ impl Agent {
         let (config, own) = (&self.config.in_force, self.config_answer());
         let consensus = self.cluster.consensus.as_ref().filter(|consensus| consensus.overview().status.has_quorum);
         let Some(consensus) = consensus else { return Some(NO_MAJORITY.to_owned()) };
-        let (view, unreached) = (self.view(), Vec::from_iter(self.backends.unreached()));
+        let (view, unreached) = (self.view(), self.unreached_backends());
         let suspecting = view.suspecting(config.node.id).next();
         let is_behind = state.turn().is_some_and(|turn| consensus.reconciler.installed() < turn.id);
         if own.problem.is_some() {

@@ -14,7 +14,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use redirector_base::clock::{Time, timespec};
-use redirector_base::event_log::{EventLog, Fact, FactKind, Kind};
+use redirector_base::event_log::EventLog;
 use redirector_base::net;
 use redirector_base::net::arp_nd::socket::Segment;
 use redirector_base::node::NodeId;
@@ -26,6 +26,7 @@ use redirector_dataplane::maps::{Maps, MapsError, read, written};
 use redirector_dataplane::program::load;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::AliveNodes;
+use redirector_policy::event::Event;
 use redirector_policy::vip::election::{Timing, VipAction, VipStateMachine};
 use redirector_policy::vip::liveness::{ClusterLiveness, Eligibility};
 use redirector_policy::vip::plan;
@@ -36,6 +37,7 @@ use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 use super::advertise::arp_nd::AnnouncementSchedule;
 use super::floating::{FloatingHolder, FloatingSettings};
 use super::foreign::{self, ForeignClaims};
+use crate::history::log;
 
 /// Least time between two new sockets of a failing interface. Closing a packet socket takes many milliseconds.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
@@ -326,14 +328,13 @@ impl VipThread {
             match action {
                 VipAction::Hold(vip) => {
                     tracing::info!(%vip, "VIP acquired");
-                    let fact = Fact::new(FactKind::VipAcquired, [vip.to_string()]);
-                    self.event_log.note_fact(Kind::Takeover, None, format!("VIP {vip} acquired"), fact);
+                    log::record(&self.event_log, &Event::VipAcquired(vip));
                     self.apply("hold", vip, Self::hold);
                     self.report(vip, true);
                 }
                 VipAction::Release(vip) => {
                     tracing::info!(%vip, "VIP released");
-                    self.event_log.note(Kind::Takeover, None, format!("VIP {vip} released"));
+                    log::record(&self.event_log, &Event::VipReleased(vip));
                     self.announcements.stop(vip);
                     self.apply("release", vip, Self::release);
                     self.report(vip, false);

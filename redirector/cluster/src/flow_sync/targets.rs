@@ -68,7 +68,7 @@ pub fn spare_services(committed: CommittedView<'_>, desired: &DesiredTables) -> 
     let migrating = state.pools.iter().filter(|(_, pool)| pool.phase() != MigrationPhase::Settled);
     let pools: BTreeSet<u32> = migrating.filter_map(|(name, _)| desired.registry.id(kind::POOL, name)).collect();
     let services = desired.service_pools.iter().filter(|(_, pool)| pools.contains(&u32::from(**pool)));
-    services.map(|(service, _)| service).chain(desired.diversions.keys()).copied().collect()
+    services.map(|(service, _)| service).copied().chain(desired.overlay.diversions.keys().map(|id| id.0)).collect()
 }
 
 /// The agent's interface to flow sync.

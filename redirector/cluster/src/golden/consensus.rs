@@ -3,10 +3,13 @@
 use raft::eraftpb::HardState;
 use redirector_base::node::NodeId;
 use redirector_config::{ConfigVersion, Objects};
-use redirector_golden::samples::{DISK, backend, commands, genesis, named, rollout_commands, state};
+use redirector_golden::samples::{DISK, commands, genesis, named, rollout_commands, state};
 use redirector_golden::{CLUSTER, Golden, hex};
 use redirector_policy::access::KeyHash;
+use redirector_policy::backend::down_cause::DownCause;
+use redirector_policy::backend::path_state::CheckResult;
 use redirector_policy::codec::Kind;
+use redirector_policy::planner::BackendReport;
 use redirector_policy::planner::NodeReport;
 use redirector_policy::state::backup::Backup;
 use redirector_policy::state::{
@@ -151,17 +154,19 @@ fn report_keeps_its_format() {
         installed: LogIndex(30),
         resynced: LogIndex(29),
         entries_with_old_flows: named("web", [0, 9].into_iter().collect()),
-        dead: backend("a"),
+        backends: named(
+            "web",
+            named(
+                "a",
+                BackendReport { result: CheckResult::Unhealthy, cause: Some(DownCause::Refusing), is_removed: true },
+            ),
+        ),
         has_withdrawn: true,
         name: "left".to_owned(),
         ca_step: LogIndex(28),
         versions: SupportedVersions::new(1, 2),
         turn: None,
-        refusing: backend("b"),
-        unreachable: backend("c"),
-        verified: backend("d"),
         diverted: named("www", true),
-        removed: backend("e"),
     };
     let mut golden = Golden::default();
     golden.message(Kind::Report, &report);

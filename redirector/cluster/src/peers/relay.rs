@@ -52,7 +52,7 @@ impl LivenessController {
 
 /// Returns whether tables from the log index `applied` may send new flows to a backend that this node avoids.
 fn may_use_failed_backend(applied: LogIndex, desired: &DesiredTables, committed: CommittedView<'_>) -> bool {
-    let has_substitutes = desired.diversions.values().any(|diversion| diversion.substitutes[0] != 0);
+    let has_substitutes = desired.overlay.diversions.values().any(|diversion| diversion.substitutes[0] != 0);
     let has_changed = matches!(committed, CommittedView::On(state) if state.has_failure_since(applied));
-    has_changed || has_substitutes || !desired.services_on_backup().is_empty()
+    has_changed || has_substitutes || !desired.overlay.on_backup.is_empty()
 }

@@ -1,5 +1,6 @@
 //! Computes the desired content of all maps from a configuration, before any map is changed.
 
+mod catalog;
 pub mod checks;
 mod cluster;
 pub mod host_addresses;
@@ -24,13 +25,15 @@ use ids::{IdsExhausted, Registry};
 pub use interfaces::Vlan;
 pub use pools::PoolInputs;
 use redirector_base::node::NodeId;
-use redirector_config::{Config, DownAction, HeartbeatTiming, PassiveCheckMode, Prefix, Protocol};
+use redirector_config::{Config, HeartbeatTiming, PassiveCheckMode, Prefix, Protocol};
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::names::{NameKey, kind as named};
 use redirector_ebpf::tables::{
-    AliveNodes, Backend, BackendState, Diversion, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, Path,
-    SegmentId, Service, ServiceKey, Slot, Vip, XdpInterface,
+    AliveNodes, Backend, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, Path, SegmentId, Service, ServiceKey,
+    Slot, Vip, XdpInterface,
 };
+use redirector_policy::backend::catalog::{BackendId, Canary, Catalog, PoolRules};
+use redirector_policy::backend::overlay::Overlay;
 use redirector_policy::maglev::{Member, TableCache};
 pub use services::own_addresses;
 
@@ -115,24 +118,10 @@ pub struct DesiredPool {
     pub members: Vec<Member>,
     /// Size of the Maglev table.
     pub maglev_entries: usize,
-    /// Action for flows of backends that are down.
-    pub on_down: DownAction,
-    /// How long a backend must be silent until its connections are reset.
-    pub reset_after: Duration,
-    /// Share of healthy weight below which panic mode starts, in per cent.
-    pub panic_threshold: u8,
-    /// Whether only one backend gets packets at a time.
-    pub has_one_active: bool,
-    /// Action for flows that are left on a draining backend after the drain timeout.
-    pub on_drain_timeout: DownAction,
     /// Backends that are configured out. Their flows are reset at once.
     pub out: BTreeSet<u16>,
-    /// Minimum time that a migration takes.
-    pub settle: Duration,
-    /// How much longer an entry migrates for idle connections, of which no node may know.
-    pub idle_time: Duration,
-    /// How long after a change unknown flows of protocols other than TCP count as old flows.
-    pub udp_settle: Duration,
+    /// The settings for its backends and their flows.
+    pub rules: PoolRules,
 }
 
 /// The desired pools, by id. Tables for the same pools share them.
@@ -155,10 +144,8 @@ pub struct DesiredTables {
     pub backups: BTreeMap<u16, u16>,
     /// The pool of each service by the configuration, by id. A backup may serve instead.
     pub service_pools: HashMap<u16, u16>,
-    /// By service id.
-    pub diversions: BTreeMap<u16, Diversion>,
     /// Pool and share of each configured canary, by service id.
-    pub canaries: BTreeMap<u16, (u16, u16)>,
+    pub canaries: BTreeMap<u16, Canary>,
     pub services: HashMap<ServiceKey, Service>,
     /// By key and prefix length, of 64 bits.
     pub ranges: HashMap<(ServiceKey, u32), Service>,
@@ -171,12 +158,10 @@ pub struct DesiredTables {
     /// From what the entries of the pools were computed.
     pub pool_inputs: PoolInputs,
     pub backends: Arc<BTreeMap<u16, Backend>>,
-    /// The states of all backends that are not active.
-    pub backend_states: BTreeMap<u16, BackendState>,
-    /// [`Backend::closed_services`], where it is not 0.
-    pub closed_services: BTreeMap<u16, u32>,
-    /// Backends that are past their drain timeout. Their flow entries are deleted.
-    pub drained: BTreeSet<u16>,
+    /// The services, pools and backends, as the rules need them.
+    pub catalog: Arc<Catalog>,
+    /// What the rules have decided. [`Self::set_overlay`] also applies it to the services.
+    pub overlay: Overlay,
     pub paths: Arc<BTreeMap<u16, Path>>,
     /// Health checks of the paths.
     pub watched: Arc<BTreeMap<u16, PathChecks>>,
@@ -372,6 +357,7 @@ pub fn compile_after(
     desired.host_filter = Arc::new(HostFilter::of(config, links, &desired, &local_services));
     desired.add_nat_sources(config, before);
     desired.add_next_hops();
+    desired.update_catalog();
     Ok(desired)
 }
 
@@ -384,19 +370,15 @@ pub(crate) fn protocol_number(protocol: Protocol) -> u8 {
     }
 }
 
-impl DesiredPool {
-    /// Returns the action for the flows of a backend that is past its drain timeout.
-    pub fn drain_action(&self, backend: u16) -> DownAction {
-        if self.out.contains(&backend) { DownAction::Reset } else { self.on_drain_timeout }
-    }
-}
-
 impl DesiredTables {
     /// Returns a backend as written to the map, with its state. Also one that the configuration no longer has.
     pub fn effective_backend(&self, id: u16) -> Option<Backend> {
         let backend = self.backends.get(&id).or_else(|| self.registry.backends.get(&id))?;
-        let state = self.backend_states.get(&id).map_or(backend.state, |state| *state as u32);
-        let closed_services = self.closed_services.get(&id).copied().unwrap_or(backend.closed_services);
+        let state = self.overlay.states.get(&BackendId(id)).map_or(backend.state, |state| *state as u32);
+        let closed_services = match self.overlay.closed.get(&BackendId(id)) {
+            Some(services) => services.iter().fold(0, |bits, service| bits | Backend::service_bit(service.0)),
+            None => backend.closed_services,
+        };
         Some(Backend { state, closed_services, ..*backend })
     }
 
@@ -406,12 +388,6 @@ impl DesiredTables {
         let has_removed = self.registry.backends.len() > self.backends.len();
         let backends = self.registry.backends.iter().map(|(&id, backend)| (id, backend));
         backends.filter(move |(id, _)| has_removed && !self.backends.contains_key(id))
-    }
-
-    /// Returns the pool that a backend is in, or was in before it was removed. `None`: the pool is removed too.
-    pub fn pool_of(&self, backend: u16) -> Option<u16> {
-        let (pool, _) = self.registry.name(named::BACKEND, backend.into())?.split_once('/')?;
-        Some(self.registry.id(named::POOL, pool)? as u16)
     }
 
     /// Returns a backend's id.

@@ -11,12 +11,6 @@ use super::{DesiredTables, protocol_number};
 use crate::maps::address::address;
 
 impl DesiredTables {
-    /// Returns whether a backend is in mode `nat`.
-    pub fn is_translated(&self, backend: u16) -> bool {
-        let path = self.registry.backends.get(&backend).and_then(|backend| self.registry.paths.get(&backend.paths[0]));
-        path.is_some_and(|path| path.kind == kind::NAT)
-    }
-
     /// Adds a source for each port of each backend. Those of `before` stay while their backends do: open flows may use a
     /// removed backend, or one of their service's earlier pool.
     pub(super) fn add_nat_sources(&mut self, config: &Config, before: &Self) {

@@ -56,7 +56,7 @@ impl DesiredTables {
             let Some(id) = registry.id(named::SERVICE, &service.name).map(|id| id as u16) else { continue };
             let own = self.service_pools.get(&id).copied();
             let backup = own.and_then(|own| self.backups.get(&own).copied());
-            let canary = self.canaries.get(&id).map(|(pool, _)| *pool);
+            let canary = self.canaries.get(&id).map(|canary| canary.pool.0);
             let mut used = [own, backup, canary].into_iter().flatten().chain(before.pools_with_flows(id));
             if used.any(|pool| pools.contains(&pool))
                 && let Some(vip) = self.vips.get_mut(&service.vip)
@@ -66,14 +66,6 @@ impl DesiredTables {
             }
         }
         services
-    }
-
-    /// Returns the services of a backend's pool if it runs on another node. Otherwise none.
-    pub fn services_on_peer(&self, backend: &Backend) -> Vec<u16> {
-        if self.registry.paths.get(&backend.paths[0]).is_none_or(|path| path.kind != kind::NODE) {
-            return Vec::new();
-        }
-        self.service_pools.iter().filter(|(_, pool)| **pool == backend.pool).map(|(service, _)| *service).collect()
     }
 
     /// Returns the names of the pools with a backend on this node, also a removed one.

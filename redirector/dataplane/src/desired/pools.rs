@@ -13,6 +13,7 @@ use redirector_ebpf::abi::{GUE_PORT, PATHS};
 use redirector_ebpf::tables::names::kind as named;
 use redirector_ebpf::tables::path::kind as carried;
 use redirector_ebpf::tables::{Backend, Path, SegmentId, XdpInterface};
+use redirector_policy::backend::catalog::PoolRules;
 use redirector_policy::maglev;
 use redirector_policy::maglev::Member;
 
@@ -111,7 +112,26 @@ struct SharedInput {
 struct PoolInput {
     config: Arc<PoolConfig>,
     checks: PoolChecks,
-    migration_time: Duration,
+    rules: PoolRules,
+}
+
+/// Returns the rules of a pool that these services use.
+fn pool_rules(config: &Config, pool: &PoolConfig, services: &[&ServiceConfig]) -> PoolRules {
+    // A pool without services may still have the connections of one that has moved.
+    let has_tcp = services.is_empty() || services.iter().any(|service| service.protocol == Protocol::Tcp);
+    let idle_time = if has_tcp { config.flow_timeouts.tcp_established } else { Duration::ZERO };
+    let migration_time = pool.min_migration_time.unwrap_or(idle_time.max(SETTLE_TIME));
+    PoolRules {
+        on_down: pool.health.on_down,
+        reset_after: pool.health.reset_after,
+        panic_threshold: pool.health.panic_threshold,
+        has_one_active: pool.one_active,
+        drain_timeout: pool.health.drain_timeout,
+        on_drain_timeout: pool.health.on_drain_timeout,
+        settle: migration_time.min(SETTLE_TIME),
+        idle_time: migration_time.saturating_sub(SETTLE_TIME),
+        udp_settle: pool.udp_migration_time,
+    }
 }
 
 /// Sets an entry of a table that others may share. Copies the table only if the entry changes.
@@ -150,14 +170,10 @@ impl DesiredTables {
         let (mut pools, mut computed) = (BTreeMap::new(), HashMap::new());
         for pool in &config.pools {
             let services = services.get(pool.name.as_str()).map_or(&[][..], Vec::as_slice);
-            // A pool without services may still have the connections of one that has moved.
-            let has_tcp = services.is_empty() || services.iter().any(|service| service.protocol == Protocol::Tcp);
-            let idle_time = if has_tcp { config.flow_timeouts.tcp_established } else { Duration::ZERO };
-            let migration_time = pool.min_migration_time.unwrap_or(idle_time.max(SETTLE_TIME));
             let input = PoolInput {
                 config: pool.clone(),
                 checks: PoolChecks::of(pool, services, &self.registry),
-                migration_time,
+                rules: pool_rules(config, pool, services),
             };
             let id = self.registry.assign(named::POOL, &pool.name, config.map_sizes.pools)? as u16;
             let target = known.and_then(|known| known.pools.get(&id));
@@ -227,19 +243,8 @@ impl DesiredTables {
                 BackendState::Draining => {}
             }
         }
-        let desired = DesiredPool {
-            members,
-            maglev_entries: maglev::maglev_entries(pool.backends.len()),
-            reset_after: pool.health.reset_after,
-            panic_threshold: pool.health.panic_threshold,
-            has_one_active: pool.one_active,
-            on_down: pool.health.on_down,
-            on_drain_timeout: pool.health.on_drain_timeout,
-            out,
-            settle: input.migration_time.min(SETTLE_TIME),
-            idle_time: input.migration_time.saturating_sub(SETTLE_TIME),
-            udp_settle: pool.udp_migration_time,
-        };
+        let maglev_entries = maglev::maglev_entries(pool.backends.len());
+        let desired = DesiredPool { members, maglev_entries, out, rules: input.rules };
         Ok((desired, backends))
     }
 

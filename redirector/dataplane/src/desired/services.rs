@@ -1,12 +1,15 @@
 //! Desired entries of VIPs and services.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
+use redirector_base::clock::Time;
 use redirector_config::{Config, DefaultAction, Echo, HashBy, PortRange, Prefix, Protocol, ServiceConfig};
 use redirector_ebpf::flow_hash::hash_by;
 use redirector_ebpf::tables::names::kind as named;
 use redirector_ebpf::tables::service::{CANARY_CLIENTS, echo, option, tracking, unmatched};
-use redirector_ebpf::tables::{Diversion, Service, ServiceKey, Vip};
+use redirector_ebpf::tables::{Service, ServiceKey, Vip};
+use redirector_policy::backend::catalog::{Canary, PoolId, ServiceId};
+use redirector_policy::backend::overlay::Overlay;
 
 use super::{CompileError, DesiredTables, Links, protocol_number};
 use crate::maps::address::address;
@@ -19,38 +22,32 @@ pub fn own_addresses(config: &Config, links: &Links) -> BTreeSet<Prefix> {
 }
 
 impl DesiredTables {
-    /// Sets the diversions, and the services whose backups serve.
-    pub fn divert(&mut self, diversions: BTreeMap<u16, Diversion>, on_backup: &BTreeSet<u16>) {
+    /// Replaces the overlay, and applies it to the services. Returns the one before.
+    pub fn set_overlay(&mut self, overlay: Overlay) -> Overlay {
         for service in self.services.values_mut().chain(self.ranges.values_mut()) {
             let Some(own) = self.service_pools.get(&service.id) else { continue };
-            service.pool = *self.backups.get(own).filter(|_| on_backup.contains(&service.id)).unwrap_or(own);
+            let id = ServiceId(service.id);
+            service.pool = *self.backups.get(own).filter(|_| overlay.on_backup.contains(&id)).unwrap_or(own);
             service.tracking &= !tracking::DIVERTED;
-            if diversions.contains_key(&service.id) {
+            if overlay.diversions.contains_key(&id) {
                 service.tracking |= tracking::DIVERTED;
             }
         }
-        self.diversions = diversions;
+        std::mem::replace(&mut self.overlay, overlay)
     }
 
-    /// Returns the services whose backups serve.
-    pub fn services_on_backup(&self) -> BTreeSet<u16> {
-        let services = self.services.values().chain(self.ranges.values());
-        let moved = services.filter(|service| self.service_pools.get(&service.id) != Some(&service.pool));
-        moved.map(|service| service.id).collect()
+    /// Takes over the overlay of the tables that these replace.
+    pub fn inherit_overlay(&mut self, before: &Self, now: Time) {
+        self.set_overlay(before.overlay.carry_over(&before.catalog, &self.catalog, now));
     }
 
-    /// Returns the pool that has a service's untracked flows.
-    pub fn home_pool(&self, service: u16) -> Option<u16> {
-        match self.diversions.get(&service) {
-            Some(diversion) => Some(diversion.home_pool),
-            None => self.service_pools.get(&service).copied(),
-        }
-    }
-
-    /// Returns the pools that may have open flows of a service: its home pool, and that of its last canary.
+    /// Returns the pools that may have open flows of a service: that of its untracked flows, and that of its last canary.
     pub fn pools_with_flows(&self, service: u16) -> impl Iterator<Item = u16> {
-        let canary = self.diversions.get(&service).map(|diversion| diversion.canary_pool).filter(|pool| *pool != 0);
-        self.home_pool(service).into_iter().chain(canary)
+        let pools = match self.overlay.diversions.get(&ServiceId(service)) {
+            Some(diversion) => [diversion.home_pool, diversion.canary_pool],
+            None => [self.service_pools.get(&service).copied().unwrap_or(0), 0],
+        };
+        pools.into_iter().filter(|pool| *pool != 0)
     }
 
     /// Returns by which parts of a flow each service chooses backends, if not by all.
@@ -117,7 +114,7 @@ impl DesiredTables {
             if let Some(canary) = &service.canary
                 && let Some(pool) = self.registry.id(named::POOL, &canary.pool)
             {
-                self.canaries.insert(id, (pool as u16, canary.share.0));
+                self.canaries.insert(id, Canary { pool: PoolId(pool as u16), share: canary.share.0 });
                 self.list_clients(u32::from(id) | CANARY_CLIENTS, &canary.clients);
             }
             self.service_pools.insert(id, service_entry.pool);

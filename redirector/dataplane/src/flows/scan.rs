@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
 use redirector_ebpf::tables::{Backend, MaglevEntry, Pool};
+use redirector_policy::backend::drain::DrainScan;
+use redirector_policy::backend::{BackendId, ServiceId};
 use redirector_policy::maglev::idle_entries::ScannedEntry;
 
 use super::{Flow, FlowCounts, FlowTables, is_over};
@@ -50,9 +52,14 @@ impl ScanTask {
             idle: desired.node.idle,
             backends: desired.registry.backends.clone(),
             hash_by: desired.hash_by(),
-            pools: desired.pools.iter().map(|(id, pool)| (*id, (pool.settle, pool.udp_settle))).collect(),
-            diverted: desired.diversions.keys().filter_map(|id| Some((*id, *desired.service_pools.get(id)?))).collect(),
-            drained: desired.drained.clone(),
+            pools: desired.pools.iter().map(|(id, pool)| (*id, (pool.rules.settle, pool.rules.udp_settle))).collect(),
+            diverted: desired
+                .overlay
+                .diversions
+                .keys()
+                .filter_map(|id| Some((id.0, *desired.service_pools.get(&id.0)?)))
+                .collect(),
+            drained: desired.overlay.drained.iter().map(|id| id.0).collect(),
             removed: desired.removed_backends().map(|(id, _)| id).collect(),
             draining,
             serves,
@@ -61,7 +68,7 @@ impl ScanTask {
 
     /// Counts a flow of a migrating pool, a diverted service or a draining backend.
     fn count(&self, flow: &Flow, time: u64, tables: &HashMap<u16, Vec<MaglevEntry>>, result: &mut ScanResult) {
-        let ScanResult { migrating, served, has_strays, .. } = result;
+        let ScanResult { migrating, drains, in_place, .. } = result;
         let (backend, service) = (flow.entry.backend(), flow.record.service);
         let hash = FlowHash::of(&self.hash_key, &flow.record.tuple, flow.v6);
         let entry_hash = match self.hash_by.get(&service) {
@@ -72,7 +79,7 @@ impl ScanTask {
             && let Some(entry) = entries.get(entry_hash.maglev_index(entries.len() as u32) as usize)
             && entry.backend() != backend
         {
-            has_strays.insert(service, true);
+            in_place.remove(&ServiceId(service));
         }
         if let Some(pool) = self.backends.get(&backend).and_then(|backend| migrating.get_mut(&backend.pool)) {
             let index = entry_hash.maglev_index(pool.entries.len() as u32) as usize;
@@ -82,7 +89,7 @@ impl ScanTask {
         let serves = || self.serves.get(hash.slot(self.slot_mask) as usize).is_some_and(|serves| *serves);
         let is_in_use = || flow.entry.is_assured() && flow.entry.silence_s(time) < CLOSED_S;
         if self.draining.contains(&backend) && (!flow.entry.is_closed() || is_in_use()) && serves() {
-            *served.entry(backend).or_default() += 1;
+            *drains.served.entry(BackendId(backend)).or_default() += 1;
         }
     }
 }
@@ -100,10 +107,10 @@ pub struct ScanResult {
     pub unused: BTreeSet<u16>,
     /// Migrating pools, by id. Those that changed less than their minimum migration time ago are left out.
     pub migrating: BTreeMap<u16, MigratingPool>,
-    /// For each diverted service, whether it has flows that are not where its configured pool puts them.
-    pub has_strays: BTreeMap<u16, bool>,
-    /// Number of flows that this node serves, for each draining backend.
-    pub served: BTreeMap<u16, u64>,
+    /// The services with a pool override whose flows are all where their configured pool puts them.
+    pub in_place: BTreeSet<ServiceId>,
+    /// The flows of draining backends.
+    pub drains: DrainScan,
 }
 
 /// A migrating pool, as it was at the start of the scan.
@@ -170,9 +177,9 @@ impl FlowScan {
         let migrates = |backend: &Backend| migrating.contains_key(&backend.pool);
         let of_migrating = task.backends.iter().filter(|(_, backend)| migrates(backend)).map(|(id, _)| id);
         of_migrating.chain(&task.draining).for_each(|backend| is_counted[usize::from(*backend)] = true);
-        let served = task.draining.iter().map(|backend| (*backend, 0)).collect();
-        let has_strays = task.diverted.keys().map(|service| (*service, false)).collect();
-        let result = ScanResult { migrating, has_strays, served, ..ScanResult::default() };
+        let served = task.draining.iter().map(|backend| (BackendId(*backend), 0)).collect();
+        let in_place = task.diverted.keys().copied().map(ServiceId).collect();
+        let result = ScanResult { migrating, in_place, drains: DrainScan { served }, ..ScanResult::default() };
         Ok(Self { task, part: 0, diverted_tables, is_counted, is_used, result })
     }
 

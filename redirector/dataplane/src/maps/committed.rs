@@ -135,7 +135,7 @@ pub fn follow(tables: &mut impl ClusterTables, desired: &DesiredTables) -> Resul
     let mut changes = Vec::new();
     for (&id, entries) in committed {
         if let Some(target) = desired.pools.get(&id) {
-            changes.extend(committed_entries(tables, id, entries, target.udp_settle)?);
+            changes.extend(committed_entries(tables, id, entries, target.rules.udp_settle)?);
         }
     }
     tables.set_maglev_entries(&changes)
@@ -151,7 +151,7 @@ pub(crate) fn pools(tables: &mut impl ClusterTables, desired: &DesiredTables) ->
     let mut changes = Vec::new();
     for (&id, target) in desired.pools.iter() {
         let change = match desired.committed_entries.as_ref().map(|committed| committed.get(&id)) {
-            Some(Some(entries)) => committed_entries(tables, id, entries, target.udp_settle)?,
+            Some(Some(entries)) => committed_entries(tables, id, entries, target.rules.udp_settle)?,
             Some(None) if tables.pool(id)?.maglev_entries != 0 => None,
             _ => configured_entries(tables, id, target, &desired.maglev_tables)?,
         };

@@ -20,7 +20,7 @@ use redirector_ebpf::tables::path::{PERMANENT, RESOLVED, alive};
 use redirector_ebpf::tables::{Backend, ForwardedBy, LocalNode, Path, Pool, SegmentId};
 
 use super::address::address;
-use super::{Maps, MapsError, committed, name_of, read, written};
+use super::{Maps, MapsError, committed, name_of, overlay, read, written};
 use crate::bpf::batch;
 use crate::desired::DesiredTables;
 use crate::desired::ids::Registry;
@@ -58,8 +58,7 @@ pub fn install_after(maps: &mut Maps, desired: &DesiredTables, before: &DesiredT
         paths(maps, desired, before)?;
     }
     let has_same_backends = desired.backends == before.backends
-        && desired.closed_services == before.closed_services
-        && desired.backend_states == before.backend_states
+        && desired.overlay == before.overlay
         && Arc::ptr_eq(&desired.registry.backends, &before.registry.backends);
     if !has_same_backends {
         for &id in desired.registry.backends.keys() {
@@ -70,11 +69,12 @@ pub fn install_after(maps: &mut Maps, desired: &DesiredTables, before: &DesiredT
         }
     }
     committed::pools(maps, desired)?;
+    overlay::write_panic_modes(maps, desired, &desired.overlay.panic_pools ^ &before.overlay.panic_pools)?;
     let has_same_services = desired.vips == before.vips
         && desired.services == before.services
         && desired.ranges == before.ranges
         && desired.clients == before.clients
-        && desired.diversions == before.diversions;
+        && desired.overlay.diversions == before.overlay.diversions;
     if !has_same_services {
         vips_and_services(maps, desired)?;
     }
@@ -194,8 +194,8 @@ fn interfaces(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError>
 /// # Errors
 /// [`MapsError`].
 pub fn vips_and_services(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
-    for (&id, diversion) in &desired.diversions {
-        maps.diversions.set(id.into(), diversion, 0).map_err(written("DIVERSIONS"))?;
+    for (&id, diversion) in &desired.overlay.diversions {
+        maps.diversions.set(id.0.into(), diversion, 0).map_err(written("DIVERSIONS"))?;
     }
     // A service's clients are listed as long as it has the flag.
     for ((bits, data), value) in &desired.clients {
@@ -319,6 +319,9 @@ pub struct GcStats {
 /// [`MapsError`].
 pub fn collect_garbage(maps: &mut Maps, desired: &mut DesiredTables, scan: &ScanResult) -> Result<GcStats, MapsError> {
     let released = release(maps, desired, &scan.unused)?;
+    if desired.catalog.backends.len() != desired.registry.backends.len() {
+        desired.update_catalog();
+    }
     if released > 0 && !desired.nat_sources.is_empty() {
         desired.remove_unused_nat_sources();
         update(&mut maps.nat_sources, &desired.nat_sources, "NAT_SOURCES")?;

@@ -4,6 +4,7 @@ pub mod address;
 pub mod committed;
 pub mod in_memory;
 pub mod install;
+pub mod overlay;
 pub mod paths;
 pub mod peers;
 

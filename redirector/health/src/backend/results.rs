@@ -88,12 +88,6 @@ impl ProbeResults {
         self.published.load()
     }
 
-    /// Whether the first result is still to come.
-    pub(crate) fn is_pending(&self) -> bool {
-        let machine = self.machine();
-        machine.check_result == CheckResult::Unknown && !machine.is_inconclusive
-    }
-
     /// Why the last failed probe failed.
     pub fn failure(&self) -> Option<CheckFailure> {
         self.machine().failure.clone()

@@ -6,24 +6,24 @@ use redirector_config::SheddingConfig;
 
 /// The shed level and when it began. Times are durations since a fixed moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Levels {
+pub struct Levels {
     level: u8,
     since: Time,
 }
 
 impl Levels {
     /// The current shed level.
-    pub(crate) fn level(&self) -> u8 {
+    pub fn level(&self) -> u8 {
         self.level
     }
 
     /// When this level began.
-    pub(crate) fn since(&self) -> Time {
+    pub fn since(&self) -> Time {
         self.since
     }
 
     /// Processes a new load in per cent. Returns whether the level changed.
-    pub(crate) fn observe(&mut self, load: u8, settings: &SheddingConfig, now: Time) -> bool {
+    pub fn observe(&mut self, load: u8, settings: &SheddingConfig, now: Time) -> bool {
         let reached = settings.levels.iter().filter(|&&level| load >= level).count() as u8;
         let next = if reached > self.level {
             reached

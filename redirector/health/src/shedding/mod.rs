@@ -15,5 +15,6 @@ mod load;
 pub mod shedder;
 pub mod work;
 
-pub(crate) use levels::Levels;
-pub(crate) use load::{Load, Meter, Sample};
+pub use levels::Levels;
+pub use load::Load;
+pub(crate) use load::{Meter, Sample};

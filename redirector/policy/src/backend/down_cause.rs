@@ -3,10 +3,12 @@
 use std::fmt::{self, Display};
 use std::io;
 
+use serde::{Deserialize, Serialize};
+
 use super::path_state::PathFault;
 
 /// Why a backend is down. The least grave cause comes first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum DownCause {
     /// A check was answered, but not as expected. Established flows may still work.
     Unwell,

@@ -39,7 +39,9 @@ pub enum PathState {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum CheckResult {
-    /// No result.
+    /// The first result is still to come.
+    Pending,
+    /// There is no such check, or it cannot tell.
     #[default]
     Unknown,
     /// The path works.
@@ -136,7 +138,7 @@ impl PathStateMachine {
     /// Processes one observation and returns what to do.
     pub fn observe(&mut self, now: Time, rules: &RecoveryPolicy, seen: &Observation) -> Option<PathAction> {
         self.damping.pass(now);
-        let failure = first_failure(seen);
+        let failure = self.first_failure(seen);
         if self.admitted {
             // A path that never replied can only be suspect because of its carrier.
             let off = (!seen.on).then_some(if seen.carrier && seen.streak.is_some() {
@@ -170,6 +172,32 @@ impl PathStateMachine {
         self.admitted = true;
         self.enter(if has_replied(seen) { PathState::Alive } else { PathState::Unchecked }, now);
         Some(PathAction::MarkAlive)
+    }
+
+    /// Returns the fault of the first check that fails.
+    ///
+    /// After an agent restart, all checks are pending. A path that was out must not return before they have results.
+    fn first_failure(&self, seen: &Observation) -> Option<PathFault> {
+        if !seen.carrier {
+            return Some(PathFault::NoCarrier);
+        }
+        if seen.is_host_silent {
+            return Some(PathFault::HostSilent);
+        }
+        let checks = [
+            (PathFault::ServiceFails, seen.services),
+            (PathFault::ProbesFail, seen.probes),
+            (PathFault::SessionDown, seen.session),
+            (PathFault::PassiveCheckFails, seen.flows),
+        ];
+        let failed = checks.into_iter().find(|&(fault, result)| match result {
+            CheckResult::Unhealthy => true,
+            // A BFD session may never come up, so it holds only a path that it has taken out itself.
+            CheckResult::Pending if fault == PathFault::SessionDown => self.is_out_for(fault),
+            CheckResult::Pending => !self.admitted,
+            CheckResult::Unknown | CheckResult::Healthy => false,
+        });
+        failed.map(|(fault, _)| fault)
     }
 
     /// Whether the hold-down still applies. If none of the backend's paths is used, it is as long as after one failure.
@@ -243,19 +271,6 @@ impl PathFault {
 /// Whether anything replies on the path.
 fn has_replied(seen: &Observation) -> bool {
     seen.streak.is_some() || [seen.services, seen.probes, seen.session].contains(&CheckResult::Healthy)
-}
-
-/// The reason of the first check that fails.
-fn first_failure(seen: &Observation) -> Option<PathFault> {
-    let faults = [
-        (!seen.carrier, PathFault::NoCarrier),
-        (seen.is_host_silent, PathFault::HostSilent),
-        (seen.services == CheckResult::Unhealthy, PathFault::ServiceFails),
-        (seen.probes == CheckResult::Unhealthy, PathFault::ProbesFail),
-        (seen.session == CheckResult::Unhealthy, PathFault::SessionDown),
-        (seen.flows == CheckResult::Unhealthy, PathFault::PassiveCheckFails),
-    ];
-    faults.into_iter().find(|(is_bad, _)| *is_bad).map(|(_, why)| why)
 }
 
 #[cfg(test)]

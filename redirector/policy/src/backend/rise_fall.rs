@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!                a first success                 fall failures in a row
-//! unknown ────────────────────────────► healthy ◄──────────────────────► unhealthy
+//! pending ────────────────────────────► healthy ◄──────────────────────► unhealthy
 //!     └───────────────── fall failures in a row ─────────────────────────────┘
 //! ```
 
@@ -32,8 +32,6 @@ pub struct ProbeStateMachine {
     rules: Rules,
     /// The current result; none before enough probes have finished.
     pub check_result: CheckResult,
-    /// Whether a check has ended that says nothing. Then a result may never come.
-    pub is_inconclusive: bool,
     /// When the result last changed.
     pub since: Time,
     /// When the next probe starts.
@@ -61,8 +59,7 @@ impl ProbeStateMachine {
         let spread = rules.interval.min(Duration::from_secs(1)).as_nanos() as u64;
         Self {
             rules,
-            check_result: CheckResult::Unknown,
-            is_inconclusive: false,
+            check_result: CheckResult::Pending,
             since: now,
             due: now + Duration::from_nanos(random % spread.max(1)),
             failure: None,
@@ -106,6 +103,13 @@ impl ProbeStateMachine {
         }
     }
 
+    /// Stops waiting for a first result, since this check cannot tell.
+    pub fn give_up(&mut self) {
+        if self.check_result == CheckResult::Pending {
+            self.check_result = CheckResult::Unknown;
+        }
+    }
+
     /// Makes the result unhealthy without a probe.
     pub fn fail(&mut self, now: Time, failure: CheckFailure) {
         (self.failure, self.last) = (Some(failure), None);
@@ -136,19 +140,19 @@ mod tests {
 
     #[test]
     fn every_sequence_in_every_state() {
-        use CheckResult::{Healthy, Unhealthy, Unknown};
+        use CheckResult::{Healthy, Pending, Unhealthy};
         let to = |check_result| match check_result {
-            Unknown => "",
+            Pending | CheckResult::Unknown => "",
             Healthy => "++",
             Unhealthy => "---",
         };
         for (from, tries, expected) in [
-            (Unknown, "+", Healthy),
-            (Unknown, "-++", Healthy),
-            (Unknown, "-+-+", Unknown),
-            (Unknown, "--", Unknown),
-            (Unknown, "---", Unhealthy),
-            (Unknown, "--+--", Unknown),
+            (Pending, "+", Healthy),
+            (Pending, "-++", Healthy),
+            (Pending, "-+-+", Pending),
+            (Pending, "--", Pending),
+            (Pending, "---", Unhealthy),
+            (Pending, "--+--", Pending),
             (Healthy, "--", Healthy),
             (Healthy, "---", Unhealthy),
             (Healthy, "--+--", Healthy),

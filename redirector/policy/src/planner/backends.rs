@@ -10,6 +10,7 @@ use std::time::Duration;
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 
+use super::report::Tally;
 use super::{NodeReport, Planner, PlannerInput, note};
 use crate::backend::down_cause::DownCause;
 use crate::backend::pool_verdict::{Backend, PoolDecision, judge};
@@ -26,14 +27,15 @@ impl Planner {
     /// Admits the added backends that at least half of the nodes have found healthy.
     pub(super) fn joining(&self, state: &ClusterState, now: Time) -> Option<Command> {
         let judges = self.judges(state, now);
-        let mut votes: BTreeMap<(&String, &String), usize> = BTreeMap::new();
-        for (pool, backends) in judges.iter().filter_map(|id| self.report(*id, now)).flat_map(|one| &one.verified) {
-            backends.iter().for_each(|backend| *votes.entry((pool, backend)).or_default() += 1);
-        }
+        let reports: Vec<&NodeReport> = judges.iter().filter_map(|id| self.report(*id, now)).collect();
+        let reported: BTreeSet<&String> = reports.iter().flat_map(|report| report.backends.keys()).collect();
+
         let mut admitted: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-        for ((pool, backend), votes) in votes {
-            if votes * 2 >= judges.len() && state.pools.get(pool).is_some_and(|pool| pool.joining.contains(backend)) {
-                admitted.entry(pool.clone()).or_default().insert(backend.clone());
+        for name in reported {
+            for backend in state.pools.get(name).into_iter().flat_map(|pool| &pool.joining) {
+                if Tally::of(&reports, name, backend).healthy * 2 >= judges.len() {
+                    admitted.entry(name.clone()).or_default().insert(backend.clone());
+                }
             }
         }
         (!admitted.is_empty()).then_some(Command::Admit(admitted))
@@ -42,86 +44,28 @@ impl Planner {
     /// Updates the pools in panic mode. If these are unchanged, updates the backends that are out.
     pub(super) fn backends(&mut self, view: &PlannerInput<'_>, now: Time) -> Option<Command> {
         let state = view.state;
-        let present = self.judges(state, now);
-        let fresh: Vec<NodeId> = present.iter().copied().filter(|&id| self.report(id, now).is_some()).collect();
-        if fresh.len() * 2 <= present.len() {
+        let nodes = self.judges(state, now);
+        // A new leader has no reports yet. It would take each dead backend for healthy.
+        if self.reports_of(&nodes, now).len() * 2 <= nodes.len() {
             return None;
         }
-        let (mut next, mut panicking) = (BTreeMap::new(), BTreeMap::new());
-        let reports: Vec<&NodeReport> = fresh.iter().filter_map(|&id| self.report(id, now)).collect();
-        let is_same_state = self.checked_at == state.index;
-        let has_one_active = |name: &String| state.pools.get(name).is_some_and(|pool| pool.one_active.is_some());
-        let has_no_dead = |report: &&NodeReport| report.dead.keys().all(has_one_active);
-        if is_same_state && self.are_all_healthy && reports.iter().all(has_no_dead) {
-            return None;
-        }
-        let is_quiet = |name: &String, pool: &Pool| {
-            let is_reported = reports.iter().any(|report| report.dead.contains_key(name));
-            !is_reported && pool.out.is_empty() && !state.panicking.contains_key(name)
-        };
-        let balanced = state.pools.iter().filter(|(_, pool)| pool.one_active.is_none());
-        let (quiet, busy): (Vec<_>, Vec<_>) = balanced.partition(|(name, pool)| is_quiet(name, pool));
-        (self.checked_at, self.are_all_healthy) = (state.index, busy.is_empty());
-        // All backends of these pools were alive at the last check, and still are.
-        let is_known = |name: &String, pool: &Pool| match self.healthy.get(name) {
-            Some(configured) => is_same_state || *configured == pool.configured,
-            None => false,
-        };
-        let new = quiet.iter().filter(|(name, pool)| !is_known(name, pool));
-        let new: Vec<_> = new.copied().collect();
-        for &(name, pool) in busy.iter().chain(&new) {
-            let mut down = BTreeMap::new();
-            let removed = fresh.iter().filter_map(|&id| self.report(id, now)?.removed.get(name)).flatten();
-            let watched: BTreeSet<String> = pool.configured.0.keys().chain(removed).chain(&pool.out).cloned().collect();
-            for backend in &watched {
-                let count = |found: fn(&NodeReport) -> &BTreeMap<String, BTreeSet<String>>| {
-                    let is_there =
-                        |report: &&NodeReport| found(report).get(name).is_some_and(|those| those.contains(backend));
-                    fresh.iter().filter_map(|&id| self.report(id, now)).filter(is_there).count()
-                };
-                // A removed backend is watched only by nodes that may have flows on it.
-                let is_configured = pool.configured.0.contains_key(backend);
-                let voters = if is_configured { present.len() } else { count(|report| &report.removed) };
-                let is_down = count(|report| &report.dead) * 2 > voters;
-                // A backend that is back and only waits is no reason for panic mode either.
-                let is_back = !is_down && pool.out.contains(backend) && !state.panicking.contains_key(name);
-                let cause = if is_back || count(|report| &report.refusing) * 2 > voters {
-                    DownCause::Refusing
-                } else if count(|report| &report.unreachable) == fresh.len() {
-                    DownCause::Silent
-                } else {
-                    DownCause::Uncertain
-                };
-                if self.should_be_out(view, name, backend, is_down, now) {
-                    down.insert(backend, cause);
-                }
-            }
-            let panic = view.times.panics.get(name).copied().unwrap_or(0);
-            let backends =
-                watched.iter().map(|name| Backend { name, weight: pool.weight(name), down: down.get(name).copied() });
-            let out = match judge(backends, panic) {
+
+        let mut changed = BTreeMap::new();
+        let mut panicking = BTreeMap::new();
+        for name in self.pools_to_check(state, &nodes, now)? {
+            let pool = &state.pools[name];
+            let out = match self.decide_pool(view, name, &nodes, now) {
                 PoolDecision::Out(out) => out,
                 PoolDecision::Panic(healthy, useless) => {
-                    // Keep the share from the start of panic mode, so that each change of it needs no commit. But 0 means
-                    // that the backup pool serves. A new leader does not know yet which backends are healthy.
-                    let mut active = pool.configured.0.iter().filter(|(backend, _)| pool.weight(backend) > 0);
-                    let are_dead = active.all(|(backend, _)| self.dead.contains(&(name.clone(), backend.clone())));
-                    let share = match (are_dead, healthy, state.panicking.get(name).copied()) {
-                        (true, ..) => 0,
-                        (false, 0, before) => before.unwrap_or(0),
-                        (false, _, Some(before @ 1..)) => before,
-                        (false, ..) => healthy,
-                    };
-                    panicking.insert(name.clone(), share);
+                    panicking.insert(name.clone(), self.panic_share(state, name, healthy));
                     useless
                 }
             };
             if out != pool.out && pool.takes_change() {
-                next.insert(name.clone(), out);
+                changed.insert(name.clone(), out);
             }
         }
-        busy.iter().for_each(|(name, _)| drop(self.healthy.remove(*name)));
-        self.healthy.extend(new.into_iter().map(|(name, pool)| (name.clone(), pool.configured.clone())));
+
         let backends = (state.config.version, state.resolved.clone());
         if self.cleaned_at != backends {
             self.cleaned_at = backends;
@@ -130,7 +74,79 @@ impl Planner {
         if panicking != state.panicking {
             return Some(Command::Panic(panicking));
         }
-        (!next.is_empty()).then_some(Command::SetOut(next))
+        (!changed.is_empty()).then_some(Command::SetOut(changed))
+    }
+
+    fn reports_of(&self, nodes: &[NodeId], now: Time) -> Vec<&NodeReport> {
+        nodes.iter().filter_map(|id| self.report(*id, now)).collect()
+    }
+
+    /// Returns the pools with failed backends, and the healthy ones that are new or have changed. There may be thousands
+    /// of others. `None`: all is as healthy as at the last check.
+    fn pools_to_check<'a>(&mut self, state: &'a ClusterState, nodes: &[NodeId], now: Time) -> Option<Vec<&'a String>> {
+        let reported = self.reports_of(nodes, now).into_iter().flat_map(NodeReport::failing_pools);
+        let mut failing: BTreeSet<String> = reported.cloned().collect();
+        failing.retain(|name| state.pools.get(name).is_some_and(|pool| pool.one_active.is_none()));
+        let is_same_state = self.checked_at == state.index;
+        if is_same_state && self.are_all_healthy && failing.is_empty() {
+            return None;
+        }
+
+        self.checked_at = state.index;
+        self.are_all_healthy = true;
+        let mut names = Vec::new();
+        for (name, pool) in state.pools.iter().filter(|(_, pool)| pool.one_active.is_none()) {
+            if failing.contains(name) || !pool.out.is_empty() || state.panicking.contains_key(name) {
+                self.are_all_healthy = false;
+                self.healthy.remove(name);
+                names.push(name);
+            } else if self.healthy.get(name).is_none_or(|known| !is_same_state && *known != pool.configured) {
+                self.healthy.insert(name.clone(), pool.configured.clone());
+                names.push(name);
+            }
+        }
+        Some(names)
+    }
+
+    /// Counts the votes of `nodes` on each backend of a pool.
+    fn decide_pool(&mut self, view: &PlannerInput<'_>, name: &str, nodes: &[NodeId], now: Time) -> PoolDecision {
+        let pool = &view.state.pools[name];
+        let reports = self.reports_of(nodes, now);
+        let reporters = reports.len();
+        let tallies = tallies(&reports, name, pool);
+
+        let mut backends = Vec::new();
+        for (backend, tally) in &tallies {
+            // A removed backend is watched only by nodes that may have flows on it.
+            let voters = if pool.configured.0.contains_key(backend) { nodes.len() } else { tally.removed };
+            let is_down = tally.unhealthy * 2 > voters;
+            // A backend that is back and only waits is no reason for panic mode either.
+            let is_back = !is_down && pool.out.contains(backend) && !view.state.panicking.contains_key(name);
+            let cause = if is_back || tally.refusing * 2 > voters {
+                DownCause::Refusing
+            } else if tally.unreachable == reporters {
+                DownCause::Silent
+            } else {
+                DownCause::Uncertain
+            };
+            let down = self.should_be_out(view, name, backend, is_down, now).then_some(cause);
+            backends.push(Backend { name: backend, weight: pool.weight(backend), down });
+        }
+        judge(backends, view.times.panics.get(name).copied().unwrap_or(0))
+    }
+
+    /// Returns the healthy share to commit for a pool in panic mode. 0 makes its backup serve.
+    fn panic_share(&self, state: &ClusterState, name: &str, healthy: u8) -> u8 {
+        let pool = &state.pools[name];
+        let mut active = pool.configured.0.keys().filter(|backend| pool.weight(backend) > 0);
+        if active.all(|backend| self.dead.contains(&(name.to_owned(), backend.clone()))) {
+            return 0;
+        }
+        match state.panicking.get(name) {
+            // A new leader does not know yet which backends are healthy, and each change of the share would be a commit.
+            Some(&committed @ 1..) => committed,
+            _ => healthy,
+        }
     }
 
     fn forget_removed_backends(&mut self, state: &ClusterState) {
@@ -174,7 +190,7 @@ impl Planner {
     }
 
     /// Plans slow start: the first step for backends that are out, and the next one for those that are back. A step
-    /// follows only after the one before is in force.
+    /// follows only after the one before is applied.
     pub(super) fn plan_slow_start(&mut self, view: &PlannerInput<'_>, now: Time) -> Option<Command> {
         let state = view.state;
         if state.warming.is_empty() && view.times.slow_starts.is_empty() {
@@ -255,4 +271,12 @@ impl Planner {
         }
         None
     }
+}
+
+/// Returns the votes on the configured backends of a pool, and on the removed ones that still matter.
+fn tallies(reports: &[&NodeReport], name: &str, pool: &Pool) -> BTreeMap<String, Tally> {
+    let reported = reports.iter().filter_map(|report| report.backends.get(name)).flatten();
+    let removed = reported.filter(|(_, report)| report.is_removed).map(|(backend, _)| backend);
+    let watched = pool.configured.0.keys().chain(removed).chain(&pool.out);
+    watched.map(|backend| (backend.clone(), Tally::of(reports, name, backend))).collect()
 }

@@ -54,7 +54,7 @@ use std::time::Duration;
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_config::{ConfigVersion, ResolvedBackends};
-pub use report::{NodeReport, TurnOutcome, TurnReport};
+pub use report::{BackendReport, BackendReports, NodeReport, TurnOutcome, TurnReport};
 
 use super::state::{ClusterState, Command, Member, PoolWeights, ServingState};
 use crate::raft_status::{JoinCandidate, RaftStatus, Role};
@@ -292,8 +292,7 @@ impl Planner {
 
     /// Stores a node's report.
     pub fn handle_report(&mut self, from: NodeId, report: NodeReport, now: Time) {
-        let dead = self.reports.get(&from).map(|(_, before)| &before.dead);
-        self.has_news |= dead != Some(&report.dead);
+        self.has_news |= self.reports.get(&from).is_none_or(|(_, before)| before.backends != report.backends);
         self.reports.insert(from, (now, report));
     }
 

@@ -1,23 +1,24 @@
 //! Plans the active backend of pools with `one_active`.
 //!
 //! ```text
-//! serving A ─ A is down on a majority, or drained ─► stopped ─ no node sends to A, B is healthy ─► serving B
+//! serving A ─ A is down on most nodes, or drained ─► stopped ─ no node sends to A, B is healthy ─► serving B
 //! ```
 //!
 //! A switch takes two commits, so that no two nodes serve different backends at the same time. The pool of a group follows
 //! its lease instead.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_base::clock::Time;
 use redirector_config::{Objects, PoolConfig};
 
+use super::report::Tally;
 use super::{NodeReport, Planner};
 use crate::state::{ActiveStep, ClusterState, Command, LogIndex, OneActive, Pool};
 
-/// A switch waits this long for nodes that do not confirm the stop. A node without a majority has fenced all backends
+/// A switch waits this long for nodes that do not confirm the stop. A node without a quorum has fenced all backends
 /// after 2.75 s: 1 s to miss its leader, 0.75 s until consensus has stalled, and 1 s until it acts.
 const FENCE_TIME: Duration = Duration::from_secs(5);
 
@@ -66,18 +67,13 @@ struct Votes<'a> {
 }
 
 impl Votes<'_> {
-    fn count(&self, backend: &str, list: fn(&NodeReport) -> &BTreeMap<String, BTreeSet<String>>) -> usize {
-        let lists = self.reports.iter().filter_map(|report| list(report).get(self.pool));
-        lists.filter(|backends| backends.contains(backend)).count()
-    }
-
     fn is_down(&self, backend: &str) -> bool {
-        self.count(backend, |report| &report.dead) * 2 > self.judges
+        Tally::of(self.reports, self.pool, backend).unhealthy * 2 > self.judges
     }
 
     /// A backend without results is not healthy: it may be a replica.
     fn is_healthy(&self, backend: &str) -> bool {
-        self.count(backend, |report| &report.verified) * 2 >= self.judges.max(1)
+        Tally::of(self.reports, self.pool, backend).healthy * 2 >= self.judges.max(1)
     }
 }
 

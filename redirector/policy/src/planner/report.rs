@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use redirector_base::node::NodeId;
 use serde::{Deserialize, Serialize};
 
+use crate::backend::down_cause::DownCause;
+use crate::backend::path_state::CheckResult;
 use crate::codec;
 use crate::codec::{FrameError, Kind};
 use crate::slots::FULL_SHARE;
@@ -21,7 +23,7 @@ pub struct NodeReport {
     pub incarnation: u64,
     /// The nodes that it suspects.
     pub suspects: BTreeSet<NodeId>,
-    /// The nodes whose data plane replies, but whose agent has been silent for too long.
+    /// The nodes whose data plane replies, but whose agent has been inactive for too long.
     pub silent: BTreeSet<NodeId>,
     /// The nodes whose heartbeats ask to move their slots away.
     pub unhealthy_peers: BTreeSet<NodeId>,
@@ -34,8 +36,8 @@ pub struct NodeReport {
     /// Entries with flows that are not on their current backend, by pool. A missing pool has not been checked since the
     /// installed state, or all its migrating entries may have such flows.
     pub entries_with_old_flows: BTreeMap<String, EntrySet>,
-    /// Backends without a working path from this node, by pool.
-    pub dead: BTreeMap<String, BTreeSet<String>>,
+    /// The backends about which it has something to say.
+    pub backends: BackendReports,
     /// Whether it is draining, and neither holds nor announces a VIP any more.
     pub has_withdrawn: bool,
     /// Its name.
@@ -47,16 +49,49 @@ pub struct NodeReport {
     /// How far it is, if it has the turn in a rolling upgrade.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub turn: Option<TurnReport>,
-    /// The backends in `dead` whose hosts refuse connections.
-    pub refusing: BTreeMap<String, BTreeSet<String>>,
-    /// The backends in `dead` whose hosts answer nothing.
-    pub unreachable: BTreeMap<String, BTreeSet<String>>,
-    /// Backends that pass all their checks, by pool: only joining ones, and those of pools with `one_active`.
-    pub verified: BTreeMap<String, BTreeSet<String>>,
-    /// The services that it diverts, and whether it could stop that.
+    /// The services with a pool override, and whether it could end each.
     pub diverted: BTreeMap<String, bool>,
-    /// Removed backends that may still have flows on this node, by pool.
-    pub removed: BTreeMap<String, BTreeSet<String>>,
+}
+
+/// Reports by the names of pool and backend. A missing backend has the default report.
+pub type BackendReports = BTreeMap<String, BTreeMap<String, BackendReport>>;
+
+/// A node's vote on a backend.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BackendReport {
+    /// The sum of its checks. Only joining backends and those of pools with `one_active` are reported as healthy.
+    pub result: CheckResult,
+    /// Why no path works.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cause: Option<DownCause>,
+    /// Whether it is removed, and may still have flows on this node.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_removed: bool,
+}
+
+/// The votes of several nodes on one backend.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Tally {
+    pub(super) healthy: usize,
+    pub(super) unhealthy: usize,
+    pub(super) refusing: usize,
+    pub(super) unreachable: usize,
+    pub(super) removed: usize,
+}
+
+impl Tally {
+    pub(super) fn of(reports: &[&NodeReport], pool: &str, backend: &str) -> Self {
+        let mut tally = Self::default();
+        for report in reports.iter().filter_map(|report| report.backends.get(pool)?.get(backend)) {
+            tally.healthy += usize::from(report.result == CheckResult::Healthy);
+            tally.unhealthy += usize::from(report.result == CheckResult::Unhealthy);
+            tally.refusing += usize::from(report.cause == Some(DownCause::Refusing));
+            tally.unreachable += usize::from(report.cause == Some(DownCause::Silent));
+            tally.removed += usize::from(report.is_removed);
+        }
+        tally
+    }
 }
 
 /// What a member says about a step of its turn in a rolling upgrade.
@@ -108,17 +143,13 @@ impl Default for NodeReport {
             installed: LogIndex::NONE,
             resynced: LogIndex::NONE,
             entries_with_old_flows: BTreeMap::new(),
-            dead: BTreeMap::new(),
+            backends: BackendReports::new(),
             has_withdrawn: false,
             name: String::new(),
             versions: SupportedVersions::OWN,
             ca_step: LogIndex::NONE,
             turn: None,
-            refusing: BTreeMap::new(),
-            unreachable: BTreeMap::new(),
-            verified: BTreeMap::new(),
             diverted: BTreeMap::new(),
-            removed: BTreeMap::new(),
         }
     }
 }
@@ -130,6 +161,13 @@ impl NodeReport {
         Self { name: self.name, versions: self.versions, ca_step: self.ca_step, turn: self.turn, ..Self::default() }
     }
 
+    /// Returns the pools in which it votes against a backend.
+    pub(super) fn failing_pools(&self) -> impl Iterator<Item = &String> {
+        let pools = self.backends.iter();
+        let failing = pools.filter(|(_, backends)| backends.values().any(|one| one.result == CheckResult::Unhealthy));
+        failing.map(|(pool, _)| pool)
+    }
+
     /// Encodes the report.
     pub fn seal(&self, cluster: u32) -> Vec<u8> {
         codec::seal(Kind::Report, cluster.into(), self)
@@ -138,7 +176,7 @@ impl NodeReport {
     /// Decodes a report.
     ///
     /// # Errors
-    /// [`FrameError`].
+    /// The frame is damaged, or is of another kind, cluster or version.
     pub fn open(cluster: u32, bytes: &[u8]) -> Result<Self, FrameError> {
         codec::open(Kind::Report, cluster.into(), bytes)
     }

@@ -2,6 +2,7 @@
 
 use redirector_config::CanaryShare;
 use redirector_ebpf::tables::service::WHOLE_SHARE;
+use redirector_policy::backend::record::BackendPhase;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -9,7 +10,7 @@ use super::{Backend, CanaryRule, Service, Source, backends, services};
 use crate::api::Problem;
 
 /// The states in which a backend passes its checks, and gets new flows.
-const HEALTHY_STATES: [&str; 3] = ["alive", "slow-start", "unwatched"];
+const HEALTHY_STATES: [BackendPhase; 3] = [BackendPhase::Alive, BackendPhase::SlowStart, BackendPhase::Unwatched];
 
 /// A service with a canary.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
@@ -70,8 +71,8 @@ fn side(pool: &str, share_parts: u16, backends: &[Backend]) -> CanarySide {
     let mut side =
         CanarySide { pool: pool.to_owned(), share: CanaryShare(share_parts).percent(), ..Default::default() };
     for backend in backends.iter().filter(|backend| backend.pool == pool) {
-        let state = backend.health.as_ref().map(|health| health.state.as_str());
-        side.backends += usize::from(state != Some("removed"));
+        let state = backend.health.as_ref().map(|health| health.state);
+        side.backends += usize::from(state != Some(BackendPhase::Removed));
         side.healthy_backends += usize::from(state.map_or(backend.paths_alive > 0, |it| HEALTHY_STATES.contains(&it)));
         side.flows += backend.flows;
         side.packets += backend.packets;

@@ -21,6 +21,7 @@ use redirector_ebpf::tables::path::kind as carriage;
 use redirector_ebpf::tables::service::{CANARY_CLIENTS, option};
 use redirector_ebpf::tables::{Backend, BackendState, DenyReason, Path, Slot, Tables};
 use redirector_policy::backend::path_state::PathState as Health;
+use redirector_policy::backend::record::BackendPhase;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -250,7 +251,7 @@ impl Explanation {
         let mut notes = Vec::new();
         for name in names_to_explain {
             let Some(id) = names.registry.id(kind::BACKEND, name).map(|id| id as u16) else { continue };
-            if let Some(status) = backends.get(&id).filter(|status| status.state != "alive") {
+            if let Some(status) = backends.get(&id).filter(|status| status.state != BackendPhase::Alive) {
                 let why = status.reason.as_deref().unwrap_or("the agent gives no reason");
                 notes.push(format!("{name} is {}: {why}", status.state));
             }

@@ -15,6 +15,7 @@ use redirector_ebpf::pipeline::service;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::service::option;
 use redirector_ebpf::tables::{LocalNode, Path};
+use redirector_policy::backend::ServiceId;
 
 use super::query::Query;
 use crate::api::view::names::Names;
@@ -39,7 +40,7 @@ pub(super) fn read(maps: &Maps, names: &Names, query: &Query) -> Result<MemoryTa
         let clients = maps.clients.iter().map(|entry| entry.map(|(key, v6)| ((key.prefix_len(), key.data()), v6)));
         tables.desired.clients = clients.collect::<Result<_, _>>().map_err(reading("CLIENTS"))?;
     }
-    tables.desired.diversions.insert(service.id, diversion);
+    tables.desired.overlay.diversions.insert(ServiceId(service.id), diversion);
     let mut pools = vec![service.pool, diversion.home_pool];
     pools.extend((diversion.canary_pool != 0).then_some(diversion.canary_pool));
     for &id in &pools {

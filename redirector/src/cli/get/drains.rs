@@ -13,7 +13,7 @@ impl Row for Drain {
         vec![
             self.pool.clone(),
             self.name.clone(),
-            status.state().to_owned(),
+            status.phase().to_string(),
             // It is not known before the nodes have counted.
             cell((status.flows > 0 || self.unreported.is_empty()).then_some(status.flows)),
             status.flows_here.to_string(),

@@ -50,11 +50,11 @@ pub(crate) struct LocalGroup {
 impl LocalGroup {
     fn fitness(&self) -> Fitness {
         let result =
-            |check: &Option<Arc<ProbeResults>>| check.as_ref().map_or(CheckResult::Unknown, |one| one.check_result());
+            |check: &Option<Arc<ProbeResults>>| check.as_ref().map_or(CheckResult::Pending, |one| one.check_result());
         let any_is = |wanted| self.checks.iter().any(|check| result(check) == wanted);
         if self.without_carrier.is_some() || any_is(CheckResult::Unhealthy) {
             Fitness::Unfit
-        } else if any_is(CheckResult::Unknown) {
+        } else if any_is(CheckResult::Pending) {
             Fitness::Pending
         } else {
             Fitness::Fit

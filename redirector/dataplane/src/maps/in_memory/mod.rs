@@ -29,6 +29,7 @@ use redirector_ebpf::tables::{
     NatKey, NatSource, NeighbourKey, Path, PathTcpStats, Pool, RateLimit, Route, SegmentId, Service, ServiceCacheSet,
     ServiceKey, Slot, Tables, Vip, XdpInterface,
 };
+use redirector_policy::backend::ServiceId;
 
 use super::address::ip;
 use super::committed::{ClusterTables, MaglevChange};
@@ -221,7 +222,7 @@ impl Tables for MemoryTables {
     }
 
     fn diversion(&self, service: u16) -> Option<&Diversion> {
-        self.desired.diversions.get(&service)
+        self.desired.overlay.diversions.get(&ServiceId(service))
     }
 
     fn pool(&self, id: u16) -> Option<&Pool> {

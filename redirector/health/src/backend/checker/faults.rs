@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::desired::checks::CheckedService;
+use redirector_policy::backend::BackendId;
 
 use super::Paths;
 use super::path::Watch;
@@ -23,7 +24,7 @@ pub struct FaultyPath {
     pub failure: Option<String>,
     /// Whether it is out, and another path of the backend serves.
     pub is_replaced: bool,
-    /// A VIP at which its end is silent, although that answers at its own address.
+    /// A VIP at which its end times out, although it responds at its own address.
     pub silent_vip: Option<IpAddr>,
     /// The VIPs for which its end answers ARP or ND.
     pub claimed_vips: Vec<IpAddr>,
@@ -73,12 +74,12 @@ impl Paths {
         };
         let examine = |path: u16| {
             let watch = self.paths.get(&path)?;
-            let (backend, all_paths) = watch.backend;
+            let BackendId(backend) = watch.backend;
             let failure = match watch.health.admitted {
                 true => self.why_closed(&[path]),
                 false => Some(watch.why().unwrap_or_else(|| "it has not passed its first check".to_owned())),
             };
-            let is_replaced = !watch.health.admitted && !self.are_down(&all_paths);
+            let is_replaced = !watch.health.admitted && !self.are_down(&watch.siblings);
             let mut fault = FaultyPath { path, backend, failure, is_replaced, ..FaultyPath::default() };
             if let Some(checks) = &desired.watched.get(&path)?.services {
                 let of_host = symptoms.get(&checks.host).into_iter().flatten();

@@ -7,7 +7,7 @@ mod path;
 mod sign_of_life;
 pub mod status;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path as FilePath;
 use std::time::Duration;
 
@@ -20,12 +20,13 @@ use redirector_base::clock::Time;
 use redirector_config::Config;
 use redirector_dataplane::desired::{DesiredTables, PathMonitor};
 use redirector_dataplane::maps::paths::PathMaps;
-use redirector_ebpf::tables::Backend;
 use redirector_ebpf::tables::path_monitor::{MONITORS, PathMonitorConfig, TrackedPath};
 use redirector_policy::backend::down_cause::DownCause;
+use redirector_policy::backend::findings::CheckResults;
 use redirector_policy::backend::path_state::{
     CheckResult, Observation, PathAction, PathFault, PathState, PathStateMachine, RecoveryPolicy,
 };
+use redirector_policy::backend::{BackendId, ServiceId};
 use status::PathStatus;
 
 use super::passive::counters::{CheckedPaths, Flows};
@@ -167,7 +168,8 @@ impl Paths {
                         session_has_reported: false,
                         rules,
                         health: PathStateMachine::new(clock),
-                        backend: Default::default(),
+                        backend: BackendId(path_rank.0),
+                        siblings: Default::default(),
                         services: ServiceResults::default(),
                         closed: BTreeSet::new(),
                         probed: None,
@@ -180,7 +182,8 @@ impl Paths {
                 }
             };
             let backend = desired.registry.backends.get(&path_rank.0).copied().unwrap_or_default();
-            watch.backend = (path_rank.0, backend.paths);
+            watch.backend = BackendId(path_rank.0);
+            watch.siblings = backend.paths;
             watch.services = checked.remove(&id).unwrap_or_default();
             watch.probed = probed.get(&id).cloned();
             watch.probe_uses_path =
@@ -195,6 +198,8 @@ impl Paths {
         self.rules = PathMonitorConfig { key: key.0, paths: rows, key_id: key.1, sampling, pad: [0; 2] };
         self.maps.set_rules(&self.rules).context("paths")?;
         self.has_news = true;
+        // Adopted paths that are out count before the first step.
+        self.find_unsteady();
         let ends = ends.into_values().collect();
         self.input = Some(input);
         Ok(Some(PathMonitorPlan { node: config.node.id, cluster: config.cluster.id, boot_id: boot_id(), key, ends }))
@@ -287,11 +292,14 @@ impl Paths {
             let may_change = |watch: &Watch| has_news || !watch.is_steady() || watch.results() != watch.seen_results;
             let paths = self.paths.iter().filter(|(_, watch)| may_change(watch));
             self.observe(paths.map(|(&id, _)| id).collect(), time);
-            let unsteady = self.paths.iter().filter(|(_, watch)| !watch.is_steady());
-            self.unsteady = unsteady.map(|(&id, _)| id).collect();
+            self.find_unsteady();
         } else if !self.unsteady.is_empty() {
             self.observe(self.unsteady.clone(), time);
         }
+    }
+
+    fn find_unsteady(&mut self) {
+        self.unsteady = self.paths.iter().filter(|(_, watch)| !watch.is_steady()).map(|(&id, _)| id).collect();
     }
 
     /// Updates the state of these paths.
@@ -305,13 +313,13 @@ impl Paths {
             let mut closed = watch.services.closed(clock);
             // If a service fails on this path only, the backend's next path serves.
             let serves_all = |other: &Watch| other.is_verified() && !other.services.has_failure();
-            let has_better_path = !closed.is_empty() && self.watches(&watch.backend.1).any(serves_all);
+            let has_better_path = !closed.is_empty() && self.watches(&watch.siblings).any(serves_all);
             let seen = Observation {
                 on: watch.alive_epoch != 0 && self.maps.latch(id).alive_epoch.load() != u64::from(watch.alive_epoch),
                 carrier: !self.down.contains(&watch.interface),
                 streak: watch.streak(&self.maps, time),
                 is_silent: watch.monitor.is_some_and(|monitor| self.maps.is_silent(monitor, time)),
-                services: if has_better_path { CheckResult::Unhealthy } else { watch.service_result() },
+                services: if has_better_path { CheckResult::Unhealthy } else { watch.services.result() },
                 is_host_silent: watch.is_host_silent(),
                 probes: watch.probe_result(),
                 session: watch.session(&self.sessions),
@@ -395,13 +403,27 @@ impl Paths {
         paths.iter().filter_map(|path| self.paths.get(path))
     }
 
-    /// Returns the services that fail on backends with an alive path, as pairs of service and backend.
-    pub fn closed_services(&self) -> BTreeSet<(u16, u16)> {
-        let mut closed = BTreeSet::new();
+    /// Sums up the checks by backend. Only `awaited` backends are listed as verified.
+    pub fn results(&self, desired: &DesiredTables, awaited: impl Iterator<Item = BackendId>) -> CheckResults {
+        let mut results = CheckResults::default();
         for watch in self.watches(&self.unsteady) {
-            closed.extend(watch.closed.iter().map(|service| (*service, watch.backend.0)));
+            if !watch.health.admitted
+                && let Some(cause) = self.down_cause(&watch.siblings)
+            {
+                results.failed.insert(watch.backend, cause);
+            }
+            if !watch.closed.is_empty() {
+                results.closed.entry(watch.backend).or_default().extend(watch.closed.iter().copied().map(ServiceId));
+            }
         }
-        closed
+        for id in awaited {
+            let Some(backend) = desired.registry.backends.get(&id.0) else { continue };
+            if self.watches(&backend.paths).any(Watch::is_verified) {
+                results.verified.insert(id);
+            }
+        }
+        results.is_isolated = results.failed.values().any(|cause| *cause == DownCause::Silent) && !self.reach_any();
+        results
     }
 
     /// Returns why a service fails on these paths, while others work.
@@ -410,31 +432,13 @@ impl Paths {
         Some(format!("only its other services use it: {failure}"))
     }
 
-    /// Returns whether one of these paths is alive after the first result of all its checks.
-    pub fn are_verified(&self, paths: &[u16]) -> bool {
-        self.watches(paths).any(Watch::is_verified)
-    }
-
-    /// Returns whether anything answers on any path.
-    pub fn reach_any(&self) -> bool {
+    /// Returns whether anything responds on any path.
+    fn reach_any(&self) -> bool {
         self.paths.values().any(|watch| match watch.health.state {
             PathState::Alive | PathState::Recovering => true,
             PathState::Suspect => watch.down_cause() != DownCause::Silent,
             PathState::Unchecked => false,
         })
-    }
-
-    /// Returns the backends without an alive path.
-    pub fn down_backends(&self, backends: &HashMap<u16, Backend>) -> Vec<u16> {
-        let down = self.paths.iter().filter(|(_, watch)| !watch.health.admitted);
-        let down: HashSet<u16> = down.map(|(&id, _)| id).collect();
-        if down.is_empty() {
-            return Vec::new();
-        }
-        // Most backends have no such path, and need no closer look.
-        let has_any = |backend: &Backend| backend.paths.iter().any(|path| down.contains(path));
-        let is_down = |backend: &Backend| has_any(backend) && self.are_down(&backend.paths);
-        backends.iter().filter(|(_, backend)| is_down(backend)).map(|(&id, _)| id).collect()
     }
 
     /// Returns whether none of these paths is alive. `false` if none of them is monitored.
@@ -444,7 +448,7 @@ impl Paths {
     }
 
     /// Returns why a backend with these paths is down; `None` if a path is alive.
-    pub fn down_cause(&self, paths: &[u16]) -> Option<DownCause> {
+    fn down_cause(&self, paths: &[u16]) -> Option<DownCause> {
         let watched = self.watches(paths);
         watched.map(Watch::down_cause).min().filter(|_| self.are_down(paths))
     }

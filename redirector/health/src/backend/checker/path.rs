@@ -8,6 +8,7 @@ use redirector_dataplane::maps::paths::PathMaps;
 use redirector_ebpf::abi::PATHS;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path_monitor::{NO_MONITOR, TrackedPath};
+use redirector_policy::backend::BackendId;
 use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
 use redirector_policy::backend::path_state::{CheckResult, PathFault, PathState, PathStateMachine, RecoveryPolicy};
 
@@ -28,8 +29,9 @@ pub(super) struct Watch {
     pub(super) session_has_reported: bool,
     pub(super) rules: RecoveryPolicy,
     pub(super) health: PathStateMachine,
-    /// Its backend, and all paths of that.
-    pub(super) backend: (u16, [u16; PATHS]),
+    pub(super) backend: BackendId,
+    /// All paths of that backend.
+    pub(super) siblings: [u16; PATHS],
     pub(super) services: ServiceResults,
     /// The services that fail while the path is used.
     pub(super) closed: BTreeSet<u16>,
@@ -49,67 +51,57 @@ pub(super) fn name(desired: &DesiredTables, backend: u16, interface: u8) -> Stri
 }
 
 impl Watch {
-    /// Returns the result of the service checks. Until the first one, a path that is out stays out.
-    pub(super) fn service_result(&self) -> CheckResult {
-        match self.services.result() {
-            CheckResult::Unknown if !self.health.admitted && self.services.is_pending() => CheckResult::Unhealthy,
-            result => result,
-        }
-    }
-
-    /// Returns whether its host answers no service check. Silence may say nothing to this agent, but a host that has
-    /// fallen silent under an earlier one must answer again.
+    /// Returns whether all L4 checks of its host time out.
     pub(super) fn is_host_silent(&self) -> bool {
         match self.services.result() {
             CheckResult::Healthy => false,
-            CheckResult::Unknown if !self.services.has_failure() => {
-                !self.services.is_empty() && self.health.is_out_for(PathFault::HostSilent)
-            }
-            CheckResult::Unknown => false,
             CheckResult::Unhealthy => self.services.failure().is_some_and(|failure| failure.cause == DownCause::Silent),
+            // After an agent restart, a host that was unreachable stays down until it responds to a check.
+            CheckResult::Pending | CheckResult::Unknown => {
+                !self.services.is_empty()
+                    && !self.services.has_failure()
+                    && self.health.is_out_for(PathFault::HostSilent)
+            }
         }
     }
 
     /// Returns whether it is used, and all its checks have had their first result.
     pub(super) fn is_verified(&self) -> bool {
-        let is_pending = self.services.is_pending() || self.probed.as_ref().is_some_and(|probe| probe.is_pending());
+        let is_pending = self.services.is_pending() || self.probe_result() == CheckResult::Pending;
         self.health.admitted && !is_pending && !self.results().contains(&CheckResult::Unhealthy)
     }
 
     /// Returns why it is out.
     pub(super) fn down_cause(&self) -> DownCause {
         match self.health.state {
-            // It answers, and only waits for the end of its hold-down.
+            // It responds, and only waits for the end of its hold-down.
             PathState::Recovering => DownCause::Unwell,
             _ => DownCause::of_path(self.health.why, self.failure().as_ref(), self.is_usable()),
         }
     }
 
-    /// Returns the result of the probe. Until the first one, a path that is out stays out.
     pub(super) fn probe_result(&self) -> CheckResult {
-        match self.probed.as_deref() {
-            Some(check) if !self.health.admitted && check.is_pending() => CheckResult::Unhealthy,
-            check => check.map(ProbeResults::check_result).unwrap_or_default(),
+        self.probed.as_ref().map(|probe| probe.check_result()).unwrap_or_default()
+    }
+
+    /// Returns the result of its BFD session, given those of all sessions.
+    pub(super) fn session(&self, results: &[CheckResult]) -> CheckResult {
+        let Some(session) = self.session else { return CheckResult::Unknown };
+        match results.get(session).copied().unwrap_or_default() {
+            CheckResult::Unknown if !self.session_has_reported => CheckResult::Pending,
+            result => result,
         }
     }
 
-    /// Returns the BFD session's state. If the session took the path out under an earlier agent, the path stays out
-    /// until the session reports a state.
-    pub(super) fn session(&self, check_results: &[CheckResult]) -> CheckResult {
-        let check_result = self.session.and_then(|at| check_results.get(at).copied()).unwrap_or_default();
-        let waits = check_result == CheckResult::Unknown && !self.session_has_reported && self.session.is_some();
-        if waits && self.health.is_out_for(PathFault::SessionDown) { CheckResult::Unhealthy } else { check_result }
-    }
-
-    /// Returns how many heartbeats in a row were answered. A path that became silent stays out until some are.
+    /// Returns how many heartbeats in a row were answered. A path that has timed out stays out until some are.
     pub(super) fn streak(&self, maps: &PathMaps, time: u64) -> Option<u32> {
         let streak = maps.streak(self.monitor?, time);
         streak.or_else(|| self.health.is_out_for(PathFault::Silent).then_some(0))
     }
 
-    /// Returns the results of the service checks and of the probe.
+    /// Returns the results of the L4 checks and of the probe.
     pub(super) fn results(&self) -> [CheckResult; 2] {
-        [self.services.result(), self.probed.as_ref().map(|probe| probe.check_result()).unwrap_or_default()]
+        [self.services.result(), self.probe_result()]
     }
 
     /// Returns whether the last check succeeded that goes the way of the packets.

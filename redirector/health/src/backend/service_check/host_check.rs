@@ -267,7 +267,7 @@ impl HostCheck {
             Some(if is_answer(self.neighbour_answered_at) { Ok(()) } else { Err(Failure::NoNeighbour) })
         } else {
             // Only a closed UDP port can have made it unhealthy, and that is over.
-            (service.results.check_result() != CheckResult::Unknown).then_some(Ok(()))
+            matches!(service.results.check_result(), CheckResult::Healthy | CheckResult::Unhealthy).then_some(Ok(()))
         }
     }
 
@@ -277,7 +277,7 @@ impl HostCheck {
         service.is_open = false;
         let (before, sent) = (service.results.check_result(), service.sent);
         let Some(result) = result else {
-            service.results.machine().is_inconclusive = true;
+            service.results.machine().give_up();
             return self.set_due(index, sent + self.interval);
         };
         if result != Err(Failure::PortUnreachable) {

@@ -34,12 +34,15 @@ impl ServiceResults {
         if any_open(CheckResult::Healthy) {
             return CheckResult::Healthy;
         }
-        // A service that cannot be judged may work, unless the host is silent.
-        let answers = || self.failure().is_some_and(|failure| failure.cause != DownCause::Silent);
-        match !self.has_failure() || any_open(CheckResult::Unknown) && (self.is_pending() || answers()) {
-            true => CheckResult::Unknown,
-            false => CheckResult::Unhealthy,
+        if !self.has_failure() && !self.is_pending() {
+            return CheckResult::Unknown;
         }
+        if any_open(CheckResult::Pending) {
+            return CheckResult::Pending;
+        }
+        // A service without a result may work, unless the host is unreachable.
+        let is_reachable = self.failure().is_some_and(|failure| failure.cause != DownCause::Silent);
+        if is_reachable && any_open(CheckResult::Unknown) { CheckResult::Unknown } else { CheckResult::Unhealthy }
     }
 
     /// Returns the services that fail by themselves: not as the first of all, nor as the last to recover.
@@ -75,7 +78,7 @@ impl ServiceResults {
 
     /// Returns whether a first result is still to come.
     pub(crate) fn is_pending(&self) -> bool {
-        self.0.iter().any(|(_, port)| port.is_pending())
+        self.with_result(CheckResult::Pending).next().is_some()
     }
 
     /// Returns the least grave of the present failures, or else a past one.

@@ -30,7 +30,7 @@ fn backend_is_out_while_down_on_majority() {
     let find = |world: &mut World, nodes: &[NodeId], backends: &[&str]| {
         for (id, report) in &mut world.reports {
             let dead = backends.iter().filter(|_| nodes.contains(id)).map(|name| (*name).to_owned());
-            report.dead = BTreeMap::from([("web".to_owned(), dead.collect())]);
+            report.backends = failing(BTreeMap::from([("web".to_owned(), dead.collect())]));
         }
     };
     let live = |world: &mut World| {
@@ -80,7 +80,10 @@ fn slow_start_moves_entries_only_to_the_returning_backend() {
     };
     let find = |world: &mut World, dead: &[&str]| {
         let dead: BTreeSet<String> = dead.iter().map(|name| (*name).to_owned()).collect();
-        world.reports.values_mut().for_each(|report| report.dead = BTreeMap::from([("web".to_owned(), dead.clone())]));
+        world
+            .reports
+            .values_mut()
+            .for_each(|report| report.backends = failing(BTreeMap::from([("web".to_owned(), dead.clone())])));
     };
     let full = current(&world);
     find(&mut world, &["one"]);
@@ -122,7 +125,7 @@ fn repeated_failure_restarts_slow_start() {
             let report = world.reports.get_mut(&NodeId(1)).unwrap();
             report.entries_with_old_flows.insert("web".to_owned(), EntrySet::default());
             let names = dead.then(|| "one".to_owned()).into_iter().collect();
-            report.dead = BTreeMap::from([("web".to_owned(), names)]);
+            report.backends = failing(BTreeMap::from([("web".to_owned(), names)]));
             world.pass();
         }
         world.state.warming.get("web").and_then(|steps| steps.get("one")).copied()
@@ -147,7 +150,7 @@ fn pool_with_endless_migration_still_takes_out_failed_backends() {
             let report = world.reports.get_mut(&NodeId(1)).unwrap();
             report.entries_with_old_flows.insert("web".to_owned(), every_maglev_entry.clone());
             let names = dead.then(|| "one".to_owned()).into_iter().collect();
-            report.dead = BTreeMap::from([("web".to_owned(), names)]);
+            report.backends = failing(BTreeMap::from([("web".to_owned(), names)]));
             world.pass();
         }
         world.state.pools["web"].out.contains("one")
@@ -173,7 +176,7 @@ fn failed_backend_waits_one_second_for_late_nodes() {
     let mut world = with_slow_start(3, &["one", "two", "three"], 1, 0);
     let down = BTreeMap::from([("web".to_owned(), BTreeSet::from(["one".to_owned()]))]);
     let late = world.reports.remove(&NodeId(3)).unwrap();
-    world.reports.values_mut().for_each(|report| report.dead.clone_from(&down));
+    world.reports.values_mut().for_each(|report| report.backends = failing(down.clone()));
     let mut waits = 0;
     while world.state.pools["web"].phase() != MigrationPhase::Switched {
         world.catch_up();
@@ -235,7 +238,7 @@ fn failed_backend_moves_slots_of_node_without_agent_early() {
         let dead = BTreeMap::from([("web".to_owned(), BTreeSet::from(["one".to_owned()]))]);
         for report in world.reports.values_mut() {
             report.silent.insert(NodeId(3));
-            report.dead = if is_down { dead.clone() } else { BTreeMap::new() };
+            report.backends = failing(if is_down { dead.clone() } else { BTreeMap::new() });
         }
         let began = world.now;
         let uses_node = |slot: &Slot| slot.ranks[0] == NodeId(3) || is_down && slot.previous == NodeId(3);
@@ -331,7 +334,7 @@ fn find(world: &mut World, rounds: usize, dead: &[(&[u8], &str)]) {
         for (id, report) in &mut world.reports {
             report.entries_with_old_flows.insert("web".to_owned(), EntrySet::default());
             let own = dead.iter().filter(|(nodes, _)| nodes.contains(&id.0)).map(|(_, name)| (*name).to_owned());
-            report.dead = BTreeMap::from([("web".to_owned(), own.collect())]);
+            report.backends = failing(BTreeMap::from([("web".to_owned(), own.collect())]));
         }
         world.pass();
     }
@@ -440,8 +443,9 @@ fn removed_backend_is_down_if_most_nodes_that_watch_it_say_so() {
             for _ in 0..30 {
                 world.catch_up();
                 for (id, report) in &mut world.reports {
-                    report.removed = if watched_by.contains(&id.0) { name() } else { BTreeMap::new() };
-                    report.dead = if dead_on.contains(&id.0) { name() } else { BTreeMap::new() };
+                    let result = if dead_on.contains(&id.0) { CheckResult::Unhealthy } else { CheckResult::Unknown };
+                    let is_removed = watched_by.contains(&id.0);
+                    report.backends = reports(name(), BackendReport { result, cause: None, is_removed });
                 }
                 world.pass();
             }

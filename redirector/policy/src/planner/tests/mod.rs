@@ -7,6 +7,7 @@ use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 
 use super::*;
+use crate::backend::path_state::CheckResult;
 use crate::slots::{FULL_SHARE, target};
 use crate::state::{
     Content, EntrySet, LogIndex, Member, MemberState, MigrationPhase, PoolWeights, RaftMembership, ServiceHome,
@@ -495,4 +496,13 @@ fn members_have_the_names_that_they_report() {
         assert_eq!((world.state.name(NodeId(1)), world.state.name(NodeId(2))), ("n1".to_owned(), name.to_owned()));
     }
     assert!(world.state.names.is_empty());
+}
+
+/// Returns the same report for each of these backends, which are given by pool.
+fn reports(backends: BTreeMap<String, BTreeSet<String>>, report: BackendReport) -> BackendReports {
+    backends.into_iter().map(|(pool, names)| (pool, names.into_iter().map(|name| (name, report)).collect())).collect()
+}
+
+fn failing(backends: BTreeMap<String, BTreeSet<String>>) -> BackendReports {
+    reports(backends, BackendReport { result: CheckResult::Unhealthy, ..BackendReport::default() })
 }

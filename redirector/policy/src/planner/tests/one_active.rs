@@ -22,7 +22,9 @@ fn find(world: &mut World, nodes: &[u8], healthy: &str, down: &str) {
     let list = |names: &str| BTreeMap::from([("db".to_owned(), names.chars().map(String::from).collect())]);
     for node in nodes {
         let report = world.reports.get_mut(&NodeId(*node)).unwrap();
-        (report.verified, report.dead) = (list(healthy), list(down));
+        report.backends = failing(list(down));
+        let verified = BackendReport { result: CheckResult::Healthy, ..BackendReport::default() };
+        report.backends.get_mut("db").unwrap().extend(healthy.chars().map(|name| (name.to_string(), verified)));
     }
 }
 

@@ -255,7 +255,7 @@ fn service_state(service: &Service) -> &'static str {
 
 fn backend_state(backend: &Backend) -> &str {
     match &backend.health {
-        Some(health) => &health.state,
+        Some(health) => health.state.as_str(),
         None if backend.paths_alive == 0 => "suspect",
         None => "unwatched",
     }

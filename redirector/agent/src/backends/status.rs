@@ -1,0 +1,65 @@
+//! What `get backends` shows.
+
+use redirector_base::clock::Time;
+use redirector_dataplane::desired::DesiredTables;
+use redirector_health::backend::checker::Paths;
+use redirector_policy::backend::BackendId;
+use redirector_policy::backend::drain::DrainStatus;
+use redirector_policy::backend::record::{BackendPhase, BackendRecord, Rotation};
+use redirector_policy::state::WARMTH;
+use serde::{Deserialize, Serialize};
+
+use super::Backends;
+
+/// State of a backend, for `get backends`.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct BackendStatus {
+    /// Backend id.
+    pub backend: u16,
+    /// Its state.
+    pub state: BackendPhase,
+    /// Why it is not alive, or how far slow start or drain is.
+    pub reason: Option<String>,
+    /// Progress of the drain, if it drains.
+    #[serde(default)]
+    pub drain: Option<DrainStatus>,
+    /// Time without a working path, in ms.
+    pub state_age_ms: Option<u64>,
+}
+
+impl Backends {
+    pub(crate) fn status(&self, desired: &DesiredTables, paths: &Paths) -> Vec<BackendStatus> {
+        let now = Time::now();
+        self.policy.records().keys().filter_map(|id| self.status_of(*id, desired, paths, now)).collect()
+    }
+
+    fn status_of(&self, id: BackendId, desired: &DesiredTables, paths: &Paths, now: Time) -> Option<BackendStatus> {
+        let record = self.policy.records().get(&id)?;
+        let own_paths = &desired.registry.backends.get(&id.0)?.paths;
+        let state = match self.phase(id, now)? {
+            BackendPhase::Alive if !paths.have_answered(own_paths) => BackendPhase::Unwatched,
+            phase => phase,
+        };
+        let drain = self.drains.status(id, now);
+        let reason = match &drain {
+            _ if record.failure.is_some() => paths.why_down(own_paths),
+            Some(drain) if state != BackendPhase::Down => Some(drain.why()),
+            _ => paths.why_closed(own_paths).or_else(|| why_in_rotation(record)),
+        };
+        let state_age_ms = record.failure.map(|failure| (now - failure.since).as_millis() as u64);
+        Some(BackendStatus { backend: id.0, state, reason, drain, state_age_ms })
+    }
+}
+
+/// Explains the share of new flows of a backend that passes its checks.
+fn why_in_rotation(record: &BackendRecord) -> Option<String> {
+    let why = match record.rotation {
+        Rotation::SlowStart(step) => &format!("slow start: it has {step}/{WARMTH} of its weight"),
+        Rotation::LastResort => "its node drains",
+        Rotation::Active => "no other backend of its pool gets packets",
+        Rotation::Fenced => "no check fails, but it is not the active backend",
+        Rotation::Paused => "this node has no majority, and the others may have switched",
+        Rotation::In | Rotation::Joining | Rotation::Leaving | Rotation::Out => return None,
+    };
+    Some(why.to_owned())
+}

@@ -1,0 +1,78 @@
+//! Feeds the rules for backends from checks, heartbeats and peers, and writes their decisions to the maps.
+
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+use redirector_config::Config;
+use redirector_dataplane::maps::peers::LivenessTables as _;
+use redirector_policy::backend::catalog::BackendName;
+use redirector_policy::backend::drain::DrainInput;
+
+use super::cluster_view;
+use super::drain_counts::DrainFlowCounts;
+use crate::Agent;
+use crate::member::raft_client::ConsensusClient;
+
+impl Agent {
+    /// Reads the results of the checks, and applies the states of the backends.
+    pub(crate) fn update_backends(&mut self) {
+        let Self { config, cluster, backends, data_plane, .. } = self;
+        let liveness = &cluster.liveness;
+        let state = cluster.state();
+        if let Some(state) = &state {
+            let has_majority = cluster.consensus.as_ref().is_some_and(ConsensusClient::has_majority);
+            backends.cluster =
+                cluster_view(config.in_force.node.id, state, has_majority, &liveness.controller, &liveness.maps);
+        }
+        backends.checks = liveness.paths.results(&data_plane.desired, backends.policy.awaited());
+
+        let before = backends.step(&mut data_plane.desired, state.as_deref(), Time::now());
+        data_plane.write_overlay(before.as_ref());
+    }
+
+    /// Updates the progress of draining backends, and sends the flows that are left on this node to its peers.
+    pub(crate) fn update_drains(&mut self) {
+        let Some(state) = self.cluster.state() else { return };
+        let now = Time::now();
+        let config = &self.config.in_force;
+        let alive = self.cluster.liveness.maps.alive();
+        let members = config.members.iter().map(|member| member.id);
+        let peers: Vec<NodeId> = members.filter(|id| *id != config.node.id && alive.is_alive(id.0)).collect();
+        let messaging = self.cluster.messaging.as_ref();
+        let input = DrainInput {
+            catalog: &self.data_plane.desired.catalog,
+            state: &state,
+            me: config.node.id,
+            peers: &peers,
+            peer_flows: &|peer, name: &BackendName| messaging?.drain_counts().of(peer, &name.pool, &name.backend, now),
+        };
+        for event in self.backends.drains.step(&input, now) {
+            self.events.publish(event);
+        }
+
+        let mut counts = DrainFlowCounts::default();
+        for (name, flows) in self.backends.drains.own_counts() {
+            counts.0.entry(name.pool.clone()).or_default().insert(name.backend.clone(), flows);
+        }
+        if let Some(messaging) = messaging.filter(|_| !counts.0.is_empty()) {
+            messaging.send_drain_counts(config, &counts);
+        }
+    }
+
+    /// Returns the names of the backends that this node does not reach, although the cluster uses them.
+    pub(crate) fn unreached_backends(&self) -> Vec<String> {
+        let mut names: Vec<String> = self.backends.policy.suspects().map(|(one, _)| one.name.to_string()).collect();
+        names.sort_unstable();
+        names
+    }
+
+    /// Returns a warning for each pool that a new configuration would bring into panic mode.
+    pub(crate) fn panic_warnings(&self, next: &Config) -> impl Iterator<Item = String> {
+        next.pools.iter().filter_map(|pool| {
+            let share = self.backends.policy.panic_after(pool)?;
+            let name = &pool.name;
+            Some(format!(
+                "{share} % of pool {name} would be healthy, since backends are down: panic mode would use those too"
+            ))
+        })
+    }
+}

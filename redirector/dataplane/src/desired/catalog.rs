@@ -1,0 +1,76 @@
+//! Describes the desired tables to the rules for backends.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use redirector_ebpf::tables::Backend;
+use redirector_ebpf::tables::names::kind as named;
+use redirector_ebpf::tables::path::kind;
+use redirector_policy::backend::catalog::{
+    AdminState, BackendId, BackendName, BackendSpec, Catalog, Location, PoolId, PoolSpec, ServiceId, ServiceSpec,
+};
+
+use super::DesiredTables;
+
+impl DesiredTables {
+    /// Computes the catalog again, after services, pools or backends have changed.
+    pub(crate) fn update_catalog(&mut self) {
+        let mut catalog = Catalog::default();
+        let mut admin_states = HashMap::new();
+        for (&id, pool) in self.pools.iter() {
+            admin_states.extend(pool.members.iter().map(|one| (one.id, AdminState::Active { weight: one.weight })));
+            admin_states.extend(pool.out.iter().map(|backend| (*backend, AdminState::Out)));
+            let spec = PoolSpec {
+                name: self.registry.name(named::POOL, id.into()).unwrap_or_default().to_owned(),
+                backends: Vec::new(),
+                services: Vec::new(),
+                backup: self.backups.get(&id).copied().map(PoolId),
+                rules: pool.rules,
+            };
+            catalog.pools.insert(PoolId(id), spec);
+        }
+
+        for (id, name) in self.registry.of(named::SERVICE) {
+            let id = ServiceId(id as u16);
+            let Some(pool) = self.service_pools.get(&id.0).copied().map(PoolId) else { continue };
+            catalog.pools.entry(pool).and_modify(|pool| pool.services.push(id));
+            let canary = self.canaries.get(&id.0).copied();
+            catalog.services.insert(id, ServiceSpec { name: name.to_owned(), pool, canary });
+        }
+
+        for (id, name) in self.registry.of(named::BACKEND) {
+            let id = BackendId(id as u16);
+            let admin = match admin_states.get(&id.0) {
+                Some(admin) => *admin,
+                None if self.backends.contains_key(&id.0) => AdminState::Draining,
+                None => AdminState::Removed,
+            };
+            let Some(spec) = self.backend_spec(id, name, admin) else { continue };
+            if let Some(pool) = spec.pool {
+                catalog.pools.entry(pool).and_modify(|pool| pool.backends.push(id));
+            }
+            catalog.backends.insert(id, spec);
+        }
+        self.catalog = Arc::new(catalog);
+    }
+
+    fn backend_spec(&self, id: BackendId, name: &str, admin: AdminState) -> Option<BackendSpec> {
+        let (pool, backend) = name.split_once('/')?;
+        // By name, since another pool may have got the id of a removed one.
+        let pool_id = self.registry.id(named::POOL, pool).map(|id| id as u16);
+        Some(BackendSpec {
+            name: BackendName { pool: pool.to_owned(), backend: backend.to_owned() },
+            pool: pool_id.filter(|id| self.pools.contains_key(id)).map(PoolId),
+            admin,
+            location: self.location(self.registry.backends.get(&id.0)?),
+        })
+    }
+
+    fn location(&self, backend: &Backend) -> Location {
+        match self.registry.paths.get(&backend.paths[0]).map(|path| path.kind) {
+            Some(kind::NODE) => Location::Peer,
+            Some(kind::NAT) => Location::BehindNat,
+            _ => Location::Direct,
+        }
+    }
+}

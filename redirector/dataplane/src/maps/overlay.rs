@@ -1,0 +1,103 @@
+//! Reads and writes the [`Overlay`]: the part of the maps that follows from the health of backends.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use redirector_ebpf::tables::names::kind;
+use redirector_ebpf::tables::{Backend, BackendState, Pool};
+use redirector_policy::backend::overlay::Overlay;
+use redirector_policy::backend::{BackendId, PoolId, ServiceId};
+
+use super::committed::ClusterTables;
+use super::{Maps, MapsError, install, read, written};
+use crate::desired::DesiredTables;
+
+/// Reads what an earlier agent has left in the maps, and new tables must take over.
+///
+/// # Errors
+/// The kernel refuses to read a map.
+pub fn read_present(maps: &Maps) -> Result<DesiredTables, MapsError> {
+    let mut present = DesiredTables { registry: maps.registry()?, ..DesiredTables::default() };
+    let overlay = &mut present.overlay;
+    for service in maps.services()? {
+        let id = ServiceId(service.id);
+        if service.is_diverted() {
+            let diversion = maps.diversions.get(&service.id.into(), 0).map_err(read("DIVERSIONS"))?;
+            overlay.diversions.insert(id, diversion);
+            overlay.on_backup.extend((diversion.backup_pool == service.pool).then_some(id));
+        }
+        if !overlay.on_backup.contains(&id) {
+            present.service_pools.insert(service.id, service.pool);
+        }
+    }
+    for (&id, backend) in present.registry.backends.iter().filter(|(_, backend)| backend.state != 0) {
+        overlay.states.insert(BackendId(id), BackendState::from_number(backend.state));
+    }
+    for (&id, backend) in present.registry.backends.iter().filter(|(_, backend)| backend.closed_services != 0) {
+        let closed = overlay.diversions.keys().filter(|id| backend.closed_services & Backend::service_bit(id.0) != 0);
+        overlay.closed.insert(BackendId(id), closed.copied().collect());
+    }
+    for (id, _) in present.registry.of(kind::POOL) {
+        if ClusterTables::pool(maps, id as u16)?.is_panic_mode != 0 {
+            overlay.panic_pools.insert(PoolId(id as u16));
+        }
+    }
+
+    present.nat_sources = maps.nat_sources.iter().collect::<Result<_, _>>().map_err(read("NAT_SOURCES"))?;
+    present.update_catalog();
+    Ok(present)
+}
+
+/// Writes the parts of the desired overlay that differ from the one `before`.
+///
+/// # Errors
+/// The kernel refuses a write. The maps may hold parts of both overlays then, until [`write_all`] succeeds.
+pub fn write_changes(maps: &mut Maps, desired: &DesiredTables, before: &Overlay) -> Result<(), MapsError> {
+    let overlay = &desired.overlay;
+    write_backends(
+        maps,
+        desired,
+        &differing(&overlay.states, &before.states) | &differing(&overlay.closed, &before.closed),
+    )?;
+    write_panic_modes(maps, desired, &overlay.panic_pools ^ &before.panic_pools)?;
+    if overlay.diversions != before.diversions || overlay.on_backup != before.on_backup {
+        install::vips_and_services(maps, desired)?;
+    }
+    Ok(())
+}
+
+/// Writes the whole desired overlay.
+///
+/// # Errors
+/// The kernel refuses a write.
+pub fn write_all(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
+    write_backends(maps, desired, desired.catalog.backends.keys().copied().collect())?;
+    write_panic_modes(maps, desired, desired.catalog.pools.keys().copied().collect())?;
+    install::vips_and_services(maps, desired)
+}
+
+fn write_backends(maps: &mut Maps, desired: &DesiredTables, backends: BTreeSet<BackendId>) -> Result<(), MapsError> {
+    for BackendId(id) in backends {
+        if let Some(backend) = desired.effective_backend(id) {
+            maps.backends.set(id.into(), backend, 0).map_err(written("BACKENDS"))?;
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn write_panic_modes(
+    maps: &mut Maps,
+    desired: &DesiredTables,
+    pools: BTreeSet<PoolId>,
+) -> Result<(), MapsError> {
+    for id in pools {
+        let is_panic_mode = desired.overlay.panic_pools.contains(&id).into();
+        let pool = Pool { is_panic_mode, ..ClusterTables::pool(maps, id.0)? };
+        maps.pools.set(id.0.into(), pool, 0).map_err(written("POOLS"))?;
+    }
+    Ok(())
+}
+
+/// Returns the backends whose values differ.
+fn differing<V: PartialEq>(one: &BTreeMap<BackendId, V>, other: &BTreeMap<BackendId, V>) -> BTreeSet<BackendId> {
+    one.keys().chain(other.keys()).copied().filter(|id| one.get(id) != other.get(id)).collect()
+}

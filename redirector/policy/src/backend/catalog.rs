@@ -1,0 +1,177 @@
+//! The services, pools and backends of the running configuration, by their ids in this node's maps.
+//!
+//! Ids differ from node to node. Reports and the committed state use names.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use redirector_config::DownAction;
+
+/// Index of a backend in this node's maps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct BackendId(pub u16);
+
+/// Index of a pool in this node's maps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PoolId(pub u16);
+
+/// Index of a service in this node's maps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ServiceId(pub u16);
+
+/// What the rules need to know about the configuration.
+#[derive(Clone, Debug, Default)]
+pub struct Catalog {
+    /// The configured services.
+    pub services: BTreeMap<ServiceId, ServiceSpec>,
+    /// The configured pools.
+    pub pools: BTreeMap<PoolId, PoolSpec>,
+    /// The configured backends, and the removed ones that may still have flows.
+    pub backends: BTreeMap<BackendId, BackendSpec>,
+}
+
+/// A configured service.
+#[derive(Clone, Debug)]
+pub struct ServiceSpec {
+    /// Its name.
+    pub name: String,
+    /// Its own pool, also while a backup serves.
+    pub pool: PoolId,
+    /// The pool that gets some of its new flows.
+    pub canary: Option<Canary>,
+}
+
+/// A pool that gets some of a service's new flows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Canary {
+    /// The pool.
+    pub pool: PoolId,
+    /// Its share of the new flows, in hundredths of a per cent.
+    pub share: u16,
+}
+
+/// A configured pool.
+#[derive(Clone, Debug)]
+pub struct PoolSpec {
+    /// Its name.
+    pub name: String,
+    /// Its backends, also the removed ones.
+    pub backends: Vec<BackendId>,
+    /// The services that have it as their own pool.
+    pub services: Vec<ServiceId>,
+    /// The pool that serves while this one has no healthy backend.
+    pub backup: Option<PoolId>,
+    /// Its settings.
+    pub rules: PoolRules,
+}
+
+/// The settings of a pool that decide about its backends and their flows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PoolRules {
+    /// Action for the flows of backends that are down.
+    pub on_down: DownAction,
+    /// How long a backend must be unreachable until its connections are reset.
+    pub reset_after: Duration,
+    /// Share of healthy weight below which panic mode starts, in per cent. 0: there is no panic mode.
+    pub panic_threshold: u8,
+    /// Whether only one backend gets packets at a time.
+    pub has_one_active: bool,
+    /// How long a backend may drain. `None`: until its last flow ends.
+    pub drain_timeout: Option<Duration>,
+    /// Action for the flows that are left after the drain timeout.
+    pub on_drain_timeout: DownAction,
+    /// Minimum time that a migration takes.
+    pub settle: Duration,
+    /// How much longer a Maglev entry migrates for idle connections, which no flow table may have.
+    pub idle_time: Duration,
+    /// How long after a change unknown flows of protocols other than TCP count as old flows.
+    pub udp_settle: Duration,
+}
+
+/// A backend.
+#[derive(Clone, Debug)]
+pub struct BackendSpec {
+    /// Its name in the whole cluster.
+    pub name: BackendName,
+    /// `None` if its pool is removed too.
+    pub pool: Option<PoolId>,
+    /// What the operator wants.
+    pub admin: AdminState,
+    /// Where it runs.
+    pub location: Location,
+}
+
+/// The name of a backend in the whole cluster. It is shown as `web/b1`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BackendName {
+    /// The name of its pool.
+    pub pool: String,
+    /// Its name in the pool.
+    pub backend: String,
+}
+
+/// The state of a backend in the configuration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AdminState {
+    /// It gets new flows while it is healthy.
+    Active {
+        /// Its relative share of them.
+        weight: u32,
+    },
+    /// It keeps its flows, and gets no new ones.
+    Draining,
+    /// Its flows are reset.
+    Out,
+    /// The configuration no longer has it. It keeps its flows.
+    Removed,
+}
+
+/// Where a backend runs, as far as its failure has other effects there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Location {
+    /// On another node. Its death may take the leader or the quorum along.
+    Peer,
+    /// Behind NAT. Its replies must pass the node that is its gateway.
+    BehindNat,
+    /// On this node, or on a host that uses direct server return.
+    Direct,
+}
+
+impl Catalog {
+    /// Returns the pool with this name. The search is linear.
+    pub fn pool_id(&self, name: &str) -> Option<PoolId> {
+        self.pools.iter().find(|(_, pool)| pool.name == name).map(|(id, _)| *id)
+    }
+
+    /// Returns the pool of a backend. `None` if the pool is removed.
+    pub fn pool_of(&self, backend: BackendId) -> Option<&PoolSpec> {
+        self.pools.get(&self.backends.get(&backend)?.pool?)
+    }
+
+    /// Returns the backends of a pool, also the removed ones.
+    pub fn backends_of(&self, pool: PoolId) -> impl Iterator<Item = (BackendId, &BackendSpec)> {
+        let ids = self.pools.get(&pool).into_iter().flat_map(|pool| &pool.backends);
+        ids.filter_map(|id| Some((*id, self.backends.get(id)?)))
+    }
+}
+
+impl PoolRules {
+    /// Returns how long after a change an idle connection keeps its backend.
+    pub fn migration_time(&self) -> Duration {
+        self.settle + self.idle_time
+    }
+}
+
+impl AdminState {
+    /// Returns whether the operator wants the backend to get new flows.
+    pub fn is_active(self) -> bool {
+        matches!(self, Self::Active { .. })
+    }
+}
+
+impl fmt::Display for BackendName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.pool, self.backend)
+    }
+}

@@ -1,0 +1,307 @@
+//! Progress of draining backends: flows left on this node and on all nodes, the estimated end, and the timeout.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_base::node::{NodeId, name};
+use redirector_config::DownAction;
+use serde::{Deserialize, Serialize};
+
+use super::catalog::{AdminState, BackendId, BackendName, BackendSpec, Catalog};
+use super::drain_estimate::DrainEstimator;
+use super::record::BackendPhase;
+use crate::event::{DrainState, Event};
+use crate::state::{ClusterState, DRAIN_PARTS, MigrationPhase};
+
+/// How long after the change of its pool the flows of a draining backend are counted. Before, some of them may not have
+/// sent a packet to their slots' owners, who count them.
+const COUNTED_AFTER: Duration = Duration::from_secs(2);
+
+/// How long no flow must be found until a backend counts as drained. When a slot gets another owner, neither the old
+/// one nor the new one may count its flows for a moment.
+const EMPTY_FOR: Duration = Duration::from_secs(3);
+
+/// Progress of one draining backend.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct DrainStatus {
+    /// Flows left on this node and on all peers that report a count.
+    pub flows: u64,
+    /// Flows left on this node.
+    pub flows_here: u64,
+    /// Alive nodes that have not reported a count.
+    pub unreported_nodes: Vec<NodeId>,
+    /// Whether all flows have ended.
+    #[serde(default)]
+    pub is_empty: bool,
+    /// Estimated time until the last flow ends, in ms, from the last minutes. `None` if no flow has ended yet or the
+    /// backend has not been draining long enough.
+    pub empty_in_ms: Option<u64>,
+    /// Time until the drain timeout, in ms. `None` without a timeout.
+    pub timeout_in_ms: Option<u64>,
+    /// Estimated number of flows left at the timeout.
+    pub flows_left_at_timeout: Option<u64>,
+    /// What happens to these flows: `reset` or `rehash`.
+    pub action: Option<String>,
+    /// Whether the timeout is over.
+    pub is_over: bool,
+    /// Whether the backend is configured out, so that it has no time to drain.
+    #[serde(default)]
+    pub is_out: bool,
+}
+
+/// State of one draining backend.
+#[derive(Debug)]
+struct Drain {
+    name: BackendName,
+    admin: AdminState,
+    /// Parts of the timeout that have passed by the committed state.
+    parts: u8,
+    /// When this node learned of the last part, or of the drain.
+    parts_since: Time,
+    timeout: Option<Duration>,
+    end_action: DownAction,
+    is_over: bool,
+    /// When this node learned that all nodes follow the change of the pool.
+    followed: Option<Time>,
+    /// Flows on this node. `None` before they are counted.
+    here: Option<u64>,
+    /// Since when no flow was found.
+    empty_since: Option<Time>,
+    estimator: DrainEstimator,
+    unreported: Vec<NodeId>,
+    /// The state of the last event.
+    published: DrainState,
+}
+
+/// All backends that drain, are out, or are removed.
+#[derive(Debug, Default)]
+pub struct BackendDrains {
+    all: BTreeMap<BackendId, Drain>,
+    scan: DrainScan,
+}
+
+/// What a scan of this node's flow tables has found out about draining backends.
+#[derive(Clone, Debug, Default)]
+pub struct DrainScan {
+    /// Number of flows that this node serves, for each [countable](BackendDrains::countable) backend.
+    pub served: BTreeMap<BackendId, u64>,
+}
+
+/// Input of [`BackendDrains::step`].
+pub struct DrainInput<'a> {
+    /// The running configuration.
+    pub catalog: &'a Catalog,
+    /// The committed state.
+    pub state: &'a ClusterState,
+    /// This node.
+    pub me: NodeId,
+    /// The other nodes that are alive.
+    pub peers: &'a [NodeId],
+    /// Returns the number of flows that a peer has lately reported for a backend.
+    pub peer_flows: &'a dyn Fn(NodeId, &BackendName) -> Option<u64>,
+}
+
+impl Drain {
+    fn new(backend: &BackendSpec, now: Time) -> Self {
+        Self {
+            name: backend.name.clone(),
+            admin: backend.admin,
+            parts: 0,
+            parts_since: now,
+            timeout: None,
+            end_action: DownAction::Keep,
+            is_over: false,
+            followed: None,
+            here: None,
+            empty_since: None,
+            estimator: DrainEstimator::default(),
+            unreported: Vec::new(),
+            published: DrainState::Draining,
+        }
+    }
+
+    /// Follows the configuration and the committed progress of the timeout.
+    fn configure(&mut self, id: BackendId, backend: &BackendSpec, input: &DrainInput<'_>, now: Time) {
+        self.name.clone_from(&backend.name);
+        self.admin = backend.admin;
+        match (backend.admin, input.catalog.pool_of(id)) {
+            (AdminState::Out, _) => {
+                self.timeout = Some(Duration::ZERO);
+                self.end_action = DownAction::Reset;
+            }
+            (AdminState::Draining, Some(pool)) => {
+                self.timeout = pool.rules.drain_timeout;
+                self.end_action = pool.rules.on_drain_timeout;
+            }
+            _ => self.timeout = None,
+        }
+
+        let BackendName { pool, backend } = &backend.name;
+        let parts = input.state.drains.get(pool).and_then(|parts| parts.get(backend)).copied().unwrap_or(0);
+        if parts != self.parts {
+            self.parts = parts;
+            self.parts_since = now;
+        }
+        self.is_over = input.state.drained(pool).any(|name| name == backend);
+        if input.state.pools.get(pool).is_none_or(|pool| pool.phase() != MigrationPhase::Announced) {
+            self.followed.get_or_insert(now);
+        }
+    }
+
+    /// Adds up the flows on all nodes. `here` is the count of this node.
+    fn count(&mut self, here: Option<u64>, input: &DrainInput<'_>, now: Time) {
+        self.here = if self.is_over { Some(0) } else { here };
+        self.unreported.clear();
+        let mut sum = self.here.unwrap_or(0);
+        for &peer in input.peers {
+            match (input.peer_flows)(peer, &self.name) {
+                Some(flows) => sum = sum.saturating_add(flows),
+                // A node forgets a removed backend when it has no flows on it.
+                None if self.admin == AdminState::Removed => {}
+                None => self.unreported.push(peer),
+            }
+        }
+        self.unreported.extend(self.here.is_none().then_some(input.me));
+
+        let has_none = sum == 0 && self.unreported.is_empty();
+        self.empty_since = has_none.then(|| self.empty_since.unwrap_or(now));
+        // A peer that starts to report would look like new flows and spoil the estimate.
+        if !self.unreported.is_empty() {
+            self.estimator = DrainEstimator::default();
+        }
+        self.estimator.note(sum, now);
+    }
+
+    fn status(&self, now: Time) -> DrainStatus {
+        let left = self.timeout.filter(|_| !self.is_over).map(|timeout| self.left(timeout, now));
+        let estimator = self.unreported.is_empty().then_some(&self.estimator);
+        let action = if self.end_action == DownAction::Reset { "reset" } else { "rehash" };
+        DrainStatus {
+            flows: self.estimator.flows().unwrap_or(0),
+            flows_here: self.here.unwrap_or(0),
+            unreported_nodes: self.unreported.clone(),
+            is_empty: self.is_empty(now),
+            empty_in_ms: estimator.and_then(DrainEstimator::time_to_empty).map(millis),
+            timeout_in_ms: left.map(millis),
+            flows_left_at_timeout: left.and_then(|left| estimator?.left_after(left)),
+            action: self.timeout.map(|_| action.to_owned()),
+            is_over: self.is_over,
+            is_out: self.admin == AdminState::Out,
+        }
+    }
+
+    /// Returns the time until the timeout.
+    fn left(&self, timeout: Duration, now: Time) -> Duration {
+        let part = timeout / u32::from(DRAIN_PARTS);
+        // The next part may be late, and counts only once it is committed.
+        timeout.saturating_sub(part * u32::from(self.parts) + (now - self.parts_since).min(part))
+    }
+
+    /// Returns whether all flows have ended.
+    fn is_empty(&self, now: Time) -> bool {
+        self.empty_since.is_some_and(|since| now - since >= EMPTY_FOR)
+    }
+
+    fn state(&self, now: Time) -> DrainState {
+        match self.admin {
+            AdminState::Out if self.is_over => DrainState::Out,
+            _ if self.is_over => DrainState::TimedOut(self.end_action),
+            _ if self.is_empty(now) => DrainState::Empty,
+            _ => DrainState::Draining,
+        }
+    }
+}
+
+fn millis(duration: Duration) -> u64 {
+    duration.as_millis() as u64
+}
+
+impl DrainStatus {
+    /// Returns `out`, `drained` or `draining`.
+    pub fn phase(&self) -> BackendPhase {
+        if self.is_out {
+            BackendPhase::Out
+        } else if self.is_over || self.is_empty {
+            BackendPhase::Drained
+        } else {
+            BackendPhase::Draining
+        }
+    }
+
+    /// Returns the progress as a sentence.
+    pub fn why(&self) -> String {
+        let about = |ms: u64| humantime::format_duration(Duration::from_secs(ms.div_ceil(1000))).to_string();
+        let end_action = if self.action.as_deref() == Some("reset") { "reset" } else { "moved" };
+        if self.is_out {
+            return "set by the configuration: its flows are reset".to_owned();
+        }
+        if self.is_over {
+            return format!("drain timeout reached: the remaining flows were {end_action}");
+        }
+        let unreported: Vec<String> = self.unreported_nodes.iter().map(|node| name(*node)).collect();
+        if self.flows == 0 && !unreported.is_empty() {
+            return format!("its flows are not counted yet by {}", unreported.join(", "));
+        }
+        let mut text = match self.flows {
+            0 if self.is_empty => "no active flow left".to_owned(),
+            0 => "no flow found".to_owned(),
+            1 => "1 flow left".to_owned(),
+            many => format!("{many} flows left"),
+        };
+        if !unreported.is_empty() {
+            text += &format!(", not counting those of {}", unreported.join(", "));
+        }
+        if let Some(ms) = self.empty_in_ms.filter(|_| self.flows > 0) {
+            text += &format!(", the last ends in about {}", about(ms));
+        }
+        if let Some(ms) = self.timeout_in_ms.filter(|_| self.flows > 0 || !unreported.is_empty()) {
+            let left = self.flows_left_at_timeout.map_or_else(|| "the rest".to_owned(), |left| format!("about {left}"));
+            text += &format!("; {left} will be {end_action} in {}", about(ms));
+        }
+        text
+    }
+}
+
+impl BackendDrains {
+    /// Updates the progress of all drains. Returns the changes.
+    pub fn step(&mut self, input: &DrainInput<'_>, now: Time) -> Vec<Event> {
+        let mut before = std::mem::take(&mut self.all);
+        let mut events = Vec::new();
+        for (&id, backend) in input.catalog.backends.iter().filter(|(_, backend)| !backend.admin.is_active()) {
+            let mut drain = before.remove(&id).unwrap_or_else(|| Drain::new(backend, now));
+            drain.configure(id, backend, input, now);
+            drain.count(self.scan.served.get(&id).copied(), input, now);
+
+            let state = drain.state(now);
+            if state != drain.published && drain.admin != AdminState::Removed {
+                drain.published = state;
+                events.push(Event::Drain { backend: drain.name.to_string(), state });
+            }
+            self.all.insert(id, drain);
+        }
+        events
+    }
+
+    /// Records the result of a scan of the flow tables.
+    pub fn handle_scan(&mut self, scan: DrainScan) {
+        self.scan = scan;
+    }
+
+    /// Returns the progress of a backend, or `None` if it does not drain.
+    pub fn status(&self, backend: BackendId, now: Time) -> Option<DrainStatus> {
+        self.all.get(&backend).map(|drain| drain.status(now))
+    }
+
+    /// Returns the backends whose flows the next scan must count.
+    pub fn countable(&self, now: Time) -> impl Iterator<Item = BackendId> {
+        self.all
+            .iter()
+            .filter_map(move |(id, drain)| (!drain.is_over && now - drain.followed? >= COUNTED_AFTER).then_some(*id))
+    }
+
+    /// Returns the flows that this node has counted, for its peers.
+    pub fn own_counts(&self) -> impl Iterator<Item = (&BackendName, u64)> {
+        self.all.values().filter_map(|drain| Some((&drain.name, drain.here?)))
+    }
+}

@@ -1,0 +1,162 @@
+//! Adds time to the results of the checks: how long a backend has failed, and whether the fault may be this node's own.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+
+use super::catalog::{BackendId, Catalog, Location, ServiceId};
+use super::down_cause::DownCause;
+use super::overlay::{ClosedServices, Overlay};
+use super::trust::{Contact, Trust, Voters};
+
+/// After this time, a new agent has the first results of its checks, and has met the quorum if there is one.
+const FIRST_CHECKS: Duration = Duration::from_secs(2);
+
+/// After a fault of this node, its paths recover within this time of each other.
+const RECOVERY: Duration = Duration::from_millis(700);
+
+/// What this node's checks say about its backends. Most healthy backends have no entry.
+#[derive(Clone, Debug, Default)]
+pub struct CheckResults {
+    /// The backends without a working path.
+    pub failed: BTreeMap<BackendId, DownCause>,
+    /// The [awaited](super::BackendPolicy::awaited) backends that have passed all their checks.
+    pub verified: BTreeSet<BackendId>,
+    /// The services that fail on backends with a working path.
+    pub closed: ClosedServices,
+    /// Whether checks time out, and nothing responds on any path.
+    pub is_isolated: bool,
+}
+
+/// What this node knows about its place in the cluster.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ClusterView {
+    /// Whether it is part of a quorum that can commit.
+    pub has_majority: bool,
+    /// Whether its committed state is as new as its maps. After a restart, its log may lack the last change.
+    pub is_current: bool,
+    /// What heartbeats say about the other voters. `None` without a committed state.
+    pub voters: Option<Voters>,
+}
+
+/// Why and since when a backend has no working path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Failure {
+    /// The present cause.
+    pub cause: DownCause,
+    /// The cause as it counts for open connections: a short timeout is uncertain.
+    pub lasting_cause: DownCause,
+    /// When the last path failed.
+    pub since: Time,
+    /// When the cause last changed.
+    pub cause_since: Time,
+}
+
+/// The input of a decision, besides catalog and committed state. Equal findings give equal decisions.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Findings {
+    pub(super) failures: BTreeMap<BackendId, Failure>,
+    pub(super) verified: BTreeSet<BackendId>,
+    pub(super) closed: ClosedServices,
+    /// Whether this node decides by its own checks, since it has no quorum.
+    pub(super) is_alone: bool,
+    pub(super) is_current: bool,
+    pub(super) trust: Trust,
+}
+
+impl Findings {
+    pub(super) fn is_closed(&self, backend: BackendId, service: ServiceId) -> bool {
+        self.closed.get(&backend).is_some_and(|services| services.contains(&service))
+    }
+}
+
+/// The memory that turns results into [`Findings`].
+#[derive(Debug)]
+pub(super) struct CheckHistory {
+    started_at: Time,
+    /// The services that an earlier agent had found closed.
+    adopted: ClosedServices,
+    /// Since when this node has had no quorum, although it reaches some backend.
+    alone_since: Option<Time>,
+    /// When it last reached no backend at all.
+    pub(super) isolated_at: Option<Time>,
+    pub(super) contact: Contact,
+}
+
+impl CheckHistory {
+    pub(super) fn new(installed: &Overlay, now: Time) -> Self {
+        let adopted = installed.closed.clone();
+        Self { started_at: now, adopted, alone_since: None, isolated_at: None, contact: Contact::default() }
+    }
+
+    /// Returns the findings that follow those `before`.
+    pub(super) fn observe(
+        &mut self,
+        before: &Findings,
+        catalog: &Catalog,
+        checks: &CheckResults,
+        cluster: ClusterView,
+        now: Time,
+    ) -> Findings {
+        if let Some(voters) = cluster.voters {
+            self.contact.observe(cluster.has_majority, voters, now);
+        }
+        if checks.is_isolated {
+            self.isolated_at = Some(now);
+        }
+
+        // A node whose own link has failed would take all backends out, and then those that recover last.
+        let has_own_fault = self.isolated_at.is_some_and(|at| now < at + RECOVERY);
+        let is_alone = !cluster.has_majority && !self.is_starting(now) && !has_own_fault;
+        self.alone_since = is_alone.then(|| self.alone_since.unwrap_or(now));
+
+        let mut failures = BTreeMap::new();
+        for (&id, &cause) in &checks.failed {
+            let reset_after = catalog.pool_of(id).map_or(Duration::ZERO, |pool| pool.rules.reset_after);
+            failures.insert(id, self.failure(before.failures.get(&id), cause, reset_after, now));
+        }
+        Findings {
+            failures,
+            verified: checks.verified.clone(),
+            closed: self.closed(catalog, checks, now),
+            is_alone,
+            is_current: cluster.is_current,
+            trust: self.contact.trust,
+        }
+    }
+
+    fn is_starting(&self, now: Time) -> bool {
+        now < self.started_at + FIRST_CHECKS
+    }
+
+    fn failure(&self, before: Option<&Failure>, cause: DownCause, reset_after: Duration, now: Time) -> Failure {
+        let since = before.map_or(now, |before| before.since);
+        let cause_since = before.filter(|before| before.cause == cause).map_or(now, |before| before.cause_since);
+
+        // Timeouts say nothing about a backend while this node's own fault may cause them.
+        let own_fault_until = self.alone_since.max(self.isolated_at).unwrap_or_default();
+        let is_short = cause == DownCause::Silent && now < own_fault_until.max(cause_since) + reset_after;
+        let lasting_cause = if is_short { DownCause::Uncertain } else { cause };
+        Failure { cause, lasting_cause, since, cause_since }
+    }
+
+    fn closed(&self, catalog: &Catalog, checks: &CheckResults, now: Time) -> ClosedServices {
+        let mut closed = checks.closed.clone();
+        // A new agent must not open a service before it has checked it.
+        if self.is_starting(now) {
+            for (backend, services) in &self.adopted {
+                closed.entry(*backend).or_default().extend(services);
+            }
+        }
+
+        // A backend that has died with its node may have taken the quorum along, so clients cannot wait for a commit.
+        for (&id, _) in checks.failed.iter().filter(|(_, cause)| **cause == DownCause::Silent) {
+            let is_on_peer = catalog.backends.get(&id).is_some_and(|backend| backend.location == Location::Peer);
+            if is_on_peer && let Some(pool) = catalog.pool_of(id) {
+                closed.entry(id).or_default().extend(&pool.services);
+            }
+        }
+        closed
+    }
+}

@@ -1,0 +1,96 @@
+//! The part of the maps that follows from the health of backends. The rest follows from the configuration alone.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use redirector_base::clock::Time;
+use redirector_ebpf::tables::{BackendState, Diversion};
+
+use super::catalog::{BackendId, Catalog, PoolId, ServiceId, ServiceSpec};
+
+/// What the maps hold beyond the configuration. It is empty while all backends are healthy and active.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Overlay {
+    /// The states of all backends that are not active.
+    pub states: BTreeMap<BackendId, BackendState>,
+    /// The services that avoid a backend, while its other services use it.
+    pub closed: ClosedServices,
+    /// Backends that are past their drain timeout. Their flow entries are deleted.
+    pub drained: BTreeSet<BackendId>,
+    /// The services whose flows are not all where their pool's Maglev table puts them.
+    pub diversions: BTreeMap<ServiceId, Diversion>,
+    /// The services whose backup pools serve.
+    pub on_backup: BTreeSet<ServiceId>,
+    /// The pools in panic mode. XDP does not redispatch their new flows.
+    pub panic_pools: BTreeSet<PoolId>,
+}
+
+/// The services that fail on a backend whose other services work.
+pub type ClosedServices = BTreeMap<BackendId, BTreeSet<ServiceId>>;
+
+impl Overlay {
+    /// Returns the state of a backend.
+    pub fn state(&self, backend: BackendId) -> BackendState {
+        self.states.get(&backend).copied().unwrap_or_default()
+    }
+
+    /// Adapts the overlay of the catalog `before` to the `next` one. This needs neither checks nor a committed state, so
+    /// it also works while an agent starts.
+    #[must_use]
+    pub fn carry_over(&self, before: &Catalog, next: &Catalog, now: Time) -> Self {
+        let mut overlay = Self { diversions: BTreeMap::new(), ..self.clone() };
+        overlay.panic_pools.retain(|pool| next.pools.contains_key(pool));
+        overlay.on_backup.retain(|service| {
+            let pool = next.services.get(service).and_then(|service| next.pools.get(&service.pool));
+            pool.is_some_and(|pool| pool.backup.is_some())
+        });
+
+        for (&id, service) in &next.services {
+            let pool_before = before.services.get(&id).map_or(service.pool, |before| before.pool);
+            if let Some(kept) = carry_over_service(self.diversions.get(&id), pool_before, service, next, now) {
+                overlay.diversions.insert(id, kept);
+            }
+        }
+
+        // Only a commit makes a backend the active one. A new backend may be a replica.
+        for &backend in next.pools.values().filter(|pool| pool.rules.has_one_active).flat_map(|pool| &pool.backends) {
+            let may_be_active = matches!(self.state(backend), BackendState::Active | BackendState::Paused);
+            if !may_be_active || !before.backends.contains_key(&backend) {
+                overlay.states.insert(backend, BackendState::Fenced);
+            }
+        }
+        overlay
+    }
+}
+
+/// Returns the pool override of a service that has had one, or has got another pool or a canary.
+fn carry_over_service(
+    installed: Option<&Diversion>,
+    pool_before: PoolId,
+    service: &ServiceSpec,
+    catalog: &Catalog,
+    now: Time,
+) -> Option<Diversion> {
+    let mut previous = installed.map_or(pool_before, |installed| PoolId(installed.home_pool));
+    if !catalog.pools.contains_key(&previous) {
+        previous = service.pool;
+    }
+    if installed.is_none() && previous == service.pool && service.canary.is_none() {
+        return None;
+    }
+
+    let mut next = Diversion { home_pool: previous.0, canary_share: 0, ..installed.copied().unwrap_or_default() };
+    let last_canary = PoolId(next.canary_pool);
+    match service.canary {
+        Some(canary) => next = Diversion { canary_pool: canary.pool.0, canary_share: canary.share, ..next },
+        None if last_canary == service.pool || !catalog.pools.contains_key(&last_canary) => next.canary_pool = 0,
+        // The pool of a canary that has ended still has open flows.
+        None => {}
+    }
+
+    let has_new_canary = service.canary.is_some_and(|canary| canary.pool != last_canary);
+    let has_just_moved = previous != service.pool && previous == pool_before;
+    if has_new_canary || has_just_moved {
+        next.migrating_until = (now + catalog.pools.get(&previous)?.rules.udp_settle).as_nanos();
+    }
+    Some(next)
+}

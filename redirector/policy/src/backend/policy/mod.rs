@@ -1,0 +1,154 @@
+//! The one function from configuration, committed state, check results and time to what the maps shall hold.
+
+mod decision;
+mod queries;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+pub(super) use decision::Decision;
+use redirector_base::clock::Time;
+use redirector_ebpf::tables::BackendState;
+
+use super::catalog::{AdminState, BackendId, Catalog, ServiceId};
+use super::findings::{CheckHistory, CheckResults, ClusterView, Findings};
+use super::overlay::Overlay;
+use super::path_state::CheckResult;
+use super::pool_overrides::OverrideTracker;
+use super::record::BackendRecord;
+use super::summary::BackendSummary;
+use crate::planner::{BackendReport, BackendReports, NodeReport};
+use crate::state::{ClusterState, LogIndex};
+
+/// Input of [`BackendPolicy::step`].
+#[derive(Clone, Copy)]
+pub struct PolicyInput<'a> {
+    /// The running configuration. A changed one must be another allocation.
+    pub catalog: &'a Arc<Catalog>,
+    /// `None` until this node has read or received a committed state.
+    pub committed: Option<&'a ClusterState>,
+    /// What the maps hold now.
+    pub installed: &'a Overlay,
+    /// The results of this node's checks.
+    pub checks: &'a CheckResults,
+    /// This node's place in the cluster.
+    pub cluster: ClusterView,
+}
+
+/// This node's rules for its backends.
+///
+/// The inputs are [`Self::step`] and [`Self::handle_scan`]. All other methods describe the last step.
+#[derive(Debug)]
+pub struct BackendPolicy {
+    history: CheckHistory,
+    overrides: OverrideTracker,
+
+    // The input of the last decision.
+    catalog: Arc<Catalog>,
+    index: LogIndex,
+    findings: Findings,
+
+    // Its results.
+    decision: Decision,
+    reports: BackendReports,
+    summary: Arc<BackendSummary>,
+}
+
+impl BackendPolicy {
+    /// Creates the policy of an agent that starts with these maps.
+    pub fn new(installed: &Overlay, now: Time) -> Self {
+        Self {
+            history: CheckHistory::new(installed, now),
+            overrides: OverrideTracker::default(),
+            catalog: Arc::default(),
+            index: LogIndex::NONE,
+            findings: Findings::default(),
+            decision: Decision::default(),
+            reports: BackendReports::new(),
+            summary: Arc::default(),
+        }
+    }
+
+    /// Returns what the maps shall hold. `None`: they stay as they are.
+    ///
+    /// A step without news takes time only for the backends that have failed.
+    pub fn step(&mut self, input: PolicyInput<'_>, now: Time) -> Option<Overlay> {
+        let findings = self.history.observe(&self.findings, input.catalog, input.checks, input.cluster, now);
+        let index = input.committed.map_or(LogIndex::NONE, |state| state.index);
+        if Arc::ptr_eq(&self.catalog, input.catalog) && self.index == index && self.findings == findings {
+            return None;
+        }
+        self.catalog = input.catalog.clone();
+        self.index = index;
+        self.findings = findings;
+
+        self.decision = Decision::new(&input, &self.findings);
+        let overlay = match input.committed {
+            Some(state) => self.overlay(state, input.installed),
+            None => input.installed.clone(),
+        };
+        self.reports = self.backend_reports();
+        self.summary = Arc::new(BackendSummary::new(&input, &self.decision, &self.findings, &overlay));
+        (overlay != *input.installed).then_some(overlay)
+    }
+
+    /// Records a scan of the flow tables. `in_place` are the services with a pool override whose tracked flows are all
+    /// where their own pool puts them. `is_incomplete`: the tables have lost flows since the last scan.
+    pub fn handle_scan(&mut self, in_place: &BTreeSet<ServiceId>, is_incomplete: bool, now: Time) {
+        self.overrides.handle_scan(&self.catalog, in_place, is_incomplete, now);
+    }
+
+    /// Returns the backends for which [`CheckResults::verified`] matters.
+    pub fn awaited(&self) -> impl Iterator<Item = BackendId> {
+        self.decision.committed_down.union(&self.decision.candidates).copied()
+    }
+
+    /// Adds this node's findings to its report for the leader.
+    pub fn complete_report(&self, report: NodeReport) -> NodeReport {
+        NodeReport { backends: self.reports.clone(), diverted: self.overrides.report(&self.catalog), ..report }
+    }
+
+    fn overlay(&mut self, state: &ClusterState, installed: &Overlay) -> Overlay {
+        let mut overlay = Overlay { states: BTreeMap::new(), drained: BTreeSet::new(), ..installed.clone() };
+        for (&id, record) in &self.decision.records {
+            if record.packet_state() != BackendState::Active {
+                overlay.states.insert(id, record.packet_state());
+            }
+            if record.eviction.is_some() && record.admin != AdminState::Removed {
+                overlay.drained.insert(id);
+            }
+        }
+
+        // A log that is older than the maps would end a panic mode or a pool override that other nodes still follow.
+        if self.findings.is_current || self.findings.is_alone {
+            overlay.panic_pools = self.decision.pool_modes.keys().copied().collect();
+            overlay.panic_pools.retain(|id| self.catalog.pools[id].rules.panic_threshold > 0);
+            self.overrides.plan(&self.catalog, state, &self.decision, &self.findings, &mut overlay);
+        }
+        overlay
+    }
+
+    fn backend_reports(&self) -> BackendReports {
+        let mut reports = BackendReports::new();
+        for (&id, record) in &self.decision.records {
+            let is_removed = record.admin == AdminState::Removed;
+            let report = BackendReport { result: self.vote(id, record), cause: record.cause(), is_removed };
+            if report != BackendReport::default() {
+                let name = &self.catalog.backends[&id].name;
+                reports.entry(name.pool.clone()).or_default().insert(name.backend.clone(), report);
+            }
+        }
+        reports
+    }
+
+    fn vote(&self, id: BackendId, record: &BackendRecord) -> CheckResult {
+        let is_verified = self.findings.verified.contains(&id);
+        match record.failure {
+            Some(_) => CheckResult::Unhealthy,
+            // A node that has just booted has no results. Its vote must not bring a dead backend back.
+            None if !is_verified && self.decision.committed_down.contains(&id) => CheckResult::Unhealthy,
+            None if is_verified && self.decision.candidates.contains(&id) => CheckResult::Healthy,
+            None => CheckResult::Unknown,
+        }
+    }
+}

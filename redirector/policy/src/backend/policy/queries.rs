@@ -1,0 +1,113 @@
+//! What the rest of the agent asks about the last decision.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_config::{BackendState, PoolConfig};
+
+use super::BackendPolicy;
+use crate::backend::catalog::{BackendId, BackendSpec, Location};
+use crate::backend::down_cause::DownCause;
+use crate::backend::findings::Failure;
+use crate::backend::record::{BackendPhase, BackendRecord};
+use crate::backend::summary::BackendSummary;
+use crate::backend::trust::Trust;
+
+/// The cluster takes a dead backend out within this time. A longer timeout concerns only this node.
+const VERDICT_TIME: Duration = Duration::from_millis(500);
+
+/// Health score of a node that misses the replies of one backend. It is below that of any node that works.
+const SCORE_WITHOUT_ONE: u8 = 50;
+
+impl BackendPolicy {
+    /// Returns the records of all backends.
+    pub fn records(&self) -> &BTreeMap<BackendId, BackendRecord> {
+        &self.decision.records
+    }
+
+    /// Returns all that is not as usual. Each decision allocates a new summary.
+    pub fn summary(&self) -> &Arc<BackendSummary> {
+        &self.summary
+    }
+
+    /// Returns the backends that this node does not reach, although the cluster uses them.
+    pub fn suspects(&self) -> impl Iterator<Item = (&BackendSpec, &Failure)> {
+        self.findings.failures.iter().filter_map(|(id, failure)| {
+            let is_suspect = self.decision.records.get(id)?.phase() == BackendPhase::Suspect;
+            is_suspect.then_some((self.catalog.backends.get(id)?, failure))
+        })
+    }
+
+    /// Returns when this node last reached no backend at all.
+    pub fn isolated_at(&self) -> Option<Time> {
+        self.history.isolated_at
+    }
+
+    /// Returns whether this node has paused its pools with `one_active`.
+    pub fn is_paused(&self) -> bool {
+        self.findings.trust == Trust::Lost && self.has_one_active()
+    }
+
+    /// Returns the highest health score that this node may claim, if it must move its VIPs and slots away. A reroute is
+    /// enough for all other faults.
+    ///
+    /// A node hands over only to a healthier one. So the node that misses the fewest backends stays.
+    pub fn handover_score(&self, now: Time) -> Option<u8> {
+        if self.history.contact.is_in_doubt() && self.has_one_active() {
+            return Some(0);
+        }
+
+        // The replies of a backend behind NAT cannot be rerouted, so another node must become its gateway.
+        let is_isolated = self.isolated_at().is_some_and(|at| now - at < VERDICT_TIME);
+        let missed = self.suspects().filter(|(backend, failure)| {
+            let is_own_fault = is_isolated || now - failure.cause_since >= VERDICT_TIME;
+            backend.location == Location::BehindNat && failure.cause == DownCause::Silent && is_own_fault
+        });
+        SCORE_WITHOUT_ONE.checked_div(u8::try_from(missed.count()).unwrap_or(u8::MAX))
+    }
+
+    /// Returns the name of a service whose canary fails its checks, and the name of the backend or pool that does.
+    pub fn failed_canary(&self) -> Option<(&str, String)> {
+        for (&id, service) in &self.catalog.services {
+            let Some(canary) = service.canary else { continue };
+            for (backend, spec) in self.catalog.backends_of(canary.pool).filter(|(_, spec)| spec.admin.is_active()) {
+                if self.decision.records[&backend].is_out() || self.findings.is_closed(backend, id) {
+                    return Some((&service.name, spec.name.to_string()));
+                }
+            }
+            if self.decision.pool_modes.contains_key(&canary.pool) {
+                return Some((&service.name, self.catalog.pools[&canary.pool].name.clone()));
+            }
+        }
+        None
+    }
+
+    /// Returns the healthy share of a pool in per cent, if its `next` configuration would start panic mode.
+    pub fn panic_after(&self, next: &PoolConfig) -> Option<u64> {
+        if next.one_active || next.health.panic_threshold == 0 || self.summary.backends.is_empty() {
+            return None;
+        }
+        let pool = self.catalog.pool_id(&next.name).filter(|id| !self.decision.pool_modes.contains_key(id))?;
+        let records = self.catalog.backends_of(pool).map(|(id, spec)| (&spec.name.backend, self.decision.records[&id]));
+        let down: BTreeMap<&String, BackendRecord> = records.filter(|(_, record)| record.is_out()).collect();
+
+        let mut healthy = 0;
+        let mut unhealthy = 0;
+        for backend in next.backends.iter().filter(|backend| backend.state == BackendState::Active) {
+            match down.get(&backend.name) {
+                None => healthy += u64::from(backend.weight),
+                Some(record) if record.cause() < Some(DownCause::Refusing) => unhealthy += u64::from(backend.weight),
+                // Panic mode uses no backend that refuses or is unreachable.
+                Some(_) => {}
+            }
+        }
+        let share = healthy * 100 / (healthy + unhealthy).max(1);
+        (!down.is_empty() && share < u64::from(next.health.panic_threshold)).then_some(share)
+    }
+
+    fn has_one_active(&self) -> bool {
+        self.catalog.pools.values().any(|pool| pool.rules.has_one_active && !pool.backends.is_empty())
+    }
+}

@@ -1,0 +1,223 @@
+//! Decides which services have a [`Diversion`].
+//!
+//! | cause | new flows go to |
+//! |---|---|
+//! | the service has got another pool | that pool |
+//! | it has a canary | the canary's pool, for some of them |
+//! | no backend of its pool serves it | the backup |
+//! | it is closed on some backends, while other services work there | the other backends |
+//! | a backend on another node is unreachable | the other backends |
+//! | backends are down, and there is no quorum to change the Maglev table | the other backends |
+//!
+//! A node starts an override at once, and reports that. The leader then makes all nodes track the service's flows, until
+//! no node has a cause or a displaced flow left.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+use redirector_ebpf::tables::service::SUBSTITUTES;
+use redirector_ebpf::tables::{BackendState, Diversion};
+
+use super::catalog::{AdminState, BackendId, Catalog, PoolId, ServiceId, ServiceSpec};
+use super::findings::Findings;
+use super::overlay::Overlay;
+use super::policy::Decision;
+use super::record::{PoolMode, Rotation};
+use crate::maglev;
+use crate::state::{ClusterState, Member};
+
+/// The pool overrides of this node, from their cause to their end.
+#[derive(Debug, Default)]
+pub(super) struct OverrideTracker {
+    progress: BTreeMap<ServiceId, Progress>,
+    members: BTreeMap<NodeId, Member>,
+}
+
+/// How near an override is to its end.
+#[derive(Debug)]
+struct Progress {
+    /// The pool that has the untracked flows.
+    previous: PoolId,
+    /// The configured pool.
+    own: PoolId,
+    has_cause: bool,
+    /// Whether the cluster has committed the override. Then it also ends it.
+    is_committed: bool,
+    /// Since when there has been neither a cause nor a displaced flow.
+    quiet_since: Option<Time>,
+    could_stop: bool,
+}
+
+/// Where the new flows of a service go.
+#[derive(Default)]
+struct Choice {
+    is_on_backup: bool,
+    /// Backends that it avoids.
+    closed: BTreeSet<BackendId>,
+    /// The backends to use instead of those in the Maglev table. Empty if the table is right.
+    substitutes: Vec<maglev::Member>,
+}
+
+impl OverrideTracker {
+    /// Replaces the pool overrides, closed services and serving backups of an overlay.
+    pub(super) fn plan(
+        &mut self,
+        catalog: &Catalog,
+        state: &ClusterState,
+        decision: &Decision,
+        findings: &Findings,
+        overlay: &mut Overlay,
+    ) {
+        let installed = std::mem::take(&mut overlay.diversions);
+        let progress_before = std::mem::take(&mut self.progress);
+        overlay.closed.clear();
+        overlay.on_backup.clear();
+        // A node that has left or lost its maps may have been the only one that knew an old flow.
+        let has_same_members = std::mem::replace(&mut self.members, state.members.clone()) == state.members;
+        let mut closed_backends = by_service(findings);
+
+        for (&id, service) in &catalog.services {
+            let choice = choose(catalog, decision, service.pool, closed_backends.remove(&id).unwrap_or_default());
+            let before = progress_before.get(&id);
+            let mut progress = Progress::new(catalog, state, service, &choice, installed.get(&id));
+            // The cause may be over before the leader has heard of it. Its flows must stay tracked.
+            let awaits_commit = installed.contains_key(&id) && before.is_none_or(|before| !before.is_committed);
+            if !progress.is_needed() && !awaits_commit {
+                continue;
+            }
+            if let Some(before) = before.filter(|_| has_same_members) {
+                progress.resume(before);
+            }
+
+            let backup = catalog.pools[&service.pool].backup.filter(|backup| *backup != progress.previous);
+            let next = Diversion {
+                home_pool: progress.previous.0,
+                backup_pool: backup.map_or(0, |backup| backup.0),
+                substitutes: maglev::build(&choice.substitutes, SUBSTITUTES).try_into().unwrap_or_default(),
+                ..installed.get(&id).copied().unwrap_or_default()
+            };
+            overlay.diversions.insert(id, next);
+            overlay.on_backup.extend(choice.is_on_backup.then_some(id));
+            for backend in choice.closed {
+                overlay.closed.entry(backend).or_default().insert(id);
+            }
+            self.progress.insert(id, progress);
+        }
+    }
+
+    /// See [`BackendPolicy::handle_scan`](super::BackendPolicy::handle_scan).
+    pub(super) fn handle_scan(
+        &mut self,
+        catalog: &Catalog,
+        in_place: &BTreeSet<ServiceId>,
+        is_incomplete: bool,
+        now: Time,
+    ) {
+        for (service, progress) in &mut self.progress {
+            let Some(pool) = catalog.pools.get(&progress.previous) else { continue };
+            // Only a pool that the service has left can have flows that no node knows.
+            let has_moved = progress.previous != progress.own;
+            let wait = if has_moved { pool.rules.migration_time() } else { pool.rules.settle };
+            let may_miss_flows = has_moved && is_incomplete;
+
+            let is_quiet = !progress.has_cause && !may_miss_flows && in_place.contains(service);
+            progress.quiet_since = is_quiet.then(|| progress.quiet_since.unwrap_or(now));
+            progress.could_stop = progress.quiet_since.is_some_and(|since| now >= since + wait);
+        }
+    }
+
+    /// Returns the names of the services with an override, and whether this node could end each.
+    pub(super) fn report(&self, catalog: &Catalog) -> BTreeMap<String, bool> {
+        let all = self.progress.iter();
+        all.filter_map(|(id, progress)| Some((catalog.services.get(id)?.name.clone(), progress.could_stop))).collect()
+    }
+}
+
+impl Progress {
+    fn new(
+        catalog: &Catalog,
+        state: &ClusterState,
+        service: &ServiceSpec,
+        choice: &Choice,
+        installed: Option<&Diversion>,
+    ) -> Self {
+        let committed = state.homes.get(&service.name);
+        let previous = match committed {
+            Some(committed) if committed.pool == catalog.pools[&service.pool].name => Some(service.pool),
+            Some(committed) => catalog.pool_id(&committed.pool),
+            None => None,
+        };
+        // State and catalog may be a version apart, and have different names. Then the maps know best.
+        let previous = previous.or(installed.map(|installed| PoolId(installed.home_pool)));
+        Self {
+            previous: previous.unwrap_or(service.pool),
+            own: service.pool,
+            has_cause: choice.is_on_backup || !choice.substitutes.is_empty() || service.canary.is_some(),
+            is_committed: committed.map_or(installed.is_some(), |committed| committed.is_diverted),
+            quiet_since: None,
+            could_stop: false,
+        }
+    }
+
+    fn is_needed(&self) -> bool {
+        self.has_cause || self.previous != self.own || self.is_committed
+    }
+
+    /// Continues the wait for the end, unless flows may have been displaced again.
+    fn resume(&mut self, before: &Self) {
+        if !self.has_cause && self.previous == before.previous && self.own == before.own {
+            self.quiet_since = before.quiet_since;
+            self.could_stop = before.could_stop;
+        }
+    }
+}
+
+/// Returns the backends on which each service is closed.
+fn by_service(findings: &Findings) -> BTreeMap<ServiceId, BTreeSet<BackendId>> {
+    let mut backends: BTreeMap<ServiceId, BTreeSet<BackendId>> = BTreeMap::new();
+    for (&backend, services) in &findings.closed {
+        for &service in services {
+            backends.entry(service).or_default().insert(backend);
+        }
+    }
+    backends
+}
+
+/// Chooses where the new flows of a service go. `own` is its configured pool.
+fn choose(catalog: &Catalog, decision: &Decision, own: PoolId, closed: BTreeSet<BackendId>) -> Choice {
+    let is_bypassed = decision.pool_modes.get(&own) == Some(&PoolMode::Bypassed);
+    if closed.is_empty() && !is_bypassed && !decision.frozen_pools.contains(&own) {
+        return Choice::default();
+    }
+
+    let is_closed = |member: &maglev::Member| closed.contains(&BackendId(member.id));
+    let needs_backup = is_bypassed || in_rotation(catalog, decision, own).iter().all(is_closed);
+    let backup = catalog.pools[&own].backup.filter(|_| needs_backup);
+    let pool = backup.unwrap_or(own);
+    let (avoided, mut substitutes): (Vec<_>, Vec<_>) =
+        in_rotation(catalog, decision, pool).into_iter().partition(is_closed);
+    if substitutes.is_empty() {
+        // No backend does better than those that its flows have.
+        return Choice { is_on_backup: backup.is_some(), ..Choice::default() };
+    }
+    if avoided.is_empty() && !decision.frozen_pools.contains(&pool) {
+        substitutes.clear();
+    }
+    Choice { is_on_backup: backup.is_some(), closed, substitutes }
+}
+
+/// Returns the backends of a pool that get new flows.
+fn in_rotation(catalog: &Catalog, decision: &Decision, pool: PoolId) -> Vec<maglev::Member> {
+    let mut members = Vec::new();
+    for (id, backend) in catalog.backends_of(pool) {
+        let record = &decision.records[&id];
+        if let AdminState::Active { weight } = record.admin
+            && record.packet_state() == BackendState::Active
+            && record.rotation != Rotation::Joining
+        {
+            members.push(maglev::Member { hash: maglev::stable_hash(&backend.name.backend), weight, id: id.0 });
+        }
+    }
+    members
+}

@@ -1,0 +1,233 @@
+//! All that this node knows about one backend, and what follows from it for packets and for operators.
+//!
+//! ```text
+//!  added ─► joining ─ first good check ─► alive ◄───── last step ───── slow-start
+//!                                         │ │ ▲                            ▲
+//!        ┌───────── the operator ─────────┘ │ │ a path works               │ healthy for 2 s
+//!        ▼                    no path works ▼ │                            │
+//!  draining, out, removed                 suspect ─ most nodes agree ─► down
+//!        │ no flow can be left, or timeout   │ too few backends are healthy
+//!        ▼                                   ▼
+//!     drained                              panic
+//!
+//!  with `one_active`:    active ─ it fails, or drains ─► down or standby ─ chosen by the leader ─► active
+//! ```
+//!
+//! An alive backend is shown as `partial` while some of its services fail, and as `unwatched` until any check succeeds.
+
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+
+use redirector_config::DownAction;
+use redirector_ebpf::tables::BackendState;
+use serde::{Deserialize, Serialize};
+
+use super::catalog::AdminState;
+use super::down_cause::DownCause;
+use super::findings::Failure;
+
+/// One backend, as this node sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BackendRecord {
+    /// What the operator wants.
+    pub admin: AdminState,
+    /// What the cluster has decided. Without a quorum, this node decides.
+    pub rotation: Rotation,
+    /// Whether its pool has enough healthy backends.
+    pub pool_mode: PoolMode,
+    /// `None` while a path from this node works.
+    pub failure: Option<Failure>,
+    /// Whether some of its services fail while others work.
+    pub has_closed_services: bool,
+    /// Action for its flows when it is down.
+    pub on_down: DownAction,
+    /// Action for the flows that are left, once its drain has timed out or its pool is removed.
+    pub eviction: Option<DownAction>,
+}
+
+/// Whether a backend takes part in the balancing of new flows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rotation {
+    /// It has its configured weight.
+    In,
+    /// It was added, and awaits its first good check.
+    Joining,
+    /// It has this many steps of its weight.
+    SlowStart(u8),
+    /// Its node drains, so it gets new flows only if no other backend can.
+    LastResort,
+    /// It is down, but the Maglev table still names it. Its flows have nowhere to go yet.
+    Leaving,
+    /// It is down, and gets no new flows.
+    Out,
+    /// It is the one backend that serves a pool with `one_active`.
+    Active,
+    /// It is another backend of such a pool.
+    Fenced,
+    /// This node cannot know which of the two it is.
+    Paused,
+}
+
+/// How a pool copes with its unhealthy backends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PoolMode {
+    /// Enough backends are healthy.
+    Normal,
+    /// Too few are, so the unhealthy ones are used too.
+    Panic {
+        /// Healthy share of the weight when panic mode began, in per cent.
+        healthy_percent: u8,
+    },
+    /// No backend is healthy, and new flows go to other pools.
+    Bypassed,
+    /// No backend is healthy, and there is neither a backup nor panic mode. New flows are rejected.
+    Rejecting,
+}
+
+/// The state of a backend, as operators see it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum BackendPhase {
+    /// It passes its checks, and gets new flows.
+    Alive,
+    /// It serves a pool with `one_active`.
+    Active,
+    /// It is another backend of that pool, and responds. Its probe may fail.
+    Standby,
+    /// It is used, but no check has found it alive.
+    Unwatched,
+    /// It was added, and is not used before its first good check.
+    Joining,
+    /// Some services are closed on it, and use other backends.
+    Partial,
+    /// It is alive again, with a part of its weight.
+    SlowStart,
+    /// It gets no new flows, and may still have some.
+    Draining,
+    /// It has no flows left, or keeps none.
+    Drained,
+    /// The operator has taken it out, with its flows.
+    Out,
+    /// It has no working path from this node.
+    Suspect,
+    /// It gets no new flows, since it fails its checks.
+    Down,
+    /// It has no working path, but panic mode uses it.
+    Panic,
+    /// The configuration no longer has it, but it may still have flows.
+    Removed,
+}
+
+impl BackendRecord {
+    /// Returns the state that packets follow; see [`redirector_ebpf::pipeline::old_flow`].
+    pub fn packet_state(&self) -> BackendState {
+        // This node's checks take the same paths as its packets. So flows stay on a backend that it still reaches.
+        let when_down = state_for(self.on_down, self.failure.map(|failure| failure.lasting_cause));
+        match (self.rotation, self.eviction, self.pool_mode) {
+            (Rotation::Active, ..) => BackendState::Active,
+            (Rotation::Fenced, ..) => BackendState::Fenced,
+            (Rotation::Paused, ..) => BackendState::Paused,
+            // The operator has set a time limit for these flows. It holds also if the backend is down.
+            (_, Some(action), _) => state_for(action, None),
+            // The Maglev table has no other backend to name, so XDP must reject the new flows.
+            (.., PoolMode::Rejecting) if self.admin.is_active() && when_down.keeps_connections() => {
+                BackendState::Closed
+            }
+            (.., PoolMode::Rejecting) if self.admin.is_active() => BackendState::Fenced,
+            _ if self.rotation == Rotation::Out || self.has_failed_with_its_pool() => when_down,
+            _ if self.admin.is_active() => BackendState::Active,
+            _ => BackendState::Draining,
+        }
+    }
+
+    /// Returns the state that operators see. Only the flow tables tell `drained` from `draining`, and only the paths
+    /// tell `unwatched` from `alive`.
+    pub fn phase(&self) -> BackendPhase {
+        let is_in_panic = matches!(self.pool_mode, PoolMode::Panic { .. });
+        match (self.admin, self.rotation, self.failure) {
+            (AdminState::Removed, ..) => BackendPhase::Removed,
+            _ if self.is_out() || self.has_failed_with_its_pool() => BackendPhase::Down,
+            (AdminState::Draining, _, None) => BackendPhase::Draining,
+            (AdminState::Out, _, None) => BackendPhase::Out,
+            (_, Rotation::Fenced | Rotation::Paused, _) => BackendPhase::Standby,
+            (.., Some(_)) if is_in_panic => BackendPhase::Panic,
+            (.., Some(_)) => BackendPhase::Suspect,
+            (_, Rotation::Active, _) => BackendPhase::Active,
+            (_, Rotation::Joining, _) => BackendPhase::Joining,
+            (_, Rotation::LastResort, _) => BackendPhase::Draining,
+            (_, Rotation::SlowStart(_), _) => BackendPhase::SlowStart,
+            _ if self.has_closed_services => BackendPhase::Partial,
+            _ => BackendPhase::Alive,
+        }
+    }
+
+    /// Returns whether it was taken out for its health.
+    pub fn is_out(&self) -> bool {
+        match self.rotation {
+            Rotation::Leaving | Rotation::Out => true,
+            // A replica fails the probe that asks for the primary. That is no fault.
+            Rotation::Fenced | Rotation::Paused => self.cause() > Some(DownCause::Unwell),
+            Rotation::In | Rotation::Joining | Rotation::SlowStart(_) | Rotation::LastResort | Rotation::Active => {
+                false
+            }
+        }
+    }
+
+    /// Returns whether clients of new flows can get a response from it.
+    pub(super) fn is_serving(&self) -> bool {
+        // A peer reaches a backend that only this node has lost. In panic mode, packets are not rerouted.
+        let is_reachable = self.failure.is_none() || self.pool_mode == PoolMode::Normal;
+        is_reachable && self.packet_state() == BackendState::Active
+    }
+
+    /// Returns why no path works.
+    pub fn cause(&self) -> Option<DownCause> {
+        self.failure.map(|failure| failure.cause)
+    }
+
+    /// A pool without a healthy backend takes none out, since its Maglev table must name some.
+    fn has_failed_with_its_pool(&self) -> bool {
+        self.failure.is_some() && matches!(self.pool_mode, PoolMode::Bypassed | PoolMode::Rejecting)
+    }
+}
+
+/// Returns the state that applies an action to the flows of a backend.
+fn state_for(action: DownAction, cause: Option<DownCause>) -> BackendState {
+    match (action, cause) {
+        (DownAction::Keep, _) | (DownAction::Auto, None | Some(DownCause::Unwell)) => BackendState::Unwell,
+        // Both keep TCP connections, and move other flows.
+        (DownAction::Auto, Some(DownCause::Uncertain | DownCause::Refusing)) => BackendState::Refusing,
+        (DownAction::Reset, _) | (DownAction::Auto, Some(DownCause::Silent)) => BackendState::Silent,
+        (DownAction::Rehash, _) => BackendState::Rehashed,
+    }
+}
+
+impl BackendPhase {
+    /// Returns the word that commands and metrics show.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Alive => "alive",
+            Self::Active => "active",
+            Self::Standby => "standby",
+            Self::Unwatched => "unwatched",
+            Self::Joining => "joining",
+            Self::Partial => "partial",
+            Self::SlowStart => "slow-start",
+            Self::Draining => "draining",
+            Self::Drained => "drained",
+            Self::Out => "out",
+            Self::Suspect => "suspect",
+            Self::Down => "down",
+            Self::Panic => "panic",
+            Self::Removed => "removed",
+        }
+    }
+}
+
+impl fmt::Display for BackendPhase {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}

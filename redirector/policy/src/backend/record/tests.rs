@@ -1,0 +1,102 @@
+use redirector_base::clock::Time;
+
+use super::*;
+
+/// Returns a healthy, active backend with the differences that the words name.
+fn record(words: &str) -> BackendRecord {
+    let failure =
+        |cause, lasting_cause| Some(Failure { cause, lasting_cause, since: Time::ZERO, cause_since: Time::ZERO });
+    let mut record = BackendRecord {
+        admin: AdminState::Active { weight: 1 },
+        rotation: Rotation::In,
+        pool_mode: PoolMode::Normal,
+        failure: None,
+        has_closed_services: false,
+        on_down: DownAction::Auto,
+        eviction: None,
+    };
+    for word in words.split_whitespace() {
+        match word {
+            "admin=draining" => record.admin = AdminState::Draining,
+            "admin=out" => record.admin = AdminState::Out,
+            "admin=removed" => record.admin = AdminState::Removed,
+            "joining" => record.rotation = Rotation::Joining,
+            "slow-start" => record.rotation = Rotation::SlowStart(3),
+            "last-resort" => record.rotation = Rotation::LastResort,
+            "leaving" => record.rotation = Rotation::Leaving,
+            "out" => record.rotation = Rotation::Out,
+            "active" => record.rotation = Rotation::Active,
+            "fenced" => record.rotation = Rotation::Fenced,
+            "paused" => record.rotation = Rotation::Paused,
+            "pool=panic" => record.pool_mode = PoolMode::Panic { healthy_percent: 20 },
+            "pool=bypassed" => record.pool_mode = PoolMode::Bypassed,
+            "pool=rejecting" => record.pool_mode = PoolMode::Rejecting,
+            "503" => record.failure = failure(DownCause::Unwell, DownCause::Unwell),
+            "refuses" => record.failure = failure(DownCause::Refusing, DownCause::Refusing),
+            "short-timeout" => record.failure = failure(DownCause::Silent, DownCause::Uncertain),
+            "long-timeout" => record.failure = failure(DownCause::Silent, DownCause::Silent),
+            "closed-port" => record.has_closed_services = true,
+            "on_down=keep" => record.on_down = DownAction::Keep,
+            "on_down=reset" => record.on_down = DownAction::Reset,
+            "on_down=rehash" => record.on_down = DownAction::Rehash,
+            "evict=reset" => record.eviction = Some(DownAction::Reset),
+            "evict=rehash" => record.eviction = Some(DownAction::Rehash),
+            _ => panic!("unknown word {word}"),
+        }
+    }
+    record
+}
+
+/// The record, what operators see, and what packets follow.
+const STATES: &[(&str, &str, BackendState)] = &[
+    ("", "alive", BackendState::Active),
+    ("closed-port", "partial", BackendState::Active),
+    ("joining", "joining", BackendState::Active),
+    ("slow-start", "slow-start", BackendState::Active),
+    ("last-resort", "draining", BackendState::Active),
+    ("long-timeout", "suspect", BackendState::Active),
+    ("slow-start refuses", "suspect", BackendState::Active),
+    ("leaving long-timeout", "down", BackendState::Active),
+    ("out", "down", BackendState::Unwell),
+    ("out 503", "down", BackendState::Unwell),
+    ("out refuses", "down", BackendState::Refusing),
+    ("out short-timeout", "down", BackendState::Refusing),
+    ("out long-timeout", "down", BackendState::Silent),
+    ("out long-timeout on_down=keep", "down", BackendState::Unwell),
+    ("out 503 on_down=reset", "down", BackendState::Silent),
+    ("out 503 on_down=rehash", "down", BackendState::Rehashed),
+    ("pool=panic", "alive", BackendState::Active),
+    ("pool=panic 503", "panic", BackendState::Active),
+    ("pool=panic out refuses", "down", BackendState::Refusing),
+    ("pool=bypassed", "alive", BackendState::Active),
+    ("pool=bypassed long-timeout", "down", BackendState::Silent),
+    ("pool=rejecting 503", "down", BackendState::Closed),
+    ("pool=rejecting long-timeout", "down", BackendState::Fenced),
+    ("pool=rejecting admin=draining", "draining", BackendState::Draining),
+    ("admin=draining", "draining", BackendState::Draining),
+    ("admin=draining long-timeout", "suspect", BackendState::Draining),
+    ("admin=draining out long-timeout", "down", BackendState::Silent),
+    ("admin=draining evict=rehash", "draining", BackendState::Rehashed),
+    ("admin=draining evict=reset out 503", "down", BackendState::Silent),
+    ("admin=out evict=reset", "out", BackendState::Silent),
+    ("admin=removed", "removed", BackendState::Draining),
+    ("admin=removed out long-timeout", "removed", BackendState::Silent),
+    ("admin=removed evict=rehash", "removed", BackendState::Rehashed),
+    ("active", "active", BackendState::Active),
+    ("active long-timeout", "suspect", BackendState::Active),
+    ("fenced", "standby", BackendState::Fenced),
+    ("fenced 503", "standby", BackendState::Fenced),
+    ("fenced refuses", "down", BackendState::Fenced),
+    ("fenced admin=draining evict=rehash", "draining", BackendState::Fenced),
+    ("paused", "standby", BackendState::Paused),
+];
+
+#[test]
+fn each_record_has_its_phase_and_packet_state() {
+    for &(words, phase, packet_state) in STATES {
+        let record = record(words);
+        assert_eq!(record.phase().as_str(), phase, "{words}");
+        assert_eq!(serde_json::to_value(record.phase()).unwrap(), phase);
+        assert_eq!(record.packet_state(), packet_state, "{words}");
+    }
+}

@@ -1,0 +1,117 @@
+//! Whether this node may follow the active backends in its committed state.
+//!
+//! Only the leader changes the active backend of a pool with `one_active`. A node that misses that change would cause a
+//! split brain. So it follows its committed state only while it has [`Trust`] in it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+
+use crate::state::ClusterState;
+
+/// A node must be isolated, or no longer, for this long before its trust changes. An election must not end connections.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
+
+/// A new agent has this long to connect to the quorum.
+const START_TIME: Duration = Duration::from_secs(5);
+
+/// Whether a node can rely on the active backends in its committed state.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Trust {
+    /// The agent has just started, and its log may be old. An active backend stays, and no other one starts.
+    #[default]
+    Unknown,
+    /// The others cannot switch without its knowledge.
+    Full,
+    /// They can, so all backends are paused. Connections are not reset: the others may not have switched.
+    Lost,
+}
+
+/// What heartbeats say about the other voters.
+#[derive(Clone, Copy, Debug)]
+pub struct Voters {
+    /// Whether the voters that this node does not hear are a quorum.
+    unheard_are_quorum: bool,
+    /// Whether a live peer has a newer state.
+    is_any_ahead: bool,
+}
+
+impl Voters {
+    /// `is_alive` is true for this node. A witness sends no heartbeats, so it is never alive. `ahead` are the peers with
+    /// a newer state.
+    pub fn new(state: &ClusterState, is_alive: impl Fn(NodeId) -> bool, ahead: BTreeSet<NodeId>) -> Self {
+        let unheard = state.voters().filter(|id| !is_alive(*id)).count();
+        Self { unheard_are_quorum: unheard * 2 > state.voters().count(), is_any_ahead: ahead.into_iter().any(is_alive) }
+    }
+}
+
+/// Decides about this node's [`Trust`].
+#[derive(Debug, Default)]
+pub(super) struct Contact {
+    pub(super) trust: Trust,
+    /// Whether the others can commit without this node.
+    is_isolated: bool,
+    /// When that last changed. `None` before the first observation.
+    since: Option<Time>,
+}
+
+impl Contact {
+    pub(super) fn observe(&mut self, has_majority: bool, voters: Voters, now: Time) {
+        let is_isolated = !has_majority && (voters.unheard_are_quorum || voters.is_any_ahead);
+        if is_isolated != self.is_isolated {
+            self.is_isolated = is_isolated;
+            self.since = None;
+        }
+
+        let elapsed = now - *self.since.get_or_insert(now);
+        let patience = if self.trust == Trust::Unknown { START_TIME } else { SETTLE_TIME };
+        if is_isolated && elapsed >= patience {
+            self.trust = Trust::Lost;
+        } else if !is_isolated && !voters.is_any_ahead && elapsed >= SETTLE_TIME {
+            self.trust = Trust::Full;
+        }
+    }
+
+    /// Returns whether the trust is lost, or is about to be.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        self.trust == Trust::Lost || self.is_isolated
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each letter is half a second: as a `m`ember of a quorum, the same but `b`ehind, and without one while the unheard
+    /// voters are `f`ew, or `s`o many that they are a quorum, or a peer is `a`head.
+    fn trust_after(times: &str) -> Trust {
+        let mut contact = Contact::default();
+        for (letter, step) in times.chars().zip(0u32..) {
+            let voters = Voters { unheard_are_quorum: letter == 's', is_any_ahead: "ab".contains(letter) };
+            contact.observe("mb".contains(letter), voters, Time::ZERO + step * Duration::from_millis(500));
+        }
+        contact.trust
+    }
+
+    #[test]
+    fn trust_ends_when_the_others_can_commit_alone() {
+        for (times, trust, case) in [
+            ("mm", Trust::Unknown, "consensus claims a majority at its start"),
+            ("mmssssss", Trust::Unknown, "a new agent still connects"),
+            ("mmsssssssssss", Trust::Lost, "a new agent finds no majority"),
+            ("mbbbb", Trust::Unknown, "its log is old"),
+            ("mbbbbm", Trust::Full, "it has caught up"),
+            ("mmmssmss", Trust::Full, "two elections"),
+            ("mmmsss", Trust::Lost, "a partition"),
+            ("mmmaaa", Trust::Lost, "only the agents are cut off"),
+            ("mmmffffffff", Trust::Full, "one of two nodes is dead"),
+            ("fff", Trust::Full, "one of two nodes starts alone"),
+            ("mmmsssbbbb", Trust::Lost, "it has not caught up after a partition"),
+            ("mmmsssmmm", Trust::Full, "it has caught up after a partition"),
+        ] {
+            assert_eq!(trust_after(times), trust, "{case}");
+        }
+    }
+}
