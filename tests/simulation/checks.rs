@@ -18,7 +18,7 @@ use redirector_policy::state::LogIndex;
 
 use super::host::Host;
 use super::world::World;
-use super::{HOSTS, MS, SECOND};
+use super::{MS, SECOND};
 
 /// Longest time until an assured flow has its copies, in ns.
 const MAX_COPY_DELAY: u64 = SECOND;
@@ -369,7 +369,7 @@ impl World {
                 let leads = status.role == Role::Leader;
                 status.leader == leader
                     && leads == (leader == Some(host.id))
-                    && (!leads || status.is_redundant)
+                    && (!leads || status.is_redundant || self.hosts.len() < 3)
                     && agent.coordinator.state().index == version
                     && Some(digest(plane.slots())) == slots
             })
@@ -388,9 +388,8 @@ impl World {
                         .and_then(|member| member.membership)
                         .is_some_and(|membership| membership.votes)
                 };
-                let others: Vec<NodeId> = NodeId::up_to(HOSTS).filter(|id| *id != host.id).collect();
-                NodeId::up_to(HOSTS)
-                    .all(|id| state.is_up(id) && votes(id) && plane.tables.memory.desired.alive.is_alive(id.0))
+                let others: Vec<NodeId> = self.nodes().filter(|id| *id != host.id).collect();
+                self.nodes().all(|id| state.is_up(id) && votes(id) && plane.tables.memory.desired.alive.is_alive(id.0))
                     && agent.reconciler.installed() == state.index
                     && agent.are_in_sync(&others)
             })

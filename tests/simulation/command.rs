@@ -26,10 +26,13 @@ struct Args {
     /// Simulate a group with hot standby instead.
     #[arg(long)]
     standby: bool,
+    /// Simulate sites of all kinds instead, with changing pools and failing backends.
+    #[arg(long, conflicts_with = "standby")]
+    sites: bool,
 }
 
 fn main() -> ExitCode {
-    let Args { seeds, first, episodes, standby } = Args::parse();
+    let Args { seeds, first, episodes, standby, sites } = Args::parse();
     if standby {
         return run_standby(first, seeds);
     }
@@ -41,7 +44,8 @@ fn main() -> ExitCode {
         if seed >= first + seeds {
             return;
         }
-        match run(seed, episodes, InjectedBug::None) {
+        let result = if sites { simulation::sites::run(seed) } else { run(seed, episodes, InjectedBug::None) };
+        match result {
             Ok(summary) => {
                 seconds.fetch_add(summary.virtual_seconds, Ordering::Relaxed);
                 suspicions.fetch_add(summary.suspicions, Ordering::Relaxed);
@@ -52,7 +56,8 @@ fn main() -> ExitCode {
             }
             Err(failure) => {
                 failed.fetch_add(1, Ordering::Relaxed);
-                println!("seed {seed} fails:\n{failure}\nreplay it with: {}\n", replay(seed));
+                let flag = if sites { " --sites" } else { "" };
+                println!("seed {seed} fails:\n{failure}\nreplay it with: {}{flag}\n", replay(seed));
             }
         }
     };

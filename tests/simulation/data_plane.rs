@@ -8,7 +8,7 @@ use fixtures::node;
 use redirector_base::node::NodeId;
 use redirector_config::Config;
 use redirector_dataplane::desired::DesiredTables;
-use redirector_dataplane::desired::ids::Registry;
+use redirector_dataplane::maps::address::mac_word;
 use redirector_dataplane::maps::committed::MaglevChange;
 use redirector_dataplane::maps::in_memory::{MemoryFrame, MemoryTables};
 use redirector_dataplane::maps::peers::LivenessTables;
@@ -23,7 +23,9 @@ use redirector_ebpf::tables::liveness::{
     HeartbeatConfig, LinkRx, LinkTx, LocalStatus, SuspectLatch, TimerState, TrackedPeerCell, link,
 };
 use redirector_ebpf::tables::names::kind;
+use redirector_ebpf::tables::path::RESOLVED;
 use redirector_ebpf::tables::{AliveNodes, MaglevEntry, Pool, Slot};
+use redirector_policy::backend::PoolId;
 
 use super::injected_bugs::InjectedBug;
 
@@ -148,6 +150,8 @@ impl Plane {
             interfaces: memory.desired.interfaces.clone(),
             ..DesiredTables::default()
         };
+        // The slow path needs no cache, and an empty one is never stale.
+        memory.service_cache = memory.desired.service_cache();
         memory.pools.clear();
         memory.tables.clear();
         if bug == InjectedBug::Unmarked {
@@ -202,17 +206,25 @@ impl Plane {
         NodeId::all().filter(|node| before.is_alive(node.0) && !alive.is_alive(node.0)).filter(latched).collect()
     }
 
-    /// Returns the names and ids in the tables.
-    pub fn registry(&self) -> Registry {
-        self.tables.memory.desired.registry.clone()
-    }
-
     /// Writes the desired tables.
     pub fn install(&mut self, desired: &DesiredTables) {
         let memory = &mut self.tables.memory;
         let (slots, alive) = (std::mem::take(&mut memory.desired.slots), memory.desired.alive);
         memory.desired = DesiredTables { slots, alive, ..desired.clone() };
         committed::follow(&mut self.tables, desired).expect("writes to memory do not fail");
+        self.write_overlay(desired);
+        for (&id, hop) in &desired.neighbours {
+            self.tables.memory.neighbours.get_mut().entry(id).or_insert(mac_word(node::mac_of(hop.address)) | RESOLVED);
+        }
+    }
+
+    /// Writes the overlay of the desired tables.
+    pub fn write_overlay(&mut self, desired: &DesiredTables) {
+        let memory = &mut self.tables.memory;
+        memory.desired.set_overlay(desired.overlay.clone());
+        for (&id, pool) in &mut memory.pools {
+            pool.is_panic_mode = desired.overlay.panic_pools.contains(&PoolId(id)).into();
+        }
     }
 
     /// Returns the name of a backend.

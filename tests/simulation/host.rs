@@ -38,7 +38,7 @@ pub struct Host {
     /// Whether the node last reported that it serves.
     pub is_serving: bool,
     /// Text of its configuration file.
-    text: String,
+    pub text: String,
     boots: u64,
     /// Time of the last failure.
     failed_at: u64,

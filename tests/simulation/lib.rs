@@ -22,6 +22,7 @@ pub mod host;
 pub mod injected_bugs;
 pub mod network;
 mod segment;
+pub mod sites;
 mod split_brain;
 pub mod standby;
 mod traffic;
@@ -63,7 +64,7 @@ pub struct Summary {
 }
 
 /// A violated invariant.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Failure {
     /// Virtual time of the violation, in ns.
     pub at: u64,
@@ -83,12 +84,22 @@ impl std::fmt::Display for Failure {
     }
 }
 
+/// A test that returns a failure prints it this way.
+impl std::fmt::Debug for Failure {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}\n{self}", self.what)
+    }
+}
+
 /// Runs a seed with a number of fault episodes. A panic counts as a failure.
 ///
 /// # Errors
 /// The first violated invariant.
 pub fn run(seed: u64, episodes: usize, bug: InjectedBug) -> Result<Summary, Failure> {
-    let run = || world::World::new(seed, bug).run(episodes);
+    catch_panic(|| world::World::new(seed, bug).run(episodes))
+}
+
+fn catch_panic(run: impl FnOnce() -> Result<Summary, Failure>) -> Result<Summary, Failure> {
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));

@@ -78,6 +78,11 @@ impl World {
         if bug == InjectedBug::ForgetfulDisk {
             hosts.iter().for_each(|host| host.disk.acknowledge_early());
         }
+        Self { heartbeats: (heartbeats.to_owned(), timeout * MS), down_after, bug, ..Self::of(hosts, random) }
+    }
+
+    /// Creates a world of these hosts, which must have the default timing.
+    pub(crate) fn of(hosts: Vec<Host>, random: Random) -> Self {
         Self {
             now: 0,
             random,
@@ -87,9 +92,9 @@ impl World {
             connections: Vec::new(),
             checks: Checks::default(),
             changes: BTreeMap::new(),
-            heartbeats: (heartbeats.to_owned(), timeout * MS),
-            down_after,
-            bug,
+            heartbeats: ("standard".to_owned(), 300 * MS),
+            down_after: "10s",
+            bug: InjectedBug::None,
             lives: 0,
             opened: 0,
             proposed: 0,
@@ -160,6 +165,10 @@ impl World {
         Ok(())
     }
 
+    pub(super) fn nodes(&self) -> impl Iterator<Item = NodeId> + use<> {
+        NodeId::up_to(self.hosts.len() as u8)
+    }
+
     /// Logs an event for failure reports.
     pub(super) fn log(&mut self, what: impl std::fmt::Display) {
         self.checks.events.push(format!("{:9.3} s  {what}", self.now as f64 / SECOND as f64));
@@ -191,12 +200,12 @@ impl World {
         self.log(format_args!("n{id} starts"));
     }
 
-    fn bootstrap(&mut self) {
+    pub(super) fn bootstrap(&mut self) {
         let host = &mut self.hosts[0];
         let (Some(agent), Some(plane)) = (&mut host.agent, &host.plane) else { return };
-        let text = configuration(NodeId(1), &self.heartbeats.0, self.down_after, 0);
         let sizes = agent.sizes(plane);
-        let genesis = commands::genesis(agent.config(), &text, ConfigVersion(1), sizes, agent.reconciler.incarnation());
+        let genesis =
+            commands::genesis(agent.config(), &host.text, ConfigVersion(1), sizes, agent.reconciler.incarnation());
         agent.coordinator.with_node(|node| node.bootstrap(genesis)).expect("the log is empty and the disk works");
     }
 
@@ -415,8 +424,12 @@ impl World {
 
     /// Proposes the operator's next change at a node.
     pub(super) fn propose_next_change(&mut self, at: usize) {
+        self.propose(at, configuration(NodeId(1), &self.heartbeats.0, self.down_after, self.proposed + 1));
+    }
+
+    /// Proposes a configuration at a node.
+    pub(super) fn propose(&mut self, at: usize, text: String) {
         self.proposed += 1;
-        let text = configuration(NodeId(1), &self.heartbeats.0, self.down_after, self.proposed);
         self.propose_change(at, self.proposed, Change { text, proposed_at: self.now, passed: 0 });
         let now = self.now;
         self.changes.retain(|_, change| now - change.proposed_at < 30 * SECOND);

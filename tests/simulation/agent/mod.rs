@@ -1,6 +1,8 @@
 //! A simulated agent: the real `reconcile`, liveness controller, coordinator, flow replication and VIP state machine,
 //! under virtual time. The code here only connects them, as the real agent's threads and tasks do.
 
+mod backends;
+mod floating;
 mod flow_sync;
 mod steps;
 
@@ -10,7 +12,9 @@ use std::sync::Arc;
 
 use fixtures::node;
 use fixtures::random::Random;
+use floating::Floating;
 use flow_sync::FlowReplication;
+use redirector_agent::backends::Backends;
 use redirector_agent::member::commands;
 use redirector_agent::reconcile::tables::Reconciler;
 use redirector_agent::reconcile::{Part, Parts, tables};
@@ -24,12 +28,11 @@ use redirector_cluster::flow_sync::store::Mapped;
 use redirector_cluster::flow_sync::targets::SyncTargets;
 use redirector_cluster::flow_sync::{SyncState, sender as copying};
 use redirector_cluster::peers::{Host as HostInfo, LivenessController, heartbeat_key};
-use redirector_cluster::raft::driver::coordinator::{Coordinator, Effect, PlannerConfig};
+use redirector_cluster::raft::driver::coordinator::{Coordinator, Effect};
 use redirector_cluster::raft::driver::{CommitResult as Done, ProposeError, ROUND, TICK};
 use redirector_cluster::raft::node::RaftNode;
 use redirector_config::{Config, ConfigVersion};
-use redirector_dataplane::desired::DesiredTables;
-use redirector_dataplane::flows::scan::{FlowScan, ScanTask};
+use redirector_dataplane::desired::{DesiredTables, compile_after};
 use redirector_dataplane::maps::committed;
 use redirector_dataplane::maps::committed::ClusterTables as _;
 use redirector_dataplane::maps::peers::LivenessTables as _;
@@ -37,6 +40,7 @@ use redirector_ebpf::packet::headers::Mac;
 use redirector_health::heartbeat::{HeartbeatScheduler, SelfState};
 use redirector_health::path_frame;
 use redirector_health::path_frame::FrameAddresses;
+use redirector_health::shedding::Levels;
 use redirector_policy::raft_status::RaftStatus;
 use redirector_policy::state::{ClusterState, Command, LogIndex};
 use redirector_policy::vip::liveness::ClusterLiveness;
@@ -86,6 +90,13 @@ pub struct Agent {
     pub reconciler: Reconciler,
     /// Coordinator.
     pub coordinator: Coordinator<SimulatedDisk, u64>,
+    /// The rules for backends.
+    pub backends: Backends,
+    /// When it last was part of a quorum.
+    quorum_at: u64,
+    shedding: Levels,
+    /// Its part in the election of a floating VIP.
+    pub(crate) floating: Option<Floating>,
     scheduler: HeartbeatScheduler,
     replication: FlowReplication,
     vips: vip::VipStateMachine,
@@ -131,7 +142,10 @@ pub struct Start<'a> {
 fn compile(config: &Config, plane: &Plane) -> DesiredTables {
     let links = node::links(config);
     let key = config.cluster.key.expect("the simulation's configuration has a key").0;
-    redirector_dataplane::desired::compile(config, key, &links, plane.registry()).expect("the configuration is valid")
+    let mut desired =
+        compile_after(config, key, &links, &plane.tables.memory.desired).expect("the configuration is valid");
+    desired.forget_old_names();
+    desired
 }
 
 impl Agent {
@@ -149,6 +163,7 @@ impl Agent {
         let present = plane.tables.slots().expect("reads from memory do not fail");
         tables::adopt(committed.is_some(), &mut desired, present, &mut plane.board)
             .expect("writes to memory do not fail");
+        tables::adopt_overlay(&mut desired, plane.tables.memory.desired.clone(), Time::from_nanos(now));
         plane.tables.memory.now.set(now);
         plane.install(&desired);
         let mut controller = LivenessController::new(me);
@@ -169,7 +184,7 @@ impl Agent {
         let seed = u128::from(random.number()) << 64 | u128::from(random.number());
         let raft_node = RaftNode::new(commands::machine(&config, incarnation, seed), disk.clone())
             .unwrap_or_else(|error| panic!("node {me} cannot open its log: {error}"));
-        let planner = PlannerConfig { allowed_members: commands::others(&config), ..PlannerConfig::default() };
+        let planner = commands::planner(&config, committed.as_ref().map_or(ConfigVersion::NONE, |known| known.version));
         let coordinator = Coordinator::new(raft_node, commands::timeouts(&config), planner);
         let active_version = committed.map_or(ConfigVersion::NONE, |known| known.version);
         let applied = plane.board.condition().applied.load();
@@ -202,7 +217,8 @@ impl Agent {
         };
         // Old flow events are not needed, since a full sync reads the flow tables.
         plane.tables.memory.flow_events.borrow_mut().clear();
-        let held: BTreeSet<IpAddr> = plane.tables.memory.held.keys().copied().collect();
+        let mut held: BTreeSet<IpAddr> = plane.tables.memory.held.keys().copied().collect();
+        let floating = Floating::adopt(&config, &mut held, Time::from_nanos(now));
         let vips = vip::VipStateMachine::new(me, vip::Timing::default(), &plan::of(&config), &held);
         let due = Due {
             heartbeats: now,
@@ -218,6 +234,10 @@ impl Agent {
         let disk = disk.clone();
         let mut agent = Self {
             life,
+            backends: Backends::new(&desired, Time::from_nanos(now)),
+            quorum_at: now,
+            shedding: Levels::default(),
+            floating,
             config,
             desired,
             controller,
@@ -312,6 +332,7 @@ impl Agent {
                 self.hold(plane, actions);
             }
         }
+        self.run_floating(plane, Time::from_nanos(now));
         if self.vips.due().is_some_and(|due| due <= Time::from_nanos(now)) {
             let actions = self.vips.handle_time(Time::from_nanos(now));
             self.hold(plane, actions);
@@ -366,6 +387,9 @@ impl Agent {
     /// Handles an ARP reply or announcement of another VIP holder.
     pub fn handle_arp_reply(&mut self, plane: &mut Plane, vip: IpAddr, now: u64) {
         self.watch.forget(vip);
+        if let Some(floating) = &mut self.floating {
+            floating.machine.handle_answer();
+        }
         let actions = self.vips.handle_answer(vip, Time::from_nanos(now));
         self.hold(plane, actions);
     }
@@ -408,11 +432,8 @@ impl Agent {
     fn collect_garbage(&mut self, plane: &mut Plane, now: u64) {
         self.parts.mark_for_repair();
         self.reconcile(plane, now);
-        plane.tables.memory.now.set(now);
-        let task = ScanTask::new(&self.desired, BTreeSet::new(), Vec::new());
-        let scan = FlowScan::run(task, &plane.tables, &plane.tables.memory.flows);
-        let old_flows = scan.and_then(|scan| self.reconciler.set_old_flows(&scan, &plane.tables, &self.desired));
-        old_flows.expect("reads from memory do not fail");
+        self.scan_flows(plane, now);
+        self.shed_load(plane, now);
     }
 
     /// Returns the sizes of the Maglev tables, by pool.

@@ -117,6 +117,8 @@ impl Node for Steps<'_> {
         }
         let mut desired = compile(&next, plane);
         agent.reconciler.add_committed(state, &agent.desired, &mut desired);
+        desired.inherit_overlay(&agent.desired, Time::from_nanos(*now));
+        agent.backends.step(&mut desired, Some(state), Time::from_nanos(*now));
         plane.tables.memory.now.set(*now);
         plane.install(&desired);
         (agent.config, agent.desired) = (next, desired);
@@ -150,8 +152,7 @@ impl Node for Steps<'_> {
 
     fn configure_planner(&mut self) {
         let Agent { coordinator, config, .. } = self.agent;
-        coordinator.config.vips = commands::vips(config);
-        coordinator.config.allowed_members = commands::others(config);
+        coordinator.config = commands::planner(config, coordinator.state().config.version);
     }
 
     async fn configure_vips(&mut self) {
@@ -162,7 +163,7 @@ impl Node for Steps<'_> {
     }
 
     fn update_peers(&mut self) {
-        let Agent { controller, desired, replication, reconciler, coordinator, .. } = self.agent;
+        let Agent { controller, desired, replication, reconciler, .. } = self.agent;
         let report = run_tick(
             controller,
             &self.plane.board,
@@ -171,8 +172,10 @@ impl Node for Steps<'_> {
             Some(reconciler),
             Time::from_nanos(self.now),
         );
+        self.agent.update_backends(self.plane, self.now);
         if let Some(report) = report {
-            coordinator.handle_report(report, Time::from_nanos(self.now));
+            let report = self.agent.backends.policy.complete_report(report);
+            self.agent.coordinator.handle_report(report, Time::from_nanos(self.now));
         }
     }
 
@@ -181,6 +184,9 @@ impl Node for Steps<'_> {
         let view = agent.controller.view(&plane.board, &agent.config, true, Time::from_nanos(*now));
         if view != agent.vip_view {
             agent.vip_view.clone_from(&view);
+            if let Some(floating) = &mut agent.floating {
+                floating.handle_view(&view, Time::from_nanos(*now));
+            }
             let actions = agent.vips.handle_view(view, Time::from_nanos(*now));
             agent.hold(plane, actions);
         }

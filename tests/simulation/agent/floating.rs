@@ -1,0 +1,56 @@
+//! Connects the product's election of a floating VIP to the simulated segment.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+use redirector_config::Config;
+use redirector_policy::vip::election::VipAction;
+use redirector_policy::vip::floating::{Fitness, FloatingGroup, GroupStateMachine, Situation};
+use redirector_policy::vip::liveness::ClusterLiveness;
+
+use super::Agent;
+use crate::data_plane::Plane;
+
+pub(crate) struct Floating {
+    me: NodeId,
+    group: FloatingGroup,
+    pub(super) machine: GroupStateMachine,
+    /// The result of the check of this node's application.
+    pub(crate) fitness: Fitness,
+}
+
+impl Floating {
+    /// Takes the floating VIP out of those that an earlier agent holds. `None` if none is configured.
+    pub(super) fn adopt(config: &Config, held: &mut BTreeSet<IpAddr>, now: Time) -> Option<Self> {
+        let group = FloatingGroup::of(config).pop()?;
+        let machine = GroupStateMachine::new(held.remove(&group.vips[0]), now);
+        Some(Self { me: config.node.id, group, machine, fitness: Fitness::Pending })
+    }
+
+    pub(super) fn handle_view(&mut self, view: &ClusterLiveness, now: Time) {
+        self.machine.handle_view(Situation { me: self.me, group: &self.group, view, fitness: self.fitness }, now);
+    }
+}
+
+impl Agent {
+    pub(super) fn run_floating(&mut self, plane: &mut Plane, now: Time) {
+        let Some(Floating { me, group, machine, fitness }) = &mut self.floating else { return };
+        if now < machine.due() {
+            return;
+        }
+        let was_held = machine.is_held();
+        let frames = machine.run_round(Situation { me: *me, group, view: &self.vip_view, fitness: *fitness }, now);
+
+        let vip = group.vips[0];
+        let mut actions = match (was_held, machine.is_held()) {
+            (false, true) => vec![VipAction::Hold(vip), VipAction::Announce(vip)],
+            (true, false) => vec![VipAction::Release(vip)],
+            _ => Vec::new(),
+        };
+        actions.extend(frames.needs_probe.then_some(VipAction::Probe(vip)));
+        actions.extend(frames.needs_announcement.then_some(VipAction::Announce(vip)));
+        self.hold(plane, actions);
+    }
+}

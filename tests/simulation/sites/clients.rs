@@ -1,0 +1,221 @@
+//! Clients, and the way of their packets through the nodes.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use fixtures::node;
+use fixtures::packet::{self, ROUTER};
+use redirector_base::node::NodeId;
+use redirector_config::Protocol;
+use redirector_ebpf::reason::Reason;
+
+use super::Site;
+use super::layout::{Kind, ServerId, port, server_of};
+use crate::{SECOND, VIP};
+
+/// A packet is forwarded twice at most, and once more for a reroute.
+const NODES_ON_ROUTE_MAX: usize = 4;
+
+/// The default idle timeout of a UDP flow is longer than this.
+const UDP_IDLE_MAX: u64 = 20 * SECOND;
+
+/// What a client does after it has connected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Habit {
+    /// It sends every second.
+    Busy,
+    /// It sends only TCP keepalives.
+    Idle,
+    /// It closes its own direction, and waits for a late response.
+    HalfClosed,
+    /// It closes, and connects again from the same port.
+    ReusesPort,
+    /// It sends one request, and closes.
+    Short,
+    /// It sends one request, and is never heard of again.
+    Vanishes,
+}
+
+/// A TCP segment. A UDP client sends a datagram for each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Segment {
+    Syn,
+    Ack,
+    Fin,
+    Rst,
+}
+
+/// The end of a packet's way.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    Reached(ServerId),
+    /// A node has sent a reset, or "port unreachable".
+    Rejected,
+    Dropped(Reason),
+    /// It was sent to a dead node, or over a broken link.
+    Lost,
+}
+
+/// A client's address, and the index of its service.
+#[derive(Clone, Copy, Debug)]
+pub struct Flow {
+    pub client: SocketAddr,
+    pub service: usize,
+}
+
+/// An open connection that must stay on its server.
+#[derive(Clone, Copy, Debug)]
+pub struct Connection {
+    pub flow: Flow,
+    pub server: ServerId,
+    /// Index of the service's pool when it was opened.
+    pub(super) pool: usize,
+    pub(super) habit: Habit,
+    pub(super) opened_at: u64,
+    sent_at: u64,
+}
+
+impl Habit {
+    /// Returns the time between two packets. `None`: there is no other packet.
+    fn pause(self) -> Option<u64> {
+        match self {
+            Self::Busy | Self::ReusesPort => Some(SECOND),
+            Self::Idle => Some(110 * 60 * SECOND),
+            Self::HalfClosed => Some(45 * SECOND),
+            Self::Short | Self::Vanishes => None,
+        }
+    }
+}
+
+impl Site {
+    /// Returns a flow from a new client address.
+    pub fn new_flow(&mut self, service: usize) -> Flow {
+        self.world.opened += 1;
+        let address = Ipv4Addr::from_bits(Ipv4Addr::new(100, 64, 0, 0).to_bits() + self.world.opened as u32);
+        Flow { client: (address, 40_000).into(), service }
+    }
+
+    /// Opens connections from new clients. Returns the servers of those that were served.
+    pub fn connect(&mut self, service: usize, count: usize, habit: Habit) -> Vec<ServerId> {
+        let flows: Vec<Flow> = (0..count).map(|_| self.new_flow(service)).collect();
+        flows.into_iter().filter_map(|flow| self.open(flow, habit)).collect()
+    }
+
+    /// Opens a connection, and sends a request. Returns the server if it has responded.
+    pub fn open(&mut self, flow: Flow, habit: Habit) -> Option<ServerId> {
+        let outcome = self.send(flow, Segment::Syn);
+        let server = match outcome {
+            Outcome::Reached(server) if self.servers.health(server).serves(flow.service) => server,
+            _ => {
+                self.check_refusal(flow, outcome);
+                return None;
+            }
+        };
+
+        let now = self.world.now;
+        let pool = self.layout.services[flow.service].pool;
+        let connection = Connection { flow, server, pool, habit, opened_at: now, sent_at: now };
+        let fin = matches!(habit, Habit::HalfClosed | Habit::Short).then_some(Segment::Fin);
+        for segment in [Segment::Ack, Segment::Ack].into_iter().chain(fin) {
+            let outcome = self.send(flow, segment);
+            self.check_stays(&connection, outcome);
+        }
+        if habit.pause().is_some() && self.is_guaranteed(&connection) {
+            self.connections.push(connection);
+        }
+        Some(server)
+    }
+
+    /// Returns whether the product promises that a new connection keeps its server.
+    fn is_guaranteed(&self, connection: &Connection) -> bool {
+        let index = connection.flow.service;
+        let service = &self.layout.services[index];
+        // A flow without an end leaves a backup, and the active backend may be about to change.
+        let may_move = service.protocol == Protocol::Udp || self.layout.kind == Kind::Database;
+        !may_move || self.is_calm(index) && self.servers.health(connection.server).passes(index)
+    }
+
+    /// Sends a packet on each open connection.
+    pub fn use_all_connections(&mut self) {
+        self.use_connections(|_| true);
+    }
+
+    pub(super) fn use_due_connections(&mut self) {
+        let now = self.world.now;
+        self.use_connections(|connection| Some(now - connection.sent_at) >= connection.habit.pause());
+    }
+
+    fn use_connections(&mut self, is_due: impl Fn(&Connection) -> bool) {
+        let now = self.world.now;
+        let due: Vec<Connection> = self.connections.extract_if(.., |connection| is_due(connection)).collect();
+        for connection in due {
+            let is_udp = self.layout.services[connection.flow.service].protocol == Protocol::Udp;
+            if is_udp && now - connection.sent_at > UDP_IDLE_MAX {
+                continue;
+            }
+            let reconnects = connection.habit == Habit::ReusesPort && !is_udp;
+            let outcome = self.send(connection.flow, if reconnects { Segment::Fin } else { Segment::Ack });
+            self.check_stays(&connection, outcome);
+            match outcome {
+                Outcome::Reached(_) if reconnects => _ = self.open(connection.flow, connection.habit),
+                Outcome::Reached(_) => self.connections.push(Connection { sent_at: now, ..connection }),
+                // The client retransmits.
+                _ => self.connections.push(connection),
+            }
+        }
+    }
+
+    /// Sends a packet, and follows it to its end. The router spreads clients over the nodes that serve.
+    pub fn send(&mut self, flow: Flow, segment: Segment) -> Outcome {
+        let serving = self.world.hosts.iter().filter(|host| host.forwards() && host.is_serving);
+        let nodes: Vec<NodeId> = serving.map(|host| host.id).collect();
+        let SocketAddr::V4(client) = flow.client else { unreachable!("all clients have IPv4") };
+        let Some(place) = (client.ip().to_bits() as usize).checked_rem(nodes.len()) else { return Outcome::Lost };
+
+        let mut route = vec![nodes[place]];
+        let frame = self.packet(flow, segment).from(ROUTER).to(node::mac(nodes[place].0, 0)).bytes();
+        let outcome = self.follow(frame, &mut route);
+        self.world.summary.packets += 1;
+        if self.traced == Some(flow.client) {
+            self.world.log(format_args!("{flow:?}: {segment:?} by {route:?}: {outcome:?}"));
+        }
+        outcome
+    }
+
+    fn follow(&mut self, mut frame: Vec<u8>, route: &mut Vec<NodeId>) -> Outcome {
+        while let Some(&at) = route.last().filter(|_| route.len() <= NODES_ON_ROUTE_MAX) {
+            let host = &mut self.world.hosts[usize::from(at) - 1];
+            let time = host.time(self.world.now);
+            let Some(plane) = &mut host.plane else { return Outcome::Lost };
+            let done = plane.run(&frame, time);
+            match done.reason {
+                Reason::Served | Reason::Delivered => {
+                    return Outcome::Reached(server_of(plane.backend(done.context.backend).unwrap_or_default()));
+                }
+                Reason::TcpResetSent | Reason::IcmpUnreachableSent | Reason::ReplyViaKernel => {
+                    return Outcome::Rejected;
+                }
+                Reason::Forwarded | Reason::ForwardedFinal => route.push(NodeId(done.context.owner)),
+                reason => return Outcome::Dropped(reason),
+            }
+            if !self.world.network.is_open(at, NodeId(done.context.owner)) {
+                return Outcome::Lost;
+            }
+            frame = done.bytes;
+        }
+        panic!("a packet circles: {route:?}");
+    }
+
+    fn packet(&self, flow: Flow, segment: Segment) -> packet::Packet {
+        let target = SocketAddr::new(VIP.parse().expect("an address"), port(flow.service));
+        if self.layout.services[flow.service].protocol == Protocol::Udp {
+            return packet::udp_between(flow.client, target);
+        }
+        let packet = packet::tcp_between(flow.client, target);
+        match segment {
+            Segment::Syn => packet.syn(),
+            Segment::Ack => packet,
+            Segment::Fin => packet.flags(|tcp| tcp.fin = true),
+            Segment::Rst => packet.flags(|tcp| tcp.rst = true),
+        }
+    }
+}

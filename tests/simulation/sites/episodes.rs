@@ -1,0 +1,159 @@
+//! Draws a site from a seed, and what happens to it.
+
+use fixtures::random::Random;
+
+use super::{Habit, Health, Kind, Layout, ServerId, Site};
+use crate::{Failure, SECOND, Summary, catch_panic};
+
+const EPISODES: u8 = 7;
+
+/// More open connections would fill the smallest flow table by themselves.
+const CONNECTIONS_MAX: usize = 150;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Episode {
+    AddBackend,
+    RemoveBackend,
+    ToggleDrain,
+    Rename,
+    MoveService,
+    ServerFails,
+    ServersRecover,
+    NodeDies,
+    AgentRestarts,
+    NodeIsIsolated,
+    ForgedHandshakes,
+    TimePasses,
+}
+
+/// Runs a seed. A panic counts as a failure.
+///
+/// # Errors
+/// The first violated invariant.
+pub fn run(seed: u64) -> Result<Summary, Failure> {
+    catch_panic(|| {
+        let mut site = Site::start(Layout::draw(&mut Random::new(seed)), seed)?;
+        let Layout { kind, nodes, pools, services, .. } = &site.layout;
+        site.world.log(format_args!("{kind:?}: {nodes} nodes, {} services, {:?}", services.len(), pools.first()));
+        site.has_arrivals = *kind != Kind::Floating;
+        site.run_for(2)?;
+        for number in 0..EPISODES {
+            let episode = site.world.random.pick(&possible_episodes(&site.layout));
+            site.world.log(format_args!("{episode:?}"));
+            site.run_episode(episode, number)?;
+        }
+        site.use_all_connections();
+        site.run_for(1)?;
+
+        let world = site.world;
+        Ok(Summary {
+            virtual_seconds: world.now / SECOND,
+            episodes: EPISODES.into(),
+            digest: world.checks.digest,
+            ..world.summary
+        })
+    })
+}
+
+fn possible_episodes(layout: &Layout) -> Vec<Episode> {
+    use Episode::*;
+    let mut episodes = vec![ServerFails, ServerFails, ServersRecover, AgentRestarts, TimePasses, TimePasses];
+    episodes.extend((layout.nodes > 1).then_some(NodeDies));
+    episodes.extend(match layout.kind {
+        Kind::Floating => &[NodeIsIsolated][..],
+        Kind::TwoServers => &[ToggleDrain, Rename, ForgedHandshakes],
+        Kind::Database => &[AddBackend, ToggleDrain, Rename, NodeIsIsolated],
+        _ => &[AddBackend, AddBackend, RemoveBackend, ToggleDrain, Rename, MoveService, ForgedHandshakes],
+    });
+    episodes
+}
+
+impl Site {
+    /// Lets a client arrive. Most faults hit the first pool, so the first service gets more clients than the others.
+    pub(super) fn draw_client(&mut self) {
+        use Habit::{Busy, HalfClosed, Idle, ReusesPort, Short, Vanishes};
+        let random = &mut self.world.random;
+        let service = if random.once_in(3) { 0 } else { random.below(self.layout.services.len()) };
+        let habit = random.pick(&[Busy, Idle, HalfClosed, ReusesPort, Short, Short, Short, Short, Short, Vanishes]);
+        if self.connections.len() >= CONNECTIONS_MAX {
+            self.connections.swap_remove(random.below(CONNECTIONS_MAX));
+        }
+        self.connect(service, 1, habit);
+
+        // Under pressure, a flow table drops the idle flows that their clients have closed.
+        if self.world.now.is_multiple_of(SECOND) && self.tracked_flows() * 2 > self.layout.flows {
+            self.connections.retain(|connection| connection.habit != HalfClosed);
+        }
+    }
+
+    fn run_episode(&mut self, episode: Episode, number: u8) -> Result<(), Failure> {
+        let node = 1 + self.world.random.below(self.layout.nodes.into()) as u8;
+        let server = self.layout.pools.first().map_or(node, |pool| self.world.random.pick(&pool.servers));
+        let is_last = self.layout.pools.first().is_some_and(|pool| pool.active() == [server]);
+        match episode {
+            Episode::AddBackend => self.change(|layout| layout.pools[0].servers.push(200 + number)),
+            Episode::RemoveBackend | Episode::ToggleDrain if is_last => Ok(()),
+            Episode::RemoveBackend => self.change(|layout| layout.pools[0].servers.retain(|other| *other != server)),
+            Episode::ToggleDrain => {
+                self.change(|layout| layout.pools[0].draining = &layout.pools[0].draining ^ &[server].into())
+            }
+            Episode::Rename => self.change(|layout| {
+                layout.pools[0].name += "x";
+                layout.services[0].name += "x";
+            }),
+            Episode::MoveService => self.change(|layout| layout.services[0].pool = 1 - layout.services[0].pool),
+            Episode::ServerFails => self.fail_server(server),
+            Episode::ServersRecover => self.recover_servers(),
+            Episode::NodeDies | Episode::AgentRestarts | Episode::NodeIsIsolated => self.fail_node(episode, node),
+            Episode::ForgedHandshakes => {
+                self.forge_handshakes(0, self.layout.flows / 2);
+                self.settle()
+            }
+            Episode::TimePasses => {
+                let seconds = self.world.random.pick(&[40, 70, 1800, 8000]);
+                self.wait(seconds)
+            }
+        }
+    }
+
+    fn fail_server(&mut self, server: ServerId) -> Result<(), Failure> {
+        let faults = match self.layout.kind {
+            Kind::Floating => &[Health::Refusing][..],
+            Kind::TwoServers => &[Health::Refusing, Health::FailsProbe, Health::Closed(0)],
+            Kind::Database => &[Health::Dead, Health::Refusing, Health::FailsProbe],
+            _ => &[Health::Dead, Health::Dead, Health::Refusing, Health::FailsProbe, Health::Closed(0)],
+        };
+        let health = self.world.random.pick(faults);
+        self.set_health(server, health);
+        self.settle()?;
+        // The invariants of the cluster expect that some node can hold the VIP.
+        if self.layout.kind == Kind::Floating { self.recover_servers() } else { Ok(()) }
+    }
+
+    fn recover_servers(&mut self) -> Result<(), Failure> {
+        for server in self.servers.faulty() {
+            self.set_health(server, Health::Up);
+        }
+        self.settle()
+    }
+
+    fn fail_node(&mut self, episode: Episode, node: u8) -> Result<(), Failure> {
+        match episode {
+            Episode::NodeDies => self.kill_node(node),
+            Episode::NodeIsIsolated => self.isolate(node),
+            _ => self.kill_agent(node),
+        }
+        if episode == Episode::AgentRestarts {
+            self.run_for(1)?;
+            return self.repair_nodes();
+        }
+
+        // The other nodes must cope with a failed backend on their own.
+        self.settle()?;
+        if !self.layout.has_servers_on_nodes() && self.world.random.once_in(2) {
+            self.run_for(6)?;
+            self.fail_server(self.layout.pools[0].servers[0])?;
+        }
+        self.repair_nodes()
+    }
+}

@@ -1,0 +1,147 @@
+//! What must hold on every site. The checks of consensus, heartbeats and VIPs run too.
+
+use std::collections::BTreeSet;
+
+use redirector_base::clock::Time;
+use redirector_config::Protocol;
+use redirector_ebpf::tables::BackendState;
+use redirector_policy::backend::record::BackendPhase;
+
+use super::clients::{Connection, Flow, Habit, Outcome};
+use super::layout::{Kind, ServerId, server_of};
+use super::{Health, SETTLING_TIME, Site};
+use crate::host::Host;
+
+/// A change may move this share of the clients more than it must.
+const EXCESS_MOVES_MAX: f64 = 0.04;
+
+impl Site {
+    /// Returns whether neither a service nor the nodes have had trouble lately.
+    pub(super) fn is_calm(&self, service: usize) -> bool {
+        self.are_nodes_calm() && self.troubled_at.get(&service).is_none_or(|at| self.world.now >= at + SETTLING_TIME)
+    }
+
+    fn are_nodes_calm(&self) -> bool {
+        self.world.now >= self.nodes_troubled_at + SETTLING_TIME && self.world.network.cuts.is_empty()
+    }
+
+    /// A connection stays on its healthy backend.
+    pub(super) fn check_stays(&mut self, connection: &Connection, outcome: Outcome) {
+        match outcome {
+            Outcome::Reached(server) if server == connection.server => {}
+            Outcome::Lost | Outcome::Dropped(_) if !self.are_nodes_calm() => self.world.summary.lost += 1,
+            _ => self.world.checks.fail(format_args!("a connection has left its backend: {connection:?}: {outcome:?}")),
+        }
+    }
+
+    /// One service's trouble does not touch another: a new flow fails only for a reason of its own service.
+    pub(super) fn check_refusal(&mut self, flow: Flow, outcome: Outcome) {
+        if self.is_calm(flow.service) && self.has_healthy_server(flow.service) {
+            self.world.checks.fail(format_args!("a healthy service does not serve: {flow:?}: {outcome:?}"));
+        }
+    }
+
+    fn has_healthy_server(&self, service: usize) -> bool {
+        let pool = &self.layout.pools[self.layout.services[service].pool];
+        let backup = pool.backup.into_iter().flat_map(|backup| self.layout.pools[backup].active());
+        pool.active().into_iter().chain(backup).any(|server| self.servers.health(server).passes(service))
+    }
+
+    /// Returns the server for new flows of each Maglev entry of a pool.
+    pub(super) fn maglev_table(&self, pool: usize) -> Vec<ServerId> {
+        let plane = self.running_hosts().find_map(|host| host.plane.as_ref()).expect("a node runs");
+        plane.maglev_entries()[&*self.layout.pools[pool].name].iter().map(|(backend, ..)| server_of(backend)).collect()
+    }
+
+    /// A change moves about its fair share of clients.
+    pub(super) fn check_fair_share(&mut self, before: &[ServerId], after: &[ServerId]) {
+        let [old, new] = [before, after].map(BTreeSet::from_iter);
+        let fair = 1.0 - old.intersection(&new).count() as f64 / old.len().max(new.len()) as f64;
+        let moved = (0..after.len()).filter(|entry| after[*entry] != before[entry * before.len() / after.len()]);
+        let moved = moved.count() as f64 / after.len() as f64;
+        if moved > fair + EXCESS_MOVES_MAX {
+            self.world.checks.fail(format_args!("a change has moved {moved:.2} of the clients, instead of {fair:.2}"));
+        }
+    }
+
+    /// What `status` and `get` say agrees with what clients get.
+    pub(super) fn check_status(&mut self) {
+        let mut lies = Vec::new();
+        for service in 0..self.layout.services.len() {
+            if self.is_calm(service) {
+                let servers = self.connect(service, 1, Habit::Short);
+                lies.extend(self.running_hosts().filter_map(|host| self.lie_about(host, service, &servers)));
+            }
+        }
+        if self.layout.kind == Kind::Floating && self.are_nodes_calm() {
+            let holders = self.world.holders();
+            if !matches!(holders[..], [holder] if self.servers.health(holder.0) == Health::Up) {
+                lies.push(format!("the floating VIP is held by {holders:?}"));
+            }
+        }
+        if let Some(lie) = lies.first() {
+            self.world.checks.fail(lie);
+        }
+    }
+
+    /// Returns what a node gets wrong about a service. `served_by` have just got new flows.
+    fn lie_about(&self, host: &Host, index: usize, served_by: &[ServerId]) -> Option<String> {
+        use BackendPhase::{Active, Alive, Down, Drained, Draining, Panic, Partial, SlowStart, Standby};
+        let service = &self.layout.services[index];
+        let is_down = host.agent.as_ref()?.backends.policy.summary().down_services.contains(&service.name);
+        if is_down == self.has_healthy_server(index) {
+            return Some(format!("n{} says {is_down} to: is {} down?", host.id, service.name));
+        }
+        for &server in &self.layout.pools[service.pool].servers {
+            let phase = self.phase_on(host, service.pool, server)?;
+            let health = self.servers.health(server);
+            let is_true = match phase {
+                Alive | Active | SlowStart => health.passes(index),
+                Partial => matches!(health, Health::Closed(_)),
+                Panic => health != Health::Up,
+                Down => health != Health::Up && !served_by.contains(&server),
+                // For some seconds after a change, unknown UDP flows count as old ones.
+                Draining | Drained if service.protocol == Protocol::Udp => true,
+                Standby | Draining => !served_by.contains(&server),
+                Drained => !served_by.contains(&server) && !self.has_open_connection(index, server),
+                _ => false,
+            };
+            if !is_true {
+                return Some(format!("n{} shows b{server} of {} as {phase}; it is {health:?}", host.id, service.name));
+            }
+        }
+        None
+    }
+
+    fn has_open_connection(&self, service: usize, server: ServerId) -> bool {
+        let pool = self.layout.services[service].pool;
+        let mut open = self.connections.iter().filter(|one| one.habit != Habit::HalfClosed);
+        open.any(|one| one.flow.service == service && one.pool == pool && one.server == server)
+    }
+
+    /// No two nodes ever serve different backends of a pool with `one_active`.
+    pub(super) fn check_no_split_brain(&mut self) {
+        let mut active = BTreeSet::new();
+        for plane in self.running_hosts().filter_map(|host| host.plane.as_ref()) {
+            let desired = &plane.tables.memory.desired;
+            let backends = desired.catalog.backends.iter();
+            let serving = backends.filter(|(id, _)| desired.overlay.state(**id) == BackendState::Active);
+            active.extend(serving.map(|(_, backend)| server_of(&backend.name.backend)));
+        }
+        if self.layout.pools.iter().any(|pool| pool.servers.iter().filter(|one| active.contains(one)).count() > 1) {
+            self.world.checks.fail(format_args!("split brain: the active servers are {active:?}"));
+        }
+    }
+
+    /// Returns the state of a backend, as the first running agent shows it.
+    pub fn phase(&self, pool: usize, server: ServerId) -> Option<BackendPhase> {
+        self.phase_on(self.running_hosts().next()?, pool, server)
+    }
+
+    fn phase_on(&self, host: &Host, pool: usize, server: ServerId) -> Option<BackendPhase> {
+        let agent = host.agent.as_ref()?;
+        let mut backends = agent.catalog().backends_of(agent.catalog().pool_id(&self.layout.pools[pool].name)?);
+        let (id, _) = backends.find(|(_, backend)| server_of(&backend.name.backend) == server)?;
+        agent.backends.phase(id, Time::from_nanos(host.time(self.world.now)))
+    }
+}

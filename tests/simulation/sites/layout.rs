@@ -1,0 +1,187 @@
+//! The shape of a site, and its configuration file. All timing is the product's default.
+
+use std::collections::BTreeSet;
+
+use fixtures::random::Random;
+use redirector_base::node::NodeId;
+use redirector_config::Protocol;
+
+use crate::VIP;
+
+/// A host with servers. It is the backend `bN` in each pool that has it.
+pub type ServerId = u8;
+
+/// The kinds of sites in the guide. Hot standby has a simulation of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// Nodes in front of backends, with direct server return.
+    Tier,
+    /// The same through tunnels.
+    Tunnels,
+    /// The same with NAT.
+    Nat,
+    /// Two nodes that are their own backends.
+    TwoServers,
+    /// Pools with `one_active`.
+    Database,
+    /// A floating VIP without any service.
+    Floating,
+}
+
+/// A site.
+#[derive(Clone, Debug)]
+pub struct Layout {
+    pub kind: Kind,
+    pub nodes: u8,
+    /// Size of the flow table.
+    pub flows: usize,
+    pub pools: Vec<Pool>,
+    pub services: Vec<Service>,
+}
+
+#[derive(Clone, Debug)]
+pub struct Pool {
+    pub name: String,
+    pub servers: Vec<ServerId>,
+    pub draining: BTreeSet<ServerId>,
+    /// Index of its backup.
+    pub backup: Option<usize>,
+    /// Further keys, as TOML.
+    pub settings: &'static str,
+}
+
+/// A service. Its port follows from its index.
+#[derive(Clone, Debug)]
+pub struct Service {
+    pub name: String,
+    /// Index of its pool.
+    pub pool: usize,
+    pub protocol: Protocol,
+    pub is_stateful: bool,
+    /// Whether it has `hash = "client"`.
+    pub is_sticky: bool,
+}
+
+/// Returns the port of the service with this index.
+pub(super) fn port(service: usize) -> u16 {
+    1000 + service as u16
+}
+
+impl Layout {
+    /// Returns a site with one stateless TCP service, on the servers from 1 to `servers`.
+    pub fn new(kind: Kind, nodes: u8, servers: u8) -> Self {
+        let mut layout = Self { kind, nodes, flows: 4096, pools: Vec::new(), services: Vec::new() };
+        if kind != Kind::Floating {
+            let pool = layout.add_pool(1..=servers);
+            layout.add_service(pool, Protocol::Tcp);
+        }
+        layout
+    }
+
+    /// Adds a pool, and returns its index.
+    pub fn add_pool(&mut self, servers: impl IntoIterator<Item = ServerId>) -> usize {
+        let name = format!("p{}", self.pools.len());
+        let servers = servers.into_iter().collect();
+        self.pools.push(Pool { name, servers, draining: BTreeSet::new(), backup: None, settings: "" });
+        self.pools.len() - 1
+    }
+
+    /// Adds a stateless service, and returns its index.
+    pub fn add_service(&mut self, pool: usize, protocol: Protocol) -> usize {
+        let name = format!("s{}", self.services.len());
+        self.services.push(Service { name, pool, protocol, is_stateful: false, is_sticky: false });
+        self.services.len() - 1
+    }
+
+    pub(super) fn draw(random: &mut Random) -> Self {
+        use Kind::{Database, Floating, Nat, Tier, Tunnels, TwoServers};
+        let kind = random.pick(&[Tier, Tier, Tier, Tunnels, Nat, TwoServers, TwoServers, Database, Database, Floating]);
+        let any_size = 1 + random.below(100) as u8;
+        let mut layout = match kind {
+            Floating => return Self::new(kind, random.pick(&[2, 3]), 0),
+            TwoServers => Self::new(kind, 2, 2),
+            Database => Self::new(kind, 3, 3),
+            // One more backend doubles the Maglev table at 10, 20, 40 and 81.
+            _ => Self::new(kind, random.pick(&[1, 2, 3, 3, 5]), random.pick(&[1, 2, 3, 4, 10, 20, 40, 81, any_size])),
+        };
+        layout.flows = random.pick(&[1024, 4096]);
+
+        let services = random.pick(&[2, 3, 5, 12, 40, 100]);
+        // A pool has at most eight services at first, so that the L4 checks cover all of them.
+        for number in 0..1 + services as u8 / 8 {
+            let first = if kind == TwoServers { 1 } else { 110 + 2 * number };
+            layout.add_pool([first, first + 1]);
+        }
+        for number in 1..services {
+            let protocol = if kind != Database && random.once_in(3) { Protocol::Udp } else { Protocol::Tcp };
+            layout.add_service(number % layout.pools.len(), protocol);
+            layout.services[number].is_stateful = random.once_in(2);
+            layout.services[number].is_sticky = random.once_in(4);
+        }
+        if matches!(kind, Tier | Tunnels) && random.once_in(3) {
+            layout.pools[0].backup = Some(layout.add_pool([105, 106]));
+        }
+        layout
+    }
+
+    /// Returns whether server N runs on node N.
+    pub(super) fn has_servers_on_nodes(&self) -> bool {
+        matches!(self.kind, Kind::TwoServers | Kind::Floating)
+    }
+
+    /// Returns the configuration of a node.
+    pub(super) fn text(&self, me: NodeId) -> String {
+        let advertise = if self.kind == Kind::Floating { "floating" } else { "arp" };
+        let mut text = format!(
+            "[node]\nid = {me}\n[cluster]\nid = 7\nkey = '000102030405060708090a0b0c0d0e0f'\nslots = 256\n\
+             ca = 'ca.crt'\ncertificate = 'node.crt'\nprivate_key = 'node.key'\n\
+             [map_sizes]\nflows4 = {}\n[[interface]]\nname = 'eth0'\n[[vip]]\naddress = '{VIP}'\nadvertise = '{advertise}'\n",
+            self.flows
+        );
+        for id in 1..=self.nodes {
+            text += &format!("[[member]]\nid = {id}\naddress = '10.0.0.{id}'\ninterface = 'eth0'\n");
+        }
+        for (index, Service { name, pool, protocol, is_stateful, is_sticky }) in self.services.iter().enumerate() {
+            text += &format!(
+                "[[service]]\nname = '{name}'\nvip = '{VIP}'\nprotocol = '{}'\nports = {}\npool = '{}'\n\
+                 stateful = {is_stateful}\nhash = '{}'\n",
+                if *protocol == Protocol::Tcp { "tcp" } else { "udp" },
+                port(index),
+                self.pools[*pool].name,
+                if *is_sticky { "client" } else { "flow" },
+            );
+        }
+        text.extend(self.pools.iter().map(|pool| self.pool_text(pool)));
+        text
+    }
+
+    fn pool_text(&self, pool: &Pool) -> String {
+        let mode = match self.kind {
+            Kind::Tunnels => "mode = 'ipip'",
+            Kind::Nat => "mode = 'nat'",
+            Kind::Database => "one_active = true",
+            Kind::Tier | Kind::TwoServers | Kind::Floating => "",
+        };
+        let mut text = format!("[[pool]]\nname = '{}'\n{mode}\n{}\n", pool.name, pool.settings);
+        text.extend(pool.backup.map(|backup| format!("backup = '{}'\n", self.pools[backup].name)));
+        let subnet = if self.has_servers_on_nodes() { "10.0.0" } else { "10.0.1" };
+        for server in &pool.servers {
+            let state = if pool.draining.contains(server) { "draining" } else { "active" };
+            text +=
+                &format!("[[pool.backend]]\nname = 'b{server}'\naddress = '{subnet}.{server}'\nstate = '{state}'\n");
+        }
+        text
+    }
+}
+
+impl Pool {
+    /// Returns the servers that shall get new flows.
+    pub(super) fn active(&self) -> Vec<ServerId> {
+        self.servers.iter().copied().filter(|server| !self.draining.contains(server)).collect()
+    }
+}
+
+/// Returns the server of a backend such as `b7` or `p0/b7`.
+pub(super) fn server_of(backend: &str) -> ServerId {
+    backend.rsplit('b').next().and_then(|number| number.parse().ok()).expect("backends are named after their servers")
+}

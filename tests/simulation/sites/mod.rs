@@ -1,0 +1,282 @@
+//! Simulation of whole sites: pools that change, backends that fail, and clients with all kinds of habits.
+//!
+//! It adds servers and clients to the [world](crate) of the cluster simulation. `episodes` draws what happens, and
+//! `invariants` says what must hold. Tests of single cases use a [`Site`] directly, with the same invariants.
+//!
+//! Hours pass in leaps: all clocks jump ahead, and the cluster runs for a moment after each leap.
+
+mod clients;
+mod episodes;
+mod invariants;
+mod layout;
+mod servers;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+pub use clients::{Connection, Flow, Habit, Outcome, Segment};
+pub use episodes::run;
+use fixtures::random::Random;
+pub use layout::{Kind, Layout, ServerId};
+use redirector_base::node::NodeId;
+use redirector_config::Protocol;
+pub use servers::Health;
+use servers::Servers;
+
+use crate::host::Host;
+use crate::world::World;
+use crate::{Failure, MS, SECOND};
+
+/// Interval of clients and checks.
+const STEP: u64 = 100 * MS;
+
+/// The site must have coped with any fault or change after this time.
+const SETTLING_TIME: u64 = 5 * SECOND;
+
+/// The longest leap of the clocks.
+const LEAP_MAX: u64 = 10 * 60 * SECOND;
+
+/// A running site. Its methods that let time pass return the first violated invariant.
+pub struct Site {
+    world: World,
+    layout: Layout,
+    servers: Servers,
+    /// The open connections that must stay on their servers.
+    pub connections: Vec<Connection>,
+    /// When the pool or a server of each service last changed, by its index.
+    troubled_at: BTreeMap<usize, u64>,
+    /// When a node or the network last changed.
+    nodes_troubled_at: u64,
+    /// Whether random clients arrive.
+    has_arrivals: bool,
+    /// The client in `SIM_FLOW`.
+    traced: Option<SocketAddr>,
+}
+
+#[expect(clippy::missing_errors_doc, reason = "the type's documentation says it")]
+impl Site {
+    /// Forms the cluster.
+    pub fn start(layout: Layout, seed: u64) -> Result<Self, Failure> {
+        let mut random = Random::new(seed);
+        let hosts = NodeId::up_to(layout.nodes).map(|id| Host::new(id, layout.text(id), 50, &mut random)).collect();
+        let mut site = Self {
+            world: World::of(hosts, random),
+            layout,
+            servers: Servers::default(),
+            connections: Vec::new(),
+            troubled_at: BTreeMap::new(),
+            nodes_troubled_at: 0,
+            has_arrivals: false,
+            traced: std::env::var("SIM_FLOW").ok().and_then(|client| client.parse().ok()),
+        };
+        site.world.heal();
+        site.advance(3 * STEP)?;
+        site.world.bootstrap();
+        site.advance_until("the cluster is formed", |site| {
+            site.world.has_recovered() && site.world.now >= SETTLING_TIME
+        })?;
+        Ok(site)
+    }
+
+    /// Runs for some seconds.
+    pub fn run_for(&mut self, seconds: u64) -> Result<(), Failure> {
+        self.advance(seconds * SECOND)
+    }
+
+    /// Runs until all changes have had their effect, and checks what the nodes say then.
+    pub fn settle(&mut self) -> Result<(), Failure> {
+        self.advance(SETTLING_TIME)?;
+        self.check_status();
+        self.advance(STEP)
+    }
+
+    /// Lets many seconds pass, in leaps.
+    pub fn wait(&mut self, seconds: u64) -> Result<(), Failure> {
+        let end = self.world.now + seconds * SECOND;
+        while self.world.now < end {
+            // Flow sync must not leap over the latest packets.
+            self.world.advance(STEP)?;
+            self.world.now += end.saturating_sub(self.world.now).min(LEAP_MAX);
+            self.world.last_disturbance = self.world.now;
+            self.advance(3 * STEP)?;
+        }
+        self.check_status();
+        self.advance(STEP)
+    }
+
+    /// Applies a change of the layout, and lets the site settle.
+    pub fn change(&mut self, change: impl FnOnce(&mut Layout)) -> Result<(), Failure> {
+        let before = self.layout.clone();
+        let tables: Vec<_> = (0..before.pools.len()).map(|pool| self.maglev_table(pool)).collect();
+        change(&mut self.layout);
+        for (index, old) in before.services.iter().enumerate() {
+            let pool = self.layout.services[index].pool;
+            if old.pool != pool || before.pools[pool].active() != self.layout.pools[pool].active() {
+                self.note_trouble(index);
+            }
+        }
+        if self.layout.kind == Kind::Database {
+            self.connections.retain(|one| self.layout.pools[one.pool].active().contains(&one.server));
+        }
+
+        let changes = self.world.summary.changes;
+        let host = self.world.hosts.iter().position(Host::is_agent_running).expect("an agent runs");
+        self.world.propose(host, self.layout.text(NodeId(1)));
+        self.advance_until("the change is committed", |site| site.world.summary.changes > changes)?;
+        self.settle()?;
+        for (pool, before) in tables.iter().enumerate() {
+            self.check_fair_share(before, &self.maglev_table(pool));
+        }
+        self.advance(STEP)
+    }
+
+    /// Makes a server fail or recover.
+    pub fn set_health(&mut self, server: ServerId, health: Health) {
+        self.world.log(format_args!("b{server} is {health:?}"));
+        let before = self.servers.health(server);
+        self.servers.set(server, health, self.world.now);
+        for service in 0..self.layout.services.len() {
+            let pool = &self.layout.pools[self.layout.services[service].pool];
+            let backup = pool.backup.map(|backup| &self.layout.pools[backup]);
+            let uses_server = [pool].into_iter().chain(backup).any(|pool| pool.servers.contains(&server));
+            if uses_server && !(before.passes(service) && health.passes(service)) {
+                self.note_trouble(service);
+            }
+        }
+        let keeps_flows = if self.layout.kind == Kind::Database { Health::passes } else { Health::serves };
+        self.connections.retain(|one| one.server != server || keeps_flows(health, one.flow.service));
+    }
+
+    /// Cuts the power of a node.
+    pub fn kill_node(&mut self, node: u8) {
+        self.note_node_trouble(format_args!("n{node} dies"));
+        let now = self.world.now;
+        self.world.hosts[usize::from(node) - 1].power_off(now);
+        // The youngest flows have no replica yet. A UDP flow gets one with its second datagram.
+        self.connections.retain(|one| match self.layout.services[one.flow.service].protocol {
+            Protocol::Tcp => one.opened_at < now,
+            _ => one.habit == Habit::Busy && one.opened_at + SECOND < now,
+        });
+        if self.layout.has_servers_on_nodes() {
+            self.set_health(node, Health::Dead);
+        }
+    }
+
+    /// Kills the agent of a node. Its data plane goes on.
+    pub fn kill_agent(&mut self, node: u8) {
+        self.note_node_trouble(format_args!("the agent of n{node} dies"));
+        self.world.hosts[usize::from(node) - 1].kill_agent();
+    }
+
+    /// Separates a node from its peers. It still reaches clients and servers.
+    pub fn isolate(&mut self, node: u8) {
+        self.note_node_trouble(format_args!("n{node} is isolated"));
+        self.world.cut(|from, to| from.0 == node || to.0 == node);
+    }
+
+    /// Ends all faults of nodes and network, and waits until the cluster is whole again.
+    pub fn repair_nodes(&mut self) -> Result<(), Failure> {
+        for node in self.world.nodes() {
+            if self.layout.has_servers_on_nodes() && self.world.hosts[usize::from(node) - 1].plane.is_none() {
+                self.set_health(node.0, Health::Up);
+            }
+        }
+        self.note_node_trouble("all nodes are repaired");
+        self.world.heal();
+        self.run_checks();
+        self.settle()?;
+        self.advance_until("the cluster is whole", |site| site.world.has_recovered())
+    }
+
+    /// Sends a SYN and an ACK each from forged addresses.
+    pub fn forge_handshakes(&mut self, service: usize, count: usize) {
+        for _ in 0..count {
+            let flow = self.new_flow(service);
+            self.send(flow, Segment::Syn);
+            self.send(flow, Segment::Ack);
+        }
+    }
+
+    /// Returns the greatest number of flows in a node's table.
+    pub fn tracked_flows(&self) -> usize {
+        let planes = self.world.hosts.iter().filter_map(|host| host.plane.as_ref());
+        planes.map(|plane| plane.tables.memory.flows.count(&plane.hash_key()).v4).max().unwrap_or(0)
+    }
+
+    /// Returns the number of services with a pool override on the first running node.
+    pub fn overridden_services(&self) -> usize {
+        let plane = self.running_hosts().find_map(|host| host.plane.as_ref());
+        plane.map_or(0, |plane| plane.tables.memory.desired.overlay.diversions.len())
+    }
+
+    fn running_hosts(&self) -> impl Iterator<Item = &Host> {
+        self.world.hosts.iter().filter(|host| host.is_agent_running())
+    }
+
+    fn note_trouble(&mut self, index: usize) {
+        self.troubled_at.insert(index, self.world.now);
+        // UDP flows have no end. They leave a backup, and only a stateful service promises to keep them at all.
+        let service = &self.layout.services[index];
+        if service.protocol == Protocol::Udp {
+            let own = &self.layout.pools[service.pool].servers;
+            self.connections
+                .retain(|one| one.flow.service != index || service.is_stateful && own.contains(&one.server));
+        }
+    }
+
+    fn note_node_trouble(&mut self, what: impl std::fmt::Display) {
+        self.world.log(what);
+        self.nodes_troubled_at = self.world.now;
+        self.world.last_disturbance = self.world.now;
+    }
+
+    fn advance_until(&mut self, what: &str, holds: impl Fn(&Self) -> bool) -> Result<(), Failure> {
+        for _ in 0..60 * SECOND / STEP {
+            if holds(self) {
+                return Ok(());
+            }
+            self.advance(STEP)?;
+        }
+        let status = self.world.cluster_status();
+        Err(self.world.failure(format!("not within a minute: {what}\n{status}")))
+    }
+
+    fn advance(&mut self, time: u64) -> Result<(), Failure> {
+        for _ in 0..time / STEP {
+            self.world.advance(STEP)?;
+            self.run_checks();
+            self.count_drains();
+            self.use_due_connections();
+            if self.has_arrivals {
+                self.draw_client();
+            }
+            if self.layout.kind == Kind::Database {
+                self.check_no_split_brain();
+            }
+        }
+        Ok(())
+    }
+
+    fn run_checks(&mut self) {
+        for host in &mut self.world.hosts {
+            self.servers.check(host, self.world.now);
+        }
+    }
+
+    /// Passes the flow counts of draining backends between the agents.
+    fn count_drains(&mut self) {
+        let mut counts = BTreeMap::new();
+        for host in &self.world.hosts {
+            let own = host.agent.iter().flat_map(|agent| agent.backends.drains.own_counts());
+            counts.extend(own.map(|(backend, flows)| ((host.id, backend.clone()), flows)));
+        }
+        let alive: Vec<NodeId> = self.world.hosts.iter().filter(|host| host.forwards()).map(|host| host.id).collect();
+        for host in &mut self.world.hosts {
+            let peers: Vec<NodeId> = alive.iter().copied().filter(|id| *id != host.id).collect();
+            let time = host.time(self.world.now);
+            if let Some(agent) = &mut host.agent {
+                agent.update_drains(&peers, &|peer, backend| counts.get(&(peer, backend.clone())).copied(), time);
+            }
+        }
+    }
+}
