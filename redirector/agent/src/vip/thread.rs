@@ -9,7 +9,6 @@ use std::net::IpAddr;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -33,6 +32,8 @@ use redirector_policy::vip::plan;
 use redirector_policy::vip::plan::HolderPlan;
 use redirector_policy::vip::watch::HolderWatch;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
+use tokio::sync::mpsc::error::TryRecvError;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::advertise::arp_nd::AnnouncementSchedule;
 use super::floating::{FloatingHolder, FloatingSettings};
@@ -108,7 +109,7 @@ pub struct Handle {
 }
 
 struct Inner {
-    inputs: Option<Sender<Input>>,
+    inputs: Option<UnboundedSender<Input>>,
     wake: Arc<OwnedFd>,
     thread: Option<JoinHandle<()>>,
 }
@@ -171,12 +172,14 @@ pub(super) fn start(
 ) -> anyhow::Result<Handle> {
     let maps = Maps::open(&settings.pins)?;
     let wake = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
-    let (sender, inputs) = channel();
+    // The standard receiver spins while a sender is in the middle of a send. At real-time priority, it would starve that
+    // sender. This one sleeps.
+    let (sender, inputs) = unbounded_channel();
     let mut worker = VipThread::new(settings, maps, event_log, changes)?;
     let actions = worker.floating.configure(floating, Time::now());
     worker.act(actions);
     let (woken, claims) = (wake.clone(), worker.claims.clone());
-    let thread = std::thread::Builder::new().name("vip".into()).spawn(move || worker.run(&inputs, &woken))?;
+    let thread = std::thread::Builder::new().name("vip".into()).spawn(move || worker.run(inputs, &woken))?;
     Ok(Handle { inner: Arc::new(Inner { inputs: Some(sender), wake, thread: Some(thread) }), claims })
 }
 
@@ -237,7 +240,7 @@ impl VipThread {
         Ok(worker)
     }
 
-    fn run(&mut self, inputs: &Receiver<Input>, wake: &OwnedFd) {
+    fn run(&mut self, mut inputs: UnboundedReceiver<Input>, wake: &OwnedFd) {
         // Clients cannot reach a VIP without a holder, so a takeover must not wait.
         if let Err(error) = be_real_time() {
             tracing::warn!(%error, "VIP thread has no real-time priority: takeovers may take longer");

@@ -16,7 +16,7 @@ use host::{Host, random};
 use redirector_base::clock::Time;
 use redirector_base::kill_timer::KillTimer;
 use redirector_base::node::{self, NodeId};
-use redirector_base::real_time::be_real_time;
+use redirector_base::real_time::{PriorityGuard, be_real_time};
 use redirector_base::signals::ProcessSignals;
 use redirector_policy::lease::{Activity, Answer, Duty, Instance, Local, Report, Request};
 use redirector_policy::lifecycle::Goal;
@@ -77,6 +77,7 @@ pub async fn run(
     let (sender, mut answers) = mpsc::channel(ANSWERS_MAX);
     let mut supervisor = Supervisor::new(settings, credentials, sign, sender)?;
     let replica = supervisor.host.replica.clone();
+    let _priority = PriorityGuard;
     if let Err(error) = be_real_time() {
         tracing::warn!(%error, "lease thread has no real-time priority: a busy host may lose the lease");
     }
