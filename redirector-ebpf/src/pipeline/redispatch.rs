@@ -15,9 +15,8 @@ use crate::tables::{Backend, Pool, Tables};
 /// Maglev entries that are tried, including the flow's own: it may name another backend by now.
 const TRIES: u32 = 4;
 
-/// Distance between the tried Maglev entries. Neighbours in a Maglev table are unrelated, so any number works. It is
-/// odd, so that it reaches different entries in a table of any even size.
-const STRIDE: u32 = 101;
+/// The tried Maglev entries are this part of the table apart. Neighbours in a large table mostly name the same backend.
+const STRIDE_DIVISOR: u32 = 10;
 
 /// The new backend of a flow and the path to it. In one word, so that a BPF subprogram can return it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,7 +84,7 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<Redispatch> {
     let first = entry_hash.maglev_index(maglev_entries);
     let mut tries = 0;
     while tries < TRIES {
-        let maglev_entry = (first + tries * STRIDE).checked_rem(maglev_entries)?;
+        let maglev_entry = (first + tries * (maglev_entries / STRIDE_DIVISOR)).checked_rem(maglev_entries)?;
         let id = tables.maglev_entry(table.into(), maglev_entry)?.backend();
         let gets_new_flows =
             |backend: &Backend| backend.pool == service.pool && backend.state == 0 && !backend.is_closed_for(&service);

@@ -1,25 +1,26 @@
 //! Maglev tables (Eisenbud et al., NSDI 2016) with weights.
 //!
-//! Each member has its own permutation of the entries, derived from the hash of its name. Members take turns: each
-//! picks the next free entry of its permutation. In the paper all members pick equally often. Here the member that is
-//! farthest behind its weight picks next (Sainte-Laguë divisors). With equal weights this is the paper's round robin.
+//! Each member has its own permutation, derived from the hash of its name. Members take turns along their permutations,
+//! until each has the number of entries that its weight gives it. Two things differ from the paper:
+//!
+//! - A permutation orders 1,024 *blocks* of the hash space, whatever the table's size. A larger table only divides each
+//!   block into more entries. With permutations of entries, nearly all clients would move when a pool outgrows its table.
+//! - A member whose next block is full loses its turn. So the order in which members reach a block does not depend on
+//!   the other members, and a change spreads less.
 //!
 //! Properties with 100 entries per member:
 //! - Every entry is filled, and every member has at least one.
 //! - A member's share differs from its weight's share by at most two entries or 2 %.
 //! - The order of the members does not matter.
-//! - When one of *n* equal members leaves, its own entries move, and less than 4 % of the others (measured in the
-//!   tests).
+//! - When one of *n* equal members joins or leaves, its own entries move, and less than 4 % of the others. That also
+//!   holds when the table grows (measured in the tests).
 
 #[cfg(test)]
 mod tests;
 
-use std::cmp::Ordering;
-use std::collections::BinaryHeap;
-
 use siphasher::sip::SipHasher24;
 
-/// Table sizes are powers of two. Steps are odd, so they visit every entry, as they do with the paper's primes. When a
+/// Table sizes are powers of two. Steps are odd, so they visit every block, as they do with the paper's primes. When a
 /// pool outgrows its table, each entry splits into two or more, so the previous backend of each flow stays known.
 const MIN_ENTRIES: usize = 1 << 10;
 const MAX_ENTRIES: usize = 1 << 19;
@@ -27,8 +28,8 @@ const MAX_ENTRIES: usize = 1 << 19;
 /// Entries per backend: with 100, shares are even within about 1 %.
 const ENTRIES_PER_BACKEND: usize = 100;
 
-/// Marks entries that are not picked yet. Backend ids are smaller.
-const FREE: u16 = u16::MAX;
+/// Number of blocks. In the smallest table of a pool, each is one entry.
+const BLOCKS: usize = MIN_ENTRIES;
 
 /// A backend, as input of [`build`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -52,68 +53,58 @@ pub fn maglev_entries(backends: usize) -> usize {
     backends.saturating_mul(ENTRIES_PER_BACKEND).next_power_of_two().clamp(MIN_ENTRIES, MAX_ENTRIES)
 }
 
-/// Builds a table of `size` entries; `size` must come from [`maglev_entries`]. If no member has weight, every entry is
-/// 0.
+/// Builds a table of `size` entries, a power of two. If no member has weight, every entry is 0.
 pub fn build(members: &[Member], size: usize) -> Vec<u16> {
     debug_assert!(size.is_power_of_two());
-    let mut turns: BinaryHeap<Turn> =
-        members.iter().filter(|member| member.weight > 0).map(|&member| Turn::first(member, size)).collect();
-    if turns.is_empty() {
-        return vec![0; size];
-    }
-    let mut table = vec![FREE; size];
-    for _ in 0..size {
-        let Some(mut turn) = turns.peek_mut() else { break };
-        while table[turn.entry] != FREE {
-            turn.advance(size);
+    let blocks = size.min(BLOCKS);
+    let block_size = size / blocks;
+    let mut table = vec![0; size];
+    let mut taken = vec![0; blocks];
+
+    // The quotas add up to the size, and each permutation has all blocks. So this ends within `blocks` rounds.
+    let mut turns = first_turns(members, size);
+    while !turns.is_empty() {
+        for turn in &mut turns {
+            let block = turn.position & (blocks - 1);
+            let count = turn.missing.min(block_size - taken[block]);
+            table[block * block_size + taken[block]..][..count].fill(turn.member.id);
+            taken[block] += count;
+            turn.missing -= count;
+            turn.position += turn.step;
         }
-        table[turn.entry] = turn.member.id;
-        turn.picks += 1;
+        turns.retain(|turn| turn.missing > 0);
     }
     table
 }
 
-/// A member, its position in its permutation, and how many entries it has. The greatest turn in the heap picks next.
-#[derive(PartialEq, Eq)]
+/// A member on its way along its permutation.
 struct Turn {
     member: Member,
-    entry: usize,
-    skip: usize,
-    picks: u64,
+    /// Its next block, modulo the number of blocks.
+    position: usize,
+    step: usize,
+    /// How many entries it still needs.
+    missing: usize,
 }
 
-impl Turn {
-    fn first(member: Member, size: usize) -> Self {
-        let draw = |seed: u64| SipHasher24::new_with_keys(seed, seed).hash(&member.hash.to_le_bytes());
-        let entry = draw(1) as usize & (size - 1);
-        let skip = draw(2) as usize & (size - 1) | 1;
-        Self { member, entry, skip, picks: 0 }
-    }
+/// Divides `size` entries by weight. Returns the members in an order that is the same on every node.
+fn first_turns(members: &[Member], size: usize) -> Vec<Turn> {
+    let mut members: Vec<Member> = members.iter().copied().filter(|member| member.weight > 0).collect();
+    // The lightest come first, so that the heaviest pay for their minimum of one entry.
+    members.sort_unstable_by_key(|member| (member.weight, member.hash, member.id));
+    let mut weight_left: u64 = members.iter().map(|member| u64::from(member.weight)).sum();
+    let mut entries_left = size as u64;
 
-    fn advance(&mut self, size: usize) {
-        // The same as a division by the size, which is a power of two, and much faster.
-        self.entry = (self.entry + self.skip) & (size - 1);
-    }
-}
+    let mut turns = Vec::with_capacity(members.len());
+    for member in members {
+        let weight = u64::from(member.weight);
+        let quota = ((entries_left * weight + weight_left / 2) / weight_left).max(1).min(entries_left);
+        entries_left -= quota;
+        weight_left -= weight;
 
-impl Ord for Turn {
-    fn cmp(&self, other: &Self) -> Ordering {
-        // A member without entries comes first. Then the smallest (2 × picks + 1) / weight, compared by
-        // cross-multiplication.
-        let behind = |turn: &Self, weight: u32| match turn.picks {
-            0 => 0,
-            picks => (2 * picks + 1) * u64::from(weight),
-        };
-        let mine = behind(self, other.member.weight);
-        let its = behind(other, self.member.weight);
-        its.cmp(&mine)
-            .then_with(|| other.member.hash.cmp(&self.member.hash))
-            .then_with(|| other.member.id.cmp(&self.member.id))
+        let draw = |seed| SipHasher24::new_with_keys(seed, seed).hash(&member.hash.to_le_bytes()) as usize % BLOCKS;
+        turns.push(Turn { member, position: draw(1), step: draw(2) | 1, missing: quota as usize });
     }
-}
-
-impl PartialOrd for Turn {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
+    turns.sort_unstable_by_key(|turn| (turn.member.hash, turn.member.id));
+    turns
 }

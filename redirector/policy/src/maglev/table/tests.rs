@@ -79,6 +79,18 @@ fn removal_moves_few_other_entries() {
     }
 }
 
+#[test]
+fn new_member_moves_few_other_entries_at_every_size() {
+    for backends in (1..=170).chain([327, 655, 1310, 2621]) {
+        let all = members(&vec![1; backends + 1]);
+        let old = build(&all[..backends], maglev_entries(backends));
+        let new = build(&all, maglev_entries(backends + 1));
+        let old: Vec<u16> = (0..new.len()).map(|entry| old[entry * old.len() / new.len()]).collect();
+        let moved = count_unrelated_moves(&old, &new, all[backends].id);
+        assert!(moved * 100 < new.len() * 4, "from {backends} backends: {moved} of {}", new.len());
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
