@@ -103,8 +103,6 @@ fn full_flow_table_breaks_no_connection() -> Result<()> {
     let (cluster, _) = start("fulltable", |config| {
         without_b3(config);
         config.flows4 = Some(1_024);
-        // A full table would shed the new flows of other priorities.
-        config.service.iter_mut().for_each(|service| service.priority = "critical".into());
     })?;
     let stateful = [(vip4(2), HTTP_PORT).into()];
     let mut before = Idle::open(&cluster, &stateful, 820)?;

@@ -1,4 +1,4 @@
-//! Calculates the load of this node: the greatest of four values, each in per cent.
+//! Calculates the load of this node: the greatest of three values, each in per cent.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -34,7 +34,8 @@ pub struct Load {
     pub softirq: u8,
     /// Packets per second relative to the capacity.
     pub packets: u8,
-    /// Assured flows relative to the size of the flow tables.
+    /// Assured flows relative to the size of the flow tables. This sheds no load: a flow without room in the table
+    /// is served by its Maglev entry, and most flows need no room at all.
     pub flows: u8,
     /// Fill level of the replication queue.
     pub queue: u8,
@@ -43,8 +44,8 @@ pub struct Load {
 impl Load {
     /// The greatest part and its name.
     pub fn greatest(&self) -> (u8, &'static str) {
-        let Self { softirq, packets, flows, queue } = *self;
-        let parts = [(softirq, "soft interrupts"), (packets, "packets"), (flows, "flows"), (queue, "queue")];
+        let Self { softirq, packets, flows: _, queue } = *self;
+        let parts = [(softirq, "soft interrupts"), (packets, "packets"), (queue, "queue")];
         parts.into_iter().max_by_key(|(share, _)| *share).unwrap_or_default()
     }
 }
