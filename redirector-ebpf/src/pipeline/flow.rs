@@ -243,9 +243,12 @@ fn next_entry(entry: FlowEntry, packet: &Packet, now: Timestamp, is_crowded: boo
         let is_same = entry.idle_wrapping(now) == 0 && state as u8 == entry.state_bits();
         return if is_same { entry } else { entry.refreshed(state, true, now) };
     }
-    // The client may send nothing more for hours.
+    // The client may send nothing more for hours. Or it may not exist: see `FlowEntry::is_handshake_only`.
     let ends_handshake = entry.state_bits() == FlowState::SynSent as u8 && matches!(state, FlowState::Established);
-    let becomes_assured = ends_handshake || !is_crowded && entry.can_assure(now);
+    if ends_handshake {
+        return entry.refreshed(FlowState::Midstream, true, now);
+    }
+    let becomes_assured = !is_crowded && entry.can_assure(now);
     if becomes_assured || state as u8 != entry.state_bits() && (entry.is_used() || matches!(state, FlowState::Closing))
     {
         entry.refreshed(state, becomes_assured, now)

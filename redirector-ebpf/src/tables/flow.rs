@@ -112,6 +112,8 @@ pub enum FlowState {
     /// UDP: one packet was seen.
     UdpNew = 6,
     /// TCP without a SYN (midstream pickup). Becomes established once the flow has lasted for [`LASTING`].
+    ///
+    /// An assured entry has this state between the end of its handshake and its next packet.
     Midstream = 7,
 }
 
@@ -309,6 +311,12 @@ impl FlowEntry {
     pub const fn needs_replication(self, before: Self) -> bool {
         let closes = self.is_closed() != before.is_closed();
         self.is_assured() && (!before.is_assured() || closes || self.backend() != before.backend())
+    }
+
+    /// Whether the client has sent a SYN, an ACK and nothing else. This node does not see the SYN-ACK, so both may be
+    /// forged.
+    pub const fn is_handshake_only(self) -> bool {
+        self.is_assured() && self.state_bits() == FlowState::Midstream as u8
     }
 
     /// Whether the client has sent a FIN or RST.

@@ -6,6 +6,7 @@
 //! | [`planner`], [`raft_status`] | what the leader proposes, and what it knows about Raft |
 //! | [`slots`], [`maglev`] | which node owns a flow, and which backend gets it |
 //! | [`backend`], [`flap_damping`] | which paths and backends are used |
+//! | [`flow_expiry`] | how long a flow table keeps connections that may not exist |
 //! | [`vip`] | which node holds a VIP |
 //! | [`lease`] | which instance of a standby group is active |
 //! | [`lifecycle`] | when a supervised application is started, promoted, demoted and killed |
@@ -18,6 +19,7 @@ pub mod backend;
 pub mod codec;
 pub mod event;
 pub mod flap_damping;
+pub mod flow_expiry;
 pub mod lease;
 pub mod lifecycle;
 pub mod maglev;

@@ -106,6 +106,8 @@ fn full_flow_table_breaks_no_connection() -> Result<()> {
     })?;
     let stateful = [(vip4(2), HTTP_PORT).into()];
     let mut before = Idle::open(&cluster, &stateful, 820)?;
+    // Without a request, they would make room before the table is full.
+    before.ensure_on(&["b1", "b2"])?;
     add_b3(&cluster)?;
     let mut after = Idle::open(&cluster, &stateful, 1_000)?;
     ensure!(cluster.count("n1", Reason::FlowBucketFull)? > 0, "the table never was full");

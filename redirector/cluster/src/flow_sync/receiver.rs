@@ -12,6 +12,7 @@ use redirector_dataplane::flows::{Flow, InsertResult};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
 use redirector_ebpf::tables::names::kind;
 use redirector_policy::codec::FrameError;
+use redirector_policy::flow_expiry::longest_timeouts;
 
 use super::counters::Received;
 use super::identity::Identity;
@@ -194,7 +195,7 @@ impl FlowReceiver {
         // Both clocks are truncated to seconds. Adding one second keeps a flow from looking younger each time it is
         // sent on.
         let idle = u64::from(copy.idle) + 1;
-        if idle > u64::from(flows.idle()[copy.state as usize & 7]) {
+        if idle > u64::from(longest_timeouts(flows.idle())[copy.state as usize & 7]) {
             self.counters.kept += 1;
             return FlowOutcome::Accepted;
         }

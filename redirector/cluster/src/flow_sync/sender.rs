@@ -13,6 +13,7 @@ use redirector_base::node::NodeId;
 use redirector_dataplane::desired::ids::Registry;
 use redirector_dataplane::flows::Flow;
 use redirector_ebpf::tables::names::kind;
+use redirector_policy::flow_expiry::longest_timeouts;
 
 use super::counters::{PeerCounters, SyncState};
 use super::identity::Identity;
@@ -413,7 +414,7 @@ fn find_assured(flows: &impl Flows, place: u64, now: Time) -> Option<(FlowKey, F
 
 /// Returns whether a flow needs copies: it is assured and has not expired.
 fn is_replicated(flows: &impl Flows, flow: &Flow, now: Time) -> bool {
-    flow.entry.is_assured() && !flow.entry.expired(flows.idle(), now.as_nanos())
+    flow.entry.is_assured() && !flow.entry.expired(&longest_timeouts(flows.idle()), now.as_nanos())
 }
 
 /// Returns whether a peer with this copy needs the flow again.

@@ -141,10 +141,12 @@ impl FlowCopy {
     fn has_valid_state(&self) -> bool {
         let transport = self.key.tuple().protocol;
         match self.state {
-            FlowState::Established | FlowState::Closing | FlowState::Reset => transport == protocol::TCP,
+            FlowState::Established | FlowState::Midstream | FlowState::Closing | FlowState::Reset => {
+                transport == protocol::TCP
+            }
             FlowState::UdpStream => transport == protocol::UDP,
             FlowState::Other => !matches!(transport, protocol::TCP | protocol::UDP),
-            FlowState::SynSent | FlowState::UdpNew | FlowState::Midstream => false,
+            FlowState::SynSent | FlowState::UdpNew => false,
         }
     }
 }

@@ -175,7 +175,7 @@ impl<R: CompactRecord> Table<R> {
         [main, spare]: [Range<usize>; 2],
         key: &HashKey,
         needs_record: &impl Fn(FlowEntry) -> bool,
-        is_over: &impl Fn(FlowEntry, Option<&FlowRecord>) -> bool,
+        is_over: &impl Fn(FlowEntry, Option<&Flow>) -> bool,
         on_kept: &mut impl FnMut(bool, FlowEntry, Option<Flow>),
     ) -> usize {
         let mut swept = 0;
@@ -188,7 +188,7 @@ impl<R: CompactRecord> Table<R> {
                 },
             };
             let clear = || self.word(bucket, way).is_some_and(|word| word.compare_exchange(entry.0, 0));
-            match is_over(entry, flow.as_ref().map(|flow| &flow.record)) && clear() {
+            match is_over(entry, flow.as_ref()) && clear() {
                 true => swept += 1,
                 false => on_kept(self.v6, entry, flow),
             }
@@ -300,6 +300,15 @@ impl FlowTables {
         if v4.0 * v6.1 >= v6.0 * v4.1 { v4 } else { v6 }
     }
 
+    /// Returns how much of the fuller table assured entries take, in per cent. Expired ones count too. It is estimated
+    /// from some thousand buckets.
+    pub(crate) fn fill_percent(&self) -> u32 {
+        const SAMPLE_PLACES: usize = 1 << 15;
+        let (v4, v6) = self.capacity();
+        let (used, places) = self.assured(0, v4.min(v6).div_ceil(SAMPLE_PLACES), &[u16::MAX; 8], 0);
+        (used * 100 / places.max(1)) as u32
+    }
+
     /// Deletes the flows for which `is_over` holds, in part `part` of `parts` of both tables. Calls `on_kept` with the
     /// others, and whether they are IPv6. Returns the number of deleted flows. A flow that gets a packet during the
     /// sweep is kept. Of assured flows, only those that `needs_record` selects are read whole: there may be millions,
@@ -309,7 +318,7 @@ impl FlowTables {
         (part, parts): (usize, usize),
         key: &HashKey,
         needs_record: impl Fn(FlowEntry) -> bool,
-        is_over: impl Fn(FlowEntry, Option<&FlowRecord>) -> bool,
+        is_over: impl Fn(FlowEntry, Option<&Flow>) -> bool,
         mut on_kept: impl FnMut(bool, FlowEntry, Option<Flow>),
     ) -> usize {
         let (v4, v6) = (self.v4.part(part, parts), self.v6.part(part, parts));

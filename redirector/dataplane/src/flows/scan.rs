@@ -1,14 +1,17 @@
 //! A scan of the flow tables for everything that needs all flows: timeouts, migrations, drains, and ids that can be
 //! released. With millions of flows it takes long, so it is done in parts.
 
+use std::cell::Cell;
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
 
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
 use redirector_ebpf::tables::{Backend, MaglevEntry, Pool};
+use redirector_policy::backend::catalog::{BackendId, Catalog, PoolId, PoolSpec, ServiceId};
 use redirector_policy::backend::drain::DrainScan;
-use redirector_policy::backend::{BackendId, ServiceId};
+use redirector_policy::backend::overlay::Overlay;
+use redirector_policy::flow_expiry::{EntryNeed, FlowExpiry};
 use redirector_policy::maglev::idle_entries::ScannedEntry;
 
 use super::{Flow, FlowCounts, FlowTables, is_over};
@@ -29,12 +32,8 @@ pub struct ScanTask {
     backends: Arc<HashMap<u16, Backend>>,
     /// The parts of a flow by which each service chooses backends, if not by all.
     hash_by: HashMap<u16, u8>,
-    /// Minimum migration time of each pool, and how long unknown flows count as old.
-    pools: BTreeMap<u16, (Duration, Duration)>,
-    /// The configured pool of each diverted service.
-    diverted: HashMap<u16, u16>,
-    /// Backends whose drain timeout is over: their flows are deleted.
-    drained: BTreeSet<u16>,
+    catalog: Arc<Catalog>,
+    overlay: Overlay,
     /// Backends that the configuration no longer has.
     removed: BTreeSet<u16>,
     /// Backends whose flows are counted.
@@ -52,47 +51,71 @@ impl ScanTask {
             idle: desired.node.idle,
             backends: desired.registry.backends.clone(),
             hash_by: desired.hash_by(),
-            pools: desired.pools.iter().map(|(id, pool)| (*id, (pool.rules.settle, pool.rules.udp_settle))).collect(),
-            diverted: desired
-                .overlay
-                .diversions
-                .keys()
-                .filter_map(|id| Some((id.0, *desired.service_pools.get(&id.0)?)))
-                .collect(),
-            drained: desired.overlay.drained.iter().map(|id| id.0).collect(),
+            catalog: desired.catalog.clone(),
+            overlay: desired.overlay.clone(),
             removed: desired.removed_backends().map(|(id, _)| id).collect(),
             draining,
             serves,
         }
     }
 
-    /// Counts a flow of a migrating pool, a diverted service or a draining backend.
-    fn count(&self, flow: &Flow, time: u64, tables: &HashMap<u16, Vec<MaglevEntry>>, result: &mut ScanResult) {
-        let ScanResult { migrating, drains, in_place, .. } = result;
-        let (backend, service) = (flow.entry.backend(), flow.record.service);
-        let hash = FlowHash::of(&self.hash_key, &flow.record.tuple, flow.v6);
-        let entry_hash = match self.hash_by.get(&service) {
+    /// Returns the index of a flow's entry in a Maglev table of this size.
+    fn maglev_index(&self, flow: &Flow, size: usize) -> usize {
+        let hash = match self.hash_by.get(&flow.record.service) {
             Some(by) => FlowHash::of_parts(&self.hash_key, &flow.record.tuple, flow.v6, *by),
-            None => hash,
+            None => FlowHash::of(&self.hash_key, &flow.record.tuple, flow.v6),
         };
-        if let Some(entries) = self.diverted.get(&service).and_then(|pool| tables.get(pool))
-            && let Some(entry) = entries.get(entry_hash.maglev_index(entries.len() as u32) as usize)
-            && entry.backend() != backend
-        {
-            in_place.remove(&ServiceId(service));
+        hash.maglev_index(size as u32) as usize
+    }
+
+    fn maglev_entry(&self, flow: &Flow, pool: PoolId, tables: &MaglevTables) -> Option<MaglevEntry> {
+        let entries = tables.get(&pool)?;
+        entries.get(self.maglev_index(flow, entries.len())).copied()
+    }
+
+    /// Returns whether a flow's packets would still reach its backend without its entry.
+    fn need(&self, flow: &Flow, tables: &MaglevTables) -> EntryNeed {
+        let service = ServiceId(flow.record.service);
+        let backend = BackendId(flow.entry.backend());
+        let pool_of_untracked = match self.overlay.diversions.get(&service) {
+            Some(diversion) => Some(PoolId(diversion.home_pool)),
+            None => self.catalog.services.get(&service).map(|service| service.pool),
+        };
+        let fallback = pool_of_untracked.and_then(|pool| self.maglev_entry(flow, pool, tables));
+        let is_displaced = fallback.is_some_and(|entry| entry.previous_backend() != backend.0);
+        match self.catalog.pool_of(backend) {
+            Some(pool) if is_displaced && self.overlay.state(backend).keeps_connections() => {
+                EntryNeed::Needed(pool.rules.migration_time())
+            }
+            _ => EntryNeed::Redundant,
         }
-        if let Some(pool) = self.backends.get(&backend).and_then(|backend| migrating.get_mut(&backend.pool)) {
-            let index = entry_hash.maglev_index(pool.entries.len() as u32) as usize;
+    }
+
+    /// Counts a flow of a migrating pool, a service with a pool override, or a draining backend.
+    fn count(&self, flow: &Flow, time: u64, tables: &MaglevTables, result: &mut ScanResult) {
+        let backend = flow.entry.backend();
+        let service = ServiceId(flow.record.service);
+        if result.in_place.contains(&service)
+            && let Some(own) = self.catalog.services.get(&service)
+            && self.maglev_entry(flow, own.pool, tables).is_some_and(|entry| entry.backend() != backend)
+        {
+            result.in_place.remove(&service);
+        }
+        if let Some(pool) = self.backends.get(&backend).and_then(|backend| result.migrating.get_mut(&backend.pool)) {
+            let index = self.maglev_index(flow, pool.entries.len());
             let scanned = &mut pool.entries[index];
             scanned.has_old_flows |= backend != scanned.entry.backend();
         }
-        let serves = || self.serves.get(hash.slot(self.slot_mask) as usize).is_some_and(|serves| *serves);
-        let is_in_use = || flow.entry.is_assured() && flow.entry.silence_s(time) < CLOSED_S;
-        if self.draining.contains(&backend) && (!flow.entry.is_closed() || is_in_use()) && serves() {
-            *drains.served.entry(BackendId(backend)).or_default() += 1;
+        if let Some(served) = result.drains.served.get_mut(&BackendId(backend)) {
+            let slot = FlowHash::of(&self.hash_key, &flow.record.tuple, flow.v6).slot(self.slot_mask);
+            let is_open = !flow.entry.is_closed() || flow.entry.is_assured() && flow.entry.silence_s(time) < CLOSED_S;
+            *served += u64::from(is_open && self.serves.get(slot as usize) == Some(&true));
         }
     }
 }
+
+/// The Maglev tables of the pools whose flows may be elsewhere than the table says.
+type MaglevTables = HashMap<PoolId, Vec<MaglevEntry>>;
 
 /// What a scan has found.
 #[derive(Clone, Debug, Default)]
@@ -132,8 +155,8 @@ impl MigratingPool {
 pub struct FlowScan {
     task: ScanTask,
     part: usize,
-    /// The Maglev tables of the diverted services, by pool.
-    diverted_tables: HashMap<u16, Vec<MaglevEntry>>,
+    tables: MaglevTables,
+    expiry: FlowExpiry,
     /// By backend, whether the scan counts its flows.
     is_counted: Vec<bool>,
     /// By backend, whether a flow or a migrating Maglev entry uses it.
@@ -149,58 +172,89 @@ impl FlowScan {
     ///
     /// # Errors
     /// [`MapsError`].
-    pub(crate) fn start(task: ScanTask, tables: &impl ClusterTables) -> Result<Self, MapsError> {
-        let mut is_used = vec![false; usize::from(u16::MAX) + 1];
-        let mut migrating = BTreeMap::new();
-        for (&id, (settle, udp_settle)) in &task.pools {
-            let pool = tables.pool(id)?;
-            // A pool without this time has never migrated.
-            let entries = if pool.migrating_until == 0 { Vec::new() } else { tables.maglev_entries(&pool)? };
-            if !entries.iter().any(|entry| entry.is_migrating()) {
-                continue;
-            }
-            for backend in entries.iter().flat_map(|entry| [entry.backend(), entry.previous_backend()]) {
-                is_used[usize::from(backend)] = true;
-            }
-            let changed = pool.migrating_until.saturating_sub(udp_settle.as_nanos() as u64);
-            if tables.now() >= changed + settle.as_nanos() as u64 {
-                let entries = entries.into_iter().map(|entry| ScannedEntry { entry, has_old_flows: false }).collect();
-                migrating.insert(id, MigratingPool { pool, entries });
+    pub(crate) fn start(task: ScanTask, maps: &impl ClusterTables, flows: &FlowTables) -> Result<Self, MapsError> {
+        let backend_ids = usize::from(u16::MAX) + 1;
+        let mut scan = Self {
+            part: 0,
+            tables: MaglevTables::new(),
+            expiry: FlowExpiry { timeouts: task.idle, fill_percent: flows.fill_percent() },
+            // A service with a pool override may have flows on any backend.
+            is_counted: vec![!task.overlay.diversions.is_empty(); backend_ids],
+            is_used: vec![false; backend_ids],
+            result: ScanResult::default(),
+            task,
+        };
+        for (&id, pool) in &scan.task.catalog.clone().pools {
+            scan.add_if_migrating(id, pool, maps)?;
+        }
+        for (service, diversion) in &scan.task.overlay.diversions {
+            let Some(own) = scan.task.catalog.services.get(service) else { continue };
+            scan.result.in_place.insert(*service);
+            for pool in [own.pool, PoolId(diversion.home_pool)] {
+                if let Entry::Vacant(place) = scan.tables.entry(pool) {
+                    place.insert(maps.maglev_entries(&maps.pool(pool.0)?)?);
+                }
             }
         }
-        let mut diverted_tables = HashMap::new();
-        for pool in task.diverted.values().copied().collect::<BTreeSet<_>>() {
-            diverted_tables.insert(pool, tables.maglev_entries(&tables.pool(pool)?)?);
+        for &backend in &scan.task.draining {
+            scan.is_counted[usize::from(backend)] = true;
+            scan.result.drains.served.insert(BackendId(backend), 0);
         }
-        // A diverted service may have flows on any backend.
-        let mut is_counted = vec![!task.diverted.is_empty(); is_used.len()];
-        let migrates = |backend: &Backend| migrating.contains_key(&backend.pool);
-        let of_migrating = task.backends.iter().filter(|(_, backend)| migrates(backend)).map(|(id, _)| id);
-        of_migrating.chain(&task.draining).for_each(|backend| is_counted[usize::from(*backend)] = true);
-        let served = task.draining.iter().map(|backend| (BackendId(*backend), 0)).collect();
-        let in_place = task.diverted.keys().copied().map(ServiceId).collect();
-        let result = ScanResult { migrating, in_place, drains: DrainScan { served }, ..ScanResult::default() };
-        Ok(Self { task, part: 0, diverted_tables, is_counted, is_used, result })
+        Ok(scan)
+    }
+
+    fn add_if_migrating(&mut self, id: PoolId, spec: &PoolSpec, maps: &impl ClusterTables) -> Result<(), MapsError> {
+        let pool = maps.pool(id.0)?;
+        // A pool without this time has never migrated.
+        let entries = if pool.migrating_until == 0 { Vec::new() } else { maps.maglev_entries(&pool)? };
+        if !entries.iter().any(|entry| entry.is_migrating()) {
+            return Ok(());
+        }
+        for backend in entries.iter().flat_map(|entry| [entry.backend(), entry.previous_backend()]) {
+            self.is_used[usize::from(backend)] = true;
+        }
+
+        let changed_at = pool.migrating_until.saturating_sub(spec.rules.udp_settle.as_nanos() as u64);
+        if maps.now() >= changed_at + spec.rules.settle.as_nanos() as u64 {
+            let entries = entries.iter().map(|&entry| ScannedEntry { entry, has_old_flows: false }).collect();
+            self.result.migrating.insert(id.0, MigratingPool { pool, entries });
+            spec.backends.iter().for_each(|backend| self.is_counted[usize::from(backend.0)] = true);
+        }
+        self.tables.insert(id, entries);
+        Ok(())
     }
 
     /// Scans the next part: deletes flows that have expired or whose backend is drained, and looks at the others.
     /// Returns the result after the last part.
     pub(crate) fn step(&mut self, flows: &FlowTables, time: u64) -> Option<ScanResult> {
-        let Self { task, part, diverted_tables, is_counted, is_used, result } = self;
+        let Self { task, part, tables, expiry, is_counted, is_used, result } = self;
+        // The record costs a cache miss, so it is read only when the entry would go if it were redundant.
+        let may_go = |entry| {
+            FlowExpiry::is_in_doubt(entry) && entry.idle(time) > expiry.idle_limit_s(entry, EntryNeed::Redundant)
+        };
+        let has_dropped_open_flow = Cell::new(false);
         let deleted = flows.sweep(
             (*part, Self::PARTS),
             &task.hash_key,
-            |entry| is_counted[usize::from(entry.backend())],
-            |entry, record| is_over(entry, record, &task.idle, time) || task.drained.contains(&entry.backend()),
+            |entry| is_counted[usize::from(entry.backend())] || may_go(entry),
+            |entry, flow| match flow {
+                _ if task.overlay.drained.contains(&BackendId(entry.backend())) => true,
+                Some(flow) if may_go(entry) => {
+                    has_dropped_open_flow.update(|before| before || !entry.expired(&task.idle, time));
+                    entry.idle(time) > expiry.idle_limit_s(entry, task.need(flow, tables))
+                }
+                _ => is_over(entry, flow.map(|flow| &flow.record), &task.idle, time),
+            },
             |v6, entry, flow| {
                 result.kept.add(v6, entry);
                 is_used[usize::from(entry.backend())] = true;
                 if let Some(flow) = flow.filter(|_| is_counted[usize::from(entry.backend())]) {
-                    task.count(&flow, time, diverted_tables, result);
+                    task.count(&flow, time, tables, result);
                 }
             },
         );
         result.deleted += deleted;
+        result.is_incomplete |= has_dropped_open_flow.get();
         *part += 1;
         if *part < Self::PARTS {
             return None;
@@ -214,7 +268,7 @@ impl FlowScan {
     /// # Errors
     /// [`MapsError`].
     pub fn run(task: ScanTask, tables: &impl ClusterTables, flows: &FlowTables) -> Result<ScanResult, MapsError> {
-        let mut scan = Self::start(task, tables)?;
+        let mut scan = Self::start(task, tables, flows)?;
         loop {
             if let Some(result) = scan.step(flows, tables.now()) {
                 return Ok(result);

@@ -108,7 +108,7 @@ fn run(maps: &Arc<Maps>, shared: &Weak<Mutex<Shared>>, last: &LastScan) {
                 if let Some(result) = &result {
                     last.set(Scanned { maps: maps.clone(), flows: Arc::new(result.kept.clone()) });
                 }
-                let is_incomplete = losses.update(maps);
+                let is_incomplete = losses.update(maps) || result.as_ref().is_some_and(|result| result.is_incomplete);
                 if let Some(shared) = shared.upgrade() {
                     lock(&shared).result = result.map(|result| ScanResult { is_incomplete, ..result });
                 }
@@ -122,7 +122,7 @@ fn run(maps: &Arc<Maps>, shared: &Weak<Mutex<Shared>>, last: &LastScan) {
 
 /// Scans the flow tables once. Returns `None` if the agent ends.
 fn scan(task: ScanTask, maps: &Maps, shared: &Weak<Mutex<Shared>>) -> Result<Option<ScanResult>, MapsError> {
-    let mut scan = FlowScan::start(task, maps)?;
+    let mut scan = FlowScan::start(task, maps, &maps.flows)?;
     while let Some(shared) = shared.upgrade() {
         if let Some(result) = scan.step(&maps.flows, now()) {
             return Ok(Some(result));

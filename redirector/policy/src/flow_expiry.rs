@@ -1,0 +1,93 @@
+//! Idle timeouts for TCP flows that may or may not be connections. A node sees only the client's packets.
+//!
+//! | the client has sent | it may be | or it may be |
+//! |---|---|---|
+//! | a SYN and an ACK | a connection in a client's pool | forged |
+//! | a FIN | half-closed, waiting for a late response | closed |
+//!
+//! A table with room gives them the benefit of the doubt. Their timeouts shrink as it fills, as the adaptive timeouts of
+//! OpenBSD's pf do. So they are gone before other connections lack room.
+
+use std::time::Duration;
+
+use redirector_ebpf::tables::flow::{FlowEntry, FlowState};
+
+/// Timeouts begin to shrink when assured flows fill this much of the table, in per cent.
+const PRESSURE_BEGINS: u32 = 60;
+
+/// They halve with each such step, in per cent. Two hours are two minutes at 72 %, and four seconds at 82 %.
+const HALVING_STEP: u32 = 2;
+
+/// A real client sends its request within this time after its handshake, in seconds.
+const REQUEST_DELAY_S: u64 = 3;
+
+/// Whether a flow depends on its entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EntryNeed {
+    /// Without it, packets would reach the same backend.
+    Redundant,
+    /// Without it, they would reach another one. Its pool promises idle connections their backend for this long.
+    Needed(Duration),
+}
+
+/// The timeouts of a flow table.
+#[derive(Clone, Copy, Debug)]
+pub struct FlowExpiry {
+    /// The configured timeouts in seconds, by [`FlowState`].
+    pub timeouts: [u16; 8],
+    /// Assured flows relative to the table's size.
+    pub fill_percent: u32,
+}
+
+impl FlowExpiry {
+    /// Returns whether [`Self::idle_limit_s`] applies to an entry.
+    pub fn is_in_doubt(entry: FlowEntry) -> bool {
+        entry.is_handshake_only() || entry.is_assured() && entry.state_bits() == FlowState::Closing as u8
+    }
+
+    /// Returns how many seconds an entry that is in doubt may be idle.
+    pub fn idle_limit_s(&self, entry: FlowEntry, need: EntryNeed) -> u64 {
+        let timeout = |state: FlowState| u64::from(self.timeouts[state as usize]);
+        let established = timeout(FlowState::Established);
+        let adaptive = established >> (self.fill_percent.saturating_sub(PRESSURE_BEGINS) / HALVING_STEP).min(u16::BITS);
+        match need {
+            EntryNeed::Redundant if entry.is_closed() => timeout(FlowState::Closing),
+            EntryNeed::Needed(promise) if entry.is_closed() => {
+                adaptive.min(promise.as_secs()).max(timeout(FlowState::Closing))
+            }
+            EntryNeed::Redundant => adaptive.max(REQUEST_DELAY_S).min(established),
+            EntryNeed::Needed(_) => adaptive.max(timeout(FlowState::SynSent)).min(established),
+        }
+    }
+}
+
+/// Returns the timeouts after which no node keeps a flow, given the configured ones.
+pub fn longest_timeouts(timeouts: &[u16; 8]) -> [u16; 8] {
+    let mut longest = *timeouts;
+    longest[FlowState::Closing as usize] =
+        timeouts[FlowState::Closing as usize].max(timeouts[FlowState::Established as usize]);
+    longest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timeouts_shrink_as_the_table_fills() {
+        let needed = EntryNeed::Needed(Duration::from_secs(3600));
+        for (state, need, limits) in [
+            (FlowState::Midstream, EntryNeed::Redundant, [7500, 7500, 117, 3]),
+            (FlowState::Midstream, needed, [7500, 7500, 117, 20]),
+            (FlowState::Closing, EntryNeed::Redundant, [30; 4]),
+            (FlowState::Closing, needed, [3600, 3600, 117, 30]),
+        ] {
+            let entry = FlowEntry::first(1, 1, state, false, 0).refreshed(state, true, 0);
+            let timeouts = [30, 20, 7500, 30, 0, 0, 0, 7500];
+            assert!(FlowExpiry::is_in_doubt(entry));
+            let found =
+                [0, 60, 72, 150].map(|fill_percent| FlowExpiry { timeouts, fill_percent }.idle_limit_s(entry, need));
+            assert_eq!(found, limits, "{state:?}, {need:?}");
+        }
+    }
+}
