@@ -21,6 +21,7 @@ mod known_pools;
 mod model;
 mod objects;
 pub mod parse;
+mod renames;
 mod resolved;
 #[cfg(test)]
 mod tests;
@@ -58,6 +59,7 @@ pub use parse::diagnostic::{Diagnostic, Diagnostics};
 pub use parse::files::{CLUSTER_FILE, ConfigFiles, NamedText};
 use parse::reader::Reader;
 use parse::sections;
+pub use renames::{NamedObjects, Renames};
 pub use resolved::{DnsRecord, ResolvedBackends, backends_of_records};
 use toml::de::DeTable;
 pub use validate::detection_time::detection_times;

@@ -13,6 +13,7 @@ use redirector_base::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::*;
+use crate::NamedObjects;
 
 /// The part of a [`Config`] that all nodes share. Lists have the order of the text.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,6 +76,11 @@ impl Objects {
     /// Returns the members.
     pub fn members(&self) -> &[MemberConfig] {
         &self.settings.members
+    }
+
+    /// Returns the services and pools.
+    pub fn named(&self) -> NamedObjects<'_> {
+        NamedObjects { services: &self.services, pools: &self.pools }
     }
 
     /// Returns the pools.

@@ -88,7 +88,9 @@ pub(super) fn removals(now: &Config, next: &Config) -> Vec<String> {
 
 /// Returns a warning for each service that stays, while a change removes the pool with its open connections.
 pub(super) fn lost_pools(now: &DesiredTables, next: &Config) -> Vec<String> {
-    let pools: HashSet<&str> = next.pools.iter().map(|pool| pool.name.as_str()).collect();
+    let renamed = now.pool_inputs.renames_in(next).pools;
+    let pools: HashSet<&str> =
+        next.pools.iter().map(|pool| &pool.name).chain(renamed.keys()).map(String::as_str).collect();
     let warning = |service: &String| {
         let used = now.pools_with_flows(now.registry.id(kind::SERVICE, service)? as u16);
         let pool = used.filter_map(|pool| now.registry.name(kind::POOL, pool.into())).find(|it| !pools.contains(it))?;

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use foldhash::fast::RandomState;
+use redirector_config::Renames;
 use redirector_ebpf::tables::names::{NameKey, kind};
 use redirector_ebpf::tables::{Backend, Path};
 
@@ -161,6 +162,28 @@ impl Registry {
         };
         self.insert(NameKey { kind, id }, name.to_owned());
         Ok(id)
+    }
+
+    /// Gives services and pools their new names, with the backends and paths of the pools. All ids stay.
+    pub(crate) fn rename(&mut self, renames: &Renames) {
+        if renames.is_empty() {
+            return;
+        }
+        for (&(kind, id), old) in self.names.clone().iter() {
+            let new = match (kind, old.split_once('/')) {
+                (kind::SERVICE, _) => renames.services.get(old).cloned(),
+                (kind::POOL, _) => renames.pools.get(old).cloned(),
+                (kind::BACKEND | kind::PATH, Some((pool, rest))) => {
+                    renames.pools.get(pool).map(|new| format!("{new}/{rest}"))
+                }
+                _ => None,
+            };
+            if let Some(new) = new {
+                self.release(kind, id);
+                self.insert(NameKey { kind, id }, new);
+            }
+        }
+        self.prefer_used_paths();
     }
 
     /// Releases an id.

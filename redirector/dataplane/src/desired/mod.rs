@@ -347,6 +347,7 @@ pub fn compile_after(
 ) -> Result<DesiredTables, CompileError> {
     let (registry, maglev_tables) = (before.registry.clone(), before.maglev_tables.clone());
     let mut desired = DesiredTables { registry, maglev_tables, ..DesiredTables::default() };
+    desired.registry.rename(&before.pool_inputs.renames_in(config));
     host_addresses::check_local_commands(config)?;
     desired.add_interfaces(config, links)?;
     desired.node(config, key);

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_config::{
-    BackendState, BfdConfig, ClusterConfig, Config, HeartbeatTiming, MapSizesConfig, MemberConfig, Mode, NodeConfig,
-    PathConfig, PoolConfig, ProbeKind, Protocol, ServiceCheckTiming, ServiceConfig,
+    BackendState, BfdConfig, ClusterConfig, Config, HeartbeatTiming, MapSizesConfig, MemberConfig, Mode, NamedObjects,
+    NodeConfig, PathConfig, PoolConfig, ProbeKind, Protocol, Renames, ServiceCheckTiming, ServiceConfig,
 };
 use redirector_ebpf::abi::{GUE_PORT, PATHS};
 use redirector_ebpf::tables::names::kind as named;
@@ -92,6 +92,15 @@ pub struct PoolInputs {
     shared: Option<SharedInput>,
     /// By pool id.
     own: HashMap<u16, PoolInput>,
+    services: Arc<[ServiceConfig]>,
+    pools: Vec<Arc<PoolConfig>>,
+}
+
+impl PoolInputs {
+    /// Returns the services and pools that have other names in the `next` configuration.
+    pub fn renames_in(&self, next: &Config) -> Renames {
+        Renames::between(NamedObjects { services: &self.services, pools: &self.pools }, next.named())
+    }
 }
 
 /// The part that is the same for all pools: settings of the node and the cluster, and this host's interfaces.
@@ -159,11 +168,14 @@ impl DesiredTables {
                 (known.backends.clone(), known.paths.clone(), known.watched.clone());
         }
         self.pool_inputs.shared = shared;
+        self.pool_inputs.services = config.services.as_slice().into();
+        self.pool_inputs.pools.clone_from(&config.pools);
+        let renamed = self.registry.clone();
         let mut services = services_by_pool(config);
         for service in &config.services {
             let id = self.registry.assign(named::SERVICE, &service.name, config.map_sizes.services)? as u16;
             // A pool that the service has left still has its flows, and needs some service for its checks.
-            for pool in before.pools_with_flows(id).filter_map(|pool| before.registry.name(named::POOL, pool.into())) {
+            for pool in before.pools_with_flows(id).filter_map(|pool| renamed.name(named::POOL, pool.into())) {
                 services.entry(pool).or_insert_with(|| vec![service]);
             }
         }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use redirector_base::node::NodeId;
-use redirector_config::{BackendConfig, ConfigVersion, Objects};
+use redirector_config::{BackendConfig, ConfigVersion, Objects, Renames};
 
 use super::command::{ActiveStep, Command, CommandError, ConfigChange, MigrationStep, NextHome, PoolStep};
 use super::pool::{OneActive, Pool, PoolWeights};
@@ -180,7 +180,15 @@ fn configure(state: &mut ClusterState, index: LogIndex, change: &ConfigChange) -
         return Err(CommandError::Version { present, expected });
     }
     let (content, undo) = content.apply(&state.config.content).ok_or(CommandError::OtherConfig)?;
-    set_backends(state, index, &content.objects, &BTreeMap::new())?;
+    let renames = Renames::between(state.config.content.objects.named(), content.objects.named());
+    if renames.is_empty() {
+        set_backends(state, index, &content.objects, &BTreeMap::new())?;
+    } else {
+        // On a copy, since a command that fails must change nothing.
+        let mut renamed = state.renamed(&renames, &content.objects);
+        set_backends(&mut renamed, index, &content.objects, &BTreeMap::new())?;
+        *state = renamed;
+    }
     if state.config.content != content || state.history.present.confirm_within != origin.confirm_within {
         state.history.push(present, undo, origin.clone());
         state.config.version = present.next();

@@ -18,6 +18,7 @@ mod heartbeat_keys;
 mod history;
 mod log_index;
 mod pool;
+mod rename;
 mod rollout;
 mod slots;
 #[cfg(test)]

@@ -1,0 +1,147 @@
+//! Recognises services and pools that a change only gives another name. They keep their state, and so their connections.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+
+use crate::{Config, PoolConfig, ServiceConfig};
+
+/// The services and pools of one configuration.
+#[derive(Clone, Copy, Debug)]
+pub struct NamedObjects<'a> {
+    /// Its services.
+    pub services: &'a [ServiceConfig],
+    /// Its pools.
+    pub pools: &'a [Arc<PoolConfig>],
+}
+
+/// New names by old names. Only one of the two configurations has each name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Renames {
+    /// Services with the same VIP, protocol and ports.
+    pub services: BTreeMap<String, String>,
+    /// Pools with the same mode, a common backend, and the same use.
+    pub pools: BTreeMap<String, String>,
+}
+
+impl Renames {
+    /// Compares two configurations. The result depends on nothing else, so the committed state and all nodes agree.
+    pub fn between(old: NamedObjects<'_>, new: NamedObjects<'_>) -> Self {
+        let services = pair(
+            old.services,
+            new.services,
+            |service| &service.name,
+            |old, new| old.vip == new.vip && old.protocol == new.protocol && old.ports == new.ports,
+        );
+
+        // Many pools may have the same hosts. Their services tell them apart.
+        let old_users = old.users(&services);
+        let new_users = new.users(&BTreeMap::new());
+        let pools = pair(
+            old.pools,
+            new.pools,
+            |pool| &pool.name,
+            |old, new| {
+                let has_same_use = match (old_users.get(&*old.name), new_users.get(&*new.name)) {
+                    (Some(old), Some(new)) => !old.is_disjoint(new),
+                    // A pool that its service has left still has connections.
+                    (None, None) => true,
+                    _ => false,
+                };
+                has_same_use && is_same_pool(old, new)
+            },
+        );
+        Self { services, pools }
+    }
+
+    /// Returns whether nothing is renamed.
+    pub fn is_empty(&self) -> bool {
+        self.services.is_empty() && self.pools.is_empty()
+    }
+}
+
+impl Config {
+    /// Returns its services and pools.
+    pub fn named(&self) -> NamedObjects<'_> {
+        NamedObjects { services: &self.services, pools: &self.pools }
+    }
+}
+
+impl<'a> NamedObjects<'a> {
+    /// Returns the services that use each pool: as their own, as its backup, or as canary.
+    fn users(&self, new_names: &BTreeMap<String, String>) -> HashMap<&'a str, HashSet<String>> {
+        let backups: HashMap<&String, &String> =
+            self.pools.iter().filter_map(|pool| Some((&pool.name, pool.backup.as_ref()?))).collect();
+        let mut users: HashMap<&str, HashSet<String>> = HashMap::new();
+        for service in self.services {
+            let canary = service.canary.as_ref().map(|canary| &canary.pool);
+            for pool in [Some(&service.pool), backups.get(&service.pool).copied(), canary].into_iter().flatten() {
+                users.entry(pool).or_default().insert(new_names.get(&service.name).unwrap_or(&service.name).clone());
+            }
+        }
+        users
+    }
+}
+
+fn is_same_pool(old: &PoolConfig, new: &PoolConfig) -> bool {
+    // Supervisors and their files know a standby group by its name.
+    if old.mode != new.mode || old.group.is_some() || new.group.is_some() {
+        return false;
+    }
+    let mut backends = old.backends.iter();
+    old.dns.is_some() && old.dns == new.dns
+        || backends.any(|old| new.backends.iter().any(|new| old.address == new.address))
+}
+
+/// Pairs each object whose name has gone with the first new one that is the same.
+fn pair<T>(
+    old: &[T],
+    new: &[T],
+    name: impl Fn(&T) -> &String,
+    is_same: impl Fn(&T, &T) -> bool,
+) -> BTreeMap<String, String> {
+    let old_names: HashSet<&String> = old.iter().map(&name).collect();
+    let new_names: HashSet<&String> = new.iter().map(&name).collect();
+    let mut added: Vec<&T> = new.iter().filter(|object| !old_names.contains(name(object))).collect();
+
+    let mut pairs = BTreeMap::new();
+    for gone in old.iter().filter(|object| !new_names.contains(name(object))) {
+        if let Some(position) = added.iter().position(|object| is_same(gone, object)) {
+            pairs.insert(name(gone).clone(), name(added.remove(position)).clone());
+        }
+    }
+    pairs
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each word is a service with its pool: the service's name, its port, the pool's name, and the backend's host.
+    fn config(words: &str) -> Config {
+        let mut text = "[[interface]]\nname = 'eth0'\n[[vip]]\naddress = '192.0.2.100'\n".to_owned();
+        for word in words.split(' ') {
+            let [service, port, pool, host] = [0, 1, 2, 3].map(|at| &word[at..=at]);
+            text += &format!(
+                "[[service]]\nname = '{service}'\nvip = '192.0.2.100'\nprotocol = 'tcp'\nports = {port}\npool = '{pool}'\n\
+                 [[pool]]\nname = '{pool}'\n[[pool.backend]]\nname = 'b'\naddress = '192.0.2.{host}'\n"
+            );
+        }
+        crate::parse("node.toml", &text).unwrap()
+    }
+
+    #[test]
+    fn only_the_same_objects_are_renamed() {
+        for (old, new, expected) in [
+            ("s1p1", "s1q1", "pq"),
+            ("s1p1", "t1q1", "st pq"),
+            ("s1p1", "s1q2", ""),
+            ("s1p1", "t2q1", ""),
+            ("s1p1", "s1q1 t2p1", ""),
+            ("s1p1 t2q1", "t2a1 s1b1", "pb qa"),
+        ] {
+            let Renames { services, pools } = Renames::between(config(old).named(), config(new).named());
+            let found: Vec<String> = services.iter().chain(&pools).map(|(old, new)| format!("{old}{new}")).collect();
+            assert_eq!(found.join(" "), expected, "{old} to {new}");
+        }
+    }
+}
