@@ -97,6 +97,8 @@ fn backend_is_not_drained_before_its_last_download_ends() -> Result<()> {
     let more =
         web.into_iter().map(|web| Service { name: format!("{}-file", web.name), ports: Ports::One(PORT), ..web });
     config.service.extend(more);
+    // A stateless service waits this long for idle connections. After that, only the downloads keep b1 draining.
+    config.pool.iter_mut().for_each(|pool| pool.min_migration_time = Some("5s".into()));
     let mut cluster = Cluster::up(&topology, config)?;
     let servers = Servers::start(&cluster)?;
     let mut downloads = Vec::new();

@@ -65,7 +65,7 @@ impl Backends {
     /// Passes on the result of a scan of the flow tables.
     pub fn handle_scan(&mut self, scan: &ScanResult, now: Time) {
         self.policy.handle_scan(&scan.in_place, scan.is_incomplete, now);
-        self.drains.handle_scan(scan.drains.clone());
+        self.drains.handle_scan(scan.drains.clone(), scan.is_incomplete, now);
     }
 
     /// Returns what heartbeats say about this node, given what its host says.

@@ -137,6 +137,8 @@ fn pool_rules(config: &Config, pool: &PoolConfig, services: &[&ServiceConfig]) -
         has_one_active: pool.one_active,
         drain_timeout: pool.health.drain_timeout,
         on_drain_timeout: pool.health.on_drain_timeout,
+        has_untracked_connections: services.is_empty()
+            || services.iter().any(|service| service.protocol == Protocol::Tcp && !service.stateful),
         settle: migration_time.min(SETTLE_TIME),
         idle_time: migration_time.saturating_sub(SETTLE_TIME),
         udp_settle: pool.udp_migration_time,

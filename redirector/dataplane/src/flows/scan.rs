@@ -199,6 +199,11 @@ impl FlowScan {
         for &backend in &scan.task.draining {
             scan.is_counted[usize::from(backend)] = true;
             scan.result.drains.served.insert(BackendId(backend), 0);
+            // So far, only Maglev entries have marked backends as used.
+            scan.result
+                .drains
+                .in_maglev_tables
+                .extend(scan.is_used[usize::from(backend)].then_some(BackendId(backend)));
         }
         Ok(scan)
     }

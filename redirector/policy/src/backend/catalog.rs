@@ -81,6 +81,8 @@ pub struct PoolRules {
     pub drain_timeout: Option<Duration>,
     /// Action for the flows that are left after the drain timeout.
     pub on_drain_timeout: DownAction,
+    /// Whether a stateless TCP service may use it. No flow table has the idle connections of such a service.
+    pub has_untracked_connections: bool,
     /// Minimum time that a migration takes.
     pub settle: Duration,
     /// How much longer a Maglev entry migrates for idle connections, which no flow table may have.

@@ -1,6 +1,6 @@
 //! Progress of draining backends: flows left on this node and on all nodes, the estimated end, and the timeout.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use redirector_base::clock::Time;
@@ -34,6 +34,9 @@ pub struct DrainStatus {
     /// Whether all flows have ended.
     #[serde(default)]
     pub is_empty: bool,
+    /// For how long idle connections that no node tracks may still show up, in ms. `None`: there can be none.
+    #[serde(default)]
+    pub untracked_for_ms: Option<u64>,
     /// Estimated time until the last flow ends, in ms, from the last minutes. `None` if no flow has ended yet or the
     /// backend has not been draining long enough.
     pub empty_in_ms: Option<u64>,
@@ -66,6 +69,8 @@ struct Drain {
     followed: Option<Time>,
     /// Flows on this node. `None` before they are counted.
     here: Option<u64>,
+    /// Until when idle connections that no node tracks may show up.
+    untracked_until: Option<Time>,
     /// Since when no flow was found.
     empty_since: Option<Time>,
     estimator: DrainEstimator,
@@ -79,6 +84,12 @@ struct Drain {
 pub struct BackendDrains {
     all: BTreeMap<BackendId, Drain>,
     scan: DrainScan,
+    /// When this node's flow tables have last lost open flows.
+    lost_flows_at: Option<Time>,
+    /// The live peers of the last step.
+    peers: Vec<NodeId>,
+    /// When one of them has last failed. Only a slot's owner knows an idle connection that has sent a single packet.
+    lost_peer_at: Option<Time>,
 }
 
 /// What a scan of this node's flow tables has found out about draining backends.
@@ -86,6 +97,8 @@ pub struct BackendDrains {
 pub struct DrainScan {
     /// Number of flows that this node serves, for each [countable](BackendDrains::countable) backend.
     pub served: BTreeMap<BackendId, u64>,
+    /// Those of them that are the previous backend of a Maglev entry. They get the packets of unknown connections.
+    pub in_maglev_tables: BTreeSet<BackendId>,
 }
 
 /// Input of [`BackendDrains::step`].
@@ -114,6 +127,7 @@ impl Drain {
             is_over: false,
             followed: None,
             here: None,
+            untracked_until: None,
             empty_since: None,
             estimator: DrainEstimator::default(),
             unreported: Vec::new(),
@@ -164,7 +178,7 @@ impl Drain {
         }
         self.unreported.extend(self.here.is_none().then_some(input.me));
 
-        let has_none = sum == 0 && self.unreported.is_empty();
+        let has_none = sum == 0 && self.unreported.is_empty() && self.untracked_until.is_none();
         self.empty_since = has_none.then(|| self.empty_since.unwrap_or(now));
         // A peer that starts to report would look like new flows and spoil the estimate.
         if !self.unreported.is_empty() {
@@ -176,13 +190,16 @@ impl Drain {
     fn status(&self, now: Time) -> DrainStatus {
         let left = self.timeout.filter(|_| !self.is_over).map(|timeout| self.left(timeout, now));
         let estimator = self.unreported.is_empty().then_some(&self.estimator);
+        let empty_in = estimator.and_then(DrainEstimator::time_to_empty);
+        let untracked_for = self.untracked_until.map(|until| until - now);
         let action = if self.end_action == DownAction::Reset { "reset" } else { "rehash" };
         DrainStatus {
             flows: self.estimator.flows().unwrap_or(0),
             flows_here: self.here.unwrap_or(0),
             unreported_nodes: self.unreported.clone(),
             is_empty: self.is_empty(now),
-            empty_in_ms: estimator.and_then(DrainEstimator::time_to_empty).map(millis),
+            untracked_for_ms: untracked_for.map(millis),
+            empty_in_ms: empty_in.map(|time| millis(time.max(untracked_for.unwrap_or_default()))),
             timeout_in_ms: left.map(millis),
             flows_left_at_timeout: left.and_then(|left| estimator?.left_after(left)),
             action: self.timeout.map(|_| action.to_owned()),
@@ -244,7 +261,9 @@ impl DrainStatus {
             return format!("its flows are not counted yet by {}", unreported.join(", "));
         }
         let mut text = match self.flows {
-            0 if self.is_empty => "no active flow left".to_owned(),
+            0 if self.is_empty => {
+                "no active flow left; an idle connection that its client has half-closed looks closed".to_owned()
+            }
             0 => "no flow found".to_owned(),
             1 => "1 flow left".to_owned(),
             many => format!("{many} flows left"),
@@ -255,7 +274,10 @@ impl DrainStatus {
         if let Some(ms) = self.empty_in_ms.filter(|_| self.flows > 0) {
             text += &format!(", the last ends in about {}", about(ms));
         }
-        if let Some(ms) = self.timeout_in_ms.filter(|_| self.flows > 0 || !unreported.is_empty()) {
+        if let Some(ms) = self.untracked_for_ms {
+            text += &format!("; idle connections that no node tracks may show up for another {}", about(ms));
+        }
+        if let Some(ms) = self.timeout_in_ms.filter(|_| !self.is_empty) {
             let left = self.flows_left_at_timeout.map_or_else(|| "the rest".to_owned(), |left| format!("about {left}"));
             text += &format!("; {left} will be {end_action} in {}", about(ms));
         }
@@ -266,11 +288,17 @@ impl DrainStatus {
 impl BackendDrains {
     /// Updates the progress of all drains. Returns the changes.
     pub fn step(&mut self, input: &DrainInput<'_>, now: Time) -> Vec<Event> {
+        if self.peers.iter().any(|peer| !input.peers.contains(peer)) {
+            self.lost_peer_at = Some(now);
+        }
+        self.peers = input.peers.to_vec();
+
         let mut before = std::mem::take(&mut self.all);
         let mut events = Vec::new();
         for (&id, backend) in input.catalog.backends.iter().filter(|(_, backend)| !backend.admin.is_active()) {
             let mut drain = before.remove(&id).unwrap_or_else(|| Drain::new(backend, now));
             drain.configure(id, backend, input, now);
+            drain.untracked_until = self.untracked_until(id, &drain, input.catalog).filter(|until| now < *until);
             drain.count(self.scan.served.get(&id).copied(), input, now);
 
             let state = drain.state(now);
@@ -283,9 +311,25 @@ impl BackendDrains {
         events
     }
 
-    /// Records the result of a scan of the flow tables.
-    pub fn handle_scan(&mut self, scan: DrainScan) {
+    /// Returns the time by which each untracked connection of a backend has sent a packet, or has lost its claim to the
+    /// backend. `None` if it has no such connections.
+    fn untracked_until(&self, id: BackendId, drain: &Drain, catalog: &Catalog) -> Option<Time> {
+        let rules = catalog.pool_of(id)?.rules;
+        let began = drain.followed?;
+        // A full table leaves connections of stateful services untracked too.
+        let has_lost_flows = self.lost_flows_at.is_some_and(|at| began < at + rules.migration_time());
+        let may_have_any =
+            self.scan.in_maglev_tables.contains(&id) && (rules.has_untracked_connections || has_lost_flows);
+        let last_loss = self.lost_flows_at.max(self.lost_peer_at).unwrap_or_default();
+        (may_have_any && !drain.is_over).then(|| began.max(last_loss) + rules.migration_time())
+    }
+
+    /// Records a scan of the flow tables. `is_incomplete`: they have lost open flows since the last one.
+    pub fn handle_scan(&mut self, scan: DrainScan, is_incomplete: bool, now: Time) {
         self.scan = scan;
+        if is_incomplete {
+            self.lost_flows_at = Some(now);
+        }
     }
 
     /// Returns the progress of a backend, or `None` if it does not drain.
