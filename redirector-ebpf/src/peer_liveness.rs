@@ -40,6 +40,9 @@ pub const LATE: u64 = 4 * ROUND;
 /// The agent counts as stopped after this time without an update, nanoseconds.
 pub const AGENT_TIMEOUT: u64 = 5_000_000_000;
 
+/// A service manager restarts an agent within this time, nanoseconds.
+const AGENT_RESTART_TIME: u64 = 2_000_000_000;
+
 /// A peer gets relayed packets only while its agent's last update is younger than this, milliseconds.
 const RELAY_AGENT_AGE_MS: u32 = 500;
 
@@ -318,8 +321,29 @@ pub fn update_alive_bit<W: PeerLivenessTables>(tables: &W, index: u32) -> Option
         latch.alive_epoch.store(u64::from(alive_epoch));
         return Some(());
     }
+    if is_unheard_without_agent(tables, node)? {
+        timer.is_agent_missing.store(1);
+        return Some(());
+    }
     set(&timer.next_alive, node);
     collect_relay_request(tables, node)
+}
+
+/// Returns whether this node has no agent, and has heard no peer for so long that it may be the last node.
+///
+/// The peer's agent may only have stopped too. But the last node must serve, and it can with its own replicas. The peer is
+/// not latched as suspect, so its next heartbeat brings it back.
+#[inline(always)]
+fn is_unheard_without_agent<W: PeerLivenessTables>(tables: &W, node: u8) -> Option<bool> {
+    let timer = tables.timer_state()?;
+    if timer.is_agent_stalled.load() == 0 || is_set(&timer.alive_for_peers, node) {
+        return Some(false);
+    }
+    let rx = tables.link_rx(link(node, tables.egress_interface(node)?.load() as u8))?;
+    let timeout_began = timer.now.load().saturating_sub(AGENT_RESTART_TIME);
+    // Agents that stop together were stopped by an operator, or this whole host has been paused.
+    let has_outlived_own_agent = is_overdue(tables.heartbeat_config()?, &tables.local_status()?.sender, rx.at.load());
+    Some(has_outlived_own_agent && is_overdue(tables.heartbeat_config()?, &rx.at, timeout_began))
 }
 
 /// Runs a whole round like the timer, but with ordinary loops. Returns the alive bits, without this node's own.
