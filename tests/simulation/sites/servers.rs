@@ -100,6 +100,7 @@ impl Servers {
                 }
             };
             results.failed.insert(backend, cause);
+            results.failed_probes.extend((health == Health::FailsProbe).then_some(backend));
             memory.paths_off.insert(path, alive::OFF);
         }
         let unreachable = results.failed.values().filter(|cause| **cause == DownCause::Silent).count();

@@ -135,6 +135,7 @@ fn pool_rules(config: &Config, pool: &PoolConfig, services: &[&ServiceConfig]) -
         reset_after: pool.health.reset_after,
         panic_threshold: pool.health.panic_threshold,
         has_one_active: pool.one_active,
+        probe_patience: pool.probe.as_ref().map_or(Duration::ZERO, |probe| probe.interval * probe.fall),
         drain_timeout: pool.health.drain_timeout,
         on_drain_timeout: pool.health.on_drain_timeout,
         has_untracked_connections: services.is_empty()

@@ -77,6 +77,8 @@ pub struct PoolRules {
     pub panic_threshold: u8,
     /// Whether only one backend gets packets at a time.
     pub has_one_active: bool,
+    /// How long its probe takes to fail: `fall` times `interval`. Zero without a probe.
+    pub probe_patience: Duration,
     /// How long a backend may drain. `None`: until its last flow ends.
     pub drain_timeout: Option<Duration>,
     /// Action for the flows that are left after the drain timeout.

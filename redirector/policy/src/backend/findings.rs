@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use redirector_base::clock::Time;
 
-use super::catalog::{BackendId, Catalog, Location, ServiceId};
+use super::catalog::{BackendId, Catalog, Location, PoolSpec, ServiceId};
 use super::down_cause::DownCause;
 use super::overlay::{ClosedServices, Overlay};
 use super::trust::{Contact, Trust, Voters};
@@ -21,6 +21,8 @@ const RECOVERY: Duration = Duration::from_millis(700);
 pub struct CheckResults {
     /// The backends without a working path.
     pub failed: BTreeMap<BackendId, DownCause>,
+    /// Those of them whose probe has failed.
+    pub failed_probes: BTreeSet<BackendId>,
     /// The [awaited](super::BackendPolicy::awaited) backends that have passed all their checks.
     pub verified: BTreeSet<BackendId>,
     /// The services that fail on backends with a working path.
@@ -57,6 +59,8 @@ pub struct Failure {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Findings {
     pub(super) failures: BTreeMap<BackendId, Failure>,
+    /// Failed backends of pools with `one_active`, whose probe still has patience.
+    pub(super) tolerated: BTreeSet<BackendId>,
     pub(super) verified: BTreeSet<BackendId>,
     pub(super) closed: ClosedServices,
     /// Whether this node decides by its own checks, since it has no quorum.
@@ -112,12 +116,21 @@ impl CheckHistory {
         self.alone_since = is_alone.then(|| self.alone_since.unwrap_or(now));
 
         let mut failures = BTreeMap::new();
+        let mut tolerated = BTreeSet::new();
         for (&id, &cause) in &checks.failed {
-            let reset_after = catalog.pool_of(id).map_or(Duration::ZERO, |pool| pool.rules.reset_after);
-            failures.insert(id, self.failure(before.failures.get(&id), cause, reset_after, now));
+            let Some(PoolSpec { rules, .. }) = catalog.pool_of(id) else { continue };
+            let failure = self.failure(before.failures.get(&id), cause, rules.reset_after, now);
+            failures.insert(id, failure);
+            // Without a failed probe, this cause means that the backend responds again and waits out its hold-down.
+            let has_patience = now < failure.since + rules.probe_patience
+                || cause == DownCause::Unwell && before.tolerated.contains(&id);
+            if rules.has_one_active && has_patience && !checks.failed_probes.contains(&id) {
+                tolerated.insert(id);
+            }
         }
         Findings {
             failures,
+            tolerated,
             verified: checks.verified.clone(),
             closed: self.closed(catalog, checks, now),
             is_alone,

@@ -411,6 +411,7 @@ impl Paths {
                 && let Some(cause) = self.down_cause(&watch.siblings)
             {
                 results.failed.insert(watch.backend, cause);
+                results.failed_probes.extend((watch.probe_result() == CheckResult::Unhealthy).then_some(watch.backend));
             }
             if !watch.closed.is_empty() {
                 results.closed.entry(watch.backend).or_default().extend(watch.closed.iter().copied().map(ServiceId));

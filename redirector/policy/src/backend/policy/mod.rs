@@ -15,7 +15,7 @@ use super::findings::{CheckHistory, CheckResults, ClusterView, Findings};
 use super::overlay::Overlay;
 use super::path_state::CheckResult;
 use super::pool_overrides::OverrideTracker;
-use super::record::BackendRecord;
+use super::record::{BackendRecord, Rotation};
 use super::summary::BackendSummary;
 use crate::planner::{BackendReport, BackendReports, NodeReport};
 use crate::state::{ClusterState, LogIndex};
@@ -144,6 +144,10 @@ impl BackendPolicy {
     fn vote(&self, id: BackendId, record: &BackendRecord) -> CheckResult {
         let is_verified = self.findings.verified.contains(&id);
         match record.failure {
+            // A switch ends all connections and is never undone. The operator's probe says how long to wait for it.
+            Some(_) if record.rotation != Rotation::Fenced && self.findings.tolerated.contains(&id) => {
+                CheckResult::Pending
+            }
             Some(_) => CheckResult::Unhealthy,
             // A node that has just booted has no results. Its vote must not bring a dead backend back.
             None if !is_verified && self.decision.committed_down.contains(&id) => CheckResult::Unhealthy,
