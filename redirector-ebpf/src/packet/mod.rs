@@ -280,6 +280,12 @@ impl Packet {
             && !matches!(self.kind, PacketKind::Error)
     }
 
+    /// Whether it resets a TCP connection.
+    #[inline(always)]
+    pub fn is_rst(&self) -> bool {
+        self.tuple.protocol == protocol::TCP && self.tcp_flags & tcp::RST != 0
+    }
+
     /// Whether it is an echo request, or the first fragment of one. The parser refuses other ICMP in fragments.
     #[inline(always)]
     pub fn is_echo(&self) -> bool {

@@ -134,6 +134,8 @@ pub(super) fn follow_backend_state<'a, T: Tables>(
     };
     let current = lookup.maglev_entry.backend();
     match (old_flow::rule(state, PacketOf::of(packet), silence), decision) {
+        // A fenced database keeps its locks until it learns that the client has gone.
+        (OldFlow::Reset, Decision::Known(..)) if state == BackendState::Fenced && packet.is_rst() => (decision, false),
         (OldFlow::Reset, Decision::Known(location, found)) => (Decision::Reset(Some((location, found))), false),
         // It may be a later connection that had no room. If not, the current backend resets it.
         (OldFlow::Reset, Decision::New(location, _, version)) if location.is_full() && current != backend => {

@@ -71,7 +71,7 @@ pub(super) fn select_path<T: Subprograms>(
         return Err(Reason::NoBackend);
     }
     context.backend = id;
-    if backend.rejects_new_flows() {
+    if backend.rejects_new_flows() && !(context.has_flow_entry && context.packet.is_rst()) {
         let is_of_connection = context.packet.tuple.protocol == protocol::TCP && !context.packet.is_syn();
         if backend.state != BackendState::Closed as u32 || !is_of_connection {
             return reject(&context.packet);

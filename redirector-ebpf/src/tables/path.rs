@@ -113,7 +113,7 @@ pub enum BackendState {
     Rehashed = 5,
     /// It keeps its TCP connections. No other backend can serve, so the clients of all other flows are rejected.
     Closed = 6,
-    /// It gets no packet. Clients whose Maglev entry names it are rejected.
+    /// It gets only the resets of its tracked connections. Clients whose Maglev entry names it are rejected.
     Fenced = 7,
     /// This node does not know whether it is fenced, so its packets take a detour. Without another node, packets of TCP
     /// connections are dropped, and other clients are rejected.

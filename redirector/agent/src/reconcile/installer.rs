@@ -29,6 +29,7 @@ use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::AliveNodes;
 use redirector_ebpf::tables::names::kind;
+use redirector_health::backend::tickle::Tickler;
 use redirector_health::host::{Neighbours, Unresolved};
 use redirector_policy::backend::overlay::Overlay;
 
@@ -312,7 +313,8 @@ impl DataPlane {
             self.audit.forget();
         }
         next_hops::release(&self.desired.neighbours, &desired.neighbours).await;
-        self.desired = desired;
+        let before = std::mem::replace(&mut self.desired, desired);
+        self.end_fenced_connections(&before.overlay);
         self.routes.has_changed = false;
         self.keep_vlan_tags().await;
         self.read_next_hops().await;
@@ -327,8 +329,21 @@ impl DataPlane {
             None => return,
         };
         self.is_overlay_incomplete = result.is_err();
+        if let Some(before) = before {
+            self.end_fenced_connections(before);
+        }
         if let Err(error) = result {
             tracing::error!("cannot write the states of backends, will retry: {:#}", anyhow::Error::new(error));
+        }
+    }
+
+    /// Resets the connections of the backends that have stopped being the active one since the overlay `before`.
+    fn end_fenced_connections(&self, before: &Overlay) {
+        let catalog = &self.desired.catalog;
+        let fenced = self.desired.overlay.fenced_since(before);
+        let stopped = fenced.filter(|id| catalog.pool_of(*id).is_some_and(|pool| pool.rules.has_one_active));
+        if let Err(error) = Tickler::start(&self.directory, &self.desired, stopped) {
+            tracing::error!(%error, "cannot reset the idle connections of a fenced backend");
         }
     }
 

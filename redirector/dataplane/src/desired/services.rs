@@ -91,11 +91,14 @@ impl DesiredTables {
                 continue;
             }
             let id = self.registry.assign(named::SERVICE, &service.name, config.map_sizes.services)? as u16;
+            // The connections of a backend can be reset at a switch only if they are known.
+            let has_one_active = self.pools.get(&(pool as u16)).is_some_and(|pool| pool.rules.has_one_active);
+            let is_stateful = service.stateful || has_one_active && service.protocol == Protocol::Tcp;
             let service_entry = Service {
                 id,
                 pool: pool as u16,
                 class: service.priority as u8,
-                tracking: if service.stateful { tracking::STATEFUL } else { 0 },
+                tracking: if is_stateful { tracking::STATEFUL } else { 0 },
                 options: options(service),
                 hash_by: match service.hash {
                     HashBy::Flow => hash_by::FLOW,

@@ -16,3 +16,4 @@ pub mod probe;
 mod results;
 pub(crate) mod service_check;
 pub mod test_packets;
+pub mod tickle;

@@ -33,6 +33,12 @@ impl Overlay {
         self.states.get(&backend).copied().unwrap_or_default()
     }
 
+    /// Returns the backends that were fenced since the overlay `before`.
+    pub fn fenced_since(&self, before: &Self) -> impl Iterator<Item = BackendId> {
+        let fenced = self.states.iter().filter(|(_, state)| **state == BackendState::Fenced);
+        fenced.map(|(id, _)| *id).filter(|id| before.state(*id) != BackendState::Fenced)
+    }
+
     /// Adapts the overlay of the catalog `before` to the `next` one. This needs neither checks nor a committed state, so
     /// it also works while an agent starts.
     #[must_use]

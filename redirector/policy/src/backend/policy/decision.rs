@@ -196,8 +196,8 @@ fn role(is_chosen: bool, installed: BackendState, findings: &Findings) -> Rotati
         Trust::Full => Rotation::Active,
         // A restart of the agent must not interrupt the service.
         Trust::Unknown if installed == BackendState::Active => Rotation::Active,
-        // After a reboot, the log may name a former primary.
-        Trust::Unknown => Rotation::Fenced,
+        // After a reboot, the log may name a former primary. A fence would reset the connections if it does not.
+        Trust::Unknown => Rotation::Paused,
     }
 }
 

@@ -1,0 +1,189 @@
+//! Ends the connections of a fenced backend at both ends, also those that are waiting.
+//!
+//! A reset needs the exact sequence number (RFC 5961, section 3), which a node does not track. So each end gets a
+//! *tickle ACK*, as in CTDB and Pacemaker's portblock. TCP responds to a segment outside its window with an ACK that has
+//! the right numbers (RFC 9293, section 3.10.7.4):
+//!
+//! ```text
+//! tickle ─► client  ─ ACK ─► XDP ─ RST ─► client
+//! tickle ─► backend ─ ACK ─► client, which has no such connection any more ─ RST ─► XDP ─► backend
+//! ```
+//!
+//! A tickle cannot harm a connection that works. A firewall that checks TCP windows drops it.
+
+use std::collections::hash_map::{Entry, HashMap};
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path as FilePath, PathBuf};
+use std::time::Duration;
+use std::{io, thread};
+
+use anyhow::Result;
+use etherparse::TcpHeader;
+use redirector_base::clock::now;
+use redirector_base::net::packet_socket::PacketSocket;
+use redirector_dataplane::desired::DesiredTables;
+use redirector_dataplane::flows::Flow;
+use redirector_dataplane::maps::Maps;
+use redirector_dataplane::maps::address::ip;
+use redirector_ebpf::packet::protocol;
+use redirector_ebpf::tables::path::kind;
+use redirector_ebpf::tables::{LocalNode, Path, XdpInterface};
+use redirector_policy::backend::BackendId;
+use socket2::{Domain, Socket, Type};
+
+use crate::path_frame::{FrameAddresses, Payload, octets, write_payload};
+
+/// The pause before each round. The first one lets the other nodes fence the backend too. Linux responds to one tickle in
+/// 500 ms, and the backend's tickle works only after the client's.
+const PAUSES_MS: [u64; 5] = [100, 600, 600, 2000, 5000];
+
+/// Connections for each millisecond. Their responses must not flood the nodes.
+const BURST: usize = 64;
+
+/// Index of `lo` in every network namespace.
+const LOOPBACK: XdpInterface = XdpInterface { mac: 0, ifindex: 1, mtu: 0 };
+
+const ETHERNET_HEADER_BYTES: usize = 14;
+
+/// The tickles for some backends.
+pub struct Tickler {
+    directory: PathBuf,
+    node: LocalNode,
+    /// The paths of each backend.
+    paths: HashMap<BackendId, Vec<Path>>,
+    interfaces: Vec<XdpInterface>,
+}
+
+impl Tickler {
+    /// Starts a thread for the tracked connections of these backends, if there are any backends. It ends by itself after
+    /// some seconds. `directory` has the pinned maps.
+    ///
+    /// # Errors
+    /// The thread cannot start.
+    pub fn start(
+        directory: &FilePath,
+        desired: &DesiredTables,
+        backends: impl Iterator<Item = BackendId>,
+    ) -> io::Result<()> {
+        let registry = &desired.registry;
+        let mut paths = HashMap::new();
+        for backend in backends {
+            let ids = registry.backends.get(&backend.0).into_iter().flat_map(|backend| backend.paths);
+            paths.insert(backend, ids.filter_map(|id| registry.paths.get(&id).copied()).collect());
+        }
+        if paths.is_empty() {
+            return Ok(());
+        }
+
+        let tickler =
+            Self { directory: directory.to_owned(), node: desired.node, paths, interfaces: desired.interfaces.clone() };
+        thread::Builder::new().name("tickle".to_owned()).spawn(move || {
+            if let Err(error) = tickler.run() {
+                tracing::error!("cannot reset the idle connections of a fenced backend: {error:#}");
+            }
+        })?;
+        Ok(())
+    }
+
+    fn run(&self) -> Result<()> {
+        let maps = Maps::open(&self.directory)?;
+        // Also closed flows: a client that has got its reset has left an open connection on the backend.
+        let flows: Vec<Flow> = maps.flows.iter(&self.node.hash_key).filter(|flow| self.is_affected(flow)).collect();
+        if flows.is_empty() {
+            return Ok(());
+        }
+
+        let mut sockets = Sockets::default();
+        for pause in PAUSES_MS {
+            thread::sleep(Duration::from_millis(pause));
+            for burst in flows.chunks(BURST) {
+                for flow in burst {
+                    sockets.tickle_client(flow)?;
+                    self.tickle_backend(flow, &maps, &mut sockets)?;
+                }
+                thread::sleep(Duration::from_millis(1));
+            }
+        }
+        Ok(())
+    }
+
+    fn is_affected(&self, flow: &Flow) -> bool {
+        flow.record.tuple.protocol == protocol::TCP
+            && self.paths.contains_key(&BackendId(flow.entry.backend()))
+            && flow.entry.is_assured()
+            && !flow.entry.expired(&self.node.idle, now())
+    }
+
+    /// Uses all paths, since none of them may count as alive.
+    fn tickle_backend(&self, flow: &Flow, maps: &Maps, sockets: &mut Sockets) -> Result<()> {
+        for path in &self.paths[&BackendId(flow.entry.backend())] {
+            let interface =
+                if path.kind == kind::LOCAL { LOOPBACK } else { self.interfaces[usize::from(path.interface)] };
+            let target = as_translated(flow.destination(), path);
+            let addresses = FrameAddresses {
+                target_mac: octets(maps.neighbours.get(&path.neighbour, 0)?),
+                ..FrameAddresses::over(path, interface.mac, flow.source().ip(), target.ip())
+            };
+            sockets.on_interface(interface.ifindex)?.send(&mut [tickle(
+                &addresses,
+                flow.source().port(),
+                target.port(),
+            )]);
+        }
+        Ok(())
+    }
+}
+
+#[derive(Default)]
+struct Sockets {
+    by_interface: HashMap<u32, PacketSocket>,
+    v4: Option<Socket>,
+    v6: Option<Socket>,
+}
+
+impl Sockets {
+    fn on_interface(&mut self, ifindex: u32) -> io::Result<&PacketSocket> {
+        Ok(match self.by_interface.entry(ifindex) {
+            Entry::Occupied(socket) => socket.into_mut(),
+            Entry::Vacant(place) => place.insert(PacketSocket::open(ifindex)?),
+        })
+    }
+
+    /// Sends in the name of the VIP, by the kernel's route to the client.
+    fn tickle_client(&mut self, flow: &Flow) -> io::Result<()> {
+        let client = flow.source();
+        let socket = match if client.is_ipv6() { &mut self.v6 } else { &mut self.v4 } {
+            Some(socket) => socket,
+            // With `IPPROTO_RAW`, the sender writes the IP header.
+            none => none.insert(Socket::new(Domain::for_address(client), Type::RAW, Some(libc::IPPROTO_RAW.into()))?),
+        };
+        let addresses = FrameAddresses::over(&Path::default(), 0, flow.destination().ip(), client.ip());
+        let frame = tickle(&addresses, flow.destination().port(), client.port());
+        let to = SocketAddr::new(client.ip(), 0).into();
+        // A client without a route must not stop the others.
+        if let Err(error) = socket.send_to_with_flags(&frame[ETHERNET_HEADER_BYTES..], &to, libc::MSG_DONTWAIT) {
+            tracing::debug!(%client, %error, "cannot send a tickle ACK");
+        }
+        Ok(())
+    }
+}
+
+/// Returns the address of a service, as the end of a path sees it.
+fn as_translated(service: SocketAddr, path: &Path) -> SocketAddr {
+    let backend: IpAddr = ip(&path.remote, path.outer_v6 != 0);
+    match (path.kind, u16::from_be(path.remote_port)) {
+        (kind::NAT, 0) => SocketAddr::new(backend, service.port()),
+        (kind::NAT, port) => SocketAddr::new(backend, port),
+        _ => service,
+    }
+}
+
+/// Returns the frame of an ACK whose numbers are zero.
+fn tickle(addresses: &FrameAddresses, source_port: u16, destination_port: u16) -> Vec<u8> {
+    let bytes = &TcpHeader { ack: true, ..TcpHeader::new(source_port, destination_port, 0, u16::MAX) }.to_bytes();
+    let payload =
+        Payload { protocol: protocol::TCP, traffic_class: 0, ttl: 64, identification: 0, bytes, checksum_at: 16 };
+    let mut frame = Vec::new();
+    write_payload(&mut frame, addresses, &payload);
+    frame
+}
