@@ -23,9 +23,9 @@ use redirector_ebpf::tables::path_monitor::{MONITORS, PathMonitorConfig, PathMon
 use redirector_ebpf::tables::service_cache::{LISTED_WORDS, SETS, ServiceCacheSet};
 use redirector_ebpf::tables::trace::{CapturedPacket, PackedTrace, TraceFilter};
 use redirector_ebpf::tables::{
-    AliveNodes, BUDGETS as RATE_LIMIT_COUNT, Backend, Bucket, Diversion, FlowRecord4, FlowRecord6, FragmentKey,
-    LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, Path, PathTcpStats, Pool, Route, SegmentId, Service,
-    ServiceKey, Slot, Traffic, Vip, XdpInterface,
+    AliveNodes, BUDGETS as RATE_LIMIT_COUNT, Backend, Bucket, ClosedService, Diversion, FlowRecord4, FlowRecord6,
+    FragmentKey, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, Path, PathTcpStats, Pool, Route, SegmentId,
+    Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
 };
 
 /// Number of kinds of errors that the programs log.
@@ -142,6 +142,10 @@ pub(crate) static CLIENTS: LpmTrie<[u32; 5], u8, CLIENT_PREFIXES> = LpmTrie::new
 /// Sources for the replies of backends in mode `nat`. Written by the agent.
 #[btf_map]
 pub(crate) static NAT_SOURCES: HashMap<NatKey, NatSource, NAT_PORTS, NO_PREALLOC> = HashMap::new();
+
+/// The services that avoid a backend while its other services use it. The value is unused. Written by the agent.
+#[btf_map]
+pub(crate) static CLOSED_SERVICES: HashMap<ClosedService, u8, { 1 << 17 }, NO_PREALLOC> = HashMap::new();
 
 /// Recent routes of translated replies. Written by XDP.
 #[btf_map]

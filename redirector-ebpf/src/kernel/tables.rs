@@ -12,10 +12,10 @@ use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowRecord4, FlowReco
 use redirector_ebpf::tables::liveness::{TimerState, link};
 use redirector_ebpf::tables::path::alive;
 use redirector_ebpf::tables::{
-    AliveNodes, Backend, Bucket, DeniedKey, Diversion, ForwardedBy, FragmentKey, HeartbeatConfig, LinkRx, LinkTx,
-    LocalNode, LocalStatus, MaglevEntry, NatKey, NatSource, NeighbourKey, Path, PathMonitorConfig, PathMonitorRx,
-    PathMonitorTx, PathTcpStats, Pool, RateLimit, Route, SegmentId, Service, ServiceCacheSet, ServiceKey, Slot, Tables,
-    Traffic, Vip, XdpInterface,
+    AliveNodes, Backend, Bucket, ClosedService, DeniedKey, Diversion, ForwardedBy, FragmentKey, HeartbeatConfig,
+    LinkRx, LinkTx, LocalNode, LocalStatus, MaglevEntry, NatKey, NatSource, NeighbourKey, Path, PathMonitorConfig,
+    PathMonitorRx, PathMonitorTx, PathTcpStats, Pool, RateLimit, Route, SegmentId, Service, ServiceCacheSet,
+    ServiceKey, Slot, Tables, Traffic, Vip, XdpInterface,
 };
 
 use super::log::{self, ErrorKind};
@@ -132,6 +132,11 @@ impl Tables for MapTables<'_> {
     fn nat_source(&self, key: &NatKey) -> Option<&NatSource> {
         // SAFETY: the kernel keeps the memory of a replaced value valid while a program runs.
         unsafe { maps::NAT_SOURCES.get(key) }
+    }
+
+    #[inline(always)]
+    fn lists_closed(&self, key: ClosedService) -> bool {
+        maps::CLOSED_SERVICES.get_ptr(key).is_some()
     }
 
     #[inline(always)]

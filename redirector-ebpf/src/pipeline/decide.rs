@@ -125,7 +125,7 @@ pub(super) fn follow_backend_state<'a, T: Tables>(
         _ => return (decision, false),
     };
     let state = match tables.backend(backend) {
-        Some(backend) if backend.state < BackendState::Refusing as u32 && backend.is_closed_for(service) => {
+        Some(found) if found.state < BackendState::Refusing as u32 && found.is_closed_for(backend, service, tables) => {
             BackendState::Refusing
         }
         // A backend of another pool gets no new flows of this service.

@@ -80,7 +80,7 @@ pub(super) fn select_path<T: Subprograms>(
     let choice = path::choose(tables, &backend)?;
     context.path = choice.path;
     context.rank = choice.rank;
-    if !choice.alive || backend.is_closed_for(service) {
+    if !choice.alive || backend.is_closed_for(id, service, tables) {
         let replacement = Redispatch::of(tables.find_redispatch(context));
         if replacement == Redispatch::NONE || !tables.reassign_flow(context, replacement.backend()) {
             if !choice.alive {

@@ -86,8 +86,9 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<Redispatch> {
     while tries < TRIES {
         let maglev_entry = (first + tries * (maglev_entries / STRIDE_DIVISOR)).checked_rem(maglev_entries)?;
         let id = tables.maglev_entry(table.into(), maglev_entry)?.backend();
-        let gets_new_flows =
-            |backend: &Backend| backend.pool == service.pool && backend.state == 0 && !backend.is_closed_for(&service);
+        let gets_new_flows = |backend: &Backend| {
+            backend.pool == service.pool && backend.state == 0 && !backend.is_closed_for(id, &service, tables)
+        };
         let is_other = |backend: &Backend| id != 0 && id != context.backend && gets_new_flows(backend);
         let other = tables.backend(id).filter(is_other);
         if let Some(choice) = other.and_then(|backend| path::first_alive(tables, &backend)) {

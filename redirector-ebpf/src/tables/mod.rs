@@ -27,7 +27,7 @@ pub use fragment::FragmentKey;
 pub use liveness::{HeartbeatConfig, LinkRx, LinkTx, LocalStatus};
 pub use nat::{NatKey, NatSource};
 pub use passive_check::PathTcpStats;
-pub use path::{Backend, BackendState, NeighbourKey, Path, SegmentId, XdpInterface};
+pub use path::{Backend, BackendState, ClosedService, NeighbourKey, Path, SegmentId, XdpInterface};
 pub use path_monitor::{PathMonitorConfig, PathMonitorRx, PathMonitorTx};
 pub use route::Route;
 pub use service::{Diversion, MaglevEntry, Pool, Service, ServiceKey, Vip};
@@ -69,6 +69,8 @@ pub trait Tables {
     fn lists_client(&self, list: u32, client: &Address) -> bool;
     /// The source for replies from this port of a backend.
     fn nat_source(&self, key: &NatKey) -> Option<&NatSource>;
+    /// Whether a service is closed on a backend. [`Backend::is_closed_for`] spares most packets this lookup.
+    fn lists_closed(&self, key: ClosedService) -> bool;
     /// The diversion of a service. It is valid if [`Service::is_diverted`].
     fn diversion(&self, service: u16) -> Option<&Diversion>;
     /// A pool.

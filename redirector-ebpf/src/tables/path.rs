@@ -1,6 +1,6 @@
 //! Interfaces, backends, and the paths to backends and other nodes.
 
-use super::{Service, no_padding};
+use super::{Service, Tables, no_padding};
 use crate::abi::PATHS;
 use crate::packet::Address;
 
@@ -73,8 +73,18 @@ pub struct Backend {
     pub closed_services: u32,
 }
 
+/// A service that fails on a backend whose other services work.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct ClosedService {
+    /// Id of the backend.
+    pub backend: u16,
+    /// Id of the service.
+    pub service: u16,
+}
+
 impl Backend {
-    /// Returns the bit of a service. Services may share one, which costs a needless redispatch if both are diverted.
+    /// Returns the bit of a service. Services may share one, so the bits are only a filter.
     #[inline(always)]
     pub const fn service_bit(service: u16) -> u32 {
         1 << (service % 32)
@@ -86,10 +96,16 @@ impl Backend {
         self.state >= BackendState::Closed as u32
     }
 
-    /// Whether it does not serve this service, while others work.
+    /// Whether [`Self::is_closed_for`] may be true. This needs no lookup.
     #[inline(always)]
-    pub const fn is_closed_for(&self, service: &Service) -> bool {
+    pub const fn may_be_closed_for(&self, service: &Service) -> bool {
         service.is_diverted() && self.closed_services & Self::service_bit(service.id) != 0
+    }
+
+    /// Whether this backend, which has this id, does not serve a service while others work.
+    #[inline(always)]
+    pub fn is_closed_for<T: Tables>(&self, id: u16, service: &Service, tables: &T) -> bool {
+        self.may_be_closed_for(service) && tables.lists_closed(ClosedService { backend: id, service: service.id })
     }
 }
 
@@ -216,4 +232,4 @@ impl Path {
     }
 }
 
-no_padding! { XdpInterface = 16, SegmentId = 4, NeighbourKey = 16 + 4 + 4, Backend = 16, Path = 64 }
+no_padding! { XdpInterface = 16, SegmentId = 4, NeighbourKey = 16 + 4 + 4, Backend = 16, ClosedService = 4, Path = 64 }

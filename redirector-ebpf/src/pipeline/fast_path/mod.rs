@@ -135,7 +135,7 @@ fn backend<'a, T: Tables>(tables: &'a T, service: &Service, packet: &Packet, id:
     // Most backends are active. Then the packet is not looked at.
     if id == 0
         || backend.pool != service.pool
-        || backend.is_closed_for(service)
+        || backend.may_be_closed_for(service)
         || backend.state != 0 && old_flow::may_leave(backend.state, packet.is_syn())
     {
         return None;

@@ -61,6 +61,7 @@ pub fn install_after(maps: &mut Maps, desired: &DesiredTables, before: &DesiredT
         && desired.overlay == before.overlay
         && Arc::ptr_eq(&desired.registry.backends, &before.registry.backends);
     if !has_same_backends {
+        overlay::write_closed(maps, &desired.overlay)?;
         for &id in desired.registry.backends.keys() {
             let backend = desired.effective_backend(id);
             if let Some(backend) = backend.filter(|_| before.effective_backend(id) != backend) {
@@ -242,7 +243,11 @@ fn set_vip_filter(maps: &mut Maps, present: &[u64], target: impl Fn(usize) -> u6
 }
 
 /// Updates a hash map to `target`: writes new and changed entries, then deletes the others.
-fn update<K, V>(map: &mut HashMap<MapData, K, V>, target: &Table<K, V>, name: &'static str) -> Result<(), MapsError>
+pub(super) fn update<K, V>(
+    map: &mut HashMap<MapData, K, V>,
+    target: &Table<K, V>,
+    name: &'static str,
+) -> Result<(), MapsError>
 where
     K: Pod + Eq + Hash,
     V: Pod + PartialEq,

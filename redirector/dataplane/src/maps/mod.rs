@@ -25,8 +25,8 @@ use redirector_ebpf::tables::names::{Name, NameKey, kind};
 use redirector_ebpf::tables::service_cache::{SETS, ServiceCacheSet};
 use redirector_ebpf::tables::trace::TraceFilter;
 use redirector_ebpf::tables::{
-    AliveNodes, Backend, DeniedKey, Diversion, FragmentKey, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey,
-    Path, Pool, SegmentId, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
+    AliveNodes, Backend, ClosedService, DeniedKey, Diversion, FragmentKey, LocalNode, MaglevEntry, NatKey, NatSource,
+    NeighbourKey, Path, Pool, SegmentId, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
 };
 
 use super::bpf::batch;
@@ -53,6 +53,7 @@ pub struct Maps {
     pub services: HashMap<MapData, ServiceKey, Service>,
     pub ranges: LpmTrie<MapData, [u32; 2], Service>,
     pub clients: LpmTrie<MapData, [u32; 5], u8>,
+    pub closed_services: HashMap<MapData, ClosedService, u8>,
     pub nat_sources: HashMap<MapData, NatKey, NatSource>,
     pub diversions: Array<MapData, Diversion>,
     pub pools: Array<MapData, Pool>,
@@ -115,6 +116,7 @@ impl Maps {
             services: open(directory, "SERVICES", Map::HashMap)?,
             ranges: open(directory, "PORT_RANGES", Map::LpmTrie)?,
             clients: open(directory, "CLIENTS", Map::LpmTrie)?,
+            closed_services: open(directory, "CLOSED_SERVICES", Map::HashMap)?,
             nat_sources: open(directory, "NAT_SOURCES", Map::HashMap)?,
             diversions: open(directory, "DIVERSIONS", Map::Array)?,
             pools: open(directory, "POOLS", Map::Array)?,

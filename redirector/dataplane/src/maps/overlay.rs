@@ -1,10 +1,10 @@
 //! Reads and writes the [`Overlay`]: the part of the maps that follows from the health of backends.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use redirector_ebpf::tables::names::kind;
-use redirector_ebpf::tables::{Backend, BackendState, Pool};
-use redirector_policy::backend::overlay::Overlay;
+use redirector_ebpf::tables::{BackendState, ClosedService, Pool};
+use redirector_policy::backend::overlay::{ClosedServices, Overlay};
 use redirector_policy::backend::{BackendId, PoolId, ServiceId};
 
 use super::committed::ClusterTables;
@@ -32,10 +32,7 @@ pub fn read_present(maps: &Maps) -> Result<DesiredTables, MapsError> {
     for (&id, backend) in present.registry.backends.iter().filter(|(_, backend)| backend.state != 0) {
         overlay.states.insert(BackendId(id), BackendState::from_number(backend.state));
     }
-    for (&id, backend) in present.registry.backends.iter().filter(|(_, backend)| backend.closed_services != 0) {
-        let closed = overlay.diversions.keys().filter(|id| backend.closed_services & Backend::service_bit(id.0) != 0);
-        overlay.closed.insert(BackendId(id), closed.copied().collect());
-    }
+    overlay.closed = read_closed(maps)?;
     for (id, _) in present.registry.of(kind::POOL) {
         if ClusterTables::pool(maps, id as u16)?.is_panic_mode != 0 {
             overlay.panic_pools.insert(PoolId(id as u16));
@@ -47,12 +44,28 @@ pub fn read_present(maps: &Maps) -> Result<DesiredTables, MapsError> {
     Ok(present)
 }
 
+/// Reads the services that are closed on each backend.
+///
+/// # Errors
+/// The kernel refuses to read the map.
+pub fn read_closed(maps: &Maps) -> Result<ClosedServices, MapsError> {
+    let mut closed = ClosedServices::new();
+    for key in maps.closed_services.keys() {
+        let ClosedService { backend, service } = key.map_err(read("CLOSED_SERVICES"))?;
+        closed.entry(BackendId(backend)).or_default().insert(ServiceId(service));
+    }
+    Ok(closed)
+}
+
 /// Writes the parts of the desired overlay that differ from the one `before`.
 ///
 /// # Errors
 /// The kernel refuses a write. The maps may hold parts of both overlays then, until [`write_all`] succeeds.
 pub fn write_changes(maps: &mut Maps, desired: &DesiredTables, before: &Overlay) -> Result<(), MapsError> {
     let overlay = &desired.overlay;
+    if overlay.closed != before.closed {
+        write_closed(maps, overlay)?;
+    }
     write_backends(
         maps,
         desired,
@@ -70,9 +83,18 @@ pub fn write_changes(maps: &mut Maps, desired: &DesiredTables, before: &Overlay)
 /// # Errors
 /// The kernel refuses a write.
 pub fn write_all(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
+    write_closed(maps, &desired.overlay)?;
     write_backends(maps, desired, desired.catalog.backends.keys().copied().collect())?;
     write_panic_modes(maps, desired, desired.catalog.pools.keys().copied().collect())?;
     install::vips_and_services(maps, desired)
+}
+
+pub(super) fn write_closed(maps: &mut Maps, overlay: &Overlay) -> Result<(), MapsError> {
+    let mut target = HashMap::new();
+    for (&BackendId(backend), services) in &overlay.closed {
+        target.extend(services.iter().map(|&ServiceId(service)| (ClosedService { backend, service }, 1)));
+    }
+    install::update(&mut maps.closed_services, &target, "CLOSED_SERVICES")
 }
 
 fn write_backends(maps: &mut Maps, desired: &DesiredTables, backends: BTreeSet<BackendId>) -> Result<(), MapsError> {

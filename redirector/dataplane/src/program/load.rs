@@ -40,6 +40,7 @@ pub const PINNED: &[&str] = &[
     "PORT_RANGES",
     "CLIENTS",
     "NAT_SOURCES",
+    "CLOSED_SERVICES",
     "DIVERSIONS",
     "POOLS",
     "MAGLEV_TABLES",

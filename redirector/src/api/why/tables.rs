@@ -7,7 +7,7 @@ use redirector_base::clock::now;
 use redirector_base::node::NodeId;
 use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::maps::in_memory::MemoryTables;
-use redirector_dataplane::maps::{Maps, MapsError, read as reading};
+use redirector_dataplane::maps::{Maps, MapsError, overlay, read as reading};
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::packet::Packet;
 use redirector_ebpf::pipeline::flow::tuple_index;
@@ -41,6 +41,7 @@ pub(super) fn read(maps: &Maps, names: &Names, query: &Query) -> Result<MemoryTa
         tables.desired.clients = clients.collect::<Result<_, _>>().map_err(reading("CLIENTS"))?;
     }
     tables.desired.overlay.diversions.insert(ServiceId(service.id), diversion);
+    tables.desired.overlay.closed = overlay::read_closed(maps)?;
     let mut pools = vec![service.pool, diversion.home_pool];
     pools.extend((diversion.canary_pool != 0).then_some(diversion.canary_pool));
     for &id in &pools {

@@ -124,6 +124,9 @@ impl Decoder {
                     json!({"source": socket(&source.vip, source.port), "backend": names.backend_if(source.backend)});
                 entry(format!("{} {}", protocol(key.protocol), socket(&key.address, key.port)), value)
             })?,
+            "CLOSED_SERVICES" => hash("CLOSED_SERVICES", maps.closed_services.iter(), |key, _| {
+                entry(names.service(key.service), json!({"backend": names.backend_if(key.backend)}))
+            })?,
             "DIVERSIONS" => array("DIVERSIONS", maps.diversions.iter(), |index, row: Diversion| {
                 let substitutes: Vec<_> = row.substitutes.into_iter().filter_map(|id| names.backend_if(id)).collect();
                 let (service, home) = (names.service(index as u16), names.pool(row.home_pool));

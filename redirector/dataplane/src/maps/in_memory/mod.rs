@@ -25,11 +25,11 @@ use redirector_ebpf::tables::passive_check::SYN_RECORDS;
 use redirector_ebpf::tables::path::{RESOLVED, alive};
 use redirector_ebpf::tables::path_monitor::{PathMonitorConfig, PathMonitorRx, PathMonitorTx};
 use redirector_ebpf::tables::{
-    AliveNodes, BUDGETS, Backend, Bucket, DeniedKey, Diversion, ForwardedBy, FragmentKey, LocalNode, MaglevEntry,
-    NatKey, NatSource, NeighbourKey, Path, PathTcpStats, Pool, RateLimit, Route, SegmentId, Service, ServiceCacheSet,
-    ServiceKey, Slot, Tables, Vip, XdpInterface,
+    AliveNodes, BUDGETS, Backend, Bucket, ClosedService, DeniedKey, Diversion, ForwardedBy, FragmentKey, LocalNode,
+    MaglevEntry, NatKey, NatSource, NeighbourKey, Path, PathTcpStats, Pool, RateLimit, Route, SegmentId, Service,
+    ServiceCacheSet, ServiceKey, Slot, Tables, Vip, XdpInterface,
 };
-use redirector_policy::backend::ServiceId;
+use redirector_policy::backend::{BackendId, ServiceId};
 
 use super::address::ip;
 use super::committed::{ClusterTables, MaglevChange};
@@ -219,6 +219,11 @@ impl Tables for MemoryTables {
 
     fn nat_source(&self, key: &NatKey) -> Option<&NatSource> {
         self.desired.nat_sources.get(key)
+    }
+
+    fn lists_closed(&self, key: ClosedService) -> bool {
+        let services = self.desired.overlay.closed.get(&BackendId(key.backend));
+        services.is_some_and(|services| services.contains(&ServiceId(key.service)))
     }
 
     fn diversion(&self, service: u16) -> Option<&Diversion> {
