@@ -6,11 +6,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use lab::testbed::{Backend, Config, Role, Topology};
+use lab::testbed::{Backend, Config, Ports, Role, Service, Topology};
 use lab::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, LongReport, Response, Stream};
 use redirector_base::netlink;
 use redirector_ebpf::tables::names::kind;
 
+use crate::harness::traffic::Idle;
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, ensure_all_ok, targets, wait_at_most, wait_until};
 
 /// Entries without old flows stop migrating after 30 s.
@@ -158,4 +159,40 @@ fn is_kept_resolved(cluster: &Cluster, host: Role) -> Result<bool> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let neighbours = cluster.lab.host("n1")?.run(|| runtime.block_on(netlink::neighbours()))??;
     Ok(neighbours.iter().any(|entry| entry.managed && host.addresses().contains(&entry.address)))
+}
+
+#[test]
+fn renamed_pools_keep_their_connections_and_new_services_start_at_zero() -> Result<()> {
+    let topology = Topology { nodes: 2, ..Topology::for_test("rename") };
+    let mut cluster = Cluster::up(&topology, all_service_kinds(&topology, &["l2"]))?;
+    let web = cluster.config.targets(HTTP_PORT);
+    let mut before = Idle::open(&cluster, &web, 100)?;
+    before.ensure_on(&["b1", "b2", "b3"])?;
+    change(&mut cluster, |config| config.pool.iter_mut().for_each(|pool| pool.backend.truncate(2)))?;
+    let mut after = Idle::open(&cluster, &web, 100)?;
+    change(&mut cluster, |config| {
+        config.pool.iter_mut().for_each(|pool| pool.name += "-renamed");
+        config.service.iter_mut().for_each(|service| service.pool += "-renamed");
+    })?;
+    before.ensure_on(&["b1", "b2", "b3"])?;
+    after.ensure_on(&["b1", "b2"])?;
+
+    // The next service gets the id of the first one.
+    let packets = |cluster: &Cluster| {
+        let services: Vec<redirector::api::view::Service> = cluster.lab.ask("n1", &["get", "services"])?;
+        anyhow::Ok(services.iter().map(|service| service.packets).sum::<u64>())
+    };
+    change(&mut cluster, |config| config.service.truncate(1))?;
+    ensure!(packets(&cluster)? > 0, "the first service has had no traffic");
+    let next = Service { name: "next".into(), ports: Ports::One(81), ..cluster.config.service[0].clone() };
+    change(&mut cluster, |config| config.service.clear())?;
+    change(&mut cluster, |config| config.service.push(next))?;
+    ensure!(packets(&cluster)? == 0, "a new service has inherited {} packets", packets(&cluster)?);
+    Ok(())
+}
+
+fn change(cluster: &mut Cluster, edit: impl FnOnce(&mut Config)) -> Result<()> {
+    edit(&mut cluster.config);
+    cluster.lab.configure(&cluster.config)?;
+    cluster.run_ok("n1", &["apply", "--force", &cluster.lab.config_file("n1").display().to_string()]).map(drop)
 }

@@ -196,6 +196,12 @@ impl<V: Pod> Counters<V> {
         }
         Ok(sums)
     }
+
+    /// Sets a counter to zero on all CPUs.
+    pub(crate) fn clear(&self, index: u32) -> Result<(), MapsError> {
+        let () = Self::ALIGNED;
+        update(&self.map, &[index], &vec![zeroed::<V>(); self.cpus], self.name)
+    }
 }
 
 fn zeroed<V: Pod>() -> V {

@@ -13,11 +13,12 @@ use aya::maps::{HashMap, MapData, MapError};
 use redirector_base::clock::now;
 use redirector_base::node::NodeId;
 use redirector_ebpf::abi::{CLIENT_PREFIXES, INTERFACES_MAX, VLANS_MAX};
+use redirector_ebpf::pipeline::admission::class;
 use redirector_ebpf::tables::liveness::link;
 use redirector_ebpf::tables::names::{NameKey, kind};
 use redirector_ebpf::tables::nat::NAT_PORTS;
 use redirector_ebpf::tables::path::{PERMANENT, RESOLVED, alive};
-use redirector_ebpf::tables::{Backend, ForwardedBy, LocalNode, Path, Pool, SegmentId};
+use redirector_ebpf::tables::{Backend, DeniedKey, DenyReason, ForwardedBy, LocalNode, Path, Pool, SegmentId};
 
 use super::address::address;
 use super::{Maps, MapsError, committed, name_of, overlay, read, written};
@@ -138,9 +139,26 @@ pub fn check_map_sizes(desired: &DesiredTables) -> Result<(), MapsError> {
 
 fn names(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
     for (key, name) in desired.registry.new_names() {
+        // The id may be that of a removed object. One that only gets another name keeps its counters.
+        if matches!(key.kind, kind::SERVICE | kind::BACKEND) && maps.names.get(&key, 0).is_err() {
+            clear_counters(maps, key)?;
+        }
         maps.names.insert(key, name_of(name), 0).map_err(written("NAMES"))?;
     }
     Ok(())
+}
+
+fn clear_counters(maps: &mut Maps, NameKey { kind, id }: NameKey) -> Result<(), MapsError> {
+    if kind == kind::BACKEND {
+        return maps.backend_traffic.clear(id);
+    }
+    for class in class::CRITICAL..=class::LOW {
+        for reason in DenyReason::ALL {
+            let key = DeniedKey::new(id as u16, class, reason);
+            maps.denied.remove(&key.0).or_else(ignore_missing).map_err(written("DENIED"))?;
+        }
+    }
+    maps.all_service_traffic.clear(id)
 }
 
 /// Writes the names of nodes, which are part of the cluster's state.
