@@ -218,7 +218,7 @@ fn flow_refreshed_during_sweep_stays() {
             (0, 1),
             &key,
             |_| false,
-            |entry, record| is_over(entry, record, &idle, start),
+            |entry, flow| is_over(entry, flow.map(|flow| &flow.record), &idle, start),
             |_, _, _| {},
         );
         assert_eq!(swept, 0, "the sweep removed a flow that was just refreshed");

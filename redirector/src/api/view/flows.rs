@@ -24,7 +24,7 @@ use crate::api::Problem;
 use crate::api::types::optional_text;
 
 /// Names of the states of flows.
-const STATES: [&str; 7] = ["syn-sent", "established", "closing", "udp-stream", "udp-new", "midstream", "other"];
+const STATES: [&str; 8] = ["syn-sent", "handshake", "established", "closing", "udp-stream", "udp-new", "midstream", "other"];
 
 /// Flows in a page unless the client asks for another number.
 const PAGE_DEFAULT: usize = 1000;
@@ -232,7 +232,7 @@ impl FlowReader {
             path: backend.rank,
             owner: self.nodes[usize::from(owner)].clone(),
             slot,
-            state: state(flow.state()).to_owned(),
+            state: state(flow.entry).to_owned(),
             assured: flow.entry.is_assured(),
             // The timestamp of an assured entry has whole seconds, so it may be older than the flow. The one of other
             // entries wraps after 8 s, but is never refreshed.

@@ -1,5 +1,6 @@
 //! Names for the numbers in the maps.
 
+use redirector_ebpf::tables::flow::FlowEntry;
 use redirector_base::node::NodeId;
 use redirector_dataplane::desired::ids::{Registry, word};
 use redirector_dataplane::maps::{Maps, MapsError};
@@ -125,8 +126,9 @@ pub(crate) fn protocol(protocol: u8) -> &'static str {
 }
 
 /// Returns the name of a flow's state.
-pub(crate) fn state(state: FlowState) -> &'static str {
-    match state {
+pub(crate) fn state(entry: FlowEntry) -> &'static str {
+    match entry.state() {
+        FlowState::Midstream if entry.is_handshake_only() => "handshake",
         FlowState::SynSent => "syn-sent",
         FlowState::Established => "established",
         FlowState::Closing | FlowState::Reset => "closing",

@@ -158,7 +158,7 @@ impl Explanation {
             false => selected.and_then(|selected| tables.path(selected.path)),
         };
         let known = entry.map(|entry| KnownFlow {
-            state: state(entry.state()).to_owned(),
+            state: state(entry).to_owned(),
             assured: entry.is_assured(),
             idle_s: entry.is_assured().then(|| entry.idle(tables.now())),
             backend: names.backend_if(entry.backend()),

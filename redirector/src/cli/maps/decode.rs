@@ -364,7 +364,7 @@ impl Decoder {
         let idle = if held.is_assured() { json!({"idle_s": idle}) } else { json!({"idle_ms_mod_8192": idle}) };
         let mut value = json!({
             "tag": format!("{:08x}", held.tag()), "backend": self.names.backend_if(held.backend()),
-            "state": state(held.state()), "assured": held.is_assured(), "ambiguous": held.ambiguous(),
+            "state": state(held), "assured": held.is_assured(), "ambiguous": held.ambiguous(),
         });
         if let (Value::Object(fields), Value::Object(idle)) = (&mut value, idle) {
             fields.extend(idle);
