@@ -1,6 +1,7 @@
 //! Short runs of the simulation, and a test that it finds known bugs.
 
 mod restart;
+mod scenarios;
 mod syncing;
 
 use std::sync::atomic::{AtomicU64, Ordering};

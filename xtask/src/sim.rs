@@ -22,6 +22,9 @@ pub struct Args {
     /// Simulate a group with hot standby instead: leases, tokens and commits.
     #[arg(long)]
     standby: bool,
+    /// Simulate sites of all kinds instead, with changing pools and failing backends.
+    #[arg(long, conflicts_with = "standby")]
+    sites: bool,
 }
 
 /// Runs five nodes under virtual time and faults, once for each seed.
@@ -31,12 +34,13 @@ pub struct Args {
 pub fn command(args: &Args) -> Result<()> {
     let built = setup::install_during(Purpose::Build, || Profile::Release.build(&[SIM]))?;
     let mut sim = seeds(built.program(SIM)?, args.first, args.seeds);
-    step::run(sim.args(args.standby.then_some("--standby")))
+    step::run(sim.args(args.standby.then_some("--standby")).args(args.sites.then_some("--sites")))
 }
 
-/// Runs both simulations with `count` seeds, starting at `first`.
+/// Runs all simulations with `count` seeds, starting at `first`.
 pub(crate) fn run(program: &Path, first: u64, count: u64) -> Result<()> {
     step::run(&mut seeds(program, first, count))?;
+    step::run(seeds(program, first, count).arg("--sites"))?;
     step::run(seeds(program, first, count).arg("--standby"))
 }
 

@@ -61,23 +61,6 @@ fn idle_connections_survive_a_new_backend_and_a_dead_node() -> Result<()> {
     after.ensure_on(&["b1", "b2", "b3"])
 }
 
-#[test]
-fn idle_connections_survive_the_return_of_a_backend() -> Result<()> {
-    let (cluster, web) = start("return", |_| {})?;
-    cluster.lab.unplug("b3")?;
-    wait_for_backends(&cluster, &["b1", "b2"])?;
-    // The migration ends soon, since the previous backend is gone. Some entries have moved between the others.
-    wait_at_most(2 * SILENCE, "no entry of a stateless pool names b3", || {
-        let b3 = cluster.maps("n1")?.registry()?.id(kind::BACKEND, "l2-stateless-v4/b3");
-        let mut entries = cluster.maglev_entries("n1")?.into_iter().flat_map(|(_, entries)| entries);
-        Ok(!entries.any(|entry| Some(entry.previous_backend().into()) == b3))
-    })?;
-    let mut idle = Idle::open(&cluster, &web, 300)?;
-    cluster.lab.plug("b3")?;
-    wait_for_backends(&cluster, &["b1", "b2", "b3"])?;
-    thread::sleep(SILENCE);
-    idle.ensure_on(&["b1", "b2"])
-}
 
 /// Each slot has four owners, so the fifth node needs spare copies.
 #[test]
@@ -154,26 +137,6 @@ fn connections_stay_when_their_service_gets_another_pool() -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn moved_service_is_stateless_again_after_its_last_old_connection() -> Result<()> {
-    let (cluster, web) = start("rehome", |config| {
-        with_other_pools(config);
-        config.pool.iter_mut().for_each(|pool| pool.min_migration_time = Some("4s".into()));
-        config.flow_timeouts.insert("tcp_close".into(), "2s".into());
-    })?;
-    let diverted = || -> Result<usize> {
-        let services: Vec<Json> = cluster.lab.ask("n2", &["get", "services"])?;
-        Ok(services.iter().filter(|service| service["is_diverted"] == true).count())
-    };
-    let old =
-        cluster.lab.client().run(|| LongConnections::open(&web, 8, Duration::from_millis(200), WAIT_TIMEOUT))??;
-    move_services(&cluster, "-backup")?;
-    let mut new = Idle::open(&cluster, &web, 40)?;
-    wait_at_most(SILENCE, "only services with old connections are diverted", || Ok(diverted()? == web.len()))?;
-    ensure_unbroken(&old.finish())?;
-    wait_at_most(SILENCE, "no service is diverted", || Ok(diverted()? == 0))?;
-    new.ensure_on(&["b3"])
-}
 
 #[test]
 fn connections_survive_a_short_silence_of_their_backend() -> Result<()> {

@@ -1,0 +1,261 @@
+//! Single cases on simulated sites. Each also runs all invariants: no open connection may leave its backend, for example.
+
+use std::collections::BTreeSet;
+
+use redirector_config::Protocol;
+use redirector_policy::backend::record::BackendPhase;
+use simulation::Failure;
+use simulation::sites::{Flow, Habit, Health, Kind, Layout, Outcome, Segment, ServerId, Site};
+
+type Result<T = ()> = std::result::Result<T, Failure>;
+
+const HOUR: u64 = 3600;
+
+fn start(kind: Kind, nodes: u8, servers: u8, adjust: impl FnOnce(&mut Layout)) -> Result<Site> {
+    let mut layout = Layout::new(kind, nodes, servers);
+    adjust(&mut layout);
+    Site::start(layout, 1)
+}
+
+fn tier() -> Result<Site> {
+    start(Kind::Tier, 3, 3, |_| {})
+}
+
+/// Checks that all open connections still reach their servers.
+fn finish(mut site: Site) -> Result {
+    assert!(!site.connections.is_empty(), "no connection is left to check");
+    site.use_all_connections();
+    site.run_for(1)
+}
+
+/// Returns the servers that get new connections of a service. All must be served.
+fn servers_of(site: &mut Site, service: usize) -> Vec<ServerId> {
+    let servers = site.connect(service, 60, Habit::Short);
+    assert_eq!(servers.len(), 60, "requests have failed");
+    BTreeSet::from_iter(servers).into_iter().collect()
+}
+
+#[test]
+fn new_backend_takes_its_fair_share_of_clients_at_every_size() -> Result {
+    for servers in [9, 10, 20, 40, 81] {
+        let mut site = start(Kind::Tier, 1, servers, |layout| layout.services[0].is_sticky = true)?;
+        let mut clients: Vec<Flow> = (0..1000).map(|_| site.new_flow(0)).collect();
+        let mut ask_from_new_ports = |site: &mut Site| -> Vec<Outcome> {
+            clients.iter_mut().for_each(|flow| flow.client.set_port(flow.client.port() + 1));
+            clients.iter().map(|flow| site.send(*flow, Segment::Syn)).collect()
+        };
+        let mut before = ask_from_new_ports(&mut site);
+        for last in [servers + 1, servers] {
+            site.change(|layout| layout.pools[0].servers = (1..=last).collect())?;
+            let after = ask_from_new_ports(&mut site);
+            let moved = before.iter().zip(&after).filter(|(before, after)| before != after).count();
+            println!("to {last} backends: {moved} of 1000 clients have moved");
+            assert!(moved <= 1000 / usize::from(servers + 1) + 45);
+            before = after;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn full_flow_table_denies_no_flow_of_another_service() -> Result {
+    let mut site = start(Kind::Tier, 1, 3, |layout| {
+        let pool = layout.add_pool([7, 8]);
+        layout.add_service(pool, Protocol::Tcp);
+    })?;
+    for draining in [Some(1), None, Some(2), None, Some(3), None] {
+        site.connect(0, 20, Habit::Busy);
+        site.change(|layout| layout.pools[0].draining = draining.into_iter().collect())?;
+    }
+    for vanished in [3250, 5000] {
+        site.connect(0, vanished, Habit::Vanishes);
+        site.run_for(30)?;
+        assert!(site.tracked_flows() >= vanished);
+        assert_eq!(servers_of(&mut site, 1), [7, 8]);
+    }
+    finish(site)
+}
+
+#[test]
+fn forged_handshakes_make_room_for_real_connections() -> Result {
+    let mut site = start(Kind::Tier, 2, 3, |layout| layout.services[0].is_stateful = true)?;
+    site.change(|layout| layout.pools[0].servers.push(4))?;
+    site.connect(0, 200, Habit::Idle);
+    site.forge_handshakes(0, 200);
+    site.wait(HOUR)?;
+    assert!(site.tracked_flows() >= 400, "a real client may be as quiet, and there is room");
+
+    site.connect(0, 3500, Habit::Idle);
+    site.run_for(70)?;
+    assert!((3700..3710).contains(&site.tracked_flows()), "{} flows", site.tracked_flows());
+    site.forge_handshakes(0, 10_000);
+    site.run_for(70)?;
+    assert!((3700..3710).contains(&site.tracked_flows()), "{} flows", site.tracked_flows());
+    finish(site)
+}
+
+#[test]
+fn half_closed_connections_get_a_late_response() -> Result {
+    let mut site = tier()?;
+    site.change(|layout| layout.pools[0].servers.push(4))?;
+    assert!(site.connect(0, 50, Habit::HalfClosed).contains(&4));
+    site.run_for(40)?;
+    site.use_all_connections();
+
+    // A node that returns needs these flows too.
+    site.run_for(32)?;
+    site.kill_node(2);
+    site.run_for(2)?;
+    site.repair_nodes()?;
+    site.wait(HOUR)?;
+    finish(site)
+}
+
+#[test]
+fn renamed_pool_keeps_its_connections() -> Result {
+    for kind in [Kind::Tier, Kind::Nat, Kind::Database] {
+        let mut site = start(kind, 3, 3, |_| {})?;
+        site.connect(0, 100, Habit::Idle);
+        site.change(|layout| layout.pools[0].servers.push(4))?;
+        site.connect(0, 100, Habit::Busy);
+        site.change(|layout| layout.pools[0].name = "renamed".into())?;
+        finish(site)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn renamed_service_keeps_the_connections_of_its_previous_pool() -> Result {
+    let mut site = tier()?;
+    site.connect(0, 100, Habit::Idle);
+    site.change(|layout| layout.services[0].pool = layout.add_pool([7, 8]))?;
+    site.change(|layout| layout.services[0].name = "renamed".into())?;
+    site.change(|layout| layout.pools[0].name = "retired".into())?;
+    finish(site)
+}
+
+#[test]
+fn backend_is_not_drained_while_idle_connections_may_be_open() -> Result {
+    let mut site = tier()?;
+    site.connect(0, 150, Habit::Idle);
+    site.change(|layout| layout.pools[0].draining = [1].into())?;
+    site.run_for(20)?;
+    assert_eq!(site.phase(0, 1), Some(BackendPhase::Draining));
+    site.wait(5 * HOUR)?;
+    assert_eq!(site.phase(0, 1), Some(BackendPhase::Draining), "keepalives show the connections");
+
+    for connection in std::mem::take(&mut site.connections) {
+        assert_eq!(site.send(connection.flow, Segment::Fin), Outcome::Reached(connection.server));
+    }
+    site.run_for(20)?;
+    assert_eq!(site.phase(0, 1), Some(BackendPhase::Drained));
+    Ok(())
+}
+
+#[test]
+fn last_node_serves_without_its_agent() -> Result {
+    let mut site = start(Kind::Tier, 2, 3, |layout| {
+        let stateful = layout.add_service(0, Protocol::Tcp);
+        layout.services[stateful].is_stateful = true;
+    })?;
+    site.kill_agent(1);
+    for health in [Health::Dead, Health::Up] {
+        site.set_health(3, health);
+        site.settle()?;
+    }
+    site.connect(0, 50, Habit::Busy);
+    site.run_for(1)?;
+    site.kill_node(2);
+    site.run_for(3)?;
+    assert_eq!(servers_of(&mut site, 0), [1, 2, 3]);
+    assert_eq!(servers_of(&mut site, 1), [1, 2, 3]);
+    site.settle()?;
+    finish(site)
+}
+
+/// The agent's probes make both ends send these segments. They need a kernel, so a cluster test covers them.
+#[test]
+fn resets_reach_both_ends_of_a_fenced_connection() -> Result {
+    let mut site = start(Kind::Database, 3, 2, |_| {})?;
+    let flow = site.new_flow(0);
+    assert_eq!(site.open(flow, Habit::Idle), Some(1));
+    site.set_health(1, Health::FailsProbe);
+    site.settle()?;
+    assert_eq!(site.send(flow, Segment::Ack), Outcome::Rejected);
+    assert_eq!(site.send(flow, Segment::Rst), Outcome::Reached(1));
+    assert_eq!(site.send(flow, Segment::Ack), Outcome::Rejected);
+    Ok(())
+}
+
+#[test]
+fn primary_stays_as_long_as_its_probe_allows() -> Result {
+    let probe = "probe = { kind = 'tcp', port = 5432, interval = '500ms', fall = 20 }";
+    let mut site = start(Kind::Database, 3, 2, |layout| layout.pools[0].settings = probe)?;
+    for (seconds, primary) in [(2, 1), (9, 1), (12, 2)] {
+        site.set_health(1, Health::Dead);
+        site.run_for(seconds)?;
+        site.set_health(1, Health::Up);
+        site.settle()?;
+        assert_eq!(servers_of(&mut site, 0), [primary], "after {seconds} s");
+    }
+    site.set_health(2, Health::FailsProbe);
+    site.run_for(2)?;
+    assert_eq!(servers_of(&mut site, 0), [1], "the probe has used up its own patience");
+    Ok(())
+}
+
+#[test]
+fn closed_port_moves_no_flow_of_the_33rd_service() -> Result {
+    let mut site = start(Kind::Tier, 1, 3, |layout| {
+        let other = layout.add_pool([7]);
+        for service in 1..=32 {
+            layout.add_service(if service == 32 { 0 } else { other }, Protocol::Udp);
+        }
+    })?;
+    site.set_health(3, Health::Closed(32));
+    site.settle()?;
+    assert!(site.connect(32, 60, Habit::Busy).contains(&1));
+    site.set_health(1, Health::Closed(0));
+    site.settle()?;
+    assert_eq!(servers_of(&mut site, 0), [2, 3]);
+    assert_eq!(servers_of(&mut site, 32), [1, 2]);
+    finish(site)
+}
+
+#[test]
+fn idle_connections_survive_the_return_of_a_backend() -> Result {
+    for is_stateful in [false, true] {
+        let mut site = start(Kind::Tier, 3, 3, |layout| layout.services[0].is_stateful = is_stateful)?;
+        site.set_health(3, Health::Dead);
+        site.settle()?;
+        site.wait(600)?;
+        assert_eq!(site.connect(0, 200, Habit::Idle).len(), 200);
+        site.set_health(3, Health::Up);
+        site.settle()?;
+        assert_eq!(servers_of(&mut site, 0), [1, 2, 3]);
+        site.wait(5 * HOUR)?;
+        finish(site)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn moved_service_is_stateless_again_after_its_last_old_connection() -> Result {
+    let mut site = start(Kind::Tier, 3, 2, |layout| _ = layout.add_service(0, Protocol::Tcp))?;
+    site.connect(0, 8, Habit::Busy);
+    site.change(|layout| {
+        let pool = layout.add_pool([3]);
+        layout.services.iter_mut().for_each(|service| service.pool = pool);
+    })?;
+    assert_eq!(site.overridden_services(), 2);
+    site.wait(3 * HOUR)?;
+    assert_eq!(site.overridden_services(), 1, "only one service has old connections");
+
+    for connection in std::mem::take(&mut site.connections) {
+        site.send(connection.flow, Segment::Fin);
+    }
+    assert_eq!(site.connect(0, 40, Habit::Idle), [3; 40]);
+    site.wait(3 * HOUR)?;
+    assert_eq!(site.overridden_services(), 0);
+    finish(site)
+}
