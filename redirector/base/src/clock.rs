@@ -1,4 +1,4 @@
-//! The monotonic clock, which XDP uses too.
+//! The monotonic clock, which XDP uses too. It does not advance while the host is suspended.
 
 use std::ops::{Add, AddAssign, Sub};
 use std::time::Duration;
@@ -8,7 +8,7 @@ use rustix::time::{ClockId, Timespec, clock_gettime};
 
 /// A point in time by the monotonic clock. A span of time is a [`Duration`].
 ///
-/// Unlike [`std::time::Instant`], it can be compared with times in the maps, and a simulation can make one up. All
+/// Unlike [`std::time::Instant`], it can be compared with times in BPF maps, and a simulation can make one up. All
 /// arithmetic saturates: an earlier time minus a later one is zero.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Time(Duration);
@@ -22,7 +22,7 @@ impl Time {
         Self::from_nanos(now())
     }
 
-    /// Converts a time from a map.
+    /// Converts a timestamp from a BPF map: nanoseconds since the boot.
     pub const fn from_nanos(nanos: u64) -> Self {
         Self(Duration::from_nanos(nanos))
     }
@@ -37,7 +37,7 @@ impl Time {
         Self(Duration::from_secs(seconds))
     }
 
-    /// Converts the time for a map.
+    /// Returns the nanoseconds since the boot, as BPF maps store them.
     pub const fn as_nanos(self) -> u64 {
         self.0.as_nanos() as u64
     }
@@ -83,7 +83,7 @@ impl Sub for Time {
     }
 }
 
-/// Returns the time in nanoseconds, for code that computes with the words of maps. Other code uses [`Time`].
+/// Returns the time in nanoseconds, for code that computes with raw timestamps of BPF maps. Other code uses [`Time`].
 pub fn now() -> u64 {
     let time = clock_gettime(ClockId::Monotonic);
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64

@@ -37,6 +37,10 @@ pub fn read_regular(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
 }
 
 /// Replaces a file atomically: readers see either the old content or the new one, also after a crash.
+///
+/// # Errors
+/// The temporary file cannot be written or renamed: the old content stays. Or the directory cannot be synced: the new
+/// content is in place, but may not survive a crash.
 pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let next = next_file(path)?;
     let written = write_new(&next, content, mode).and_then(|()| fs::rename(&next, path));
@@ -83,6 +87,9 @@ fn write_new(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
 }
 
 /// Returns a line with the version of the format, the CRC-32C of the JSON in hex, and the JSON.
+///
+/// # Errors
+/// The value cannot be serialized as JSON.
 pub fn seal(format: &str, value: &impl Serialize) -> io::Result<String> {
     let json = serde_json::to_string(value)?;
     Ok(format!("{format} {:08x} {json}\n", crc32c::crc32c(json.as_bytes())))

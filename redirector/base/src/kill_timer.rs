@@ -14,6 +14,9 @@ pub struct KillTimer(libc::timer_t);
 
 impl KillTimer {
     /// Creates a timer without a deadline.
+    ///
+    /// # Errors
+    /// The kernel cannot allocate another timer.
     pub fn new() -> io::Result<Self> {
         let mut timer = ptr::null_mut();
         // SAFETY: all bytes zero is a valid `sigevent`, and both pointers are valid for the call.
@@ -26,6 +29,9 @@ impl KillTimer {
     }
 
     /// Replaces the deadline. One in the past ends the process at once.
+    ///
+    /// # Errors
+    /// The kernel rejects the deadline as out of range.
     pub fn set(&self, deadline: Option<Time>) -> io::Result<()> {
         let at = deadline.map_or(Duration::ZERO, |deadline| {
             // A delay between reading the two clocks only makes the deadline earlier.

@@ -20,11 +20,17 @@ pub struct CpuTime {
 
 impl CpuTime {
     /// Reads the sum of all CPUs.
+    ///
+    /// # Errors
+    /// `/proc/stat` cannot be read or parsed.
     pub fn now() -> io::Result<Self> {
         Ok(Self::of(&KernelStats::current().map_err(io::Error::other)?.total))
     }
 
     /// Reads the time of each CPU that is online.
+    ///
+    /// # Errors
+    /// `/proc/stat` cannot be read or parsed.
     pub fn per_cpu() -> io::Result<Vec<Self>> {
         Ok(KernelStats::current().map_err(io::Error::other)?.cpu_time.iter().map(Self::of).collect())
     }
@@ -79,6 +85,9 @@ pub fn memory_pressure() -> Option<f64> {
 }
 
 /// Returns the mount points of BPF file systems.
+///
+/// # Errors
+/// The list of mounts in `/proc` cannot be read or parsed.
 pub fn bpf_mounts() -> io::Result<Vec<String>> {
     let mounts = procfs::mounts().map_err(io::Error::other)?;
     Ok(mounts.into_iter().filter(|mount| mount.fs_vfstype == "bpf").map(|mount| mount.fs_file).collect())

@@ -7,6 +7,9 @@ use rustix::mm::{MlockAllFlags, mlockall};
 /// Gives this thread real-time priority and locks the process's memory, so that it is not paged out.
 ///
 /// Threads and processes that it starts have the normal priority.
+///
+/// # Errors
+/// This process may not use real-time priority, or may not lock its memory. In the second case, the priority stays.
 pub fn be_real_time() -> io::Result<()> {
     const PRIORITY: i32 = 50;
     set_scheduler(libc::SCHED_FIFO | libc::SCHED_RESET_ON_FORK, PRIORITY)?;
@@ -14,6 +17,9 @@ pub fn be_real_time() -> io::Result<()> {
 }
 
 /// Gives this thread a real-time priority (`SCHED_FIFO`) from 1 to 99.
+///
+/// # Errors
+/// The priority is out of range, or this process may not use it.
 pub fn set_priority(priority: i32) -> io::Result<()> {
     set_scheduler(libc::SCHED_FIFO, priority)
 }

@@ -23,6 +23,9 @@ pub struct Sandbox {
 
 impl Sandbox {
     /// Creates an empty one.
+    ///
+    /// # Errors
+    /// Its thread, its namespaces or its init process cannot be created, for example without `CAP_SYS_ADMIN`.
     pub fn new() -> io::Result<Self> {
         let ((commands, waiting), (started, children)) = (channel::<Command>(), channel());
         // Namespaces belong to a thread, so one thread starts all processes.
@@ -38,6 +41,9 @@ impl Sandbox {
     }
 
     /// Starts a command in it. The caller must wait for the child.
+    ///
+    /// # Errors
+    /// The command cannot be started, or the sandbox has ended.
     pub fn spawn(&self, command: Command) -> io::Result<Child> {
         self.commands.send(command).map_err(|_| io::Error::other("the thread of the sandbox has ended"))?;
         self.children.recv().map_err(io::Error::other)?

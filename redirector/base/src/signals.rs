@@ -29,7 +29,7 @@ impl ProcessSignals {
     /// Handles signals from now on.
     ///
     /// # Errors
-    /// The system's, or that there is no runtime.
+    /// A signal handler cannot be installed.
     pub fn listen() -> io::Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use sd_notify::NotifyState;
 
-/// Least time between two keepalives. Each one wakes systemd.
+/// Minimum time between two keepalives. Each one wakes systemd.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Reports that this process takes requests. `systemctl start` returns then.
+/// Reports that this process accepts requests. `systemctl start` returns then.
 pub fn ready() {
     notify(NotifyState::Ready);
 }

@@ -56,6 +56,9 @@ pub struct Link(OwnedFd);
 
 impl Link {
     /// Attaches a program to the interface with this index.
+    ///
+    /// # Errors
+    /// The interface does not exist, already has an XDP program, or its driver rejects this mode or program.
     pub fn attach(program: BorrowedFd<'_>, index: u32, mode: Mode) -> io::Result<Self> {
         let mut attributes = [program.as_raw_fd() as u32, index, BPF_XDP, mode.flag()];
         // SAFETY: the attributes point to nothing, and the command returns a file descriptor.
@@ -65,7 +68,7 @@ impl Link {
     /// Opens a pinned link.
     ///
     /// # Errors
-    /// The kernel's.
+    /// Nothing is pinned at this path, or this process may not open it.
     pub fn open(pin: &Path) -> io::Result<Self> {
         let path = CString::new(pin.as_os_str().as_bytes())?;
         let mut attributes = [path.as_ptr() as u64, 0];
@@ -74,6 +77,9 @@ impl Link {
     }
 
     /// Pins it, so that the program stays attached when this process ends.
+    ///
+    /// # Errors
+    /// The path exists, or is not in a writable directory of a BPF file system.
     pub fn pin(&self, pin: &Path) -> io::Result<()> {
         #[repr(C)]
         struct Attributes {
@@ -88,6 +94,9 @@ impl Link {
     }
 
     /// Replaces its program; no packet passes in between.
+    ///
+    /// # Errors
+    /// The link is detached, the program has another type, or the driver rejects the program.
     pub fn replace(&self, program: BorrowedFd<'_>) -> io::Result<()> {
         let mut attributes = [self.fd(), program.as_raw_fd() as u32, 0, 0];
         // SAFETY: the attributes point to nothing.
@@ -98,18 +107,24 @@ impl Link {
     /// little later.
     ///
     /// # Errors
-    /// The kernel's.
+    /// The kernel rejects the command, for example since the pinned object was not a BPF link.
     pub fn detach(&self) -> io::Result<()> {
         // SAFETY: the attributes point to nothing.
         unsafe { bpf(LINK_DETACH, &mut [self.fd()]) }.map(drop)
     }
 
     /// The index of its interface; `None`: the interface is gone, or the program was detached.
+    ///
+    /// # Errors
+    /// The kernel rejects the request for the link's information.
     pub fn interface(&self) -> io::Result<Option<u32>> {
         Ok(Some(self.info()?[4]).filter(|&index| index != 0))
     }
 
     /// The kernel's id of its program.
+    ///
+    /// # Errors
+    /// The kernel rejects the request for the link's information.
     pub fn program(&self) -> io::Result<u32> {
         Ok(self.info()?[2])
     }
@@ -136,12 +151,18 @@ impl Link {
 }
 
 /// Loads a program that passes everything. It has two instructions and no map, so it needs no BPF object.
+///
+/// # Errors
+/// This process may not load XDP programs, or the kernel lacks multi-buffer XDP.
 pub fn passing_program() -> io::Result<OwnedFd> {
     // r0 = XDP_PASS; exit
     load_program(*b"redirector_pass\0", &[0x0000_0002_0000_00b7, 0x95])
 }
 
 /// Loads an XDP program without maps. Its name is filled up with NUL.
+///
+/// # Errors
+/// As [`passing_program`], or the kernel rejects the name or the instructions.
 pub fn load_program(name: [u8; 16], instructions: &[u64]) -> io::Result<OwnedFd> {
     /// The head of `union bpf_attr` for this command.
     #[repr(C)]

@@ -79,7 +79,7 @@ impl Breaker {
     /// Asks for permission to make a call.
     ///
     /// # Errors
-    /// [`Open`]: the call is not allowed.
+    /// The breaker is open, or half open with a trial call under way. The error says when to try again.
     pub fn acquire(&self) -> Result<Permit<'_>, Open> {
         let (answer, now) = self.change(|machine, now| (machine.ask(now), now));
         match answer {
@@ -91,7 +91,7 @@ impl Breaker {
     /// Makes a call if it is allowed, and reports its result.
     ///
     /// # Errors
-    /// The call's error, or [`Open`].
+    /// The call fails, or the breaker does not allow it. In the second case, the error wraps [`Open`].
     pub fn call<T>(&self, call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         let permit = self.acquire().map_err(io::Error::other)?;
         let result = call();

@@ -196,7 +196,7 @@ impl BreakerStateMachine {
     /// Asks for permission to make a call.
     ///
     /// # Errors
-    /// [`CircuitOpen`]: the call is not allowed.
+    /// The breaker is open, or half open with a trial call under way. The error says when to try again.
     pub fn ask(&mut self, now: Time) -> Result<CallToken, CircuitOpen> {
         self.look(now);
         if matches!(self.position, Position::Open { until } if now >= until) {
@@ -243,6 +243,7 @@ impl BreakerStateMachine {
     /// Reports that a call's result will never be known. If it was the trial, the next caller makes another one.
     pub fn abandoned(&mut self, leave: CallToken, now: Time) {
         self.look(now);
+        // A call from before the last transition must not end the current trial, or two trials would run at once.
         if leave.generation != self.generation {
             return;
         }

@@ -389,7 +389,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    /// Unless the breaker is closed, at most one call is both unanswered and within its timeout. And the breaker always
+    /// Unless the breaker is closed, at most one call is both pending and within its timeout. And the breaker always
     /// allows a call in the end.
     #[test]
     fn one_trial_at_a_time_and_never_stuck(steps in proptest::collection::vec(step(), 1..200)) {

@@ -11,7 +11,7 @@ pub struct Fact {
     pub subjects: Vec<String>,
     /// Names of the services that depend on them. Only suspicions have them.
     pub services: Vec<String>,
-    /// Time from their last sign of life until the event.
+    /// Time from when they were last seen alive until the event.
     pub silent_ms: u64,
     /// Time from the change until the event. The kernel timer suspects a peer before the agent learns of it.
     pub delay_ms: u64,
@@ -36,9 +36,9 @@ pub enum FactKind {
     NodeBack,
     /// This node holds a VIP.
     VipAcquired,
-    /// The holder of a VIP does not answer for it, so this node stands in.
+    /// The holder of a VIP does not answer for it, so this node is its temporary holder.
     VipSilent,
-    /// This node no longer stands in.
+    /// This node is no longer the temporary holder.
     VipBack,
     /// This node has no working path to a backend.
     BackendSuspected,
@@ -50,16 +50,16 @@ pub enum FactKind {
     ServiceDown,
     /// A service has a backend again, or was removed.
     ServiceBack,
-    /// This node reaches no majority of the voters.
+    /// This node cannot reach a quorum.
     MajorityLost,
     /// It reaches one again.
     MajorityBack,
     /// Any one node may fail again.
     Redundant,
-    /// This node falls silent for a drill.
+    /// This node makes itself unreachable for a drill.
     DrillStarted,
     /// It has dropped the last packet of a client in that drill.
     DrillLoss,
-    /// Its silence is over.
+    /// The drill is over, and this node is reachable again.
     DrillEnded,
 }

@@ -50,7 +50,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 pub enum Kind {
     /// The agent started or ended.
     Agent,
-    /// An operator changed the cluster, or a new configuration is in force.
+    /// An operator changed the cluster, or a new configuration was applied.
     Change,
     /// A peer became suspect, or alive again.
     Peer,
@@ -62,7 +62,7 @@ pub enum Kind {
     Takeover,
     /// This node's Raft role changed.
     Role,
-    /// The cluster lost its majority, or has one again.
+    /// The cluster lost its quorum, or has one again.
     Consensus,
     /// Failure detection was paused or resumed.
     DetectionPaused,

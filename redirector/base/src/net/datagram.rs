@@ -55,6 +55,9 @@ pub struct Arrival {
 }
 
 /// Makes the kernel report all fields of an [`Arrival`].
+///
+/// # Errors
+/// The descriptor is not an IP socket.
 pub fn report_arrivals(socket: impl AsFd) -> io::Result<()> {
     let (level, options) = match SockRef::from(&socket).local_addr()?.is_ipv6() {
         true => (libc::IPPROTO_IPV6, [libc::IPV6_RECVPKTINFO, libc::IPV6_RECVHOPLIMIT]),
@@ -64,6 +67,9 @@ pub fn report_arrivals(socket: impl AsFd) -> io::Result<()> {
 }
 
 /// Receives a datagram, cut to the length of the buffer. It allocates nothing.
+///
+/// # Errors
+/// No datagram arrives in time (`WouldBlock`), a signal interrupts the call, or the socket has a pending error.
 pub fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<Arrival> {
     let mut control = [0u8; CONTROL_BYTES];
     let mut part = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
@@ -111,6 +117,9 @@ fn read_control_message<'a>(messages: &'a [u8], arrival: &mut Arrival) -> Option
 }
 
 /// Sends a datagram from one of this host's addresses, over an IPv6 socket. Routes select the interface.
+///
+/// # Errors
+/// The kernel rejects the source address, has no route to the destination, or cannot queue the datagram.
 pub fn send_from(socket: &UdpSocket, bytes: &[u8], source: Ipv6Addr, to: SocketAddr) -> io::Result<()> {
     let length = size_of::<ControlHeader>() + size_of::<PacketInfo6>();
     let header = ControlHeader { length, level: libc::IPPROTO_IPV6, kind: libc::IPV6_PKTINFO };

@@ -24,21 +24,21 @@ const FEATURE_NAMES: u32 = 4;
 /// Bytes of a name. It ends with NUL unless it uses all of them.
 const NAME_BYTES: usize = 32;
 
-/// Upper limit for the names in a set: cards have a few dozen statistics per queue.
+/// Upper limit for the names in a set: NICs have a few dozen statistics per queue.
 const NAMES_MAX: usize = 1 << 16;
 
 /// Settings that are off if they are 0, with the commands that read them.
 #[derive(Clone, Copy)]
 pub enum Switch {
-    /// The card checks the checksums of received packets.
+    /// The NIC checks the checksums of received packets.
     RxChecksum = 0x14,
-    /// The card computes the checksums of sent packets.
+    /// The NIC computes the checksums of sent packets.
     TxChecksum = 0x16,
-    /// The card splits large TCP segments (TSO).
+    /// The NIC splits large TCP segments (TSO).
     TcpSegmentation = 0x1e,
     /// The kernel splits large packets just before the driver (GSO).
     GenericSegmentation = 0x23,
-    /// The card merges received packets (LRO), or handles VLAN tags, or hashes and filters flows.
+    /// The NIC merges received packets (LRO), or handles VLAN tags, or hashes and filters flows.
     Flags = 0x25,
     /// The kernel merges received packets (GRO).
     GenericReceive = 0x2b,
@@ -51,7 +51,10 @@ pub struct Ethtool {
 }
 
 impl Ethtool {
-    /// Opens an interface by its name. Fails if the name is too long.
+    /// Opens an interface by its name.
+    ///
+    /// # Errors
+    /// The name is too long, or no socket can be opened. A missing interface is reported only by later calls.
     pub fn open(name: &str) -> io::Result<Self> {
         interface::request(name)?;
         Ok(Self { socket: UdpSocket::bind("0.0.0.0:0")?, name: name.to_owned() })
@@ -63,6 +66,9 @@ impl Ethtool {
     }
 
     /// Switches a setting off.
+    ///
+    /// # Errors
+    /// The interface does not exist, its driver cannot change the setting, or this process lacks `CAP_NET_ADMIN`.
     pub fn switch_off(&self, switch: Switch) -> io::Result<()> {
         // The command that writes a setting follows the one that reads it.
         self.call(&mut [switch as u32 + 1, 0])
@@ -88,6 +94,9 @@ impl Ethtool {
     }
 
     /// Returns the features of the interface, such as its offloads.
+    ///
+    /// # Errors
+    /// The interface does not exist, or the kernel rejects the ethtool request.
     pub fn features(&self) -> io::Result<Features> {
         let names = self.names(FEATURE_NAMES)?;
         // struct ethtool_gfeatures: the command, how many blocks of 32 features, then four words for each block.
@@ -100,6 +109,9 @@ impl Ethtool {
     }
 
     /// Returns the driver's own statistics, as `ethtool -S` shows them.
+    ///
+    /// # Errors
+    /// The interface does not exist, or the kernel rejects the ethtool request.
     pub fn statistics(&self) -> io::Result<Vec<(String, u64)>> {
         let names = self.names(STATISTIC_NAMES)?;
         if names.is_empty() {
@@ -137,6 +149,9 @@ impl Ethtool {
     }
 
     /// Requests to switch a feature on or off. [`Ethtool::features`] shows whether the driver did it.
+    ///
+    /// # Errors
+    /// `features` has no such name (`NotFound`), the interface does not exist, or this process lacks `CAP_NET_ADMIN`.
     pub fn set_feature(&self, features: &Features, name: &str, on: bool) -> io::Result<()> {
         let Some(position) = features.position(name) else { return Err(io::ErrorKind::NotFound.into()) };
         // struct ethtool_sfeatures: the command, the number of blocks, then for each block a mask and the new values.
@@ -149,6 +164,9 @@ impl Ethtool {
     }
 
     /// Sets the MTU. This ioctl is older than ethtool.
+    ///
+    /// # Errors
+    /// The interface does not exist, its driver rejects the MTU, or this process lacks `CAP_NET_ADMIN`.
     pub fn set_mtu(&self, mtu: u32) -> io::Result<()> {
         let mut request = interface::request(&self.name)?;
         request.ifr_ifru.ifru_mtu = mtu as libc::c_int;

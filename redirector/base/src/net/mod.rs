@@ -1,4 +1,4 @@
-//! Sockets and packets below TCP and UDP, and settings of network cards.
+//! Sockets and packets below TCP and UDP, and settings of NICs.
 
 pub mod arp_nd;
 pub mod datagram;

@@ -19,7 +19,7 @@ pub struct IpPacket<'a> {
 }
 
 impl<'a> IpPacket<'a> {
-    /// Reads a packet from its IP header on. Returns `None` if the header is damaged. The payload may be cut off, as
+    /// Reads a packet from its IP header on. Returns `None` if the header is damaged. The payload may be truncated, as
     /// in the quote of an ICMP error.
     pub fn read(packet: &'a [u8]) -> Option<Self> {
         match packet.first()? >> 4 {

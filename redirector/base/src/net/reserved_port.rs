@@ -1,5 +1,5 @@
-//! Ports from which checks are sent. The kernel must neither use them for something else nor answer what arrives there:
-//! it would reset the connections that it did not open, and its resets would go to any backend.
+//! Ports from which checks are sent. The kernel must neither use them for something else nor respond to what arrives
+//! there: it would reset the connections that it did not open, and its resets would go to any backend.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -12,7 +12,7 @@ const ATTEMPTS: usize = 16;
 /// Number of ports in a block. It is a power of two.
 pub const BLOCK: u16 = 16;
 
-/// A TCP and a UDP socket at each port of a block. Their filters drop everything, so the kernel never answers.
+/// A TCP and a UDP socket at each port of a block. Their filters drop everything, so the kernel never responds.
 #[derive(Debug)]
 pub struct ReservedPorts {
     /// The first port, a multiple of [`BLOCK`].
@@ -21,7 +21,11 @@ pub struct ReservedPorts {
 }
 
 impl ReservedPorts {
-    /// Reserves ports near one that the kernel chooses. They are a secret: nobody else can send valid answers without them.
+    /// Reserves ports near one that the kernel chooses. They are a secret: nobody else can send valid responses without
+    /// them.
+    ///
+    /// # Errors
+    /// No attempt could bind a whole block of ports. The error is that of the last attempt.
     pub fn reserve() -> io::Result<Self> {
         // Without IPv6 on this host, there are only IPv4 services.
         let any = [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()];
@@ -45,7 +49,10 @@ impl ReservedPorts {
     }
 }
 
-/// Opens a socket that drops everything. It keeps its port from other uses, and the kernel from answers.
+/// Opens a socket that drops everything. It keeps its port from other uses, and the kernel from responding.
+///
+/// # Errors
+/// The socket cannot be opened or bound, for example since the port is in use.
 pub fn mute(kind: Type, address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind, None)?;
     if address.is_ipv6() {

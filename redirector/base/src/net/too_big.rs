@@ -45,6 +45,9 @@ pub struct TooBigListener([Socket; 2]);
 
 impl TooBigListener {
     /// Opens the sockets in this thread's network namespace.
+    ///
+    /// # Errors
+    /// This process lacks `CAP_NET_RAW`, or has run out of file descriptors.
     pub fn open() -> io::Result<Self> {
         // Routers put no options and no extension headers before these errors.
         let v4 = open(libc::ETH_P_IP, (9, ICMP), (20, KIND_V4))?;

@@ -1,4 +1,4 @@
-//! Finds out whether packets arrive with checksums that their sender has left to a card.
+//! Finds out whether packets arrive with checksums that their sender has left to a NIC.
 
 use std::io::{self, Read as _};
 
@@ -22,6 +22,9 @@ pub struct ChecksumSampler([Socket; 2]);
 
 impl ChecksumSampler {
     /// Opens the sockets of the interface with this index.
+    ///
+    /// # Errors
+    /// The interface does not exist, or this process lacks `CAP_NET_RAW`.
     pub fn open(interface: u32) -> io::Result<Self> {
         let open = |ethertype| {
             let socket = packet_socket::open_bound(interface, ethertype, &[])?;

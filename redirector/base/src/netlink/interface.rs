@@ -73,11 +73,14 @@ pub enum AttachedMode {
     Native,
     /// In the kernel's stack.
     Generic,
-    /// On the card.
+    /// On the NIC.
     Hardware,
 }
 
 /// Returns all interfaces of this network namespace.
+///
+/// # Errors
+/// The netlink socket fails, the kernel rejects the dump, or its tables change during every attempt to read them.
 pub async fn interfaces() -> Result<Vec<Interface>, Error> {
     let mut connection = Connection::open(NETLINK_ROUTE, &[])?;
     let mut links = LinkMessage::default();
@@ -94,7 +97,10 @@ pub async fn interfaces() -> Result<Vec<Interface>, Error> {
     Ok(interfaces)
 }
 
-/// Returns the interface of this name. If it does not exist, the error lists similar names.
+/// Returns the interface of this name.
+///
+/// # Errors
+/// [`Error::NoInterface`], with similar names, if it does not exist. Otherwise as [`interfaces`].
 pub async fn interface(name: &str) -> Result<Interface, Error> {
     let mut all = interfaces().await?;
     match all.iter().position(|interface| interface.name == name) {

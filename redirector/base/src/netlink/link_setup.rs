@@ -12,6 +12,10 @@ use super::connection::execute;
 use super::wire::{self, Request};
 
 /// Switches an interface on, with this MTU.
+///
+/// # Errors
+/// The netlink socket fails, or the kernel rejects the change, for example since the interface is gone or the MTU is
+/// out of range.
 pub async fn start_interface(index: u32, mtu: u32) -> Result<(), Error> {
     let mut link = LinkMessage::default();
     link.header.index = index;
@@ -21,6 +25,10 @@ pub async fn start_interface(index: u32, mtu: u32) -> Result<(), Error> {
 }
 
 /// Adds an address to an interface, and routes everything of its family there. Existing entries stay.
+///
+/// # Errors
+/// The netlink socket fails, or the kernel rejects the address or the route. If only the route fails, the address
+/// stays.
 pub async fn add_address(index: u32, address: IpAddr) -> Result<(), Error> {
     let mut own = AddressMessage::default();
     own.header.family = wire::family(address);

@@ -14,9 +14,9 @@ use super::wire::{Message, Request};
 pub struct Received {
     /// Packets that the driver received.
     pub packets: u64,
-    /// Packets that the card had no buffer for (`rx_missed_errors`). Not included in `packets`.
+    /// Packets that the NIC had no buffer for (`rx_missed_errors`). Not included in `packets`.
     pub missed: u64,
-    /// Packets lost to overruns of the card's queues (`rx_fifo_errors`). Some drivers count them in `missed` too.
+    /// Packets lost to overruns of the NIC's queues (`rx_fifo_errors`). Some drivers count them in `missed` too.
     pub overruns: u64,
     /// Received packets that were dropped before any program saw them, or that no protocol handled (`rx_dropped`). Some
     /// drivers include packets dropped by XDP.
@@ -24,6 +24,9 @@ pub struct Received {
 }
 
 /// Returns the receive counters by interface index. Interfaces that do not exist are left out.
+///
+/// # Errors
+/// The netlink socket fails, or the kernel rejects the request for an interface that exists.
 pub async fn received(indices: &[u32]) -> Result<Vec<(u32, Received)>, Error> {
     let mut connection = Connection::open(NETLINK_ROUTE, &[])?;
     let mut all = Vec::with_capacity(indices.len());

@@ -37,6 +37,10 @@ impl LocalPrefix {
     }
 
     /// Adds the address or route.
+    ///
+    /// # Errors
+    /// The netlink socket fails, or the kernel rejects the change, for example since this process lacks
+    /// `CAP_NET_ADMIN`.
     pub fn add(&self) -> Result<(), Error> {
         let request = match self.is_single() {
             true => Request::put("add an address to lo", RouteNetlinkMessage::NewAddress(self.as_address())),
@@ -46,6 +50,10 @@ impl LocalPrefix {
     }
 
     /// Removes the address or route.
+    ///
+    /// # Errors
+    /// The netlink socket fails, or the kernel rejects the change, for example since the address or route does not
+    /// exist.
     pub fn remove(&self) -> Result<(), Error> {
         let request = match self.is_single() {
             true => Request::new("remove an address from lo", RouteNetlinkMessage::DelAddress(self.as_address())),
@@ -86,6 +94,9 @@ fn full_length(address: IpAddr) -> u8 {
 }
 
 /// Returns the addresses on `lo`, each as a single address.
+///
+/// # Errors
+/// The netlink socket fails, the kernel rejects the dump, or its tables change during every attempt to read them.
 pub fn addresses() -> Result<Vec<LocalPrefix>, Error> {
     let request = Request::dump("list addresses", RouteNetlinkMessage::GetAddress(AddressMessage::default()));
     query_blocking(&request, |message| {
@@ -98,6 +109,9 @@ pub fn addresses() -> Result<Vec<LocalPrefix>, Error> {
 }
 
 /// Returns the local routes of more than one address.
+///
+/// # Errors
+/// The netlink socket fails, the kernel rejects the dump, or its tables change during every attempt to read them.
 pub fn routes() -> Result<Vec<LocalPrefix>, Error> {
     let local = |message: Message<'_>| {
         let (header, attributes) = message.split(RouteHeader::parse)?;

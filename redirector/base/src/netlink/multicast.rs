@@ -23,6 +23,10 @@ const GROUP_BITS: u128 = 0xff_ffff;
 
 /// Keeps interfaces, by their indices, in the groups of exactly these addresses. An interface leaves its groups when it goes
 /// down: call again when it is back. This blocks, but not for long.
+///
+/// # Errors
+/// The netlink socket fails, or the kernel rejects the change, for example since an interface is gone. Changes before
+/// the failed one stay.
 pub fn keep_groups(addresses: &BTreeSet<(u32, Ipv6Addr)>) -> Result<(), Error> {
     let stand_in = |address: &Ipv6Addr| IpAddr::from(Ipv6Addr::from_bits(PREFIX | address.to_bits() & GROUP_BITS));
     let wanted: BTreeSet<(u32, IpAddr)> = addresses.iter().map(|(index, it)| (*index, stand_in(it))).collect();

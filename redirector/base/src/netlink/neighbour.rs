@@ -89,6 +89,9 @@ pub enum Kept {
 
 /// Makes the kernel resolve the neighbour's MAC address and refresh it, also without traffic and without the agent. An
 /// interface loses its entries when it goes down or loses its carrier: call again when it is back.
+///
+/// # Errors
+/// The netlink socket fails, or the kernel rejects the change, for example since the interface is gone.
 pub async fn keep_neighbour(index: u32, address: IpAddr) -> Result<Kept, Error> {
     let mut connection = Connection::open(NETLINK_ROUTE, &[])?;
     let state = find(&mut connection, index, address).await?.map(|neighbour| neighbour.state);
@@ -97,7 +100,7 @@ pub async fn keep_neighbour(index: u32, address: IpAddr) -> Result<Kept, Error> 
     }
     let request = |managed: bool| {
         // Kernels before 5.16 ignore the unknown attribute and only send a request, because of the flag. The kernel may
-        // delete a managed entry when its neighbour does not answer; it then stops refreshing it. `ExtLearned`
+        // delete a managed entry when its neighbour does not respond; it then stops refreshing it. `ExtLearned`
         // protects the entry from that.
         let mut entry = entry(index, address);
         entry.header.flags = NeighbourFlags::Use | NeighbourFlags::ExtLearned;
@@ -119,6 +122,9 @@ pub async fn keep_neighbour(index: u32, address: IpAddr) -> Result<Kept, Error> 
 }
 
 /// Deletes a neighbour entry. A missing entry is no error.
+///
+/// # Errors
+/// The netlink socket fails, or the kernel rejects the change, for example since this process lacks `CAP_NET_ADMIN`.
 pub async fn drop_neighbour(index: u32, address: IpAddr) -> Result<(), Error> {
     let request = Request::new("delete a neighbour entry", RouteNetlinkMessage::DelNeighbour(entry(index, address)));
     match execute(request).await {
@@ -128,6 +134,9 @@ pub async fn drop_neighbour(index: u32, address: IpAddr) -> Result<(), Error> {
 }
 
 /// Returns all neighbour entries of this network namespace, IPv4 and IPv6.
+///
+/// # Errors
+/// The netlink socket fails, the kernel rejects the dump, or its tables change during every attempt to read them.
 pub async fn neighbours() -> Result<Vec<Neighbour>, Error> {
     let mut connection = Connection::open(NETLINK_ROUTE, &[])?;
     let request = Request::dump("list neighbours", RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default()));

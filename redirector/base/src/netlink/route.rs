@@ -38,6 +38,9 @@ enum Route {
 }
 
 /// Returns the routes of this network namespace. This reads all routes, so the agent does not use it.
+///
+/// # Errors
+/// The netlink socket fails, the kernel rejects the dump, or its tables change during every attempt to read them.
 pub async fn routes() -> Result<Routes, Error> {
     let mut connection = Connection::open(NETLINK_ROUTE, &[])?;
     let mut routes = Routes::default();

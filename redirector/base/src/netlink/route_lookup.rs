@@ -36,6 +36,9 @@ pub struct KernelRoute {
 }
 
 /// Returns the route to each destination. `None` if no route leads there, or if the address is this host's.
+///
+/// # Errors
+/// The netlink socket fails. A lookup that the kernel rejects gives `None` instead.
 pub async fn look_up_routes(destinations: &[Destination]) -> Result<Vec<Option<KernelRoute>>, Error> {
     let mut routes = Vec::new();
     if destinations.is_empty() {

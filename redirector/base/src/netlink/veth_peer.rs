@@ -58,6 +58,9 @@ impl VethPeer {
 }
 
 /// Finds the peer of the veth with this index. `None` if there is none, or the kernel does not report it.
+///
+/// # Errors
+/// The interface does not exist, or netlink fails.
 pub async fn far_end(index: u32) -> Result<Option<VethPeer>, Error> {
     let mut connection = Connection::open(NETLINK_ROUTE, &[])?;
     let request = Request::new("show an interface", get_link(index, None));

@@ -43,6 +43,9 @@ pub struct Segment {
 
 impl Segment {
     /// Opens the sockets of an interface with this MAC address.
+    ///
+    /// # Errors
+    /// The interface does not exist, or this process lacks `CAP_NET_RAW`.
     pub fn open(name: &str, mac: Mac) -> io::Result<Self> {
         let index = interface::index(name)?;
         let arp = packet_socket::open_bound(index, libc::ETH_P_ARP, &[])?;
@@ -58,11 +61,17 @@ impl Segment {
     }
 
     /// Sends one frame of the announcement of a VIP.
+    ///
+    /// # Errors
+    /// The frame cannot be sent, for example since the interface is down or gone.
     pub fn announce(&self, vip: IpAddr, frame: usize) -> io::Result<()> {
         packet::announcement(vip, self.mac).get(frame).map_or(Ok(()), |frame| self.send(frame))
     }
 
     /// Asks whether another node answers for a VIP.
+    ///
+    /// # Errors
+    /// The frame cannot be sent, for example since the interface is down or gone.
     pub fn probe(&mut self, vip: IpAddr) -> io::Result<()> {
         self.probes = self.probes.wrapping_add(1);
         self.send(&packet::probe(vip, self.mac, self.probes))
@@ -92,6 +101,10 @@ impl Segment {
 
     /// Joins the solicited-node group of an address. The interface's multicast filter stays open after the agent stops,
     /// because XDP still answers. The membership ends with the agent, unless the kernel keeps it: see `netlink::multicast`.
+    ///
+    /// # Errors
+    /// The kernel rejects the filter entry or the membership, for example since the interface is gone. Joining twice is
+    /// not an error.
     pub fn join(&self, address: Ipv6Addr) -> io::Result<()> {
         let group = packet::solicited_node(address);
         interface::accept_multicast(&self.name, packet::group_mac(group))?;
