@@ -1,4 +1,4 @@
-//! As much of HTTP as the supervisor's answers need.
+//! As much of HTTP as the supervisor's responses need.
 
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
@@ -9,7 +9,7 @@ const HEADERS_MAX: usize = 16;
 #[derive(Debug)]
 pub(crate) struct Connection(BufReader<UnixStream>);
 
-/// What comes before the body of an answer.
+/// What comes before the body of a response.
 pub(crate) struct Head {
     pub(crate) status: u16,
     pub(crate) checksum: Option<u32>,
@@ -31,7 +31,7 @@ impl Connection {
         Ok((head, body))
     }
 
-    /// Returns the body of an answer without an end. With HTTP/1.0, it has no chunks.
+    /// Returns the body of a response without an end. With HTTP/1.0, it has no chunks.
     pub(crate) fn into_stream(mut self, path: &str) -> io::Result<BufReader<UnixStream>> {
         self.0.get_mut().write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
         match self.read_head()?.status {

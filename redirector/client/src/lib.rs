@@ -65,6 +65,9 @@ pub struct Client {
 
 impl Client {
     /// Creates a client of the supervisor that has started this process.
+    ///
+    /// # Errors
+    /// [`Error::NotSupervised`] if [`SOCKET_VARIABLE`] is not set.
     pub fn from_environment() -> Result<Self, Error> {
         std::env::var_os(SOCKET_VARIABLE).map(Self::new).ok_or(Error::NotSupervised)
     }
@@ -75,22 +78,44 @@ impl Client {
     }
 
     /// Makes all changes or none. Only the active instance can.
+    ///
+    /// # Errors
+    /// **A failed call may have committed.** The outcome is unknown after:
+    /// - [`Error::Connection`]: the request or its response was lost.
+    /// - [`Error::Refused`] with status 503: the lease ended before the commit was known to be replicated.
+    ///
+    /// Then the next active instance has either all of the changes or none. Read the sections to find out which.
+    ///
+    /// With these statuses, nothing has changed:
+    /// - 400: a name or a checksum is invalid, or the supervisor runs without `--checkpoints`.
+    /// - 409: this instance is not active.
+    /// - 413: a section, the request, or all sections together are too large.
     pub fn commit(&mut self, changes: &[Change], mode: Mode) -> Result<(), Error> {
         let path = if mode == Mode::Timed { "/commit?mode=timed" } else { "/commit" };
         self.request("POST", path, &serde_json::to_vec(changes).map_err(io::Error::from)?).map(drop)
     }
 
     /// Creates or replaces one section.
+    ///
+    /// # Errors
+    /// As [`Client::commit`]: a failed call may have committed.
     pub fn put(&mut self, name: &str, data: &[u8], mode: Mode) -> Result<(), Error> {
         self.commit(&[Change::put(name, data)], mode)
     }
 
     /// Deletes one section, if it exists.
+    ///
+    /// # Errors
+    /// As [`Client::commit`]: a failed call may have committed.
     pub fn delete(&mut self, name: &str, mode: Mode) -> Result<(), Error> {
         self.commit(&[Change::delete(name)], mode)
     }
 
     /// Returns one section.
+    ///
+    /// # Errors
+    /// The connection fails, or the section does not match its checksum: in the supervisor ([`Error::Refused`] with
+    /// status 500), or on arrival ([`Error::Damaged`]). A missing section gives `None`.
     pub fn get(&mut self, name: &str) -> Result<Option<Vec<u8>>, Error> {
         let escaped: String = name.bytes().map(|byte| format!("%{byte:02x}")).collect();
         match self.request("GET", &format!("/sections/{escaped}"), &[]) {
@@ -102,6 +127,9 @@ impl Client {
     }
 
     /// Returns all sections, as they were after one commit.
+    ///
+    /// # Errors
+    /// The connection fails, or a section does not match its checksum ([`Error::Damaged`]).
     pub fn sections(&mut self) -> Result<BTreeMap<String, Vec<u8>>, Error> {
         let (_, body) = self.request("GET", "/sections", &[])?;
         let sections: Vec<Change> = serde_json::from_slice(&body).map_err(io::Error::from)?;
@@ -110,6 +138,10 @@ impl Client {
     }
 
     /// Returns the events, without an end. The first one is [`Event::State`].
+    ///
+    /// # Errors
+    /// The supervisor cannot be reached, or rejects the request. An item is an error if its event cannot be read, or
+    /// has a section that does not match its checksum.
     pub fn watch(&self) -> Result<impl Iterator<Item = Result<Event, Error>> + use<>, Error> {
         let lines = Connection::open(&self.socket)?.into_stream("/watch")?.lines();
         Ok(lines.map(|line| {
@@ -122,11 +154,14 @@ impl Client {
     }
 
     /// Confirms that the application has done what [`Event::Promote`] or [`Event::Demote`] asks.
+    ///
+    /// # Errors
+    /// The connection fails, or the event is of another kind ([`Error::Refused`] with status 400).
     pub fn confirm(&mut self, event: &Event) -> Result<(), Error> {
         self.request("POST", "/confirm", &serde_json::to_vec(event).map_err(io::Error::from)?).map(drop)
     }
 
-    /// Returns checksum and body of the answer.
+    /// Returns checksum and body of the response.
     fn request(&mut self, method: &str, path: &str, body: &[u8]) -> Result<(Option<u32>, Vec<u8>), Error> {
         let mut connection = self.connection.take().map_or_else(|| Connection::open(&self.socket), Ok)?;
         let (head, body) = connection.request(method, path, body)?;

@@ -1,4 +1,4 @@
-//! What application and supervisor exchange, as JSON.
+//! The JSON messages between an application and its supervisor.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,10 +6,11 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// When every standby that could be promoted has it, and all commits before it.
+    /// When every standby that could be promoted has this commit, and all commits before it.
     #[default]
     Sync,
-    /// At once. Changes are sent every 100 ms, so a failover may lose the last commits. It never splits one.
+    /// At once. Changes are sent every 100 ms, so a failover may lose the last commits. It never keeps only part of a
+    /// commit.
     Timed,
 }
 
@@ -17,7 +18,7 @@ pub enum Mode {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Change {
-    /// 1 to 255 bytes.
+    /// Name of the section: 1 to 255 bytes.
     pub name: String,
     /// At most 1 MiB; Base64 in JSON. `None` deletes the section.
     #[serde(with = "base64_text")]
@@ -38,13 +39,14 @@ impl Change {
         Self { name: name.to_owned(), data: None, crc32c: None }
     }
 
-    /// Returns whether the data matches the checksum, if there are both.
+    /// Returns whether the data matches the checksum. `true` if either is missing.
     pub fn is_intact(&self) -> bool {
         self.data.as_ref().zip(self.crc32c).is_none_or(|(data, checksum)| crc32c::crc32c(data) == checksum)
     }
 }
 
-/// What a watcher gets. The last changes of the old active instance come before [`Event::Promote`].
+/// An event from [`Client::watch`](crate::Client::watch). The last changes of the old active instance come before
+/// [`Event::Promote`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "lowercase")]
 pub enum Event {
@@ -58,7 +60,7 @@ pub enum Event {
         /// The sections that they have changed.
         changes: Vec<Change>,
     },
-    /// Begin to serve, and then confirm. The service gets traffic after that.
+    /// Begin to serve, and then call [`Client::confirm`](crate::Client::confirm). The service gets traffic after that.
     Promote {
         /// The fencing token. It is greater than that of all earlier active instances.
         token: u64,

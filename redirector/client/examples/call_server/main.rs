@@ -4,8 +4,8 @@
 //! redirector supervise --group calls --hot --checkpoints -- call-server 192.0.2.10:5060
 //! ```
 //!
-//! Each call is a section. The active server commits it before it answers, so the standby knows every call that a phone
-//! knows. With `--no-checkpoints`, it commits nothing: that shows what a failover costs without them.
+//! Each call is a section. The active server commits it before it responds, so the standby knows every call that a
+//! phone knows. With `--no-checkpoints`, it commits nothing: that shows what a failover costs without them.
 
 mod sip;
 
@@ -20,7 +20,7 @@ use sip::Request;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// Ended calls that are remembered. A phone repeats its BYE if the answer is lost, also to the next server.
+/// Ended calls that are remembered. A phone repeats its BYE if the response is lost, also to the next server.
 const ENDED_MAX: usize = 1000;
 
 const TALKING: &[u8] = b"talking";
@@ -105,7 +105,7 @@ fn serve(socket: &UdpSocket, server: &Mutex<Server>, has_checkpoints: bool) -> R
 }
 
 impl Server {
-    /// Returns the status of the answer, and the changes that come before it. `None`: the request gets no answer.
+    /// Returns the status of the response, and the changes that come before it. `None`: the request gets no response.
     fn decide(&self, request: &Request<'_>) -> Option<(&'static str, Vec<Change>)> {
         Some(match (request.method, self.calls.contains_key(request.call_id)) {
             ("INVITE", false) => ("200 OK", vec![Change::put(request.call_id, TALKING)]),
