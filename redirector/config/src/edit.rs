@@ -75,7 +75,8 @@ impl ObjectEdit {
     /// long.
     ///
     /// # Errors
-    /// [`EditError`].
+    /// The object to change is missing, or the one to add exists. A name or field is malformed, or would change a
+    /// node's id. Or the text is not TOML with the expected tables and lists.
     pub fn apply(&self, text: &str) -> Result<String> {
         let Self { kind, name, action } = self;
         let known = part_with(text, *kind, name);

@@ -1,5 +1,6 @@
-//! Reads a text that differs little from the one in force. Large sites change a few of thousands of pools at a time, so
-//! pools whose text is the same as before are not parsed again. Neither are the other tables, if all of them are the same.
+//! Reads a text that differs little from the running configuration. Large sites change a few of thousands of pools at a
+//! time, so pools whose text is the same as before are not parsed again. Neither are the other tables, if all of them
+//! are the same.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -70,12 +70,18 @@ pub use version::ConfigVersion;
 const TEXT_BYTES_MAX: u64 = 64 << 20;
 
 /// Reads and checks the configuration of a node, from its own file and the cluster file beside it.
+///
+/// # Errors
+/// A file cannot be read, is not TOML, or has missing, unknown, invalid or conflicting settings.
 pub fn load(path: &FilePath) -> Result<Config, Diagnostics> {
     ConfigFiles::read(path)?.parse()
 }
 
 /// Reads only `[node]` of a node's own file. Commands need no more to find its agent and its maps. An error in another
 /// table must not keep an operator from looking, and thousands of services in the same file must not delay it.
+///
+/// # Errors
+/// The file cannot be read, or has no valid `[node]`.
 pub fn load_node(path: &FilePath) -> Result<NodeConfig, Diagnostics> {
     let text = text_of(path)?;
     let read = |text: &str| checked(&path.display().to_string(), text, |mut root, _, _| sections::node(&mut root));
@@ -88,6 +94,9 @@ pub fn load_node(path: &FilePath) -> Result<NodeConfig, Diagnostics> {
 
 /// Checks a node's configuration given as text. `name` is the file's name in error messages. Besides `text`, this reads
 /// only the file that `cluster.key_file` names. A relative path starts at the directory of `name`.
+///
+/// # Errors
+/// The text is not TOML, has missing, unknown, invalid or conflicting settings, or names an unusable key file.
 pub fn parse(name: &str, text: &str) -> Result<Config, Diagnostics> {
     checked(name, text, |mut root, notes, is_complete| {
         let config = sections::config(&mut root, FilePath::new(name).parent());
@@ -101,6 +110,9 @@ pub fn parse(name: &str, text: &str) -> Result<Config, Diagnostics> {
 
 /// Reads a node's configuration, or one with the shared tables only, which those of `own` complete. Returns whether it has
 /// only these.
+///
+/// # Errors
+/// As [`merge`] if the text has only shared tables. Otherwise as [`parse()`].
 pub fn parse_any(name: &str, text: &str, own: &Config) -> Result<(Config, bool), Diagnostics> {
     checked(name, text, |mut root, notes, is_complete| {
         let is_shared = !text::OWN.iter().any(|table| root.has(table));
@@ -119,6 +131,9 @@ pub fn parse_any(name: &str, text: &str, own: &Config) -> Result<(Config, bool),
 /// Reads the settings that all nodes share from any node's configuration, and replaces those of `own`: members,
 /// witnesses, VIPs, services, pools, limits, timeouts, replication, shedding and health. Ignores the tables of a single
 /// node in `text`, so it reads no file. Checks the result as a whole.
+///
+/// # Errors
+/// The text is not TOML, or its shared settings are invalid, or conflict with each other or with those of the node.
 pub fn merge(name: &str, text: &str, own: &Config) -> Result<Config, Diagnostics> {
     checked(name, text, |mut root, notes, is_complete| {
         let config = sections::shared(&mut root, own);
@@ -131,6 +146,9 @@ pub fn merge(name: &str, text: &str, own: &Config) -> Result<Config, Diagnostics
 }
 
 /// Reads `[decap]`. A backend's file needs nothing else. It may contain the tables of a node, which are not checked.
+///
+/// # Errors
+/// The file cannot be read, is not TOML, or has no valid `[decap]`.
 pub fn load_decap(path: &FilePath) -> Result<DecapConfig, Diagnostics> {
     parse_decap(&path.display().to_string(), &text_of(path)?)
 }
@@ -145,6 +163,9 @@ pub(crate) fn parse_decap(name: &str, text: &str) -> Result<DecapConfig, Diagnos
 }
 
 /// Reads a check of this host itself, from an inline table with the fields of `[pool.probe]`.
+///
+/// # Errors
+/// The text is not a TOML table, or has missing, unknown or invalid fields.
 pub fn parse_local_probe(name: &str, table: &str) -> Result<Option<ProbeConfig>, Diagnostics> {
     checked(name, &format!("probe = {table}"), |mut root, _, _| {
         let probe = model::probe::local(&mut root);

@@ -100,7 +100,7 @@ impl Objects {
         self.settings.witnesses.iter().any(|witness| witness.id == id)
     }
 
-    /// Returns how long a node may be silent before it is suspect.
+    /// Returns how long a node may be unreachable before it is suspect.
     pub fn heartbeat_timeout(&self) -> Duration {
         self.settings.liveness.heartbeat.timeout()
     }

@@ -22,7 +22,7 @@ const DRAIN: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_
 pub struct PoolHealthConfig {
     /// Timing of the heartbeats to the ends of its paths. `None`: the same as between nodes.
     pub heartbeat: Option<HeartbeatTiming>,
-    /// Consecutive replies after which a silent path is used again.
+    /// Consecutive replies after which a path that timed out is used again.
     pub rise: u32,
     /// Shortest time before a path that is back is used again. It damps flapping paths.
     #[serde(with = "text_form::duration")]
@@ -34,7 +34,7 @@ pub struct PoolHealthConfig {
     pub follow_bfd: bool,
     /// What happens to the established flows of a backend that is down.
     pub on_down: DownAction,
-    /// How long a backend must be silent until [`DownAction::Auto`] resets its connections.
+    /// How long a backend must be unreachable until [`DownAction::Auto`] resets its connections.
     #[serde(with = "text_form::duration")]
     pub reset_after: Duration,
     /// When the services are checked through the paths. `None`: never.
@@ -71,12 +71,12 @@ impl ServiceCheckTiming {
     /// Greatest number of checks that a node sends per second.
     const MAX_PER_SECOND: f64 = 5000.0;
 
-    /// Returns the time for an answer. A failed check is repeated then.
+    /// Returns the response timeout. A failed check is repeated then.
     pub fn retry(&self) -> Duration {
         self.interval.min(Duration::from_millis(150))
     }
 
-    /// Returns the shortest and the longest time after which a backend without an answer is noticed.
+    /// Returns the shortest and the longest time after which an unreachable backend is noticed.
     pub fn detection_time(&self) -> (Duration, Duration) {
         let checks = self.retry() * self.fall;
         (checks, self.interval + checks)
@@ -103,7 +103,7 @@ fn service_check(text: &str) -> Result<Option<ServiceCheckTiming>, InvalidValue>
     if text == "off" { Ok(None) } else { timing(text).map(Some) }
 }
 
-/// Parses the interval of service checks and the number of failures.
+/// Parses the interval of L4 checks and the number of failures.
 fn timing(text: &str) -> Result<ServiceCheckTiming, InvalidValue> {
     let fix = "write \"off\", or 100ms to 1m and 1 to 10 failures, as in \"500ms x 3\"";
     let wrong = || InvalidValue::new(format!("{text:?} is not the timing of service checks"), fix);
@@ -114,7 +114,7 @@ fn timing(text: &str) -> Result<ServiceCheckTiming, InvalidValue> {
     if fits { Ok(ServiceCheckTiming { interval, fall }) } else { Err(wrong()) }
 }
 
-/// What happens if flows fail on a path that answers heartbeats and probes.
+/// What happens if flows fail on a path that responds to heartbeats and probes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum PassiveCheckMode {
@@ -130,8 +130,8 @@ pub enum PassiveCheckMode {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum DownAction {
-    /// It depends on why the backend is down. If nothing answers, as with `reset`. If its host is alive, TCP flows stay,
-    /// since the host resets them itself; other flows move if the application has ended.
+    /// It depends on why the backend is down. If nothing responds, as with `reset`. If its host is alive, TCP flows
+    /// stay, since the host resets them itself; other flows move if the application has ended.
     Auto,
     /// They stay on the backend: it may come back, or only its probes may fail.
     Keep,

@@ -29,7 +29,7 @@ pub struct GroupConfig {
 }
 
 impl GroupConfig {
-    /// Most instances of a group. A voter's answer names all of them in one datagram.
+    /// Most instances of a standby group. A voter's response names all of them in one datagram.
     pub(crate) const INSTANCES_MAX: usize = 5;
 
     /// Returns the length of the lease in a cluster whose heartbeats have this timeout.

@@ -27,7 +27,7 @@ pub struct Config {
     pub cluster: ClusterConfig,
     /// Sizes of the BPF maps.
     pub map_sizes: MapSizesConfig,
-    /// When a silent node is suspect and down.
+    /// When an unreachable node is suspect and down.
     pub liveness: LivenessConfig,
     /// Rate limits.
     pub limits: LimitsConfig,
@@ -86,7 +86,7 @@ pub struct NodeConfig {
     pub run_dir: PathBuf,
     /// Address of the read-only HTTP listener. `None`: it is off.
     pub http: Option<SocketAddr>,
-    /// Host names under which that listener answers, besides addresses, `localhost` and the node's name.
+    /// Host names under which that listener responds, besides addresses, `localhost` and the node's name.
     pub http_names: Vec<String>,
     /// Commands that `command` probes may run on this node: each is a program with all its arguments.
     pub check_commands: Vec<Vec<String>>,
@@ -123,7 +123,7 @@ pub struct ClusterConfig {
     /// Certificate files of this node's agent. Without them, agents do not connect to each other.
     #[serde(flatten)]
     pub identity: Option<IdentityFiles>,
-    /// File with the CA's key. With it, the agent signs certificates, and lets hosts with a token join.
+    /// File with the CA's key. With it, the agent signs certificates, and lets hosts with a join token join.
     pub ca_key: Option<PathBuf>,
     /// Validity of new certificates. The agent renews its own after half of this time. `None`: the operator renews it.
     #[serde(with = "text_form::optional_duration")]
@@ -132,16 +132,16 @@ pub struct ClusterConfig {
     pub agent_port: u16,
 }
 
-/// When a silent node is suspect and down.
+/// When an unreachable node is suspect and down.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LivenessConfig {
     /// Heartbeat timing between nodes. It decides how fast a failure is detected.
     pub heartbeat: HeartbeatTiming,
-    /// A node is marked down when a majority has suspected it for this long.
+    /// A node is marked down when a quorum has suspected it for this long.
     #[serde(with = "text_form::duration")]
     pub down_after: Duration,
-    /// A node's slots move to other nodes when a majority has received nothing from its agent for this long, although
+    /// A node's slots move to other nodes when a quorum has received nothing from its agent for this long, although
     /// its data plane replies.
     #[serde(with = "text_form::duration")]
     pub agent_down_after: Duration,
@@ -174,7 +174,7 @@ impl HeartbeatTiming {
     /// For hosts that `doctor` has approved.
     pub const EXTREME: Self = Self { interval: Duration::from_millis(3), multiplier: 3 };
 
-    /// Returns how long a peer may be silent before it is suspect.
+    /// Returns how long a peer may be unreachable before it is suspect.
     pub fn timeout(&self) -> Duration {
         self.interval * self.multiplier
     }
@@ -394,7 +394,7 @@ pub struct MemberConfig {
     pub weight: u32,
     /// Whether the node is used at all. If so, heartbeats decide whether it is alive.
     pub enabled: bool,
-    /// Further links to it. Heartbeats use all links. Packets use one of these while the first link is silent.
+    /// Further links to it. Heartbeats use all links. Packets use one of these while the first link is unreachable.
     #[serde(rename = "link")]
     pub links: Vec<MemberLinkConfig>,
 }

@@ -1,4 +1,4 @@
-//! Probes: active checks of paths to backends that do not answer heartbeats.
+//! Probes: active checks of paths to backends that do not respond to heartbeats.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -52,7 +52,7 @@ pub enum ProbeTarget {
 #[expect(missing_docs, reason = "the fields are those of the file, which `example.toml` explains")]
 #[serde(deny_unknown_fields)]
 pub enum ProbeKind {
-    /// The backend accepts a connection, and answers each step as expected.
+    /// The backend accepts a connection, and responds to each step as expected.
     Tcp { port: u16, steps: Vec<TcpStep> },
     /// The response has this status, and its body contains the text.
     Http { port: u16, path: String, host: Option<String>, status: Statuses, body: Option<String> },
@@ -62,13 +62,13 @@ pub enum ProbeKind {
     Grpc { port: u16, service: String },
     /// MySQL or MariaDB accepts or denies a login without a password.
     Mysql { port: u16, user: String },
-    /// The backend answers an echo request.
+    /// The backend responds to an echo request.
     Icmp,
-    /// The backend answers a datagram by one that begins with `receive`.
+    /// The backend responds to a datagram with one that begins with `receive`.
     Udp { port: u16, send: Bytes, receive: Bytes },
-    /// The backend answers a query with an accepted code, by UDP. With `NOERROR`, the answer has a record.
+    /// The backend responds to a query with an accepted code, by UDP. With `NOERROR`, the answer has a record.
     Dns { port: u16, name: String, query_type: QueryType, response_codes: Vec<ResponseCode> },
-    /// The backend answers `OPTIONS` with this status, by UDP.
+    /// The backend responds to `OPTIONS` with this status, by UDP.
     Sip { port: u16, status: Statuses },
     /// The next hop answers ARP or neighbour discovery.
     Neighbour,

@@ -110,7 +110,7 @@ impl Thresholds {
         self.0.insert(metric.name.to_owned(), good_and_bad);
     }
 
-    /// Returns the metric with the thresholds in force.
+    /// Returns the metric with the thresholds that apply.
     pub fn of(&self, metric: Metric) -> Metric {
         match self.0.get(metric.name) {
             Some(&[good, bad]) => Metric { good: good.into(), bad: bad.into(), ..metric },

@@ -40,7 +40,7 @@ impl ConfigFiles {
     /// Checks both files.
     ///
     /// # Errors
-    /// All errors of the first file that has any.
+    /// A file is not TOML, or has invalid settings. Returns all errors of the first such file.
     pub fn parse(&self) -> Result<Config, Diagnostics> {
         let own = parse(&self.node.name, &self.node.text)?;
         match &self.cluster {

@@ -6,10 +6,11 @@ use std::time::Duration;
 use super::warnings::listed;
 use crate::{Config, PoolConfig, ProbeConfig, ServiceCheckTiming};
 
-/// Returns a line for each kind of checks, with the pools that have them.
+/// Returns the detection times as lines of text. Pools with the same times share a line.
 pub fn detection_times(config: &Config) -> Vec<String> {
     let is_checked = |pool: &&Arc<PoolConfig>| pool.health.service_check.is_some();
     let backends = config.pools.iter().filter(is_checked).flat_map(|pool| &pool.backends);
+    // A node with many paths checks less often than configured, so the configured interval would promise too much.
     let least = ServiceCheckTiming::least_interval(backends.map(|backend| backend.paths.len()).sum());
     let mut lines: Vec<(String, Vec<&str>)> = Vec::new();
     for pool in &config.pools {
@@ -44,15 +45,16 @@ fn detection_time(pool: &PoolConfig, least: Duration) -> String {
 }
 
 impl ProbeConfig {
-    /// Returns the shortest and the longest time after which a backend without an answer is noticed.
+    /// Returns the shortest and the longest time after which an unreachable backend is noticed.
     fn detection_time(&self) -> (Duration, Duration) {
         let shift = self.interval * u32::from(self.jitter) / 100;
         let (shortest, longest) = (self.interval - shift, self.interval + shift);
+        // At best the backend dies just before a probe. At worst it dies just after one, which adds an interval.
         (shortest * (self.fall - 1) + self.timeout, longest * self.fall + self.timeout)
     }
 }
 
-/// Formats a span as `0.4 to 0.9 s`, rounded to the outside.
+/// Formats a span as `0.4 to 0.9 s`, with the lower bound rounded down and the upper one up.
 fn span((shortest, longest): (Duration, Duration)) -> String {
     let tenths = [shortest.as_millis() / 100, longest.as_millis().div_ceil(100)];
     let [shortest, longest] = tenths.map(|tenths| tenths as f64 / 10.0);

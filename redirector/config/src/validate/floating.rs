@@ -1,4 +1,4 @@
-//! Checks of floating VIPs: their nodes, their groups, and that they have no service.
+//! Checks of floating VIPs: their nodes, their VIP groups, and that they have no service.
 
 use std::collections::{HashMap, HashSet};
 
