@@ -1,4 +1,7 @@
-//! Converts the checks of real servers to the probe of their pool.
+//! Converts keepalived's checks of real servers to the probe of their pool.
+//!
+//! keepalived allows several checks per real server, but a pool has one probe. A check that cannot be converted gives
+//! `None`, and its statement is marked with the reason for the report.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -11,6 +14,7 @@ const CHECKS: &str = "TCP_CHECK|HTTP_GET|SSL_GET|SMTP_CHECK|DNS_CHECK|MISC_CHECK
 /// Settings that checks inherit from their real server and virtual server.
 const INHERITED: &str = "delay_loop|connect_timeout|retry|nb_get_retry|virtualhost";
 
+/// Keys of `[pool.probe]`, with their values as TOML text.
 type Keys = Vec<(&'static str, String)>;
 
 /// A `real_server`, with the blocks around it.
@@ -55,7 +59,7 @@ pub(super) fn probe(servers: &[RealServer<'_>], check_user: &mut Option<String>)
     is_shared.then(|| first.clone())
 }
 
-/// Converts one check of a real server. It prefers a check that asks more than the service check does.
+/// Converts one check of a real server. It prefers a check that tests more than the L4 check does.
 fn first_check<'a>(server: &RealServer<'a>, check_user: &mut Option<String>) -> Option<(&'a Statement, Probe)> {
     let mut checks = server.block.all(CHECKS);
     checks.sort_by_key(|check| ["TCP_CHECK", "PING_CHECK"].contains(&check.word(0)));
@@ -94,6 +98,7 @@ fn convert(server: &RealServer<'_>, check: &Statement, check_user: &mut Option<S
         Question::Command(_) => (Duration::MAX, check.take("misc_timeout")),
         Question::Network(..) => (Duration::from_secs(5), server.setting(check, "connect_timeout")),
     };
+    // keepalived counts the retries after the first failure; `fall` counts all failures.
     let fall = retries.saturating_add(1);
     let defaults = Timing { interval: Duration::from_secs(60), timeout: default_timeout, rise: 1, fall };
     Some(Probe { question, timing: scripts::timing(server.setting(check, "delay_loop"), timeout, defaults) })
@@ -116,6 +121,7 @@ fn http(server: &RealServer<'_>, check: &Statement) -> Option<Keys> {
     let host = url.take("virtualhost").or_else(|| server.setting(check, "virtualhost"));
     keys.extend(host.and_then(domain).map(|host| ("host", string(&host))));
     keys.push(("status", url.take("status_code").and_then(statuses).unwrap_or_else(|| string("200-299"))));
+    // A probe matches literal text, so a regex with metacharacters, options or negation would change its meaning.
     let is_text =
         |regex: &String| (1..=1024).contains(&regex.len()) && !regex.contains(|c| "\\^$.|?*+()[]{}".contains(c));
     if let [regex] = url.all("regex|regex_no_match|regex_options")[..]

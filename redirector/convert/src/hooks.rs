@@ -36,7 +36,7 @@ impl<'a> Hooks<'a> {
         self.add_mail(block, ["backend-up", "backend-down"], self.default_alert("checker").unwrap_or(true));
     }
 
-    /// Adds the scripts of a group. They follow its floating VIP, or else its first one.
+    /// Adds the scripts of a VRRP group. They follow its floating VIP, or else its first one.
     pub(super) fn add_group(&mut self, site: &Site, group: &Group<'a>) {
         let vips = group.addresses.iter().filter_map(|own| site.vips.iter().find(|vip| vip.address == own.address));
         let Some(vip) = vips.min_by_key(|vip| !matches!(vip.role, Role::Floating { .. })) else { return };

@@ -62,7 +62,7 @@ impl<'a> Group<'a> {
     }
 }
 
-/// Returns the groups of a node that have an address.
+/// Returns the VRRP groups of a node that have an address.
 pub(super) fn groups(id: usize, node: &Statement) -> Vec<Group<'_>> {
     let (sync_groups, mut groups) = (node.all("vrrp_sync_group"), Vec::<Group<'_>>::new());
     let entries = sync_groups.iter().flat_map(|group| group.entries("group").into_iter().map(|entry| (*group, entry)));

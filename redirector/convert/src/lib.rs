@@ -52,7 +52,7 @@ impl Converted {
     /// Checks the new files as each node will read them.
     ///
     /// # Errors
-    /// All errors in the files of the first node that has any.
+    /// A node would reject its files. Returns all errors of the first such node.
     pub fn check(&self) -> Result<Vec<Config>, Diagnostics> {
         let parse = |(text, id): (&String, usize)| {
             redirector_config::merge(

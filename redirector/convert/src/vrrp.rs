@@ -9,7 +9,7 @@ use super::tracking;
 
 /// Adds the VIPs of all nodes. The site has its members and services already.
 pub(super) fn add_vips(site: &mut Site, groups: &[Group<'_>]) {
-    // Each element has the groups of several nodes that share an address.
+    // Each element has the VRRP groups of several nodes that share an address.
     let mut routers: Vec<Vec<&Group<'_>>> = Vec::new();
     for group in groups {
         let shares = |peer: &&Group<'_>| group.addresses.iter().any(|own| peer.has(own.address));
