@@ -1,4 +1,4 @@
-//! The exchange by which a host joins a cluster: one request and one answer, over TLS 1.3 on TCP.
+//! The exchange by which a host joins a cluster: one request and one response, over TLS 1.3 on TCP.
 //!
 //! ```text
 //! host ◄── proof of the CA's key ─── node      the token has the CA's hash
@@ -30,7 +30,7 @@ use super::pki::{MemberRole, Token};
 /// Longest request. Its sender is not authenticated yet. A host with 3,000 interfaces still fits.
 pub const REQUEST_BYTES_MAX: u32 = 64 << 10;
 
-/// Longest answer. It has the configuration.
+/// Longest response. It has the configuration.
 const ANSWER_BYTES_MAX: u32 = 128 << 20;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -90,7 +90,7 @@ pub struct NodeWelcome {
     pub key: [u8; 16],
     /// The key of path heartbeats, if one is configured.
     pub path_heartbeat_key: Option<[u8; 16]>,
-    /// The interfaces of the answering node that the host has too.
+    /// The interfaces of the responding node that the host has too.
     pub interfaces: Vec<String>,
 }
 
@@ -111,6 +111,10 @@ pub enum JoinError {
 }
 
 /// Sends a request from the host's address `own` to a node.
+///
+/// # Errors
+/// The node is unreachable, has another CA than the join token names, fails the TLS handshake, or rejects the request.
+/// After [`JoinError::NoAnswer`], no valid response has arrived, but the node may have accepted the request.
 pub async fn ask(own: IpAddr, node: SocketAddr, token: &Token, request: &JoinRequest) -> Result<Welcome, JoinError> {
     let stream = within(CONNECT_TIMEOUT, connect(own, node)).await.map_err(|error| JoinError::Connect(node, error))?;
     let mut stream =
@@ -135,11 +139,17 @@ async fn connect(own: IpAddr, node: SocketAddr) -> io::Result<TcpStream> {
 }
 
 /// Gives work a time limit.
+///
+/// # Errors
+/// The work fails, or exceeds the limit (`TimedOut`).
 pub async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     timeout(limit, work).await?
 }
 
 /// Sends a message: its length in four bytes, then JSON.
+///
+/// # Errors
+/// The message cannot be serialized as less than 4 GiB of JSON, or the stream fails.
 pub async fn send(stream: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
     let json = serde_json::to_vec(message)?;
     stream.write_u32(u32::try_from(json.len()).map_err(io::Error::other)?).await?;
@@ -148,6 +158,9 @@ pub async fn send(stream: &mut (impl AsyncWrite + Unpin), message: &impl Seriali
 }
 
 /// Receives a message of [`send`].
+///
+/// # Errors
+/// The stream fails or ends early, or the message is longer than `bytes_max` or not the JSON of a `T`.
 pub async fn receive<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin), bytes_max: u32) -> io::Result<T> {
     let length = stream.read_u32().await?;
     if length > bytes_max {

@@ -27,7 +27,7 @@ fn authority(directory: &Path) -> Authority {
     Authority::read(&files.certificate, &files.key).unwrap()
 }
 
-/// Returns whether a server with this chain and key gets the token.
+/// Returns whether a server with this chain and key gets the join token.
 async fn gets_token(token: &Token, chain: Vec<CertificateDer<'static>>, key: PrivateKeyDer<'static>) -> bool {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let (address, request) = (listener.local_addr().unwrap(), request(token));

@@ -1,4 +1,4 @@
-//! TLS of a join. The host trusts only the CA whose hash is in its token. It has no certificate itself.
+//! TLS of a join. The host trusts only the CA whose hash is in its join token. It has no certificate itself.
 
 use std::io;
 use std::sync::Arc;
@@ -24,6 +24,9 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 /// Returns the node's side. `chain` ends with the CA's certificate, of which the host knows only the hash.
+///
+/// # Errors
+/// The key is invalid, or does not match the first certificate.
 pub fn acceptor(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,

@@ -73,6 +73,9 @@ impl Authority {
     }
 
     /// Returns a new key with its chain of certificates, for one connection of a host that joins.
+    ///
+    /// # Errors
+    /// The key cannot be generated, or its certificate cannot be signed.
     pub fn join_server(&self, cluster: u32) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), Error> {
         let name = join_server_name(cluster);
         let mut wanted = params(&name, &name, CLOCKS_APART)?;

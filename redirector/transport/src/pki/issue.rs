@@ -28,7 +28,8 @@ pub struct Issued {
 /// with `force`.
 ///
 /// # Errors
-/// [`Error`]. Existing files stay unchanged, unless writing a file fails.
+/// The directory is missing, a file exists and `force` is not set, or a file cannot be written. Only a failed write can
+/// leave existing files changed.
 pub fn init(directory: &Path, cluster: u32, force: bool) -> Result<Issued, Error> {
     check_directory(directory)?;
     let made = Issued { certificate: directory.join("ca.crt"), key: directory.join("ca.key") };
@@ -61,7 +62,8 @@ pub(super) fn authority_certificate(cluster: u32, key: &KeyPair) -> Result<Strin
 /// so this also renews a certificate.
 ///
 /// # Errors
-/// [`Error`]. Existing files stay unchanged, unless writing a file fails.
+/// The node id is invalid, a directory is missing, the CA's files are unusable, `days` is 0 or outlasts the CA, or a
+/// file cannot be written. Only a failed write can leave existing files changed.
 pub fn issue(directory: &Path, node: u16, out: &Path, days: u32) -> Result<Issued, Error> {
     let node = u8::try_from(node).ok().map(NodeId).filter(|id| id.is_valid()).ok_or(Error::NodeId(node))?;
     check_directory(directory)?;

@@ -20,8 +20,8 @@ pub(super) fn domain(cluster: u32) -> String {
     format!("cluster-{cluster}.redirector")
 }
 
-/// Returns the name under which nodes answer hosts that join. No member's certificate has it. So only a holder of the CA's
-/// key can use it, and a witness cannot collect tokens.
+/// Returns the name under which nodes respond to hosts that join. No member's certificate has it. So only a holder of
+/// the CA's key can use it, and a witness cannot collect join tokens.
 pub(crate) fn join_server_name(cluster: u32) -> String {
     format!("join.{}", domain(cluster))
 }

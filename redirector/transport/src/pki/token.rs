@@ -43,7 +43,7 @@ impl fmt::Display for MemberRole {
     }
 }
 
-/// A token. It has no `Debug`, so that no log line gets its secret by mistake.
+/// A join token. It has no `Debug`, so that no log line gets its secret by mistake.
 #[derive(Clone)]
 pub struct Token {
     /// The most that its holder may become.
@@ -58,7 +58,7 @@ pub struct Token {
     secret: [u8; KEY_BYTES],
 }
 
-/// Why a token is not accepted.
+/// Why a join token is not accepted.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages say it")]
 pub enum TokenError {
@@ -92,7 +92,8 @@ impl Token {
     /// constant time.
     ///
     /// # Errors
-    /// [`TokenError::Wrong`], [`TokenError::Expired`].
+    /// [`TokenError::Wrong`] if the token was altered, revoked or made by another node, or the key cannot be read.
+    /// [`TokenError::Expired`] if it is genuine but too old.
     pub fn verify(&self, data: &Path) -> Result<(), TokenError> {
         let key = read_key(data).ok_or(TokenError::Wrong)?;
         hmac::verify(&key, self.claims().as_bytes(), &self.secret).map_err(|_| TokenError::Wrong)?;

@@ -53,7 +53,7 @@ pub struct PeerCounters {
     pub dial_failure: Option<DialFailure>,
     /// Connections established by either node.
     pub connections: u64,
-    /// Valid frames received, including answers.
+    /// Valid frames received, including responses.
     pub frames_in: u64,
     pub frames_out: u64,
     pub bytes_in: u64,

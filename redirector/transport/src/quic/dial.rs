@@ -116,7 +116,7 @@ async fn dial(shared: &Shared, peer: &Peer) -> Result<Connection, DialError> {
     }
 }
 
-/// Counts rejected certificates, and logs the failure. A peer that does not answer is logged at debug level only.
+/// Counts rejected certificates, and logs the failure. A peer that does not respond is logged at debug level only.
 fn report_failure(peer: &Peer, error: &DialError) {
     let (is_refused, is_certificate_rejected) = match error {
         DialError::Connection(ConnectionError::ApplicationClosed(close)) => {

@@ -70,6 +70,9 @@ impl Drop for End {
 /// Starts listening, and dials all members. The transport has a thread of its own: the leader loses its followers if no
 /// message arrives for half a second, whatever the agent does. The socket is opened in the calling thread, and thus in its
 /// network namespace. With port 0, the kernel chooses a port.
+///
+/// # Errors
+/// The identity is for another node or TLS rejects it, the port cannot be bound, or the thread cannot be started.
 pub fn start(
     identity: Identity,
     own: NodeId,
@@ -176,10 +179,12 @@ impl Transport {
         }
     }
 
-    /// Sends a request and waits for the answer of the peer's handler.
+    /// Sends a request and waits for the response of the peer's handler.
     ///
     /// # Errors
-    /// [`RequestError`], within the timeout. If the peer is disconnected, it fails at once.
+    /// Fails at once if the peer is not a member, is disconnected or has too many pending requests, or if the payload
+    /// is too long. Fails later if the timeout expires, the connection is lost, the peer declines, or its response is
+    /// damaged. In these later cases, the peer may have handled the request.
     pub async fn request(
         &self,
         to: NodeId,
@@ -192,7 +197,7 @@ impl Transport {
     }
 
     /// Returns how many datagrams have arrived on the connection to a peer. `None` without a connection. A peer whose
-    /// process runs acknowledges a request at once, even if its answer takes long.
+    /// process runs acknowledges a request at once, even if its response takes long.
     pub fn datagrams_from(&self, id: NodeId) -> Option<u64> {
         Some(self.shared.peer(id)?.connection()?.stats().udp_rx.datagrams)
     }

@@ -22,7 +22,7 @@ pub enum StartError {
     Thread(#[source] io::Error),
 }
 
-/// Why a request got no answer.
+/// Why a request got no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages say it")]
 pub enum RequestError {

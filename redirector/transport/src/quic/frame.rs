@@ -7,7 +7,7 @@
 //!      0      4  magic, "RDTP"
 //!      4      1  version, 1
 //!      5      1  channel: 0 consensus, 1 flows, 2 control
-//!      6      1  kind: 0 one-way, 1 request, 2 answer, 3 accepted, 4 go-away
+//!      6      1  kind: 0 one-way, 1 request, 2 response, 3 accepted, 4 go-away
 //!      7      1  0
 //!      8      4  length of the payload in bytes, at most 16 MiB
 //!     12         payload
@@ -32,9 +32,9 @@ const MAGIC: [u8; 4] = *b"RDTP";
 pub(super) enum Kind {
     /// One-way message.
     OneWay,
-    /// Message that needs an answer.
+    /// Message that needs a response.
     Request,
-    /// Answer to a request.
+    /// Response to a request.
     Answer,
     /// First frame on an accepted connection. The connection can be used after it.
     Accepted,

@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 /// Places for clients whose address may be forged.
 const UNPROVEN_MAX: usize = 16;
 
-/// Places for one proven address. A node dials with its agent, and with a supervisor for each group.
+/// Places for one proven address. A node dials with its agent, and with a supervisor for each standby group.
 const PER_ADDRESS_MAX: usize = 8;
 
 /// Places for all proven addresses that are not those of members. A member may dial from another address too.

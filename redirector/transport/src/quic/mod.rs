@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! one-way ─► queue of (peer, channel) ─► stream of (peer, channel) ═══► inbox of the channel
-//! request ─► stream of its own ═══════════════════════════════════════► inbox of the channel, answer back
+//! request ─► stream of its own ═══════════════════════════════════════► inbox of the channel, response back
 //! ```
 //!
 //! - **Identity**: a node's certificate says who it is. An authority of this cluster must have issued it, for a member
@@ -96,8 +96,8 @@ pub struct Incoming {
     pub role: PeerRole,
     /// Payload.
     pub payload: Vec<u8>,
-    /// Sends the answer to a request; `None` for a one-way message. If it is dropped, the peer learns that there is no
-    /// answer.
+    /// Sends the response to a request; `None` for a one-way message. If it is dropped, the peer learns that there is
+    /// no response.
     pub reply: Option<oneshot::Sender<Vec<u8>>>,
 }
 
@@ -124,7 +124,7 @@ mod code {
     pub(super) const VERSION: VarInt = VarInt::from_u32(3);
     /// Stream: it had a bad frame. Connection: too many streams had one.
     pub(super) const DAMAGED: VarInt = VarInt::from_u32(4);
-    /// Stream: the request arrived, but there is no answer.
+    /// Stream: the request arrived, but there is no response.
     pub(super) const DECLINED: VarInt = VarInt::from_u32(5);
     /// Stream: its sender gave up.
     pub(super) const ABANDONED: VarInt = VarInt::from_u32(6);

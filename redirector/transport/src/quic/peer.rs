@@ -131,6 +131,7 @@ impl Peer {
     /// lower id closes the others.
     pub(super) fn add_connection(&self, connection: &Connection) -> Option<Vec<Connection>> {
         let mut connections = self.connections();
+        // A handshake can finish after the peer was removed, too late for `retire` to close its connection.
         if connections.retired {
             connection.close(code::NOT_A_MEMBER, b"not a member any more");
             return None;

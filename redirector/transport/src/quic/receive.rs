@@ -80,7 +80,8 @@ impl PeerConnection {
             return;
         }
         let incoming = Incoming { from: self.peer.id, role, payload, reply };
-        // If the inbox was dropped, `reply` is dropped with the message. The peer then learns that there is no answer.
+        // If the inbox was dropped, `reply` is dropped with the message. The peer then learns that there is no
+        // response.
         let _ = self.shared.inbox(channel).send(incoming).await;
     }
 }

@@ -1,4 +1,4 @@
-//! The transport's socket. It loses all datagrams while a drill keeps the node silent.
+//! The transport's socket. It loses all datagrams while a drill keeps the node unreachable.
 
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;

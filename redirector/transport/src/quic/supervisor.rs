@@ -1,5 +1,7 @@
-//! The certificates of a supervisor. It uses those of its node, and another name for ALPN. So an agent can tell it from the
-//! node's agent, and passes its connection to [`Transport::supervisors`](super::Transport::supervisors).
+//! TLS credentials of a supervisor.
+//!
+//! A supervisor uses its node's certificate, but its own ALPN protocol name. The receiving agent recognizes it by that
+//! name, and passes the connection to [`Transport::supervisors`](super::Transport::supervisors).
 
 use std::io;
 use std::net::UdpSocket;
@@ -21,7 +23,7 @@ pub struct SupervisorCredentials {
 }
 
 impl SupervisorCredentials {
-    /// Creates them from the node's identity.
+    /// Creates the credentials from the node's identity.
     ///
     /// # Errors
     /// TLS rejects the identity.
@@ -33,10 +35,10 @@ impl SupervisorCredentials {
         })
     }
 
-    /// Uses a renewed identity for new connections, and its list of keys for all.
+    /// Uses a renewed identity for new connections, and its list of accepted keys for open ones too.
     ///
     /// # Errors
-    /// TLS rejects it. The old one then stays in use.
+    /// TLS rejects the identity. The old certificate then stays in use, but the new list of keys applies.
     pub fn renew(&self, identity: &Identity) -> Result<(), StartError> {
         self.keys.set(identity.member_keys.clone());
         *self.configs.write().unwrap_or_else(PoisonError::into_inner) = tls::supervisor_configs(identity)?;

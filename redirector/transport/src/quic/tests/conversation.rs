@@ -99,7 +99,7 @@ async fn request_is_answered_declined_or_fails() {
     handler.abort();
 }
 
-/// A newer connection replaces an older one while a request waits for its answer.
+/// A newer connection replaces an older one while a request waits for its response.
 #[tokio::test(flavor = "multi_thread")]
 async fn newer_connection_takes_over_without_loss() {
     let (authority, one, mut two) = pair().await;
@@ -204,7 +204,7 @@ async fn returning_peer_is_connected_before_the_old_connection_times_out() {
         let (one, two) = (authority.node(stays), authority.node(returns));
         connect_all(&[&one, &two]).await;
         let mut again = authority.node(returns);
-        // For node `stays`, the old connection is open and silent. The new one comes from another address.
+        // For node `stays`, the old connection is open and idle. The new one comes from another address.
         again.transport.set_members(vec![one.address_entry()]);
         again.wait_connected(stays).await;
         until("the newer connection", || one.counts(returns).connections >= 2).await;

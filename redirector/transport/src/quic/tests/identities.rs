@@ -35,7 +35,7 @@ async fn certificate_of_foreign_authority_is_rejected_in_both_directions() {
 async fn valid_certificate_of_another_node_is_rejected() {
     let authority = Authority::of(7);
     let (one, two) = (authority.node(NodeId(1)), authority.node(NodeId(2)));
-    // Node 2 answers at the address of node 3.
+    // Node 2 responds at the address of node 3.
     point(&one, NodeId(3), &two);
     until("the refusal of the wrong id", || one.counts(NodeId(3)).rejected_certificates > 0).await;
     assert_eq!(one.counts(NodeId(3)).connections, 0);

@@ -184,7 +184,7 @@ async fn bad_frames_are_counted_and_the_connection_stays_open() {
         }
         assert_eq!(payload, [count as u8]);
     }
-    // A damaged request gets no answer and reaches no inbox.
+    // A damaged request gets no response and reaches no inbox.
     let (mut stream, mut answer) = connection.open_bi().await.unwrap();
     let mut damaged = frame(Kind::Request, b"what");
     damaged[0] ^= 1;
@@ -286,7 +286,7 @@ async fn bad_answer_is_reported_as_error() {
                 answer[at] ^= 1;
                 let _ = stream.finish();
             }
-            // One answer is truncated, and one is lost with its connection.
+            // One response is truncated, and one is lost with its connection.
             let (mut stream, _request) = connection.accept_bi().await.unwrap();
             stream.write_all(&answer[..HEADER + 1]).await.unwrap();
             let _ = stream.finish();
