@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!            voters: agents and witnesses, with the committed record
-//!               ▲ lease                                  ▲ is the holder silent?
+//!               ▲ lease                                  ▲ is the holder unreachable?
 //! application ─ supervisor (active) ══ changes, QUIC ══► supervisor (standby) ─ application
 //!    └ socket ─► checkpoints                               checkpoints
 //!    └ FUSE ───► plain files                               plain files

@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 /// Time limit for a handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A voter that is silent for this long is dialled again. Its agent may have been restarted.
+/// A voter that is unreachable for this long is dialled again. Its agent may have been restarted.
 const SILENCE: Duration = Duration::from_secs(1);
 
 const REDIAL_PAUSE: Duration = Duration::from_millis(100);
@@ -123,7 +123,7 @@ async fn keep_connected(
                     while let Ok(Ok(datagram)) = timeout(SILENCE, connection.read_datagram()).await {
                         last_error.clear();
                         if let Some(answer) = Answer::decode(&datagram) {
-                            // The next answer replaces one that is dropped.
+                            // The next response replaces one that is dropped.
                             let _ = answers.try_send((voter.0, answer));
                         }
                     }

@@ -17,7 +17,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(crate) struct Fence {
     script: Option<String>,
-    /// The running hook, its token, and its start.
+    /// The running hook, its fencing token, and its start.
     running: Option<(Child, Token, Time)>,
     /// The last token for which it has succeeded.
     done: Token,
@@ -34,7 +34,7 @@ impl Fence {
         self.script.is_some()
     }
 
-    /// Returns whether these nodes are fenced for a token. Runs the hook again and again until they are.
+    /// Returns whether these nodes are fenced for a fencing token. Runs the hook again and again until they are.
     pub(crate) fn is_done(&mut self, token: Token, nodes: &[&str], now: Time) -> bool {
         self.look(now);
         let Some(script) = self.script.as_ref().filter(|_| !nodes.is_empty() && self.done != token) else {

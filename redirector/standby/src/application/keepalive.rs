@@ -2,7 +2,7 @@
 //! scripts that can only write to `nc -U`. The content does not matter.
 //!
 //! Any process with access to the sockets can flood them. So there are limits on the data read at a time, on the length
-//! of a line, and on connections. If there are too many, the one that was silent longest is closed. A healthy
+//! of a line, and on connections. If there are too many, the one that was idle longest is closed. A healthy
 //! application can therefore always connect.
 
 use std::fs;
@@ -37,7 +37,7 @@ impl Drop for SocketFile {
 pub(crate) struct KeepaliveListener {
     datagrams: (UnixDatagram, SocketFile),
     connections: (UnixListener, SocketFile),
-    /// Open connections. The one that was silent longest comes first.
+    /// Open connections. The one that was idle longest comes first.
     talkers: Vec<KeepaliveConnection>,
 }
 
@@ -116,7 +116,7 @@ impl KeepaliveListener {
         heard
     }
 
-    /// Accepts waiting connections. If there are too many, closes the one that was silent longest.
+    /// Accepts waiting connections. If there are too many, closes the one that was idle longest.
     fn accept(&mut self) {
         for _ in 0..CONNECTIONS {
             let accepted = self.connections.0.accept();

@@ -1,4 +1,5 @@
-//! The supervised application, with and without a group. [`Lifecycle`] decides, and this module has the processes.
+//! The supervised application, with and without a standby group. [`Lifecycle`] decides, and this module has the
+//! processes.
 
 pub(crate) mod fence;
 mod keepalive;
@@ -54,7 +55,7 @@ struct HostRunner {
     hook: &'static str,
 }
 
-/// What only the application of a group has.
+/// What only the application of a standby group has.
 struct GroupParts {
     events: Arc<Checkpoints>,
     /// Exists from a hook `promote` until a hook `demote` has succeeded. The next supervisor finds it.
@@ -62,17 +63,17 @@ struct GroupParts {
 }
 
 impl Application {
-    /// Creates an application without a group. This needs no privileges. Other children of this process are killed
-    /// whenever the application ends.
+    /// Creates an application without a standby group. This needs no privileges. Other children of this process are
+    /// killed whenever the application ends.
     ///
     /// # Errors
-    /// Its sockets cannot be opened.
+    /// Its sockets cannot be opened, or this process cannot become a subreaper.
     pub fn alone(program: Program, sign: Box<dyn SignOfLife>) -> Result<Self, Error> {
         set_child_subreaper(Some(getpid())).map_err(Into::into).map_err(Error::system("adopt orphans"))?;
         Self::new(program, sign, None)
     }
 
-    /// Creates the application of a group. It has its socket at this path.
+    /// Creates the application of a standby group. It has its socket at this path.
     pub(crate) fn in_group(
         mut program: Program,
         sign: Box<dyn SignOfLife>,
@@ -167,6 +168,7 @@ impl Runner for HostRunner {
         else {
             return Ok(());
         };
+        // The marker comes first: if this supervisor dies during the hook, the next one must still run `demote`.
         fs::write(marker, "").map_err(|error| format!("cannot create {}: {error}", marker.display()))?;
         self.start_hook("promote", &promote.clone(), Some(token))
     }

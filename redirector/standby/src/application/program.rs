@@ -16,7 +16,7 @@ pub(super) const TOKEN_VARIABLE: &str = "REDIRECTOR_TOKEN";
 /// What the application does on a standby.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StandbyMode {
-    /// It does not run, or there is no group.
+    /// It does not run, or there is no standby group.
     Cold,
     /// It runs, and follows the events at the socket.
     Events,
@@ -46,7 +46,7 @@ pub struct Program {
     pub keepalive_socket: PathBuf,
     /// The signal that asks it to stop.
     pub kill_signal: Signal,
-    /// Time limit for its first sign of life, and for a promotion.
+    /// Time limit for it to become healthy, and for a promotion.
     pub start_timeout: Duration,
     /// Time limit for an orderly stop, and for a demotion.
     pub stop_timeout: Duration,

@@ -69,7 +69,7 @@ struct State {
     /// Sections with timed commits that are not sent yet.
     unsent: BTreeSet<String>,
     watchers: Vec<Weak<Mutex<Unseen>>>,
-    /// The token with which the application should be active, and the one that it has confirmed.
+    /// The fencing token with which the application should be active, and the one that it has confirmed.
     announced: Option<Token>,
     confirmed: Option<Token>,
 }
@@ -99,6 +99,7 @@ impl State {
         self.watchers.retain(|watcher| watcher.strong_count() > 0);
         for watcher in self.watchers.iter().filter_map(Weak::upgrade) {
             let mut unseen = watcher.lock();
+            // A watcher that stops reading must not make this set grow without limit.
             unseen.take_if(|names| names.len() + changes.len() > UNSEEN_MAX);
             if let Some(names) = &mut *unseen {
                 names.extend(changes.iter().map(|(name, _)| name.clone()));
@@ -131,6 +132,7 @@ impl Checkpoints {
         source.room().await.map_err(|_| CheckpointError::NotActive)?;
         let number = {
             let mut state = self.state.lock();
+            // The lease may have ended during the wait for the lock, and the sections may be a standby's copy by now.
             source.check_lease().map_err(|_| CheckpointError::NotActive)?;
             let added: usize = changes.iter().map(|(name, section)| size(name, section.as_ref())).sum();
             let removed: usize = changes.keys().map(|name| size(name, state.sections.get(name))).sum();
@@ -204,6 +206,7 @@ impl Checkpoints {
             return Err(io::Error::other(format!("section {name:?} of the active instance is damaged")));
         }
         let mut state = self.state.lock();
+        // A late change from the previous holder must not overwrite sections after a promotion or a new connection.
         if self.writer.epoch() != epoch {
             return Err(io::Error::other("this instance has another role now"));
         }
@@ -213,7 +216,7 @@ impl Checkpoints {
         Ok(())
     }
 
-    /// Tells the watchers to promote the application with a token, or to demote it.
+    /// Tells the watchers to promote the application with a fencing token, or to demote it.
     pub(crate) fn announce(&self, token: Option<Token>) {
         let mut state = self.state.lock();
         // A confirmation counts only after its announcement.
@@ -251,6 +254,8 @@ impl Checkpoints {
 
     fn event(&self, watcher: &mut Watcher) -> Option<Event> {
         let state = self.state.lock();
+        // A demotion overtakes pending changes, since the application is killed if it stops too late. A promotion comes
+        // after them, so that the application does not serve from stale sections.
         if watcher.token.take_if(|token| Some(*token) != state.announced).is_some() {
             return Some(Event::Demote);
         }

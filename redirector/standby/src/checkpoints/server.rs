@@ -64,7 +64,7 @@ struct Options {
     mode: Mode,
 }
 
-/// Answers clients, without an end.
+/// Serves clients forever.
 pub(crate) async fn serve(listener: UnixListener, checkpoints: Arc<Checkpoints>) {
     let router = Router::new()
         .route("/sections", get(all))

@@ -74,12 +74,12 @@ impl Replica {
 /// The first frame of a standby.
 #[derive(Debug, Serialize, Deserialize)]
 struct Hello {
-    /// The token of the holder that it wants.
+    /// The fencing token of the holder that it wants.
     token: Token,
     copy: CopyId,
 }
 
-/// The answer of that holder. Any other instance closes the connection.
+/// The response of that holder. Any other instance closes the connection.
 #[derive(Debug, Serialize, Deserialize)]
 struct Welcome {
     contents: Contents,

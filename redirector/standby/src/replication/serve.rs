@@ -43,7 +43,7 @@ struct Standby {
     source: Arc<Source>,
     connection: Connection,
     streams: (SendStream, RecvStream),
-    /// How long it may be silent.
+    /// How long the standby may send nothing before the connection times out.
     patience: Duration,
 }
 
@@ -85,6 +85,7 @@ async fn greet(
     config.transport_config(Arc::new(transport()));
     let connection = incoming.accept_with(Arc::new(config))?.await?;
     let node = replica.credentials.peer(&connection)?;
+    // Every member has a valid certificate, but only the hosts of this standby group may read its data.
     let view = view.borrow().clone().filter(|view| view.hosts.contains_key(&node));
     let view = view.ok_or_else(|| io::Error::other("it is not in this group"))?;
     let (mut send, mut receive) = connection.accept_bi().await?;
@@ -115,6 +116,7 @@ impl Drop for Open {
 
 async fn replicate(standby: Standby, replica: &Arc<Replica>) -> io::Result<Infallible> {
     let Standby { node, copy, summary, source, streams: (mut send, mut receive), patience, .. } = standby;
+    // A copy that still counts as in sync could be promoted halfway through its resync.
     source.release(node).await.map_err(io::Error::other)?;
     let shared = replica.clone();
     let begun = spawn_blocking(move || begin(&shared, &source, node, copy, &summary)).await?;

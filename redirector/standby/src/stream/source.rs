@@ -38,7 +38,7 @@ pub(crate) struct NoLease;
 /// The changes that wait for one standby, with their numbers.
 pub(crate) type Queue = mpsc::UnboundedReceiver<(u64, Arc<Frame>)>;
 
-/// The stream of one token.
+/// The stream of one fencing token.
 pub(crate) struct Source {
     pub(crate) token: Token,
     pub(crate) origin: Origin,
@@ -158,6 +158,7 @@ impl Source {
 
     async fn wait(&self, holds: impl Fn(&State) -> bool) -> Result<(), NoLease> {
         loop {
+            // Subscribe before the check, or an acknowledgement in between would not wake this writer.
             let changed = self.changed.notified();
             let is_done = holds(&self.state.lock());
             self.check_lease()?;
@@ -229,6 +230,7 @@ impl Link {
     }
 
     pub(crate) fn close(&self) {
+        // The standby may have reconnected. The end of its old connection must not close the new link.
         self.source.close(self.node, |link| link.id == self.id);
     }
 
@@ -280,7 +282,7 @@ impl Link {
         self.with(|link, _, _| update(&mut link.progress))
     }
 
-    /// Takes an acknowledgement. Returns whether the standby has become a follower, or has another fitness.
+    /// Takes an acknowledgement. Returns whether the standby has become a follower, or its eligibility has changed.
     pub(crate) fn acknowledge(&self, number: u64, is_fit: bool) -> io::Result<bool> {
         let now = Time::now();
         let (is_news, is_stalled) = self.with(|link, _, acks| {
@@ -290,6 +292,7 @@ impl Link {
                 link.acknowledged = (number, now);
             }
             acks.acknowledge(self.node, link.acknowledged.0);
+            // A standby with a hung disk may keep its connection alive, and would then block writers forever.
             let holds_up = acks.awaits(self.node) || link.pending_bytes >= BACKLOG_MAX;
             let since = link.pending.front().map_or(now, |(_, _, at)| link.acknowledged.1.max(*at));
             let was_fit = std::mem::replace(&mut link.follower.is_fit, is_fit);

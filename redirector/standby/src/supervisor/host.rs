@@ -41,7 +41,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// What a supervisor needs to know.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Name of the group.
+    /// Name of the standby group.
     pub group: String,
     /// This node.
     pub node: NodeId,

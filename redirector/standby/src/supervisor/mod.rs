@@ -38,7 +38,7 @@ const HURRY_MAX: Duration = Duration::from_millis(50);
 /// How long an ending supervisor tries to release the lease, after its application has stopped.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The voters have this long to answer after the start. Then their silence is a problem.
+/// The voters have this long to respond after the start. After that, a missing quorum is reported as a problem.
 const START_TIME: Duration = Duration::from_secs(3);
 
 const ANSWERS_MAX: usize = 256;
@@ -53,7 +53,7 @@ struct Supervisor {
     timer: KillTimer,
     /// The problem that was last logged.
     problem: Option<String>,
-    /// Whether a voter has ever known this node's group.
+    /// Whether a voter has ever known this node's standby group.
     is_known: bool,
     started_at: Time,
     is_ending: bool,
@@ -62,12 +62,12 @@ struct Supervisor {
     host: Host,
 }
 
-/// Runs an instance of a group until SIGTERM or SIGINT. Then an active one hands over.
+/// Runs an instance of a standby group until SIGTERM or SIGINT. Then an active one hands over.
 ///
 /// The calling thread gets the priority of the heartbeats, so that a busy application does not end its own lease.
 ///
 /// # Errors
-/// The host cannot be set up, or the cluster has no such group.
+/// The host cannot be set up, the kill timer cannot be set, the cluster has no such group, or this node is not in it.
 pub async fn run(
     settings: Settings,
     credentials: Arc<SupervisorCredentials>,
@@ -131,7 +131,7 @@ impl Supervisor {
         let (Settings { group, node: me, agents, .. }, now) = (&self.settings, Time::now());
         self.instance.handle_answer(voter, answer, now);
         let Some(view) = self.instance.view().filter(|view| view.hosts.contains_key(me)) else {
-            // The first voter that answers may lack the last change.
+            // The first voter that responds may lack the last change.
             return match self.instance.view() {
                 _ if self.is_known || now - self.started_at < START_TIME => Ok(()),
                 Some(_) => Err(Error::NotInGroup(group.clone())),
@@ -153,6 +153,8 @@ impl Supervisor {
         let may_follow = self.host.disk.failure().is_none() && local.activity == Activity::Idle && !self.is_ending;
         self.role.update(&self.host, &self.instance, self.settings.node, may_follow);
         let goal = self.goal(duty, &local, now);
+        // Arm the timer before the promotion. A stall between the two would leave the application active beyond its
+        // lease: split brain.
         if matches!(goal, Goal::Active(_)) || self.application.state().may_act() {
             self.timer.set(Some(deadlines.end)).map_err(Error::system("set a timer"))?;
         }
@@ -268,7 +270,7 @@ impl Supervisor {
     /// Returns whether a supervisor that must end has stopped its application and released the lease.
     fn has_ended(&mut self, now: Time) -> bool {
         if self.is_ending && self.application.state().activity() == Activity::Stuck {
-            // There will be no release. Without a fence, only a supervisor that stays prevents two active hosts.
+            // There will be no release. Without a fence, only a supervisor that stays prevents split brain.
             let local = self.local(now);
             return self.instance.duty() == Duty::StandBy && !self.instance.blocks_promotions(&local);
         }
@@ -276,6 +278,7 @@ impl Supervisor {
             return false;
         }
         let is_late = now - *self.off_since.get_or_insert(now) >= RELEASE_TIMEOUT;
+        // Without a quorum, the release cannot be committed, so waiting for it would only delay the exit.
         is_late || !self.instance.is_named() || !self.instance.has_majority(now)
     }
 }

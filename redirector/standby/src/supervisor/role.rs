@@ -28,7 +28,7 @@ pub(super) struct Role {
     /// Why it cannot listen.
     pub(super) failure: Option<String>,
     view: watch::Sender<Option<View>>,
-    /// Whether this host's copy has been part of a group since the start.
+    /// Whether this host's copy has been part of a standby group since the start.
     pub(super) is_used: bool,
 }
 
@@ -67,7 +67,7 @@ impl Role {
     }
 
     fn follow(&mut self, host: &Host, upstream: Option<Upstream>) {
-        // A new connection replaces all sections.
+        // A new connection replaces all sections. Reconnect only once, or each step would abort the repair.
         let is_damaged = host.damage.lock().is_some();
         let must_repair = is_damaged && !std::mem::replace(&mut self.is_repairing, true);
         self.is_repairing &= is_damaged;

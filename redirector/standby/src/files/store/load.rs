@@ -40,7 +40,7 @@ impl Store {
         let (mut journal, records) = Journal::open(&storage.join("manifest/journal"))?;
         fs::File::open(storage)?.sync_all()?;
         let Replayed { history, mut promises, recovered } = replay(records);
-        // Until the copy is part of a group, the operator may put any files there.
+        // Until the copy is part of a standby group, the operator may put any files there.
         if history.position.is_none() {
             journal.commit(&[Record::Withdraw("".into())])?;
             promises.clear();

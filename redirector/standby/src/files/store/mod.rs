@@ -1,10 +1,13 @@
-//! One host's copy of the replicated directory: the plain files, and the proof of what they are.
+//! One host's copy of the replicated directory: the plain files, and the checksums that verify them.
 //!
 //! ```text
 //! STORAGE/files/             the plain files
 //! STORAGE/manifest/journal   the copy's history, and the checksums of what is durable
 //! STORAGE/set-aside/TIME/    what a forced or diverged resync has replaced
 //! ```
+//!
+//! The *plain files* are the ordinary files behind the FUSE mount. The *manifest* lists what they should contain. A
+//! *promise* is a journal record that an entry is durable. It is made after a sync, and withdrawn before a change.
 //!
 //! The active instance and the standbys make their changes by the same functions. All of them block.
 
@@ -42,7 +45,7 @@ use unverified::Unverified;
 use crate::stream::operation::{Attributes, Entry, FileChange};
 
 /// The directory leaves this many bytes of its file system free, or a twentieth if that is less. The cluster's log may
-/// be on the same disk, and without it nobody can be promoted.
+/// be on the same disk, and without it no standby can be promoted.
 const RESERVE: u64 = 64 << 20;
 
 /// Returns the directory of the plain files.
@@ -108,6 +111,7 @@ impl Store {
         if room(&self.space()?) < bytes.max(1) { Err(Errno::NOSPC.into()) } else { Ok(()) }
     }
 
+    /// Updates the [`Status`] that the supervisor reads.
     fn publish(&self) {
         let damage = self.damage.describe(self.plain.path());
         let condition = match (self.history.is_inconsistent, &damage) {
@@ -157,6 +161,7 @@ impl Store {
         self.manifest.get(path)?;
         match self.plain.file(path, flags) {
             Ok(file) => self.expect_entry(path, file.metadata()).map(|_| file),
+            // A lost plain file must be reported as damage, not as a file that never existed.
             Err(error) => self.metadata(path).and(Err(error)),
         }
     }
@@ -217,8 +222,10 @@ impl Store {
         if self.manifest.subtree(path).nth(1).is_some() {
             return Err(Errno::NOTEMPTY.into());
         }
+        // Withdraw first, or a crash would leave a promise without its file, which looks like damage.
         self.withdraw(&[path])?;
         match self.plain.remove(path) {
+            // The manifest has nothing below it, so these files are not ours to delete.
             Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {
                 self.set_aside(path, &self.place_to_set_aside())?;
             }

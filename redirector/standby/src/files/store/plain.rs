@@ -15,8 +15,9 @@ use rustix::io::Errno;
 
 use crate::stream::operation::{Attributes, Entry, EntryKind, Timestamp};
 
-/// The extended attribute of the files that the group has created. Its value is the inode number, so it is not valid on
-/// a copy of the file. Unlike a record in the journal, it reaches the disk together with the file, and costs no sync.
+/// The extended attribute of the files that the standby group has created. Its value is the inode number, so it is not
+/// valid on a copy of the file. Unlike a record in the journal, it reaches the disk together with the file, and costs
+/// no sync.
 const OWN_MARK: &str = "user.redirector";
 
 pub(super) struct Plain {
@@ -91,7 +92,7 @@ impl Plain {
         self.set(path, &entry.attributes).inspect_err(|_| drop(self.remove(path)))
     }
 
-    /// Marks a file as one of the group. If the file system cannot, a resync only sets aside more than it must.
+    /// Marks a file as one of the standby group. If the file system cannot, a resync only sets aside more than it must.
     pub(super) fn mark_as_own(&self, path: &Path) {
         if let Ok(file) = self.file(path, OFlags::RDONLY)
             && let Ok(metadata) = file.metadata()
