@@ -31,6 +31,9 @@ impl Args {
 }
 
 /// Runs `cargo xtask demo`.
+///
+/// # Errors
+/// This process cannot become root, an installation or the build fails, or the lab's program cannot be run.
 pub fn demo(args: &Args) -> Result<()> {
     if args.asks_for_help() {
         return without_product();
@@ -50,6 +53,9 @@ pub fn demo(args: &Args) -> Result<()> {
 }
 
 /// Runs `cargo xtask lab`. Only `up` builds the product, so that its binary does not change under a running lab.
+///
+/// # Errors
+/// This process cannot become root, an installation or the build fails, or the lab's program cannot be run.
 pub fn lab(args: &Args) -> Result<()> {
     let is_up = args.arguments.first().is_some_and(|action| action == "up");
     if !is_up || args.asks_for_help() {
@@ -59,6 +65,9 @@ pub fn lab(args: &Args) -> Result<()> {
 }
 
 /// Runs `cargo xtask chaos`.
+///
+/// # Errors
+/// This process cannot become root, an installation or the build fails, or the lab's program cannot be run.
 pub fn chaos(args: &Args) -> Result<()> {
     if args.asks_for_help() {
         return without_product();
@@ -68,6 +77,9 @@ pub fn chaos(args: &Args) -> Result<()> {
 }
 
 /// Runs `cargo xtask bench`. Measurements that need other programs install them.
+///
+/// # Errors
+/// This process cannot become root, an installation or the build fails, or the lab's program cannot be run.
 pub fn bench(args: &Args) -> Result<()> {
     if args.asks_for_help() || args.has("--from") {
         return without_product();

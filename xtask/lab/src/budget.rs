@@ -27,12 +27,18 @@ pub struct Cost {
 pub type Costs = BTreeMap<String, Cost>;
 
 /// Returns the budget of the time when this program was built.
+///
+/// # Errors
+/// `xtask/budget.toml` was malformed at build time.
 pub fn budget() -> Result<Costs> {
     toml::from_str(BUDGET).context("read xtask/budget.toml")
 }
 
 /// Writes these costs as the new budget, plus an eighth for verified instructions, since untested kernels count
 /// differently.
+///
+/// # Errors
+/// `xtask/budget.toml` cannot be written.
 pub fn record(costs: &Costs) -> Result<()> {
     let with_margin = |instructions: u32| (instructions + instructions / 8).next_multiple_of(100);
     let budget = costs

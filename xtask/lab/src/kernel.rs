@@ -56,6 +56,10 @@ struct Outcome {
 
 /// Runs the test executable on the kernels, and prints the cost of each program on each kernel. Also tests the product if
 /// `redirector` is given. `record` writes the greatest costs as the new budget. Returns why kernels were skipped.
+///
+/// # Errors
+/// This host is not x86-64, the virtual machines cannot be prepared, a test fails on any kernel, or the budget cannot
+/// be written.
 pub fn check(matrix: Matrix, executable: &Path, redirector: Option<&Path>, record: bool) -> Result<Vec<String>> {
     ensure!(env::consts::ARCH == "x86_64", "the kernel matrix is for x86_64");
     let (kernels, skipped) = kernels(matrix)?;

@@ -27,6 +27,9 @@ pub struct Args {
 }
 
 /// Builds all packages, and prints their paths and sizes.
+///
+/// # Errors
+/// A tool cannot be installed, the product or a package cannot be built, or the output cannot be written.
 pub fn command(args: &Args) -> Result<()> {
     setup::install_programs(Purpose::Package)?;
     let binary = match env::var_os("REDIRECTOR_BIN") {
@@ -49,6 +52,9 @@ pub fn command(args: &Args) -> Result<()> {
 }
 
 /// Builds the package for Debian and Ubuntu in the directory `output`. Returns its path.
+///
+/// # Errors
+/// The files cannot be staged, the architecture or the required glibc version is unknown, or `dpkg-deb` fails.
 pub fn deb(binary: &Path, output: &Path) -> Result<PathBuf> {
     let tree = Tree::stage(binary, "usr")?;
     tree.add_config_directory()?;
@@ -78,6 +84,9 @@ pub fn deb(binary: &Path, output: &Path) -> Result<PathBuf> {
 }
 
 /// Builds the package for Fedora and its relatives in the directory `output`. Returns its path.
+///
+/// # Errors
+/// The files cannot be staged, or `rpmbuild` fails.
 pub fn rpm(binary: &Path, output: &Path) -> Result<PathBuf> {
     let (tree, work) = (Tree::stage(binary, "usr")?, tempfile::tempdir()?);
     tree.add_config_directory()?;
@@ -100,6 +109,9 @@ pub fn rpm(binary: &Path, output: &Path) -> Result<PathBuf> {
 }
 
 /// Builds the tarball for `/usr/local` in the directory `output`. Returns its path.
+///
+/// # Errors
+/// The files cannot be staged, or `tar` fails.
 pub fn tarball(binary: &Path, output: &Path) -> Result<PathBuf> {
     let tree = Tree::stage(binary, "usr/local")?;
     tree.set_modes()?;

@@ -25,6 +25,9 @@ const BPF_LINKER: &str = "bpf-linker@0.13.0";
 const PYTHON_ENVIRONMENT: &str = "/opt/redirector-tests";
 
 /// Installs what `purpose` needs.
+///
+/// # Errors
+/// Something is missing and cannot be installed, for example without `apt-get` or root.
 pub fn command(purpose: Purpose) -> Result<()> {
     install_during(purpose, || Ok(()))?;
     println!("setup: nothing is missing");
@@ -34,7 +37,7 @@ pub fn command(purpose: Purpose) -> Result<()> {
 /// Names what `purpose` needs and this machine lacks. Then installs it while `build` runs.
 ///
 /// # Errors
-/// That of the installation, or else that of `build`.
+/// The installation or `build` fails. If both do, the error is that of the installation.
 pub fn install_during<T>(purpose: Purpose, build: impl FnOnce() -> Result<T>) -> Result<T> {
     let lacks_toolchain = env::var_os(ebpf::OBJECT_ENV).is_none() && Toolchain::find().is_err();
     // This process starts again under sudo, which must not happen during the build.

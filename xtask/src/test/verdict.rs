@@ -4,7 +4,7 @@
 //!
 //! | error | meaning | result |
 //! |---|---|---|
-//! | `inconclusive: REASON` | this host does not let the test judge | skipped |
+//! | `inconclusive: REASON` | this host does not let the test reach a verdict | skipped |
 //! | `too slow: REASON` | all values were right, but a time limit was missed | failed |
 
 /// Tests that need a quiet machine, and why. They run a second time if they were too slow or inconclusive.
@@ -19,7 +19,7 @@ pub(super) const MAY_RUN_TWICE: &[(&str, &str)] = &[
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Passed,
-    /// The test could not judge, for this reason.
+    /// The test could not reach a verdict, for this reason.
     Skipped(String),
     /// The test missed this time limit.
     TooSlow(String),

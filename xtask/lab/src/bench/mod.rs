@@ -76,8 +76,8 @@ enum Name {
     Compare,
     /// Gap and broken connections when the active host dies, compared with keepalived and HAProxy.
     HostDeath,
-    /// Hot standby: time from a host's death to the first answer, time until there is a standby again, and the cost of
-    /// checkpoints and of file writes.
+    /// Hot standby: time from a host's death to the first response, time until there is a standby again, and the cost
+    /// of checkpoints and of file writes.
     Standby,
 }
 
@@ -151,6 +151,10 @@ fn only(names: &[Name]) -> Option<String> {
 }
 
 /// Installs missing tools, runs the measurements, and writes the requested files.
+///
+/// # Errors
+/// The installation, the build or a measurement fails, a file of results cannot be read or written, or a result is
+/// worse than in the file of `--compare`.
 pub fn command(args: Args) -> Result<()> {
     if let Some(file) = &args.from {
         return finish(&args, &Results::of(file, only(&args.names).as_deref())?);

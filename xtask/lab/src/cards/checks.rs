@@ -1,4 +1,4 @@
-//! What the product must do with each card.
+//! What the product must do with each NIC.
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream};
@@ -17,7 +17,7 @@ use crate::traffic::{fetch, upload};
 const SERVED_TIMEOUT: Duration = Duration::from_secs(180);
 /// Time after which an unanswered request is sent again.
 const RETRY: Duration = Duration::from_secs(3);
-/// Requests for each way. They use all queues of a card.
+/// Requests for each way. They use all queues of a NIC.
 const REQUESTS: usize = 16;
 /// Size of an upload, which fills many packets.
 const UPLOAD_BYTES: usize = 200_000;
@@ -27,7 +27,7 @@ const CLIENT_MTU: u32 = 1500;
 /// Bytes that a tunnel adds to a packet.
 const TUNNEL_BYTES: u32 = 20;
 
-/// Result of the tests with one pair of cards in one mode.
+/// Result of the tests with one pair of NICs in one mode.
 pub(super) struct Outcome {
     pub(super) cards: String,
     pub(super) mode: Mode,
@@ -112,7 +112,7 @@ fn ensure_served(testbed: &Testbed) -> Result<()> {
         ensure_answered(testbed, &client, target).and_then(|()| upload()).with_context(|| way.name.to_owned())?;
     }
     ensure_answered(testbed, &testbed.tagged_client()?, TAGGED.target()).context(TAGGED.name)?;
-    // The card itself sends the reset.
+    // The NIC itself sends the reset.
     let unserved = SocketAddr::new(WAYS[0].target().ip(), 4);
     let rejected = client.run(|| TcpStream::connect_timeout(&unserved, SERVED_TIMEOUT))?;
     let rejected = rejected.err().map(|error| error.kind());
@@ -178,7 +178,7 @@ fn ensure_clean(testbed: &mut Testbed, before: &str) -> Result<()> {
     Ok(())
 }
 
-/// Returns all offloads of both cards.
+/// Returns all offloads of both NICs.
 fn settings(testbed: &mut Testbed) -> Result<String> {
     testbed.run("ethtool -k eth0 && ethtool -k eth1")
 }

@@ -1,4 +1,4 @@
-//! Tests of the product with network cards that qemu emulates: a virtual machine runs it, and real clients and backends
+//! Tests of the product with NICs that qemu emulates: a virtual machine runs it, and real clients and backends
 //! use it from outside.
 
 mod checks;
@@ -25,7 +25,7 @@ const FLAVOUR: &str = "amd64";
 /// If set, only machines whose name contains this text are tested.
 const FILTER_ENV: &str = "REDIRECTOR_CARDS";
 
-/// A network card.
+/// A NIC.
 #[derive(Clone, Copy)]
 struct Card {
     /// Name of qemu's device.
@@ -63,7 +63,7 @@ const IGB: Card = Card { device: "igb", modules: &["igb"], queues: 1, native: Na
 const E1000E: Card =
     Card { device: "e1000e", modules: &["e1000e"], queues: 1, native: Native::Missing, has_jumbo: true };
 
-/// The cards of each machine: `eth0` and `eth1`.
+/// The NICs of each machine: `eth0` and `eth1`.
 const MACHINES: [[Card; 2]; 6] = [[VIRTIO; 2], [VIRTIO_4; 2], [VMXNET3; 2], [IGB; 2], [E1000E; 2], [VIRTIO, IGB]];
 
 /// XDP mode, as the product's option `--mode` calls it.
@@ -82,7 +82,10 @@ impl Mode {
     }
 }
 
-/// Runs the product with all cards in both modes, and prints a table. Returns why cards were skipped.
+/// Runs the product with all NICs in both modes, and prints a table. Returns why NICs were skipped.
+///
+/// # Errors
+/// This host is not x86-64, no kernel can be fetched, or a test fails.
 pub fn check(product: &Path) -> Result<Vec<String>> {
     ensure!(env::consts::ARCH == "x86_64", "the emulated cards are for x86_64");
     let archive = Archive::open()?;
@@ -139,7 +142,7 @@ fn check_machine(qemu: &Path, kernel: &Kernel, product: &Path, cards: &[Card; 2]
     outcomes
 }
 
-/// Returns the installed emulator, or Debian's newer one if that lacks one of the cards.
+/// Returns the installed emulator, or Debian's newer one if that lacks one of the NICs.
 fn emulator(archive: &Archive, cards: &[Card; 2]) -> Result<PathBuf> {
     let has_all = |qemu: &Path| {
         cards.iter().all(|card| {

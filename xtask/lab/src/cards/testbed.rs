@@ -1,4 +1,4 @@
-//! A virtual machine with two network cards, and the hosts around it.
+//! A virtual machine with two NICs, and the hosts around it.
 //!
 //! ```text
 //!   c1 ─────────┐        ┌──────────── b1   backend; decapsulates on eth1
@@ -31,7 +31,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// MTU of the bridges. The machine's and the client's differ.
 const BRIDGE_MTU: u32 = 9000;
-/// MTU of the machine's cards unless a test changes it. It has room for a tunnel and a VLAN tag.
+/// MTU of the machine's NICs unless a test changes it. It has room for a tunnel and a VLAN tag.
 pub(super) const MTU: u32 = 1600;
 const VLAN: u16 = 12;
 
@@ -93,7 +93,7 @@ pub(super) struct Testbed {
 }
 
 impl Testbed {
-    /// Boots a machine with these cards, and starts the hosts around it.
+    /// Boots a machine with these NICs, and starts the hosts around it.
     pub(super) fn start(qemu: &Path, kernel: &Kernel, product: &Path, cards: &[Card; 2]) -> Result<Self> {
         // Several machines run at once.
         static STARTED: AtomicU32 = AtomicU32::new(0);
@@ -129,7 +129,7 @@ impl Testbed {
         self.machine.alive()
     }
 
-    /// Returns the last lines of the machine's console and of the agent, and the counters of both cards.
+    /// Returns the last lines of the machine's console and of the agent, and the counters of both NICs.
     pub(super) fn logs(&mut self) -> String {
         let mut logs = format!("console of the machine:\n{}", self.machine.log_tail());
         for command in [
@@ -153,7 +153,7 @@ impl Testbed {
         self.lab.host("b3")
     }
 
-    /// Sets the MTU of the machine's cards.
+    /// Sets the MTU of the machine's NICs.
     pub(super) fn set_mtu(&mut self, mtu: u32) -> Result<()> {
         self.run(&format!("ip link set eth0 mtu {mtu} && ip link set eth1 mtu {mtu}")).map(drop)
     }
@@ -195,7 +195,7 @@ fn start_decap(lab: &Lab, product: &Path) -> Result<()> {
     lab.spawn("b1", "decap", command).map(drop)
 }
 
-/// Creates the far end of a card, and returns the emulator's arguments for both ends.
+/// Creates the far end of a NIC, and returns the emulator's arguments for both ends.
 fn card_device(lab: &Lab, number: usize, card: &Card) -> Result<[String; 4]> {
     let (bridge, mac) = match number {
         0 => ("br0", Role::Node(1).mac_bytes()),
@@ -223,7 +223,7 @@ fn initramfs(lab: &Lab, kernel: &Kernel, product: &Path, cards: &[Card; 2]) -> R
     initramfs.program(product, "redirector")?;
     initramfs.installed("ip")?;
     initramfs.installed("ethtool")?;
-    // The order decides which card is eth0.
+    // The order decides which NIC is eth0.
     let modules: Vec<&str> = cards.iter().flat_map(|card| card.modules).chain(&["8021q"]).copied().collect();
     initramfs.modules(kernel, &modules)?;
     let archive = lab.directory().join("initramfs");
@@ -239,7 +239,7 @@ fn network() -> String {
         let _ = writeln!(lines, "ip address add {address}/16 dev eth{number}");
         let _ = writeln!(lines, "ip link set eth{number} mtu {MTU} up");
     }
-    // The next hop is resolved there. Without it, the cards also drop tagged frames.
+    // The next hop is resolved there. Without it, the NICs also drop tagged frames.
     let _ = writeln!(lines, "ip link add link eth0 name vlan{VLAN} type vlan id {VLAN} && ip link set vlan{VLAN} up");
     lines + "busybox mkdir -p /etc/redirector\nbusybox cat >/etc/redirector/node.toml <<'END'\n" + &config() + "END\n"
 }

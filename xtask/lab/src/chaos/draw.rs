@@ -78,11 +78,11 @@ pub(super) fn faults(shape: Shape, random: &mut Rng) -> Vec<Fault> {
     // Deaths are the most common faults.
     let mut kinds = [FaultKind::value_variants(), &[FaultKind::Kill, FaultKind::DeadBackend].repeat(3)].concat();
     if shape.has_two_cards {
-        // A cut takes only the card with the VIPs.
+        // A cut takes only the NIC with the VIPs.
         kinds.extend([FaultKind::Cut; 6]);
     }
     kinds.retain(|kind| kind.fits(shape) && !NETWORK_CHANGES.contains(kind));
-    // A second fault would take the majority that these sites need, or their last server.
+    // A second fault would cost the quorum that these sites need, or their last server.
     let most = if matches!(shape.layout, Layout::Tier | Layout::Nat | Layout::Tunnels) { 2 } else { 1 };
     let mut faults: Vec<Fault> = Vec::new();
     for _ in 0..random.usize(1..=3).min(most) {

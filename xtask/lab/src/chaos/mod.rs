@@ -1,4 +1,4 @@
-//! `cargo xtask chaos`: random faults and changes in real clusters, judged by what clients see.
+//! `cargo xtask chaos`: random faults and changes in real clusters, evaluated by what clients see.
 //!
 //! ```text
 //! round: one site ─► episode ─► episode ─► …
@@ -60,10 +60,10 @@ pub struct Args {
     site: SiteKind,
 }
 
-/// What a site promises, and so how it is judged.
+/// What a site promises, and so how it is evaluated.
 #[derive(Clone, Copy, Debug)]
 enum SiteKind {
-    /// Requests get answers, and flows keep their backends.
+    /// Requests get responses, and flows keep their backends.
     Balancer(Layout),
     /// No acknowledged write is lost.
     Standby,
@@ -88,6 +88,9 @@ impl ValueEnum for SiteKind {
 }
 
 /// Runs rounds, and prints each failure with the command that replays it.
+///
+/// # Errors
+/// An episode fails, or the lab does not start.
 pub fn command(args: &Args) -> Result<()> {
     let (started, mut failures) = (Instant::now(), Vec::new());
     for round in args.round.unwrap_or(1).. {

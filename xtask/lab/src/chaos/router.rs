@@ -1,4 +1,4 @@
-//! Does what a router with BGP and BFD does: sends flows to the nodes that answer and announce the VIPs.
+//! Does what a router with BGP and BFD does: sends flows to the nodes that respond and announce the VIPs.
 
 use std::io::ErrorKind;
 use std::net::TcpStream;

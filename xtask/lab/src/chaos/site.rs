@@ -21,12 +21,12 @@ pub(super) struct Shape {
     pub(super) has_witness: bool,
     /// Whether a router spreads the flows. Otherwise one node holds each VIP.
     pub(super) is_routed: bool,
-    /// Whether heartbeats and agents use another card than the VIPs.
+    /// Whether heartbeats and agents use another NIC than the VIPs.
     pub(super) has_two_cards: bool,
 }
 
 impl Shape {
-    /// Returns the eight shapes in turn. Every other time, three nodes with ARP have two cards.
+    /// Returns the eight shapes in turn. Every other time, three nodes with ARP have two NICs.
     pub(super) fn nth(layout: Layout, number: u64) -> Self {
         if layout.is_on_nodes() {
             return Self { layout, nodes: 2, has_witness: number % 2 == 1, is_routed: false, has_two_cards: false };

@@ -1,4 +1,4 @@
-//! `--site standby`: PostgreSQL in the replicated directory of a group, on two nodes with a witness.
+//! `--site standby`: PostgreSQL in the replicated directory of a standby group, on two nodes with a witness.
 //!
 //! After each episode the group must become redundant without an operator, and have every acknowledged write.
 

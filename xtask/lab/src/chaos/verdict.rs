@@ -1,8 +1,8 @@
-//! Judges what the clients saw in an episode. No I/O.
+//! Evaluates what the clients saw in an episode. No I/O.
 //!
 //! - A flow that was open while the cluster said "redundant" keeps its backend, unless that backend has failed.
-//! - Two seconds after a fault, every new request and every datagram gets an answer.
-//! - In a pool with one active backend, one backend gives all these answers.
+//! - Two seconds after a fault, every new request and every datagram gets a response.
+//! - In a pool with one active backend, one backend gives all these responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -116,7 +116,7 @@ impl Episode {
             return false;
         }
         match (one.pattern, &one.result) {
-            // UDP flows leave a silent backend at once.
+            // UDP flows leave an unreachable backend at once.
             (Pattern::Sip, Ok(answering)) => answering != backend && !has(Kind::ShortCutBackend),
             (Pattern::Sip, Err(_)) => false,
             (_, result) => result.is_err(),
@@ -156,7 +156,7 @@ mod tests {
     fn only_promised_requests_and_flows_count() {
         let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
-        // Pattern, time of the request, backend and start of its flow, answer, and whether that is a failure.
+        // Pattern, time of the request, backend and start of its flow, response, and whether that is a failure.
         for (pattern, sent, flow, answer, is_failure) in [
             (Pattern::Web, 11, None, None, false),
             (Pattern::Web, 13, None, None, true),

@@ -71,7 +71,10 @@ struct Outcome<'a> {
     seconds: f32,
 }
 
-/// Runs the demo. Returns an error if a check fails.
+/// Runs the demo.
+///
+/// # Errors
+/// The lab cannot be built or taken down, a step or a check fails, or the JSON file cannot be written.
 pub fn command(args: Args) -> Result<()> {
     let started = Instant::now();
     if let Some(Other::Standby) = args.other {

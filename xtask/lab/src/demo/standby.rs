@@ -82,7 +82,7 @@ fn kill_under_calls(site: &GroupSite, arguments: &[&str]) -> Result<Outcome> {
     Ok(Outcome { successful, failed, ended_on_standby })
 }
 
-/// Gives both nodes a new call server, one after the other. Returns the active node and its token.
+/// Gives both nodes a new call server, one after the other. Returns the active node and its fencing token.
 fn restart_servers(site: &GroupSite, arguments: &[&str]) -> Result<(String, u64)> {
     let (running, others): (Vec<_>, Vec<_>) =
         site.lab.nodes().into_iter().partition(|node| site.supervisor(node).is_ok_and(|it| it.alive()));

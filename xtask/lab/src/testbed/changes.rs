@@ -12,17 +12,26 @@ use super::{Lab, Role, Topology, network, offload};
 
 impl Lab {
     /// Deletes a node's `eth0`.
+    ///
+    /// # Errors
+    /// The lab has no such node, or `ip` fails.
     pub fn delete_link(&self, node: &str) -> Result<()> {
         self.role(self.node(node)?).ip(&["link delete eth0"])
     }
 
     /// Creates a node's `eth0` again, with its addresses.
+    ///
+    /// # Errors
+    /// The lab has no such node, or the interface cannot be set up, for example since it still exists.
     pub fn create_link(&self, node: &str) -> Result<()> {
         let role = self.node(node)?;
         network::rebuild_link(&self.topology, role, &self.role(Role::Fabric), &self.role(role))
     }
 
     /// Makes a node's `eth0` a port of the new bridge `br0`, and moves its addresses there.
+    ///
+    /// # Errors
+    /// The lab has no such node, or `ip` fails.
     pub fn join_bridge(&self, node: &str) -> Result<()> {
         let role = self.node(node)?;
         let [v4, v6] = role.addresses();
@@ -37,6 +46,9 @@ impl Lab {
     }
 
     /// Undoes [`Lab::join_bridge`].
+    ///
+    /// # Errors
+    /// The lab has no such node, or `ip` fails.
     pub fn leave_bridge(&self, node: &str) -> Result<()> {
         let (role, topology) = (self.node(node)?, Topology { between: false, ..self.topology.clone() });
         self.role(role).ip(&[vec!["link delete br0".to_owned()], network::host_end(&topology, role)].concat())
@@ -44,6 +56,9 @@ impl Lab {
 
     /// Replaces a node's `eth0` by a bond of that name with two members. `mode` has its options, as `ip link` takes them.
     /// Returns the switch's ends of the members.
+    ///
+    /// # Errors
+    /// The lab has no such node, or the interfaces cannot be set up, for example since the kernel lacks bonding.
     pub fn create_bond(&self, node: &str, mode: &str) -> Result<[String; 2]> {
         let (role, mtu, switch) = (self.node(node)?, self.topology.mtu, self.role(Role::Fabric));
         let (host, stub, ports) = (self.role(role), Stub::pass()?, [0, 1].map(|number| format!("{node}m{number}")));
@@ -72,6 +87,9 @@ impl Lab {
     }
 
     /// Lets the client tell a node by an ARP reply that it has a backend's address.
+    ///
+    /// # Errors
+    /// The lab has no such node, or the client cannot send the frame.
     pub fn forge_arp_reply(&self, node: &str, backend: Role) -> Result<()> {
         let mut frames = announcement(IpAddr::V4(backend.v4()), Role::Client.mac_bytes()).split_off(1);
         frames[0][..6].copy_from_slice(&self.node(node)?.mac_bytes());
@@ -82,6 +100,9 @@ impl Lab {
     }
 
     /// Lets a host announce an address at a MAC address that no host has. So packets for it are lost, and get no reset.
+    ///
+    /// # Errors
+    /// The host cannot send the frames on its `eth0`.
     pub fn announce_from(&self, host: Role, address: IpAddr) -> Result<()> {
         let mut frames = announcement(address, [0x02, 0, 0, 0x77, 0x99, 0x98]);
         self.role(host).run(|| {
@@ -92,6 +113,9 @@ impl Lab {
     }
 
     /// Lets the switch send multicast frames only to members. It asks for them every second.
+    ///
+    /// # Errors
+    /// `ip` cannot configure the switch's bridge.
     pub fn start_snooping(&self) -> Result<()> {
         let times = "mcast_startup_query_interval 100 mcast_query_interval 100 mcast_query_response_interval 50 \
                      mcast_last_member_interval 20";
@@ -102,6 +126,9 @@ impl Lab {
     }
 
     /// Lets the switch send multicast frames to all hosts again.
+    ///
+    /// # Errors
+    /// `ip` cannot configure the switch's bridge.
     pub fn stop_snooping(&self) -> Result<()> {
         self.role(Role::Fabric).ip(&["link set br0 type bridge mcast_snooping 0 mcast_querier 0"])
     }

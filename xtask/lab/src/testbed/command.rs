@@ -137,6 +137,10 @@ struct Up {
     bare: bool,
 }
 
+/// Runs `cargo xtask lab`.
+///
+/// # Errors
+/// This process cannot become root, or the action fails, for example since the lab is not up.
 pub fn command(args: Args) -> Result<()> {
     user::become_root("use network namespaces and BPF programs")?;
     match args.action {

@@ -132,7 +132,7 @@ pub struct Health {
     pub panic_threshold: Option<u8>,
     /// What happens to the flows of a backend that is down: `auto`, `keep`, `rehash` or `reset`.
     pub on_down: Option<String>,
-    /// Timing of service checks, or `off`.
+    /// Timing of L4 checks, or `off`.
     pub service_check: Option<String>,
     /// Passive check of paths: `off`, `warn` or `eject`.
     pub passive_check: Option<String>,

@@ -69,6 +69,9 @@ impl Place {
 
 impl Lab {
     /// Takes down the carrier of links until [`Lab::heal`]. Returns the time of the fault.
+    ///
+    /// # Errors
+    /// The lab has no such place, or `ip` fails.
     pub fn unlink(&self, place: &Place) -> Result<Instant> {
         let lines: Vec<String> = self.ends(place)?.iter().map(|end| format!("link set {end} down")).collect();
         let cut = Instant::now();
@@ -77,6 +80,9 @@ impl Lab {
     }
 
     /// Drops all frames until [`Lab::heal`], while carriers stay up. Returns the time of the fault.
+    ///
+    /// # Errors
+    /// The lab has no such place, or the XDP program for its links cannot be loaded or attached.
     pub fn cut(&self, place: &Place) -> Result<Instant> {
         let ends = self.ends(place)?;
         self.attach(&ends, &Stub::drop()?)
@@ -84,12 +90,18 @@ impl Lab {
 
     /// Ends [`Lab::cut`], and loss and corruption of [`Lab::impair`]. Do not use it for a killed node. Returns the time
     /// of the repair.
+    ///
+    /// # Errors
+    /// The lab has no such place, or the XDP program for its links cannot be loaded or attached.
     pub fn repair(&self, place: &Place) -> Result<Instant> {
         let ends = self.ends(place)?;
         self.attach(&ends, &Stub::pass()?)
     }
 
     /// Drops, corrupts or delays frames until [`Lab::heal`].
+    ///
+    /// # Errors
+    /// The lab has no such place, the amount is out of range, or the kernel rejects the XDP program or the delay.
     pub fn impair(&self, place: &Place, impairment: Impairment) -> Result<()> {
         let per_million = |percent: f64| match (0.0..=100.0).contains(&percent) {
             true => Ok((percent * 10_000.0) as u32),

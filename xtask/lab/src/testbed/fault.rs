@@ -156,6 +156,9 @@ impl Fault {
     }
 
     /// Injects the fault, and returns the time of its start. For deaths and cuts, that time excludes their preparation.
+    ///
+    /// # Errors
+    /// The target or the argument is invalid for this kind of fault, or a step fails. Earlier steps are not undone.
     pub fn inject(&self, lab: &Lab) -> Result<Instant> {
         let target = self.target.as_str();
         let started = Instant::now();
@@ -222,6 +225,9 @@ impl Fault {
     }
 
     /// Ends this fault, and all others that [`Lab::heal`] ends. Changes of weights and pools stay.
+    ///
+    /// # Errors
+    /// [`Lab::heal`] fails, or a command that undoes this fault does.
     pub fn heal(&self, lab: &Lab) -> Result<()> {
         lab.heal()?;
         self.undo(lab)

@@ -23,6 +23,9 @@ const LINK: &str = "link-";
 impl Lab {
     /// Kills a node, but leaves its carrier up and its page cache intact. First its sent frames are dropped, then
     /// received ones. Then its processes are killed and its maps removed. Returns the time of the first dropped frame.
+    ///
+    /// # Errors
+    /// The node is unknown or already killed, an XDP program or a pin cannot be changed, or a process does not end.
     pub fn kill(&self, node: &str) -> Result<Instant> {
         self.node(node)?;
         ensure!(!self.is_dead(node), "{node} is already killed; revive it with: cargo xtask lab heal");
@@ -64,6 +67,9 @@ impl Lab {
     }
 
     /// Kills a node's agent. Its data plane keeps forwarding. Returns the time of the fault.
+    ///
+    /// # Errors
+    /// The node has no running agent, or the agent does not end in time.
     pub fn kill_agent(&self, node: &str) -> Result<Instant> {
         let agent = self.agent(node)?;
         let died = Instant::now();
@@ -72,6 +78,9 @@ impl Lab {
     }
 
     /// Restarts a node's agent with a full pipe as its standard error.
+    ///
+    /// # Errors
+    /// The pipe cannot be created, the old agent cannot be stopped, or the new one does not reply in time.
     pub fn block_log(&self, node: &str) -> Result<()> {
         let path = self.directory.join(format!("{node}.pipe"));
         if !path.exists() {
@@ -87,23 +96,36 @@ impl Lab {
     }
 
     /// Pauses a node's agent (SIGSTOP) until [`Lab::resume`].
+    ///
+    /// # Errors
+    /// The node has no running agent.
     pub fn pause(&self, node: &str) -> Result<()> {
         self.agent(node)?.signal(libc::SIGSTOP);
         Ok(())
     }
 
+    /// Resumes a paused agent (SIGCONT).
+    ///
+    /// # Errors
+    /// The node has no running agent.
     pub fn resume(&self, node: &str) -> Result<()> {
         self.agent(node)?.signal(libc::SIGCONT);
         Ok(())
     }
 
     /// Drains a node, and returns when it is safe to stop.
+    ///
+    /// # Errors
+    /// No other node can run the command, or `redirector drain` fails.
     pub fn drain(&self, node: &str) -> Result<()> {
         let operator = self.another(node)?;
         step::read(&mut self.redirector(&operator, &["drain", node])?).map(drop)
     }
 
     /// Ends a drain, and returns when the node has its share of the slots again.
+    ///
+    /// # Errors
+    /// No other node can run the command, `redirector undrain` fails, or the wait times out.
     pub fn undrain(&self, node: &str) -> Result<()> {
         let operator = self.another(node)?;
         step::read(&mut self.redirector(&operator, &["undrain", node])?)?;
@@ -118,6 +140,9 @@ impl Lab {
     }
 
     /// Takes down a host's carrier. Returns the time of the fault.
+    ///
+    /// # Errors
+    /// The lab has no such host, or `ip` fails.
     pub fn unplug(&self, host: &str) -> Result<Instant> {
         let ends = self.topology.ends(self.member(host)?);
         let lines: Vec<String> = ends.iter().map(|end| format!("link set {end} down")).collect();
@@ -127,6 +152,9 @@ impl Lab {
     }
 
     /// Brings a host's carrier up. In a routed lab, this also restores the VIPs' routes over all nodes.
+    ///
+    /// # Errors
+    /// The lab has no such host, or `ip` fails.
     pub fn plug(&self, host: &str) -> Result<()> {
         let role = self.member(host)?;
         self.role(Role::Fabric).ip(&network::plug(&self.topology, role))

@@ -27,6 +27,9 @@ pub struct HttpReply {
 
 impl Host {
     /// Sends a request from this host. `request` is method and path, and `name` is the header `Host`.
+    ///
+    /// # Errors
+    /// The connection fails or times out, or the response is not HTTP in UTF-8. Any status is accepted.
     pub fn http(&self, server: SocketAddr, request: &str, name: &str) -> Result<HttpReply> {
         let mut stream = self.run(|| TcpStream::connect_timeout(&server, TIMEOUT))??;
         stream.set_read_timeout(Some(TIMEOUT))?;
@@ -56,11 +59,17 @@ fn read_in_pieces(mut stream: TcpStream) -> io::Result<Vec<u8>> {
 
 impl Lab {
     /// Asks the listener of a node or witness, from its own host.
+    ///
+    /// # Errors
+    /// The lab has no such host, or [`Host::http`] fails.
     pub fn get(&self, host: &str, path: &str) -> Result<HttpReply> {
         self.host(host)?.http(LISTENER, &format!("GET {path}"), "localhost")
     }
 
     /// As [`Lab::get`], but must succeed. Returns the body.
+    ///
+    /// # Errors
+    /// [`Lab::get`] fails, or the status is not 200.
     pub fn get_ok(&self, host: &str, path: &str) -> Result<String> {
         let reply = self.get(host, path)?;
         ensure!(reply.status == 200, "{path} on {host}: {reply:?}");
@@ -70,6 +79,9 @@ impl Lab {
 
 impl Lab {
     /// Passes each connection to the listener of the first node that runs, on threads of this process.
+    ///
+    /// # Errors
+    /// A node has no host in the lab. Failed connections are not reported.
     pub fn forward_console(&self, outside: TcpListener) -> Result<()> {
         let nodes: Vec<Host> = self.nodes().iter().map(|node| self.host(node)).collect::<Result<_>>()?;
         thread::spawn(move || {

@@ -84,7 +84,10 @@ impl Sniffer {
         self.routes.lock().unwrap_or_else(PoisonError::into_inner).get(flow)?.hops.last().cloned()
     }
 
-    /// Returns the routes of all frames delivered so far. Fails if frames were missed, since routes would have gaps.
+    /// Returns the routes of all frames delivered so far.
+    ///
+    /// # Errors
+    /// The capture has failed or missed frames, so routes would have gaps.
     pub fn finish(self) -> Result<Routes> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().unwrap_or_else(|payload| std::panic::resume_unwind(payload))?;
@@ -99,7 +102,7 @@ fn open() -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Records the routes of clients' flows. Those of `nodes` are service checks.
+/// Records the routes of clients' flows. Those of `nodes` are L4 checks.
 fn record_routes(
     socket: &Socket,
     macs: &Ends,

@@ -47,7 +47,10 @@ struct Why {
 }
 
 impl Lab {
-    /// Runs `redirector ARGS -o json` on a node and parses the output. A missing field is an error, also for an `Option`.
+    /// Runs `redirector ARGS -o json` on a node and parses the output.
+    ///
+    /// # Errors
+    /// The command fails, or its output is not a `T`. A missing field is an error, also for an `Option`.
     pub fn ask<T: DeserializeOwned>(&self, node: &str, args: &[impl AsRef<str>]) -> Result<T> {
         let mut command = self.redirector(node, args)?;
         let text = step::read(command.args(["-o", "json"]))?;
@@ -56,6 +59,9 @@ impl Lab {
     }
 
     /// Returns the nodes as one of them sees them, without witnesses.
+    ///
+    /// # Errors
+    /// The node cannot be queried, or does not list all nodes.
     pub fn node_views(&self, by: &str) -> Result<Vec<NodeView>> {
         let mut views: Vec<NodeView> = self.ask(by, &["get", "nodes"])?;
         views.retain(|one| self.nodes().contains(&one.name));
@@ -66,6 +72,9 @@ impl Lab {
     }
 
     /// Returns a line for each node that another does not see alive.
+    ///
+    /// # Errors
+    /// As [`Lab::node_views`], for any node.
     pub fn suspicions(&self) -> Result<Vec<String>> {
         let mut suspicions = Vec::new();
         for node in self.nodes() {
@@ -76,12 +85,18 @@ impl Lab {
     }
 
     /// Returns the VIPs for which a node answers ARP or neighbour discovery.
+    ///
+    /// # Errors
+    /// The node cannot be queried, or holds a VIP that is not a single address.
     pub fn held_vips(&self, node: &str) -> Result<Vec<IpAddr>> {
         let held = self.ask::<Vec<Vip>>(node, &["get", "vips"])?.into_iter().filter(|vip| vip.is_held);
         held.map(|vip| vip.address.parse().with_context(|| format!("{} is not an address", vip.address))).collect()
     }
 
     /// Returns the nodes that answer ARP or neighbour discovery for a VIP, without killed ones.
+    ///
+    /// # Errors
+    /// As [`Lab::held_vips`], for any node that was not killed.
     pub fn holders(&self, vip: IpAddr) -> Result<Vec<String>> {
         let mut holders = Vec::new();
         for node in self.nodes().into_iter().filter(|node| !self.is_dead(node)) {
@@ -92,7 +107,10 @@ impl Lab {
         Ok(holders)
     }
 
-    /// Returns the only holder of a VIP. Fails if there is none, or more than one.
+    /// Returns the only holder of a VIP.
+    ///
+    /// # Errors
+    /// A node cannot be queried, or the VIP has no holder or more than one.
     pub fn holder(&self, vip: IpAddr) -> Result<String> {
         let holders = self.holders(vip)?;
         match holders.as_slice() {
@@ -103,12 +121,18 @@ impl Lab {
     }
 
     /// Returns the owner of a UDP flow, according to node `by`. `None` if the service is stateless.
+    ///
+    /// # Errors
+    /// `redirector why` fails on the node, or its output cannot be parsed.
     pub fn owner(&self, by: &str, source: SocketAddr, target: SocketAddr) -> Result<Option<String>> {
         let Why { owner } = self.ask(by, &["why", "udp", &source.to_string(), &target.to_string()])?;
         Ok(owner)
     }
 
     /// Returns the first of these sources whose UDP flow to `target` belongs to `owner`.
+    ///
+    /// # Errors
+    /// The node cannot be queried, or owns none of the flows.
     pub fn source_of(
         &self,
         owner: &str,
@@ -131,12 +155,18 @@ impl Lab {
     }
 
     /// Waits until every node sees all nodes alive, and only the first planned holder holds each VIP.
+    ///
+    /// # Errors
+    /// The wait times out.
     pub fn wait_until_healthy(&self) -> Result<()> {
         // `get` fails until the data plane is loaded.
         self.wait_at_nodes(|node| Ok(self.missing_at(node).unwrap_or_else(|error| vec![format!("{error:#}")])))
     }
 
     /// Waits until every node sees all paths alive.
+    ///
+    /// # Errors
+    /// A node cannot be queried, or the wait times out.
     pub fn wait_for_paths(&self) -> Result<()> {
         self.wait_at_nodes(|node| {
             let paths: Vec<Path> = self.ask(node, &["get", "paths"])?;

@@ -101,7 +101,7 @@ fn set_xdp(index: u32, program: i32) -> Vec<u8> {
     message.extend(length.to_ne_bytes());
     message.extend(libc::RTM_SETLINK.to_ne_bytes());
     message.extend(flags.to_ne_bytes());
-    message.extend([0; 8]); // sequence number and port: one request, one answer
+    message.extend([0; 8]); // sequence number and port: one request, one response
     message.extend(body);
     message
 }

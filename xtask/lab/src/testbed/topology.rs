@@ -107,7 +107,10 @@ impl Topology {
         Self::new(format!("{name}{}", std::process::id()))
     }
 
-    /// Returns an error if the lab cannot be built or taken down.
+    /// Checks that the lab can be built and taken down.
+    ///
+    /// # Errors
+    /// The name is invalid, there are too many hosts, the MTU is out of range, or a routed lab has fabrics A and B.
     pub fn check(&self) -> Result<()> {
         check_name(&self.name)?;
         ensure!(self.nodes <= HOSTS_MAX, "{} nodes: a lab has at most {HOSTS_MAX}", self.nodes);

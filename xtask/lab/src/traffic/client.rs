@@ -25,6 +25,9 @@ pub struct Response {
 }
 
 /// GETs a path, and verifies that the response contains the path, source and destination of this request.
+///
+/// # Errors
+/// The connection fails or times out, the status is not 200, or the response is malformed or describes another request.
 pub fn fetch(server: SocketAddr, path: &str, source: Option<IpAddr>, timeout: Duration) -> Result<Response> {
     let started = Instant::now();
     let stream = connect(server, source, timeout)?;
@@ -54,6 +57,9 @@ pub fn fetch(server: SocketAddr, path: &str, source: Option<IpAddr>, timeout: Du
 }
 
 /// POSTs a body, verifies that a backend received it unchanged, and returns the backend's name.
+///
+/// # Errors
+/// The connection fails or times out, the status is not 200, or the response does not confirm this body.
 pub fn upload(server: SocketAddr, body: &str, timeout: Duration) -> Result<String> {
     let mut stream = connect(server, None, timeout)?;
     let head = format!("POST / HTTP/1.1\r\nHost: {server}\r\nContent-Length: {}\r\n\r\n", body.len());

@@ -22,6 +22,9 @@ pub struct KeptConnection {
 
 impl KeptConnection {
     /// Connects, and sends nothing. `number` selects the target and the client's address.
+    ///
+    /// # Errors
+    /// The connection cannot be opened within the timeout.
     pub fn open(targets: &[SocketAddr], number: usize, timeout: Duration) -> Result<Self> {
         let target = targets[number % targets.len()];
         let sources = client_addresses(target.ip());
@@ -30,11 +33,17 @@ impl KeptConnection {
     }
 
     /// Sends a request.
+    ///
+    /// # Errors
+    /// The connection is broken, or the write times out.
     pub fn send(&self) -> Result<()> {
         request(&self.stream, self.target, "/kept", "Connection: keep-alive")
     }
 
     /// Waits for the response to a request.
+    ///
+    /// # Errors
+    /// The connection ends or times out, or the response is malformed or names no backend.
     pub fn receive(&mut self, timeout: Duration) -> Result<()> {
         self.stream.set_read_timeout(Some(timeout.max(Duration::from_millis(1))))?;
         let mut input = BufReader::new(&self.stream);

@@ -11,9 +11,9 @@ use anyhow::{Context as _, Result};
 use super::{KeptConnection, ask, fetch};
 use crate::testbed::client_addresses;
 
-/// Time limit for an answer. It is too short for a repeated SYN.
+/// Time limit for a response. It is too short for a repeated SYN.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_millis(900);
-/// An open connection without an answer for this time is broken. TCP repeats ever more rarely during a fault.
+/// An open connection without a response for this time is broken. TCP repeats ever more rarely during a fault.
 pub const CONNECTION_TIMEOUT: Duration = Duration::from_secs(40);
 /// Time between two requests of a client.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -46,7 +46,7 @@ pub struct Observation {
     pub took: Duration,
     /// The backend of its flow so far, and since when. `None` for the first request of a flow.
     pub flow: Option<(String, Instant)>,
-    /// The backend that answered, or the error.
+    /// The backend that responded, or the error.
     pub result: Result<String, String>,
 }
 
@@ -90,7 +90,7 @@ impl Client {
         }
     }
 
-    /// Sends a request. Returns the backend that answers.
+    /// Sends a request. Returns the backend that responds.
     fn request(&mut self) -> Result<String> {
         let source = client_addresses(self.target.ip())[self.number];
         match self.pattern {

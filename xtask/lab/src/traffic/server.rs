@@ -32,11 +32,17 @@ pub struct Server {
 
 impl Server {
     /// Listens on all addresses of the current network namespace.
+    ///
+    /// # Errors
+    /// A socket cannot be opened, for example since its port is in use.
     pub fn start(name: &str) -> Result<Self> {
         Self::start_with(name, false)
     }
 
     /// As [`Server::start`], but the UDP echo has real-time priority if the kernel permits it.
+    ///
+    /// # Errors
+    /// A socket cannot be opened, for example since its port is in use.
     pub fn start_realtime(name: &str) -> Result<Self> {
         Self::start_with(name, true)
     }

@@ -102,6 +102,10 @@ impl Stream {
     }
 
     /// Starts the stream from the network namespace of this thread.
+    ///
+    /// # Errors
+    /// The stream has no flow or no rate, a source cannot be bound, a target has no route, or `/proc/stat` cannot be
+    /// read.
     pub fn start(&self) -> Result<Streaming> {
         ensure!(!self.flows.is_empty() && self.per_second > 0, "a stream needs at least one flow and a rate");
         let mut sockets = Vec::new();
@@ -133,6 +137,9 @@ impl Stream {
 
 impl Streaming {
     /// Returns the source addresses of the flows.
+    ///
+    /// # Errors
+    /// The address of a socket cannot be read.
     pub fn sources(&self) -> Result<Vec<SocketAddr>> {
         self.shared.sockets.iter().map(|socket| Ok(socket.local_addr()?)).collect()
     }
@@ -160,6 +167,9 @@ impl Streaming {
     }
 
     /// Ends the stream and returns the results.
+    ///
+    /// # Errors
+    /// `/proc/stat` or the addresses of a socket cannot be read. Lost datagrams are results, not errors.
     pub fn finish(mut self) -> Result<StreamReport> {
         self.shared.stop.store(true, Ordering::Relaxed);
         let SenderStats { last, lateness, realtime } =

@@ -63,6 +63,9 @@ impl Workload {
     }
 
     /// Starts the workload that measures a failover: long connections to `web`, and a stream. Waits until it is stable.
+    ///
+    /// # Errors
+    /// The connections or the stream cannot be started, or the stream does not get steady replies in time.
     pub fn for_failover(lab: &Lab, stream: &Stream, web: &[SocketAddr], connections: usize) -> Result<Self> {
         let mut workload = Self::new(lab);
         workload.open_long(web, connections, LINE_INTERVAL, REPLY_TIMEOUT)?;
@@ -78,18 +81,27 @@ impl Workload {
     }
 
     /// Starts the stream, in place of an earlier one.
+    ///
+    /// # Errors
+    /// The host's network namespace cannot be entered, or [`Stream::start`] fails.
     pub fn start_stream(&mut self, stream: &Stream) -> Result<()> {
         self.stream = Some(self.host.run(|| stream.start())??);
         Ok(())
     }
 
     /// Opens the long connections, in place of earlier ones. See [`LongConnections::open`].
+    ///
+    /// # Errors
+    /// The host's network namespace cannot be entered, or [`LongConnections::open`] fails.
     pub fn open_long(&mut self, web: &[SocketAddr], count: usize, interval: Duration, timeout: Duration) -> Result<()> {
         self.long = self.host.run(|| LongConnections::open(web, count, interval, timeout))??;
         Ok(())
     }
 
     /// Opens further idle connections, with one request each.
+    ///
+    /// # Errors
+    /// A connection or its first request fails. Earlier connections stay open.
     pub fn open_idle(
         &mut self,
         web: &[SocketAddr],
@@ -107,6 +119,9 @@ impl Workload {
     }
 
     /// Starts further clients that record each request. They get their targets in turn.
+    ///
+    /// # Errors
+    /// The host's network namespace cannot be entered.
     pub fn start_clients(&mut self, pattern: Pattern, targets: &[SocketAddr], count: usize) -> Result<()> {
         self.host.run(|| {
             for (number, target) in targets.iter().cycle().take(count).enumerate() {
@@ -118,7 +133,10 @@ impl Workload {
         })
     }
 
-    /// Starts clients that insert rows into PostgreSQL, in place of earlier ones. Fails if the database does not answer.
+    /// Starts clients that insert rows into PostgreSQL, in place of earlier ones.
+    ///
+    /// # Errors
+    /// The database does not respond.
     pub fn start_writers(&mut self, target: SocketAddr, count: usize) -> Result<()> {
         self.writers = Some(self.host.run(|| Writers::start(target, count))??);
         Ok(())
@@ -129,7 +147,10 @@ impl Workload {
         self.writers.as_ref().map_or(0, Writers::acknowledged)
     }
 
-    /// Looks up each acknowledged write in the database. Fails if the database does not answer.
+    /// Looks up each acknowledged write in the database.
+    ///
+    /// # Errors
+    /// No writers were started, or the database does not respond.
     pub fn check_writes(&self) -> Result<WriteReport> {
         let writers = self.writers.as_ref().context("the workload has no writers")?;
         self.host.run(|| writers.check())?
@@ -184,6 +205,9 @@ impl Workload {
     }
 
     /// Continues the stream after a fault until replies come again, within limits. Then ends it, and returns its results.
+    ///
+    /// # Errors
+    /// No stream runs, or its results cannot be collected.
     pub fn measure_outage(&mut self) -> Result<StreamReport> {
         let started = Instant::now();
         while started.elapsed() < OBSERVATION_MIN
@@ -195,12 +219,18 @@ impl Workload {
     }
 
     /// As [`Workload::finish`], after a second in which late effects of a recovery can show.
+    ///
+    /// # Errors
+    /// No stream runs, or its results cannot be collected.
     pub fn measure_recovery(self) -> Result<(StreamReport, LongReport)> {
         thread::sleep(OBSERVATION_MIN);
         self.finish()
     }
 
     /// Ends all traffic. Returns the results of the stream and of the long connections.
+    ///
+    /// # Errors
+    /// No stream runs, or its results cannot be collected.
     pub fn finish(mut self) -> Result<(StreamReport, LongReport)> {
         Ok((self.finish_stream()?, self.long.finish()))
     }

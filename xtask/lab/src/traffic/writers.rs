@@ -103,7 +103,7 @@ impl Shared {
 
     fn write_until_stopped(&self) {
         while !self.is_stopped.load(Ordering::Relaxed) {
-            // Faults end sessions. A write without an answer may or may not have been committed.
+            // Faults end sessions. A write without a response may or may not have been committed.
             if self.write_in_session().is_err() {
                 thread::sleep(10 * PAUSE);
             }

@@ -47,6 +47,9 @@ pub struct Archive {
 
 impl Archive {
     /// Updates the package lists. If that fails, uses the cached lists and kernels.
+    ///
+    /// # Errors
+    /// The cache directory cannot be created, locked or written.
     pub fn open() -> Result<Self> {
         let folder = PathBuf::from(CACHE);
         let lists = folder.join("lists/partial");
@@ -74,6 +77,9 @@ impl Archive {
 
     /// Returns the newest kernel of these series, such as `6.12`, that has modules. The flavour is `cloud-amd64` or
     /// `amd64`.
+    ///
+    /// # Errors
+    /// Neither the archive nor the cache has such a kernel, or it cannot be downloaded and unpacked.
     pub fn newest(&self, series: &[&str], flavour: &str) -> Result<Kernel> {
         let offered = self.packages.iter().filter_map(|package| package.splitn(3, '-').nth(2));
         let offered = offered.filter(|release| self.packages_of(release).is_some()).map(str::to_owned);
@@ -99,6 +105,9 @@ impl Archive {
     }
 
     /// Returns an emulator that runs on Debian 12, whose own lacks some devices. It uses the installed one's firmware.
+    ///
+    /// # Errors
+    /// Its package cannot be downloaded or unpacked.
     pub fn emulator(&self) -> Result<PathBuf> {
         let root = self.folder.join("qemu");
         if !root.exists() {

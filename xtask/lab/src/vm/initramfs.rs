@@ -40,6 +40,9 @@ pub struct Initramfs {
 
 impl Initramfs {
     /// Creates one with only busybox in the directory `root`, whose contents are deleted.
+    ///
+    /// # Errors
+    /// The directory cannot be replaced or filled, or busybox is not installed.
     pub fn new(root: PathBuf) -> Result<Self> {
         if root.exists() {
             fs::remove_dir_all(&root).with_context(|| format!("remove {}", root.display()))?;
@@ -55,17 +58,26 @@ impl Initramfs {
     }
 
     /// Adds a program as `/bin/NAME`, with its shared libraries.
+    ///
+    /// # Errors
+    /// `strip` fails, or the libraries cannot be listed or copied.
     pub fn program(&self, path: &Path, name: &str) -> Result<()> {
         step::run(Command::new("strip").arg("-o").arg(self.root.join("bin").join(name)).arg(path))?;
         libraries(path)?.iter().try_for_each(|library| self.copy(library, library))
     }
 
     /// Adds an installed program of this machine.
+    ///
+    /// # Errors
+    /// The program is not installed, or [`Self::program`] fails.
     pub fn installed(&self, name: &str) -> Result<()> {
         self.program(&which(name)?, name)
     }
 
     /// Adds kernel modules and their dependencies, to load at boot.
+    ///
+    /// # Errors
+    /// The files of the modules cannot be found or copied.
     pub fn modules(&self, kernel: &Kernel, modules: &[&str]) -> Result<()> {
         let Some(from) = &kernel.modules else { return Ok(()) };
         let files = kernel.files_of(modules)?;
@@ -83,6 +95,9 @@ impl Initramfs {
     }
 
     /// Writes the initramfs to `archive`. `work` is the shell script to run.
+    ///
+    /// # Errors
+    /// The script or the archive cannot be written, or `find` or `cpio` fails.
     pub fn pack(&self, work: &str, archive: &Path) -> Result<()> {
         self.script("work", work)?;
         let file = File::create(archive).with_context(|| format!("create {}", archive.display()))?;

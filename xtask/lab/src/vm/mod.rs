@@ -59,8 +59,10 @@ impl Machine<'_> {
         BASE.iter().map(OsStr::new).chain(image).chain(initramfs).chain(devices)
     }
 
-    /// Boots the machine, calls `show` with every line of its console, and waits for the halt. Fails if the script
-    /// failed, or if the machine does not halt in time.
+    /// Boots the machine, calls `show` with every line of its console, and waits for the halt.
+    ///
+    /// # Errors
+    /// qemu cannot be started, the script fails or does not finish, or the machine does not halt in time.
     pub fn run(&self, timeout: Duration, show: impl FnMut(&str)) -> Result<()> {
         let mut qemu = Command::new(QEMU)
             .args(self.args())

@@ -39,6 +39,9 @@ impl Shell {
     }
 
     /// Connects, and waits until the machine has booted. `timeout` is the time limit for that, and for each command.
+    ///
+    /// # Errors
+    /// The emulator does not listen on the socket, or the machine does not boot in time.
     pub fn connect(socket: &Path, timeout: Duration) -> Result<Self> {
         let deadline = Instant::now() + START_TIMEOUT;
         let port = loop {
@@ -54,8 +57,11 @@ impl Shell {
         Ok(shell)
     }
 
-    /// Runs a command and returns its output, with that to standard error. An exit status other than 0 is an error that
-    /// contains the output.
+    /// Runs a command and returns its output, with that to standard error.
+    ///
+    /// # Errors
+    /// The command has several lines, does not finish in time, or exits with a status other than 0. In the last case,
+    /// the error contains the output.
     pub fn run(&mut self, command: &str) -> Result<String> {
         ensure!(!command.contains('\n'), "a command is a single line");
         let sent = self.port.get_mut().write_all(format!("{command}\n").as_bytes());

@@ -102,7 +102,7 @@ impl Balancer {
         }
     }
 
-    /// Starts a single node with the default kind of service: stateless, with service checks.
+    /// Starts a single node with the default kind of service: stateless, with L4 checks.
     fn start_redirector(self, lab: &Lab, mode: &str, backend: Ipv4Addr) -> Result<()> {
         let (host, vip) = (&self.host(), self.address());
         let service = |(protocol, port): (&str, u16)| Service {

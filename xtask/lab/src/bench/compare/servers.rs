@@ -23,7 +23,7 @@ $TTL 60
 www A 192.0.2.1
 ";
 
-/// Starts the servers on a host. They answer at all these addresses, which direct server return needs.
+/// Starts the servers on a host. They respond at all these addresses, which direct server return needs.
 pub(super) fn start(lab: &Lab, name: &str, addresses: &[Ipv4Addr]) -> Result<()> {
     let host = lab.host(name)?;
     host.ip(&addresses.iter().map(|address| format!("address replace {address}/32 dev lo")).collect::<Vec<_>>())?;

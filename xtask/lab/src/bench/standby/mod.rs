@@ -46,8 +46,8 @@ pub(super) fn run(short: bool, rows: &mut Rows) -> Result<()> {
     writes::run(short, rows)
 }
 
-/// Kills the active host, and returns the time until the first answer of the other one, in ms. With `has_all`, that host
-/// is the leader and the VIP holder too. Otherwise it is neither.
+/// Kills the active host, and returns the time until the first response of the other one, in ms. With `has_all`, that
+/// host is the leader and the VIP holder too. Otherwise it is neither.
 fn kill(site: &GroupSite, has_all: bool) -> Result<f64> {
     let lab = &site.lab;
     site.wait_until_redundant()?;
@@ -98,7 +98,7 @@ fn ask_until(socket: &UdpSocket, target: SocketAddr, stop: &AtomicBool) {
     }
 }
 
-/// Returns when the first answer with a greater token arrives.
+/// Returns when the first response with a greater fencing token arrives.
 fn first_answer_after(socket: &UdpSocket, token: u64) -> Result<Instant> {
     socket.set_read_timeout(Some(TIMEOUT))?;
     let (mut datagram, until) = ([0; 1500], Instant::now() + TIMEOUT);

@@ -98,7 +98,7 @@ fn pause_standby(site: &GroupSite) -> Result<Duration> {
     Ok(resumed.elapsed())
 }
 
-/// Waits until a node is a standby, and the active instance of a later token replicates to it.
+/// Waits until a node is a standby, and the active instance of a later fencing token replicates to it.
 fn wait_for_standby(site: &GroupSite, node: &str, after: u64) -> Result<()> {
     site.wait_for(node, after, |it| it.node == node && it.role == "standby" && it.copied_bytes.is_some()).map(drop)
 }
