@@ -36,7 +36,7 @@ pub enum Permission {
     CheckConfig,
     /// Commit an operator's command.
     Propose,
-    /// Fall silent for a drill.
+    /// Become unreachable for a drill.
     StartDrill,
     /// Send the key of a new CA.
     ReadCaKey,

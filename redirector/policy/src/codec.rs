@@ -36,7 +36,7 @@ pub enum Kind {
     Report = 8,
     /// A command that a member sends to the leader to propose.
     Ask = 9,
-    /// The leader's answer.
+    /// The leader's response.
     Answer = 10,
     /// A node's flow counts on draining backends.
     Tally = 11,
@@ -46,9 +46,9 @@ pub enum Kind {
     PeerReply = 13,
     /// A batch of flows.
     Flows = 14,
-    /// The answer to it.
+    /// The response to it.
     FlowsAnswer = 15,
-    /// Objects and text of the configuration in force.
+    /// Objects and text of the running configuration.
     Content = 18,
 }
 
@@ -133,6 +133,11 @@ pub fn seal_for(version: ClusterVersion, kind: Kind, key: u64, payload: &impl Se
 }
 
 /// Checks a frame and decodes its payload.
+///
+/// # Errors
+/// - [`FrameError::Damaged`] if the frame is truncated or its checksum is wrong.
+/// - [`FrameError::Newer`] if a newer version wrote it.
+/// - [`FrameError::Foreign`] if it has another kind or key, or its payload is not a `T`.
 pub fn open<T: DeserializeOwned>(kind: Kind, key: u64, frame: &[u8]) -> Result<T, FrameError> {
     let (found, payload) = check(frame)?;
     if found != (kind as u8, key) {

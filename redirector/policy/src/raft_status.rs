@@ -59,9 +59,9 @@ pub struct RaftStatus {
     pub rivals: BTreeSet<NodeId>,
     /// Nodes that are in no cluster, and ask to join one.
     pub candidates: BTreeSet<NodeId>,
-    /// Whether a majority of the voters is reachable, as far as this node knows.
+    /// Whether a quorum of the voters is reachable, as far as this node knows.
     pub has_quorum: bool,
-    /// Whether any one node may fail without loss of flows: there is a majority, and every slot has two owners that
+    /// Whether any one node may fail without loss of flows: there is a quorum, and every slot has two owners that
     /// serve.
     pub is_redundant: bool,
 }

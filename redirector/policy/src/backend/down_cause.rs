@@ -10,14 +10,14 @@ use super::path_state::PathFault;
 /// Why a backend is down. The least grave cause comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum DownCause {
-    /// A check was answered, but not as expected. Established flows may still work.
+    /// A check got an unexpected response. Established flows may still work.
     Unwell,
-    /// Its heartbeats or its BFD session are silent, but the last check through its path succeeded. Either the host is
-    /// dead, or only what answers them has stopped.
+    /// Its heartbeats or its BFD session have timed out, but the last check through its path succeeded. Either the host
+    /// is dead, or only their responder has stopped.
     Uncertain,
     /// Its host is alive and refuses connections or datagrams: the application has ended.
     Refusing,
-    /// Nothing answers.
+    /// Nothing responds.
     Silent,
 }
 
@@ -57,13 +57,13 @@ impl CheckFailure {
         Self { cause, reason: reason.to_string().chars().map(printable).take(REASON_MAX).collect() }
     }
 
-    /// The check was answered, but not as expected. Also for a failure of this host: it says nothing about the backend, so
+    /// The check got an unexpected response. Also for a failure of this host: it says nothing about the backend, so
     /// it takes the least grave cause.
     pub fn unwell(reason: impl Display) -> Self {
         Self::new(DownCause::Unwell, reason)
     }
 
-    /// Nothing has answered.
+    /// Nothing has responded.
     pub fn silent(reason: impl Display) -> Self {
         Self::new(DownCause::Silent, reason)
     }

@@ -59,11 +59,11 @@ pub struct Observation {
     pub carrier: bool,
     /// Number of replies in a row, up to the last request whose timeout is over. `None` if nothing ever replied.
     pub streak: Option<u32>,
-    /// Whether enough requests in a row went unanswered to suspect it.
+    /// Whether enough requests in a row timed out to suspect it.
     pub is_silent: bool,
-    /// The result of its service checks.
+    /// The result of its L4 checks.
     pub services: CheckResult,
-    /// Whether they fail since nothing answers.
+    /// Whether they fail since nothing responds.
     pub is_host_silent: bool,
     /// The result of its probe.
     pub probes: CheckResult,
@@ -239,13 +239,13 @@ pub enum PathFault {
     /// The passive check fails.
     #[error("its passive check fails")]
     PassiveCheckFails,
-    /// A service at its end does not answer.
+    /// A service at its end does not respond.
     #[error("a service does not answer")]
     ServiceFails,
     /// An earlier agent left it down, for a reason that is not known.
     #[error("it was down before the agent started")]
     DownBefore,
-    /// No service at its end answers, not even by a refusal.
+    /// No service at its end responds, not even by a refusal.
     #[error("a service does not answer")]
     HostSilent,
 }

@@ -28,8 +28,8 @@ pub enum PoolDecision {
 
 /// Decides for a pool. Panic mode starts when less than `panic` per cent of the weight is healthy.
 ///
-/// Panic mode is for doubt. A backend that refuses or is silent gets nothing while another one does better, and does
-/// not count for the threshold.
+/// Panic mode is for doubt. A backend that refuses or is unreachable gets nothing while another one does better, and
+/// does not count for the threshold.
 pub fn judge<'a>(backends: impl IntoIterator<Item = Backend<'a>>, panic: u8) -> PoolDecision {
     let backends: Vec<Backend<'a>> = backends.into_iter().collect();
     let best = backends.iter().filter(|backend| backend.weight > 0).map(|backend| backend.down).min().flatten();
@@ -57,8 +57,8 @@ pub fn judge<'a>(backends: impl IntoIterator<Item = Backend<'a>>, panic: u8) -> 
 mod tests {
     use super::*;
 
-    /// The first letter of a name is the backend's state: healthy, unwell, refusing or silent. The last digit is its
-    /// weight.
+    /// The first letter of a name is the backend's state: h healthy, u unhealthy, r refusing, s unreachable.
+    /// The last digit is its weight.
     fn backend(name: &str) -> Backend<'_> {
         let down = match &name[..1] {
             "h" => None,

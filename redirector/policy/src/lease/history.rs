@@ -13,7 +13,7 @@ const GAPS_MAX: usize = 64;
 pub struct Position {
     /// A random number, drawn at the first start and at each forced promotion. Other lineages are not comparable.
     pub lineage: u64,
-    /// The generation: the token of the last instance that wrote.
+    /// The generation: the fencing token of the last instance that wrote.
     pub token: Token,
     /// How many syncs the lineage has had.
     pub syncs: u64,

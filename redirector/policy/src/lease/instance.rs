@@ -1,16 +1,16 @@
 //! An instance's part: it claims the lease, renews it, and gives it up.
 //!
 //! ```text
-//! standby ─ its claim is committed ─► acquiring ─ a majority grants ─► active ─ hands over ─► leaving
+//! standby ─ its claim is committed ─► acquiring ─ a quorum grants ───► active ─ hands over ─► leaving
 //!    ▲                                    │ no grants                    │ no renewal            │ stopped and flushed
 //!    └────────────────────────────────────┴──────────────────────────────┴───────────────────────┘
 //! ```
 //!
-//! A holder releases the lease only after its demotion. If that is [stuck](Activity::Stuck), the holder falls silent, so
-//! that the next one fences it. Without a fence, it goes on renewing, so that there is no next one.
+//! A holder releases the lease only after its demotion. If that is [stuck](Activity::Stuck), the holder stops renewing,
+//! so that the next one fences it. Without a fence, it goes on renewing, so that there is no next one.
 //!
-//! Call [`Instance::handle_answer`] for each answer. Then call [`Instance::update`], follow [`Instance::duty`], and send
-//! the result of [`Instance::poll`] to all voters.
+//! Call [`Instance::handle_answer`] for each response. Then call [`Instance::update`], follow [`Instance::duty`], and
+//! send the result of [`Instance::poll`] to all voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,10 +27,10 @@ use super::recovery::{Condition, Copies, FileState, recoverable};
 const HURRY: Duration = Duration::from_millis(10);
 const INTERVAL_MAX: Duration = Duration::from_millis(100);
 
-/// A claim that gets no majority for this many of the longest leases is given up.
+/// A claim that gets no quorum for this many of the longest leases is given up.
 const ACQUIRE_LEASES: u32 = 3;
 
-/// A claim of which no majority has learnt for this long is given up.
+/// A claim of which no quorum has learnt for this long is given up.
 const UNKNOWN_CLAIM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A view that no voter confirms for this long yields to an older one. The cluster may have been restored from a backup.
@@ -94,7 +94,8 @@ impl Local {
         self.files.is_none_or(|files| files.condition == Condition::Consistent)
     }
 
-    /// Returns whether its disk has the generation of a token. Until then, the application must not be promoted.
+    /// Returns whether its disk has the generation of a fencing token. Until then, the application must not be
+    /// promoted.
     pub fn has_begun(&self, token: Token) -> bool {
         self.files.is_none_or(|files| files.position.is_some_and(|position| position.token == token))
     }
@@ -111,7 +112,7 @@ pub enum Duty {
     Leave(Token),
 }
 
-/// When a lease ends without a further renewal. They count from the sending of the last one that a majority has granted.
+/// When a lease ends without a further renewal. They count from the sending of the last one that a quorum has granted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Deadlines {
     /// After 65 % of the lease, writes fail and the application is asked to stop.
@@ -133,13 +134,13 @@ enum Phase {
     Leaving(Option<NodeId>),
 }
 
-/// A voter's last answer.
+/// A voter's last response.
 #[derive(Clone, Copy, Debug)]
 struct LastAnswer {
     at: Time,
     /// The revision of its record, if it grants leases.
     revision: Option<u64>,
-    /// The token whose holder was silent for it.
+    /// The fencing token whose holder has timed out at this voter.
     silent: Option<Token>,
 }
 
@@ -163,7 +164,7 @@ pub struct Instance {
     proposed: (u64, BTreeSet<NodeId>),
     /// When it last sent a request, and the change in it.
     sent: (Time, Option<Change>),
-    /// Since when it has been active on a node that rests.
+    /// Since when it has been active on a node that is only a last resort.
     resting_since: Option<Time>,
 }
 
@@ -226,7 +227,7 @@ impl Instance {
         record.in_sync.contains_key(&node) || self.proposed.0 == record.revision && self.proposed.1.contains(&node)
     }
 
-    /// Returns whether a majority of the voters answers.
+    /// Returns whether a quorum of the voters responds.
     pub fn has_majority(&self, now: Time) -> bool {
         self.is_majority(now, |_| true)
     }
@@ -238,7 +239,7 @@ impl Instance {
         self.sent.0 + if is_waiting { HURRY } else { interval }
     }
 
-    /// Takes a voter's answer.
+    /// Handles a voter's response.
     pub fn handle_answer(&mut self, from: NodeId, answer: Answer, now: Time) {
         let Answer { index, view, grant, is_holder_silent, is_current, copies } = answer;
         let reported_at = view.as_ref().map(|view| view.record.revision);
@@ -246,6 +247,7 @@ impl Instance {
         let revision = view.as_ref().filter(|_| is_current).map(|view| view.record.revision);
         self.answers.insert(from, LastAnswer { at: now, revision, silent });
         let voters = view.as_ref().map(|view| view.voters.clone());
+        // A voter that lags must not roll the view back. Only a standby accepts that, as after a restore from a backup.
         if index >= self.seen.0 || matches!(self.phase, Phase::Standby(_)) && now - self.seen.1 >= FORGET_AFTER {
             (self.view, self.seen) = (view, (index, now));
         }
@@ -253,6 +255,7 @@ impl Instance {
         let Some((grant, view)) = grant.zip(self.held_view()) else { return };
         // A voter delays first grants after a change of the voters. That helps only if it knows of the change.
         let counts = grant.is_established || voters.is_some_and(|voters| voters.keys().eq(view.voters.keys()));
+        // A reordered response must not replace a later grant.
         let is_newer = self.grants.get(&from).is_none_or(|last| last.sent_at_ns < grant.sent_at_ns);
         if grant.token == view.record.token && counts && is_newer {
             self.grants.insert(from, grant);
@@ -269,7 +272,7 @@ impl Instance {
         }
     }
 
-    /// Changes its phase, by the answers so far.
+    /// Changes its phase, by the responses so far.
     pub fn update(&mut self, local: &Local, now: Time) {
         let is_holder = self.held_view().is_some();
         let is_established = matches!(self.phase, Phase::Active | Phase::Leaving(_));
@@ -325,6 +328,7 @@ impl Instance {
         }
         self.sent = (now, change.clone());
         let is_established = self.duty() != Duty::StandBy;
+        // Without a fence, a host that is not demoted keeps renewing: promoting another one would cause split brain.
         let renewed = if self.blocks_promotions(local) { self.view.as_ref() } else { self.held_view() };
         let renewal = renewed.map(|view| {
             let (token, lease) = (view.record.token, view.lease);
@@ -340,12 +344,13 @@ impl Instance {
 
     fn retire(&mut self, successor: Option<NodeId>) {
         self.retired = Some((self.me, successor));
+        // The record may still name the old claim. With the same number, this instance would acquire that lease again.
         self.me.claim = self.me.claim.wrapping_add(1);
         self.phase = Phase::Standby(None);
         self.grants.clear();
     }
 
-    /// Returns until when a majority has granted this share of the lease.
+    /// Returns until when a quorum has granted this share of the lease.
     fn granted_until(&self, percent: u32) -> Time {
         let Some(View { voters, .. }) = &self.view else { return Time::ZERO };
         let grants = voters.keys().filter_map(|voter| self.grants.get(voter));
@@ -362,15 +367,15 @@ impl Instance {
         self.deadlines = Deadlines { stop, kill, end };
     }
 
-    /// Returns whether a majority of the voters has just given an answer for which `says` holds.
+    /// Returns whether a quorum of the voters has just sent a response for which `says` holds.
     fn is_majority(&self, now: Time, says: impl Fn(&LastAnswer) -> bool) -> bool {
         let Some(View { voters, lease, .. }) = &self.view else { return false };
         let answers = voters.keys().filter_map(|voter| self.answers.get(voter));
         answers.filter(|answer| now - answer.at < *lease / 2 && says(answer)).count() * 2 > voters.len()
     }
 
-    /// Returns whether a majority could grant it a lease: these voters have the newest record. An agent that is cut off
-    /// from the leader answers too, but never learns of a new token.
+    /// Returns whether a quorum could grant it a lease: these voters have the newest record. An agent that is
+    /// partitioned from the leader responds too, but never learns of a new token.
     fn could_be_granted(&self, now: Time) -> bool {
         let Some(View { record, .. }) = &self.view else { return false };
         self.is_majority(now, |answer| answer.revision >= Some(record.revision))
@@ -410,6 +415,7 @@ impl Instance {
         let is_named_as_serving = view.record.is_serving && view.record.holder_node() == Some(self.me.node);
         match self.phase {
             _ if local.activity == Activity::Stuck && is_named_as_serving => Some(Step::Withdraw),
+            // A release before the demotion has ended would let the successor start beside this application.
             Phase::Standby(_) if local.activity != Activity::Idle => None,
             Phase::Standby(free_since) => match self.retired {
                 Some((retired, successor)) if view.record.holder == Some(retired) => Some(Step::Release { successor }),

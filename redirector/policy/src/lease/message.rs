@@ -27,17 +27,17 @@ pub struct Request {
 /// The holder's request for the lease. A voter returns it as its grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Renewal {
-    /// The holder's token.
+    /// The holder's fencing token.
     pub token: Token,
     /// For how long.
     pub lease: Duration,
     /// When it was sent, in ns of the holder's clock.
     pub sent_at_ns: u64,
-    /// Whether a majority has granted this token before. Then all earlier leases have ended.
+    /// Whether a quorum has granted this token before. Then all earlier leases have ended.
     pub is_established: bool,
 }
 
-/// A voter's answer.
+/// A voter's response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answer {
     /// Log index of the voter's state.
@@ -78,7 +78,7 @@ pub struct Host {
     pub address: IpAddr,
     /// Whether it drains or does not serve. Its instance is active only if no other one can be.
     pub is_resting: bool,
-    /// Whether it rests because its node or its backend drains. Otherwise it may only have booted.
+    /// Whether it is a last resort because its node or its backend drains. Otherwise it may only have booted.
     pub is_draining: bool,
 }
 

@@ -1,17 +1,17 @@
 //! Who is active, without I/O. The simulation runs the same code.
 //!
 //! ```text
-//! instance ─ request: renewal, change ─► each voter ─ answer: view, grant, "the holder is silent" ─► instance
+//! instance ─ request: renewal, change ─► each voter ─ response: view, grant, "the holder timed out" ─► instance
 //!                                         └ the leader ─ proposes the change ─► Raft ─► record
 //! ```
 //!
-//! Raft decides who holds the lease, with which token, and which copies are in sync: the [`GroupRecord`]. Renewals need no
-//! leader and no disk. Each [`Voter`] grants them for the newest token that it knows, and starts with a new token only
-//! after its last grant has ended. An [`Instance`] is active while a majority has granted its token.
+//! Raft decides who holds the lease, with which fencing token, and which copies are in sync: the [`GroupRecord`].
+//! Renewals need no leader and no disk. Each [`Voter`] grants them for the newest token that it knows, and starts with
+//! a new token only after its last grant has ended. An [`Instance`] is active while a quorum has granted its token.
 //!
 //! A copy is in sync only while its supervisor runs. After a restart, its [`History`] decides: see [`recoverable`].
 //!
-//! Two majorities share a voter, so two leases never overlap. That needs clocks whose rates differ by less than 10 %.
+//! Two quorums share a voter, so two leases never overlap. That needs clocks whose rates differ by less than 10 %.
 //! See Gray and Cheriton, "Leases" (SOSP 1989), and Burrows, "The Chubby lock service" (OSDI 2006), section 2.4.
 
 mod history;

@@ -73,13 +73,13 @@ impl Force {
 pub struct GroupRecord {
     /// Log index of the last change.
     pub revision: u64,
-    /// The token of the last claim.
+    /// The fencing token of the last claim.
     pub token: Token,
     /// `None` before the first claim, and after a release.
     pub holder: Option<Holder>,
     /// Whether the holder's application is ready for traffic.
     pub is_serving: bool,
-    /// The last token whose holder has said that its application has stopped. Its grants need not expire.
+    /// The last fencing token whose holder has said that its application has stopped. Its grants need not expire.
     pub released: Token,
     /// The copies that have every acknowledged change. Only they may be promoted.
     pub in_sync: BTreeMap<NodeId, CopyId>,
@@ -110,11 +110,12 @@ pub struct Change {
 #[expect(missing_docs, reason = "the fields are those of the record")]
 #[serde(deny_unknown_fields)]
 pub enum Step {
-    /// Makes the instance the holder, with a new token.
+    /// Makes the instance the holder, with a new fencing token.
     Claim { claim: u64, copy: CopyId },
     /// The same for a copy that is not in sync, but [recoverable](super::recoverable).
     Recover { claim: u64, copy: CopyId },
-    /// Removes a silent holder that this instance cannot replace. So the group gets no traffic, and counts as down.
+    /// Removes an unreachable holder that this instance cannot replace. So the group gets no traffic, and counts as
+    /// down.
     Expire,
     /// Sets whether the application serves, and the copies that are in sync.
     Update { is_serving: bool, in_sync: BTreeMap<NodeId, CopyId>, floor: Option<Position> },
@@ -170,6 +171,11 @@ impl GroupRecord {
     }
 
     /// Applies the change of a node's instance, at a log index.
+    ///
+    /// # Errors
+    /// - [`Refusal::Outdated`] if the change is for another revision, or is reserved for the holder and `node` is not
+    ///   the holder.
+    /// - [`Refusal::Stale`] if `node` claims the lease, without force, for a copy that is not in sync.
     pub fn apply(&mut self, index: u64, node: NodeId, change: &Change) -> Result<(), Refusal> {
         match &change.step {
             _ if change.revision != self.revision => return Err(Refusal::Outdated),

@@ -54,7 +54,9 @@ pub enum NoRecovery {
 /// Returns the hosts whose copies may be promoted. They are equally good.
 ///
 /// # Errors
-/// If there is none.
+/// - [`NoRecovery::NotNeeded`] if a consistent copy is still in sync.
+/// - [`NoRecovery::WaitsFor`] if a host that may have a better copy has not reported.
+/// - [`NoRecovery::NeedsOperator`] if every choice may lose data.
 pub fn recoverable(view: &View, copies: &Copies) -> Result<BTreeSet<NodeId>, NoRecovery> {
     let record = &view.record;
     let is_in_sync = |(node, (copy, files)): (&NodeId, &(CopyId, FileState))| {

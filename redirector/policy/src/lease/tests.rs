@@ -134,7 +134,7 @@ fn instance_leaves_the_lease_to_others_if_no_majority_could_grant_it() {
     assert!(matches!(step_in_a_cut(&mut instance, (&newest, true), &newest, 1_400), Some(Step::Claim { .. })));
 }
 
-/// Returns for how many seconds the holder on a resting node serves, while the standby's node is up.
+/// Returns for how many seconds the holder on a last-resort node serves, while the standby's node is up.
 fn seconds_until_handover(is_draining: bool) -> Option<u64> {
     let address = Ipv6Addr::LOCALHOST;
     let host = |is_resting, is_draining| Host { name: "n".into(), address: address.into(), is_resting, is_draining };

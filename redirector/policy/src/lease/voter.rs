@@ -1,4 +1,4 @@
-//! A voter's part: it grants the lease of each group to one token at a time. It stores nothing on disk.
+//! A voter's part: it grants the lease of each standby group to one fencing token at a time. It stores nothing on disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use super::record::Token;
 #[derive(Debug)]
 pub struct Voter {
     voters: BTreeSet<NodeId>,
-    /// When it started, or the voters changed. A lease from before may rest on its last run, or on other voters.
+    /// When it started, or the voters changed. A lease from before may depend on its last run, or on other voters.
     changed_at: Time,
     /// By group. A removed group stays: it may come back while its lease runs.
     promises: BTreeMap<String, Promise>,
@@ -50,8 +50,11 @@ impl Voter {
         promise.heard = (token, now);
         let (last, until) = promise.granted;
         let is_free = last == token || last == view.record.released || now >= until;
+        // Grants from before a restart or a change of the voters are unknown here. So a new holder waits for the
+        // longest lease, or two leases could overlap.
         let grants = is_established || is_free && now >= self.changed_at + longest;
         if grants {
+            // A renewal with a shorter lease must not cut short an earlier grant, on which the holder still relies.
             promise.granted = (token, until.max(now + lease));
         }
         grants
@@ -60,6 +63,7 @@ impl Voter {
     /// Returns whether it has not heard the holder for a whole lease.
     pub fn is_holder_silent(&mut self, group: &str, view: &View, now: Time) -> bool {
         let heard = &mut self.promises.entry(group.to_owned()).or_default().heard;
+        // A new holder gets a whole lease for its first renewal, or it would inherit its predecessor's timeout.
         if heard.0 != view.record.token {
             *heard = (view.record.token, now);
         }

@@ -1,12 +1,13 @@
-//! When a supervisor starts, promotes, demotes and kills its application. The rules are the same with and without a group.
+//! When a supervisor starts, promotes, demotes and kills its application. The rules are the same with and without a
+//! standby group.
 //!
 //! ```text
 //! cold:  off ─ start ──────────────────────► promoting ─ healthy ───► active ─ signal ─► stopping ─► killed ─► off
 //! hot:   off ─ start ─► standby ─ promote ─► promoting ─ confirmed ─► active ─ demote ─► demoting ─► standby
 //! ```
 //!
-//! An exit, a silence or a missed deadline leads from any phase to *killed*. That does not undo what a hook `promote` has
-//! done to the host. So the hook `demote` then runs alone, again and again until it succeeds.
+//! An exit, a keepalive timeout or a missed deadline leads from any phase to *killed*. That does not undo what a hook
+//! `promote` has done to the host. So the hook `demote` then runs alone, again and again until it succeeds.
 //!
 //! Nothing here waits, so the lease is renewed in between. A [`Runner`] has the processes.
 
@@ -23,7 +24,7 @@ use crate::lease::{Activity, Token};
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
-/// Failures are forgotten when the application has shown signs of life for this many timeouts.
+/// Failures are forgotten when the application has sent keepalives for this many timeouts.
 const STEADY_TIMEOUTS: u32 = 3;
 
 /// A hot application is not promoted before it has run this long. Its hooks may need it.
@@ -46,9 +47,9 @@ pub enum Promotion {
 /// The time limits of an application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timeouts {
-    /// Until its first sign of life, and for a promotion.
+    /// Until its first keepalive, and for a promotion.
     pub start: Duration,
-    /// Between two signs of life.
+    /// Between two keepalives.
     pub silence: Duration,
     /// For an orderly stop, and for a demotion.
     pub stop: Duration,
@@ -57,7 +58,7 @@ pub struct Timeouts {
 /// What the application should be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Goal {
-    /// Active. Without a group, the token is 0.
+    /// Active. Without a standby group, the fencing token is 0.
     Active(Token),
     /// Ready for a promotion.
     Standby,
@@ -67,19 +68,31 @@ pub enum Goal {
 
 /// The processes of an application and of its hooks. Errors say what has failed, for the user.
 pub trait Runner {
-    /// Starts the application. With a token, it is active at once.
+    /// Starts the application. With a fencing token, it is active at once.
+    ///
+    /// # Errors
+    /// Fails if the process cannot be started.
     fn start(&mut self, token: Option<Token>) -> Result<(), String>;
 
     /// Begins a promotion by event or hook.
+    ///
+    /// # Errors
+    /// Fails if the hook cannot be started, or the promotion cannot be recorded for the next supervisor.
     fn promote(&mut self, token: Token) -> Result<(), String>;
 
     /// Begins a demotion by event or hook. A hook also runs without the application.
+    ///
+    /// # Errors
+    /// Fails if the hook cannot be started.
     fn demote(&mut self) -> Result<(), String>;
 
     /// Returns whether the last promotion or demotion is done.
+    ///
+    /// # Errors
+    /// Fails if the hook has failed.
     fn has_changed(&mut self) -> Result<bool, String>;
 
-    /// Returns whether there was a sign of life since the last call.
+    /// Returns whether there was a keepalive since the last call.
     fn is_seen(&mut self) -> bool;
 
     /// Returns how the application has ended, if it has.
@@ -95,7 +108,7 @@ pub trait Runner {
     fn have_ended(&mut self) -> bool;
 }
 
-/// What a supervisor without a group does with its node or backend.
+/// What a supervisor without a standby group does with its node or backend.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ServiceChange {
     /// Take it out of service, for this reason.
@@ -129,7 +142,7 @@ pub struct Lifecycle {
     /// Whether the hook `demote` has failed even without the application, and not succeeded since.
     is_stuck: bool,
     started_at: Time,
-    /// The first and the last sign of life of this run.
+    /// The first and the last keepalive of this run.
     signs: Option<(Time, Time)>,
     /// The failures in a row, and the last one.
     failures: u32,
@@ -252,6 +265,7 @@ impl Lifecycle {
     }
 
     fn check_health(&self, runner: &mut impl Runner, now: Time) -> Result<(), String> {
+        // An exit that the supervisor has asked for must not count as a failure.
         if !self.is_running() || self.phase == Phase::Stopping {
             return Ok(());
         }
@@ -282,6 +296,7 @@ impl Lifecycle {
             (Phase::Off, _) if self.is_hot() => self.start(runner, None, now)?,
             (Phase::Off, Goal::Active(token)) => self.start(runner, Some(token), now)?,
             (Phase::Standby, Goal::Active(token)) if self.is_fit(now) => {
+                // Set first: a promotion that fails halfway must be undone too.
                 self.is_promoted = true;
                 self.enter(Phase::Promoting, now);
                 runner.promote(token)?;
@@ -303,6 +318,7 @@ impl Lifecycle {
             }
             (Phase::Killed, _) => {
                 if runner.have_ended() || now - self.phase_since >= KILL_TIMEOUT {
+                    // Killing does not undo what a hook has done to the host, so the hook `demote` is still due.
                     self.is_promoted &= self.promotion == Promotion::Hook;
                     self.enter(Phase::Off, now);
                 }

@@ -1,7 +1,7 @@
-//! Plans the diversions of services.
+//! Plans the pool overrides of services.
 //!
 //! ```text
-//! not diverted ─ a node diverts it ─► diverted ─ no node needs that ─► its pool is its home ─ again ─► not diverted
+//! no override ─ a node sets one ─► override ─ no node needs that ─► previous pool = its pool ─ again ─► no override
 //! ```
 //!
 //! The end takes two steps for the same reason as that of a [migration](crate::maglev::migration).
@@ -41,15 +41,17 @@ impl Planner {
         Some(Command::SetHomes { version, homes })
     }
 
-    /// Returns whether the node with this report diverts all services that serving nodes do. They may have begun without
-    /// a majority. A node that does not know would send the open connections of a stateless service to other backends.
+    /// Returns whether the node with this report has all pool overrides that serving nodes have. They may have begun
+    /// without a quorum. A node that does not know would send the open connections of a stateless service to other
+    /// backends.
     pub(super) fn has_all_diversions(&self, state: &ClusterState, own: &NodeReport, now: Time) -> bool {
         let reports = state.members.keys().filter(|id| state.is_up(**id)).filter_map(|id| self.report(*id, now));
         let mut diverted = reports.flat_map(|report| report.diverted.keys());
         diverted.all(|service| own.diverted.contains_key(service) || !state.homes.contains_key(service))
     }
 
-    /// Returns the next home pool of a service with this configured `pool`, and whether it is diverted then.
+    /// Returns the new value for the previous pool of a service with this configured `pool`, and whether it has a pool
+    /// override then.
     fn next_home<'a>(
         &self,
         state: &ClusterState,

@@ -4,8 +4,8 @@
 //! |---|---|
 //! | a majority of the others suspects a node for long | mark it down; if two suspect each other, the less healthy |
 //! | a node that is down reports again and no node suspects it; or it has new maps | mark it syncing |
-//! | a syncing node has the flows of all slots that list it, and diverts what the others do | mark it up |
-//! | a majority of the other nodes has found a node's agent silent for a while | move its slots away |
+//! | a syncing node has the flows of all slots that list it, and the pool overrides of the others | mark it up |
+//! | a majority of the other nodes has found a node's agent unreachable for a while | move its slots away |
 //! | the same, and its tables may still use a failed backend | move its slots away soon |
 //! | a slot's ranks differ from the target | add the new owners as further ranks; reorder when they have the flows |
 //! | packets have been forwarded to a slot's previous owner for long enough | clear the previous owner |
@@ -13,7 +13,7 @@
 //! | a majority has found a backend down for a while, or no longer does | take it out of the pool, or put it back |
 //! | half of the nodes have found an added backend healthy | give it its share |
 //! | the active backend of a pool is down on a majority; no node uses it any more | stop the pool; start the next backend |
-//! | a node diverts a service, or no node needs to any more | divert it on all nodes, or end that |
+//! | a node overrides a service's pool, or no node needs to any more | override it on all nodes, or end that |
 //! | too few healthy backends would remain in a pool, or no longer | start panic mode, or end it |
 //! | a backend in slow start is out, or had its present weight for long enough | set the first step, or the next one |
 //! | another part of a backend's drain time has passed | count it |
@@ -29,7 +29,7 @@
 //! | a member has done a step of a rolling upgrade, or has failed in it | take the next step, or stop |
 //!
 //! Witnesses do not report on other nodes, and no node reports on them. So they do not count as "other nodes" here.
-//! They only add a vote: if one of two nodes fails, the other node and the witness are a majority and can commit that
+//! They only add a vote: if one of two nodes fails, the other node and the witness are a quorum and can commit that
 //! it is down. If two nodes cannot reach each other, only one of them is marked down.
 //!
 //! At most one proposal of each kind is in progress. The caller passes the time. A new
@@ -65,7 +65,7 @@ use crate::state::LogIndex;
 pub struct PlannerTimeouts {
     /// A node must be suspect for this long before it is marked down.
     pub down: Duration,
-    /// A node's agent must be silent for this long before its slots move away.
+    /// A node's agent must be unreachable for this long before its slots move away.
     pub silent: Duration,
     /// The same while the node may still send new flows to a failed backend.
     pub silent_at_failure: Duration,
@@ -86,7 +86,7 @@ pub struct PlannerTimeouts {
     pub settling: Duration,
     /// Time for a removed node to learn of its removal, and to release its VIPs.
     pub removal: Duration,
-    /// A voter must be silent, or write nothing to its log, for this long before a learner replaces it.
+    /// A voter must be unreachable, or write nothing to its log, for this long before a learner replaces it.
     pub voter: Duration,
 }
 
@@ -128,7 +128,7 @@ pub enum ProposalKind {
     Joining,
     /// Active backends of pools with `one_active`.
     OneActive,
-    /// Diversions of services.
+    /// Pool overrides of services.
     Homes,
     /// Slow start of backends.
     Warmth,
@@ -185,7 +185,7 @@ pub struct PlannerInput<'a> {
     pub removed_members: BTreeSet<NodeId>,
     /// Desired holders of each VIP by the configuration, in order of rank.
     pub vips: &'a BTreeMap<String, Vec<NodeId>>,
-    /// The pool of each service. `None` unless this node has the committed configuration in force.
+    /// The pool of each service. `None` unless this node has applied the committed configuration.
     pub service_pools: Option<&'a BTreeMap<String, String>>,
     /// Times from the configuration.
     pub times: &'a PoolTimers,
@@ -228,7 +228,7 @@ pub struct Planner {
     settled_at: BTreeMap<String, Time>,
     /// Log index of the last state in which no pool migrated.
     settled_index: LogIndex,
-    /// Version of the last configuration whose services all had their homes.
+    /// Version of the last configuration whose services all had a previous pool recorded.
     homes_version: ConfigVersion,
     /// By pool: the log index of its last step, and when this planner learned of it.
     stepped_at: BTreeMap<String, (LogIndex, Time)>,

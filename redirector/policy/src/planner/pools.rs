@@ -76,7 +76,7 @@ impl Planner {
     /// Returns whether new flows follow a change although some nodes have not installed it for `waited`.
     fn goes_on_without(&self, late: &[NodeId], pool: &Pool, waited: Duration) -> bool {
         let are_suspect = late.iter().all(|id| self.suspected_since.contains_key(id));
-        // A node without an agent relays its packets when a backend has failed.
+        // A node without an agent uses headless forwarding when a backend has failed.
         let is_away = |id| self.suspected_since.contains_key(id) || self.silent_since.contains_key(id);
         let timeout = match (are_suspect, pool.removes_failed_backend()) {
             (_, true) if late.iter().all(is_away) => Duration::ZERO,

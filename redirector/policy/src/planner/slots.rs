@@ -55,8 +55,8 @@ impl Planner {
         })
     }
 
-    /// Updates the target ranks. Nodes with a silent agent get no slots, unless all agents are silent. Each node's
-    /// weight is reduced by its health, unless all nodes are unhealthy.
+    /// Updates the target ranks. Nodes with an unreachable agent get no slots, unless all agents are unreachable. Each
+    /// node's weight is reduced by its health, unless all nodes are unhealthy.
     pub(super) fn set_target(&mut self, state: &ClusterState, now: Time) {
         let mut weights = state.weights();
         let is_silent =

@@ -1,6 +1,6 @@
 //! Plans which members vote in Raft.
 //!
-//! A majority of the voters must write each change to disk, so a large cluster with few voters is faster. The other
+//! A quorum of the voters must write each change to disk, so a large cluster with few voters is faster. The other
 //! members are learners: they get the log too, and replace voters that fail. The failed voter loses its vote before the
 //! learner gets one. So no step needs more live voters than the one before.
 
@@ -79,7 +79,7 @@ impl Voters {
         self.0.clear();
     }
 
-    /// Judges a voter or learner. One whose disk fails still answers, but does not get any further in the log.
+    /// Evaluates a voter or learner. One whose disk fails still responds, but does not get any further in the log.
     fn health(&mut self, peer: &Peer, commit: LogIndex, now: Time, timeout: Duration) -> Health {
         let matched = peer.matched.unwrap_or(LogIndex::NONE);
         let (before, worked_at) = self.0.entry(peer.id).or_insert((matched, now));

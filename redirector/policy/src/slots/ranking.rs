@@ -35,6 +35,9 @@ pub struct UnknownAlgorithm(
 );
 
 /// Ranks the nodes for each slot. `members` are (node id, weight). A node with weight 0 owns nothing.
+///
+/// # Errors
+/// Fails if this version does not implement `algorithm`.
 pub fn target(members: &[(NodeId, u32)], slots: usize, algorithm: u32) -> Result<Vec<Ranks>, UnknownAlgorithm> {
     if algorithm != 1 {
         return Err(UnknownAlgorithm(algorithm));

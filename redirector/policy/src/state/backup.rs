@@ -105,7 +105,9 @@ impl Backup {
     /// Reads a backup file.
     ///
     /// # Errors
-    /// [`BackupError`].
+    /// - [`BackupError::Foreign`] if the bytes are not the JSON of a backup.
+    /// - [`BackupError::Newer`] if the format number is unknown.
+    /// - [`BackupError::Damaged`] if the checksum is wrong.
     pub fn open(bytes: &[u8]) -> Result<Self, BackupError> {
         let foreign = |error: serde_json::Error| BackupError::Foreign(error.to_string());
         match serde_json::from_slice(bytes).map_err(foreign)? {

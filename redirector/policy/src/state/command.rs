@@ -100,8 +100,8 @@ pub enum Command {
         /// The disk's UUID.
         disk: u128,
     },
-    /// Sets the home pools of these services, and whether they are diverted. `None` removes a service. `version` is that
-    /// of the configuration.
+    /// Sets the previous pools of these services, and whether they have a pool override. `None` removes a service.
+    /// `version` is that of the configuration.
     SetHomes { version: ConfigVersion, homes: BTreeMap<String, Option<NextHome>> },
     /// Gives added backends their share, by pool, since they have passed their first checks.
     Admit(BTreeMap<String, BTreeSet<String>>),
@@ -109,9 +109,9 @@ pub enum Command {
     Resolve { version: ConfigVersion, pools: BTreeMap<String, Vec<BackendConfig>> },
     /// Starts or stops the active backends of pools with `one_active`. A pool that has changed since is skipped.
     SetActive(Vec<ActiveStep>),
-    /// Changes the record of a group, as the instance on a node has asked.
+    /// Changes the record of a standby group, as the instance on a node has asked.
     ChangeGroup { group: String, node: NodeId, change: Change },
-    /// Asks the active instance of a group to hand over.
+    /// Asks the active instance of a standby group to hand over.
     Switchover { group: String, successor: Successor },
 }
 
@@ -249,6 +249,9 @@ impl Command {
     }
 
     /// Decodes a command.
+    ///
+    /// # Errors
+    /// Fails if the frame is damaged, was written by a newer version, or holds no command.
     pub fn open(bytes: &[u8]) -> Result<Self, FrameError> {
         codec::open(Kind::Command, 0, bytes)
     }

@@ -14,7 +14,7 @@ const OBJECT_BYTES: usize = 200;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Content {
-    /// What nodes put in force.
+    /// The objects that nodes apply.
     pub objects: Arc<Objects>,
     /// The source of the objects with its comments, as TOML. Operators read and edit it.
     pub text: Arc<str>,
@@ -34,7 +34,7 @@ impl Content {
     /// Returns the configuration of a node whose other tables are those of `own`. Errors call the content `name`.
     ///
     /// # Errors
-    /// The content does not fit the node.
+    /// Fails if the content is invalid on this node, for example if it names an interface that the node lacks.
     pub fn for_node(&self, own: &Config, name: &str) -> Result<Config, Diagnostics> {
         self.objects.for_node(own, name, &self.text)
     }
@@ -60,7 +60,7 @@ impl ContentChange {
         Self { objects, text: TextChange::between(&old.text, &new.text) }
     }
 
-    /// Returns the new content, and the change that leads back to `old`. `None` if the change does not fit `old`.
+    /// Returns the new content, and the change that leads back to `old`. `None` if the change does not apply to `old`.
     pub fn apply(&self, old: &Content) -> Option<(Content, Self)> {
         let objects = self.objects.apply(&old.objects)?;
         let (text, undo) = self.text.apply(&old.text)?;

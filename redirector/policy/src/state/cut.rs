@@ -1,6 +1,6 @@
-//! What witnesses do for groups while two nodes are cut off from each other, and both still reach the witnesses.
+//! What witnesses do for standby groups while two nodes cannot reach each other, and both still reach the witnesses.
 //!
-//! Only the node that leads has a majority then, so only it gets traffic. All groups must be active there:
+//! Only the node that leads has a quorum then, so only it gets traffic. All groups must be active there:
 //!
 //! | leases | what happens | rules |
 //! |---|---|---|
@@ -62,7 +62,8 @@ impl ClusterState {
 
     /// Returns whether witness `me` stops renewing the lease of an instance whose [rival](Self::rival) leads.
     ///
-    /// So many witnesses go on that the leader's grant completes a majority. The lease ends only if the leader is cut off.
+    /// So many witnesses go on that the leader's grant completes a quorum. The lease ends only if the leader is
+    /// isolated.
     pub fn withholds_grants(&self, me: NodeId) -> bool {
         let majority = self.voters().count() / 2 + 1;
         self.voting_witnesses().skip(majority.saturating_sub(2)).any(|witness| witness == me)

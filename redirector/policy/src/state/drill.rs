@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 
 use super::{ClusterState, CommandError, LogIndex};
 
-/// A drill: a node falls silent on purpose.
+/// A drill: a node becomes unreachable on purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Drill {
@@ -16,13 +16,13 @@ pub struct Drill {
     pub index: LogIndex,
     /// When it was proposed, by that node's wall clock, in ms since 1970.
     pub started_at_ms: u64,
-    /// How long the node is silent.
+    /// How long the node is unreachable.
     pub duration_ms: u64,
     /// `None` while it runs, or if the agent that watched it has ended.
     pub result: Option<DrillResult>,
 }
 
-/// What a drill has shown. Times count from the start of the silence.
+/// What a drill has shown. Times count from the start of the outage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DrillResult {

@@ -1,4 +1,4 @@
-//! The records of groups, and the pools that follow them. `crate::lease` has the rules.
+//! The records of standby groups, and the pools that follow them. `crate::lease` has the rules.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -55,12 +55,12 @@ impl ClusterState {
         })
     }
 
-    /// Returns the groups whose lease a node holds.
+    /// Returns the standby groups whose lease a node holds.
     pub fn groups_held_by(&self, node: NodeId) -> impl Iterator<Item = (&String, &GroupRecord)> {
         self.groups.iter().filter(move |(_, record)| record.holder_node() == Some(node))
     }
 
-    /// Returns whether a node holds the lease of any group.
+    /// Returns whether a node holds the lease of any standby group.
     pub(crate) fn holds_lease(&self, node: NodeId) -> bool {
         self.groups_held_by(node).next().is_some()
     }

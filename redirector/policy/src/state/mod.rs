@@ -87,7 +87,7 @@ pub struct ClusterState {
     /// The last move of each group of floating VIPs, by its first VIP. It does not say where the group is now.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub vip_moves: BTreeMap<IpAddr, VipMove>,
-    /// Who holds the lease of each group, by the name of its pool.
+    /// Who holds the lease of each standby group, by the name of its pool.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub groups: BTreeMap<String, GroupRecord>,
     /// The last drill.
@@ -171,7 +171,7 @@ pub struct Member {
 pub struct RaftMembership {
     /// The disk's UUID.
     pub disk: u128,
-    /// Whether it is a voter. A learner gets the log but does not count for majorities.
+    /// Whether it is a voter. A learner gets the log but does not count towards the quorum.
     pub votes: bool,
 }
 
@@ -271,7 +271,9 @@ impl ClusterState {
 
     /// Applies a command as a whole. An invalid one changes only the index.
     ///
-    /// [`CommandError`]. Every node gets the same result.
+    /// # Errors
+    /// Fails if the command is invalid for this state: for example, it is outdated, names an unknown node, or would
+    /// remove the last voter. Every node gets the same result.
     pub fn apply(&mut self, index: LogIndex, command: &Command) -> Result<(), CommandError> {
         self.index = index;
         apply::apply(self, index, command)

@@ -36,7 +36,7 @@ pub struct RolloutOptions {
     pub binary: Option<String>,
     /// Duration of [`Step::Watching`], and of [`Step::Serving`].
     pub watch: Duration,
-    /// How long the new binary may be silent, or fail to serve.
+    /// How long the new binary may be unreachable, or fail to serve.
     pub timeout: Duration,
     /// Whether to go on where connections would break.
     pub force: bool,

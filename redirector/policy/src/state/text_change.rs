@@ -42,7 +42,7 @@ impl TextChange {
         Self::Splices(splices)
     }
 
-    /// Returns the new text, and the change that leads back to `old`. `None` if the splices do not fit `old`.
+    /// Returns the new text, and the change that leads back to `old`. `None` if the splices do not apply to `old`.
     pub(super) fn apply(&self, old: &str) -> Option<(String, Self)> {
         let splices = match self {
             Self::Whole(new) => {

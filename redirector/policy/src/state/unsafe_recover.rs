@@ -26,7 +26,7 @@ impl ClusterState {
             );
         }
         self.config.version.0 += GAP;
-        // The lost nodes may have committed claims. So tokens skip some, and the holder claims again.
+        // The lost nodes may have committed claims. So the fencing token jumps ahead, and the holder claims again.
         for record in self.groups.values_mut() {
             record.unfenced.extend(record.holder.take().map(|holder| holder.node));
             (record.revision, record.token.0, record.is_serving) = (index.0, index.0.max(record.token.0) + GAP, false);

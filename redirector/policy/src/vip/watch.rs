@@ -1,7 +1,7 @@
 //! Finds VIPs for which no node answers. It uses no clock or socket.
 //!
 //! Heartbeats show that a holder is alive, not that the interface of its VIPs works. So each node probes for the VIPs
-//! that it would take over next. Probes are broadcasts, so it asks for one VIP at a time until one stays unanswered.
+//! that it would take over next. Probes are broadcasts, so it asks for one VIP at a time until one probe times out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,11 +11,11 @@ use redirector_base::clock::Time;
 
 /// Time between two rounds of probes.
 const INTERVAL: Duration = Duration::from_millis(200);
-/// Unanswered probes in a row after which a VIP is silent. Default heartbeats notice a death much sooner.
+/// Unanswered probes in a row after which a VIP is unreachable. Default heartbeats notice a death much sooner.
 const MISSES: u8 = 4;
-/// Time from the round before the first unanswered probe until a VIP is silent.
+/// Time from the round before the first unanswered probe until a VIP is unreachable.
 pub const SILENT_AFTER: Duration = INTERVAL.saturating_mul(MISSES as u32 + 1);
-/// Further VIPs in each round while a holder seems silent. With the repeated probes, a switch gets 500 per second.
+/// Further VIPs in each round while a holder seems unreachable. With the repeated probes, a switch gets 500 per second.
 const BATCH: usize = 25;
 
 /// The result of a round.
@@ -30,7 +30,7 @@ pub struct Round {
 /// The open probes of a node.
 #[derive(Debug)]
 pub struct HolderWatch {
-    /// Number of probes since the last answer.
+    /// Number of probes since the last response.
     unanswered: BTreeMap<IpAddr, u8>,
     /// Position of the next VIP to ask for.
     turn: usize,
@@ -76,7 +76,7 @@ impl HolderWatch {
 mod tests {
     use super::*;
 
-    /// Runs 20 rounds over 100 VIPs. Returns the number of probes, and the last bytes of the silent VIPs.
+    /// Runs 20 rounds over 100 VIPs. Returns the number of probes, and the last bytes of the unreachable VIPs.
     fn watch(answers: impl Fn(u32, u8) -> bool) -> (usize, BTreeSet<u8>) {
         let mut vips: BTreeMap<IpAddr, u8> = (0..100).map(|last| (IpAddr::from([192, 0, 2, last]), last)).collect();
         let (mut watch, mut probes, mut silent) = (HolderWatch::new(Time::now()), 0, BTreeSet::new());

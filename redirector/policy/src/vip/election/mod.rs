@@ -1,22 +1,22 @@
-//! State machine that decides which VIPs this node holds. It uses no clock, socket or map. Inputs are views, answers to
-//! probes and the time; outputs are actions.
+//! State machine that decides which VIPs this node holds. It uses no clock, socket or map. Inputs are views, responses
+//! to probes and the time; outputs are actions.
 //!
 //! For each VIP, the plan lists nodes; those before this node are *better*. This node holds the VIP if every better
 //! node is *out*, that is: the node reports that it holds no VIPs, or a majority of the members suspect it. This node's
-//! own view is one vote; the views in the peers' heartbeats are the others. Without a majority in sight, probes for the
-//! VIP must also stay unanswered.
+//! own view is one vote; the views in the peers' heartbeats are the others. Without a quorum in sight, probes for the
+//! VIP must also time out.
 //!
 //! A node without an agent has no vote, since its view is frozen. It cannot take a VIP over, but may still hold one. So
-//! it is out if probes stay unanswered, or if another better node has failed. A draining node holds unanswered VIPs while
+//! it is out if probes time out, or if another better node has failed. A draining node holds such VIPs while
 //! no other node can take them.
 //!
 //! | state | left when |
 //! |---|---|
 //! | off | this node becomes ready: a better node is not out → standby, else → probing |
-//! | standby | every better node is out: by majority → held; without a majority in sight → probing |
+//! | standby | every better node is out: by quorum → held; without a quorum in sight → probing |
 //! | standby | the holder is alive but does not answer, see [`super::watch`] → releasing |
-//! | probing | probes stay unanswered → held; another node answers → contested; a better node is back → standby |
-//! | contested | hold-down is over → held; no majority, now or at first → probing; a better node is back → standby |
+//! | probing | probes time out → held; another node answers → contested; a better node is back → standby |
+//! | contested | hold-down is over → held; no quorum, now or at first → probing; a better node is back → standby |
 //! | held | a better node is back, or this node drains → releasing |
 //! | releasing | after the hold-down, another node answers → standby or off; every better node is out again → held |
 //! | any | this node is unhealthy → off |
@@ -46,9 +46,9 @@ use crate::vip::liveness::{ClusterLiveness, Eligibility};
 /// Timing of the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Number of probes that must stay unanswered.
+    /// Number of probes that must time out.
     pub probes: u8,
-    /// How long to wait for the answer to a probe.
+    /// How long to wait for the response to a probe.
     pub answer: Duration,
     /// Hold-down: how long a better-ranked node must be back before it gets the VIP back.
     pub damping: Duration,
@@ -60,7 +60,7 @@ impl Default for Timing {
     }
 }
 
-/// Without a majority, a contested VIP is probed again after this many answer timeouts.
+/// Without a quorum, a contested VIP is probed again after this many response timeouts.
 const CONTESTED_RETRY: u32 = 10;
 
 /// Least time between two probes of all VIPs that foreign hosts have. Switches drop more than 1,000 per second.
@@ -201,7 +201,7 @@ impl VipStateMachine {
         actions
     }
 
-    /// Handles an answer for a VIP from another node.
+    /// Handles a response for a VIP from another node.
     pub fn handle_answer(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
         let mut actions = Vec::new();
         let Some((ranks, state)) = self.vips.get(&vip) else { return actions };
@@ -210,7 +210,7 @@ impl VipStateMachine {
         let next = match *state {
             VipState::Probing(..) => match self.should_hold(ranks) {
                 ShouldHold::Mine => VipState::Contested(ShouldHold::Mine, now + self.timing.damping),
-                // Without a majority, this node cannot know whether the other one is about to release the VIP.
+                // Without a quorum, this node cannot know whether the other one is about to release the VIP.
                 turn => VipState::Contested(turn, now + CONTESTED_RETRY * self.timing.answer),
             },
             VipState::Releasing(left, _) if left < self.timing.probes => {
@@ -224,7 +224,7 @@ impl VipStateMachine {
                     self.idle_state()
                 }
             }
-            // Another node announces the VIP. Without a majority, both would reply to each other for ever.
+            // Another node announces the VIP. Without a quorum, both would reply to each other for ever.
             VipState::Held if self.should_hold(ranks) == ShouldHold::Mine => {
                 self.defended.retain(|_, at| now < *at + self.timing.damping);
                 self.defended.entry(vip).or_insert_with(|| {
@@ -233,7 +233,7 @@ impl VipStateMachine {
                 });
                 VipState::Held
             }
-            // A late answer, or one to another node's probe.
+            // A late response, or one to another node's probe.
             other => other,
         };
         if let Some((_, state)) = self.vips.get_mut(&vip) {
@@ -242,7 +242,7 @@ impl VipStateMachine {
         actions
     }
 
-    /// Handles an answer for a VIP from a host outside the cluster.
+    /// Handles a response for a VIP from a host outside the cluster.
     pub fn handle_foreign_answer(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
         if self.taken.contains(&vip) {
             return self.handle_answer(vip, now);
@@ -278,7 +278,7 @@ impl VipStateMachine {
         vec![VipAction::Hold(vip), VipAction::Announce(vip)]
     }
 
-    /// Returns whether this node holds a VIP only since its holder does not answer.
+    /// Returns whether this node holds a VIP only as a temporary holder, since its holder does not answer.
     pub fn is_standing_in(&self, vip: IpAddr) -> bool {
         self.standing_in.contains(&vip)
     }
@@ -335,7 +335,7 @@ impl VipStateMachine {
     ) -> VipState {
         let all = self.timing.probes;
         match (self.view.eligibility, state) {
-            // Without a majority, the successor takes the VIP only if its probes stay unanswered. So release it now.
+            // Without a quorum, the successor takes the VIP only if its probes time out. So release it now.
             (Eligibility::Draining, state) if state.holds() && !has_quorum(&self.view) => {
                 actions.push(VipAction::Release(vip));
                 return VipState::Off;
@@ -388,7 +388,7 @@ impl VipStateMachine {
         match state {
             VipState::Probing(0, _) => hold(vip, actions),
             VipState::Probing(left, _) => self.probe_before_holding(vip, left, now, actions),
-            // Only a hold-down that started with a majority counts. Otherwise, probe again.
+            // Only a hold-down that started with a quorum counts. Otherwise, probe again.
             VipState::Contested(ShouldHold::Mine, _) if self.should_hold(ranks) == ShouldHold::Mine => {
                 hold(vip, actions)
             }

@@ -1,11 +1,12 @@
 //! Decides whether this node holds one group of floating VIPs. It uses no clock, socket or map.
 //!
-//! Two nodes without a witness have no majority, so the network segment decides. In each round, each node that could hold
-//! the group sends an ARP probe for it. The holder's XDP answers. Ranks turn into waiting times, as in VRRP (RFC 9568):
+//! Two nodes without a witness have no quorum, so the network segment decides. In each round, each node that could hold
+//! the VIP group sends an ARP probe for it. The holder's XDP answers. Ranks turn into waiting times, as in VRRP (RFC
+//! 9568):
 //!
 //! | this node | counts rounds | and then |
 //! |---|---|---|
-//! | does not hold it | without an answer | takes it; each better node that is alive adds two rounds |
+//! | does not hold it | without a response | takes it; each better node that is alive adds two rounds |
 //! | holds it | in which another host answers | releases it; each worse node adds two rounds |
 //!
 //! So a node takes nothing while another one answers, unless the group has `preempt`.
@@ -69,7 +70,7 @@ const GRACE_ROUNDS: usize = 15;
 const MOVE_TIME: Duration = Duration::from_secs(3);
 /// How long a node must be ready before it preempts.
 const PREEMPT_DELAY: Duration = Duration::from_secs(1);
-/// How long a node yields first after it has seen no majority. It was probably the one that was cut off.
+/// How long a node yields first after it has seen no quorum. It was probably the one that was isolated.
 const DOUBT_TIME: Duration = Duration::from_secs(3);
 
 /// Whether this host can serve a group, by its local checks and its interfaces.
@@ -114,7 +115,7 @@ impl Situation<'_> {
         }
     }
 
-    /// Returns whether most members are alive. Late agents count too: they do not show that this node is cut off.
+    /// Returns whether most members are alive. Late agents count too: they do not show that this node is isolated.
     fn hears_majority(&self) -> bool {
         let members = &self.view.members;
         members.iter().filter(|node| self.view.alive.is_alive(node.0)).count() * 2 > members.len()
@@ -149,9 +150,9 @@ pub struct GroupStateMachine {
     is_probing: bool,
     /// Whether another host has claimed the group since the last round.
     is_answered: bool,
-    /// Rounds in a row without an answer, while this node could take the group.
+    /// Rounds in a row without a response, while this node could take the group.
     misses: usize,
-    /// Rounds in a row with an answer, while this node holds the group.
+    /// Rounds in a row with a response, while this node holds the group.
     conflicts: usize,
     has_seen_holder: bool,
     /// Number of the group's other nodes that were alive in the last view.
@@ -203,7 +204,7 @@ impl GroupStateMachine {
         (self.is_answered, self.has_seen_holder) = (true, true);
     }
 
-    /// Notes that the probe of this round was not sent. So its silence means nothing.
+    /// Notes that the probe of this round was not sent. So the missing response means nothing.
     pub fn handle_unsent_probe(&mut self) {
         self.is_probing = false;
     }
@@ -231,7 +232,7 @@ impl GroupStateMachine {
         }
     }
 
-    /// Runs a round. The caller must have passed on all answers that arrived before `now`.
+    /// Runs a round. The caller must have passed on all responses that arrived before `now`.
     pub fn run_round(&mut self, situation: Situation<'_>, now: Time) -> Frames {
         let is_answered = std::mem::take(&mut self.is_answered);
         let is_silent = self.is_probing && !is_answered;

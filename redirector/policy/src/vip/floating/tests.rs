@@ -128,7 +128,7 @@ fn next_node_takes_over_soon_after_heartbeats_lose_the_holder() {
 
 #[test]
 fn one_holder_remains_after_a_partition_and_announces() {
-    // Two nodes cannot know which one was cut off.
+    // Two nodes cannot know which one was isolated.
     for (nodes, expected) in [(2, 1), (3, 2)] {
         let mut segment = Segment::new(nodes, false);
         segment.nodes[0].side = 1;
