@@ -4,7 +4,7 @@
 //! ```text
 //! XDP ─ ring ─► events ─ bounded queue ─► sender ─ batch ─► transport ═══► receiver ─► flow tables, ready for packets
 //!                                          │   ▲                              │
-//!                         flow tables ─────┘   └─────────── answer ◄══════════┘
+//!                         flow tables ─────┘   └───────── response ◄══════════┘
 //!                          (scanned for missing and outdated copies)
 //! ```
 //!

@@ -56,7 +56,7 @@ impl Pending {
     }
 }
 
-/// A sent batch without an answer yet.
+/// A sent batch without a response yet.
 pub(super) struct InFlightBatch {
     pub(super) sequence: u64,
     pub(super) flows: Vec<(Pending, PeerCopy)>,
@@ -100,7 +100,7 @@ pub(super) struct Peer {
     /// Slots whose flows the peer needs from this node.
     pub(super) wanted: SlotSet,
     connected: bool,
-    /// Incarnation in the peer's last answer; 0 before the first answer.
+    /// Incarnation in the peer's last response; 0 before the first response.
     pub(super) incarnation: u64,
     /// Value of `ReplicatedFlows::generation` when the full sync started.
     pub(super) epoch: u16,

@@ -24,8 +24,8 @@ pub struct View {
     /// Whether all ranks of a slot need its flows, instead of the first two. While slots move, a later rank may need
     /// them to become the owner.
     pub to_all_ranks: bool,
-    /// Services whose flows also go to nodes outside the ranks, as spare copies. A node that hears no owner serves all
-    /// packets itself, and the Maglev tables do not tell the backends of these flows.
+    /// Services whose flows also go to nodes outside the ranks, as extra replicas. A node that hears no owner serves
+    /// all packets itself, and the Maglev tables do not tell the backends of these flows.
     pub spare_services: BTreeSet<u16>,
 }
 
@@ -35,13 +35,13 @@ impl View {
         self.slots.iter().map(|slot| slot.version).max().unwrap_or(0)
     }
 
-    /// Returns whether a slot has all its owners without `node`. Its copies of the slot's flows are spare copies.
+    /// Returns whether a slot has all its owners without `node`. Its copies of the slot's flows are extra replicas.
     pub(crate) fn is_outside(&self, slot: u32, node: NodeId) -> bool {
         let Some(slot) = self.slots.get(slot as usize) else { return false };
         slot.previous != node.0 && slot.ranks.iter().all(|rank| ![0, node.0].contains(rank))
     }
 
-    /// Returns whether a full sync of `node` includes the spare copy of a flow. One sender is enough.
+    /// Returns whether a full sync of `node` includes the extra replica of a flow. One sender is enough.
     pub(crate) fn sends_spare(&self, node: NodeId, slot: u32, service: u16) -> bool {
         self.spare_services.contains(&service) && self.owner(slot) == node
     }
@@ -105,7 +105,7 @@ pub(super) struct FlowClaim {
     pub node: NodeId,
     /// Node that chose the backend.
     pub origin: NodeId,
-    /// Whether this is a copy, and the node `origin` can answer for itself. A copy may miss the flow's last packets.
+    /// Whether this is a copy, and the node `origin` can decide for itself. A copy may miss the flow's last packets.
     pub is_copy: bool,
     /// Whether the connection was closed.
     pub is_over: bool,

@@ -1,5 +1,5 @@
 //! Receives flows from peers, without I/O. Inputs are batches and the time; flows go into the flow table, and outputs
-//! are answers.
+//! are responses.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,7 +38,7 @@ pub struct ResolvedConflict {
 /// Result of a received batch.
 #[derive(Clone, Debug)]
 pub struct BatchOutcome {
-    /// Encoded answer for the sender.
+    /// Encoded response for the sender.
     pub answer: Vec<u8>,
     /// Conflicts that this node has resolved. The peers with copies must get the result.
     pub decided: Vec<ResolvedConflict>,
@@ -114,6 +114,7 @@ impl FlowReceiver {
             Err(rejected) => return self.reject(rejected),
         };
         let header = batch.header;
+        // A delayed or repeated batch must not overwrite newer flows. A restarted sender counts from the start again.
         if let Some(&Sender { incarnation, sequence, .. }) = self.senders.get(&from)
             && incarnation == header.incarnation
             && header.sequence <= sequence
@@ -145,6 +146,7 @@ impl FlowReceiver {
             }
         }
         self.counters.batches += 1;
+        // After a restart of this agent, the sender's "in sync" may still refer to the previous incarnation.
         let complete = (header.complete && header.receiver == self.own.incarnation).then_some(header.as_of);
         self.senders.insert(from, Sender { incarnation: header.incarnation, sequence: header.sequence, complete });
         BatchOutcome { answer: self.answer(BatchStatus::Taken, header.sequence, missed), decided, rejected: None }

@@ -1,4 +1,4 @@
-//! Sends flows to peers, without I/O. Inputs are events, answers and the time; outputs are batches.
+//! Sends flows to peers, without I/O. Inputs are events, responses and the time; outputs are batches.
 //!
 //! A changed flow waits in the queue of each peer that needs it. The batch gets the flow's state from the flow table
 //! when it is written. [`ReplicatedFlows`] records what each peer has acknowledged. A scan of the flow table finds what
@@ -123,6 +123,7 @@ impl FlowSender {
             let new = || Peer::new(SlotSet::wanted(&self.view, self.own.node, id), self.resync_rate.pending);
             let peer = self.peers.entry(id).or_insert_with(new);
             if !peer.is_connected() {
+                // The peer may have lost flows while it was disconnected, so its recorded copies no longer count.
                 self.live.renew(id);
                 peer.epoch = self.live.generation(id);
                 peer.connect();
@@ -169,7 +170,7 @@ impl FlowSender {
         self.peers.values_mut().for_each(Peer::resynchronise);
     }
 
-    /// Handles the answer to a batch. `None` means that no answer came.
+    /// Handles the response to a batch. `None` means that no response came.
     pub fn handle_answer(&mut self, from: NodeId, sequence: u64, answer: Option<Answer>, now: Time) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         let Some(flight) = peer.finish_batch(sequence) else { return };
@@ -193,7 +194,7 @@ impl FlowSender {
                     peer.counters.missed += 1;
                     continue;
                 }
-                // A record of a spare copy would replace that of an owner.
+                // A record of an extra replica would replace that of an owner.
                 if flow.is_correction || peer.wanted.holds(flow.key.slot(&self.own.hash_key, mask)) {
                     self.live.holds(&flow.key, from, *held);
                 }
@@ -235,6 +236,7 @@ impl FlowSender {
             let Some(mut full_sync) = peer.full_sync.filter(|full_sync| full_sync.is_scanning()) else { continue };
             full_sync.add_credit(now);
             let end = (full_sync.place + PLACES_A_TICK).min(flows.places());
+            // Half of the queue stays free, so that a full sync does not crowd out new flows.
             while full_sync.place < end && peer.pending.len() < pace.pending / 2 {
                 if let Some((key, flow)) = find_assured(flows, full_sync.place, now)
                     && let slot = key.slot(&own.hash_key, mask)
@@ -284,7 +286,7 @@ impl FlowSender {
         );
     }
 
-    /// Queues a flow for the owners whose copies are outdated. Its spare copies are as old as theirs.
+    /// Queues a flow for the owners whose copies are outdated. Its extra replicas are as old as theirs.
     fn refresh_flow(&mut self, flows: &impl Flows, key: FlowKey, flow: &Flow, now: Time) {
         let slot = self.slot(&key);
         if !self.peers.values().any(|peer| peer.wanted.holds(slot)) {

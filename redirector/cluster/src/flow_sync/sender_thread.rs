@@ -19,9 +19,9 @@ use super::sender::{FlowSender, Outgoing, SendLimits};
 use super::shared::{Shared, lock};
 use super::wire::Answer;
 
-/// How long a peer may take to answer a batch.
+/// How long a peer may take to respond to a batch.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// Capacity of the answer queue. Each peer sends at most one answer.
+/// Capacity of the response queue. Each peer sends at most one response.
 const ANSWERS: usize = 256;
 /// Interval for checking connections and publishing counters.
 const SLOW_TICK: Duration = Duration::from_millis(50);
@@ -41,7 +41,7 @@ const SHED_PACE: u32 = 8;
 /// Shortest interval between two equal warnings.
 const WARNING: Duration = Duration::from_secs(10);
 
-/// Result of a batch; no answer means that it failed.
+/// Result of a batch; no response means that it failed.
 struct Answered {
     from: NodeId,
     sequence: u64,
@@ -212,7 +212,7 @@ impl Worker {
                         None
                     }
                 };
-                // The queue has room, because each peer sends at most one answer.
+                // The queue has room, because each peer sends at most one response.
                 let _ = answers.try_send(Answered { from: to, sequence, answer });
             }));
         }

@@ -59,7 +59,8 @@ pub struct SyncInput<'a> {
     pub spare_services: BTreeSet<u16>,
 }
 
-/// Returns the services that are diverted, or whose pool migrates. None in a cluster whose nodes all fit into the ranks.
+/// Returns the services that have a pool override, or whose pool migrates. None in a cluster whose nodes all fit into
+/// the ranks.
 pub fn spare_services(committed: CommittedView<'_>, desired: &DesiredTables) -> BTreeSet<u16> {
     let CommittedView::On(state) = committed else { return BTreeSet::new() };
     if desired.peers.len() < RANKS {

@@ -56,6 +56,9 @@ pub struct Replication {
 }
 
 /// Starts replication. `directory` has the pinned maps. `inbox` is the transport's inbox for flows.
+///
+/// # Errors
+/// Fails if the pinned maps cannot be opened or read, the kernel provides no random number, or a thread cannot start.
 pub fn start(
     settings: ReplicationSettings,
     directory: &Path,

@@ -1,4 +1,4 @@
-//! Flow batches and their answers, encoded with `postcard` in a [`frame`] whose key is the cluster's id.
+//! Flow batches and their responses, encoded with `postcard` in a [`frame`] whose key is the cluster's id.
 
 #[cfg(test)]
 mod tests;
@@ -24,7 +24,7 @@ const BATCH_OVERHEAD: usize = 80;
 /// Longest idle time in seconds. Packet times in flow entries wrap here.
 const IDLE_MAX: u16 = 8191;
 
-/// Why a batch or an answer was rejected. A rejected message has no effect.
+/// Why a batch or a response was rejected. A rejected message has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages describe them")]
 pub enum BatchError {
@@ -92,7 +92,7 @@ pub struct Batch {
 /// What the receiver did with a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BatchStatus {
-    /// It stored the flows, except those listed in the answer.
+    /// It stored the flows, except those listed in the response.
     Taken,
     /// The batch was damaged: send it again.
     Damaged,
@@ -102,7 +102,7 @@ pub enum BatchStatus {
     Rejected,
 }
 
-/// Answer to a batch.
+/// Response to a batch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answer {
     /// What the receiver did with the batch.
@@ -153,6 +153,10 @@ impl FlowCopy {
 
 impl Batch {
     /// Decodes a batch of this cluster, and checks all values. The peer may be faulty.
+    ///
+    /// # Errors
+    /// Fails if the frame is too long, damaged, or of another kind, another cluster or a newer version, or if a value
+    /// is out of range.
     pub fn read(bytes: &[u8], cluster: u32) -> Result<Self, BatchError> {
         if bytes.len() > BATCH_BYTES_MAX {
             return Err(BatchError::Absurd("length"));
@@ -179,13 +183,17 @@ impl Batch {
 }
 
 impl Answer {
-    /// Decodes an answer of this cluster.
+    /// Decodes a response of this cluster.
+    ///
+    /// # Errors
+    /// Fails if the frame is damaged, or of another kind, another cluster or a newer version, or if the node id is
+    /// invalid.
     pub fn read(bytes: &[u8], cluster: u32) -> Result<Self, BatchError> {
         let answer: Self = codec::open(Kind::FlowsAnswer, cluster.into(), bytes)?;
         if is_node(answer.node) { Ok(Self { cluster, ..answer }) } else { Err(BatchError::Absurd("node id")) }
     }
 
-    /// Encodes the answer.
+    /// Encodes the response.
     pub(crate) fn write(&self) -> Vec<u8> {
         codec::seal(Kind::FlowsAnswer, self.cluster.into(), self)
     }
@@ -251,7 +259,7 @@ impl BatchWriter {
     /// Adds a flow. `flow.service` and `flow.backend` are ids on this node; `service` and `backend` are their names.
     ///
     /// # Errors
-    /// [`NotWritten`]. The batch is then unchanged.
+    /// Fails if a name or the flow's state is invalid, or if the batch is full. The batch is then unchanged.
     pub fn push(&mut self, flow: &FlowCopy, service: &str, backend: &str) -> Result<(), NotWritten> {
         if !is_name(service) || !is_name(backend) {
             return Err(NotWritten::Name);

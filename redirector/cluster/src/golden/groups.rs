@@ -1,4 +1,4 @@
-//! The records of groups, and the messages between supervisors and voters.
+//! The records of standby groups, and the messages between supervisors and voters.
 
 use std::time::Duration;
 

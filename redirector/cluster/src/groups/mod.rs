@@ -1,7 +1,7 @@
 //! What an agent or a witness does for groups: it grants leases, and has the changes of their records committed.
 //!
 //! ```text
-//! supervisor ─ datagram ─► transport ─► service ─► voter ─► answer
+//! supervisor ─ datagram ─► transport ─► service ─► voter ─► response
 //!                                                   └─► the leader proposes; a follower forwards, or replaces a late leader
 //! ```
 //!

@@ -16,7 +16,7 @@ use super::status::GroupStatus;
 use super::voter::{ConsensusTask, GroupVoter, POLL_INTERVAL};
 use crate::raft::driver::Handle;
 
-/// Answers supervisors until it is dropped.
+/// Responds to supervisors until it is dropped.
 pub struct Groups {
     shared: Arc<Shared>,
     _task: JoinSet<()>,
@@ -30,7 +30,7 @@ struct Shared {
 }
 
 impl Groups {
-    /// Starts to answer, on the transport's thread.
+    /// Starts to respond, on the transport's thread.
     pub fn start(transport: &Transport, consensus: Handle) -> Self {
         let voter = Mutex::new(GroupVoter::new(transport.own_id(), Time::now()));
         let (mut decisions, mut supervisors) = (consensus.state(), transport.supervisors());

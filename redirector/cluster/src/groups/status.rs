@@ -76,7 +76,7 @@ pub enum InstanceRole {
     Inconsistent,
     /// Its files differ from their checksums, or some are missing.
     Damaged,
-    /// Its supervisor does not answer.
+    /// Its supervisor does not respond.
     Absent,
 }
 

@@ -1,4 +1,4 @@
-//! Answers supervisors from the committed state, without I/O. The simulation runs the same code.
+//! Responds to supervisors from the committed state, without I/O. The simulation runs the same code.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,10 +27,10 @@ const CONNECT_TIME: Duration = Duration::from_secs(5);
 pub enum ConsensusTask {
     /// Propose this command.
     Propose(Command),
-    /// Send this command to the leader. Its instance may be cut off from the leader, while both reach this member.
+    /// Send this command to the leader. Its instance may be unable to reach the leader, while both reach this member.
     Forward(Command),
-    /// This node's own instance waits for a change, and reaches a majority. So it is safe to replace a leader that has
-    /// been silent for this many ticks.
+    /// This node's own instance waits for a change, and reaches a quorum. So it is safe to replace a leader that has
+    /// been unreachable for this many ticks.
     ReplaceLateLeader(usize),
 }
 
@@ -84,7 +84,7 @@ impl GroupVoter {
         (self.role, self.leader) = (status.role, status.leader);
     }
 
-    /// Answers the supervisor on a node. Without a state that could have its group, there is no answer.
+    /// Responds to the supervisor on a node. Without a state that could have its group, there is no response.
     pub fn handle(&mut self, from: NodeId, request: Request, now: Time) -> Option<(Answer, Option<ConsensusTask>)> {
         let Request { group, renewal, change, report } = request;
         if from == self.me {
@@ -162,7 +162,7 @@ impl GroupVoter {
             return Some(ConsensusTask::Propose(command));
         }
         if node == self.me {
-            // A leader that has died with the holder has been silent for most of a lease.
+            // A leader that has died with the holder has been unreachable for most of a lease.
             return Some(ConsensusTask::ReplaceLateLeader((lease * 2 / 3).div_duration_f32(TICK) as usize));
         }
         let forward_at = self.forward_at.entry((group, node)).or_insert(now + FORWARD_AFTER);

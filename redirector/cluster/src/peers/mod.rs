@@ -54,7 +54,7 @@ pub struct LivenessController {
     is_removed: bool,
     /// Status in the last heartbeat of each peer that replies.
     node_status: BTreeMap<NodeId, NodeStatus>,
-    /// Peers that must relay, and when each was last seen without an agent.
+    /// Peers that must use headless forwarding, and when each was last seen without an agent.
     relays: BTreeMap<NodeId, Time>,
 }
 
@@ -244,7 +244,7 @@ impl LivenessController {
         &self.links
     }
 
-    /// Returns the timeout after which a silent peer has no vote.
+    /// Returns the timeout after which an unreachable peer has no vote.
     pub fn timeout(&self) -> Duration {
         self.timeout
     }
@@ -432,7 +432,7 @@ impl LivenessController {
         seen
     }
 
-    /// Returns whether a peer answered on a link within the timeout.
+    /// Returns whether a peer responded on a link within the timeout.
     fn answers(&self, maps: &impl LivenessTables, node: NodeId, interface: u8, time: Time) -> bool {
         let answered_at = answered_at(self.interval, maps.sent(node, interface), maps.heard(node, interface));
         answered_at != 0 && time - Time::from_nanos(answered_at) <= self.timeout
@@ -463,7 +463,7 @@ impl LivenessController {
     }
 }
 
-/// Returns which nodes each peer considers alive. Peers that were silent for the timeout are left out.
+/// Returns which nodes each peer considers alive. Peers that were unreachable for the timeout are left out.
 pub fn voices(maps: &impl LivenessTables, links: &[(NodeId, u8)], timeout: Duration, time: Time) -> ClusterLiveness {
     let mut view = ClusterLiveness { alive: maps.alive(), ..ClusterLiveness::default() };
     for (node, interface) in links {

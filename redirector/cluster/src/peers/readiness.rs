@@ -20,12 +20,12 @@ pub(super) const FLOWS: Duration = Duration::from_secs(10);
 /// How long a node keeps its slots and VIPs although it gets no new committed state, while a peer does.
 const OUTDATED_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Memory of the decisions between calls.
+/// The state that readiness decisions keep between calls.
 #[derive(Debug, Default)]
 pub(super) struct Readiness {
     /// When the agent sent its first heartbeat with new maps.
     pub(super) starting_since: Option<Time>,
-    /// Whether the node could serve at the last call, also of an earlier agent.
+    /// Whether the node could serve at the last call, which an earlier agent may have made.
     pub(super) served: bool,
     /// Since when the node has waited to learn the committed state.
     unaware_since: Option<Time>,
@@ -33,7 +33,7 @@ pub(super) struct Readiness {
     owed_since: Option<Time>,
     /// Index of the applied state while a peer has a newer one, and since when.
     outdated: Option<(LogIndex, Time)>,
-    /// The same of peers with an older state than this node.
+    /// For each peer that is behind this node: the index of its applied state, and since when it has been there.
     outdated_peers: BTreeMap<NodeId, (LogIndex, Time)>,
 }
 
@@ -75,6 +75,7 @@ impl LivenessController {
             self.readiness.outdated = None;
             return false;
         }
+        // Any progress restarts the timeout, so a node that only lags does not lose its slots and VIPs.
         let since = match self.readiness.outdated {
             Some((index, since)) if index == applied => since,
             _ => time,
@@ -146,9 +147,10 @@ impl LivenessController {
         let is_soon = time - since < FLOWS;
         let is_from_file = maps.condition().applied.load() == 0;
         match (is_from_file, self.readiness.served) {
-            // When a cluster begins, its nodes go on until they have joined. But the file may be old.
+            // The tables come from the configuration file. While a cluster is being created, a node that serves
+            // continues until it has joined, but only for a limited time, since the file may be outdated.
             (true, served) => !served || !is_soon,
-            // It served under an earlier agent.
+            // The node served under an earlier agent. An agent restart must not take it out of service.
             (false, true) => false,
             (false, false) => is_soon,
         }
@@ -157,6 +159,7 @@ impl LivenessController {
     /// Returns whether a reachable peer does not consider this node alive, and this node does not have all flows yet.
     /// If all peers consider it alive, it has missed no flows, even with a new agent.
     fn waits_for_flows(&mut self, maps: &impl LivenessTables, delivered: Option<&FlowSyncStatus>, time: Time) -> bool {
+        // Only agents send flows, so waiting for a peer without one would always run into the time limit.
         let has_agent =
             |heard: &LinkRx| u128::from(NodeStatus::of(heard.node_status.load()).agent_age) < AGENT_SILENT.as_millis();
         let voters = || self.heard(maps, time).filter(|(_, heard)| has_agent(heard));

@@ -1,4 +1,4 @@
-//! Decides when peers without an agent must [relay](redirector_ebpf::pipeline::relay) their packets.
+//! Decides when peers without an agent must use [headless forwarding](redirector_ebpf::pipeline::relay).
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use super::{CommittedView, LivenessController};
 use crate::flow_sync::targets::FlowSyncStatus;
 
 impl LivenessController {
-    /// Asks for a relay when a peer without an agent may use a failed backend. The request ends when the peer's agent is
-    /// back, and has the committed state and the flows of this node.
+    /// Asks for headless forwarding when a peer without an agent may use a failed backend. The request ends when the
+    /// peer's agent is back, and has the committed state and the flows of this node.
     pub fn update_relays(
         &mut self,
         maps: &impl LivenessTables,

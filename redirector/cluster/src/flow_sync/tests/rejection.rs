@@ -111,7 +111,7 @@ fn expired_flows_and_unknown_names_are_not_stored() {
     assert_eq!((counters.unknown_names, counters.kept, counters.applied), (2, 1, 0));
 }
 
-/// After any false answer, the flows stay queued and are sent again.
+/// After any bogus response, the flows stay queued and are sent again.
 #[test]
 fn false_answers_acknowledge_nothing() {
     let mut world = World::new(2);

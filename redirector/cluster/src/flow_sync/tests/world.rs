@@ -155,7 +155,7 @@ pub(super) fn key(port: u16) -> FlowKey {
     FlowKey::new(&tuple(port), false)
 }
 
-/// A message in the network: a batch or the answer to one.
+/// A message in the network: a batch or the response to one.
 enum Message {
     Batch { from: NodeId, batch: Outgoing },
     Answer { from: NodeId, to: NodeId, sequence: u64, answer: Option<Answer> },
@@ -331,7 +331,7 @@ impl World {
         self.node_mut(id).damage = true;
     }
 
-    /// Loses the node's next answer.
+    /// Loses the node's next response.
     pub(super) fn lose_answer(&mut self, id: NodeId) {
         self.node_mut(id).lose_answer = true;
     }
@@ -353,7 +353,7 @@ impl World {
         self.set_view();
     }
 
-    /// Nodes outside the ranks now get spare copies.
+    /// Nodes outside the ranks now get extra replicas.
     pub(super) fn give_spares(&mut self) {
         self.view.spare_services = self.nodes.keys().map(|id| 100 + u16::from(id.0)).collect();
         self.set_view();

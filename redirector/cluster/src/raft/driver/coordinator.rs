@@ -18,7 +18,7 @@ use super::{CommitResult, ConsensusOverview, ProposeError};
 use crate::raft::log::disk::Disk;
 use crate::raft::node::{Action, Event, ProposalId, RaftNode};
 
-/// An output of the coordinator. `A` identifies the proposer that waits for an answer.
+/// An output of the coordinator. `A` identifies the proposer that waits for a response.
 #[expect(missing_docs, reason = "the names say it")]
 pub enum Effect<A> {
     /// Send a message to a node, if it is reachable.
@@ -124,7 +124,7 @@ impl<D: Disk, A> Coordinator<D, A> {
         self.act();
     }
 
-    /// Sends the change of a group to the leader, which proposes it. There is no answer.
+    /// Sends the change of a standby group to the leader, which proposes it. There is no response.
     pub fn forward(&mut self, command: &Command) {
         if let Some(leader) = self.machine.status().leader.filter(|leader| *leader != self.node) {
             let bytes = codec::seal(Kind::Ask, self.cluster.into(), command);
@@ -132,7 +132,8 @@ impl<D: Disk, A> Coordinator<D, A> {
         }
     }
 
-    /// Proposes the change of a group that a voter has forwarded. That voter could commit the same as the leader.
+    /// Proposes the change of a standby group that a voter has forwarded. That voter could commit the same as the
+    /// leader.
     fn propose_forwarded(&mut self, from: NodeId, payload: &[u8]) {
         let is_voter = self.machine.state().voters().any(|voter| voter == from);
         match codec::open(Kind::Ask, self.cluster.into(), payload) {
@@ -144,7 +145,7 @@ impl<D: Disk, A> Coordinator<D, A> {
         }
     }
 
-    /// Proposes a command. The proposer gets exactly one answer.
+    /// Proposes a command. The proposer gets exactly one response.
     pub fn propose(&mut self, command: &Command, proposer: A) {
         let proposal = self.machine.propose(command);
         self.waiting.insert(proposal, Waiting::Proposer(proposer));
@@ -233,7 +234,7 @@ impl<D: Disk, A> Coordinator<D, A> {
 
     fn act(&mut self) {
         let actions = self.machine.poll();
-        // Publish first, so that a proposer sees the effect of its command when it gets the answer.
+        // Publish first, so that a proposer sees the effect of its command when it gets the response.
         if actions.iter().any(|action| matches!(action, Action::StateChanged)) {
             self.outputs.push_back(Effect::Publish);
         }
@@ -262,7 +263,7 @@ impl<D: Disk, A> Coordinator<D, A> {
     }
 
     /// A witness passes leadership to a node as soon as it can, since it has no data plane to report for the planner.
-    /// It first applies its whole log: the records of groups decide which node gets the lead.
+    /// It first applies its whole log: the records of standby groups decide which node gets the lead.
     fn yield_leadership(&mut self, status: &RaftStatus, now: Time) {
         if !self.machine.config().witness || status.role != Role::Leader {
             self.yielded_at = None;

@@ -54,16 +54,17 @@ const QUEUE_LENGTH: usize = 1024;
 /// How long a proposal waits for a leader before it fails.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long the leader may take to answer a proposal.
+/// How long the leader may take to respond to a proposal.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// How long peers may take to answer whether they are members of a cluster.
+/// How long peers may take to report whether they are members of a cluster.
 const HELLO_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// How long peers may take to accept a connection, or to refuse it, before a new cluster is created without their answer.
+/// How long peers may take to accept a connection, or to refuse it, before a new cluster is created without their
+/// response.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long members may take to answer before an unsafe recovery counts them as lost.
+/// How long members may take to respond before an unsafe recovery counts them as lost.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 
 const RETRY: Duration = Duration::from_millis(100);
@@ -112,7 +113,8 @@ pub struct Handle {
 /// Starts the consensus thread. It stops when all handles and the transport are dropped, or by [`Handle::end`]. `peers`
 /// is `None` on a node without peers.
 ///
-/// [`OpenError`]: the log cannot be used, and is left as it is.
+/// # Errors
+/// Fails if the thread cannot start, or if the log cannot be used: see [`RaftNode::new`].
 pub fn start(
     settings: ConsensusSettings,
     peers: Option<(Transport, mpsc::Receiver<Incoming>)>,
@@ -186,7 +188,7 @@ async fn propose_for(handle: Handle, from: NodeId, role: PeerRole, payload: Vec<
 }
 
 impl Handle {
-    /// Returns whether the cluster can decide, and this node learns of it. That takes a majority with disks that work.
+    /// Returns whether the cluster can decide, and this node learns of it. That takes a quorum with disks that work.
     pub fn can_commit(&self) -> bool {
         self.progress.load().elapsed() < STALL
     }
@@ -208,6 +210,13 @@ impl Handle {
     }
 
     /// Proposes a change, on any node: the proposal is forwarded to the leader.
+    ///
+    /// # Errors
+    /// - [`ProposeError::NotTaken`] if no leader accepts the proposal, for example without a quorum. Transient causes
+    ///   are retried first.
+    /// - [`ProposeError::Rejected`] if the command is invalid for the committed state.
+    /// - [`ProposeError::Unknown`] if no result arrives in time. The command may still be committed.
+    /// - [`ProposeError::Ended`] if the consensus thread has stopped.
     pub async fn propose(&self, command: Command) -> Result<CommitResult, ProposeError> {
         let until = Time::now() + LEADER_TIMEOUT;
         loop {
@@ -296,6 +305,10 @@ impl Handle {
 
     /// Creates a cluster with this node as its only member, unless a peer is already a member of one. `begun` are peers
     /// that are in a cluster by their heartbeats. Those that have lost their Raft logs ask to join one.
+    ///
+    /// # Errors
+    /// Fails if this node or a peer is in a cluster already, [`wait_for_peers`] fails, the log cannot be written, or
+    /// the consensus thread has stopped.
     pub async fn bootstrap(&self, genesis: Genesis, begun: Vec<NodeId>) -> Result<(), BootstrapError> {
         if let Some(transport) = &self.transport {
             wait_for_peers(transport).await?;
@@ -312,11 +325,15 @@ impl Handle {
         .await?
     }
 
-    /// Makes this node the only voter, and removes the nodes in `lost`. Their agents must not answer, and those of all
+    /// Makes this node the only voter, and removes the nodes in `lost`. Their agents must not respond, and those of all
     /// other members must. With `only_check`, checks whether this is possible.
     ///
     /// # Errors
-    /// [`RecoverError`]; nothing has changed then.
+    /// Nothing has changed after an error. Fails if:
+    /// - the cluster still has a quorum, or a node in `lost` responds;
+    /// - another member is unreachable, has a newer log, or is a node with the same log and a lower id;
+    /// - `lost` names this node or an unknown one;
+    /// - this node is a witness, is in no cluster, or cannot use its log.
     pub async fn recover(&self, lost: BTreeSet<NodeId>, only_check: bool) -> Result<(), RecoverError> {
         self.ask(RaftNode::query_members).await?;
         sleep(SURVEY_TIMEOUT).await;

@@ -29,7 +29,7 @@ pub(super) struct Thread {
     pub(super) state: watch::Sender<Arc<ClusterState>>,
     pub(super) overview: watch::Sender<ConsensusOverview>,
     pub(super) events: broadcast::Sender<Event>,
-    /// When this node last had a majority, and applied an entry or had none waiting.
+    /// When this node last had a quorum, and applied an entry or had none waiting.
     pub(super) progress: Arc<AtomicCell<Time>>,
     /// Set to stop the thread. It is notified after the log is closed.
     pub(super) ended: Option<oneshot::Sender<()>>,

@@ -16,7 +16,7 @@ const RECORDS: TableDefinition<'_, Key, &[u8]> = TableDefinition::new("records")
 /// Cache size of `redb` in bytes. It is small, since the log keeps its entries in memory anyway.
 const CACHE: usize = 1 << 20;
 
-/// Space that the file owns beyond its end. That is enough for more than a thousand changes of groups.
+/// Space that the file owns beyond its end. That is enough for more than a thousand changes of standby groups.
 const RESERVE_BYTES: u64 = 2 << 20;
 
 /// A file of records.

@@ -111,7 +111,7 @@ impl<D: Disk> Running<D> {
         own.out.push(Action::StateChanged);
     }
 
-    /// Returns how many voters are known to have a committed entry on disk: at least a majority.
+    /// Returns how many voters are known to have a committed entry on disk: at least a quorum.
     fn count_durable(&self, index: u64) -> usize {
         let has =
             |membership: &&u64| self.raft().prs().get(**membership).is_some_and(|progress| progress.matched >= index);

@@ -18,7 +18,7 @@
 //! | vote lost, or no peer has the damaged records | The log is set aside. The node joins again with a new disk UUID. |
 //! | unreadable at present, such as a full disk | It tries again until the disk is readable. |
 //!
-//! If a majority of the voters is lost for good, [`RaftNode::unsafe_recover`] lets one of the others continue alone.
+//! If the quorum is lost for good, [`RaftNode::unsafe_recover`] lets one of the others continue alone.
 //!
 //! While the disk fails or is full, the node neither votes nor acknowledges. It continues when writes succeed.
 //!
@@ -69,7 +69,7 @@ const AGAIN: u64 = 25;
 /// Ticks after which a proposal that is neither committed nor replaced gets the result unknown.
 const PROPOSAL_TIMEOUT: u64 = 250;
 
-/// Attempts to fetch the committed state from another node. An answer is useless if its index is newer than this
+/// Attempts to fetch the committed state from another node. A response is useless if its index is newer than this
 /// node's.
 const REFETCH_ATTEMPTS: u32 = 20;
 
@@ -106,7 +106,7 @@ struct NodeCommon {
     reported_rivals: BTreeSet<NodeId>,
     /// The node to fetch the committed state from, and the number of attempts left.
     refetch: Option<(NodeId, u32)>,
-    /// Nodes that answered a survey: term and index of their last entry, and the tick of the answer.
+    /// Nodes that responded to a survey: term and index of their last entry, and the tick of the response.
     surveyed: BTreeMap<NodeId, ((u64, u64), u64)>,
     /// Peers reported for a newer format: the format, and the tick of the report.
     newer: BTreeMap<NodeId, (u8, u64)>,
@@ -135,7 +135,9 @@ impl<D: Disk> Phase<D> {
 impl<D: Disk> RaftNode<D> {
     /// Opens the log on a disk.
     ///
-    /// [`OpenError`]: the disk cannot be used, and is left as it is.
+    /// # Errors
+    /// Fails if the log cannot be opened, was written by a newer version, or belongs to another node or cluster. The
+    /// disk is left as it is.
     pub fn new(config: RaftConfig, disk: D) -> Result<Self, OpenError> {
         let mut own = NodeCommon { draws: SeededRng::new(config.seed), config, ..NodeCommon::default() };
         let phase = own.open(disk)?;
@@ -147,6 +149,11 @@ impl<D: Disk> RaftNode<D> {
 
     /// Creates a cluster with this node as its only member. `genesis` creates the state from the UUID of this node's
     /// disk.
+    ///
+    /// # Errors
+    /// - [`BootstrapError::Elsewhere`] if a peer is in a cluster already.
+    /// - [`BootstrapError::Begun`] if this node's log is in use already.
+    /// - [`BootstrapError::Io`] if the log cannot be read or written.
     pub fn bootstrap(&mut self, genesis: impl FnOnce(u128) -> ClusterState) -> Result<(), BootstrapError> {
         self.try_blank();
         if self.own.state.index == LogIndex::NONE
@@ -290,7 +297,7 @@ impl<D: Disk> RaftNode<D> {
         false
     }
 
-    /// Remembers a join candidate, and answers if this node is a member of a cluster.
+    /// Remembers a join candidate, and responds if this node is a member of a cluster.
     fn handle_hello(&mut self, from: NodeId, versions: SupportedVersions, stranger: JoinCandidate) {
         if !self.admit(from, versions) {
             self.own.strangers.remove(&from);
@@ -331,7 +338,7 @@ impl<D: Disk> RaftNode<D> {
         }
     }
 
-    /// Starts an election if the leader has been silent for this many ticks. The caller must know that a majority is
+    /// Starts an election if the leader has been unreachable for this many ticks. The caller must know that a quorum is
     /// reachable from this host: an isolated node would depose a healthy leader when it returns.
     pub fn replace_late_leader(&mut self, ticks: usize) {
         if let Phase::Running(running) = &mut self.phase {

@@ -13,10 +13,10 @@ use crate::raft::message::{Body, Entry, Snapshot};
 
 const MAX_ENTRIES: usize = 256;
 
-/// Maximum bytes of entries per answer. With a snapshot they still fit into a message.
+/// Maximum bytes of entries per response. With a snapshot they still fit into a message.
 const MAX_ANSWER_BYTES: usize = 8 << 20;
 
-/// After this many useless answers a peer counts as having none of the damaged records. If that is true for more than
+/// After this many useless responses a peer counts as having none of the damaged records. If that is true for more than
 /// half of the peers, the repair fails.
 const MAX_USELESS: u32 = 8;
 
@@ -80,7 +80,7 @@ impl<D: Disk> Repair<D> {
         if without * 2 > own.peers().len() { Done::GaveUp } else { Done::NotYet }
     }
 
-    /// Answers a peer's request. Records that are damaged there may be intact here.
+    /// Responds to a peer's request. Records that are damaged there may be intact here.
     pub(super) fn answer(&self, wanted: &[u64], snapshot: Option<u64>) -> (u128, Body) {
         let kept = || self.log.snapshot().map(|(snapshot, _)| snapshot.clone());
         (self.log.identity.disk, answer(&self.log, self.log.commit(), wanted, snapshot, kept))
@@ -112,7 +112,7 @@ impl<D: Disk> Repair<D> {
     }
 }
 
-/// Answers a peer's request for records. `now` creates a snapshot of the present state.
+/// Responds to a peer's request for records. `now` creates a snapshot of the present state.
 pub(super) fn answer<D: Disk>(
     log: &Log<D>,
     commit: u64,

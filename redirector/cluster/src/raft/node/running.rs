@@ -136,7 +136,7 @@ impl<D: Disk> Running<D> {
         voters.chain(self.learners.iter().map(|membership| peer(membership, false))).collect()
     }
 
-    /// Returns whether a majority of the voters is reachable. A leader knows. Other nodes assume it while there is a
+    /// Returns whether a quorum of the voters is reachable. A leader knows. Other nodes assume it while there is a
     /// leader, which check-quorum ensures.
     pub(super) fn has_quorum(&self, own: &NodeCommon) -> bool {
         let heard = self.voters.iter().filter(|&&membership| own.hears(node_of(membership))).count();
@@ -147,6 +147,8 @@ impl<D: Disk> Running<D> {
     }
 
     pub(super) fn handle(&mut self, own: &mut NodeCommon, from: NodeId, disk: u128, step: RaftMessage) {
+        // A Raft id is bound to a disk. A node with a new disk has lost its log and its vote, so it must not act as the
+        // voter that it was.
         if step.from != number(from, disk) || step.to != self.raft().id {
             own.counters.wrong_membership += 1;
             return;
@@ -157,7 +159,7 @@ impl<D: Disk> Running<D> {
             Some(_) if self.held.is_some() => own.counters.out_of_turn += 1,
             Some(message) => {
                 let has_lost_leader = message.get_msg_type() == MessageType::MsgRequestPreVote;
-                // Raft rejects messages it has no use for, such as an answer from a removed voter.
+                // Raft rejects messages it has no use for, such as a response from a removed voter.
                 let _ = self.raw.step(message);
                 self.set_election_timeout(own);
                 self.pump(own);
@@ -217,10 +219,13 @@ impl<D: Disk> Running<D> {
         if self.raft().state != StateRole::Leader {
             return Err(self.leader().map_or(ProposalError::NoQuorum, ProposalError::NotLeader));
         }
+        // An isolated leader keeps its role until check-quorum notices. A proposal in its log would have an unknown
+        // result, while this error is definite.
         if !self.has_quorum(own) {
             return Err(ProposalError::NoQuorum);
         }
         let (needed, present) = (command.needed_version(), own.state.cluster_version);
+        // During an upgrade, members with the older version could not apply the command.
         if needed > present {
             return Err(ProposalError::TooNew { needed, present });
         }
@@ -233,6 +238,7 @@ impl<D: Disk> Running<D> {
                 self.resign(own, &BTreeSet::new());
                 return Err(ProposalError::Leads);
             }
+            // raft-rs would silently replace a second membership change by an empty entry.
             Some(_) if self.raft().has_pending_conf() => return Err(ProposalError::Busy),
             Some(change) => self.raw.propose_conf_change(sealed, change),
             None => self.raw.propose(Vec::new(), sealed),
@@ -245,7 +251,8 @@ impl<D: Disk> Running<D> {
     }
 
     /// Passes leadership to the reachable voter with the longest log, but to a witness only if no other node is
-    /// reachable, and never to a node that is `leaving`. A witness prefers the node whose groups need the lead most.
+    /// reachable, and never to a node that is `leaving`. A witness prefers the node whose standby groups need the lead
+    /// most.
     pub(super) fn resign(&mut self, own: &mut NodeCommon, leaving: &BTreeSet<NodeId>) {
         let may_lead = |node: NodeId| own.hears(node) && !leaving.contains(&node);
         let others =
@@ -265,7 +272,7 @@ impl<D: Disk> Running<D> {
         }
     }
 
-    /// Starts an election if the leader is silent for `ticks`, and late with a Raft heartbeat.
+    /// Starts an election if the leader is unreachable for `ticks`, and late with a Raft heartbeat.
     pub(super) fn replace_late_leader(&mut self, own: &mut NodeCommon, ticks: usize) {
         if self.raft().election_elapsed >= ticks.max(LATE) {
             self.replace_leader(own);

@@ -1,6 +1,7 @@
-//! Unsafe recovery: after the loss of a majority, an operator lets one voter continue alone.
+//! Unsafe recovery: after the loss of quorum, an operator lets one voter continue alone.
 //!
-//! This node cannot know whether silent nodes are dead or only unreachable. So recovery never starts by itself.
+//! This node cannot know whether unreachable nodes are dead or only partitioned from it. So recovery never starts by
+//! itself.
 //!
 //! - All entries in this node's log count as committed. So a change that the lost majority reported as done is kept, if
 //!   this node has it.
@@ -19,7 +20,7 @@ use super::{Action, Damage, Event, Identity, Phase, RaftNode, RecoverError};
 use crate::raft::log::disk::Disk;
 use crate::raft::message::{Body, Snapshot, number};
 
-/// Ticks for which an answer to a survey is valid.
+/// Ticks for which a response to a survey is valid.
 const FRESH: u64 = 100;
 
 /// The log continues this many indexes later. So versions still only grow, even if the lost nodes committed more
@@ -27,7 +28,7 @@ const FRESH: u64 = 100;
 const GAP: u64 = 1 << 20;
 
 impl<D: Disk> RaftNode<D> {
-    /// Asks all members whether they are reachable and how long their logs are. The answers arrive as messages.
+    /// Asks all members whether they are reachable and how long their logs are. The responses arrive as messages.
     pub(crate) fn query_members(&mut self) {
         self.own.surveyed.clear();
         let Some(disk) = self.log().map(|log| log.identity.disk) else { return };
@@ -43,8 +44,8 @@ impl<D: Disk> RaftNode<D> {
         self.state_to_recover(lost).map(drop)
     }
 
-    /// Makes this node the only voter, and removes the nodes in `lost`. All other members must have answered a survey
-    /// within `FRESH` ticks.
+    /// Makes this node the only voter, and removes the nodes in `lost`. All other members must have responded to a
+    /// survey within `FRESH` ticks.
     ///
     /// [`RecoverError`]. Then nothing has changed.
     pub(crate) fn recover(&mut self, lost: &BTreeSet<NodeId>) -> Result<(), RecoverError> {

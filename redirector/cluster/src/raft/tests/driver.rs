@@ -190,7 +190,7 @@ async fn witness_gives_majority_and_lost_majority_is_recovered() {
     timeout(TIMEOUT, overview.wait_for(leads_on)).await.unwrap().unwrap();
     let done = cluster.nodes[&NodeId(1)].0.propose(text("with the witness")).await.unwrap();
     assert_eq!((done.durable_on, done.of), (2, 3));
-    // On a busy host the witness may answer late and count as silent, so try again.
+    // On a busy host the witness may respond late and count as unreachable, so try again.
     let rejected = timeout(TIMEOUT, async {
         while !matches!(handle(&cluster).recover([NodeId(2)].into(), false).await, Err(RecoverError::Majority(ids)) if ids == [1, 3].map(NodeId))
         {

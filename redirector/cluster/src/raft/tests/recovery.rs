@@ -9,7 +9,7 @@ use redirector_policy::state::{Command, CommandError, LogIndex, MemberState};
 use super::net::{Net, ProposalResult, text};
 use crate::raft::node::{Event, ProposalError, RecoverError};
 
-/// Runs an unsafe recovery as the driver does: survey, wait for answers, recover.
+/// Runs an unsafe recovery as the driver does: survey, wait for responses, recover.
 fn recover(net: &mut Net, on: NodeId, lost: &[NodeId]) -> Result<(), RecoverError> {
     net.machines.get_mut(&on).unwrap().query_members();
     net.run(50);
