@@ -1,5 +1,5 @@
-//! Packet sockets for the answers to checks. They see packets before the kernel's firewall and its reverse path filter
-//! do, which may drop packets from a VIP.
+//! Packet sockets for the responses to checks. They see packets before the kernel's firewall and its reverse path
+//! filter do, which may drop packets from a VIP.
 
 use std::io;
 
@@ -8,7 +8,7 @@ use redirector_ebpf::packet::protocol;
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 use socket2::{SockFilter, Socket, Type};
 
-/// The ports that answers go to: those that are equal to `value` in the bits of `mask`.
+/// The ports that responses go to: those that are equal to `value` in the bits of `mask`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ports {
     pub(super) value: u16,
@@ -30,7 +30,7 @@ pub(super) fn sockets(ports: Ports, length: u32) -> io::Result<[Socket; 2]> {
     Ok([open(libc::ETH_P_IP, &v4)?, open(libc::ETH_P_IPV6, &v6)?])
 }
 
-/// Makes room for some thousand answers. A packet that has passed XDP counts as a page, so the default holds fifty.
+/// Makes room for some thousand responses. A packet that has passed XDP counts as a page, so the default holds fifty.
 fn enlarge(socket: &Socket) {
     // If it fails, `has_dropped` reports the losses.
     let _ = set_socket_recv_buffer_size_force(socket, 8 << 20);

@@ -4,7 +4,7 @@
 //! SYN to a VIP ─► XDP, with the node's maps ─► its frame, on the wire ─► (owner ─►) backend ─ SYN-ACK ─► packet socket
 //! ```
 //!
-//! The kernel runs the program for each packet, and returns the frame that it would send. Service checks cannot replace
+//! The kernel runs the program for each packet, and returns the frame that it would send. L4 checks cannot replace
 //! this: the agent builds their frames itself.
 
 use std::collections::BTreeMap;
@@ -35,11 +35,11 @@ use crate::path_frame::{FrameAddresses, Payload, write_payload};
 /// Most services of one protocol, address family, tracking and mode that get test packets.
 const SERVICES_PER_KIND: usize = 3;
 
-/// How long backends may take to answer, and how often the answers are read.
+/// How long backends may take to respond, and how often the responses are read.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(5);
 
-/// Greatest length of a frame or an answer that is read.
+/// Greatest length of a frame or a response that is read.
 const FRAME_MAX: usize = 256;
 
 /// The source of the frames. It is locally administered, and no node has it.
@@ -63,7 +63,7 @@ pub enum Reach {
     Passed,
     /// XDP sent it on. A datagram comes no further, since a UDP service cannot be asked in general.
     Sent,
-    /// A backend answered.
+    /// A backend responded.
     Answered,
 }
 
@@ -85,7 +85,7 @@ struct TestedService {
     name: String,
     target: SocketAddr,
     is_tcp: bool,
-    /// An address of this node, at which it gets the answers.
+    /// An address of this node, at which it gets the responses.
     source: Option<IpAddr>,
     /// Whether a backend on this node serves its VIP. Then the hash decides whether a packet leaves the node.
     is_local: bool,
@@ -137,7 +137,8 @@ impl PacketTest {
         Some(Self { directory: directory.to_owned(), ingress, interfaces, services })
     }
 
-    /// Sends `count` packets of different flows to each service, at most [`BLOCK`]. It blocks until they are answered.
+    /// Sends `count` packets of different flows to each service, at most [`BLOCK`]. It blocks until the responses
+    /// arrive.
     ///
     /// # Errors
     /// The program or a socket cannot be used.

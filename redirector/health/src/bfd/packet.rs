@@ -98,9 +98,9 @@ pub(super) struct Packet {
     pub diagnostic: u8,
     /// The sender's state.
     pub state: BfdState,
-    /// Poll bit: the sender has changed its timers and wants an answer at once.
+    /// Poll bit: the sender has changed its timers and wants a response at once.
     pub poll: bool,
-    /// Final bit: this is the answer to a poll.
+    /// Final bit: this is the response to a poll.
     pub last: bool,
     /// The sender's packets continue when its control plane stops.
     pub independent: bool,

@@ -90,7 +90,7 @@ pub(super) struct Session {
     remote: Remote,
     /// When the last valid packet arrived; `None` after the detection time.
     heard: Option<Time>,
-    /// When the last packet was sent that was not an answer.
+    /// When the last packet was sent that was not a response.
     sent: Option<Time>,
     /// By how many thousandths the next interval is shortened (section 6.8.7).
     jitter: u32,
@@ -98,7 +98,7 @@ pub(super) struct Session {
     rng_state: u64,
     /// The peer has not confirmed the timers yet.
     is_polling: bool,
-    /// A poll of the peer needs an answer.
+    /// A poll of the peer needs a response.
     owes_answer: bool,
     /// The peer must learn about a change at once.
     has_changed: bool,

@@ -105,7 +105,7 @@ impl Speaker {
     /// Starts the thread in the caller's network namespace.
     ///
     /// # Errors
-    /// [`StartError`].
+    /// Fails if the kernel provides no random numbers, or the thread cannot start.
     pub fn start(peers: &[BfdConfig], event_log: EventLog) -> Result<Self, StartError> {
         let shared = Arc::new(Shared::default());
         let (results_sender, results) = watch::channel(vec![CheckResult::Unknown; peers.len()]);

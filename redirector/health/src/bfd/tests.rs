@@ -147,7 +147,7 @@ fn interval_is_one_second_until_up_and_then_negotiated() {
     assert_eq!(session.interval(), Some(Duration::from_millis(50)));
     // The peer sends every 200 ms with a multiplier of 4.
     assert_eq!(session.detection(), Some(Duration::from_millis(800)));
-    // The session polls until the peer answers.
+    // The session polls until the peer responds.
     assert!(sent(&mut session, up + Duration::from_millis(50))[0].poll);
     session.handle_packet(&Packet { last: true, ..packet_in_state(BfdState::Up) }, up).unwrap();
     assert!(!sent(&mut session, up + Duration::from_millis(100))[0].poll);
@@ -190,7 +190,7 @@ fn peer_without_periodic_packets_gets_none() {
         let mut session = in_state(BfdState::Up);
         session.handle_packet(&quiet, T).unwrap();
         assert_eq!((sent(&mut session, later).len(), session.interval()), (0, None), "{quiet:?}");
-        // Its polls are answered nevertheless, and its failure is detected.
+        // Its polls get responses nevertheless, and its failure is detected.
         session.handle_packet(&Packet { poll: true, ..quiet }, later).unwrap();
         assert_eq!(sent(&mut session, later).len(), 1);
         session.handle_timeout(later + Duration::from_secs(1));
@@ -385,7 +385,7 @@ proptest! {
     }
 
     /// For any packets at any time: the session enters only states of the table, it never sends faster than configured
-    /// (except answers and changes), and silence ends it.
+    /// (except responses and changes), and a timeout ends it.
     #[test]
     fn session_survives_any_packets(packets in prop::collection::vec((any_packet(), 0u64..400), 0..40)) {
         let mut session = session();

@@ -7,7 +7,7 @@ use redirector_base::bpf::link::{Link, Mode, passing_program};
 use redirector_base::net::ethtool::Ethtool;
 
 /// MTUs to try if the driver rejects the current one: the limit of a 4 KiB page, the limit of igb and vmxnet3, and one
-/// that every driver supports. Each attempt resets the card.
+/// that every driver supports. Each attempt resets the NIC.
 const MTUS: [u32; 3] = [3498, 3000, 1500];
 
 /// Attaches a program that passes all packets, and detaches it again.

@@ -13,7 +13,7 @@ use super::{Error, Finding, Interface, Level, TestMode, interface};
 /// The name of the decap program, truncated to 15 characters by the kernel.
 const DECAP_PROGRAM: &str = "redirector_deca";
 
-/// Facts about a backend, not yet judged.
+/// Facts about a backend, not yet evaluated.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Facts {
     /// The interface's name.
@@ -57,7 +57,7 @@ pub fn gather(name: &str) -> Result<Facts, Error> {
     Ok(Facts { name: name.to_owned(), interface, addresses, routes, arp_ignore, arp_announce })
 }
 
-/// Judges the facts against the decap configuration.
+/// Evaluates the facts against the decap configuration.
 pub fn judge(decap: &DecapConfig, facts: &Facts) -> Vec<Finding> {
     let mut findings = sources(decap);
     findings.extend(decap.vips.iter().map(|prefix| vip(prefix, &facts.routes)));

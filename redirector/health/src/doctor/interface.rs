@@ -48,15 +48,15 @@ pub struct Interface {
     pub native_mtu: Option<u32>,
     /// Receive queues.
     pub queues: Option<u32>,
-    /// Whether the card merges received segments (LRO).
+    /// Whether the NIC merges received segments (LRO).
     pub lro: Option<bool>,
-    /// Whether the card, or a virtual machine's host, merges segments and this cannot be switched off.
+    /// Whether the NIC, or a virtual machine's host, merges segments and this cannot be switched off.
     pub gro_hw_is_fixed: Option<bool>,
-    /// Whether the card verifies received checksums.
+    /// Whether the NIC verifies received checksums.
     pub rx_checksum: Option<bool>,
-    /// Whether the card computes checksums of sent packets.
+    /// Whether the NIC computes checksums of sent packets.
     pub tx_checksum: Option<bool>,
-    /// Whether the card removes VLAN tags from received packets.
+    /// Whether the NIC removes VLAN tags from received packets.
     pub vlan_stripping: Option<bool>,
     /// The stricter of `net.ipv4.conf.all.rp_filter` and the interface's.
     pub rp_filter: Option<i64>,

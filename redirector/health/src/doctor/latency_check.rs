@@ -67,7 +67,7 @@ fn boot_id() -> String {
 /// Saves a measurement in a data directory. After a crash, the file holds the old or the new one.
 ///
 /// # Errors
-/// The disk's error.
+/// Fails if the directory cannot be created, or the file cannot be written.
 pub fn save(data: &Path, wakeups: WakeupLatency) -> io::Result<()> {
     let at_ms = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64);
     let measured = Measured { at_ms, boot_id: boot_id(), wakeups };
@@ -83,7 +83,7 @@ pub(crate) fn is_required(config: &Config) -> bool {
 /// Checks that this host is precise enough for the configured heartbeats.
 ///
 /// # Errors
-/// [`LatencyCheckError`]: there is no measurement, or its result is too late.
+/// Fails if there is no measurement since the last boot, its file is unreadable or damaged, or timers fire too late.
 pub fn judge(config: &Config) -> Result<(), LatencyCheckError> {
     if !is_required(config) {
         return Ok(());

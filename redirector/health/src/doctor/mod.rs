@@ -1,10 +1,10 @@
 //! Checks a host for settings that break or slow down XDP forwarding, and names a fix for each.
 //!
-//! This module only reads, measures and judges; it changes nothing. Only in [`TestMode::Try`] it attaches a program,
+//! This module only reads, measures and evaluates; it changes nothing. Only in [`TestMode::Try`] it attaches a program,
 //! for a moment.
 //!
 //! ```text
-//! /proc, ethtool, netlink, timer latency ─► gather ─► Facts ─► judge (pure) ─► Findings
+//! /proc, ethtool, netlink, timer latency ─► gather ─► Facts ─► evaluate (pure) ─► Findings
 //! ```
 //!
 //! Facts that cannot be determined are `None`. They count neither as good nor as bad.
@@ -83,7 +83,7 @@ impl Finding {
     }
 }
 
-/// Facts about this host, not yet judged.
+/// Facts about this host, not yet evaluated.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Facts {
     /// Facts about the host as a whole.
@@ -98,7 +98,7 @@ pub enum TestMode {
     /// Read only.
     #[default]
     Look,
-    /// Also attach a program that passes all packets, for a moment. Many drivers reset the card for it.
+    /// Also attach a program that passes all packets, for a moment. Many drivers reset the NIC for it.
     Try,
 }
 
@@ -116,6 +116,9 @@ pub enum Error {
 /// Gathers the facts in the calling thread's network namespace. Blocks for a quarter of a second. Without a name,
 /// covers all interfaces that are up, except the loopback and veths in a bridge, which belong to containers.
 /// A VLAN stands for the interface below it.
+///
+/// # Errors
+/// Fails if the named interface does not exist, or if netlink fails.
 pub fn gather(interface: Option<&str>, mode: TestMode) -> Result<Facts, Error> {
     let interfaces = block_on(async || {
         let all = netlink::interfaces().await?;
@@ -146,7 +149,7 @@ fn is_relevant(interface: &netlink::Interface, all: &[netlink::Interface]) -> bo
     interface.up && interface.name != "lo" && !container && interface.below_vlan(all).is_none()
 }
 
-/// Judges the facts: first the host, then each interface.
+/// Evaluates the facts: first the host, then each interface.
 pub fn judge(facts: &Facts) -> Vec<Finding> {
     let mut findings = rules::host(&facts.host);
     if facts.interfaces.is_empty() {

@@ -1,4 +1,4 @@
-//! The commands that make a veth fit for XDP. Both concern its peer, which is seldom in this network namespace.
+//! The commands that prepare a veth for XDP. Both concern its peer, which is seldom in this network namespace.
 
 use redirector_base::netlink::{Place, VethPeer};
 

@@ -31,8 +31,8 @@ pub struct WakeupLatency {
 }
 
 impl WakeupLatency {
-    /// Returns whether this host can send and answer heartbeats of this interval in time, so that peers do not suspect
-    /// it falsely after `multiplier` missed ones.
+    /// Returns whether this host can send and respond to heartbeats of this interval in time, so that peers do not
+    /// suspect it falsely after `multiplier` missed ones.
     pub(crate) fn fits(&self, interval: Duration, multiplier: u32) -> bool {
         let us = |duration: Duration| duration.as_micros() as u64;
         self.realtime

@@ -137,8 +137,8 @@ impl PathMonitors {
         }
     }
 
-    /// Writes the requests that are due. Missed rounds are skipped: a stall of this thread must not look like a silent
-    /// path.
+    /// Writes the requests that are due. Missed rounds are skipped: a stall of this thread must not look like an
+    /// unreachable path.
     pub(super) fn ask(&mut self, time: u64, sockets: &mut Sockets) {
         self.due = NEVER;
         for target in &mut self.targets {

@@ -70,7 +70,7 @@ impl HeartbeatScheduler {
         for link in &plan.links {
             let sent = maps.sent(link.node, link.path.interface);
             if sent.nonce_base.load() != self.nonce_base {
-                // Answers to requests of the previous agent no longer match. So their timeout starts again.
+                // Responses to requests of the previous agent no longer match. So their timeout starts again.
                 sent.times.iter().for_each(|sent_at| sent_at.store(time));
                 sent.nonce_base.store(self.nonce_base);
             }
@@ -83,7 +83,7 @@ impl HeartbeatScheduler {
     }
 
     /// Returns how many rounds were missed if a round is due, else `None`. Missed rounds are skipped: a stall of this
-    /// node must not look like silent peers.
+    /// node must not look like unreachable peers.
     pub fn round(&mut self, time: u64) -> Option<u64> {
         let interval = self.interval();
         let missed = time.checked_sub(self.round)? / interval;
@@ -104,7 +104,7 @@ impl HeartbeatScheduler {
     /// Creates the requests of a round. Calls `send` with each link's index in the plan, the link and the request.
     ///
     /// With `between`, for requests between two rounds, it skips links with several unanswered requests. Extra requests
-    /// would push older ones out of the link's history, and the timer would suspect a silent peer too early.
+    /// would push older ones out of the link's history, and the timer would suspect an unreachable peer too early.
     pub fn ask(
         &self,
         maps: &impl LivenessTables,

@@ -2,7 +2,7 @@
 //!
 //! It wakes at every interval, and more often if the interval is long, to check the alive bits. It reports a change to
 //! the agent and at once to all peers that reply. If it wakes more than an interval late, it skips the missed rounds:
-//! its own stall must not look like silent peers.
+//! its own stall must not look like unreachable peers.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -33,7 +33,8 @@ use crate::path_frame;
 use crate::path_frame::{FrameAddresses, octets};
 use crate::shedding::work;
 
-/// How often the next hops' MAC addresses are read again, in nanoseconds. That of a silent peer is read in each round.
+/// How often the next hops' MAC addresses are read again, in nanoseconds. That of an unreachable peer is read in each
+/// round.
 const REREAD: u64 = 1_000_000_000;
 /// The same for path monitors.
 const REREAD_MONITORS: u64 = 100_000_000;
@@ -74,7 +75,7 @@ impl HeartbeatSender {
     /// Starts the thread in the current network namespace. It sends nothing before it has a plan.
     ///
     /// # Errors
-    /// [`StartError`].
+    /// Fails if the pinned maps cannot be opened, the kernel provides no random numbers, or the thread cannot start.
     pub fn start(directory: &FilePath) -> Result<Self, StartError> {
         let maps = LivenessMaps::open(directory)?;
         let neighbours = maps::open_array(directory, "NEIGHBOURS")?;
@@ -150,7 +151,7 @@ struct Link {
     target_mac: Option<[u8; 6]>,
     /// Requests that measure the round trip, and are not in the statistics yet.
     sent: u64,
-    /// Number and time of the last answer in the statistics.
+    /// Number and time of the last response in the statistics.
     recorded: u64,
     answered_at: u64,
     /// The last round trip in the statistics.
@@ -269,7 +270,7 @@ impl Work {
         }
     }
 
-    /// Reads the MAC addresses of next hops, if it is time. A peer may be silent because its address has changed.
+    /// Reads the MAC addresses of next hops, if it is time. A peer may be unreachable because its address has changed.
     fn read_next_hops(&mut self, time: u64) {
         let is_due = time >= self.reread;
         if is_due {
@@ -314,7 +315,7 @@ impl Work {
                 link.sent += u64::from(measures_round_trip(heartbeat.sequence()));
             }
         });
-        // In a drill, the requests count as lost. So this node finds itself cut off.
+        // In a drill, the requests count as lost. So this node finds itself isolated.
         if !self.maps.condition().is_silent(time) {
             self.send_frames();
         }
@@ -335,7 +336,7 @@ impl Work {
     }
 
     /// Updates the statistics. `lateness` is how late the thread woke, in µs. Does nothing while the agent reads them,
-    /// since this thread never waits. The next call then adds the answers.
+    /// since this thread never waits. The next call then adds the responses.
     fn record(&mut self, lateness: u64) {
         let Ok(mut stats) = self.shared.stats.try_lock() else { return };
         if std::mem::take(&mut self.has_old_stats) {
@@ -350,7 +351,7 @@ impl Work {
         for link in &mut self.links {
             match work::is_due(work::Work::Statistics) {
                 true => link.record(&self.maps, &mut stats.links),
-                // Answers are skipped, so the next gap is unknown.
+                // Responses are skipped, so the next gap is unknown.
                 false => link.answered_at = 0,
             }
         }
@@ -363,7 +364,7 @@ impl Link {
         (self.plan.node, self.plan.path.interface)
     }
 
-    /// Adds new answers to the statistics.
+    /// Adds new responses to the statistics.
     fn record(&mut self, maps: &LivenessMaps, stats: &mut BTreeMap<(NodeId, u8), LinkStats>) {
         let (node, interface) = self.key();
         let (sent, heard) = (maps.sent(node, interface), maps.heard(node, interface));
@@ -373,7 +374,7 @@ impl Link {
         }
         let stats = stats.entry((node, interface)).or_default();
         stats.sent += std::mem::take(&mut self.sent);
-        // The last recorded request may have been answered again.
+        // The last recorded request may have got another response.
         let last = self.recorded.saturating_sub(1);
         for (_, answered_at) in new_replies(last, answered, |number| sent.time(number), &heard.times) {
             if self.answered_at != 0 && answered_at > self.answered_at {

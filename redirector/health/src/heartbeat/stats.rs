@@ -17,7 +17,7 @@ fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, LONGEST_US, 2).expect("the bounds are in order and two digits are allowed")
 }
 
-/// Returns when each request after `recorded` was sent and answered, for those whose times are still known.
+/// Returns the send and response times of each request after `recorded`, for those whose times are still known.
 pub(super) fn new_replies(
     recorded: u64,
     answered: u64,
@@ -35,7 +35,7 @@ pub(super) fn new_replies(
 pub struct LinkStats {
     /// Time from a request to its reply, in microseconds.
     pub round_trip: Histogram<u64>,
-    /// Time between two answers, in microseconds.
+    /// Time between two responses, in microseconds.
     pub gap: Histogram<u64>,
     /// Requests sent that measure the round trip.
     pub sent: u64,
@@ -56,7 +56,7 @@ impl LinkStats {
         self.round_trip.saturating_record((ns / 1000).max(1));
     }
 
-    /// Adds the time between two answers.
+    /// Adds the time between two responses.
     pub(crate) fn record_gap(&mut self, ns: u64) {
         self.gap.saturating_record((ns / 1000).max(1));
     }

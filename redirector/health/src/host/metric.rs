@@ -1,4 +1,7 @@
 //! Metrics of this host, their severity, and the health score.
+//!
+//! Each metric is graded between its two thresholds. The worst metric of an [`Area`] gives that area 0 to 25 points,
+//! and the health score is the sum over all areas.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +10,7 @@ pub use redirector_config::Area;
 use redirector_config::Metric;
 use serde::{Deserialize, Serialize};
 
-/// Points of each area.
+/// Points of an area whose metrics are all good.
 const POINTS: f64 = 25.0;
 
 /// How bad the value of a metric is.
@@ -25,7 +28,7 @@ pub enum Severity {
 /// The measured value of a metric.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MetricValue {
-    /// The metric, with the thresholds in force.
+    /// The metric, with the thresholds of the running configuration.
     pub metric: Metric,
     /// The value, in the unit that ends the metric's name.
     pub value: f64,
@@ -94,6 +97,7 @@ impl Metrics {
             let key = (metric.area, metric.name);
             let since = match before.remove(&key) {
                 Some((_, was, since)) if was == verdict => since,
+                // A new metric that is good is not a change. Otherwise each start would report all metrics.
                 None if verdict == Severity::Good => now,
                 _ => {
                     changed.push((metric.name, reading.value, verdict));

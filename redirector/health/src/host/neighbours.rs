@@ -1,9 +1,9 @@
 //! Finds next hops whose MAC address the kernel cannot resolve, and decides whether this node is at fault.
 //!
-//! A next hop that does not answer may be down itself, be it an L2 backend or a gateway. All nodes see that, and path
-//! health handles it. This node is at fault only if *nothing* answers on an interface. So an unresolved next hop counts
-//! only if no next hop of its interface is resolved, peers included. Unresolved peers do not count: liveness handles
-//! them, and a killed node must not lower the score of the others.
+//! A next hop that does not respond may be down itself, be it an L2 backend or a gateway. All nodes see that, and path
+//! health handles it. This node is at fault only if *nothing* responds on an interface. So an unresolved next hop
+//! counts only if no next hop of its interface is resolved, peers included. Unresolved peers do not count: liveness
+//! handles them, and a killed node must not lower the score of the others.
 //!
 //! The metric is the share of such next hops, over all interfaces. It lowers the network's quarter of the score: by
 //! half if one of two ways to the backends is lost, by all of it if both are. That reduces the node's slot share but
@@ -47,7 +47,7 @@ enum Entry {
     Requested(Time),
     /// The kernel has had no entry since this time.
     Absent(Time),
-    /// The kernel gave up, and no answer has arrived since.
+    /// The kernel gave up, and no response has arrived since.
     Failed,
 }
 
@@ -174,18 +174,18 @@ mod tests {
         for (hops, own, of) in [
             (vec![], 0, 0),
             (vec![(&b1, Reachable), (&b2, Stale)], 0, 2),
-            // A backend is down, another one answers.
+            // A backend is down, another one responds.
             (vec![(&b1, Failed), (&b2, Reachable)], 0, 2),
-            // A backend is down, a peer answers.
+            // A backend is down, a peer responds.
             (vec![(&b1, Failed), (&peer1, Reachable)], 0, 1),
             // A killed peer, and one that never existed.
             (vec![(&b1, Reachable), (&peer1, Failed)], 0, 1),
             (vec![(&peer1, Failed), (&peer2, Incomplete)], 0, 0),
-            // Nothing answers on one of two interfaces, and on both.
+            // Nothing responds on one of two interfaces, and on both.
             (vec![(&b1, Failed), (&b2, Incomplete), (&peer1, Failed), (&c1, Reachable)], 2, 3),
             (vec![(&b1, Failed), (&c1, Reachable), (&peer2, Failed)], 1, 2),
             (vec![(&b1, Failed), (&c1, Failed)], 2, 2),
-            // An answer on another interface does not matter.
+            // A response on another interface does not matter.
             (vec![(&b1, Failed), (&peer2, Reachable)], 1, 1),
         ] {
             let hops: Vec<_> = hops.into_iter().map(|(hop, state)| (hop.clone(), state)).collect();

@@ -81,7 +81,8 @@ pub enum CapacityError {
 /// Calculates the capacity from two readings.
 ///
 /// # Errors
-/// [`CapacityError`].
+/// - [`CapacityError::Stolen`] if CPU steal time distorts the readings.
+/// - [`CapacityError::Idle`] if there was too little traffic to extrapolate from.
 pub fn learn(before: &Reading, after: &Reading, interfaces: Vec<String>) -> Result<Capacity, CapacityError> {
     let seconds = (after.at - before.at).as_secs_f64();
     let spent = after.cpus.iter().zip(&before.cpus).map(|(after, before)| after.since(*before));
@@ -117,7 +118,7 @@ impl Capacity {
     /// Stores it in a data directory. After a crash, either the old file or the new one exists.
     ///
     /// # Errors
-    /// The disk fails.
+    /// Fails if the directory cannot be created, or the file cannot be written.
     pub fn keep(&self, data: &Path) -> io::Result<()> {
         fs::create_dir_all(data)?;
         file::replace(&path(data), file::seal(FORMAT, self)?.as_bytes(), PUBLIC)

@@ -25,7 +25,7 @@ const PARTS: usize = 64;
 pub struct LoadStatus {
     /// Load by source.
     pub load: Load,
-    /// Shed level in force.
+    /// The applied shed level.
     pub level: u8,
     /// Time since the load last changed its level, in ms.
     pub state_age_ms: u64,
@@ -107,7 +107,8 @@ impl LoadShedder {
     /// `queue` is the number of flow events that wait for replication, and how many may.
     ///
     /// # Errors
-    /// [`MapsError`]. The maps keep their level until the next call.
+    /// Fails if the counters cannot be read, or the level cannot be read or written. The maps keep their level until
+    /// the next call.
     pub fn observe(&mut self, config: &Config, maps: &mut Maps, queue: (u64, u64), now: Time) -> Result<(), MapsError> {
         if now - self.measured >= INTERVAL {
             self.measured = now;
@@ -134,7 +135,7 @@ impl LoadShedder {
     /// Sets the configured minimum before the agent stops, since nothing measures the load afterwards.
     ///
     /// # Errors
-    /// [`MapsError`]. The kernel timer lowers the level a little later.
+    /// Fails if the level cannot be written. The kernel timer then lowers it a little later.
     pub fn relieve(&mut self, config: &Config, maps: &mut Maps) -> Result<(), MapsError> {
         self.write(maps, config.limits.min_shed_level)
     }

@@ -1,4 +1,4 @@
-//! Passive checks: XDP counts TCP events of each path, and the agent judges the path by them.
+//! Passive checks: XDP counts TCP events of each path, and the agent evaluates the path by them.
 
 use std::collections::BTreeMap;
 
@@ -108,7 +108,7 @@ impl Flows {
         *pool = *pool + self.signals.recent();
     }
 
-    /// Judges the path by its recent counts and those of its pool.
+    /// Evaluates the path by its recent counts and those of its pool.
     pub(crate) fn judge(&mut self, path: &str, pools: &BTreeMap<u16, Counts>) {
         let had_fault = self.signals.complaint().is_some();
         self.signals.judge(pools.get(&self.pool).copied().unwrap_or_default() - self.signals.recent());
@@ -179,14 +179,14 @@ impl CheckedPaths {
         self.active.is_empty() && self.quiet.is_empty()
     }
 
-    /// Removes and returns the paths that have to be judged. [`Self::put_back`] takes them again.
+    /// Removes and returns the paths that have to be evaluated. [`Self::put_back`] takes them again.
     pub(crate) fn take_active(&mut self, maps: &PathMaps) -> Vec<u16> {
         let has_changed = |quiet: &mut QuietPath| maps.signals(quiet.backend, quiet.rank) != quiet.counted;
         self.active.extend(self.quiet.extract_if(.., has_changed).map(|quiet| quiet.path));
         std::mem::take(&mut self.active)
     }
 
-    /// Adds paths that were judged.
+    /// Adds paths that were evaluated.
     pub(crate) fn put_back<'a>(&mut self, paths: impl Iterator<Item = (u16, &'a Flows)>) {
         paths.for_each(|(path, flows)| self.add(path, flows));
     }

@@ -1,12 +1,12 @@
 //! The passive check: detects paths on which connections fail, from counts of TCP packets. A state machine without
 //! clocks and maps.
 //!
-//! A path can answer heartbeats and probes although connections fail: because of a firewall behind it, a port without a
-//! server, or a host that took over the address. Then clients repeat their SYNs, or reset more flows than on other
-//! paths.
+//! A path can respond to heartbeats and probes although connections fail: because of a firewall behind it, a port
+//! without a server, or a host that took over the address. Then clients repeat their SYNs, or reset more flows than on
+//! other paths.
 //!
-//! Repeated SYNs alone are enough to judge a path. Resets count only in comparison with the pool's other paths, since
-//! many clients end all of their connections with a reset.
+//! Repeated SYNs alone are enough to evaluate a path. Resets count only in comparison with the pool's other paths,
+//! since many clients end all of their connections with a reset.
 //!
 //! A path without flows gives no results. So a path that was taken out is tried again after a while. If its flows fail
 //! again, it stays out twice as long.
@@ -24,14 +24,14 @@ use redirector_policy::flap_damping::FlapDamping;
 /// How often new counts are added.
 pub(crate) const TICK: Duration = Duration::from_secs(1);
 
-/// The judged periods, in ticks: a short one for paths with many flows, a long one for paths with few.
+/// The evaluated periods, in ticks: a short one for paths with many flows, a long one for paths with few.
 const WINDOWS: [usize; 2] = [4, 16];
 
 /// Minimum number of SYNs, and of resets, for a result.
 const MIN_COUNT: u64 = 10;
 
-/// The check fails if at least this share of a path's SYNs is repeated, in per cent. A client without an answer repeats
-/// its SYN twice within four seconds.
+/// The check fails if at least this share of a path's SYNs is repeated, in per cent. A client without a response
+/// repeats its SYN twice within four seconds.
 const REPEATED_SYNS_PERCENT: u64 = 30;
 
 /// The check looks at resets only from this number for 100 new flows.
@@ -118,12 +118,12 @@ impl Signals {
         self.ticks.iter().take(ticks).copied().sum()
     }
 
-    /// The counts of the longest judged period.
+    /// The counts of the longest evaluated period.
     pub(crate) fn recent(&self) -> Counts {
         self.recent
     }
 
-    /// Judges the path. `others` are the `recent` counts of the pool's other paths.
+    /// Evaluates the path. `others` are the `recent` counts of the pool's other paths.
     pub(crate) fn judge(&mut self, others: Counts) {
         if self.recent == Counts::default() {
             self.complaint = None;

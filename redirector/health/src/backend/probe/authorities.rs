@@ -25,7 +25,7 @@ pub struct AuthorityError {
 /// Checks that this host has the files that probes need.
 ///
 /// # Errors
-/// The first file that cannot be used.
+/// Fails for the first CA file of an HTTPS probe that [`read`] rejects.
 pub fn check(config: &Config) -> Result<(), AuthorityError> {
     let check = |probe: &Option<ProbeConfig>, owner: fmt::Arguments<'_>| match probe {
         Some(ProbeConfig { question: ProbeKind::Https { ca: Some(file), .. }, .. }) => read(file)
@@ -40,7 +40,7 @@ pub fn check(config: &Config) -> Result<(), AuthorityError> {
 /// Reads the authorities in a PEM file.
 ///
 /// # Errors
-/// Why the file cannot be used.
+/// Fails if the file cannot be read, is not valid PEM, or has an invalid certificate or none.
 pub fn read(file: &Path) -> Result<RootCertStore, String> {
     let pem = read_regular(file, FILE_BYTES_MAX).map_err(|error| error.to_string())?;
     let mut roots = RootCertStore::empty();

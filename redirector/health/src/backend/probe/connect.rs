@@ -22,7 +22,7 @@ pub(super) struct Late {
 }
 
 impl std::convert::From<Late> for CheckFailure {
-    /// For steps after the first answer. Without any, use [`CheckFailure::silent`].
+    /// For steps after the first response. Without any, use [`CheckFailure::silent`].
     fn from(late: Late) -> Self {
         Self::unwell(late)
     }

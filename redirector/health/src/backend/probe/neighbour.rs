@@ -118,7 +118,7 @@ impl Sockets {
     async fn serve(&mut self, first: Request, requests: &mut mpsc::UnboundedReceiver<Request>) {
         let mut next = Some(first);
         loop {
-            // This comes first, so that an old frame does not answer a new request.
+            // This comes first, so that an old frame does not count as the response to a new request.
             self.deliver_replies();
             if let Some(Request { next_hop, reply }) = next.take() {
                 match self.segment.probe(next_hop) {
@@ -145,7 +145,7 @@ impl Sockets {
 
     fn wait_for(&mut self, next_hop: IpAddr, reply: Reply) {
         let waiting = self.waiting.entry(next_hop).or_default();
-        // Earlier probes of a silent next hop have timed out.
+        // Earlier probes of an unreachable next hop have timed out.
         waiting.retain(|earlier| !earlier.is_closed());
         waiting.push(reply);
     }

@@ -1,4 +1,4 @@
-//! One checked host: turns its questions into frames.
+//! One checked host: turns its requests into frames.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -17,13 +17,13 @@ use super::host_check::{HostCheck, Question};
 use super::packet::{self, Request, Secret};
 use crate::path_frame::{FrameAddresses, octets};
 
-/// Least time between two questions that look for the same symptom.
+/// Least time between two requests that look for the same symptom.
 const SYMPTOM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A host that has claimed no VIP is probed once in this many such intervals.
 const CLAIM_INTERVALS: u32 = 5;
 
-/// A symptom counts for this many such intervals, so that one lost answer does not hide it.
+/// A symptom counts for this many such intervals, so that one lost response does not hide it.
 const SYMPTOM_LIFETIME: u32 = 4;
 
 /// The sockets of the interfaces that lead to hosts, by index.
@@ -53,8 +53,9 @@ impl Frames {
     }
 }
 
-/// Returns whether the backend itself is the next hop, and answers ARP or ND. The kernel cannot receive these answers
-/// from a VLAN that it is not in. A node is not asked: it answers for the VIPs that it holds, and has heartbeats.
+/// Returns whether the backend itself is the next hop, and responds to ARP or ND. The kernel cannot receive these
+/// responses from a VLAN that it is not in. A node is not asked: it answers ARP and ND for the VIPs that it holds, and
+/// has heartbeats.
 pub(super) fn is_neighbour(host: &CheckedHost) -> bool {
     host.path.vlan == 0 && !host.path.ends_on_node() && own_address(host) == host.next_hop
 }
@@ -73,7 +74,7 @@ pub(super) struct Host {
     pub(super) state: HostCheck,
     /// MAC address of the next hop.
     pub(super) mac: [u8; 6],
-    /// The silent service because of which it was last asked at its own address, and when.
+    /// The unreachable service that caused the last request to the host's own address, and when.
     asked_directly: Option<(CheckedService, Time)>,
     /// When to probe next whether it claims a VIP.
     claim_probe_due: Time,
@@ -93,7 +94,7 @@ impl Host {
         now + self.symptom_interval() * SYMPTOM_LIFETIME
     }
 
-    /// Queues the frames of a question, and those that look for symptoms if they are due.
+    /// Queues the frames of a request, and those that look for symptoms if they are due.
     pub(super) fn ask(&mut self, question: &Question, now: Time, sockets: &mut Sockets) {
         let Question { service, asks_neighbour } = question;
         self.queue(Request::Syn, service, sockets);
@@ -123,7 +124,7 @@ impl Host {
         self.claim_probe_due = self.claim_probe_due.min(now + SYMPTOM_INTERVAL);
     }
 
-    /// Returns the VIP because of which the host was asked at its own address, if that is still silent.
+    /// Returns the VIP that caused a request to the host's own address, if that is still unreachable.
     pub(super) fn silent_vip(&self) -> Option<IpAddr> {
         self.asked_directly.filter(|(service, _)| self.state.is_silent(service)).map(|(service, _)| service.vip)
     }
@@ -154,8 +155,8 @@ impl Host {
         }
     }
 
-    /// Queues a request to the silent service's port at the host's own address, without the path's tunnel. A firewall is
-    /// most likely open at that port.
+    /// Queues a request to the unreachable service's port at the host's own address, without the path's tunnel. A
+    /// firewall is most likely open at that port.
     pub(super) fn queue_directly(&self, request: Request, sockets: &mut Sockets) {
         let Some((service, _)) = self.asked_directly else { return };
         let Some((_, frames)) = sockets.interfaces.get_mut(&self.checks.ifindex) else { return };

@@ -4,7 +4,7 @@
 //! has a long interval, but its death is noticed as soon as that of any other:
 //!
 //! - An unexpected result makes some other services due at once.
-//! - If several services fall silent and the host answers nothing in between, all of them have failed.
+//! - If several services time out and the host sends no response in between, all of them have failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -32,10 +32,10 @@ const HOST_PACE: Duration = Duration::from_millis(5);
 /// Successes after which an unhealthy service is healthy.
 const RISE: u32 = 2;
 
-/// Number of services that must fall silent until the whole host counts as silent.
+/// Number of services that must time out until the whole host counts as unreachable.
 const SILENT_SERVICES: usize = 4;
 
-/// Requests without any answer after which a service is silent. The last one may still be on its way.
+/// Requests without any response after which a service is unreachable. The last one may still be on its way.
 const SILENT_REQUESTS: u8 = 4;
 
 /// The results of a host's services.
@@ -51,13 +51,13 @@ pub(super) struct HostCheck {
     timing: ServiceCheckTiming,
     /// Time between two checks of a service while its result is sure.
     interval: Duration,
-    /// Whether the host is asked by ARP or ND where a service may be silent.
+    /// Whether the host is asked by ARP or ND for services that need not respond.
     is_neighbour: bool,
     neighbour_answered_at: Time,
     answered_at: Time,
     /// When other services were last made due.
     hurried_at: Time,
-    /// Services that have fallen silent since the host's last answer.
+    /// Services that have timed out since the host's last response.
     silent_services: usize,
 }
 
@@ -91,11 +91,11 @@ struct Service {
     sent: Time,
     /// Whether that request has no result yet.
     is_open: bool,
-    /// When its host last answered a SYN.
+    /// When its host last responded to a SYN.
     answered_at: Option<Time>,
     /// When its host last said that the UDP port is closed. `None` while the port is open.
     refused_at: Option<Time>,
-    /// Requests since its last answer.
+    /// Requests since its last response.
     unanswered: u8,
 }
 
@@ -113,7 +113,7 @@ impl Service {
         }
     }
 
-    /// Returns whether silence says nothing about it: a firewall may drop SYNs to closed ports.
+    /// Returns whether a timeout says nothing about it: a firewall may drop SYNs to closed ports.
     fn may_be_silent(&self) -> bool {
         self.checked.expected != Expected::Connection && self.answered_at.is_none()
     }
@@ -170,7 +170,7 @@ impl HostCheck {
         self.schedule = self.services.iter().map(|service| service.due).zip(0..).collect();
     }
 
-    /// Returns the next request that is due. Checks without an answer end first. They do not count if this node has
+    /// Returns the next request that is due. Checks without a response end first. They do not count if this node has
     /// dropped packets since their start; it last did at `dropped_at`.
     pub(super) fn next(&mut self, now: Time, dropped_at: Option<Time>) -> Option<Question> {
         loop {
@@ -203,7 +203,7 @@ impl HostCheck {
         self.interval
     }
 
-    /// Returns whether several requests in a row to a service had no answer of any kind.
+    /// Returns whether several requests in a row to a service had no response of any kind.
     pub(super) fn is_silent(&self, service: &CheckedService) -> bool {
         let index = self.services.binary_search_by_key(service, |service| service.checked);
         index.is_ok_and(|index| self.services[index].unanswered >= SILENT_REQUESTS)
@@ -220,12 +220,12 @@ impl HostCheck {
         [false, true].into_iter().filter_map(first)
     }
 
-    /// Processes an answer to ARP or ND.
+    /// Processes a response to ARP or ND.
     pub(super) fn neighbour_answered(&mut self, now: Time) {
         self.neighbour_answered_at = now;
     }
 
-    /// Processes an answer. Returns a service that it is about.
+    /// Processes a response. Returns a service that it is about.
     pub(super) fn answered(&mut self, now: Time, answer: &Answer) -> Option<CheckedService> {
         (self.answered_at, self.silent_services) = (now, 0);
         let address = |service: &Service| (service.checked.vip, service.checked.port);
@@ -255,7 +255,7 @@ impl HostCheck {
     /// Returns the result of a check whose time is over. `None`: it says nothing.
     fn result_at_timeout(&self, index: usize, now: Time) -> Option<Result<(), Failure>> {
         let service = &self.services[index];
-        // Answers are read just before the next request leaves. Those belong to the request before.
+        // Responses are read just before the next request leaves. Those belong to the request before.
         let is_answer = |at: Time| at > service.sent;
         if service.refused_at.is_some_and(|at| now - at < DATAGRAM_REFUSED) {
             Some(Err(Failure::PortUnreachable))
@@ -315,7 +315,7 @@ impl HostCheck {
         }
     }
 
-    /// Counts a service that has fallen silent. Takes all others out if the whole host is silent.
+    /// Counts a service that has timed out. Takes all others out if the whole host is unreachable.
     fn count_silent_service(&mut self, now: Time) {
         let (all_retries, _) = self.timing.detection_time();
         if now - self.answered_at < all_retries {

@@ -1,4 +1,4 @@
-//! Service checks: ask each backend for the services that it must serve, through the very paths that clients' packets
+//! L4 health checks: ask each backend for the services that it must serve, through the very paths that clients' packets
 //! take. They need no configuration.
 //!
 //! ```text
@@ -6,7 +6,7 @@
 //!    └──── RST ends the half-open connection ──────────────►┘
 //! ```
 //!
-//! | answer to the SYN | meaning |
+//! | response to the SYN | meaning |
 //! |---|---|
 //! | SYN-ACK | the service is alive; the server never sees the connection |
 //! | RST | its port is closed |
@@ -20,7 +20,7 @@
 //!
 //! Each service has its own result. Pools with the same host share the checks of that host.
 //!
-//! The answers come to this node's own address. XDP passes them to the kernel, where a packet socket sees them before
+//! The responses come to this node's own address. XDP passes them to the kernel, where a packet socket sees them before
 //! firewalls and reverse path filters do. So the data plane has no part in this, and needs no maps for it.
 
 mod host;

@@ -1,4 +1,4 @@
-//! The packets of service checks: requests as frames, and answers as the kernel passes them on.
+//! The packets of L4 checks: requests as frames, and responses as the kernel passes them on.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,7 +10,7 @@ use redirector_ebpf::packet::protocol;
 
 use crate::path_frame::{FrameAddresses, Payload, write_payload};
 
-/// By what answers are recognised: the ports that requests come from, and a random number. Together with a host's id, it
+/// Identifies responses: the ports that requests come from, and a random number. Together with a host's id, it
 /// gives the sequence numbers and IP identifications of the host's requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Secret {
@@ -42,7 +42,7 @@ impl Secret {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Request {
     /// Asks for a connection. All SYNs of a host have the same sequence number: if a RST was lost, the server takes the
-    /// next SYN for a repeated one, and answers it again.
+    /// next SYN for a repeated one, and responds to it again.
     Syn,
     /// Ends the half-open connection.
     Rst,
@@ -113,7 +113,7 @@ fn header(request: Request, source_port: u16, destination_port: u16, sequence: u
     }
 }
 
-/// An answer to a request.
+/// A response to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Answer {
     pub(super) host: u16,
@@ -122,7 +122,7 @@ pub(super) struct Answer {
     pub(super) kind: AnswerKind,
 }
 
-/// What an answer says.
+/// What a response says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AnswerKind {
     /// The port accepts the connection.
@@ -135,7 +135,7 @@ pub(super) enum AnswerKind {
 
 const ICMPV6: u8 = protocol::ICMPV6;
 
-/// Reads a packet from its IP header on. `None` if it is no answer.
+/// Reads a packet from its IP header on. `None` if it is no response.
 pub(super) fn read(packet: &[u8], secret: Secret) -> Option<Answer> {
     let packet = IpPacket::read(packet)?;
     match packet.protocol {
@@ -161,7 +161,8 @@ pub(super) fn read_reply(packet: &[u8]) -> Option<(SocketAddr, u16)> {
     Some((SocketAddr::new(packet.source, port(packet.bytes, 0)?), port(packet.bytes, 2)?))
 }
 
-/// Reads an ICMP error of the VIP's host, or of a firewall there. Errors of routers are ignored: then the host is silent.
+/// Reads an ICMP error of the VIP's host, or of a firewall there. Errors of routers are ignored: then the host is
+/// unreachable.
 fn unreachable(error: &IpPacket<'_>, secret: Secret) -> Option<Answer> {
     /// Protocol and port unreachable, and prohibited by a firewall.
     const CODES: [u8; 5] = [2, 3, 9, 10, 13];

@@ -1,4 +1,4 @@
-//! The results of all service checks of a path. A path works while any of its services does.
+//! The results of all L4 checks of a path. A path works while any of its services does.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::backend::probe::{ProbeResults, ProbeStatus};
 /// If a host or its only server fails, its services fail within this time of each other.
 const TOGETHER: Duration = Duration::from_millis(300);
 
-/// The results of a path's ports, each with its service's id. Empty for a path without service checks.
+/// The results of a path's ports, each with its service's id. Empty for a path without L4 checks.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ServiceResults(pub(super) Vec<(u16, Arc<ProbeResults>)>);
 
@@ -52,7 +52,8 @@ impl ServiceResults {
             let others = self.with_result(CheckResult::Healthy).map(|(_, other)| other.machine().since).min();
             let port = port.machine();
             let is_sure = match port.failure.as_ref().map(|failure| failure.cause) {
-                // The whole host may have been silent. So it must be silent once more while the others answer.
+                // The whole host may have been unreachable. So the port must time out once more while the others
+                // respond.
                 Some(DownCause::Silent) => {
                     others.is_some_and(|others| port.since.max(others) + TOGETHER <= port.failed_at)
                 }

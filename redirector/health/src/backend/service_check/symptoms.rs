@@ -1,9 +1,9 @@
 //! What the checks notice besides their results: mistakes of a backend that look like a dead host, or like a healthy one.
 //! `status` names them. They take no backend out.
 //!
-//! | question | answer | symptom |
+//! | request | response | symptom |
 //! |---|---|---|
-//! | a SYN to the host's own address, while a VIP is silent | any | it lacks the VIP |
+//! | a SYN to the host's own address, while a VIP is unreachable | any | it lacks the VIP |
 //! | an ARP or ND probe for a VIP, to the host alone | any | it attracts the VIP's clients |
 //! | the empty datagram of a UDP check | from another address | clients drop its replies |
 
@@ -17,7 +17,7 @@ use redirector_dataplane::desired::checks::CheckedHost;
 /// A mistake in the setup of a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Symptom {
-    /// It answers at its own address, and not at this VIP.
+    /// It responds at its own address, and not at this VIP.
     SilentAt(IpAddr),
     /// It answers ARP or ND for this VIP, or sends ARP requests in its name.
     Claims(IpAddr),

@@ -53,7 +53,7 @@ impl Simulation {
         self.results.closed(self.now).into_iter().collect()
     }
 
-    /// Runs for this time, or until the result is `until`. `answer` gives the host's answers to a request.
+    /// Runs for this time, or until the result is `until`. `answer` gives the host's responses to a request.
     fn run(
         &mut self,
         limit: Duration,
@@ -80,7 +80,7 @@ impl Simulation {
     }
 }
 
-/// What hosts answer.
+/// The responses of hosts.
 const ACCEPTS: &[AnswerKind] = &[AnswerKind::Accepted];
 const REFUSES: &[AnswerKind] = &[AnswerKind::Refused];
 const SILENT: &[AnswerKind] = &[];

@@ -1,4 +1,4 @@
-//! The thread that sends the checks of all hosts and reads the answers.
+//! The thread that sends the checks of all hosts and reads the responses.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::io::{self, Read as _};
@@ -29,14 +29,14 @@ use crate::backend::answers;
 use crate::backend::answers::Ports;
 use crate::path_frame::octets;
 
-/// How often the thread sends and reads. A fixed pace costs less than waking up for each answer.
+/// How often the thread sends and reads. A fixed pace costs less than waking up for each response.
 const ROUND: Duration = Duration::from_millis(50);
 
 /// Most checks in one round, and most of them for one host. This leaves room for repeated checks.
 const ROUND_CHECKS_MAX: usize = 400;
 const HOST_CHECKS_MAX: usize = 64;
 
-/// Greatest length of an answer that is read: an ICMP error quotes the headers of the request.
+/// Greatest length of a response that is read: an ICMP error quotes the headers of the request.
 const ANSWER_MAX: usize = 160;
 
 /// The checks cannot start.
@@ -50,7 +50,7 @@ pub(crate) enum StartError {
     Io(#[from] io::Error),
 }
 
-/// All service checks of this node. Dropping it ends the thread.
+/// All L4 checks of this node. Dropping it ends the thread.
 pub(crate) struct ServiceChecker {
     directory: PathBuf,
     checks: Plan,
@@ -153,13 +153,13 @@ struct Work {
     neighbours: Array<MapData, u64>,
     answers: [Socket; 2],
     sockets: Sockets,
-    /// The VIPs of this plan, and of the one before: their answers may still arrive.
+    /// The VIPs of this plan, and of the one before: their responses may still arrive.
     vips: HashSet<IpAddr>,
     /// By the id in their packets.
     hosts: BTreeMap<u16, Host>,
     /// The host with which the next round begins.
     first_host: u16,
-    /// When this node last dropped requests or answers.
+    /// When this node last dropped requests or responses.
     dropped_at: Option<Time>,
 }
 
@@ -171,7 +171,7 @@ impl Work {
             self.take_plan();
             // With the real time, a request would often miss its round by some microseconds.
             let time = due.max(Time::now() - ROUND / 2);
-            // First the answers: if this thread was late, they have waited, and must not count as missing.
+            // First the responses: if this thread was late, they have waited, and must not count as missing.
             self.read_answers(time);
             self.send_requests(time);
             due = (time + ROUND).max(Time::now() + ROUND / 2);

@@ -1,4 +1,4 @@
-//! Judges facts about the host as a whole.
+//! Evaluates facts about the host as a whole.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ const PROFILES: [(&str, Duration, u32); 3] = [
     ("standard", Duration::from_millis(100), 3),
 ];
 
-/// Judges the host.
+/// Evaluates the host.
 pub(crate) fn host(host: &Host) -> Vec<Finding> {
     let mut findings = Vec::new();
     if !host.can_load {

@@ -1,4 +1,4 @@
-//! Judges facts about one interface.
+//! Evaluates facts about one interface.
 
 use redirector_base::netlink::AttachedMode;
 use redirector_dataplane::program::other_program;
@@ -16,7 +16,7 @@ const ONE_PAGE_MTU: u32 = 3000;
 
 const RP_FILTER_STRICT: i64 = 1;
 
-/// Judges an interface of a host with `cpus` CPUs.
+/// Evaluates an interface of a host with `cpus` CPUs.
 pub(crate) fn interface(interface: &Interface, cpus: usize) -> Vec<Finding> {
     let mut findings = vec![native(interface)];
     findings.extend(link(interface));
@@ -141,7 +141,7 @@ fn unfinished_checksums(interface: &Interface) -> Option<Finding> {
     Some(Finding::warning(&interface.name, message).fix(checksum_command(interface.far_end.as_ref())))
 }
 
-/// Notes that the card is down for a moment when a program is attached or detached.
+/// Notes that the NIC is down for a moment when a program is attached or detached.
 fn reset(interface: &Interface) -> Option<Finding> {
     let resets = interface.driver.as_deref() == Some("igb") && !is_generic(interface);
     let message = "the driver resets the card when native XDP is attached or detached: the link is down for 2 s";

@@ -1,4 +1,4 @@
-//! Judges facts: pure functions from facts to findings.
+//! Evaluates facts: pure functions from facts to findings.
 
 pub(crate) mod host;
 pub(crate) mod interface;

@@ -1,4 +1,4 @@
-//! Failed probes tell whether the host is silent, refuses or is unwell.
+//! Failed probes tell whether the host is unreachable, refuses or is unhealthy.
 
 use std::net::SocketAddr;
 

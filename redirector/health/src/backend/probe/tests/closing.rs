@@ -91,7 +91,7 @@ fn open_sockets(port: u16) -> usize {
 
 #[tokio::test]
 async fn closed_connections_leave_no_sockets() {
-    // This server neither answers nor closes.
+    // This server neither responds nor closes.
     let port = server(b"", b"", NOW, true).await;
     let (breakers, mut prober) = (Breakers::default(), Prober::new(Path::new("/")));
     let kinds = [tcp(port), http(port, None), ProbeKind::Grpc { port, service: String::new() }];

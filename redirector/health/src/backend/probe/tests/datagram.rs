@@ -1,4 +1,4 @@
-//! DNS and SIP servers that serve, although they do not answer as a resolver or a telephone would.
+//! DNS and SIP servers that serve, although they do not respond as a resolver or a telephone would.
 
 use super::*;
 
@@ -54,7 +54,7 @@ async fn dns_probe_accepts_a_truncated_answer() {
     assert_eq!(probe(resolves(port.await, QueryType::A, &[ResponseCode::NoError])).await, Ok(()));
 }
 
-/// Starts a SIP server that answers each request with this status.
+/// Starts a SIP server that responds to each request with this status.
 async fn sip(status: u16) -> u16 {
     datagrams(move |request| {
         let request = String::from_utf8_lossy(request);

@@ -1,4 +1,4 @@
-//! Probes of servers on the loopback interface that answer correctly, wrongly, or never.
+//! Probes of servers on the loopback interface that respond correctly, wrongly, or never.
 
 mod causes;
 mod closing;
@@ -286,7 +286,7 @@ async fn grpc_probe_checks_the_serving_status() {
     assert!(probe(ProbeKind::Grpc { port, service: String::new() }).await.unwrap_err().starts_with("HTTP error:"));
 }
 
-/// Starts a UDP server that sends these answers to each datagram.
+/// Starts a UDP server that sends these responses to each datagram.
 async fn datagrams(answers: impl Fn(&[u8]) -> Vec<Vec<u8>> + Send + 'static) -> u16 {
     let socket = UdpSocket::bind((LOCAL, 0)).await.unwrap();
     let port = socket.local_addr().unwrap().port();

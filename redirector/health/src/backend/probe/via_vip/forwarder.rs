@@ -56,7 +56,7 @@ impl Forwarder {
         read_all(&self.interface, |packet| self.send(packet, &mut frame)).await;
     }
 
-    /// Passes all answers to the namespace.
+    /// Passes all responses to the namespace.
     pub(super) async fn receive_all(&self, answers: &AsyncFd<Socket>) {
         read_all(answers, |packet| self.receive(packet)).await;
     }
@@ -73,7 +73,7 @@ impl Forwarder {
         Some(())
     }
 
-    /// Passes an answer to the namespace. Returns `None` if it is for something else.
+    /// Passes a response to the namespace. Returns `None` if it is for something else.
     fn receive(&self, packet: &mut [u8]) -> Option<()> {
         let packet = without_padding(packet)?;
         let ip = IpPacket::read(packet)?;

@@ -1,7 +1,7 @@
 //! Probes of VIPs: connections that take a given path, as clients' packets do.
 //!
 //! ```text
-//! probe ─ socket ─► interface ─► forwarder ─ path, with its tunnel ─► backend ─ answer ─► packet socket
+//! probe ─ socket ─► interface ─► forwarder ─ path, with its tunnel ─► backend ─ response ─► packet socket
 //!          ▲ └── network namespace ──┘  ▲                                                      │
 //!          └────────────────────────────┴──────────────────────────────────────────────────────┘
 //! ```
@@ -11,7 +11,7 @@
 //! them changes.
 //!
 //! The source port tells which path a connection takes. It is reserved on the host, so that the kernel there does not
-//! answer what arrives for it.
+//! respond to what arrives for it.
 
 mod forwarder;
 mod namespace;

@@ -43,7 +43,7 @@ impl Namespace {
         Ok((Self { own, host, interface }, packets))
     }
 
-    /// Adds an address. Answers to it reach the namespace's sockets.
+    /// Adds an address. Responses to it reach the namespace's sockets.
     pub(super) fn add_address(&self, address: IpAddr) -> Result<(), StartError> {
         in_new_thread(|| {
             enter_network(&self.own).map_err(StartError::Namespace)?;
@@ -64,7 +64,7 @@ impl Namespace {
     }
 }
 
-/// Waits for a request to the kernel, which answers at once.
+/// Waits for a request to the kernel, which responds at once.
 fn wait_for(request: impl Future<Output = Result<(), netlink::Error>>) -> Result<(), StartError> {
     let runtime = Builder::new_current_thread().enable_all().build().map_err(StartError::Namespace)?;
     Ok(runtime.block_on(request)?)
