@@ -54,7 +54,7 @@ fn mapped<V>(map: &MapData, count: usize, name: &'static str) -> Result<Option<M
 /// Reads the first `count` values of an array.
 ///
 /// # Errors
-/// [`MapsError`].
+/// Fails if the array cannot be mapped into memory or read.
 pub fn read_array<V: Pod>(map: &MapData, count: u32, name: &'static str) -> Result<Vec<V>, MapsError> {
     if let Some(array) = mapped(map, count as usize, name)? {
         // A table in use is never written.
@@ -180,7 +180,7 @@ impl<V: Pod> Counters<V> {
     /// Returns all counters. `sum` adds up the values of all CPUs. One system call reads many counters.
     ///
     /// # Errors
-    /// [`MapsError::System`].
+    /// [`MapsError::System`] if the kernel rejects the batch lookup.
     pub fn sums(&self, sum: impl Fn(&[V]) -> V) -> Result<Vec<V>, MapsError> {
         let () = Self::ALIGNED;
         let Self { map, name, count, cpus, .. } = self;
@@ -212,7 +212,7 @@ fn zeroed<V: Pod>() -> V {
 /// Creates a mappable array with these values, for use in a map of maps.
 ///
 /// # Errors
-/// [`MapsError`].
+/// Fails if the kernel cannot create the array, for example for lack of memory, or if the values cannot be written.
 pub fn new_array<V: Pod>(values: &[V], name: &'static str) -> Result<MapData, MapsError> {
     const BPF_F_INNER_MAP: u32 = 1 << 12;
     create_array(values, name, BPF_F_INNER_MAP | BPF_F_MMAPABLE)
@@ -243,7 +243,7 @@ fn create_array<V: Pod>(values: &[V], name: &'static str, flags: u32) -> Result<
 /// Writes `values` to the start of an array.
 ///
 /// # Errors
-/// [`MapsError`].
+/// Fails if the array cannot be mapped into memory, or if the kernel rejects the batch update.
 pub fn write_array<V: Pod>(map: &MapData, values: &[V], name: &'static str) -> Result<(), MapsError> {
     if let Some(array) = mapped(map, values.len(), name)? {
         for (index, value) in values.iter().enumerate() {

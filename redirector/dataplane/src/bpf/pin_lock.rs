@@ -14,7 +14,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// which keeps the lock until its last disk write ends.
 ///
 /// # Errors
-/// Fails if another process has the lock.
+/// Fails if the directory cannot be opened or locked, or if another process keeps the lock.
 pub fn hold(pins: &Path) -> Result<File> {
     let directory = File::open(pins).with_context(|| format!("cannot open {}", pins.display()))?;
     let deadline = Time::now() + LOCK_TIMEOUT;

@@ -52,7 +52,7 @@ pub enum MapsError {
     },
 }
 
-/// Opens a pinned map as a typed one.
+/// Opens a pinned map as a typed one. `wrap` is the variant of [`Map`] for its type, such as `Map::Array`.
 pub(crate) fn open<T>(directory: &FilePath, name: &'static str, wrap: fn(MapData) -> Map) -> Result<T, MapsError>
 where
     T: TryFrom<Map, Error = MapError>,
@@ -73,17 +73,17 @@ pub(crate) fn open_data(directory: &FilePath, name: &'static str) -> Result<MapD
 /// Opens a pinned array.
 ///
 /// # Errors
-/// [`MapsError::Open`].
+/// [`MapsError::Open`] if the pin is missing or inaccessible, or if the map's values do not have the size of `V`.
 pub fn open_array<V: aya::Pod>(directory: &FilePath, name: &'static str) -> Result<Array<MapData, V>, MapsError> {
     open(directory, name, Map::Array)
 }
 
-/// Returns a converter for errors of reading a map.
+/// Returns a function for `map_err` that adds the map's name to a failed read.
 pub fn read(name: &'static str) -> impl Fn(MapError) -> MapsError {
     move |source| MapsError::Use { name, doing: "read", source }
 }
 
-/// Returns a converter for errors of writing a map.
+/// Returns a function for `map_err` that adds the map's name to a failed write.
 pub fn written(name: &'static str) -> impl Fn(MapError) -> MapsError {
     move |source| MapsError::Use { name, doing: "written", source }
 }

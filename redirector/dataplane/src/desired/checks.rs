@@ -9,7 +9,7 @@ use redirector_ebpf::tables::Path;
 pub const SERVICES_MAX: usize = 16;
 
 /// The time to live of checks and probes of a VIP. It is enough for a container on the backend, but not for the way back
-/// to a node: a backend that forwards packets to a VIP that it does not have would else get another backend's answer.
+/// to a node: a backend that forwards packets to a VIP that it does not have would else get another backend's response.
 pub const CHECK_TTL: u8 = 2;
 
 /// The services that the end of a path must serve.
@@ -45,9 +45,9 @@ pub struct CheckedService {
     pub vip: IpAddr,
     /// The port.
     pub port: u16,
-    /// The sign of life.
+    /// The response that counts as success.
     pub expected: Expected,
-    /// Address of this node for the answers, of the VIP's family.
+    /// Address of this node for the responses, of the VIP's family.
     pub source: IpAddr,
 }
 
@@ -63,9 +63,9 @@ impl CheckedService {
 pub enum Expected {
     /// The port accepts connections.
     Connection,
-    /// Something answers at the VIP. For ranges of ports, of which only some may be open, and for ICMP.
+    /// Something responds at the VIP. For ranges of ports, of which only some may be open, and for ICMP.
     Answer,
-    /// Something answers at the VIP, and no ICMP error tells that the UDP port is closed.
+    /// Something responds at the VIP, and no ICMP error tells that the UDP port is closed.
     OpenUdpPort,
 }
 
@@ -126,6 +126,6 @@ pub struct VipPath {
 pub struct ProbedVip {
     /// The VIP.
     pub address: IpAddr,
-    /// The address of this node that it answers to.
+    /// The address of this node that it responds to.
     pub source: IpAddr,
 }

@@ -8,11 +8,13 @@ use redirector_config::{Advertise, Config, DefaultAction, Echo, InterfaceConfig,
 
 use super::CompileError;
 
-/// Checks that the addresses in a configuration fit this host.
+/// Checks that the addresses in a configuration are valid on this host.
 ///
 /// # Errors
-/// [`CompileError::NotHere`], [`CompileError::OwnAddress`], [`CompileError::NoForwarding`],
-/// [`CompileError::NotAccepted`].
+/// - [`CompileError::NotHere`] if no interface has the address of this node's member.
+/// - [`CompileError::OwnAddress`] if a VIP covers an address of this host.
+/// - [`CompileError::NoForwarding`] if a pool has mode `nat`, but IP forwarding is off.
+/// - [`CompileError::NotAccepted`] if a VIP passes packets to the kernel, which does not accept them.
 pub fn check(config: &Config, interfaces: &[Interface]) -> Result<(), CompileError> {
     check_member(config, interfaces)?;
     check_own(config, interfaces)?;
@@ -30,7 +32,7 @@ pub fn is_reachable(interface: &Interface) -> bool {
 /// Rejects another host's address for this node's own member: its agent could not listen there.
 ///
 /// # Errors
-/// [`CompileError::NotHere`].
+/// [`CompileError::NotHere`] if no interface has the member's address.
 pub fn check_member(config: &Config, interfaces: &[Interface]) -> Result<(), CompileError> {
     let Some(own) = config.members.iter().find(|member| member.id == config.node.id) else { return Ok(()) };
     let mut addresses = interfaces.iter().flat_map(|interface| &interface.addresses);
@@ -41,10 +43,10 @@ pub fn check_member(config: &Config, interfaces: &[Interface]) -> Result<(), Com
 }
 
 /// Rejects an interface that is a port of a bridge or of a bond. The host's addresses and next hops are on that device, so
-/// checks would get no answers.
+/// checks would get no responses.
 ///
 /// # Errors
-/// [`CompileError::Port`].
+/// [`CompileError::Port`] for the first configured interface that belongs to a bridge, a bond or a team.
 pub fn check_ports(config: &Config, interfaces: &[Interface]) -> Result<(), CompileError> {
     for port in interfaces.iter().filter(|found| config.interfaces.iter().any(|it| it.name == found.name)) {
         if let Some(above) = interfaces.iter().find(|above| port.controller == Some(above.index))

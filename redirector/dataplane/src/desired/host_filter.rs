@@ -2,7 +2,7 @@
 //!
 //! The kernel takes such packets from every interface, and from frames that XDP does not balance: broadcasts, those
 //! with many VLAN tags, and those that claim to come from another node. So it applies `clients` and `default_action`
-//! itself, where all these ways meet. It also keeps the cluster's own ports from answering at VIPs.
+//! itself, where all these ways meet. It also keeps the cluster's own ports from responding at VIPs.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -169,7 +169,7 @@ impl Inputs<'_> {
         chain.rules
     }
 
-    /// Accepts what looks like a service check, from any source: the configuration need not have the other nodes'
+    /// Accepts what looks like an L4 check, from any source: the configuration need not have the other nodes'
     /// addresses of this family. Such packets complete no connection.
     fn accept_service_checks(&self, chain: &mut Chain, vip: &VipConfig) {
         for service in self.services_of(vip).iter().filter(|service| self.is_local(service)) {
@@ -278,7 +278,7 @@ fn accepted_vips<'a>(config: &'a Config, desired: &DesiredTables) -> Vec<&'a Vip
     vips
 }
 
-/// Returns the ports at which agent and supervisors listen on all addresses. XDP never answers heartbeats at a VIP.
+/// Returns the ports at which agent and supervisors listen on all addresses. XDP never responds to heartbeats at a VIP.
 fn cluster_ports(config: &Config) -> Vec<Port> {
     let tcp = |number| Port { protocol: Protocol::Tcp, number };
     let udp = |number| Port { protocol: Protocol::Udp, number };

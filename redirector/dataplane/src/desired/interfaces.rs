@@ -1,7 +1,7 @@
 //! Desired entries of interfaces, and of the VLANs on them.
 //!
-//! A configuration may name a VLAN interface such as `eth0.12`. XDP then runs on the *card* below it, `eth0`, and paths
-//! have that card and the tag. The kernel resolves next hops, and sends probes and announcements, on the VLAN interface.
+//! A configuration may name a VLAN interface such as `eth0.12`. XDP then runs on the *NIC* below it, `eth0`, and paths
+//! have that NIC and the tag. The kernel resolves next hops, and sends probes and announcements, on the VLAN interface.
 
 use std::net::IpAddr;
 
@@ -33,8 +33,8 @@ pub fn card<'a>(links: &'a Links, interface: &'a str) -> &'a str {
     links.get(interface).and_then(|link| link.vlan.as_ref()).map_or(interface, |vlan| &vlan.card)
 }
 
-/// Returns the name of the host's interface for a VLAN on the card of `interface`. That is `interface` itself if `id` is 0,
-/// or the host has none.
+/// Returns the name of the host's interface for a VLAN on the NIC of `interface`. That is `interface` itself if `id` is
+/// 0, or the host has none.
 pub(super) fn in_vlan<'a>(links: &'a Links, interface: &'a str, id: u16) -> &'a str {
     if id == 0 {
         return interface;
@@ -65,7 +65,7 @@ impl DesiredTables {
         links.values().any(|link| self.segment_of(link).is_some_and(|segment| !is_known(segment, link)))
     }
 
-    /// Returns the segment of a VLAN, if its card is attached.
+    /// Returns the segment of a VLAN, if its NIC is attached.
     fn segment_of(&self, link: &HostInterface) -> Option<SegmentId> {
         let vlan = link.vlan.as_ref()?;
         Some(SegmentId::new(self.interface_id(&vlan.card)?, vlan.id))
@@ -91,7 +91,7 @@ impl DesiredTables {
         Ok(())
     }
 
-    /// Returns the id of an interface's card, and the interface itself.
+    /// Returns the id of an interface's NIC, and the interface itself.
     pub(super) fn interface(&self, interface: &str) -> Result<(u8, &HostInterface), CompileError> {
         let found = self.interface_id(interface).zip(self.host_interfaces.get(interface));
         found.ok_or_else(|| CompileError::NoInterface(interface.to_owned()))

@@ -54,7 +54,7 @@ pub struct HostInterface {
     /// Whether the host must be reached at these addresses. Those of a loopback or dummy interface may only make the kernel
     /// accept a VIP's packets.
     pub is_reachable: bool,
-    /// Card and tag, if it is a VLAN.
+    /// NIC and tag, if it is a VLAN.
     pub vlan: Option<Vlan>,
 }
 
@@ -182,7 +182,7 @@ pub struct DesiredTables {
     pub maglev_tables: Arc<TableCache>,
 }
 
-/// A valid configuration does not fit this host.
+/// A valid configuration cannot run on this host.
 #[derive(Debug, thiserror::Error)]
 pub enum CompileError {
     /// An interface does not exist.
@@ -299,7 +299,7 @@ pub enum CompileError {
         /// The program.
         program: String,
     },
-    /// A VIP cannot answer probes.
+    /// A VIP cannot respond to probes.
     #[error(
         "interface `{interface}` has no {} address, so VIP {vip} cannot answer the probes of pool `{pool}`: add an \
          address, or remove `target` from [pool.probe]",
@@ -325,7 +325,8 @@ pub enum CompileError {
 /// cluster's secret.
 ///
 /// # Errors
-/// [`CompileError`]: nothing was changed.
+/// Fails if the configuration cannot run on this host: an interface, a source address or a route is missing or
+/// unusable, a check's command is not allowed, or a map is too small. Nothing has changed then.
 pub fn compile(
     config: &Config,
     key: [u8; 16],
@@ -338,7 +339,7 @@ pub fn compile(
 /// As [`compile`], for a configuration that replaces the one of `before`. Takes over the entries of pools that stay the same.
 ///
 /// # Errors
-/// [`CompileError`]: nothing was changed.
+/// Fails in the same cases as [`compile`].
 pub fn compile_after(
     config: &Config,
     key: [u8; 16],

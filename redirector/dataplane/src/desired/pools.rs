@@ -44,7 +44,7 @@ fn check_command(config: &Config, pool: &PoolConfig) -> Result<(), CompileError>
 /// What the checks of a pool's backends ask for.
 #[derive(Clone, Debug, PartialEq)]
 struct PoolChecks {
-    /// The ports of the services, each with its service's id. Their answers go to any address so far.
+    /// The ports of the services, each with its service's id. Their responses go to any address so far.
     services: Vec<(u16, CheckedService)>,
     /// The VIPs that the probe goes to. `None` if it goes to the backends' own addresses.
     vips: Option<Vec<IpAddr>>,
@@ -352,7 +352,7 @@ impl DesiredTables {
         };
         let with_source = |(id, service): &(u16, CheckedService)| {
             let service = &as_translated(service, path_entry);
-            // Without an address of the VIP's family, there is nowhere to answer to.
+            // Without an address of the VIP's family, there is nowhere to respond to.
             let source = source(links, interface, service.vip).ok()?;
             Some((*id, CheckedService { source, ..*service }))
         };
@@ -360,7 +360,7 @@ impl DesiredTables {
         let in_kernel = self.vlans.get(&SegmentId::new(path_entry.interface, path_entry.vlan));
         let (XdpInterface { ifindex, mac, .. }, vlan) = match (path_entry.kind, in_kernel) {
             (carried::LOCAL, _) => (LOOPBACK, 0),
-            // It adds the tag, and receives the answers to ARP and ND.
+            // It adds the tag, and receives the responses to ARP and ND.
             (_, Some(vlan_interface)) => (*vlan_interface, 0),
             (_, None) => (self.interfaces[usize::from(path_entry.interface)], path_entry.vlan),
         };

@@ -50,13 +50,13 @@ pub(super) fn vips(pool: &PoolConfig, services: &[&ServiceConfig]) -> Option<Vec
     Some(vips)
 }
 
-/// Returns those VIPs that can answer to an address of this interface.
+/// Returns those VIPs that can respond to an address of this interface.
 fn probed_vips(vips: &[IpAddr], interface: &str, links: &Links) -> Vec<ProbedVip> {
     let with_source = |vip: &IpAddr| Some(ProbedVip { address: *vip, source: source(links, interface, *vip).ok()? });
     vips.iter().filter_map(with_source).collect()
 }
 
-/// Rejects a probe whose VIPs cannot answer. A pool without services has none to probe.
+/// Rejects a probe whose VIPs cannot respond. A pool without services has none to probe.
 pub(super) fn check_vip_sources(
     config: &Config,
     pool: &PoolConfig,

@@ -26,16 +26,17 @@ pub struct ServiceCache {
 
 /// Ports of one block that belong to the same service.
 struct Run {
-    /// With the first port.
+    /// VIP, protocol and the first port of the run.
     key: ServiceKey,
     last: u16,
     service: Service,
 }
 
 impl DesiredTables {
-    /// Computes the service cache. Only services on one address are cached. Services for which a set has no
-    /// room are found by the normal lookup. So are those that need a check of the slow path: of the client, or of the
-    /// sender of a packet for a backend on this node.
+    /// Computes the service cache. Only services on one address are cached.
+    ///
+    /// The normal lookup finds the others, and those whose set is full. Services are also left out if the slow path
+    /// must check their packets: for an allowed client, or for the sender of a packet to a backend on this node.
     pub fn service_cache(&self) -> ServiceCache {
         let (mut cells, mut vip_filter) = (vec![ServiceCacheSet::default(); SETS], vec![0; LISTED_WORDS]);
         let key = &self.node.hash_key;
@@ -64,6 +65,7 @@ impl DesiredTables {
             put(&mut cells, of, service);
         }
         let mut runs = self.runs();
+        // Caches each run as a range, and keeps the runs that found no room.
         runs.retain(|run| {
             destination(&run.key, &run.service).is_some_and(|(tuple, v6)| {
                 !cells[set_of_range(key, &tuple, v6) as usize].put_range(&tuple, run.last, v6, run.service)
@@ -84,6 +86,7 @@ impl DesiredTables {
         let mut runs: Vec<Run> = Vec::new();
         for ((key, bits), &service) in prefixes {
             let start = u16::from_be(key.port);
+            // The first 48 bits of the key come before the port.
             let end = start | u16::MAX.unbounded_shr(bits - 48);
             for first in (start..=end).step_by(BLOCK_PORTS.into()) {
                 let last = end.min(first | (BLOCK_PORTS - 1));

@@ -109,7 +109,7 @@ impl<R: CompactRecord> Table<R> {
     }
 }
 
-/// A flow from another node, with what is needed to judge the entries in its bucket.
+/// A flow from another node, with what is needed to evaluate the entries in its bucket.
 pub struct FlowInsert<'a> {
     /// Its flow record.
     pub record: &'a FlowRecord,

@@ -211,7 +211,7 @@ impl FlowTables {
     /// Maps the tables that are pinned in `directory`.
     ///
     /// # Errors
-    /// [`MapsError`].
+    /// Fails if a map is not pinned there, has another layout, or cannot be mapped into memory.
     pub fn open(directory: &FilePath) -> Result<Self, MapsError> {
         let v4 = Table {
             v6: false,

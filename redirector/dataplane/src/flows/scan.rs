@@ -271,7 +271,7 @@ impl FlowScan {
     /// Scans all flows at once.
     ///
     /// # Errors
-    /// [`MapsError`].
+    /// Fails if a pool or its Maglev table cannot be read.
     pub fn run(task: ScanTask, tables: &impl ClusterTables, flows: &FlowTables) -> Result<ScanResult, MapsError> {
         let mut scan = Self::start(task, tables, flows)?;
         loop {

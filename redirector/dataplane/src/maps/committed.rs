@@ -32,14 +32,14 @@ pub trait ClusterTables {
     /// Returns the current slot table; empty if there is none yet.
     ///
     /// # Errors
-    /// [`MapsError::Use`].
+    /// Fails if the slot table exists but cannot be read.
     fn slots(&self) -> Result<Vec<Slot>, MapsError>;
 
     /// Returns the slot table as last read or written by this process. Reading it from the maps takes as long as
     /// writing another.
     ///
     /// # Errors
-    /// [`MapsError::Use`].
+    /// Fails if the table is not cached and cannot be read.
     fn known_slots(&self) -> Result<Vec<Slot>, MapsError> {
         self.slots()
     }
@@ -47,25 +47,25 @@ pub trait ClusterTables {
     /// Replaces the slot table atomically.
     ///
     /// # Errors
-    /// [`MapsError`].
+    /// Fails if the kernel cannot create the new table or swap it in.
     fn set_slots(&mut self, slots: &[Slot]) -> Result<(), MapsError>;
 
     /// Returns a pool; all zeros if there is none.
     ///
     /// # Errors
-    /// [`MapsError::Use`].
+    /// [`MapsError::Use`] if `id` is beyond the map, or the lookup fails.
     fn pool(&self, id: u16) -> Result<Pool, MapsError>;
 
     /// Returns the current Maglev entries of a pool; empty if it has no table yet.
     ///
     /// # Errors
-    /// [`MapsError::Use`].
+    /// Fails if the table that the pool names is missing or cannot be read.
     fn maglev_entries(&self, pool: &Pool) -> Result<Vec<MaglevEntry>, MapsError>;
 
     /// Writes Maglev entries to the tables that the pools name, then writes the pools.
     ///
     /// # Errors
-    /// [`MapsError`].
+    /// Fails if a table cannot be created or a map cannot be written. Some of the changes may be applied then.
     fn set_maglev_entries(&mut self, changes: &[MaglevChange]) -> Result<(), MapsError>;
 
     /// Returns the monotonic time in nanoseconds.
@@ -207,7 +207,7 @@ fn replacement(id: u16, pool: &Pool, entries: Vec<MaglevEntry>, migrating_until:
 /// Returns the number of Maglev entries of each pool.
 ///
 /// # Errors
-/// [`MapsError`].
+/// Fails if a pool cannot be read from the maps.
 pub fn sizes(tables: &impl ClusterTables, desired: &DesiredTables) -> Result<HashMap<u16, u32>, MapsError> {
     desired.pools.keys().map(|&id| Ok((id, tables.pool(id)?.maglev_entries))).collect()
 }

@@ -39,7 +39,7 @@ pub fn install(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError
 /// As [`install`], for maps that hold the tables `before`: does not write paths, backends, VIPs and services that are the same.
 ///
 /// # Errors
-/// [`MapsError`]. The maps may hold parts of both tables then.
+/// Fails if the kernel rejects a read or a write. The maps may hold parts of both tables then.
 pub fn install_after(maps: &mut Maps, desired: &DesiredTables, before: &DesiredTables) -> Result<(), MapsError> {
     names(maps, desired)?;
     neighbour_ids(maps, desired)?;
@@ -121,7 +121,7 @@ fn alive(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
 /// Checks the maps in which one configured name can need several entries. The registry cannot check these.
 ///
 /// # Errors
-/// [`MapsError::Full`].
+/// [`MapsError::Full`] if there are too many port ranges, VIP prefixes, VLANs, client prefixes or NAT ports.
 pub fn check_map_sizes(desired: &DesiredTables) -> Result<(), MapsError> {
     // These sizes are fixed in the BPF program.
     let limits = [
@@ -164,7 +164,7 @@ fn clear_counters(maps: &mut Maps, NameKey { kind, id }: NameKey) -> Result<(), 
 /// Writes the names of nodes, which are part of the cluster's state.
 ///
 /// # Errors
-/// [`MapsError::Use`].
+/// [`MapsError::Use`] if a name cannot be added to the map or removed from it.
 pub fn node_names(maps: &mut Maps, registry: &mut Registry, names: &BTreeMap<NodeId, String>) -> Result<(), MapsError> {
     let named = |id: u32| u8::try_from(id).ok().and_then(|id| names.get(&NodeId(id))).map(String::as_str);
     let old: Vec<u32> =
@@ -208,10 +208,10 @@ fn interfaces(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError>
     update(&mut maps.port_numbers, &segments, "IFINDEX_TO_ID")
 }
 
-/// Writes the VIPs and services, with their diversions.
+/// Writes the VIPs and services, with their pool overrides.
 ///
 /// # Errors
-/// [`MapsError`].
+/// Fails if the kernel rejects a read or a write, or cannot create the service cache. Earlier writes are not undone.
 pub fn vips_and_services(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
     for (&id, diversion) in &desired.overlay.diversions {
         maps.diversions.set(id.0.into(), diversion, 0).map_err(written("DIVERSIONS"))?;
@@ -286,7 +286,8 @@ where
 /// Updates a prefix map to `target`, whose keys are (prefix length, data).
 ///
 /// # Errors
-/// [`MapsError::Use`].
+/// [`MapsError::Use`] if a prefix cannot be inserted, listed or removed. New prefixes are inserted first, so the map
+/// needs room for both old and new ones.
 pub fn update_trie<M, K, V>(
     map: &mut LpmTrie<M, K, V>,
     target: &Table<(u32, K), V>,
@@ -339,7 +340,7 @@ pub struct GcStats {
 /// Releases the ids that nothing uses any more, after changes.
 ///
 /// # Errors
-/// [`MapsError`].
+/// Fails if the map entries of an unused id, a former member or a next hop cannot be read or cleared.
 pub fn collect_garbage(maps: &mut Maps, desired: &mut DesiredTables, scan: &ScanResult) -> Result<GcStats, MapsError> {
     let released = release(maps, desired, &scan.unused)?;
     if desired.catalog.backends.len() != desired.registry.backends.len() {
@@ -423,7 +424,7 @@ fn release_id(maps: &mut Maps, registry: &mut Registry, kind: u32, id: u32) -> R
 /// forwarded packets. `word` is the address, with [`PERMANENT`] if the operator has set it.
 ///
 /// # Errors
-/// [`MapsError::Use`].
+/// [`MapsError::Use`] if `id` is beyond the map, or the kernel rejects a write.
 pub fn set_neighbour(maps: &mut Maps, id: u32, word: u64, peer: Option<NodeId>) -> Result<(), MapsError> {
     let before = maps.neighbours.get(&id, 0).map_err(read("NEIGHBOURS"))?;
     if before != word | RESOLVED {

@@ -99,7 +99,7 @@ impl Maps {
     /// Opens the maps that are pinned in `directory`.
     ///
     /// # Errors
-    /// [`MapsError::Open`].
+    /// Fails if a map is not pinned there, has another layout, or cannot be mapped into memory.
     pub fn open(directory: &FilePath) -> Result<Self, MapsError> {
         Ok(Self {
             node: open(directory, "LOCAL_NODE", Map::Array)?,
@@ -157,7 +157,7 @@ impl Maps {
     /// Returns the number of denied packets, by service, kind and reason.
     ///
     /// # Errors
-    /// [`MapsError::Use`].
+    /// [`MapsError::Use`] if the counters cannot be listed.
     pub fn denied(&self) -> Result<Vec<(DeniedKey, u64)>, MapsError> {
         let counts = self.denied.iter().map(|entry| entry.map(|(key, cpus)| (DeniedKey(key), cpus.iter().sum())));
         let mut counts: Vec<(DeniedKey, u64)> = counts.collect::<Result<_, _>>().map_err(read("DENIED"))?;
@@ -168,7 +168,7 @@ impl Maps {
     /// Returns the path that packets to another node use now. All zeros if the node is not a member.
     ///
     /// # Errors
-    /// [`MapsError::Use`].
+    /// [`MapsError::Use`] if the peer's interface or path cannot be read.
     pub fn peer(&self, node: NodeId) -> Result<Path, MapsError> {
         let port = self.ways.get(&u32::from(node.0), 0).map_err(read("PEER_EGRESS"))?;
         self.peers.get(&link(node.0, port as u8), 0).map_err(read("PEER_PATHS"))
@@ -177,7 +177,7 @@ impl Maps {
     /// Reads the registry: all names, and the map entries of backends and paths.
     ///
     /// # Errors
-    /// [`MapsError::Use`].
+    /// Fails if the names, paths or backends cannot be read.
     pub fn registry(&self) -> Result<Registry, MapsError> {
         let names = batch::read_hash::<NameKey, Name>(&self.all_names, "NAMES")?;
         let mut registry = Registry::new(names.iter().map(|(key, name)| (*key, name_text(name))));
@@ -198,7 +198,7 @@ impl Maps {
     /// Returns the alive words of all paths, by id.
     ///
     /// # Errors
-    /// [`MapsError`].
+    /// Fails if the array cannot be mapped into memory or read.
     pub fn alive_paths(&self) -> Result<Vec<u64>, MapsError> {
         whole_array(&self.all_path_alive, "PATH_ALIVE")
     }
@@ -206,7 +206,7 @@ impl Maps {
     /// Returns the current Maglev entries of a pool; empty if it has no table yet.
     ///
     /// # Errors
-    /// [`MapsError::Use`].
+    /// Fails if the table that the pool names is missing or cannot be read.
     pub fn maglev_entries(&self, pool: &Pool) -> Result<Vec<MaglevEntry>, MapsError> {
         if pool.maglev_entries == 0 {
             return Ok(Vec::new());
@@ -219,7 +219,7 @@ impl Maps {
     /// its entries. `None` if the pool has no table yet.
     ///
     /// # Errors
-    /// [`MapsError::Use`].
+    /// Fails if the table that the pool names is missing or cannot be read.
     pub fn maglev_table_id(&self, pool: &Pool) -> Result<Option<u32>, MapsError> {
         if pool.maglev_entries == 0 {
             return Ok(None);
@@ -231,7 +231,7 @@ impl Maps {
     /// Returns the entries of all services.
     ///
     /// # Errors
-    /// [`MapsError::Use`].
+    /// [`MapsError::Use`] if the services or the port ranges cannot be listed.
     pub fn services(&self) -> Result<Vec<Service>, MapsError> {
         let single = self.services.iter().map(|entry| entry.map(|(_, service)| service));
         let mut services: Vec<Service> = single.collect::<Result<_, _>>().map_err(read("SERVICES"))?;
@@ -244,7 +244,7 @@ impl Maps {
     /// Returns the current service cache; empty if there is none yet.
     ///
     /// # Errors
-    /// [`MapsError::Use`].
+    /// Fails if the cache exists but cannot be read.
     pub fn cells(&self) -> Result<Vec<ServiceCacheSet>, MapsError> {
         match current_table(|| self.cells.get(&0, 0)) {
             Ok(table) => batch::read_array(&table, SETS as u32, "SERVICE_CACHE"),
@@ -256,7 +256,7 @@ impl Maps {
     /// Returns the current slot table; empty if there is none yet.
     ///
     /// # Errors
-    /// [`MapsError::Use`].
+    /// Fails if the slot table exists but cannot be read.
     pub fn slots(&self) -> Result<Vec<Slot>, MapsError> {
         match current_table(|| self.slots.get(&0, 0)) {
             Ok(table) => {

@@ -29,7 +29,7 @@ impl PathMaps {
     /// Opens the maps that are pinned in `directory`.
     ///
     /// # Errors
-    /// [`MapsError`], also if a map is smaller than this version needs.
+    /// Fails if a map is not pinned there, is smaller than this version needs, or cannot be mapped into memory.
     pub fn open(directory: &FilePath) -> Result<Self, MapsError> {
         Ok(Self {
             rules: open_array(directory, "MONITOR_CONF")?,
@@ -45,7 +45,7 @@ impl PathMaps {
     /// Returns the configuration of path monitors.
     ///
     /// # Errors
-    /// [`MapsError::Use`].
+    /// [`MapsError::Use`] if the kernel rejects the lookup.
     pub fn rules(&self) -> Result<PathMonitorConfig, MapsError> {
         self.rules.get(&0, 0).map_err(read("MONITOR_CONF"))
     }
@@ -53,7 +53,7 @@ impl PathMaps {
     /// Writes the configuration of path monitors.
     ///
     /// # Errors
-    /// [`MapsError::Use`].
+    /// [`MapsError::Use`] if the kernel rejects the write.
     pub fn set_rules(&mut self, rules: &PathMonitorConfig) -> Result<(), MapsError> {
         self.rules.set(0, rules, 0).map_err(written("MONITOR_CONF"))
     }
@@ -105,13 +105,13 @@ impl PathMaps {
         (self.latch(path).alive_epoch.load() as u32).max(last).wrapping_add(1).max(1)
     }
 
-    /// Returns whether enough heartbeats in a row went unanswered to suspect the monitor's paths.
+    /// Returns whether enough heartbeats in a row timed out to suspect the monitor's paths.
     pub fn is_silent(&self, monitor: u16, now: u64) -> bool {
         path_liveness::is_silent(self.sent(monitor), self.heard(monitor), now)
     }
 
-    /// Returns how many heartbeats in a row were answered, up to the last one whose reply is due. `None` if there never was
-    /// a reply.
+    /// Returns how many heartbeats in a row got a reply, up to the last one whose reply is due. `None` if there never
+    /// was a reply.
     pub fn streak(&self, monitor: u16, now: u64) -> Option<u32> {
         let (sent, heard) = (self.sent(monitor), self.heard(monitor));
         let (last, answered) = (sent.sequence.load(), heard.answered.load());

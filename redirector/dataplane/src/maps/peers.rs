@@ -21,13 +21,13 @@ pub trait LivenessTables {
     /// Returns the heartbeat configuration.
     ///
     /// # Errors
-    /// [`MapsError::Use`].
+    /// [`MapsError::Use`] if the kernel rejects the lookup.
     fn watch(&self) -> Result<HeartbeatConfig, MapsError>;
 
     /// Writes the heartbeat configuration.
     ///
     /// # Errors
-    /// [`MapsError::Use`].
+    /// [`MapsError::Use`] if the kernel rejects the write.
     fn set_watch(&mut self, watch: &HeartbeatConfig) -> Result<(), MapsError>;
 
     /// Returns the status that this node sends in its heartbeats.
@@ -115,7 +115,7 @@ impl LivenessMaps {
     /// Opens the maps that are pinned in `directory`.
     ///
     /// # Errors
-    /// [`MapsError`], also if a map is smaller than this version needs.
+    /// Fails if a map is not pinned there, is smaller than this version needs, or cannot be mapped into memory.
     pub fn open(directory: &FilePath) -> Result<Self, MapsError> {
         Ok(Self {
             watch: open_array(directory, "HEARTBEAT_CONF")?,

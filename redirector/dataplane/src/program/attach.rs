@@ -67,7 +67,8 @@ fn is_link(pin: &Path) -> bool {
 /// Claims all interfaces, or none.
 ///
 /// # Errors
-/// [`LoadError`]: attached programs are unchanged.
+/// Fails if the interfaces would have different XDP modes, a pinned BPF link cannot be opened, or a program cannot be
+/// loaded or attached, for example because another one is attached. Attached programs are unchanged then.
 pub fn claim(directory: &Path, wanted: &[(&netlink::Interface, XdpMode)]) -> Result<Claim, LoadError> {
     let (mut interfaces, mut running, mut missing) = (Vec::new(), Vec::new(), Vec::new());
     for (interface, _) in wanted {
@@ -236,7 +237,8 @@ impl Claim {
     /// Replaces each interface's program by the one given for its name, and pins the link, so it outlives this process.
     ///
     /// # Errors
-    /// [`LoadError`]: programs on new interfaces are detached.
+    /// [`LoadError::Link`] if `programs` lacks an interface, or a BPF link cannot be pinned or updated. Programs on new
+    /// interfaces are detached then.
     pub fn hand_over(mut self, directory: &Path, programs: &[(String, ProgramFd)]) -> Result<(), LoadError> {
         // New interfaces first: if one fails, all of them are detached again.
         self.interfaces.sort_by_key(|claimed| !claimed.is_provisional);
@@ -266,7 +268,7 @@ fn remember_offloads(directory: &Path, interface: &str, index: u32, offloads: Bi
 /// Returns whether the data plane pinned in `directory` is attached to any interface.
 ///
 /// # Errors
-/// [`LoadError::Directory`].
+/// [`LoadError::Directory`] if the directory cannot be listed.
 pub fn is_attached(directory: &Path) -> Result<bool, LoadError> {
     Ok(pins(directory)?.iter().any(|pin| is_link(pin)))
 }
@@ -274,7 +276,8 @@ pub fn is_attached(directory: &Path) -> Result<bool, LoadError> {
 /// Attaches a loaded program to one interface, or replaces the program that is attached.
 ///
 /// # Errors
-/// [`LoadError`]: the attached program is unchanged.
+/// Fails if `program` is not loaded, or if [`claim`] or [`Claim::hand_over`] fails. The attached program is unchanged
+/// then.
 pub fn attach(
     program: &Xdp,
     directory: &Path,
@@ -315,7 +318,8 @@ fn program(link: &Link) -> Option<ProgramInfo> {
 /// the interface was created again.
 ///
 /// # Errors
-/// [`LoadError`]: the call can be repeated.
+/// Fails if the old BPF link cannot be opened or detached, or the new one cannot be attached or pinned. The call can be
+/// repeated.
 pub fn reattach(directory: &Path, interface: &netlink::Interface, mode: Mode) -> Result<(), LoadError> {
     let pin = link_pin(directory, &interface.name);
     let error = |reason| LoadError::Link { path: pin.clone(), reason };
@@ -335,7 +339,7 @@ pub fn reattach(directory: &Path, interface: &netlink::Interface, mode: Mode) ->
 /// Detaches the program from all interfaces but these.
 ///
 /// # Errors
-/// [`LoadError`].
+/// Fails if the directory cannot be listed, or a BPF link cannot be removed.
 pub fn detach_others(directory: &Path, keep: &[&netlink::Interface]) -> Result<(), LoadError> {
     for pin in pins(directory)?.into_iter().filter(|pin| is_link(pin)) {
         if !keep.iter().any(|interface| link_pin(directory, &interface.name) == pin) {
@@ -377,7 +381,8 @@ fn remove(path: &Path) -> Result<(), LoadError> {
 /// maps. Undoes the [`host_setup`]. Returns the offloads that were on before, or `None` if nothing was pinned.
 ///
 /// # Errors
-/// [`LoadError::Directory`].
+/// Fails if a directory cannot be listed, or a BPF link or a pin cannot be removed. A failure to undo the host setup is
+/// only logged.
 pub fn unload(all: &Path) -> Result<Option<Vec<Restored>>, LoadError> {
     if !all.exists() {
         return Ok(None);

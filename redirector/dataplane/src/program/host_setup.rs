@@ -88,7 +88,7 @@ pub enum HostSetupError {
 /// Lets the kernel accept exactly these VIPs for backends on this node. `directory` has the pins.
 ///
 /// # Errors
-/// [`HostSetupError`].
+/// Fails if a sysctl cannot be changed or its former value recorded, or if netlink cannot list, add or remove a VIP.
 pub fn keep_local_vips(directory: &Path, vips: &BTreeSet<Prefix>) -> Result<(), HostSetupError> {
     if vips.is_empty() && !directory.join(PIN).exists() {
         return Ok(());
@@ -101,7 +101,7 @@ pub fn keep_local_vips(directory: &Path, vips: &BTreeSet<Prefix>) -> Result<(), 
 /// Lets the kernel accept the floating VIPs that this node holds, and no others. `all` are the configured ones.
 ///
 /// # Errors
-/// [`HostSetupError`].
+/// Fails if a sysctl cannot be changed or its former value recorded, or if netlink cannot list, add or remove a VIP.
 pub fn keep_floating_vips(
     directory: &Path,
     all: &BTreeSet<Prefix>,
@@ -118,7 +118,7 @@ pub fn keep_floating_vips(
 /// Keeps interfaces, by their indices, in the multicast groups of exactly these VIPs, also without an agent.
 ///
 /// # Errors
-/// [`HostSetupError`].
+/// Fails if the pinned record of the host setup cannot be used, or if a multicast group cannot be joined or left.
 pub fn keep_multicast_groups(directory: &Path, vips: &BTreeSet<(u32, Ipv6Addr)>) -> Result<(), HostSetupError> {
     if vips.is_empty() && !directory.join(PIN).exists() {
         return Ok(());
@@ -132,7 +132,7 @@ pub fn keep_multicast_groups(directory: &Path, vips: &BTreeSet<(u32, Ipv6Addr)>)
 /// `written`. Returns their fingerprint.
 ///
 /// # Errors
-/// [`HostSetupError`].
+/// Fails if the pinned record of the host setup cannot be used, or if the nftables table cannot be read or changed.
 pub fn keep_filter(directory: &Path, rules: &[Rule], written: Option<u64>) -> Result<Option<u64>, HostSetupError> {
     if rules.is_empty() {
         if directory.join(PIN).exists() {
@@ -166,7 +166,7 @@ fn remove_filter() -> Result<(), netlink::Error> {
 /// Adds the settings to `former` that [`add_backend_vips`] will change. Changes nothing on the host.
 ///
 /// # Errors
-/// [`HostSetupError`].
+/// Fails if this host's agent has added one of the VIPs, or if the host's addresses or sysctls cannot be read.
 pub fn note_backend_settings(vips: &BTreeSet<Prefix>, former: &mut FormerSettings) -> Result<(), HostSetupError> {
     let of_agent = present()?.into_iter().filter(is_ours).map(|entry| prefix_of(&entry)).find(|vip| vips.contains(vip));
     if let Some(vip) = of_agent {
@@ -181,7 +181,7 @@ pub fn note_backend_settings(vips: &BTreeSet<Prefix>, former: &mut FormerSetting
 /// Lets the kernel of a backend accept these VIPs, without answering ARP for them.
 ///
 /// # Errors
-/// [`HostSetupError`].
+/// Fails if a sysctl cannot be read or written, or if netlink cannot list, add or remove a VIP.
 pub fn add_backend_vips(vips: &BTreeSet<Prefix>) -> Result<(), HostSetupError> {
     for (setting, _) in unfit_settings(vips, &SETTINGS[..2])? {
         setting.write(setting.values[0])?;
@@ -192,7 +192,7 @@ pub fn add_backend_vips(vips: &BTreeSet<Prefix>) -> Result<(), HostSetupError> {
 /// Removes VIPs of a backend. Restores the settings if neither the `remaining` VIPs nor those of an agent need them.
 ///
 /// # Errors
-/// [`HostSetupError`].
+/// Fails if netlink cannot list or remove a VIP, or if a sysctl cannot be restored.
 pub fn remove_backend_vips(
     removed: &BTreeSet<Prefix>,
     remaining: &BTreeSet<Prefix>,

@@ -109,10 +109,11 @@ pub fn is_permitted() -> bool {
     has_capabilities(CapabilitySet::NET_ADMIN) && (may_load || has_capabilities(CapabilitySet::SYS_ADMIN))
 }
 
-/// Creates the directory of pins. Fails if another version's pins exist.
+/// Creates the directory of pins.
 ///
 /// # Errors
-/// [`LoadError::OtherVersion`], [`LoadError::Directory`].
+/// - [`LoadError::OtherVersion`] if another version's pins exist.
+/// - [`LoadError::Directory`] if the directory cannot be listed or created.
 pub fn prepare(pins: &Path) -> Result<PathBuf, LoadError> {
     let own = directory(pins);
     if pins.exists() {
@@ -166,7 +167,7 @@ fn sizes(config: &Config) -> Vec<(&'static str, u32)> {
 /// Loads the object for one interface. Uses the maps pinned in `directory`; creates and pins those that are missing.
 ///
 /// # Errors
-/// [`LoadError`].
+/// Fails if the kernel cannot create or pin a map, or if a pinned map cannot be reused.
 pub fn open(directory: &Path, config: &Config, interface: u32) -> Result<Ebpf, LoadError> {
     open_object(redirector_object::OBJECT, directory, config, interface)
 }
@@ -174,7 +175,7 @@ pub fn open(directory: &Path, config: &Config, interface: u32) -> Result<Ebpf, L
 /// Loads the object for one interface, for this XDP mode.
 ///
 /// # Errors
-/// [`LoadError`].
+/// Fails if the kernel cannot create or pin a map, or if a pinned map cannot be reused.
 pub fn open_in(mode: Mode, directory: &Path, config: &Config, interface: u32) -> Result<Ebpf, LoadError> {
     match mode {
         Mode::Native => open(directory, config, interface),
@@ -202,7 +203,7 @@ fn without_fragments(object: &[u8]) -> Vec<u8> {
 /// mode need different ones.
 ///
 /// # Errors
-/// [`LoadError::Directory`].
+/// [`LoadError::Directory`] if the pin exists and cannot be removed.
 pub fn remove_program_array(directory: &Path) -> Result<(), LoadError> {
     let path = directory.join("PROGRAMS");
     match fs::remove_file(&path) {
@@ -270,7 +271,7 @@ fn shrink_decap(loader: &mut EbpfLoader<'_>) {
 /// possible, and disappear with the loader.
 ///
 /// # Errors
-/// [`LoadError`].
+/// Fails if the kernel cannot create or pin a map, or if a pinned map cannot be reused.
 pub fn open_decap(directory: &Path) -> Result<Ebpf, LoadError> {
     let mut loader = loader();
     let of_a_node = [
@@ -299,7 +300,8 @@ pub fn open_decap(directory: &Path) -> Result<Ebpf, LoadError> {
 /// Loads a program of the object into the kernel.
 ///
 /// # Errors
-/// [`LoadError::Rejected`], [`LoadError::Program`].
+/// - [`LoadError::Rejected`] if the kernel rejects the program. The error has the end of the verifier's log.
+/// - [`LoadError::Program`] if the object has no such XDP program, or loading fails for another reason.
 pub fn program<'a>(ebpf: &'a mut Ebpf, name: &'static str) -> Result<&'a mut Xdp, LoadError> {
     let error = |source| LoadError::Program { program: name, source };
     let program = ebpf.program_mut(name).ok_or_else(|| error(ProgramError::NotLoaded))?;
@@ -343,7 +345,7 @@ pub const SHARED_PROGRAMS: [(u32, &str); place::COUNT] = [
 /// attached fast path of this version calls them from now on.
 ///
 /// # Errors
-/// [`LoadError::Program`].
+/// Fails if a program is missing, is rejected by the kernel, or cannot be put into the tail-call array.
 pub fn shared_programs(ebpf: &mut Ebpf) -> Result<(), LoadError> {
     for (index, name) in SHARED_PROGRAMS {
         let error = |source| LoadError::Program { program: name, source };
@@ -358,7 +360,7 @@ pub fn shared_programs(ebpf: &mut Ebpf) -> Result<(), LoadError> {
 /// Loads the fast path for the object's interface.
 ///
 /// # Errors
-/// [`LoadError::Program`].
+/// Fails if the object lacks the program, or the kernel rejects it.
 pub fn fast_path(ebpf: &mut Ebpf) -> Result<ProgramFd, LoadError> {
     file_descriptor(ebpf, "redirector")
 }
@@ -371,7 +373,7 @@ fn file_descriptor(ebpf: &mut Ebpf, name: &'static str) -> Result<ProgramFd, Loa
 /// Loads the data plane for a single interface with the number 0.
 ///
 /// # Errors
-/// [`LoadError`].
+/// Fails if a map cannot be created or reused, or if the kernel rejects a program.
 pub fn single(object: &[u8], directory: &Path, config: &Config) -> Result<Ebpf, LoadError> {
     shared_programs(&mut open_object(object, directory, config, EVERY_INTERFACE)?)?;
     let mut ebpf = open_object(object, directory, config, 0)?;
@@ -382,7 +384,7 @@ pub fn single(object: &[u8], directory: &Path, config: &Config) -> Result<Ebpf, 
 /// Lets the kernel verify all programs of a node. They get maps of their own for that time, and are not attached.
 ///
 /// # Errors
-/// [`LoadError`].
+/// Fails if the kernel rejects a map or a program, or if the temporary pins cannot be created or removed.
 pub fn verify(config: &Config) -> Result<(), LoadError> {
     /// Flow tables of the configured size could take as much memory as the running ones.
     const FLOWS: u32 = 1 << 12;
@@ -402,7 +404,7 @@ pub fn verify(config: &Config) -> Result<(), LoadError> {
 /// program.
 ///
 /// # Errors
-/// [`LoadError::Program`], [`LoadError::Timer`].
+/// Fails if the timer's program cannot be loaded or run, or if the kernel creates no timer.
 pub fn start_timer(ebpf: &mut Ebpf) -> Result<(), LoadError> {
     let program = program(ebpf, "redirector_timer")?;
     let frame = [0; 64];

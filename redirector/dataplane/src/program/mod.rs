@@ -1,4 +1,8 @@
 //! Loads the XDP programs, and attaches them to interfaces.
+//!
+//! Start with [`load`], which pins the maps, and [`attach`], which pins the BPF links. The pins keep the data plane
+//! forwarding without an agent. [`host_setup`] and [`offloads`] change settings of the host, which [`attach::unload`]
+//! restores.
 
 pub mod attach;
 pub(crate) mod error;

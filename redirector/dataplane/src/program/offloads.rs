@@ -100,6 +100,10 @@ pub(super) fn remember(directory: &Path, index: u32, offloads: Bits) -> Result<(
 }
 
 /// Switches off VLAN stripping of an interface until its program is detached.
+///
+/// # Errors
+/// Fails if the former setting cannot be recorded in its pinned map. If the driver keeps stripping tags, that is only
+/// logged.
 pub fn keep_vlan_tags(directory: &Path, interface: &str, index: u32) -> Result<(), MapError> {
     let stripping = active(interface) & VLAN_STRIPPING;
     if stripping == 0 {
