@@ -28,7 +28,7 @@ use crate::tables::{ForwardedBy, HeartbeatConfig, LocalNode, Tables};
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ForwardHeader {
-    /// Magic, version, kind, sender and zeros.
+    /// Magic, version, kind, sender, key id and zeros.
     pub start: u64,
     /// Cluster id and slot version.
     pub middle: u64,
@@ -76,9 +76,13 @@ pub struct UnverifiedForward {
 
 impl UnverifiedForward {
     /// Returns who forwarded the packet, if the tag matches the inner flow.
+    ///
+    /// # Errors
+    /// [`Reason::ForwardBadAuth`] if the tag does not match: the header is forged, or the sender uses another key.
     #[inline(always)]
     pub fn verify(&self, node: &LocalNode, keys: &HeartbeatConfig, hash: FlowHash) -> StageResult<ForwardedBy> {
         let id = (u64::from_le(self.header.start) >> 40) as u8;
+        // During a key rotation, the sender may use the other key. Its packets must not be dropped.
         let key = if id != 0 && id == keys.key_ids[1] { &keys.keys[1] } else { &keys.keys[0] };
         let expected = tag(node, key, &[self.header.start, self.header.middle, hash.position_bits()]);
         if u64::from_le(self.header.tag) == expected { Ok(self.forwarded_by) } else { Err(Reason::ForwardBadAuth) }
@@ -102,7 +106,8 @@ pub fn is_forwarded<F: Frame>(frame: &F, packet: &Packet, node: &LocalNode) -> b
 /// addresses of the outer frame.
 ///
 /// # Errors
-/// The header is malformed, of another version or cluster, or from an unknown node. The packet must be dropped.
+/// Fails if the header is malformed, of another version or cluster, or from an unknown node, or if the frame cannot be
+/// resized. The packet must be dropped.
 #[inline(always)]
 pub fn unwrap<F: Frame, T: Tables>(
     frame: &mut F,
@@ -131,6 +136,7 @@ pub fn unwrap<F: Frame, T: Tables>(
         return Err(Reason::ForwardUnknownNode);
     }
     let inner = at + core::mem::size_of::<ForwardHeader>();
+    // Only the version is needed, which IPv4 and IPv6 have in the same place.
     let first: Ipv4 = frame.read(inner).ok_or(Reason::ForwardMalformed)?;
     let v6 = match first.version_ihl >> 4 {
         4 => false,

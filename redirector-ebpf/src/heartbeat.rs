@@ -23,13 +23,13 @@
 //! | 72..80 | digest of its pools' tables |
 //! | 80 | its health score, 0 to 100 |
 //! | 81 | its load in per cent, 0 to 100 |
-//! | 82 | its shed level, 0 to 3; plus 128 if it asks for a [relay](crate::pipeline::relay) |
+//! | 82 | its shed level, 0 to 3; plus 128 if it asks for [headless forwarding](crate::pipeline::relay) |
 //! | 83 | 0 |
 //! | 84..88 | age of its agent's last update, in milliseconds |
 //! | 88..120 | nodes that the sender sees alive, one bit for each id, lowest id first |
 //! | 120..128 | SipHash-2-4 of bytes 0..120 under the key |
 //!
-//! A request answers the request whose nonce it contains, as a reply does.
+//! A request acknowledges the request whose nonce it contains, as a reply does.
 //!
 //! Heartbeats between a node and the far end of a path have the same format and a key of their own. The far end has no
 //! id: bytes 4 and 5 hold 0 for it. Bytes 48..56 always hold the time. Bytes 56..60 hold the number of the path
@@ -82,7 +82,8 @@ impl Heartbeat {
     /// Checks that the heartbeat is complete, authentic and sent to this node.
     ///
     /// # Errors
-    /// The reason to drop it.
+    /// Fails if the heartbeat is for another version, cluster or node, has an unknown key or a wrong tag, or has a
+    /// field out of range. It must be dropped.
     #[inline(always)]
     pub fn check(&self, config: &HeartbeatConfig, cluster: u32, me: u8) -> StageResult<()> {
         if self.version() != VERSION {
@@ -119,7 +120,8 @@ impl Heartbeat {
     /// Checks that the heartbeat is complete, authentic and of this kind, between a node and the far end of a path.
     ///
     /// # Errors
-    /// The reason to drop it.
+    /// Fails if the heartbeat is of another version, cluster or kind, has an unknown key or a wrong tag, or is
+    /// malformed. It must be dropped.
     #[inline(always)]
     pub fn check_path(&self, key: &[u64; 2], key_id: u8, cluster: u32, kind: HeartbeatKind) -> StageResult<()> {
         if self.version() != VERSION {
@@ -217,7 +219,7 @@ impl Heartbeat {
         self.words[4]
     }
 
-    /// Nonce of the receiver's last request, which this request answers too. Only in requests. 0: none.
+    /// Nonce of the receiver's last request, which this request acknowledges too. Only in requests. 0: none.
     #[inline(always)]
     pub fn answered_nonce(&self) -> u64 {
         self.words[6]
@@ -277,7 +279,7 @@ impl Heartbeat {
         self.words[6] = now;
     }
 
-    /// Lets a request answer the receiver's request with this nonce.
+    /// Lets a request acknowledge the receiver's request with this nonce.
     #[inline(always)]
     pub fn set_answered_nonce(&mut self, nonce: u64) {
         self.words[6] = nonce;

@@ -39,7 +39,7 @@ pub fn is_silent(tx: &PathMonitorTx, rx: &PathMonitorRx, now: u64) -> bool {
         && now.saturating_sub(last) >= reply_timeout_ns
 }
 
-/// Updates the alive word of a path. Suspects the path if its path monitor is silent and `can_suspect` is set.
+/// Updates the alive word of a path. Suspects the path if its path monitor has timed out and `can_suspect` is set.
 #[inline(always)]
 pub fn update_alive_bit<T: PathLivenessTables>(tables: &T, position: u32, now: u64, can_suspect: bool) -> Option<()> {
     let TrackedPath { path, monitor, has_no_carrier, alive_epoch } =

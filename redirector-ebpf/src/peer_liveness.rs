@@ -1,24 +1,24 @@
 //! Decides which peers are alive. The kernel timer runs these functions on the requests sent and the heartbeats
 //! received.
 //!
-//! A peer is *silent* on a link if a configured number of requests in a row got no answer in time. An answer is a reply,
-//! or the peer's next request. The peer becomes suspect in two cases:
-//! - It is silent on all its links.
+//! A peer is *unreachable* on a link if a configured number of requests in a row got no response in time. A response is
+//! a reply, or the peer's next request. The peer becomes suspect in two cases:
+//! - It is unreachable on all its links.
 //! - Its incarnation has changed, since it has then lost its flows.
 //!
 //! Detection is paused in three cases:
 //! - The round is late, since replies may still wait in the receive queue. The pause is twice as long as the stall, and
 //!   at most one interval.
 //! - This node's agent sends no requests.
-//! - Most peers become silent at once. The fault is then probably local, so detection waits for one timeout.
+//! - Most peers become unreachable at once. The fault is then probably local, so detection waits for one timeout.
 //!
 //! Peers whose interfaces have no carrier do not count for the last case. They become suspect at once.
 //!
-//! Without an agent, silence alone proves nothing: the peer's agent may have stopped too. A silent peer then becomes
-//! suspect if all peers that are not silent suspect it.
+//! Without an agent, a timeout alone proves nothing: the peer's agent may have stopped too. An unreachable peer then
+//! becomes suspect if all reachable peers suspect it.
 //!
-//! Packets to a peer leave through its preferred interface. If the peer is silent there, they leave through another one
-//! on which it replies.
+//! Packets to a peer leave through its preferred interface. If the peer is unreachable there, they leave through
+//! another one on which it replies.
 //!
 //! A suspect peer stays suspect until the agent writes a new alive epoch. The agent does so when the peer has the flows
 //! of its slots.
@@ -46,7 +46,8 @@ const AGENT_RESTART_TIME: u64 = 2_000_000_000;
 /// A peer gets relayed packets only while its agent's last update is younger than this, milliseconds.
 const RELAY_AGENT_AGE_MS: u32 = 500;
 
-/// Time for the last relayed flows to end their handshakes and to be copied, nanoseconds. It is the default of `tcp_syn`.
+/// Time for the last flows of headless forwarding to end their handshakes and to be copied, nanoseconds. It is the
+/// default of `tcp_syn`.
 pub const AFTER_RELAY: u64 = 60_000_000_000;
 
 /// The tables that the check reads and writes.
@@ -77,9 +78,9 @@ pub fn shed_level(node: &LocalNode, status: &LocalStatus, now: u64) -> u8 {
     if is_agent_stopped && node.shed_level > node.min_shed_level { node.min_shed_level } else { node.shed_level }
 }
 
-/// Whether enough requests on a link are without an answer, and the timeout has passed.
+/// Whether enough requests on a link have no response, and the timeout has passed.
 ///
-/// It counts from the last answer, since the peer's next one is due an interval later. It also counts from the first
+/// It counts from the last response, since the peer's next one is due an interval later. It also counts from the first
 /// unanswered request, since this node may have paused before.
 #[inline(always)]
 pub fn is_silent(config: &HeartbeatConfig, tx: &LinkTx, rx: &LinkRx, now: u64) -> bool {
@@ -175,7 +176,7 @@ pub fn check_peer<W: PeerLivenessTables>(tables: &W, index: u32) -> Option<()> {
     Some(())
 }
 
-/// Records whether a peer asks for a relay, and whether it could serve relayed packets.
+/// Records whether a peer asks for headless forwarding, and whether it could serve the forwarded packets.
 #[inline(always)]
 fn collect_relay_request<W: PeerLivenessTables>(tables: &W, node: u8) -> Option<()> {
     let (config, timer) = (tables.heartbeat_config()?, tables.timer_state()?);
@@ -188,13 +189,14 @@ fn collect_relay_request<W: PeerLivenessTables>(tables: &W, node: u8) -> Option<
     Some(())
 }
 
-/// Decides whether this node [relays](crate::pipeline::relay), after all peers have been checked.
+/// Decides whether this node uses [headless forwarding](crate::pipeline::relay), after all peers have been checked.
 ///
-/// A relay begins without an agent. It lasts while a peer asks for it, since a new agent lacks the relayed flows. It
-/// begins only after all peers have noticed that the agent is gone, so two nodes never relay to each other.
+/// Headless forwarding begins without an agent. It lasts while a peer asks for it, since a new agent lacks the
+/// forwarded flows. It begins only after all peers have noticed that the agent is gone, so two nodes never forward to
+/// each other.
 ///
-/// Relayed flows may be missing for [`AFTER_RELAY`] more. That time starts again while an agent is missing, since only
-/// agents copy flows.
+/// Forwarded flows may be missing for [`AFTER_RELAY`] more. That time starts again while an agent is missing, since
+/// only agents copy flows.
 #[inline(always)]
 pub fn update_relay<W: PeerLivenessTables>(tables: &W) -> Option<()> {
     let (config, timer, status) = (tables.heartbeat_config()?, tables.timer_state()?, tables.local_status()?);
@@ -216,7 +218,7 @@ fn is_overdue(config: &HeartbeatConfig, last: &SharedU64, now: u64) -> bool {
     now.saturating_sub(last.load()) > u64::from(config.multiplier) * config.interval
 }
 
-/// Adds a peer and the nodes that it sees alive to [`TimerState::alive_for_peers`], unless the peer is silent.
+/// Adds a peer and the nodes that it sees alive to [`TimerState::alive_for_peers`], unless the peer is unreachable.
 #[inline(always)]
 fn collect_view_of<W: PeerLivenessTables>(tables: &W, tracked: &TrackedPeerCell, node: u8) -> Option<()> {
     let (config, timer) = (tables.heartbeat_config()?, tables.timer_state()?);
@@ -302,7 +304,7 @@ pub fn decide_round<W: PeerLivenessTables>(tables: &W, can_suspect: bool) -> Opt
     Some(())
 }
 
-/// Updates a peer's alive bit. Suspects the peer if it is newly silent and detection is not paused.
+/// Updates a peer's alive bit. Suspects the peer if it is newly unreachable and detection is not paused.
 #[inline(always)]
 pub fn update_alive_bit<W: PeerLivenessTables>(tables: &W, index: u32) -> Option<()> {
     let timer = tables.timer_state()?;

@@ -151,7 +151,7 @@ pub(crate) static CLOSED_SERVICES: HashMap<ClosedService, u8, { 1 << 17 }, NO_PR
 #[btf_map]
 pub(crate) static ROUTE_CACHE: PerCpuArray<CachedRoute, { 1 << ROUTE_CACHE_BITS }> = PerCpuArray::new();
 
-/// Diversions, by service. Written by the agent.
+/// Pool overrides, by service. Written by the agent.
 #[btf_map]
 pub(crate) static DIVERSIONS: Array<Diversion, 1> = Array::new();
 

@@ -48,7 +48,7 @@ fn find_pool(ctx: &XdpContext) -> u32 {
     canary::find_pool(&MapTables::new(ctx), context).into()
 }
 
-/// Finds the node for a detour of the current packet. Not inlined, since it needs stack.
+/// Finds the node to which the current packet is rerouted. Not inlined, since it needs stack.
 #[inline(never)]
 fn find_detour(ctx: &XdpContext) -> u32 {
     let Some(context) = maps::PACKET_CONTEXT.get_ptr(0) else { return 0 };
@@ -56,7 +56,7 @@ fn find_detour(ctx: &XdpContext) -> u32 {
     detour::find_detour(&MapTables::new(ctx), unsafe { &*context }).into()
 }
 
-/// Finds the node to which a relay forwards the current packet. Not inlined, since it needs stack.
+/// Finds the node to which a headless node forwards the current packet. Not inlined, since it needs stack.
 #[inline(never)]
 fn find_relay_target(ctx: &XdpContext) -> u32 {
     let Some(context) = maps::PACKET_CONTEXT.get_ptr(0) else { return 0 };

@@ -156,7 +156,8 @@ fn round(now: u64) -> Option<()> {
     Some(())
 }
 
-/// Lowers the shed level if the agent has stopped, and begins or ends a relay and the silence of a drill.
+/// Lowers the shed level if the agent has stopped, and begins or ends headless forwarding and a drill's simulated
+/// outage.
 #[inline(always)]
 fn update_local_node(now: u64) -> Option<()> {
     let node = maps::LOCAL_NODE.get_ptr_mut(0)?;

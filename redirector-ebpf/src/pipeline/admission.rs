@@ -73,7 +73,9 @@ pub fn is_client_allowed<T: Tables>(tables: &T, context: &PacketContext) -> bool
 /// Checks whether a new flow is admitted, and counts it against the rate limits.
 ///
 /// # Errors
-/// [`DenyReason::Level`], [`DenyReason::NewFlows`], [`DenyReason::Source`].
+/// - [`DenyReason::Level`] if the flow's priority is being shed.
+/// - [`DenyReason::Source`] if its source exceeds the rate limit per source.
+/// - [`DenyReason::NewFlows`] if all new flows together exceed the node's rate limit.
 #[inline(always)]
 pub fn new_flow<T: Tables>(tables: &T, node: &LocalNode, service: &Service, packet: &Packet) -> Result<(), DenyReason> {
     if is_shed(class(service, packet), node.shed_level) {
@@ -92,7 +94,7 @@ pub fn new_flow<T: Tables>(tables: &T, node: &LocalNode, service: &Service, pack
 /// Checks a packet of an existing flow. Denies only the lowest priority at the highest shed level.
 ///
 /// # Errors
-/// [`DenyReason::Established`].
+/// [`DenyReason::Established`] if the packet is shed.
 #[inline(always)]
 pub fn any(node: &LocalNode, service: &Service, packet: &Packet) -> Result<(), DenyReason> {
     if node.shed_level >= LEVEL_MAX && class(service, packet) >= class::LOW {

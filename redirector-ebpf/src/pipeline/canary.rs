@@ -1,4 +1,4 @@
-//! Canaries: some new flows of a diverted service go to another pool.
+//! Canaries: some new flows of a service with a pool override go to another pool.
 //!
 //! The hash that selects the Maglev entry also selects the side, by bits of its own. So all nodes agree, a client that
 //! sticks to a backend sticks to a side, and a greater share keeps the flows of a smaller one.

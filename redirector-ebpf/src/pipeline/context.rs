@@ -13,7 +13,7 @@ use crate::verifier::store_volatile;
 pub struct PacketContext {
     /// The parsed packet.
     pub packet: Packet,
-    /// The hash of its flow. For later fragments: that of all fragments.
+    /// The hash of its flow. Later fragments have no ports, so they get the hash that all fragments share.
     pub hash: FlowHash,
     /// Its sender, if it had a forward header or a mark. See [`PacketContext::forwarded_by`].
     pub forwarded_by: ForwardedBy,
@@ -23,7 +23,7 @@ pub struct PacketContext {
     pub service: Option<Service>,
     /// Its slot, if an owner was needed.
     pub slot: u32,
-    /// Version of the slot.
+    /// Version of the slot, which goes into the forward header.
     pub version: u64,
     /// The node that serves it; 0: no owner was needed.
     pub owner: u8,
@@ -43,7 +43,7 @@ pub struct PacketContext {
     pub redispatched_from: u16,
     /// Why it was denied: the [`DenyReason`] plus 1; 0: not denied.
     pub deny_reason: u8,
-    /// The result.
+    /// What happens to the packet, and why.
     pub verdict: Verdict,
     /// The heartbeat in the packet, or the reply to it.
     pub heartbeat: Heartbeat,
@@ -55,7 +55,8 @@ pub struct PacketContext {
     pub summation: Summation,
 }
 
-/// The state of a sum over a packet. It is in a map, so that the verifier takes all rounds for the same.
+/// The state of a checksum over a packet. It is in a map, whose values the verifier does not track. So all iterations
+/// of the loop look the same to the verifier.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Summation {
     pub(super) at: u32,
@@ -88,7 +89,7 @@ impl PacketContext {
     /// Resets the fields for the next packet. Fields that are always written before they are read keep their value.
     #[inline(always)]
     pub(super) fn reset(&mut self) {
-        // Not volatile, which would also write the unused bytes behind the variants' numbers.
+        // Not volatile: a volatile store would also write the unused payload bytes of each `None`.
         self.unverified = None;
         self.service = None;
         store_volatile(&mut self.is_new_flow, false);

@@ -96,7 +96,7 @@ pub(super) fn select_path<T: Subprograms>(
     Ok(Destination::Backend)
 }
 
-/// Answers as a host without the service would. Fragments and ICMP errors get no reply.
+/// Responds as a host without the service would. Fragments and ICMP errors get no reply.
 #[inline(always)]
 fn reject(packet: &Packet) -> StageResult<Destination> {
     if !matches!(packet.kind, PacketKind::Unfragmented) {

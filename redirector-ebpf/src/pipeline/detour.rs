@@ -1,10 +1,11 @@
-//! Detour, after the choice of a path. A node that cannot reach a backend forwards its packets to another node.
+//! Rerouting, after the choice of a path. A node that cannot reach a backend forwards its packets to another node.
 //!
-//! The cluster takes a backend out only if a majority cannot reach it. Until then, the fault may be this node's own.
+//! The cluster takes a backend out only if a majority of the nodes cannot reach it. Until then, the fault may be this
+//! node's own.
 //! The same holds for a backend that this node has paused.
 //! The packet goes to another owner of its slot, which has a copy of the flow. It is final, so it cannot circle.
 //!
-//! A final packet takes a detour in one case: the slot's previous owner has just recorded its flow. The packet returns to
+//! A final packet is rerouted in one case: the slot's previous owner has just recorded its flow. The packet returns to
 //! the owner that asked. That cannot circle either, since a node records a flow once. A node that pauses has an old slot
 //! table, so it cannot know whether it is the previous owner. It assumes so.
 
@@ -13,7 +14,7 @@ use crate::abi::RANKS;
 use crate::tables::path::alive;
 use crate::tables::{AliveNodes, BackendState, Slot, Tables};
 
-/// Returns the node for the detour of a packet whose path is chosen. 0: the packet takes that path.
+/// Returns the node to which a packet is rerouted after its path is chosen. 0: the packet takes that path.
 #[inline(always)]
 pub fn find_detour<T: Tables>(tables: &T, context: &PacketContext) -> u8 {
     find(tables, context).unwrap_or(0)

@@ -1,8 +1,8 @@
 //! Drills: the node acts as if it were dead, until a deadline that the timer enforces.
 //!
-//! It drops what it would answer or serve: heartbeats of nodes, BFD, ARP and neighbour discovery for VIPs, packets to
-//! VIPs, and replies to translate. All other packets reach the kernel, so the operator's session lives, and so do the
-//! checks of backends.
+//! It drops what it would respond to or serve: heartbeats of nodes, BFD, ARP and neighbour discovery for VIPs, packets
+//! to VIPs, and replies to translate. All other packets reach the kernel, so the operator's session lives, and so do
+//! the checks of backends.
 
 use crate::packet::headers::Udp;
 use crate::packet::{Frame, Packet, protocol};
@@ -12,7 +12,7 @@ use crate::tables::Tables;
 /// The ports of BFD over one hop (RFC 5881), and over several (RFC 5883).
 const BFD_PORTS: [u16; 2] = [3784, 4784];
 
-/// Whether this node is silent.
+/// Whether a drill makes this node unreachable.
 #[inline(always)]
 pub fn is_silent<T: Tables>(tables: &T) -> bool {
     tables.node().is_some_and(|node| node.is_silent != 0)

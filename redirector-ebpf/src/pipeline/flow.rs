@@ -47,7 +47,7 @@ impl FlowLocation<'_> {
 /// Returns the location for the flow with this hash: the bucket that has its tag, or else the one for a new entry.
 ///
 /// # Errors
-/// [`Reason::TablesMissing`].
+/// [`Reason::TablesMissing`] if the flow table lacks one of the flow's buckets.
 #[inline(always)]
 pub fn locate<'a, T: Tables>(tables: &'a T, packet: &Packet, hash: FlowHash) -> StageResult<FlowLocation<'a>> {
     let mask = tables.bucket_mask(packet.v6);
@@ -227,7 +227,7 @@ fn update_entry<T: Tables>(
 /// Returns the entry after this packet. If the bucket `is_crowded`, an unassured entry stays unassured.
 #[inline(always)]
 fn next_entry(entry: FlowEntry, packet: &Packet, now: Timestamp, is_crowded: bool) -> FlowEntry {
-    // A SYN may be forged, and says nothing about the flow. It must not hide how long the flow has been silent.
+    // A SYN may be forged, and says nothing about the flow. It must not hide how long the flow has been idle.
     if packet.is_syn() || matches!(packet.kind, PacketKind::Error | PacketKind::LaterFragment) {
         return entry;
     }

@@ -1,7 +1,7 @@
 //! Heartbeats between nodes. XDP itself replies to requests, so a node does not look down if its agent stalls
 //! or stops. The reply contains the age of the agent's last update.
 //!
-//! A request also answers the peer's last request. So if both nodes send requests, most need no reply.
+//! A request also acknowledges the peer's last request. So if both nodes send requests, most need no reply.
 //!
 //! Each heartbeat is accepted once. Requests have a number that only grows within an incarnation. Replies must have the
 //! nonce of a recent request and this host's boot id. A peer's new incarnation is learnt from replies only, since they
@@ -136,8 +136,8 @@ fn try_process<T: Tables>(tables: &T, heartbeat: &mut Heartbeat) -> Result<Reaso
         if age < REMEMBERED as u64 && (rx.last_reply.fetch_max(last_request - age) || age == 0) {
             slot(&rx.times, last_request - age).store(now);
         }
-        // If no heartbeat was lost in either direction, the peer needs no reply: this node's next request answers it. That
-        // one may be late or never come, so only one request waits for it.
+        // If no heartbeat was lost in either direction, the peer needs no reply: this node's next request acknowledges
+        // it. That one may be late or never come, so only one request waits for it.
         if age == 0 && is_next && rx.deferred.load() != last_request && !measures_round_trip(heartbeat.sequence()) {
             rx.deferred.store(last_request);
             return Ok(Reason::HeartbeatAccepted);

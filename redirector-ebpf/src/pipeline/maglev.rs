@@ -13,7 +13,7 @@ pub struct MaglevLookup {
     pub maglev_entry: MaglevEntry,
     /// [`Pool::migrating_until`].
     pub migrating_until: u64,
-    /// Whether the slot's owner must decide: the service is stateful or diverted, or the entry is migrating.
+    /// Whether the slot's owner must decide: the service is stateful or has a pool override, or the entry is migrating.
     pub needs_owner: bool,
 }
 
@@ -32,11 +32,11 @@ pub fn entry_hash(service: &Service, key: &HashKey, tuple: &Tuple, v6: bool, has
     if service.hash_by == hash_by::FLOW { hash } else { FlowHash::of_parts(key, tuple, v6, service.hash_by) }
 }
 
-/// As [`find`], in the pool for new flows: the service's or its canary's. The previous backend of a diverted service is
-/// that of its home pool.
+/// As [`find`], in the pool for new flows: the service's or its canary's. With a pool override, the previous backend is
+/// that of the previous pool.
 ///
 /// # Errors
-/// [`Reason::TablesMissing`].
+/// [`Reason::TablesMissing`] if `pool` or its table is missing. A missing previous pool is ignored.
 #[inline(always)]
 pub fn find_with_home<T: Tables>(
     tables: &T,

@@ -4,23 +4,23 @@
 //! | state of the backend | SYN | other TCP packet | UDP and others: tracked | not tracked |
 //! |---|---|---|---|---|
 //! | active | stays | stays | stays | stays |
-//! | draining, removed | moves after 3 s of silence | stays | stays | stays |
-//! | down, unwell | moves after 3 s of silence | stays | stays | moves |
+//! | draining, removed | moves if idle for 3 s | stays | stays | stays |
+//! | down, unhealthy | moves if idle for 3 s | stays | stays | moves |
 //! | down, refusing; closed, paused | moves | stays | moves | moves |
-//! | down, silent; fenced | moves | reset | moves | moves |
+//! | down, unreachable; fenced | moves | reset | moves | moves |
 //! | down, rehashed | moves | moves | moves | moves |
 //!
 //! A flow may move to a backend that is closed, paused or fenced too. Then its client is rejected.
 //!
 //! "Not tracked" is about flows that may be older than the pool's last change. Later unknown flows are new.
 //!
-//! For a [diverted](crate::tables::Diversion) service, active backends of other pools count as draining. Backends that
-//! are closed for it count as refusing.
+//! For a service with a [pool override](crate::tables::Diversion), active backends of other pools count as draining.
+//! Backends that are closed for it count as refusing.
 
 use crate::packet::{Packet, PacketKind, protocol};
 use crate::tables::BackendState;
 
-/// A flow must be silent for this many seconds before a SYN may move it. So a forged SYN cannot break a connection in
+/// A flow must be idle for this many seconds before a SYN may move it. So a forged SYN cannot break a connection in
 /// use.
 pub const SILENCE_S: u64 = 3;
 
@@ -103,7 +103,7 @@ mod tests {
         BackendState::Rehashed,
     ];
 
-    /// Each line: the packet, how long a tracked flow was silent, and what happens in each state.
+    /// Each line: the packet, how long a tracked flow was idle, and what happens in each state.
     const TABLE: [(PacketOf, Option<u64>, [OldFlow; 6]); 12] = [
         (PacketOf::Syn, None, [Stays, Moves, Moves, Moves, Moves, Moves]),
         (PacketOf::Syn, Some(2), [Stays, Stays, Stays, Moves, Moves, Moves]),

@@ -9,7 +9,8 @@ use crate::tables::liveness::{REMEMBERED, slot};
 /// Processes a reply.
 ///
 /// # Errors
-/// The reason to drop the reply.
+/// Fails if the reply is for another node or an unknown path monitor, fails [`Heartbeat::check_path`], or is replayed
+/// or too old. Also fails if a configuration map is missing.
 #[inline(always)]
 pub fn receive<T: Tables>(tables: &T, heartbeat: &Heartbeat) -> StageResult<Reason> {
     let node = tables.node().ok_or(Reason::TablesMissing)?;

@@ -1,7 +1,8 @@
-//! Relay: a node without an agent lets its peers choose backends.
+//! Headless forwarding: a *headless* node, which has no agent, lets its peers choose backends.
 //!
-//! Its tables are frozen, so it would keep using a backend that has failed. Its peers ask for a relay in their
-//! heartbeats when that happens. Until then the node serves as usual, and an agent's restart changes no packet's way.
+//! Its tables are frozen, so it would keep using a backend that has failed. Its peers ask for headless forwarding in
+//! their heartbeats when that happens. Until then the node serves as usual, and an agent's restart changes no packet's
+//! way.
 //!
 //! | the packet | goes to |
 //! |---|---|
@@ -10,10 +11,11 @@
 //! | comes from another node | another owner, as final |
 //! | is final | the backend of its flow entry; without one, back to its sender |
 //!
-//! A packet cannot circle, since [only one node relays](crate::peer_liveness::update_relay).
+//! A packet cannot circle, since [only one node forwards this way](crate::peer_liveness::update_relay).
 //!
-//! When a relay ends, the node lacks the newest relayed flows: their copies are on the way, or their handshakes have not
-//! ended. So for a while, the owner forwards packets of unknown TCP connections as the relay did, but always as final.
+//! When headless forwarding ends, the node lacks the newest forwarded flows: their copies are on the way, or their
+//! handshakes have not ended. So for a while, the owner forwards packets of unknown TCP connections as it did while
+//! headless, but always as final.
 
 use super::context::PacketContext;
 use super::detour::other_owner;
@@ -21,10 +23,11 @@ use super::{flow, owner};
 use crate::packet::protocol;
 use crate::tables::{LocalNode, Tables};
 
-/// Bit beside the id of a relay's target: the packet came from another node, so it leaves as final.
+/// Bit beside the id of the target node: the packet came from another node, so it leaves as final.
 pub const FINAL: u32 = 1 << 8;
 
-/// Returns the node to which a relay forwards a packet, with [`FINAL`]. 0: the relay decides about the packet itself.
+/// Returns the node to which a headless node forwards a packet, with [`FINAL`]. 0: this node decides about the packet
+/// itself.
 #[inline(always)]
 pub fn find_relay_target<T: Tables>(tables: &T, context: &PacketContext) -> u32 {
     find(tables, context).unwrap_or(0)
@@ -49,8 +52,8 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u32> {
     alive.is_alive(to).then_some(u32::from(to) | flags)
 }
 
-/// Returns the node that may have got a connection from this node's relay. The packet's flow is unknown here. Only TCP
-/// needs this: each unknown flow of another protocol is chosen as the peer chose it.
+/// Returns the node that may have got a connection from this node while it was headless. The packet's flow is unknown
+/// here. Only TCP needs this: each unknown flow of another protocol is chosen as the peer chose it.
 #[inline(always)]
 pub(super) fn find_former_target<T: Tables>(tables: &T, node: &LocalNode, context: &PacketContext) -> Option<u8> {
     if node.has_relayed == 0 || context.packet.tuple.protocol != protocol::TCP || context.packet.is_syn() {

@@ -66,8 +66,9 @@ impl Reply {
 /// Turns the packet into its reply.
 ///
 /// # Errors
-/// [`Reason::ReplyLimit`], [`Reason::MtuExceeded`] or [`Reason::TtlExceeded`] if the rate limit is reached, and
-/// [`Reason::NoServiceDrop`] for packets that must not get a reply.
+/// - [`Reason::ReplyLimit`], [`Reason::MtuExceeded`] or [`Reason::TtlExceeded`] if the rate limit is reached.
+/// - [`Reason::NoServiceDrop`] if the packet must not get a reply.
+/// - Another reason if the reply cannot be addressed or written into the frame.
 #[inline(always)]
 pub fn send<F: Frame, T: Tables>(
     frame: &mut F,

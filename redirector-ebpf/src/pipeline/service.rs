@@ -18,7 +18,7 @@ fn key(vip: &Vip, packet: &Packet) -> ServiceKey {
 /// agent and its operators must reach it.
 ///
 /// # Errors
-/// [`Reason::NotVip`].
+/// [`Reason::NotVip`] if no VIP covers the destination, or if it is an address of this node.
 #[inline(always)]
 pub fn find_vip<T: Tables>(tables: &T, packet: &Packet) -> StageResult<Vip> {
     match tables.vip(&packet.tuple.dst, packet.v6) {

@@ -276,7 +276,7 @@ fn unless_paused<T: Subprograms>(
     Ok(destination)
 }
 
-/// Admits a packet, and [relays](super::relay) it to another node.
+/// Admits a packet, and sends it to another node by [headless forwarding](super::relay).
 #[inline(always)]
 fn relay_packet<T: Subprograms>(
     tables: &T,

@@ -42,7 +42,7 @@ pub struct HeartbeatConfig {
     pub reply_timeout_ns: u64,
     /// Drawn again when the maps are created. It changes when this node has lost its flows.
     pub incarnation: u32,
-    /// Missed replies on a link until the peer is silent there.
+    /// Missed replies on a link until the peer is unreachable there.
     pub multiplier: u32,
     /// Ids of the keys; 0: no key.
     pub key_ids: [u8; 2],
@@ -75,7 +75,7 @@ pub struct LocalStatus {
 }
 
 impl LocalStatus {
-    /// Whether a drill keeps the node silent at this time.
+    /// Whether a drill keeps the node unreachable at this time.
     #[inline(always)]
     pub fn is_silent(&self, now: u64) -> bool {
         now < self.silent_until.load()
@@ -93,7 +93,7 @@ pub struct NodeStatus {
     pub load: u8,
     /// Shed level, 0 to 3.
     pub shed: u8,
-    /// Whether peers without an agent must [relay](crate::pipeline::relay) their packets.
+    /// Whether peers without an agent must use [headless forwarding](crate::pipeline::relay).
     pub asks_for_relay: bool,
     /// Milliseconds since the agent's last update.
     pub agent_age: u32,
@@ -183,7 +183,7 @@ pub struct LinkRx {
     pub incarnation: SharedU64,
     /// Number of the peer's last request.
     pub last_peer_request: SharedU64,
-    /// Number of this node's last request with an answer.
+    /// Number of this node's last request with a response.
     pub last_reply: SharedU64,
     /// Time of the peer's last heartbeat.
     pub at: SharedU64,
@@ -197,7 +197,7 @@ pub struct LinkRx {
     pub slots: SharedU64,
     /// Digest of its pools' tables.
     pub pools: SharedU64,
-    /// Nonce of the peer's last request. This node's next request answers it.
+    /// Nonce of the peer's last request. This node's next request acknowledges it.
     pub peer_nonce: SharedU64,
     /// Number of this node's last request when a request of the peer got no reply. The next one gets a reply, unless
     /// this node has sent a request in between.
@@ -206,14 +206,14 @@ pub struct LinkRx {
     pub round_trip: SharedU64,
     /// Nodes that the peer sees alive, as [`super::AliveNodes`].
     pub view: [SharedU64; 4],
-    /// Times of the last answers, by number modulo [`REMEMBERED`].
+    /// Times of the last responses, by number modulo [`REMEMBERED`].
     pub times: [SharedU64; REMEMBERED],
 }
 
-/// Returns when the timeout for a peer's next answer has started, in nanoseconds; 0 if the peer has never answered.
+/// Returns when the timeout for a peer's next response has started, in nanoseconds; 0 if the peer has never responded.
 ///
-/// That is the time of the last answer, but at most one interval after the answered request. A later answer may have
-/// been held back, and must not hide the peer's death.
+/// That is the time of the last response, but at most one interval after the request that it belongs to. A later
+/// response may have been held back, and must not hide the peer's death.
 #[inline(always)]
 pub fn answered_at(interval: u64, tx: &LinkTx, rx: &LinkRx) -> u64 {
     let number = rx.last_reply.load();
@@ -293,7 +293,7 @@ pub struct TimerState {
     pub last: SharedU64,
     /// Detection is paused until this time.
     pub hold_until: SharedU64,
-    /// Since when most peers are silent; 0: they are not.
+    /// Since when most peers are unreachable; 0: they are not.
     pub most_silent_since: SharedU64,
     /// Number of rounds.
     pub rounds: SharedU64,
@@ -301,13 +301,13 @@ pub struct TimerState {
     pub late: SharedU64,
     /// Longest time between two rounds, nanoseconds.
     pub gap_max: SharedU64,
-    /// Rounds with paused detection, since this node's agent sent no requests or most peers were silent.
+    /// Rounds with paused detection, since this node's agent sent no requests or most peers were unreachable.
     pub frozen: SharedU64,
     /// This round: number of alive peers.
     pub alive: SharedU64,
-    /// This round: number of alive peers that are silent.
+    /// This round: number of alive peers that are unreachable.
     pub silent: SharedU64,
-    /// This round: 1 if silent peers are suspected; 0: detection is paused.
+    /// This round: 1 if unreachable peers are suspected; 0: detection is paused.
     pub verdict: SharedU64,
     /// This round: the time.
     pub now: SharedU64,
@@ -321,7 +321,7 @@ pub struct TimerState {
     pub milliseconds: SharedU64,
     /// State of the links of the peer that is being checked. The bits are private to [`crate::peer_liveness`].
     pub links: SharedU64,
-    /// This round: peers that have become silent.
+    /// This round: peers that have become unreachable.
     pub newly_silent: [SharedU64; 4],
     /// This round: 1 if this node's agent sends no requests.
     pub is_agent_stalled: SharedU64,
@@ -329,13 +329,13 @@ pub struct TimerState {
     pub alive_for_peers: [SharedU64; 4],
     /// This round: peers that stay alive.
     pub next_alive: [SharedU64; 4],
-    /// This round: 1 if an alive peer asks for a relay.
+    /// This round: 1 if an alive peer asks for headless forwarding.
     pub is_relay_asked: SharedU64,
-    /// This round: 1 if an alive peer is silent or has no agent.
+    /// This round: 1 if an alive peer is unreachable or has no agent.
     pub is_agent_missing: SharedU64,
-    /// 1 while this node [relays](crate::pipeline::relay).
+    /// 1 while this node uses [headless forwarding](crate::pipeline::relay).
     pub is_relay: SharedU64,
-    /// Until this time, a peer may have relayed flows that this node lacks.
+    /// Until this time, a peer may have flows from headless forwarding that this node lacks.
     pub relayed_until: SharedU64,
 }
 
@@ -349,7 +349,7 @@ impl TimerState {
         self.seconds.store(seconds);
     }
 
-    /// Whether a peer may have relayed flows that this node lacks.
+    /// Whether a peer may have flows from headless forwarding that this node lacks.
     #[inline(always)]
     pub fn has_relayed(&self) -> bool {
         self.now.load() < self.relayed_until.load()

@@ -262,13 +262,14 @@ pub struct LocalNode {
     pub reply_to_denied: u8,
     /// Minimum shed level, independent of the load.
     pub min_shed_level: u8,
-    /// 1: the node [relays](crate::pipeline::relay). The timer writes it in every round.
+    /// 1: the node uses [headless forwarding](crate::pipeline::relay). The timer writes it in every round.
     pub is_relay: u8,
     /// 1: packets that are for no VIP may be replies to [translate](crate::pipeline::nat).
     pub has_nat: u8,
-    /// 1: the node is silent for a [drill](crate::pipeline::drill). The timer writes it in every round.
+    /// 1: the node is unreachable for a [drill](crate::pipeline::drill). The timer writes it in every round.
     pub is_silent: u8,
-    /// 1: a peer may have [relayed](crate::pipeline::relay) flows that this node lacks. The timer writes it in every round.
+    /// 1: a peer may have flows from [headless forwarding](crate::pipeline::relay) that this node lacks. The timer
+    /// writes it in every round.
     pub has_relayed: u8,
     /// Zero.
     pub pad: [u8; 5],

@@ -119,11 +119,11 @@ pub enum BackendState {
     Active = 0,
     /// It keeps its flows until they end. Also a removed backend.
     Draining = 1,
-    /// It is down, but its flows may still work: a check got the answer that it is unwell.
+    /// It is down, but its flows may still work: it responded to a check, though as unhealthy.
     Unwell = 2,
     /// It is down. Its host is alive and resets TCP flows itself.
     Refusing = 3,
-    /// It is down, and nothing answers.
+    /// It is down and unreachable.
     Silent = 4,
     /// It is down, and all its flows move to other backends.
     Rehashed = 5,
@@ -131,7 +131,7 @@ pub enum BackendState {
     Closed = 6,
     /// It gets only the resets of its tracked connections. Clients whose Maglev entry names it are rejected.
     Fenced = 7,
-    /// This node does not know whether it is fenced, so its packets take a detour. Without another node, packets of TCP
+    /// This node does not know whether it is fenced, so its packets are rerouted. Without another node, packets of TCP
     /// connections are dropped, and other clients are rejected.
     Paused = 8,
 }

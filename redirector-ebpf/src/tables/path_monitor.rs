@@ -59,7 +59,7 @@ pub struct PathMonitorTx {
     pub interval: SharedU64,
     /// Timeout of a reply, nanoseconds.
     pub reply_timeout_ns: SharedU64,
-    /// Missed replies until the path monitor is silent.
+    /// Missed replies until the path monitor times out.
     pub multiplier: SharedU64,
     /// Zero.
     pub pad: [SharedU64; 3],

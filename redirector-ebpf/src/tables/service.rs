@@ -116,7 +116,7 @@ impl Service {
     }
 }
 
-/// Number of a diversion's substitutes. A power of two.
+/// Number of a pool override's substitutes. A power of two.
 pub const SUBSTITUTES: usize = 16;
 
 /// The share of a canary that gets all new flows.

@@ -1,5 +1,6 @@
 //! The fast path, for most packets: unfragmented TCP and UDP with at most one VLAN tag, without IP options or extension
-//! headers. They go to a service on one address, over a path that is alive, without `trace`, a relay or a drill.
+//! headers. They go to a service on one address, over a path that is alive, without `trace`, headless forwarding or a
+//! drill.
 //!
 //! Decides and sends as the [slow path](super::slow_path). It needs no [`super::PacketContext`], and reads the
 //! [`crate::tables::service_cache`] instead of several tables. If it cannot handle a packet, it returns `None` before
@@ -72,9 +73,9 @@ fn serve<F: Frame, T: Subprograms>(
 
     let (path, backend, rank) = match decision {
         Decision::Forward(node) => (tables.peer(node)?, 0, 0),
-        // Its backend depends on whether it can be recorded, and on the diversion.
+        // Its backend depends on whether it can be recorded, and on the pool override.
         Decision::New(..) if lookup.maglev_entry.is_migrating() || service.is_diverted() => return None,
-        // It may have been relayed.
+        // Headless forwarding may have sent its flow to a peer.
         Decision::New(..) if node.has_relayed != 0 && !packet.is_syn() => return None,
         Decision::Untracked(id) | Decision::New(_, id, _) => backend(tables, &service, packet, id)?,
         Decision::Known(_, found) => backend(tables, &service, packet, found.entry.backend())?,

@@ -1,8 +1,8 @@
-//! Checksums that the sender has left to its card.
+//! Checksums that the sender has left to its NIC.
 //!
-//! Between containers or virtual machines of one host, no card comes. The kernel remembers that beside the packet, and
-//! forgets it when XDP sends the packet. XDP cannot read that mark, but the field then holds the sum of the
-//! pseudo-header. If a finished checksum has this value by chance, it is only computed again.
+//! Between containers or virtual machines of one host, packets pass no NIC. The kernel notes the unfinished checksum
+//! beside the packet, and forgets it when XDP sends the packet. XDP cannot read that mark, but the field then holds the
+//! sum of the pseudo-header. If a finished checksum has this value by chance, it is only computed again.
 
 use super::rewrite::checksum_offset;
 use crate::packet::checksum::{fold, pseudo_header};
@@ -26,7 +26,7 @@ pub(super) fn restart<F: Frame>(frame: &mut F, packet: &Packet, source: &Address
     frame.write(field(packet), start(packet, source))
 }
 
-/// Finishes the checksum, as a card would.
+/// Finishes the checksum, as a NIC would.
 #[inline(always)]
 pub(super) fn finish<F: Frame>(frame: &mut F, context: &mut PacketContext) -> Option<()> {
     let Packet { l3, l4, l3_len, .. } = context.packet;
