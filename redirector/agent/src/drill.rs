@@ -1,11 +1,11 @@
-//! Drills: a node falls silent on purpose, so that the others must notice.
+//! Drills: a node becomes unreachable on purpose, so that the others must notice.
 //!
 //! ```text
-//! any agent: checks ═══► the node's agent: checks ─► commit ─► answer ─► deadline into the map ─► silence
+//! any agent: checks ═══► the node's agent: checks ─► commit ─► response ─► deadline into the map ─► unreachable
 //! ```
 //!
-//! The deadline is all that there is of the silence. XDP, the heartbeat thread, the VIP thread and the transport compare
-//! it with the clock, so nothing has to end a drill.
+//! The deadline is the only state of a running drill. XDP, the heartbeat thread, the VIP thread and the transport
+//! compare it with the clock, so nothing has to end a drill.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -27,36 +27,36 @@ use super::request::peer::{CallError, Caller, call};
 use super::request::{Answer, Reply, rejected, unavailable, wrong};
 use super::{Agent, ConsensusStatus, LivenessStatus};
 
-/// How long a node can be silent.
+/// How long a drill may keep a node unreachable.
 const DURATIONS: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(60);
 
-/// Time from the commit of a drill to its silence. The answer must leave the node before.
+/// Time from the commit of a drill until the node is unreachable. The response must leave the node before.
 pub const LEAD_TIME: Duration = Duration::from_millis(500);
 
 /// Time limit for the commit. After it, the checks are too old, and another node may take the drill for over.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time limit for another node's answer.
+/// Time limit for another node's response.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long after its silence a node without a majority still takes its own view for the drill's effect.
+/// How long after its drill a node still attributes a missing quorum to the drill.
 const RETURN_TIME: Duration = Duration::from_secs(10);
 
 /// What an operator asks of a drill.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DrillOptions {
-    /// How long the node is silent.
+    /// How long the node is unreachable.
     pub duration_ms: u64,
     /// Allow it to break the connections that end on the node: those of floating VIPs, and of backends on it.
     #[serde(default)]
     pub force: bool,
-    /// Change nothing, and answer whether it is possible.
+    /// Change nothing, and report whether it is possible.
     #[serde(default)]
     pub only_check: bool,
 }
 
-/// The request to the node that should fall silent.
+/// The request to the node that should become unreachable.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct DrillRequest {
     /// For how long, and what is allowed.
@@ -87,14 +87,14 @@ enum DrillError {
 pub(super) struct Drills {
     /// The last committed drill, and when this agent first saw it.
     seen: (LogIndex, Time),
-    /// Gets the length of this node's silence, when that must begin.
+    /// Gets the length of the drill when this node must become unreachable.
     next: Option<oneshot::Receiver<Duration>>,
     /// Until when this node's view of the others is an effect of its own drill.
     away_until: Option<Time>,
 }
 
 impl Drills {
-    /// Returns whether this node is silent, or has not found the others again.
+    /// Returns whether this node is unreachable in a drill, or has not found the others again.
     pub(super) fn is_away(&self) -> bool {
         self.away_until.is_some()
     }
@@ -112,7 +112,7 @@ pub fn obstacle(consensus: &ConsensusStatus, liveness: &LivenessStatus) -> Optio
 }
 
 impl Agent {
-    /// Begins a drill of any node. The answer comes [`LEAD_TIME`] before the silence.
+    /// Begins a drill of any node. The response comes [`LEAD_TIME`] before the node becomes unreachable.
     pub(super) fn start_drill(&mut self, node: NodeId, options: DrillOptions, by: String, answer: Reply) {
         let started = self.check_drill(node, options).and_then(|()| match node == self.config.in_force.node.id {
             true => self.start_own_drill(options, by),
@@ -128,7 +128,7 @@ impl Agent {
         });
     }
 
-    /// Answers another agent that asks for a drill of this node.
+    /// Responds to another agent that asks for a drill of this node.
     pub(super) fn serve_drill_request(&mut self, request: DrillRequest, caller: Caller) {
         let (answer, answered) = oneshot::channel();
         self.start_drill(self.config.in_force.node.id, request.options, author(&request.by, &name(caller.id)), answer);
@@ -147,11 +147,12 @@ impl Agent {
 
     /// Checks what any node can: the length of the drill, and the state of the cluster.
     fn check_drill(&mut self, node: NodeId, options: DrillOptions) -> Result<(), DrillError> {
+        // A shorter drill could end before the peers' heartbeats time out, and would test nothing.
         let shortest = (2 * self.cluster.liveness.controller.timeout()).max(*DURATIONS.start());
         if !(shortest..=*DURATIONS.end()).contains(&Duration::from_millis(options.duration_ms)) {
             return Err(DrillError::Duration(shortest, *DURATIONS.end()));
         }
-        // The others notice a silent node only after a while.
+        // The others notice an unreachable node only after a while.
         if let Some(Drill { node, duration_ms, result: None, .. }) = self.note_last_drill()
             && self.drills.seen.1.elapsed() < COMMIT_TIMEOUT + LEAD_TIME + Duration::from_millis(duration_ms)
         {
@@ -184,6 +185,7 @@ impl Agent {
         if options.only_check {
             return Ok(tokio::spawn(async { done }));
         }
+        // An earlier drill may still await its commit, so `check_drill` has not seen it.
         if self.drills.next.is_some() {
             return Err(DrillError::Running(name(node)));
         }
@@ -208,7 +210,7 @@ impl Agent {
         }))
     }
 
-    /// Returns what clients will notice if this node falls silent, besides the usual gap.
+    /// Returns what clients will notice if this node becomes unreachable, besides the usual gap.
     fn drill_warnings(&self, force: bool) -> Result<Vec<String>, DrillError> {
         let me = name(self.config.in_force.node.id);
         let held = self.floating_status().into_iter().filter(|floating| floating.is_held);
@@ -248,11 +250,12 @@ impl Agent {
         drill
     }
 
-    /// Begins this node's silence if it is due, and logs its end. A new agent finds a drill in the map.
+    /// Makes this node unreachable if a drill is due, and logs the drill's end. A new agent finds a drill in the map.
     pub(super) fn update_drill(&mut self) {
         self.note_last_drill();
         match self.drills.next.as_mut().map(oneshot::Receiver::try_recv) {
             Some(Ok(duration)) => self.fall_silent(duration),
+            // The commit has failed or timed out. Keeping the receiver would block all later drills.
             Some(Err(TryRecvError::Closed)) => self.drills.next = None,
             Some(Err(TryRecvError::Empty)) | None => {}
         }
@@ -275,6 +278,7 @@ impl Agent {
     fn fall_silent(&mut self, duration: Duration) {
         self.drills.next = None;
         let condition = self.cluster.liveness.maps.condition();
+        // Otherwise the last dropped packet of an earlier drill would be logged for this one.
         condition.last_loss.store(0);
         condition.silent_until.store((Time::now() + duration).as_nanos());
         self.events.publish(Event::DrillStarted { node: self.config.in_force.node.id, duration });
@@ -292,5 +296,5 @@ impl Agent {
     }
 }
 
-/// The task that answers a request for a drill.
+/// The task that responds to a request for a drill.
 type Started = tokio::task::JoinHandle<Answer>;

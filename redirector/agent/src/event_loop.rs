@@ -1,6 +1,6 @@
 //! The event loop: waits for an event, marks the parts that it concerns, and reconciles them.
 //!
-//! The loop awaits only the kernel's answers by netlink. Jobs and other tasks wait for the disk and for the network.
+//! The loop awaits only the kernel's responses by netlink. Jobs and other tasks wait for the disk and for the network.
 
 use std::path::Path;
 use std::time::Duration;
@@ -88,7 +88,7 @@ pub async fn run<S>(
         if node.must_restart {
             break Ending::restart();
         }
-        // Requests stay in their queues while a change is prepared. Their answers would be outdated at once.
+        // Requests stay in their queues while a change is prepared. Their responses would be outdated at once.
         let is_settled = !node.is_waiting();
         tokio::select! {
             event = watch.next() => match event {
@@ -159,7 +159,7 @@ pub async fn run<S>(
     Ok(ending)
 }
 
-/// Waits for a question of another agent. A node without peers gets none.
+/// Waits for a request of another agent. A node without peers gets none.
 async fn next_question(questions: &mut Option<mpsc::Receiver<Incoming>>) -> Option<Incoming> {
     match questions {
         Some(questions) => questions.recv().await,

@@ -40,7 +40,7 @@ pub(crate) struct EventRecorder {
     counts: BTreeMap<(&'static str, Option<NodeId>), Count>,
     /// Peers that packets do not reach over the preferred interface, and the interface in use.
     detours: BTreeMap<NodeId, String>,
-    /// The repairs of each group's files on this node.
+    /// The repairs of each standby group's files on this node.
     repairs: BTreeMap<String, u32>,
 }
 
@@ -191,7 +191,7 @@ impl EventRecorder {
         self.log_growth(Kind::Damage, None, "rejected batches of flows", received.rejected);
     }
 
-    /// Reports how often the supervisors on this node have repaired damaged files, by group.
+    /// Reports how often the supervisors on this node have repaired damaged files, by standby group.
     pub(super) fn group_repairs(&mut self, repairs: BTreeMap<String, u32>) {
         for (group, count) in &repairs {
             if *count > self.repairs.get(group).copied().unwrap_or(0) {

@@ -16,7 +16,7 @@ impl Agent {
         self.vips.as_ref().map_or(&[], Vips::floating_groups)
     }
 
-    /// Returns the groups that this node may hold.
+    /// Returns the VIP groups that this node may hold.
     fn own_floating_groups(&self) -> impl Iterator<Item = &LocalGroup> {
         self.floating_groups().iter().filter(|local| local.group.nodes.contains(&self.config.in_force.node.id))
     }
@@ -65,7 +65,7 @@ impl Agent {
         self.own_floating_groups().filter_map(failure).collect()
     }
 
-    /// Proposes to move a floating VIP, with its group.
+    /// Proposes to move a floating VIP, with its VIP group.
     pub(super) fn move_vip(&self, vip: IpAddr, node: NodeId) -> Result<PendingChange, ApplyError> {
         let group = self.floating_groups().iter().map(|local| &local.group).find(|group| group.vips.contains(&vip));
         let group = group.ok_or(ApplyError::NotFloating(vip))?;

@@ -1,4 +1,4 @@
-//! Answers requests from the control socket, and from other agents.
+//! Responds to requests from the control socket, and from other agents.
 
 use std::net::IpAddr;
 
@@ -79,7 +79,7 @@ fn done(node: &Agent, version: ConfigVersion, changes: Vec<String>) -> Answer {
     Answer::Done { node, version, changes, warnings: Vec::new(), durable: None, lagging: Vec::new() }
 }
 
-/// Answers a request. If the cluster has to decide, a separate task answers later.
+/// Responds to a request. If the cluster has to decide, a separate task responds later.
 pub(crate) async fn answer(node: &mut Agent, query: Query) {
     let Query { request, user, answer } = query;
     let by = format!("{user} on {}", node.config.in_force.node.name);
@@ -200,7 +200,7 @@ pub(crate) async fn answer(node: &mut Agent, query: Query) {
     let _ = answer.send(now);
 }
 
-/// Answers a request that has passed the gate.
+/// Responds to a request that has passed the gate.
 pub(super) async fn answer_peer(node: &mut Agent, handle: &Handle, request: PeerRequest, caller: Caller) {
     let Some(messaging) = &node.cluster.messaging else { return };
     let transport = messaging.transport();
@@ -217,7 +217,7 @@ pub(super) async fn answer_peer(node: &mut Agent, handle: &Handle, request: Peer
     }
 }
 
-/// Answers a change of the configuration: at once, or when the cluster has decided.
+/// Responds to a change of the configuration: at once, or when the cluster has decided.
 fn answer_change(node: &Agent, change: Result<(Change, Warnings), ApplyError>, by: String, answer: Reply) {
     let now = match change {
         Ok((Change::Done(applied), _)) => done(node, applied.version, applied.changes),
@@ -228,14 +228,14 @@ fn answer_change(node: &Agent, change: Result<(Change, Warnings), ApplyError>, b
     let _ = answer.send(now);
 }
 
-/// Answers with the node's history when its events are read from the disk.
+/// Responds with the node's history when its events are read from the disk.
 fn answer_with_events(node: &mut Agent, answer: Reply) {
     // The observed time must reach until now.
     node.observe(false);
     node.observer.answer_with_events(node.history(), answer);
 }
 
-/// Answers when `work` is done.
+/// Responds when `work` is done.
 fn answer_when_done<E: std::error::Error + Send + Sync + 'static>(
     work: impl Future<Output = Result<(), E>> + Send + 'static,
     done: Answer,
@@ -247,7 +247,7 @@ fn answer_when_done<E: std::error::Error + Send + Sync + 'static>(
     });
 }
 
-/// Answers when the cluster has decided.
+/// Responds when the cluster has decided.
 fn answer_when_committed(
     node: &Agent,
     asked: Result<PendingChange, ApplyError>,

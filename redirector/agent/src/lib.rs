@@ -172,13 +172,13 @@ impl Agent {
         self.cluster.liveness.view(&self.config.in_force, self.host.is_attached)
     }
 
-    /// Returns the status of consensus. `own` is what this node answers about its configuration.
+    /// Returns the status of consensus. `own` is what this node reports about its configuration.
     fn consensus_status(&self, own: &ConfigAnswer) -> Option<ConsensusStatus> {
         let status = self.cluster.consensus_status(self.config.in_force.node.id, own, &self.view())?;
         Some(ConsensusStatus { unconfirmed_s: self.config.time_to_confirm().map(|left| left.as_secs()), ..status })
     }
 
-    /// Describes what works only by a detour or a stand-in. The cluster is not redundant then.
+    /// Describes what works only by rerouting or through a temporary VIP holder. The cluster is not redundant then.
     fn half_failures(&self) -> Vec<String> {
         let mut failures = self.floating_half_failures();
         let unreached = self.unreached_backends();

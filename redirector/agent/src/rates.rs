@@ -28,7 +28,7 @@ const SPAN_MIN: Duration = Duration::from_millis(500);
 /// An older reading would give an average, not the present rate.
 const SPAN_MAX: Duration = Duration::from_secs(20);
 
-/// Most services, and most backends, in an answer. A console adds up those of all nodes.
+/// Most services, and most backends, in a response. A console adds up those of all nodes.
 const BUSIEST_MAX: usize = 1000;
 
 /// What a node did during two seconds. Rates are per second.
@@ -155,7 +155,7 @@ fn keep_served(services: &mut [(u16, Rate)], pool_of: &HashMap<u16, u16>, served
     }
 }
 
-/// Measures services and backends between two questions.
+/// Measures services and backends between two requests.
 #[derive(Clone, Default)]
 pub(super) struct RateMeter(Arc<Mutex<Option<(Reading, ServedRates)>>>);
 

@@ -72,7 +72,7 @@ impl Agent {
         })
     }
 
-    /// Starts to keep this node's credentials current, and to answer hosts that join if its configuration asks for that.
+    /// Starts to keep this node's credentials current, and to serve hosts that join if its configuration asks for that.
     pub(super) fn start_signing(&self, requests: &Handle) {
         let Some(messaging) = &self.cluster.messaging else { return };
         let (config, transport, event_log) = (&self.config.in_force, messaging.transport(), &self.events.event_log);
@@ -92,7 +92,7 @@ impl Agent {
 /// Loads the data plane of a configuration without an agent.
 ///
 /// # Errors
-/// Fails if the data plane cannot be loaded.
+/// Fails if the configuration is unreadable or invalid, or the data plane cannot be loaded.
 pub async fn load_alone(path: &Path, mode: Option<XdpMode>) -> Result<()> {
     let breakers = Breakers::default();
     let disk = breakers.breaker("data directory", DISK);

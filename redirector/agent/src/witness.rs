@@ -1,6 +1,6 @@
-//! Runs a witness: a voter without a data plane. It stores the log, votes, and answers commands. It sees no packets,
-//! sends no heartbeats, and has no slots or VIPs. With a witness, two nodes still have a majority when one of them
-//! fails.
+//! Runs a witness: a voter without a data plane. It stores the log, votes, and responds to commands. It sees no
+//! packets, sends no heartbeats, and has no slots or VIPs. With a witness, two nodes still have a quorum when one of
+//! them fails.
 //!
 //! A witness runs on any host, without root. It takes the list of members from the committed configuration.
 
@@ -126,7 +126,7 @@ pub async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Handle) ->
 }
 
 impl Witness {
-    /// Returns the witness, and the inbox for questions of other agents.
+    /// Returns the witness, and the inbox for requests of other agents.
     fn start(config: Config, identity: Identity, breakers: Breakers) -> Result<(Self, mpsc::Receiver<Incoming>)> {
         let members = members(&config, None);
         ensure!(

@@ -1,4 +1,4 @@
-//! The configuration of this node: the one in force, its copy on disk, and the file that may replace it.
+//! The configuration of this node: the running one, its copy on disk, and the file that may replace it.
 //!
 //! In a cluster of one, the file counts as soon as it is edited. In a larger cluster, `apply` alone changes the
 //! configuration, and the file is only compared. If hosts can join, the file gets each version: an `apply` of an old file
@@ -75,7 +75,8 @@ struct LastDiff {
 }
 
 impl ActiveConfig {
-    /// Selects the configuration with which a node starts. `parsed` is the one in its `files`. `on_disk` was in force before.
+    /// Selects the configuration with which a node starts. `parsed` is the one in its `files`. `on_disk` was running
+    /// before.
     ///
     /// # Errors
     /// The files have no cluster key, and none can be kept in the data directory.
@@ -114,7 +115,7 @@ impl ActiveConfig {
         })
     }
 
-    /// Returns the configuration in force, with the backends from DNS.
+    /// Returns the running configuration, with the backends from DNS.
     pub(crate) fn with_resolved(&self) -> Cow<'_, Config> {
         self.saved.resolved.add_to(&self.in_force)
     }
@@ -143,7 +144,7 @@ impl ActiveConfig {
         self.read(text, || redirector_config::parse_any(name, text, &self.in_force))
     }
 
-    /// Reads the shared tables of a configuration. The others are those in force.
+    /// Reads the shared tables of a configuration. The others come from the running configuration.
     pub(crate) fn merge(&self, name: &str, text: &str) -> Result<Config, Diagnostics> {
         self.read(text, || Ok((redirector_config::merge(name, text, &self.in_force)?, false)))
     }
@@ -190,7 +191,7 @@ impl ActiveConfig {
         changes
     }
 
-    /// Returns the version in force, unless a client expects another one.
+    /// Returns the running version, unless a client expects another one.
     pub(super) fn check_version(&self, expect: Option<ConfigVersion>) -> Result<ConfigVersion, ApplyError> {
         let present = self.saved.version_in_force();
         match expect {
@@ -199,7 +200,7 @@ impl ActiveConfig {
         }
     }
 
-    /// Checks that a configuration has the same tables of this node as the one in force.
+    /// Checks that a configuration has the same tables of this node as the running one.
     pub(super) fn check_own_tables(&self, next: &Config) -> Result<(), ApplyError> {
         let now = &self.in_force;
         let own = [
@@ -213,7 +214,7 @@ impl ActiveConfig {
         own.into_iter().find(|(_, same)| !same).map_or(Ok(()), |(part, _)| Err(ApplyError::Own(part)))
     }
 
-    /// Checks that the files of this node have the same tables of this node as the configuration in force.
+    /// Checks that the files of this node have the same tables of this node as the running configuration.
     pub(super) fn check_own_files(&self, files: &ConfigFiles) -> Result<(), ApplyError> {
         let mut next = files.parse()?;
         override_mode(&mut next, self.mode);
@@ -246,7 +247,7 @@ impl ActiveConfig {
         }
     }
 
-    /// Proposes the configuration in force again, since the log of this node without peers has lost it.
+    /// Proposes the running configuration again, since the log of this node without peers has lost it.
     pub(crate) fn propose_again(&mut self) {
         let version = self.saved.version;
         tracing::warn!(%version, "the Raft log has lost the configuration in force, which is committed again");
@@ -267,7 +268,7 @@ impl ActiveConfig {
         self.edited.clone()
     }
 
-    /// Returns the version before the one in force, if that awaits its confirmation.
+    /// Returns the version before the running one, if that awaits its confirmation.
     pub(super) fn before_unconfirmed(&self) -> Option<Config> {
         if self.in_force.confirm_within.is_zero() {
             return None;
@@ -275,7 +276,7 @@ impl ActiveConfig {
         Some(self.saved.before()?.content.objects.with_own(&self.in_force))
     }
 
-    /// Returns the time that is left to confirm the version in force. `None` if it needs no confirmation.
+    /// Returns the time that is left to confirm the running version. `None` if it needs no confirmation.
     pub(crate) fn time_to_confirm(&self) -> Option<Duration> {
         self.confirmation.time_left(self.saved.version, self.in_force.confirm_within, Time::now())
     }
@@ -320,7 +321,7 @@ impl ActiveConfig {
     }
 
     /// Returns the digest of the configuration file if it can be replaced: it was not edited since it was last read, or has
-    /// the same content as the configuration in force, or as `next`, whose text is `shared`.
+    /// the same content as the running configuration, or as `next`, whose text is `shared`.
     pub(crate) fn digest_of_known_file(&self, next: &Config, shared: &str) -> Option<u64> {
         let is_kept_current = next.accepts_joins() || is_alone(&self.in_force) && is_alone(next);
         let text = is_kept_current.then(|| std::fs::read_to_string(&self.file))?.ok()?;
@@ -336,7 +337,7 @@ impl ActiveConfig {
         (is_known || has_known_content() == Some(true)).then_some(digest)
     }
 
-    /// Returns the text in force, to change something in it. If only comments were edited in the file, it has them.
+    /// Returns the running text, to change something in it. If only comments were edited in the file, it has them.
     pub(super) fn text_to_edit(&self) -> String {
         match self.edited_file() {
             Some((text, Some(content))) if redirector_config::diff(&self.in_force, &content).is_empty() => {
@@ -384,7 +385,7 @@ impl ActiveConfig {
     }
 }
 
-/// Returns whether the text of a configuration file replaces the version in force: on a node without peers, if it was
+/// Returns whether the text of a configuration file replaces the running version: on a node without peers, if it was
 /// edited since it was last read. So a start or a reload never undoes what `apply` has changed.
 pub(super) fn replaces(text: &str, in_force: &Config, saved: &SavedConfig) -> bool {
     is_alone(in_force) && saved.file != digest(text)
@@ -460,7 +461,7 @@ mod tests {
     #[test]
     fn node_starts_with_the_committed_configuration_unless_it_is_alone_and_its_file_was_edited() {
         // Members; the configuration on disk, whether it was committed, and whether the file was edited since. Then the
-        // VIP in force, the version, and whether it counts as committed.
+        // applied VIP, the version, and whether it counts as committed.
         let cases = [
             ("", None, (IN_FILE, 1, false)),
             ("", Some((SAVED, false, false)), (IN_FILE, 7, false)),

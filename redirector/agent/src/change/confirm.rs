@@ -1,6 +1,6 @@
 //! Returns from a configuration that nobody has confirmed in time, as `apply --confirm` asks for. Without I/O.
 //!
-//! The leader proposes the version before it again. A node without a majority may have been cut off by the change, so it
+//! The leader proposes the version before it again. A node without a quorum may have been isolated by the change, so it
 //! returns by itself. It takes what the cluster has committed since when it is back. If that is still the unconfirmed
 //! version, all nodes have returned, and the leader proposes the version that they use.
 
@@ -25,17 +25,17 @@ pub(crate) enum Step {
     Wait,
     /// Propose the version before it.
     Propose,
-    /// Put the version before it in force on this node alone.
+    /// Apply the previous version on this node alone.
     Return,
 }
 
-/// The time since an unconfirmed configuration is in force.
+/// The time since an unconfirmed configuration was applied.
 #[derive(Debug, Default)]
 pub(crate) struct Confirmation {
     /// The version to which the time belongs. Two unconfirmed versions may follow each other between two steps.
     version: ConfigVersion,
     since: Option<Time>,
-    /// How long the version had been in force when the agent started. That may be longer than the host's uptime.
+    /// How long the version had been running when the agent started. That may be longer than the host's uptime.
     age_at_start: Duration,
     has_proposed: bool,
     /// When this node has last proposed a version to which nodes had returned by themselves.
@@ -43,7 +43,7 @@ pub(crate) struct Confirmation {
 }
 
 impl Confirmation {
-    /// Goes on for a version that has been in force for this long. So a restart of the agent does not extend the time.
+    /// Goes on for a version that has been running for this long. So a restart of the agent does not extend the time.
     pub(super) fn resume(version: ConfigVersion, age: Option<Duration>) -> Self {
         Self { version, since: Some(Time::now()), age_at_start: age.unwrap_or_default(), ..Self::default() }
     }

@@ -1,4 +1,4 @@
-//! Samples of the saved configuration, and of the questions between nodes about it.
+//! Samples of the saved configuration, and of the requests between nodes about it.
 
 use std::fs;
 

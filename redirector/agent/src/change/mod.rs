@@ -1,4 +1,4 @@
-//! Changes of the configuration: from the operator's request to the version in force.
+//! Changes of the configuration: from the operator's request to the running version.
 
 pub(crate) mod active;
 pub(super) mod canary;

@@ -21,14 +21,14 @@ use crate::member::raft_client::{Durability, Proposal};
 /// A change that is applied.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Applied {
-    /// The version in force now.
+    /// The running version after the change.
     pub version: ConfigVersion,
     /// The changes, one text each.
     pub changes: Vec<String>,
     /// Number of voters that have it on disk. `None` if nothing had to be committed.
     #[serde(default)]
     pub durability: Option<Durability>,
-    /// Live nodes on which it is not in force.
+    /// Live nodes on which it is not applied.
     #[serde(default)]
     pub lagging: Vec<LaggingNode>,
 }
@@ -69,7 +69,7 @@ impl Change {
 pub(crate) struct PendingChange {
     pub(crate) proposal: Proposal,
     pub(crate) changes: Vec<String>,
-    /// The question whether a new configuration fits, and the nodes that must be able to use it.
+    /// The request to check a new configuration, and the nodes that must be able to use it.
     pub(super) configuration: Option<(ConfigRequest, ConfigPeers)>,
     /// Tests this host's disk first. Without it, this host could not keep the change.
     pub(crate) disk: Option<ConfigWriter>,
@@ -145,7 +145,7 @@ pub enum ApplyError {
     /// Another change came first.
     #[error("the configuration in force is version {present}, not {expected}: check `redirector diff` again")]
     Version {
-        /// Version in force.
+        /// Running version.
         present: ConfigVersion,
         /// Version that the client expected.
         expected: ConfigVersion,
@@ -167,13 +167,13 @@ pub enum ApplyError {
          can be removed at once"
     )]
     RemovesNodes(String),
-    /// The configuration would leave the voters without a majority.
+    /// The configuration would leave the voters without a quorum.
     #[error(
         "the other voters would have no majority without it, since {0} does not answer: remove that one first, or bring \
          it back. If several are lost for good, run `redirector unsafe-recover`"
     )]
     LosesMajority(String),
-    /// A node that should be lost answers.
+    /// A node that should be lost responds.
     #[error(
         "nothing was changed: {0} answers heartbeats, so it is not lost: `redirector get nodes` says what is wrong"
     )]
@@ -193,13 +193,13 @@ pub enum ApplyError {
     /// This node has been removed.
     #[error("this node is not a member of the cluster any more: run the command on another node")]
     NotAMember,
-    /// The time limit of the version in force would undo the change.
+    /// The time limit of the running version would undo the change.
     #[error("the version in force awaits its confirmation: run `redirector confirm` or `redirector rollback` first")]
     Unconfirmed,
     /// A section that only `run` reads has changed.
     #[error("`[{0}]` cannot change while the node runs: edit the file that `run` reads, and restart")]
     Own(&'static str),
-    /// The configuration does not fit this host.
+    /// This host cannot run the configuration.
     #[error(transparent)]
     Compile(#[from] CompileError),
     /// The heartbeats need more precise timers than this host has.
@@ -220,7 +220,7 @@ pub enum ApplyError {
     /// The data directory cannot be written.
     #[error("the change is not applied: cannot write it to the data directory")]
     Disk(#[from] std::io::Error),
-    /// The configuration does not fit another node.
+    /// Another node cannot run the configuration.
     #[error("nothing was changed: the configuration does not fit {node}: {reason}")]
     Unfit {
         /// Name of the node.
@@ -259,7 +259,7 @@ pub enum HistoryError {
 }
 
 impl ApplyError {
-    /// Returns the version in force, if the client expected another one.
+    /// Returns the running version, if the client expected another one.
     pub(crate) fn present(&self) -> Option<ConfigVersion> {
         match self {
             Self::Version { present, .. } => Some(*present),

@@ -1,4 +1,4 @@
-//! Asks other nodes about configurations: whether a new one fits them, and which version they have in force.
+//! Asks other nodes about configurations: whether they can run a new one, and which version they have applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::request::peer::{CallError, call};
 
-/// How long a node may take to check a configuration. A silent one does not prevent a change.
+/// How long a node may take to check a configuration. A node that times out does not prevent a change.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// [`ConfigPeers::install_timeout`] of a change that needs no confirmation.
@@ -33,7 +33,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a running agent may take to acknowledge a request. QUIC delays acknowledgements by at most 25 ms.
 const ACK_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Why a dead agent does not answer.
+/// Why a dead agent does not respond.
 const DEAD: &str = "its agent does not run, and gets the version when it starts";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -41,27 +41,27 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Least interval at which a node asks all others for their versions.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The same for each node that answers, so that a large cluster costs an agent no more than a small one.
+/// The same for each node that responds, so that a large cluster costs an agent no more than a small one.
 const ASK_INTERVAL_PER_NODE: Duration = Duration::from_millis(250);
 
-/// A question to another node.
+/// A request to another node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the fields are those that the text names")]
 pub enum ConfigRequest {
-    /// Whether the node could put a change of the committed version `base` in force. `force` allows it to remove services
+    /// Whether the node could apply a change of the committed version `base`. `force` allows it to remove services
     /// that have traffic.
     Check { base: ConfigVersion, change: ContentChange, force: bool },
-    /// Which version is in force.
+    /// Which version is running.
     Version,
 }
 
-/// The answer of a node.
+/// The response of a node.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ConfigAnswer {
-    /// The version in force.
+    /// The running version.
     pub(crate) version: ConfigVersion,
-    /// Why the configuration does not fit, or why a newer version is not in force.
+    /// Why the node cannot run the configuration, or why a newer version is not applied.
     pub(crate) problem: Option<String>,
     /// Whether its vote does not count for changes: it cannot write to its disk, or consensus does not run.
     pub(crate) cannot_vote: bool,
@@ -73,12 +73,12 @@ pub struct ConfigAnswer {
     pub(crate) has_unsynced_flows: bool,
 }
 
-/// A node that has not put a committed version in force.
+/// A node that has not applied a committed version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LaggingNode {
     /// Name of the node.
     pub node: String,
-    /// Why the version is not in force there.
+    /// Why the version is not applied there.
     pub reason: String,
     /// Whether the node is down. It gets the version when it is back.
     #[serde(default)]
@@ -92,25 +92,26 @@ pub(crate) struct ConfigPeers {
     /// Their names, by id.
     pub(crate) nodes: BTreeMap<NodeId, String>,
     /// Those that are down: the cluster has committed it, or they do not reply to heartbeats. Their agents may still
-    /// answer.
+    /// respond.
     pub(crate) down: BTreeSet<NodeId>,
     /// Those whose heartbeats say that their agent is inactive. It may be dead, or only busy.
     pub(crate) silent_agents: watch::Receiver<BTreeSet<NodeId>>,
-    /// Those whose agent was silent, and did not acknowledge a request either. They are not asked again while it is silent.
+    /// Those whose agent was inactive, and did not acknowledge a request either. They are not asked again while it is
+    /// inactive.
     pub(crate) dead: BTreeSet<NodeId>,
     /// Whether the configuration lacks a present voter.
     pub(crate) removes_voter: bool,
-    /// Names of the nodes that the configuration removes as soon as it is in force, by id.
+    /// Names of the nodes that the configuration removes as soon as it is applied, by id.
     pub(crate) leaving: BTreeMap<NodeId, String>,
     /// The committed state.
     pub(crate) decisions: watch::Receiver<Arc<ClusterState>>,
-    /// How long a node may take to put the configuration in force, before it is reported.
+    /// How long a node may take to apply the configuration, before it is reported.
     pub(crate) install_timeout: Duration,
 }
 
 impl ConfigPeers {
-    /// Asks all nodes whether a configuration fits them. Returns the first that it does not fit, and the names of those that
-    /// do not answer.
+    /// Asks all nodes whether they can run a configuration. Returns the first that cannot, and the names of those that
+    /// do not respond.
     pub(super) async fn check(&mut self, request: &ConfigRequest) -> (Option<LaggingNode>, Vec<String>) {
         let (mut unfit, mut silent) = (None, Vec::new());
         for (id, answer) in self.ask(self.nodes.keys().copied().collect(), request).await {
@@ -122,10 +123,10 @@ impl ConfigPeers {
         (unfit, silent)
     }
 
-    /// Checks that no node has a newer version in force.
+    /// Checks that no node runs a newer version.
     ///
     /// # Errors
-    /// [`BootstrapError::Outdated`], or those of [`driver::wait_for_peers`].
+    /// [`BootstrapError::Outdated`] if a node runs a newer version. Also fails if [`driver::wait_for_peers`] does.
     pub(super) async fn check_newest(mut self, version: ConfigVersion) -> Result<(), BootstrapError> {
         driver::wait_for_peers(&self.transport).await?;
         for (node, answer) in self.ask(self.nodes.keys().copied().collect(), &ConfigRequest::Version).await {
@@ -140,7 +141,7 @@ impl ConfigPeers {
         LaggingNode { node: self.nodes[&id].clone(), reason, is_down: self.down.contains(&id) }
     }
 
-    /// Waits until a version is in force on all nodes that are not down, and whose agents run. Returns the nodes on
+    /// Waits until a version is applied on all nodes that are not down, and whose agents run. Returns the nodes on
     /// which it is not.
     pub(crate) async fn wait_for(&mut self, version: ConfigVersion) -> Vec<LaggingNode> {
         let deadline = Time::now() + self.install_timeout;
@@ -233,7 +234,7 @@ impl ConfigPeers {
     }
 }
 
-/// The versions that the other nodes have in force, as they last answered.
+/// The versions that the other nodes have applied, from their last responses.
 #[derive(Debug, Default)]
 pub(crate) struct PeerVersions {
     answers: BTreeMap<NodeId, ConfigAnswer>,
@@ -242,7 +243,7 @@ pub(crate) struct PeerVersions {
 }
 
 impl PeerVersions {
-    /// Returns the last answer of a node.
+    /// Returns the last response of a node.
     pub(crate) fn of(&self, node: NodeId) -> Option<&ConfigAnswer> {
         self.answers.get(&node)
     }
@@ -264,7 +265,7 @@ impl PeerVersions {
         });
     }
 
-    /// Takes new answers, and logs which nodes cannot use the newest version any more, or can again.
+    /// Takes new responses, and logs which nodes cannot use the newest version any more, or can again.
     pub(crate) fn take_answers(&mut self, event_log: &EventLog) {
         let Some(waiting) = &mut self.waiting else { return };
         let answers = match waiting.try_recv() {
@@ -285,7 +286,7 @@ impl PeerVersions {
     }
 }
 
-/// Returns why a version is not in force on the node that answered. `None` if it is.
+/// Returns why a version is not applied on the node that responded. `None` if it is.
 fn reason(answer: Result<ConfigAnswer, String>, version: ConfigVersion) -> Option<String> {
     match answer {
         Ok(answer) if answer.version >= version => None,

@@ -1,5 +1,5 @@
-//! Proposes changes to the cluster: a configuration, and its first, last and draining members. Answers the same questions
-//! of other nodes.
+//! Proposes changes to the cluster: a configuration, and its first, last and draining members. Responds to the same
+//! requests of other nodes.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -37,7 +37,8 @@ impl Agent {
     /// traffic. `by` says who asked for it.
     ///
     /// # Errors
-    /// [`ApplyError`]. The configuration in force stays.
+    /// Fails if the text is invalid, `expect` is not the running version, a safety check rejects the change, or this
+    /// host cannot run it. The running configuration stays.
     pub(crate) async fn apply(
         &mut self,
         name: &str,
@@ -57,10 +58,11 @@ impl Agent {
         Ok(change)
     }
 
-    /// Changes objects of the configuration in force. Also returns what an operator should know about the change.
+    /// Changes objects of the running configuration. Also returns what an operator should know about the change.
     ///
     /// # Errors
-    /// [`ApplyError`]. The configuration in force stays.
+    /// Fails if an edit cannot be made in the text, or [`Self::apply`] rejects the result. The running configuration
+    /// stays.
     pub(crate) async fn edit(
         &mut self,
         edits: &[ObjectEdit],
@@ -78,7 +80,7 @@ impl Agent {
     /// Reads the certificates and the configuration files again.
     ///
     /// # Errors
-    /// [`ApplyError`]. The configuration in force stays.
+    /// Fails if the files cannot be read, or [`Self::reload_files`] rejects them. The running configuration stays.
     pub(crate) async fn reload(&mut self) -> Result<Change, ApplyError> {
         self.cluster.renew_certificate(&self.config.in_force);
         let files = ConfigFiles::read(&self.config.node_file)?;
@@ -86,10 +88,11 @@ impl Agent {
     }
 
     /// Applies the shared tables in the files of a node without peers, if they were edited since they were last read. In
-    /// a larger cluster, a node's files may be older than the configuration in force, so they are only compared.
+    /// a larger cluster, a node's files may be older than the running configuration, so they are only compared.
     ///
     /// # Errors
-    /// [`ApplyError`]. The configuration in force stays.
+    /// Fails if the files are invalid or change this node's own tables, or if a file to apply is empty or rejected by
+    /// [`Self::apply`]. The running configuration stays.
     async fn reload_files(&mut self, files: &ConfigFiles) -> Result<Change, ApplyError> {
         self.config.check_own_files(files)?;
         let NamedText { name, text } = files.shared();
@@ -149,7 +152,7 @@ impl Agent {
         Ok(Change::Asked(Box::new(PendingChange { proposal, changes, configuration, disk: None })))
     }
 
-    /// Returns the question whether a new content fits another node.
+    /// Returns the request that asks another node to check a new content.
     fn check_request(&self, content: &Content, force: bool) -> ConfigRequest {
         let state = self.cluster.state().unwrap_or_default();
         let change = ContentChange::between(&state.config.content, content);
@@ -179,8 +182,8 @@ impl Agent {
         rules::check_services(&self.config.in_force, next, has_traffic)
     }
 
-    /// Checks a change that another node is about to propose. A node whose log is at another version cannot judge it, and
-    /// does not object.
+    /// Checks a change that another node is about to propose. A node whose log is at another version cannot evaluate
+    /// it, and does not object.
     async fn check_for_peer(&self, base: ConfigVersion, change: &ContentChange, force: bool) -> Result<(), ApplyError> {
         let state = self.cluster.state().filter(|state| state.config.version == base);
         let Some((content, _)) = state.and_then(|state| change.apply(&state.config.content)) else { return Ok(()) };
@@ -191,7 +194,7 @@ impl Agent {
         self.check_fit(&next).await
     }
 
-    /// Checks that a configuration fits this host.
+    /// Checks that this host can run a configuration.
     async fn check_fit(&self, next: &Config) -> Result<(), ApplyError> {
         host_addresses::check(next, &netlink::interfaces().await?)?;
         latency_check::judge(next)?;
@@ -200,7 +203,7 @@ impl Agent {
         self.data_plane.check(&self.config.saved.resolved.add_to(next), self.config.key).await
     }
 
-    /// Answers another agent's question about this node's configuration.
+    /// Responds to another agent's request about this node's configuration.
     pub(crate) async fn serve_config_request(&self, request: ConfigRequest, caller: Caller) {
         let mut answer = self.config_answer();
         if let ConfigRequest::Check { base, change, force } = &request {
@@ -232,7 +235,7 @@ impl Agent {
         let has_cluster = self.cluster.followed().is_some();
         let Some(text) = self.config.file_to_propose().filter(|_| has_cluster) else { return };
         let file = self.config.file.display().to_string();
-        // If the Raft log has lost the version in force, that version still needs its confirmation.
+        // If the Raft log has lost the running version, that version still needs its confirmation.
         let confirm_within = self.config.in_force.confirm_within;
         let next =
             self.config.parse(&file, &text).map(|next| Config { confirm_within, ..next }).map_err(ApplyError::from);
@@ -284,7 +287,7 @@ impl Agent {
     ) -> Result<impl Future<Output = Result<(), BootstrapError>> + Send + use<>, ApplyError> {
         self.cluster.check_messaging()?;
         let SavedConfig { version, is_committed, .. } = self.config.saved;
-        // After the loss of all Raft logs, the nodes still have what was in force.
+        // After the loss of all Raft logs, the nodes still have their running configuration.
         let is_lost = is_committed && self.cluster.state().is_none();
         let former = if is_lost { self.cluster.config_peers(&self.config.in_force) } else { None };
         let desired = &self.data_plane.desired;
@@ -310,7 +313,7 @@ impl Agent {
     ) -> Result<impl Future<Output = Result<(), BootstrapError>> + Send + use<>, ApplyError> {
         self.cluster.check_messaging()?;
         let next = self.config.merge("the backup", &backup.text)?;
-        // Fails here if the configuration does not fit this host.
+        // Fails here if this host cannot run the configuration.
         self.data_plane.compile(&next, self.config.key).await?;
         let version = backup.version.max(self.config.saved.version).next();
         let restored = SavedConfig {

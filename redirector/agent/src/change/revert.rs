@@ -40,14 +40,14 @@ impl Agent {
         }
     }
 
-    /// Puts an earlier text in force on this node alone, until the cluster commits another version.
+    /// Applies an earlier text on this node alone, until the cluster commits another version.
     async fn return_alone(&mut self, saved: SavedConfig) -> Result<(), ApplyError> {
         let next = self.config.config_of(&saved)?;
         self.begin_return(next, saved).await
     }
 
-    /// Proposes the text in force if this node has returned to it alone. The other nodes have done so too, or will, but a
-    /// new node would get what is committed.
+    /// Proposes the running text if this node has returned to it alone. The other nodes have done so too, or will, but
+    /// a new node would get what is committed.
     fn propose_returned(&mut self) {
         let (saved, Some(state)) = (&self.config.saved, self.cluster.state()) else { return };
         let has_returned =

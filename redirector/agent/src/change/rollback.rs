@@ -8,11 +8,12 @@ use super::warnings::Warnings;
 use crate::Agent;
 
 impl Agent {
-    /// Proposes an earlier version again, by default the last one that differs from the one in force. Also returns what an
-    /// operator should know about the change.
+    /// Proposes an earlier version again, by default the last one that differs from the running one. Also returns what
+    /// an operator should know about the change.
     ///
     /// # Errors
-    /// [`ApplyError`]. The configuration in force stays.
+    /// Fails if `expect` is not the running version, the history has no such version, or [`Self::apply`] rejects its
+    /// text. The running configuration stays.
     pub(crate) async fn roll_back(
         &mut self,
         to: Option<ConfigVersion>,
@@ -31,10 +32,11 @@ impl Agent {
         Ok((self.apply(&name, &content.text, Some(present), None, force, by).await?, warnings))
     }
 
-    /// Proposes to keep the version in force, which awaits its confirmation.
+    /// Proposes to keep the running version, which awaits its confirmation.
     ///
     /// # Errors
-    /// [`ApplyError`]. The time for the confirmation keeps running.
+    /// Fails if `expect` is not the running version, no version awaits confirmation on this node, or [`Self::apply`]
+    /// fails. The time for the confirmation keeps running.
     pub(crate) async fn confirm(&mut self, expect: Option<ConfigVersion>, by: &str) -> Result<Change, ApplyError> {
         let present = self.config.check_version(expect)?;
         if self.config.time_to_confirm().is_none() {
@@ -49,7 +51,7 @@ impl Agent {
     }
 }
 
-/// Returns the last version before the one in force that differs from it. One that a confirmation has created does not.
+/// Returns the last version before the running one that differs from it. One that a confirmation has created does not.
 fn last_other(saved: &SavedConfig, in_force: &Config) -> Result<ConfigVersion, HistoryError> {
     let mut record = saved.before().ok_or(HistoryError::NoOther)?;
     // Until it is confirmed, only the version before it is possible.

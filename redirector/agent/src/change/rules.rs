@@ -12,10 +12,11 @@ use redirector_policy::state::{ClusterState, MemberState};
 
 use super::outcome::{ApplyError, summary};
 
-/// Checks which members a change removes. `now` is in force.
+/// Checks which members a change removes. `now` is the running configuration.
 ///
 /// # Errors
-/// [`ApplyError::NoMembers`], [`ApplyError::RemovesNodes`].
+/// [`ApplyError::NoMembers`] if the change removes all members. [`ApplyError::RemovesNodes`] if it removes more than
+/// one node that is up, draining or syncing.
 pub(super) fn check_members(now: &Config, next: &Config, state: Option<&ClusterState>) -> Result<(), ApplyError> {
     if next.members.is_empty() && !now.members.is_empty() {
         return Err(ApplyError::NoMembers);
@@ -40,7 +41,8 @@ pub(super) fn removes_all_services(now: &Config, next: &Config) -> bool {
 /// is not removed.
 ///
 /// # Errors
-/// [`ApplyError::RemovesAllServices`], [`ApplyError::RemovesTraffic`].
+/// [`ApplyError::RemovesAllServices`] if no service is left. [`ApplyError::RemovesTraffic`] if a service with traffic
+/// is removed, and not only renamed.
 pub(super) fn check_services(
     now: &Config,
     next: &Config,
@@ -105,7 +107,7 @@ pub(super) fn lost_pools(now: &DesiredTables, next: &Config) -> Vec<String> {
 /// change too. `before` is the version before it.
 ///
 /// # Errors
-/// [`ApplyError::Unconfirmed`].
+/// [`ApplyError::Unconfirmed`] if `now` awaits confirmation, and `next` neither confirms, repeats nor undoes it.
 pub(crate) fn check_confirmation(now: &Config, next: &Config, before: Option<&Config>) -> Result<(), ApplyError> {
     if now.confirm_within.is_zero() {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Files in the data directory: the configuration in force with its version, the last incarnation, and the key of a node
+//! Files in the data directory: the running configuration with its version, the last incarnation, and the key of a node
 //! whose configuration has none. Each file is written under a second name and then renamed, and has a checksum. A damaged
 //! file is reported and not used.
 //!
@@ -17,7 +17,7 @@ use redirector_policy::codec;
 use redirector_policy::state::{Content, HeartbeatKeys, History};
 use serde::{Deserialize, Serialize};
 
-/// The configuration in force.
+/// The running configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedConfig {
     /// Increases by one with each change.
@@ -27,7 +27,7 @@ pub struct SavedConfig {
     /// Objects and text of the configuration.
     #[serde(skip)]
     pub content: Content,
-    /// The backends from DNS. A node needs them when it starts, also while DNS and the cluster do not answer.
+    /// The backends from DNS. A node needs them when it starts, also while DNS and the cluster do not respond.
     pub(crate) resolved: ResolvedBackends,
     /// Whether a cluster has committed it. If so, the version is the cluster's.
     pub is_committed: bool,
@@ -41,7 +41,7 @@ pub struct SavedConfig {
 }
 
 impl SavedConfig {
-    /// Returns the version whose content is in force.
+    /// Returns the version whose content is running.
     pub fn version_in_force(&self) -> ConfigVersion {
         self.returned_to.unwrap_or(self.version)
     }
@@ -53,7 +53,7 @@ impl SavedConfig {
         Some(Self { content, history, resolved: self.resolved.clone(), returned_to: Some(version), ..*self })
     }
 
-    /// Returns the content of the version in force, or of an earlier one. `None` if the history does not have it.
+    /// Returns the content of the running version, or of an earlier one. `None` if the history does not have it.
     pub fn content_of(&self, version: ConfigVersion) -> Option<Content> {
         let mut record = self.clone();
         while record.version_in_force() > version {
@@ -72,7 +72,7 @@ impl SavedConfig {
         self.is_committed && self.returned_to.is_none() && self.version == version
     }
 
-    /// Returns whether both put the same configuration in force.
+    /// Returns whether both result in the same running configuration.
     pub(crate) fn has_same_content(&self, other: &Self) -> bool {
         self.content == other.content
             && self.resolved == other.resolved
@@ -132,6 +132,7 @@ fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     file.write_all(bytes)?;
     file.sync_all()?;
     fs::rename(&next, path)?;
+    // Without this, a power loss could undo the rename.
     File::open(directory)?.sync_all()
 }
 
@@ -148,7 +149,7 @@ pub(super) fn replace_text(path: &Path, text: &str) -> io::Result<()> {
 /// Checks whether [`replace_text`] can write its new file.
 ///
 /// # Errors
-/// It cannot.
+/// Fails if the path cannot be read, is itself a mount point, or no new file can be written beside it.
 pub(super) fn check_replace_text(path: &Path) -> io::Result<()> {
     file::check_replace(&fs::canonicalize(path)?)
 }
@@ -186,6 +187,7 @@ pub(crate) fn read(data: &Path, event_log: &EventLog) -> io::Result<Option<Saved
         Err(error) => return Err(error),
     };
     let format = serde_json::from_slice::<Format>(&bytes).map_or(FORMAT, |stored| stored.format);
+    // After a downgrade, the file of the newer release would otherwise count as damaged and be moved aside.
     if format > FORMAT {
         let message = format!(
             "{} is of format {format}, but this version reads formats up to {FORMAT}: upgrade this node",
@@ -210,7 +212,7 @@ pub(crate) fn read(data: &Path, event_log: &EventLog) -> io::Result<Option<Saved
 /// Reads the saved configuration for a command. An agent may run, and the files stay as they are.
 ///
 /// # Errors
-/// There is none, or it is damaged.
+/// Fails if no configuration is saved, or if its file is unreadable or damaged.
 pub fn peek(data: &Path) -> io::Result<SavedConfig> {
     let path = path(data);
     let mut bytes = fs::read(&path)?;
@@ -242,12 +244,14 @@ fn valid(data: &Path, bytes: &[u8]) -> Option<SavedConfig> {
 pub(crate) fn write(data: &Path, record: &SavedConfig) -> io::Result<()> {
     let key = content_key(record);
     let content = content_path(data, key);
+    // The content is written first, so that a crash never leaves a record without its content.
     if !content.exists() {
         file::replace(&content, &codec::seal(codec::Kind::Content, key, &record.content), SECRET)?;
     }
     let stored = Stored { format: FORMAT, checksum: checksum(key, record)?, content: key, record: record.clone() };
     replace(&path(data), &serde_json::to_vec(&stored)?, SECRET)?;
     let old = |files: Vec<PathBuf>| files.into_iter().filter(|file| *file != content).try_for_each(fs::remove_file);
+    // The new configuration is saved already, so a leftover file must not fail the change.
     if let Err(error) = contents(data).and_then(old) {
         tracing::warn!(data = %data.display(), %error, "cannot remove the content of an older configuration");
     }

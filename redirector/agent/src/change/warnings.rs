@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use crate::reconcile::next_hops;
 
-/// The warnings about a change. Some need answers from the network, for which the agent's loop does not wait.
+/// The warnings about a change. Some need responses from the network, for which the agent's loop does not wait.
 #[derive(Default)]
 pub(crate) struct Warnings {
     pub(super) known: Vec<String>,

@@ -24,7 +24,7 @@ const CHECKS: u32 = 20;
 /// Longest time between two checks.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
-/// Starts a task that answers a peer's signing request.
+/// Starts a task that responds to a peer's signing request.
 pub(crate) fn serve_signing_request(
     cluster: &ClusterConfig,
     transport: &Transport,
@@ -94,7 +94,7 @@ impl Credentials {
         self.on_disk(move |this| this.install(&certificate)).await
     }
 
-    /// Uses a certificate for new connections, and keeps it. One that does not fit this member replaces nothing.
+    /// Uses a certificate for new connections, and keeps it. One that does not match this member replaces nothing.
     fn install(&self, certificate: &str) -> Result<()> {
         replace_checked(&self.files.certificate, certificate, |copy| {
             self.use_files(IdentityFiles { certificate: copy.to_owned(), ..self.files.clone() })

@@ -18,7 +18,7 @@ use crate::{Agent, ConsensusStatus};
 pub enum Heard {
     /// It replies, and its agent is active.
     Agent,
-    /// It replies, but its agent is silent.
+    /// It replies, but its agent is inactive.
     DataPlane,
     /// It does not reply.
     Nothing,

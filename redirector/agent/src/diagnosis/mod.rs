@@ -1,5 +1,5 @@
 //! Finds what is wrong, as far as this node can see it. The view `status` asks each node for its [`Findings`], and joins
-//! them. Only the counters of drops and of replies are read without a question.
+//! them. Only the counters of drops and of replies are read without a request.
 
 mod backends;
 mod cluster;
@@ -40,7 +40,7 @@ pub struct Findings {
     /// The backends in mode `nat` with recent traffic, and whether it has translated replies of each.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub nat_replies: BTreeMap<String, bool>,
-    /// The groups, with what their instances have reported to it.
+    /// The standby groups, with what their instances have reported to it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<GroupStatus>,
     /// End of the validity of its certificate, in seconds since 1970.

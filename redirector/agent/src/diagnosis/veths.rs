@@ -2,7 +2,7 @@
 //! pass and clients' requests fail.
 //!
 //! An agent in a container cannot read the peer's offloads. So it looks at the packets that come from there, such as the
-//! answers to its checks.
+//! responses to its checks.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -18,7 +18,7 @@ use redirector_health::doctor::veth::{checksum_command, pass_command};
 
 use super::{ClusterProblem, ProblemKind};
 
-/// How long an unfinished checksum counts. Default checks get answers more often.
+/// How long an unfinished checksum counts. Default checks get responses more often.
 const LIFETIME: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]

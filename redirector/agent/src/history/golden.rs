@@ -1,4 +1,4 @@
-//! Samples of the ledger on disk, and of the history that nodes send each other.
+//! Samples of the outage log on disk, and of the history that nodes send each other.
 
 use std::fs;
 

@@ -49,7 +49,7 @@ impl ObservedSpan {
 /// A time in which services were down, as one node saw it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordedOutage {
-    /// The last sign of life.
+    /// When the service was last seen up.
     pub start: Moment,
     /// Its length so far.
     pub length_ms: u64,
@@ -112,7 +112,7 @@ impl Ledger {
         self.services = names.map(|name| (name.clone(), self.services.get(name).copied().unwrap_or(now))).collect();
     }
 
-    /// Opens outages of services without a backend. Each comes with the uptime of its last sign of life.
+    /// Opens outages of services without a backend. Each comes with the uptime at which it was last seen up.
     pub(super) fn open(&mut self, services: impl IntoIterator<Item = (String, u64)>, now: Moment) {
         let earliest = self.observed_since(now).uptime_ms;
         let mut groups: BTreeMap<u64, (u64, BTreeSet<String>)> = BTreeMap::new();
@@ -152,7 +152,8 @@ impl Ledger {
         self.outages.extend(ended);
     }
 
-    /// Prepares the ledger for the disk. After a reboot only the wall clock places a record, so it follows that clock now.
+    /// Prepares the outage log for the disk. After a reboot only the wall clock places a record, so it follows that
+    /// clock now.
     pub(super) fn tidy(&mut self, now: Moment) {
         let spans = self.spans.iter_mut().map(|span| &mut span.start);
         let outages = self.outages.iter_mut().map(|outage| &mut outage.start);

@@ -1,10 +1,12 @@
-//! What a node remembers about faults. The views of incidents and availability put that of all nodes together.
+//! The fault history of a node. The views of incidents and availability merge the histories of all nodes.
 //!
 //! ```text
 //! peers, backends, services, VIPs ─► observer ─┬─► event log: events with facts ─► incidents
-//!                                              ├─► ledger ─► DATA/availability.json ─► availability
+//!                                              ├─► outage log ─► DATA/availability.json ─► availability
 //!                                              └─► hooks
 //! ```
+//!
+//! A [`Fact`] is the machine-readable part of an event: what happened, and to which objects.
 
 mod failover_times;
 #[cfg(test)]
@@ -25,20 +27,20 @@ use redirector_base::event_log::{Fact, Kind};
 use redirector_base::moment::Moment;
 use serde::{Deserialize, Serialize};
 
-/// What one node remembers. It holds no secret.
+/// The fault history that a node sends on request. It holds no secret.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NodeHistory {
     /// Name of the node.
     pub node: String,
-    /// Its clocks when it answered.
+    /// Its clocks when it responded.
     pub now: Moment,
     /// Its events that are about faults or may explain them, the oldest first.
     pub events: Vec<PastEvent>,
     /// Names of the nodes, backends, services and VIPs that it finds failed now.
     pub failing: BTreeSet<String>,
-    /// Whether it reaches a majority now.
+    /// Whether it reaches a quorum now.
     pub has_majority: bool,
-    /// When it observed the services, and when they were down.
+    /// Its outage log: when it observed the services, and when they were down.
     pub ledger: Ledger,
 }
 

@@ -10,14 +10,14 @@ use redirector_base::node::name;
 use super::{NodeHistory, PastEvent};
 use crate::request::{Answer, Reply, unavailable};
 
-/// Most questions that wait. Each node of a large cluster may ask at once.
+/// Most requests that wait. Each node of a large cluster may ask at once.
 const QUESTIONS_MAX: usize = 64;
 
 /// Kinds of events that may explain a fault.
 const CONTEXT: [Kind; 8] =
     [Kind::Agent, Kind::Peer, Kind::Own, Kind::Bfd, Kind::Role, Kind::Consensus, Kind::DetectionPaused, Kind::Disk];
 
-/// Passes questions to the thread.
+/// Passes requests to the thread.
 pub(super) struct EventReader(Sender<(NodeHistory, Reply)>);
 
 impl EventReader {

@@ -1,4 +1,4 @@
-//! Keeps the ledger on disk. A thread of its own writes it, since the disk may hang.
+//! Keeps the outage log on disk. A thread of its own writes it, since the disk may hang.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long a stopping agent waits for the last write.
 const END_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Reads the ledger in a data directory. If it cannot be used, the time that it covered is unknown.
+/// Reads the outage log in a data directory. If it cannot be used, the time that it covered is unknown.
 pub(super) fn read(data: &Path, event_log: &EventLog) -> Ledger {
     let why = match fs::read_to_string(data.join(FILE)).map(|text| file::open(FORMAT, &text)) {
         Ok(Some(ledger)) => return ledger,
@@ -37,15 +37,15 @@ pub(super) fn read(data: &Path, event_log: &EventLog) -> Ledger {
     Ledger::default()
 }
 
-/// Writes a ledger, and returns when it is on disk.
+/// Writes an outage log, and returns when it is on disk.
 pub(super) fn write(data: &Path, ledger: &Ledger) -> io::Result<()> {
     file::replace(&data.join(FILE), file::seal(FORMAT, ledger)?.as_bytes(), file::SECRET)
 }
 
-/// Passes ledgers to the thread.
+/// Passes outage logs to the thread.
 pub(super) struct LedgerWriter {
     next: Sender<Ledger>,
-    /// Takes back a ledger that still waits.
+    /// Takes back an outage log that still waits.
     waiting: Receiver<Ledger>,
     /// Closes when the thread has ended.
     ended: Receiver<()>,
@@ -67,14 +67,14 @@ impl LedgerWriter {
         Ok(Self { next, waiting, ended })
     }
 
-    /// Has a ledger written instead of one that still waits. Never blocks.
+    /// Has an outage log written instead of one that still waits. Never blocks.
     pub(super) fn save(&self, ledger: Ledger) {
         let _ = self.waiting.try_recv();
         // There is room now, since nobody else sends.
         let _ = self.next.try_send(ledger);
     }
 
-    /// Waits a short time until the last ledger is on disk.
+    /// Waits a short time until the last outage log is on disk.
     pub(super) fn end(self) {
         drop(self.next);
         let _ = self.ended.recv_timeout(END_TIMEOUT);

@@ -19,7 +19,7 @@ use crate::vip::HolderChange;
 /// A takeover later than this after the holder's last heartbeat has another cause, in ms.
 const TAKEOVER_MAX_MS: u64 = 30_000;
 
-/// After this time, a node knows whether it was the one that was cut off when it took a VIP over, in ms.
+/// After this time, a node knows whether it was the one that was isolated when it took a VIP over, in ms.
 const DOUBT_MS: u64 = 3000;
 
 #[derive(Default)]
@@ -81,8 +81,8 @@ impl Takeovers {
     }
 }
 
-/// Returns how the last holder fell silent. The votes of the others may move a VIP before this node suspects its holder, so
-/// half a timeout is enough.
+/// Returns how the last holder became unreachable. The votes of the others may move a VIP before this node suspects its
+/// holder, so half a timeout is enough.
 fn silence_of_holder(change: &HolderChange, config: &Config, cluster: &Cluster) -> Option<Silence> {
     let ranks = cluster.followed()?.vips.get(&change.vip.to_string())?;
     let ahead = ranks.iter().take_while(|node| **node != config.node.id);
@@ -90,7 +90,8 @@ fn silence_of_holder(change: &HolderChange, config: &Config, cluster: &Cluster) 
     last_silence(change, ahead.map(|node| (*node, cluster.liveness.silence(*node))), half_timeout_ms)
 }
 
-/// Returns the latest silence among the nodes `ahead` of this one, if all were silent for `least_ms` at the takeover.
+/// Returns the latest loss of contact among the nodes `ahead` of this one, if all were unreachable for `least_ms` at
+/// the takeover.
 fn last_silence(
     change: &HolderChange,
     ahead: impl Iterator<Item = (NodeId, Silence)>,

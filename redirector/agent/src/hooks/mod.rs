@@ -1,8 +1,12 @@
-//! Hooks: programs and URLs that learn of changes. They run on a thread of their own, and the agent never waits for it.
+//! Hooks: programs and URLs that are notified of changes. They run on a thread of their own, and the agent never waits
+//! for it.
 //!
 //! ```text
 //! observer ─► outbox of each hook ─► task ─► circuit breaker ─► program, or POST
 //! ```
+//!
+//! A notice is a *change* or a *repeat*. A repeat carries the present state of an object. A hook gets repeats when the
+//! agent starts, after a failed delivery, and after its outbox has overflowed.
 
 mod deliver;
 mod outbox;
@@ -23,7 +27,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-/// Pause before the first retry. It doubles with each further one.
+/// Pause before the first retry. It doubles with each further one, up to 16 s.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Pause before a state is delivered again after all retries have failed. Changes do not wait for it.
@@ -34,11 +38,11 @@ const REPEAT_PAUSE: Duration = Duration::from_secs(10);
 pub struct Notice {
     /// What has happened.
     pub event: HookEvent,
-    /// The VIP, node, backend, service or version. Empty for the majority.
+    /// The VIP, node, backend, service or version. Empty for events about the quorum.
     pub subject: String,
-    /// Name of the node that says so.
+    /// Name of the node that sends the notice.
     pub node: String,
-    /// When it learnt this, by its wall clock in ms since 1970.
+    /// When the node noticed the event, by its wall clock in ms since 1970.
     pub at_ms: u64,
     /// Whether this is the present state, which the hook may know already.
     pub is_repeat: bool,
@@ -48,10 +52,11 @@ pub struct Notice {
 pub(super) struct Hooks {
     node: String,
     hooks: Vec<Arc<Hook>>,
-    /// Whether the agent has said what the present state is. That includes all changes before.
+    /// Whether [`Self::set_present`] was called. Earlier changes are dropped, since the first state includes them.
     has_state: bool,
 }
 
+/// One hook. The agent fills its outbox, and its task empties it.
 struct Hook {
     config: HookConfig,
     outbox: Mutex<Outbox>,
@@ -105,6 +110,7 @@ impl Hooks {
                 hook.outbox().push(notice.clone());
                 hook.has_news.notify_one();
             }
+            // A hook that subscribes only to "down" must not get it as a repeat after the object is up again.
             for hook in self.hooks.iter().filter(|hook| !hook.config.on.contains(&event)) {
                 hook.outbox().forget(&notice);
             }

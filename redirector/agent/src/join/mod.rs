@@ -1,6 +1,7 @@
-//! Answers hosts that join. It has a thread of its own, and changes the configuration as any client of the agent does.
+//! Responds to hosts that join. It has a thread of its own, and changes the configuration as any client of the agent
+//! does.
 //!
-//! Any host can connect, so each step before the check of the token has a limit.
+//! Any host can connect, so each step before the check of the join token has a limit.
 
 mod place;
 mod refusals;
@@ -49,7 +50,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Time limit for the handshake and the request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time limit for sending the answer, which has the whole configuration.
+/// Time limit for sending the response, which has the whole configuration.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a join waits for an election, or for other changes.
@@ -221,7 +222,7 @@ impl Server {
         }
     }
 
-    /// Checks the token, and makes the host a member unless it is one.
+    /// Checks the join token, and makes the host a member unless it is one.
     async fn answer(&self, authority: &Authority, source: IpAddr, request: &JoinRequest) -> Result<Welcome> {
         let is_blocked = self.refusals().is_blocked(source, Time::now());
         ensure!(!is_blocked, "too many attempts from {source} were refused: try again in a minute");

@@ -19,7 +19,7 @@ pub(super) struct Place {
     pub(super) edit: Option<ObjectEdit>,
 }
 
-/// Why a host with a valid token cannot join.
+/// Why a host with a valid join token cannot join.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PlaceError {
     #[error("{0} is the address of this node: run the command on the new host")]

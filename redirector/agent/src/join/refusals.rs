@@ -1,4 +1,4 @@
-//! Rate limits for joins that are refused. A secret is too long to guess, so they mainly protect the event log.
+//! Rate limits for refused joins. A join token is too long to guess, so the limits mainly protect the event log.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use redirector_base::clock::Time;
 
+/// Length of the fixed window in which refusals are counted. It starts with the first refusal.
 const WINDOW: Duration = Duration::from_secs(60);
 
 /// Refusals after which a source is blocked for the rest of the window. Other sources can still join.
@@ -17,18 +18,20 @@ const EVENTS_MAX: u32 = 30;
 /// The refusals of the present window. The rate of new connections limits its size.
 #[derive(Debug, Default)]
 pub(super) struct Refusals {
+    /// End of the window.
     until: Time,
     by_source: BTreeMap<IpAddr, u32>,
+    /// Refusals that were written to the event log.
     events: u32,
 }
 
 impl Refusals {
-    /// Returns whether the tokens of a source are not checked now.
+    /// Returns whether a source is refused without a check of its join token.
     pub(super) fn is_blocked(&self, source: IpAddr, now: Time) -> bool {
         now < self.until && self.by_source.get(&source).is_some_and(|count| *count >= PER_SOURCE_MAX)
     }
 
-    /// Counts a refusal. Returns whether it gets an event.
+    /// Counts a refusal. Returns whether the caller should write it to the event log.
     pub(super) fn record(&mut self, source: IpAddr, now: Time) -> bool {
         if now >= self.until {
             *self = Self { until: now + WINDOW, ..Self::default() };

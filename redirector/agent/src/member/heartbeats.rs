@@ -39,7 +39,7 @@ pub(crate) struct Liveness {
     sender: HeartbeatSender,
     pub(crate) controller: LivenessController,
     pub(crate) paths: Paths,
-    /// The peers that serve although their agent is inactive, for tasks that wait for answers.
+    /// The peers that serve although their agent is inactive, for tasks that wait for responses.
     pub(super) silent_agents: watch::Sender<BTreeSet<NodeId>>,
     /// The thread that runs BFD sessions, if any is configured.
     speaker: Option<Speaker>,
@@ -49,7 +49,7 @@ pub(crate) struct Liveness {
     pub(crate) start_error: Option<anyhow::Error>,
 }
 
-/// How a peer fell silent, by the monotonic clock.
+/// How a peer became unreachable, by the monotonic clock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Silence {
     pub(crate) heard_at_ms: u64,
@@ -78,7 +78,7 @@ pub struct LinkStatus {
     pub round_trip_us: LatencySummary,
     /// The same times in buckets.
     pub round_trips: LatencyBuckets,
-    /// Times between two answers, in µs.
+    /// Times between two responses, in µs.
     pub gap_us: LatencySummary,
 }
 
@@ -201,7 +201,7 @@ impl Liveness {
     pub(crate) fn silence(&self, node: NodeId) -> Silence {
         let links = self.controller.links().iter().filter(|(peer, _)| *peer == node);
         let heard_at = links.map(|(_, interface)| self.maps.heard(node, *interface).at.load()).max().unwrap_or(0);
-        // The timer does not suspect a peer that falls silent while it syncs. Its latch is older then.
+        // The timer does not suspect a peer that becomes unreachable while it syncs. Its latch is older then.
         let suspected_at = Some(self.maps.latch(node).at.load()).filter(|at| *at >= heard_at).unwrap_or_else(now);
         let heard_at = if heard_at == 0 { suspected_at } else { heard_at };
         Silence { heard_at_ms: heard_at / 1_000_000, suspected_at_ms: suspected_at / 1_000_000 }

@@ -110,7 +110,8 @@ impl Cluster {
     /// Checks that all other members are connected.
     ///
     /// # Errors
-    /// [`ApplyError::NotConnected`], [`ApplyError::NoCluster`].
+    /// [`ApplyError::NotConnected`] if a member has no connection to this node. [`ApplyError::NoCluster`] if peer
+    /// messaging does not run.
     pub(super) fn check_all_connected(&self, state: &ClusterState) -> Result<(), ApplyError> {
         let transport = self.messaging.as_ref().ok_or(ApplyError::NoCluster)?.transport();
         let connected = transport.connected();
@@ -136,11 +137,11 @@ impl Cluster {
         if self.liveness.controller.is_removed() { Err(ApplyError::NotAMember) } else { Ok(()) }
     }
 
-    /// Checks that the voters that a change leaves still have a majority that answers. Without it, nobody could take the
+    /// Checks that the voters that a change leaves still have a reachable quorum. Without it, nobody could take the
     /// change back.
     ///
     /// # Errors
-    /// [`ApplyError::LosesMajority`].
+    /// [`ApplyError::LosesMajority`] if the change removes a voter, and at least half of the others are unreachable.
     pub(super) fn check_remaining_voters(&self, next: &Config) -> Result<(), ApplyError> {
         let (Some(consensus), Some(state)) = (&self.consensus, self.state()) else { return Ok(()) };
         if !consensus.overview().status.has_quorum {
@@ -172,7 +173,7 @@ impl Cluster {
     /// Checks that this node can ask the others whether there is a cluster.
     ///
     /// # Errors
-    /// [`ApplyError::NoMessaging`].
+    /// [`ApplyError::NoMessaging`] if peer messaging or consensus could not start.
     pub(super) fn check_messaging(&self) -> Result<(), ApplyError> {
         self.problem.clone().map_or(Ok(()), |problem| Err(ApplyError::NoMessaging(problem)))
     }
@@ -193,10 +194,10 @@ impl Cluster {
         self.liveness.begun_peers().into_iter().filter(|id| !is_candidate(id)).collect()
     }
 
-    /// Checks that nodes to remove without a majority are really lost.
+    /// Checks that nodes to remove without a quorum are really lost.
     ///
     /// # Errors
-    /// [`ApplyError::NotAMember`], [`ApplyError::NotLost`].
+    /// [`ApplyError::NotAMember`] if this node was removed. [`ApplyError::NotLost`] if a node in `lost` is alive.
     pub(super) fn check_lost(&self, lost: &BTreeSet<NodeId>) -> Result<(), ApplyError> {
         self.check_membership()?;
         let alive = self.liveness.alive().into_iter().find(|(node, _)| lost.contains(node));
@@ -276,7 +277,7 @@ impl Cluster {
         Ok(PendingChange::of(self.consensus()?.move_vip(vip, node), format!("{vip} moves to {}", name(node))))
     }
 
-    /// Proposes to make the instance of a group on a node active.
+    /// Proposes to make the instance of a standby group on a node active.
     pub(super) fn switch_over(&self, group: String, node: NodeId, force: Force) -> Result<PendingChange, ApplyError> {
         self.check_membership()?;
         let change =
@@ -329,7 +330,7 @@ impl Cluster {
         }
     }
 
-    /// Returns the status of consensus. `own` is what this node answers about its configuration.
+    /// Returns the status of consensus. `own` is what this node reports about its configuration.
     pub(crate) fn consensus_status(
         &self,
         me: NodeId,

@@ -33,7 +33,7 @@ use crate::change::confirm::limit_wait;
 use crate::change::store::SavedConfig;
 use crate::reconcile::tables::Reconciler;
 
-/// Time limit for this node to apply a committed change before the client gets its answer.
+/// Time limit for this node to apply a committed change before the client gets its response.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval of equal reports to the leader.
@@ -77,7 +77,7 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct Progress {
     /// Version of the configuration that it has applied completely, including new backends. 0 if there is none.
     version: ConfigVersion,
-    /// Version of the configuration in force.
+    /// Version of the running configuration.
     in_force: ConfigVersion,
     /// Why it could not apply the next one.
     problem: Option<String>,
@@ -94,7 +94,7 @@ pub(crate) struct Proposal {
 }
 
 impl ConsensusClient {
-    /// Starts consensus on this node. `in_force` is the version of the configuration in force; 0 if it was not
+    /// Starts consensus on this node. `in_force` is the version of the running configuration; 0 if it was not
     /// committed.
     pub(crate) fn start(
         config: &Config,
@@ -157,7 +157,7 @@ impl ConsensusClient {
         self.handle.refetch(from);
     }
 
-    /// Returns whether this node is part of a majority that can commit.
+    /// Returns whether this node is part of a quorum that can commit.
     pub(crate) fn has_majority(&self) -> bool {
         self.handle.can_commit()
     }
@@ -179,7 +179,7 @@ impl ConsensusClient {
     }
 
     /// Resets the reconciler if the log or its end was lost, since the versions before the loss mean nothing. Returns
-    /// whether the log lacks the configuration in force.
+    /// whether the log lacks the running configuration.
     pub(crate) fn notice_loss(&mut self) -> bool {
         let overview = self.handle.overview();
         let ConsensusOverview { status, counters, .. } = &*overview.borrow();
@@ -205,7 +205,7 @@ impl ConsensusClient {
         followed.is_some_and(|state| state.pools.values().any(|pool| pool.phase() != MigrationPhase::Settled))
     }
 
-    /// Answers clients whose change this node has applied completely. `problem` says why it could not apply one.
+    /// Responds to clients whose change this node has applied completely. `problem` says why it could not apply one.
     pub(crate) fn publish_progress(&self, problem: Option<&String>) {
         let (done, in_force) = (self.reconciler.done(), self.reconciler.in_force());
         self.progress.send_modify(|progress| {
@@ -261,12 +261,12 @@ impl ConsensusClient {
         self.proposal(Some(Command::MoveVip { vip, node }))
     }
 
-    /// Waits for the configuration in force, which this node may still be applying.
+    /// Waits for the running configuration, which this node may still be applying.
     pub(crate) fn in_force(&self) -> Proposal {
         self.proposal(None)
     }
 
-    /// Proposes a command. Without one, it only waits for the configuration in force.
+    /// Proposes a command. Without one, it only waits for the running configuration.
     pub(crate) fn proposal(&self, command: Option<Command>) -> Proposal {
         let (handle, version) = (self.handle.clone(), self.reconciler.in_force());
         Proposal { handle, command, version, progress: self.progress.subscribe(), apply_timeout: APPLY_TIMEOUT }
@@ -303,7 +303,7 @@ impl ConsensusClient {
         async move { handle.bootstrap(genesis, begun).await }
     }
 
-    /// Removes the `lost` voters without a majority. With `only_check`, checks whether this is possible.
+    /// Removes the `lost` voters without a quorum. With `only_check`, checks whether this is possible.
     pub(crate) fn recover(
         &self,
         lost: BTreeSet<NodeId>,
@@ -371,7 +371,8 @@ impl ConsensusClient {
 
 impl Proposal {
     /// Proposes the change, and waits until it is committed and this node has applied it. The last value says why it has
-    /// not. Once `is_stuck` ends, other nodes will not finish their part, so it only waits until the version is in force.
+    /// not. Once `is_stuck` ends, other nodes will not finish their part, so it only waits until the version is
+    /// applied.
     pub(crate) async fn decide(
         mut self,
         is_stuck: impl Future<Output = ()>,

@@ -43,7 +43,7 @@ pub struct MemberStatus {
     pub raft_role: Option<String>,
     /// Index up to which it has the log. Only the leader knows it.
     pub log_index: Option<LogIndex>,
-    /// The version of the configuration that it has in force. `None` if it has not answered.
+    /// The version of the configuration that it has applied. `None` if it has not responded.
     #[serde(default)]
     pub config_version: Option<ConfigVersion>,
     /// Why it does not use the newest version, or could not use the next one.
@@ -76,7 +76,7 @@ pub struct ConsensusStatus {
     /// Seconds that are left to confirm that version. `None`: it needs no confirmation.
     #[serde(default)]
     pub unconfirmed_s: Option<u64>,
-    /// Whether a majority of the voters is reachable, as far as this node knows.
+    /// Whether a quorum of the voters is reachable, as far as this node knows.
     pub quorum: bool,
     /// Whether any one node may fail without an outage or lost flows, as far as this node knows.
     pub redundant: bool,
@@ -86,7 +86,7 @@ pub struct ConsensusStatus {
     /// Pairs of live nodes of which the first suspects the second. They could not serve each other's flows.
     #[serde(default)]
     pub broken_pairs: Vec<(String, String)>,
-    /// Faults of live nodes that a detour or a stand-in makes up for, one sentence each.
+    /// Faults of live nodes that rerouting or a temporary VIP holder makes up for, one sentence each.
     pub half_failures: Vec<String>,
     /// What would not be served without some node, one sentence for each such node.
     pub single_points_of_failure: Vec<String>,
@@ -109,7 +109,7 @@ pub struct ConsensusStatus {
     /// Nodes in a cluster without this node.
     #[serde(default)]
     pub rivals: Vec<String>,
-    /// Whether the voters keep a majority if any one of them fails.
+    /// Whether the voters keep a quorum if any one of them fails.
     #[serde(default)]
     pub has_spare_voter: bool,
     /// Damage and repairs of the log since the agent started.

@@ -1,4 +1,4 @@
-//! One agent tick. The order matters: flow sync must get the slot table in force before the controller asks whether
+//! One agent tick. The order matters: flow sync must get the applied slot table before the controller asks whether
 //! peers are in sync.
 
 use redirector_base::clock::Time;

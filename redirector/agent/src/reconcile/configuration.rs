@@ -1,4 +1,4 @@
-//! Puts a configuration in force. The slow steps run in the background, so that the agent ticks meanwhile.
+//! Applies a configuration. The slow steps run in the background, so that the agent ticks meanwhile.
 //!
 //! ```text
 //! read, compile ─► job: write to disk, resolve new next hops ─► write the maps
@@ -32,7 +32,7 @@ const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) enum Finished {
     /// The attempt to create a cluster of one has ended.
     Bootstrap,
-    /// The configuration in force was written to disk again.
+    /// The running configuration was written to disk again.
     Saved(io::Result<()>),
     /// A committed configuration is ready for the maps.
     Committed(Box<Prepared>),
@@ -60,7 +60,7 @@ struct Compiled {
 }
 
 impl Agent {
-    /// Turns the committed configuration into this node's, and into its record on disk. `None`: it is in force already,
+    /// Turns the committed configuration into this node's, and into its record on disk. `None`: it is applied already,
     /// as in a new cluster, which starts with the configuration of its first node.
     fn read_committed(&self, state: &ClusterState) -> Result<(Option<Config>, SavedConfig), ApplyError> {
         let mut saved = self.config.record_of(state);
@@ -150,7 +150,7 @@ impl Agent {
         Ok(Installed::Changed)
     }
 
-    /// Starts to put an earlier configuration in force on this node alone.
+    /// Starts to apply an earlier configuration on this node alone.
     pub(crate) async fn begin_return(&mut self, next: Config, saved: SavedConfig) -> Result<(), ApplyError> {
         self.prepare(Some(next), saved, Finished::Returned).await
     }
@@ -213,7 +213,7 @@ impl Agent {
         Ok((config, desired))
     }
 
-    /// Writes the configuration in force to disk again, in the background.
+    /// Writes the running configuration to disk again, in the background.
     pub(crate) fn save(&mut self) {
         // This write replaces a prepared configuration on disk.
         self.prepared = None;

@@ -74,7 +74,7 @@ pub(crate) struct DataPlane {
     _lock: File,
 }
 
-/// A configuration that fits this host, with its tables and what they were computed from.
+/// A configuration that this host can run, with its tables and what they were computed from.
 struct Checked {
     config: Config,
     links: Links,
@@ -216,7 +216,7 @@ impl DataPlane {
     /// Computes the desired tables of a configuration, which may replace the present ones.
     ///
     /// # Errors
-    /// The configuration does not fit this host.
+    /// This host cannot run the configuration.
     pub(crate) async fn compile(&self, config: &Config, key: [u8; 16]) -> Result<DesiredTables, ApplyError> {
         let interfaces = routes::interfaces(config, &self.desired).await?;
         let Routed { config, routes, .. } = self.routes.complete(config, &interfaces, &self.desired).await?;
@@ -232,10 +232,10 @@ impl DataPlane {
         Ok(DesiredTables { routes, ..desired })
     }
 
-    /// Checks that a configuration fits this host. Keeps its tables, since it will probably be committed.
+    /// Checks that this host can run a configuration. Keeps its tables, since it will probably be committed.
     ///
     /// # Errors
-    /// It does not fit.
+    /// This host cannot run the configuration.
     pub(crate) async fn check(&self, config: &Config, key: [u8; 16]) -> Result<(), ApplyError> {
         let interfaces = routes::interfaces(config, &self.desired).await?;
         let config = self.routes.complete(config, &interfaces, &self.desired).await?.config.into_owned();

@@ -62,18 +62,28 @@ pub trait Node {
     /// Returns whether this node stays with its own file, which the cluster has not committed yet.
     fn keeps_own_file(&mut self, state: &ClusterState) -> bool;
 
-    /// Returns whether the state has the version in force, and other backends from DNS than this node.
+    /// Returns whether the state has the running version, and other backends from DNS than this node.
     fn has_old_dns_answers(&self, _state: &ClusterState) -> bool {
         false
     }
 
     /// Saves the committed configuration, and writes it to the maps.
+    ///
+    /// # Errors
+    /// Fails if the configuration does not list this node, this host cannot run it, or it cannot be written to the disk
+    /// or the maps.
     fn install(&mut self, state: &ClusterState) -> impl Future<Output = Result<Installed>>;
 
-    /// Applies the configuration and the keys in force to heartbeats, checks of backends and flow sync.
+    /// Applies the running configuration and the current keys to heartbeats, checks of backends and flow sync.
+    ///
+    /// # Errors
+    /// Fails if the heartbeat configuration cannot be written, or health checks cannot start.
     fn configure_checks(&mut self) -> Result<()>;
 
     /// Writes slots and Maglev entries. `is_complete` says whether all other parts have the state's version.
+    ///
+    /// # Errors
+    /// Fails if the maps cannot be written.
     fn write_slots(&mut self, state: &Arc<ClusterState>, is_complete: bool) -> Result<()>;
 
     /// Computes the tables again if this host's interfaces or routes have changed. Returns whether it did.
@@ -82,10 +92,10 @@ pub trait Node {
     /// Copies the MAC addresses of next hops to the maps.
     fn read_next_hops(&mut self) -> impl Future<Output = ()>;
 
-    /// Passes the configuration in force to the planner.
+    /// Passes the running configuration to the planner.
     fn configure_planner(&mut self);
 
-    /// Passes the configuration in force and the planned holders to the VIP thread.
+    /// Passes the running configuration and the planned holders to the VIP thread.
     fn configure_vips(&mut self) -> impl Future<Output = ()>;
 
     /// Runs one agent tick.
@@ -121,7 +131,7 @@ pub async fn reconcile(node: &mut impl Node) {
     }
 }
 
-/// Takes the newest committed state, and puts its configuration in force.
+/// Takes the newest committed state, and applies its configuration.
 async fn update_configuration(node: &mut impl Node) {
     node.parts().next_slots = None;
     let Some(state) = node.committed() else { return };
@@ -147,7 +157,7 @@ async fn update_configuration(node: &mut impl Node) {
     }
 }
 
-/// Installs the committed configuration if it is newer than the one in force, or has other backends from DNS.
+/// Installs the committed configuration if it is newer than the running one, or has other backends from DNS.
 async fn install(node: &mut impl Node, state: &ClusterState) {
     if !node.reconciler().is_some_and(|reconciler| reconciler.is_newer(state)) && !node.has_old_dns_answers(state) {
         return node.parts().record(Part::Configuration, Ok(()));

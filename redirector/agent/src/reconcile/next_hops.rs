@@ -27,7 +27,7 @@ pub(super) fn added(known: &BTreeMap<u32, NextHop>, next: &BTreeMap<u32, NextHop
     next.iter().filter(|(id, hop)| known.get(id) != Some(hop)).map(|(_, hop)| hop.clone()).collect()
 }
 
-/// Asks the kernel to keep next hops resolved, and waits for their answers. Returns those that the agent must refresh
+/// Asks the kernel to keep next hops resolved, and waits for their responses. Returns those that the agent must refresh
 /// itself.
 pub(super) async fn resolve(hops: &[NextHop]) -> Vec<NextHop> {
     if hops.is_empty() {
@@ -97,7 +97,7 @@ pub(crate) async fn silent(hosts: BTreeSet<(u32, IpAddr)>) -> BTreeSet<(u32, IpA
         }
     }
     let hosts = wait_for_answers(hosts).await;
-    // The configuration may never come in force.
+    // The configuration may never be applied.
     for (interface, address) in asked {
         if let Err(error) = netlink::drop_neighbour(interface, address).await {
             tracing::debug!(%address, %error, "cannot delete this neighbour entry");

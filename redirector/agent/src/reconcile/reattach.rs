@@ -1,6 +1,6 @@
 //! Finds XDP programs that a driver no longer runs although they are attached, and attaches them again.
 //!
-//! vmxnet3 loses its XDP program when the card is reset: after `ip link set down` and `up`, or a new MTU. The BPF link
+//! vmxnet3 loses its XDP program when the NIC is reset: after `ip link set down` and `up`, or a new MTU. The BPF link
 //! still shows the program, but packets for VIPs go to the kernel. So after each change of an interface, and when the
 //! agent starts, this module checks that the program runs while frames arrive.
 //!
@@ -25,7 +25,7 @@ use redirector_dataplane::program::attach;
 /// Frames without a run of the program after which it counts as lost.
 const FRAMES_MIN: u64 = 8;
 
-/// Observations to wait until an interface may be attached again, at two per second. Attaching resets some cards.
+/// Observations to wait until an interface may be attached again, at two per second. Attaching resets some NICs.
 const REATTACH_PAUSE: u32 = 120;
 
 /// The result of an observation.

@@ -37,6 +37,9 @@ pub(crate) struct RouteWatch {
 
 impl RouteWatch {
     /// Compares the next routes. Returns whether this finds the first change since the tables were written.
+    ///
+    /// # Errors
+    /// [`CompileError::Route`] for the first error that is not just a missing route.
     pub(super) async fn check(&mut self, routes: &Routes) -> bool {
         if self.has_changed {
             return false;

@@ -30,7 +30,7 @@ use redirector_policy::state::{ClusterState, EntrySet, LogIndex, Member, Migrati
 /// keep them and the Maglev entries from the maps until this node hears of a newer state. Otherwise both follow from the configuration.
 ///
 /// # Errors
-/// [`MapsError`].
+/// Fails if the incarnation must be cleared, and the heartbeat configuration cannot be read or written.
 pub fn adopt(
     committed: bool,
     desired: &mut DesiredTables,
@@ -70,7 +70,7 @@ pub struct Reconciler {
     followed: Arc<ClusterState>,
     /// Log index of the last state that was applied completely.
     installed: LogIndex,
-    /// Version of the configuration in force; 0 if it was not committed.
+    /// Version of the running configuration; 0 if it was not committed.
     in_force: ConfigVersion,
     resynced: LogIndex,
     entries_with_old_flows: BTreeMap<String, EntrySet>,
@@ -144,7 +144,7 @@ impl Reconciler {
         self.installed
     }
 
-    /// Returns the version of the configuration in force; 0 if it was not committed.
+    /// Returns the version of the running configuration; 0 if it was not committed.
     pub(crate) fn in_force(&self) -> ConfigVersion {
         self.in_force
     }
@@ -154,7 +154,7 @@ impl Reconciler {
         self.incarnation
     }
 
-    /// Returns whether a state has a newer configuration than the one in force.
+    /// Returns whether a state has a newer configuration than the running one.
     pub(crate) fn is_newer(&self, state: &ClusterState) -> bool {
         state.config.version > self.in_force
     }
@@ -230,7 +230,7 @@ impl Reconciler {
         Some((slots, *digest, CommittedView::On(state)))
     }
 
-    /// Records the version of the configuration in force.
+    /// Records the version of the running configuration.
     pub(crate) fn set_active_version(&mut self, version: ConfigVersion) {
         self.in_force = version;
     }
@@ -247,10 +247,10 @@ impl Reconciler {
     }
 
     /// Writes the slots and Maglev entries of a state to the maps. `is_complete` says whether the state's configuration
-    /// is in force too.
+    /// is applied too.
     ///
     /// # Errors
-    /// [`MapsError`]. The state still has to be applied.
+    /// Fails if the slots or Maglev entries cannot be written to the maps. The state still has to be applied.
     pub fn apply_state(
         &mut self,
         state: &Arc<ClusterState>,
@@ -291,7 +291,7 @@ impl Reconciler {
         self.followed = state;
     }
 
-    /// Returns the version of the configuration in force, once all its new backends are in the Maglev tables or down.
+    /// Returns the version of the running configuration, once all its new backends are in the Maglev tables or down.
     pub(crate) fn done(&self) -> Option<ConfigVersion> {
         let is_complete = self.installed == self.followed.index && self.installed > LogIndex::NONE;
         let waits = |(name, pool): (&String, &Arc<state::Pool>)| {
@@ -337,7 +337,7 @@ impl Reconciler {
     /// have changed since the scan began.
     ///
     /// # Errors
-    /// [`MapsError`].
+    /// Fails if a pool cannot be read from the maps.
     pub fn set_old_flows(
         &mut self,
         scan: &ScanResult,

@@ -21,7 +21,7 @@ struct Recorder {
 }
 
 impl Recorder {
-    /// Returns a node with version 1 of the configuration in force. The cluster has committed `version`.
+    /// Returns a node that runs version 1 of the configuration. The cluster has committed `version`.
     fn with_committed(version: u64) -> Self {
         let mut state = ClusterState { index: LogIndex(9), ..ClusterState::default() };
         state.config.version = ConfigVersion(version);

@@ -50,10 +50,10 @@ impl Handle {
         }
     }
 
-    /// Sends a request in the name of a user, and waits for the answer.
+    /// Sends a request in the name of a user, and waits for the response.
     pub async fn ask(&self, request: Request, user: String) -> Answer {
         let (answer, answered) = oneshot::channel();
-        // If this fails, the channel for the answer closes.
+        // If this fails, the channel for the response closes.
         let _ = self.queries.send(Query { request, user, answer }).await;
         answered.await.unwrap_or_else(|_| unavailable("the agent is stopping"))
     }
@@ -61,7 +61,7 @@ impl Handle {
     /// Returns a part of the agent's state. If the agent is busy, returns the last known one and its age.
     pub async fn status(&self, status: Status) -> (Arc<Answer>, Option<Duration>) {
         let (answer, answered) = oneshot::channel();
-        // The queue is full only if the agent is busy. Then the channel for the answer closes at once.
+        // The queue is full only if the agent is busy. Then the channel for the response closes at once.
         let _ = self.queries.try_send(Query { request: Request::Get { status }, user: String::new(), answer });
         let answer = match tokio::time::timeout(STATUS_TIMEOUT, answered).await {
             Ok(Ok(Answer::Rates { history, .. })) => Answer::Rates { history, served: self.served_rates().await },
@@ -96,7 +96,7 @@ impl Handle {
         let agent = self.clone();
         tokio::spawn(async move {
             let (answer, _) = agent.status(status).await;
-            // The answer of a large site has megabytes, and the agent's loop runs on this thread.
+            // The response of a large site has megabytes, and the agent's loop runs on this thread.
             tokio::task::spawn_blocking(move || responder.send(&answer));
         });
     }

@@ -1,4 +1,4 @@
-//! What clients ask an agent or a witness, and what it answers.
+//! Requests of clients to an agent or a witness, and their responses.
 
 mod handle;
 pub mod peer;
@@ -54,18 +54,18 @@ pub enum Request {
         name: String,
         /// The configuration.
         text: String,
-        /// Version in force that the client expects.
+        /// Running version that the client expects.
         expect: Option<ConfigVersion>,
         /// Return to the version before unless an operator confirms this one within this time.
         confirm: Option<Duration>,
         /// Allow it to remove all services, or some that have traffic.
         force: bool,
     },
-    /// Changes objects of the configuration in force.
+    /// Changes objects of the running configuration.
     Edit {
         /// The changes, which become one version.
         edits: Vec<ObjectEdit>,
-        /// Version in force that the client expects.
+        /// Running version that the client expects.
         expect: Option<ConfigVersion>,
         /// Allow them to remove all services, or some that have traffic.
         force: bool,
@@ -74,16 +74,16 @@ pub enum Request {
     Reload,
     /// Applies an earlier version again.
     Rollback {
-        /// Which one. `None`: the last one that differs from the version in force.
+        /// Which one. `None`: the last one that differs from the running version.
         version: Option<ConfigVersion>,
-        /// Version in force that the client expects.
+        /// Running version that the client expects.
         expect: Option<ConfigVersion>,
         /// Allow it to remove all services, or some that have traffic.
         force: bool,
     },
-    /// Keeps the version in force, which awaits its confirmation.
+    /// Keeps the running version, which awaits its confirmation.
     Confirm {
-        /// Version in force that the client expects.
+        /// Running version that the client expects.
         expect: Option<ConfigVersion>,
     },
     /// Starts the agent again in the same process, so that it reads all its files.
@@ -97,7 +97,7 @@ pub enum Request {
     },
     /// Returns a backup of the committed state.
     Backup,
-    /// Removes lost voters without a majority.
+    /// Removes lost voters without a quorum.
     Recover {
         /// The nodes to remove.
         lost: BTreeSet<NodeId>,
@@ -128,16 +128,16 @@ pub enum Request {
     },
     /// Raises the cluster version.
     FinishUpgrade,
-    /// Moves a floating VIP with its group.
+    /// Moves a floating VIP with its VIP group.
     MoveVip {
         /// The VIP.
         vip: IpAddr,
         /// The node that should hold it.
         node: NodeId,
     },
-    /// Makes another instance of a group active.
+    /// Makes another instance of a standby group active.
     Switchover {
-        /// Name of the group.
+        /// Name of the standby group.
         group: String,
         /// The node of that instance.
         node: NodeId,
@@ -146,7 +146,7 @@ pub enum Request {
         /// With `force`: also accept that its files are inconsistent or damaged.
         accept_damage: bool,
     },
-    /// Makes a node fall silent for a while.
+    /// Makes a node unreachable for a while.
     Drill {
         /// The node.
         node: NodeId,
@@ -155,7 +155,7 @@ pub enum Request {
     },
     /// Commits the result of the last drill. Only the route that has watched it asks for that.
     ReportDrill {
-        /// The node that was silent.
+        /// The node that was unreachable.
         node: NodeId,
         /// What the drill has shown.
         result: DrillResult,
@@ -168,9 +168,9 @@ pub enum Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Status {
-    /// The node's name and the version in force.
+    /// The node's name and the running version.
     Version,
-    /// The version in force, and its text.
+    /// The running version, and its text.
     Configuration,
     /// Peers, and the cluster.
     Nodes,
@@ -221,7 +221,7 @@ impl Status {
     ];
 }
 
-/// An answer of the agent.
+/// A response of the agent.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(tag = "answer", rename_all = "lowercase")]
 pub enum Answer {
@@ -229,7 +229,7 @@ pub enum Answer {
     Done {
         /// Name of the node.
         node: String,
-        /// Version in force.
+        /// Running version.
         version: ConfigVersion,
         /// Changes, applied or only compared.
         changes: Vec<String>,
@@ -239,99 +239,99 @@ pub enum Answer {
         /// Number of voters that have the change on disk. `None` if nothing had to be committed.
         #[serde(default)]
         durable: Option<Durability>,
-        /// Live nodes on which the change is not in force.
+        /// Live nodes on which the change is not applied.
         #[serde(default)]
         lagging: Vec<LaggingNode>,
     },
-    /// Answer to [`Status::Configuration`].
+    /// Response to [`Status::Configuration`].
     Configuration {
-        /// The version in force.
+        /// The running version.
         version: ConfigVersion,
         /// Its tables that all nodes share.
         text: String,
     },
-    /// Answer to [`Status::Nodes`].
+    /// Response to [`Status::Nodes`].
     Nodes {
         /// What the node knows about its peers. `None` on a witness.
         liveness: Option<LivenessStatus>,
         /// Status of consensus. `None` if it could not start.
         consensus: Option<Box<ConsensusStatus>>,
     },
-    /// Answer to [`Status::Paths`].
+    /// Response to [`Status::Paths`].
     Paths {
         /// All paths.
         paths: Vec<PathStatus>,
     },
-    /// Answer to [`Status::Backends`].
+    /// Response to [`Status::Backends`].
     Backends {
         /// All backends.
         backends: Vec<BackendStatus>,
         /// Address and weight of the configured ones, by id.
         configured: Vec<(u16, (IpAddr, u32))>,
     },
-    /// Answer to [`Status::Services`].
+    /// Response to [`Status::Services`].
     Services {
         /// Names of the services that are not up.
         down: BTreeSet<String>,
     },
-    /// Answer to [`Status::Failovers`].
+    /// Response to [`Status::Failovers`].
     Failovers {
         /// Their times.
         times: FailoverTimes,
     },
-    /// Answer to [`Status::Floating`].
+    /// Response to [`Status::Floating`].
     Floating {
-        /// All groups.
+        /// All VIP groups.
         groups: Vec<FloatingStatus>,
     },
-    /// Answer to [`Status::Rates`].
+    /// Response to [`Status::Rates`].
     Rates {
         /// The last minutes, the oldest sample first.
         history: Vec<RateSample>,
         /// The present rates.
         served: ServedRates,
     },
-    /// Answer to [`Status::Findings`].
+    /// Response to [`Status::Findings`].
     Findings {
         /// Its problems, and its faults with peers.
         findings: Box<Findings>,
     },
-    /// Answer to [`Status::History`].
+    /// Response to [`Status::History`].
     History {
         /// Events and downtime.
         history: Box<NodeHistory>,
     },
-    /// Answer to [`Status::Clock`].
+    /// Response to [`Status::Clock`].
     Clock {
         /// The present.
         now: Moment,
     },
-    /// Answer to [`Status::Bfd`].
+    /// Response to [`Status::Bfd`].
     Bfd {
         /// All sessions.
         sessions: Vec<bfd::BfdStatus>,
     },
-    /// Answer to [`Request::Draining`].
+    /// Response to [`Request::Draining`].
     Draining {
         /// Whether the committed state drains the node.
         drains: bool,
     },
-    /// Answer to [`Status::Replication`].
+    /// Response to [`Status::Replication`].
     Replication {
         /// The counters as a separate JSON value, since serde cannot read maps with integer keys inside a tagged enum.
         counters: serde_json::Value,
     },
-    /// Answer to [`Status::Breakers`].
+    /// Response to [`Status::Breakers`].
     Breakers {
         /// All circuit breakers, by name.
         breakers: Vec<breaker::BreakerStatus>,
     },
-    /// Answer to [`Status::Health`].
+    /// Response to [`Status::Health`].
     Health {
         /// Score, metrics and load.
         health: HealthStatus,
     },
-    /// Answer to [`Request::Backup`].
+    /// Response to [`Request::Backup`].
     Backup {
         /// The backup.
         backup: Backup,
@@ -340,7 +340,7 @@ pub enum Answer {
     Rejected {
         /// Why not.
         reason: String,
-        /// Version in force, if the client expected another one.
+        /// Running version, if the client expected another one.
         #[serde(default)]
         present: Option<ConfigVersion>,
         /// Whether the change may still be applied.
@@ -363,7 +363,7 @@ pub(super) fn wrong(error: impl std::error::Error + Send + Sync + 'static) -> An
     rejected(format!("{:#}", anyhow::Error::new(error)))
 }
 
-/// Takes the answer to a request.
+/// Takes the response to a request.
 pub type Reply = oneshot::Sender<Answer>;
 
 /// A request of a client.
@@ -376,21 +376,21 @@ pub struct Query {
     pub answer: Reply,
 }
 
-/// An answer, and when it was true.
+/// A response, and when it was true.
 type Stored = (Time, Arc<Answer>);
 
-/// The last known answers to status requests.
+/// The last known responses to status requests.
 #[derive(Clone, Default)]
 pub struct Snapshot(Arc<Mutex<HashMap<Status, Stored>>>);
 
 impl Snapshot {
-    /// Stores the answer to a status request.
+    /// Stores the response to a status request.
     pub(super) fn store(&self, status: Status, answer: Answer) {
         let mut answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         answers.insert(status, (Time::now(), Arc::new(answer)));
     }
 
-    /// Returns the last answer, and its age.
+    /// Returns the last response, and its age.
     fn last(&self, status: Status) -> Option<(Arc<Answer>, Duration)> {
         let answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         answers.get(&status).map(|(at, answer)| (answer.clone(), at.elapsed()))

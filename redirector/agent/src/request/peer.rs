@@ -32,7 +32,7 @@ pub enum PeerRequest {
     Status(Status),
     /// About a configuration.
     Config(ConfigRequest),
-    /// To fall silent.
+    /// To become unreachable for a drill.
     Drill(DrillRequest),
     /// For a new certificate.
     Signing(SigningRequest),
@@ -129,7 +129,8 @@ pub enum CallError {
 /// Sends a request to another agent, and waits for the reply.
 ///
 /// # Errors
-/// [`CallError`], within the timeout. Unless the request was denied, the peer may have carried it out.
+/// Fails if the peer is unreachable, does not reply within `timeout`, denies the request, or sends an unreadable reply.
+/// Unless the request was denied, the peer may have carried it out.
 pub async fn call<Q: PeerQuery>(
     transport: &Transport,
     to: NodeId,

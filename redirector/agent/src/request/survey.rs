@@ -16,26 +16,26 @@ use tokio::time::sleep;
 use super::peer::call;
 use super::{Answer, Status};
 
-/// How long a peer may take to answer. A busy agent sends its last known state after one second.
+/// How long a peer may take to respond. A busy agent sends its last known state after one second.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a peer may take to acknowledge the question. The connection to a dead agent stays open for some seconds.
+/// How long a peer may take to acknowledge the request. The connection to a dead agent stays open for some seconds.
 const ACK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Most questions for a peer's clock, and the round trip after which no further one is needed.
+/// Most requests for a peer's clock, and the round trip after which no further one is needed.
 const CLOCK_SAMPLES: usize = 8;
 const GOOD_ROUND_TRIP: Duration = Duration::from_millis(2);
 
-/// What another node or a witness has answered.
+/// The response of another node or a witness.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PeerAnswer {
     /// Its id.
     pub node: NodeId,
     /// Its name.
     pub name: String,
-    /// Its answer, or why there is none. A witness rejects most questions.
+    /// Its response, or why there is none. A witness rejects most requests.
     pub answer: Result<Answer, String>,
-    /// This host's monotonic time halfway between question and answer, in ms. It relates the two clocks.
+    /// This host's monotonic time halfway between request and response, in ms. It relates the two clocks.
     pub midway_ms: u64,
 }
 
@@ -63,7 +63,7 @@ impl StatusPeers {
         answers
     }
 
-    /// Returns the quickest of several answers. A clock is only known to within half of the round trip.
+    /// Returns the quickest of several responses. A clock is only known to within half of the round trip.
     async fn read_clock(&self, node: NodeId) -> PeerAnswer {
         let (mut best, mut least) = self.ask_timed(node, Status::Clock).await;
         for _ in 1..CLOCK_SAMPLES {
@@ -79,7 +79,7 @@ impl StatusPeers {
         best
     }
 
-    /// Returns an answer, and how long it took.
+    /// Returns a response, and how long it took.
     async fn ask_timed(&self, node: NodeId, status: Status) -> (PeerAnswer, Duration) {
         let asked_at = now();
         let answer = self.ask_one(node, status).await;

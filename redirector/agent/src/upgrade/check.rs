@@ -44,7 +44,7 @@ impl Build {
 /// Checks that this binary can run the member with this configuration file. Nothing that runs is touched.
 ///
 /// # Errors
-/// It cannot read the files or the configuration in force, or the kernel rejects its programs.
+/// It cannot read the files or the running configuration, or the kernel rejects its programs.
 pub fn check_own_binary(file: &Path) -> Result<Build> {
     let mut config = redirector_config::load(file)?;
     if !config.is_witness() {

@@ -72,6 +72,7 @@ impl Agent {
     fn serves(&self, state: &ClusterState) -> bool {
         let me = self.config.in_force.node.id;
         let incarnation = self.cluster.consensus.as_ref().map(|consensus| consensus.reconciler.incarnation());
+        // After this node has lost its maps, the committed state may still show its previous incarnation as up.
         let is_up = state.is_up(me) && state.members.get(&me).map(|member| member.incarnation) == incarnation;
         is_up && self.host.is_attached && self.cluster.liveness.controller.own() != SelfState::Syncing
     }
@@ -110,6 +111,7 @@ impl Agent {
     /// Returns why the other nodes cannot carry this node's load.
     fn shortage(&self, state: &ClusterState) -> Option<String> {
         let (config, liveness) = (&self.config.in_force, &self.cluster.liveness);
+        // The other nodes already carry the load of a drained node.
         if state.members.get(&config.node.id).is_some_and(|member| member.drained) {
             return None;
         }
@@ -125,7 +127,7 @@ impl Agent {
         (!has_room).then(|| "the other nodes cannot carry its load without shedding".to_owned())
     }
 
-    /// Returns why a drain of this node would break connections. The instance of a group switches over first.
+    /// Returns why a drain of this node would break connections. The instance of a standby group switches over first.
     fn drain_harm(&self, state: &ClusterState) -> Option<String> {
         if let Some(held) = self.floating_status().iter().find(|status| status.is_held) {
             Some(format!("this node holds the floating VIP {}", held.group.vips[0]))

@@ -14,7 +14,7 @@ use super::process::ToGuard;
 use super::store::Trial;
 use super::{Condition, PacketCounts};
 
-/// How long a failed binary waits for its drain. There may be no majority to commit it.
+/// How long a failed binary waits for its drain. There may be no quorum to commit it.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Test packets for each service in a round, and the time between two good rounds. Passive checks count their resets,

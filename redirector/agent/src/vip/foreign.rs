@@ -17,7 +17,7 @@ use redirector_dataplane::maps::address::mac_word;
 /// Interval of the probes that find out whether a foreign host still answers.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// A claim counts for this time, so that one lost answer does not hide it.
+/// A claim counts for this time, so that one lost reply does not hide it.
 const LIFETIME: Duration = Duration::from_millis(2_500);
 
 /// A shorter claim is not named: a member with a new MAC address looks foreign until this node has learnt that.

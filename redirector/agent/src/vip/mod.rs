@@ -5,7 +5,7 @@
 //!                                                     │
 //! liveness: views ─► Handle::view ─► thread: machine ─┴─► HELD4, HELD6 (XDP answers ARP and ND)
 //!                                       ▲    │
-//!                       answers to probes    └─► announcements, probes (packet sockets)
+//!                       replies to probes    └─► announcements, probes (packet sockets)
 //!      eligibility ─► Vips::view ─► routes, for BIRD or FRR
 //! ```
 //!
@@ -103,6 +103,7 @@ impl Vips {
             unserved: BTreeSet::new(),
             view: ClusterLiveness::default(),
             routing,
+            // A killed agent leaves its routes in the kernel.
             announces: true,
             local_checks,
             floating,
@@ -226,6 +227,7 @@ impl Vips {
         let mut wanted = if self.view.should_serve() { &self.routed - &self.withdrawn } else { BTreeSet::new() };
         wanted.retain(|vip| !self.unserved.contains(vip));
         let any = !wanted.is_empty();
+        // Set before the call and cleared only after a success, since a failed update may leave routes behind.
         self.announces |= any;
         let permit = match self.routing.acquire() {
             Ok(permit) => permit,

@@ -1,14 +1,14 @@
 //! The VIPs that a node gives up while its pools with `one_active` are paused.
 //!
-//! Such a node may hear no peer. It keeps the VIPs at which it can still serve, since it may be the last node alive. At the
-//! others, it would only take clients from a majority.
+//! Such a node may be isolated. It keeps the VIPs at which it can still serve, since it may be the last node alive. If
+//! it kept the other VIPs, it would draw clients away from the nodes that have a quorum, and not serve them.
 
 use std::collections::{BTreeSet, HashSet};
 
 use redirector_config::{Config, Prefix};
 
 /// Returns the VIPs whose services all have pools with `one_active`. If no other service is left, it returns all VIPs:
-/// one without a service may be the gateway of these pools.
+/// a VIP without a service may be the gateway of these pools.
 pub(super) fn unserved(config: &Config) -> BTreeSet<Prefix> {
     let pools: HashSet<&str> = config.pools.iter().filter(|pool| pool.one_active).map(|pool| &*pool.name).collect();
     let (paused, others): (Vec<_>, Vec<_>) = config.services.iter().partition(|service| pools.contains(&*service.pool));

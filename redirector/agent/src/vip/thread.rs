@@ -85,7 +85,7 @@ pub struct HolderChange {
     pub vip: IpAddr,
     /// Whether the node holds it now.
     pub is_held: bool,
-    /// Whether it stands in for a holder that does not answer.
+    /// Whether it is a temporary holder, in place of a holder that does not respond.
     pub is_stand_in: bool,
     /// Peers that could take no VIP over at that time, since their agents were inactive.
     pub without_agent: AliveNodes,
@@ -196,7 +196,7 @@ struct VipThread {
     claims: ForeignClaims,
     /// Interfaces on which the last frame could not be sent, and when their sockets may be opened again.
     failing: BTreeMap<String, Time>,
-    /// The last view, and whether a drill keeps this node silent.
+    /// The last view, and whether a drill keeps this node unreachable.
     view: Option<ClusterLiveness>,
     is_silent: bool,
     event_log: EventLog,
@@ -270,7 +270,7 @@ impl VipThread {
                     Err(TryRecvError::Disconnected) => return,
                 }
             }
-            // This thread may stall. An answer that it has not read yet must not count as missing.
+            // This thread may stall. A reply that it has not read yet must not count as missing.
             let listened_at = Time::now();
             self.listen();
             let actions = self.floating.handle_time(listened_at);
@@ -286,7 +286,7 @@ impl VipThread {
 
     fn follow_view(&mut self, now: Time) {
         let Some(mut view) = self.view.clone() else { return };
-        // A silent node hears no peer. It would take all VIPs, and claim them at the end of the drill.
+        // A node in a drill hears no peer. It would take all VIPs, and claim them at the end of the drill.
         if self.is_silent {
             view.eligibility = Eligibility::Draining;
         }
@@ -428,8 +428,8 @@ impl VipThread {
         }
     }
 
-    /// Does something on the segment of a VIP. After an error, the segment's sockets are opened again. A silent node
-    /// does nothing.
+    /// Does something on the segment of a VIP. After an error, the segment's sockets are opened again. A node in a
+    /// drill does nothing.
     fn on_segment(&mut self, what: &str, vip: IpAddr, act: impl FnOnce(&mut Segment) -> io::Result<()>) {
         let Some(name) = self.settings.interfaces.get(&vip).filter(|_| !self.is_silent).cloned() else { return };
         let result = match self.segments.contains_key(&name) {
@@ -499,7 +499,7 @@ impl VipThread {
 /// Returns the VIPs for which XDP answers on this node.
 ///
 /// # Errors
-/// [`MapsError::Use`].
+/// [`MapsError::Use`] if the keys of a map of held VIPs cannot be read.
 pub fn held(maps: &Maps) -> Result<BTreeSet<IpAddr>, MapsError> {
     let v4 = maps.held4.keys().map(|key| key.map(|word| ip(&Address::v4(word), false)).map_err(read("HELD_VIPS4")));
     let v6 = maps.held6.keys().map(|key| key.map(|words| ip(&words, true)).map_err(read("HELD_VIPS6")));

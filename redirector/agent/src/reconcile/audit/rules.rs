@@ -97,7 +97,9 @@ pub(super) struct Audit {
     digest: Option<u64>,
     /// The first unchanged pool that the next audit reads.
     next: u16,
+    /// By peer: this node's digests, the peer's digests, and since when this pair has differed.
     differing: BTreeMap<NodeId, (TableDigests, TableDigests, Time)>,
+    /// Peers whose difference was reported, so that each audit does not report it again.
     reported: BTreeMap<NodeId, ()>,
 }
 
@@ -125,6 +127,7 @@ impl Audit {
         let (slots, mut wrong) = (tables.slots()?, Vec::new());
         let count = self.digests.len();
         self.digests.retain(|id, _| desired.pools.contains_key(id));
+        // A removed pool is never read again, so it would stay in the combined digest.
         self.digest = self.digest.filter(|_| self.digests.len() == count);
         let mut due: BTreeSet<u16> =
             desired.pools.keys().copied().filter(|id| !self.digests.contains_key(id)).collect();
@@ -208,7 +211,7 @@ impl Audit {
     /// Rewrites the maps from the committed state.
     ///
     /// # Errors
-    /// [`MapsError`].
+    /// Fails if the slots or Maglev entries cannot be written to the maps.
     pub(super) fn repair(
         &mut self,
         reconciler: &Reconciler,
@@ -236,6 +239,7 @@ impl Audit {
         let mut findings = Vec::new();
         self.differing.retain(|node, _| peers.contains_key(node));
         for (&node, &theirs) in peers {
+            // A peer at another log index has other tables without any fault. Comparing them would raise a false alarm.
             if own.applied == LogIndex::NONE || theirs.applied != own.applied {
                 self.differing.remove(&node);
             } else if theirs == own {
@@ -293,6 +297,7 @@ fn digest_of_pools(digests: &BTreeMap<u16, u64>, registry: &Registry) -> u64 {
     let hasher = SipHasher24::new();
     let name = |id: u16| registry.name(kind::POOL, u32::from(id)).unwrap_or_default();
     let mut named: Vec<(&str, u64)> = digests.iter().map(|(&id, &digest)| (name(id), digest)).collect();
+    // Each node has its own pool ids. In their order, equal tables would have different digests.
     named.sort_unstable();
     let bytes: Vec<u8> = named
         .into_iter()

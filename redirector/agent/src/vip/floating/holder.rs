@@ -1,4 +1,4 @@
-//! Runs the state machines of all groups on the VIP thread, and keeps the held VIPs on `lo`.
+//! Runs the state machines of all VIP groups on the VIP thread, and keeps the held VIPs on `lo`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -85,6 +85,7 @@ impl FloatingHolder {
     /// Acts on new moves. Those in the first committed state that this agent sees are old.
     fn follow_moves(&mut self, moves: BTreeMap<IpAddr, VipMove>, now: Time) {
         for (vip, new) in &moves {
+            // Without known moves, the agent has just started, and would repeat a move that is long over.
             if self.moves.as_ref().is_some_and(|known| known.get(vip) != Some(new))
                 && let Some((_, machine)) = self.groups.get_mut(vip)
             {
@@ -115,11 +116,13 @@ impl FloatingHolder {
         }
     }
 
-    /// Runs the rounds that are due. The caller must have passed on all answers that arrived before `now`.
+    /// Runs the rounds that are due. The caller must have passed on all replies that arrived before `now`.
     pub(in crate::vip) fn handle_time(&mut self, now: Time) -> Vec<VipAction> {
         let Some(view) = &self.view else { return Vec::new() };
         let (mut sends, mut has_changed) = (Vec::new(), false);
         for (first, (local, machine)) in self.groups.iter_mut().filter(|(_, (_, machine))| machine.due() <= now) {
+            // A host that could not be set up may lack the address on `lo`. As a holder, it would attract clients in
+            // vain.
             let fitness = if self.retry_at.is_some() { Fitness::Unfit } else { local.fitness() };
             let was_held = machine.is_held();
             let frames = machine.run_round(Situation { me: self.me, group: &local.group, view, fitness }, now);
@@ -154,6 +157,7 @@ impl FloatingHolder {
         let all = self.groups.values().flat_map(|(local, _)| &local.group.vips).copied().map(Prefix::from).collect();
         let held = self.held.iter().copied().map(Prefix::from).collect();
         let result = host_setup::keep_floating_vips(&self.pins, &all, &held);
+        // A success must not end the pause early: this node could take the VIPs back before another node has them.
         if self.retry_at.is_some_and(|at| now < at) {
             return;
         }

@@ -3,7 +3,7 @@
 //! ```text
 //! agent:       groups, carriers, moves, local checks ─► FloatingSettings
 //!                                                            │
-//! VIP thread:  views, answers to probes ─► a state machine for each group ─► addresses on lo, HELD4, HELD6, frames
+//! VIP thread:  views, replies to probes ─► a state machine for each group ─► addresses on lo, HELD4, HELD6, frames
 //! ```
 //!
 //! They are not in the [`HolderPlan`](redirector_policy::vip::plan::HolderPlan): a move breaks all their connections, so they stay where
@@ -26,10 +26,10 @@ use redirector_policy::state::VipMove;
 use redirector_policy::vip::floating::{Fitness, FloatingGroup, floating_vips};
 use serde::{Deserialize, Serialize};
 
-/// What a node says about a group.
+/// What a node says about a VIP group.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct FloatingStatus {
-    /// The group.
+    /// The VIP group.
     pub group: FloatingGroup,
     /// Whether the node holds it.
     pub is_held: bool,
@@ -37,7 +37,7 @@ pub struct FloatingStatus {
     pub obstacle: Option<String>,
 }
 
-/// A group, and what its fitness on this host depends on.
+/// A VIP group, and what this host's eligibility for it depends on.
 #[derive(Clone, Debug)]
 pub(crate) struct LocalGroup {
     pub(crate) group: FloatingGroup,
@@ -83,7 +83,7 @@ impl LocalGroup {
 #[derive(Clone, Debug, Default)]
 pub(super) struct FloatingSettings {
     pub(super) groups: Vec<LocalGroup>,
-    /// The last move of each group, by its first VIP. `None` while the node knows no committed state.
+    /// The last move of each VIP group, by its first VIP. `None` while the node knows no committed state.
     pub(super) moves: Option<BTreeMap<IpAddr, VipMove>>,
 }
 
@@ -98,7 +98,7 @@ impl LocalChecks {
         Self { prober: Prober::new(pins), breakers: breakers.clone() }
     }
 
-    /// Runs the checks of a configuration, and returns its groups. A check that stays the same keeps its result.
+    /// Runs the checks of a configuration, and returns its VIP groups. A check that stays the same keeps its result.
     pub(super) fn configure(&mut self, config: &Config, without_carrier: &[String]) -> Vec<LocalGroup> {
         let vips: HashMap<IpAddr, (u16, &VipConfig)> =
             (0..=u16::MAX).zip(floating_vips(config)).map(|(id, vip)| (vip.address.address(), (id, vip))).collect();
