@@ -21,10 +21,10 @@ use super::access::GROUP;
 use super::types::{Confirmation, Draft, Edits, MovedVip, Recovery, Replacement, Rollback, Switchover, UpgradeOptions};
 use super::{AGE_HEADER, Answer, Problem, Request, Status};
 
-/// How long a client waits for the answer.
+/// How long a client waits for the response.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Why a client has no answer.
+/// Why a client has no response.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// The agent has not done the request.
@@ -39,7 +39,7 @@ pub enum ClientError {
     /// The connection has failed, or the time limit is over.
     #[error("the agent does not answer; the request may have been done")]
     Silent(#[from] io::Error),
-    /// The answer is not the expected JSON.
+    /// The response is not the expected JSON.
     #[error("cannot read the agent's answer: restart the agent, if it is of another version")]
     Unreadable(#[from] serde_json::Error),
 }
@@ -138,7 +138,7 @@ impl Client {
         Self { socket, timeout: ANSWER_TIMEOUT }
     }
 
-    /// Returns a client with another time limit for each answer.
+    /// Returns a client with another time limit for each response.
     #[must_use]
     pub fn within(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
@@ -147,23 +147,25 @@ impl Client {
     /// Reads a path, such as `/v1/version`.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Fails if no agent listens, the user may not connect, the connection breaks or times out, the agent rejects the
+    /// request, or the response is not the expected JSON.
     pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         Ok(serde_json::from_slice(&self.call(Call::new(Method::GET, path))?)?)
     }
 
-    /// Sends a request by its route. The answer to a change is [`super::Changed`].
+    /// Sends a request by its route. The response to a change is [`super::Changed`].
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Fails in the same cases as [`Self::get`]. After a timeout, the agent may still have carried out the request.
     pub fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<T> {
         Ok(serde_json::from_slice(&self.call(Call::of(request)?)?)?)
     }
 
-    /// Reads a path whose answer has one value in a line, such as `/v1/events?follow=true`. It ends with the agent.
+    /// Reads a path whose response has one value in a line, such as `/v1/events?follow=true`. It ends with the agent.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Fails if the agent cannot be reached in time, or rejects the request. An item is an error if its line is not the
+    /// expected JSON.
     pub fn follow<T: DeserializeOwned>(&self, path: &str) -> Result<impl Iterator<Item = Result<T>> + use<T>> {
         let runtime = runtime()?;
         let mut body = self.wait(&runtime, self.send(Call::new(Method::GET, path)))?;
@@ -194,7 +196,7 @@ impl Client {
         self.call(Call::of(&Request::Backup)?)
     }
 
-    /// Returns the whole body of the answer.
+    /// Returns the whole body of the response.
     fn call(&self, call: Call) -> Result<Bytes> {
         self.wait(&runtime()?, async { collect(self.send(call).await?).await })
     }
@@ -203,7 +205,7 @@ impl Client {
         runtime.block_on(async { tokio::time::timeout(self.timeout, work).await.map_err(io::Error::from)? })
     }
 
-    /// Sends a request, and returns the body of a successful answer as it arrives.
+    /// Sends a request, and returns the body of a successful response as it arrives.
     async fn send(&self, Call { method, path, body }: Call) -> Result<Incoming> {
         let stream = UnixStream::connect(&self.socket).await.map_err(|error| match error.kind() {
             io::ErrorKind::PermissionDenied => ClientError::Denied(self.socket.clone()),

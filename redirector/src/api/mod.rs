@@ -29,7 +29,7 @@ use redirector_config::NodeConfig;
 pub(crate) use server::listen;
 pub use types::{Changed, Configuration, DrainState, DrillReport, Version};
 
-/// Header of an answer that is the last known one of a busy agent. It has the age in milliseconds.
+/// Header of a response that is the last known one of a busy agent. It has the age in milliseconds.
 const AGE_HEADER: &str = "redirector-age-ms";
 
 /// Returns the socket path of a node.

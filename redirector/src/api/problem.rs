@@ -1,4 +1,4 @@
-//! The answer to a request that was not done.
+//! The response to a request that was not done.
 
 use axum::Json;
 use axum::http::StatusCode;
@@ -17,7 +17,7 @@ pub struct Problem {
     pub status: u16,
     /// What failed, why, and what to do.
     pub error: String,
-    /// The version in force, if the request expected another one.
+    /// The running version, if the request expected another one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub present: Option<ConfigVersion>,
 }
@@ -37,7 +37,7 @@ impl Problem {
         Self::new(StatusCode::NOT_FOUND, error)
     }
 
-    /// The agent cannot answer now.
+    /// The agent cannot respond now.
     pub(super) fn unavailable(error: impl Into<String>) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, error)
     }
@@ -48,7 +48,7 @@ impl Problem {
     }
 }
 
-/// For an answer that is not the wanted one.
+/// For a response that is not the wanted one.
 impl From<Answer> for Problem {
     fn from(answer: Answer) -> Self {
         let Answer::Rejected { reason, present, is_unsure, is_temporary } = answer else {

@@ -1,4 +1,4 @@
-//! Serves the control socket. It has a thread of its own, so that clients get an answer while the agent is busy.
+//! Serves the control socket. It has a thread of its own, so that clients get a response while the agent is busy.
 
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
@@ -113,7 +113,7 @@ impl Server {
         }
     }
 
-    /// Starts a task that answers one request.
+    /// Starts a task that responds to one request.
     fn serve(&self, client: UnixStream) -> io::Result<()> {
         let caller = Caller::of(&client, self.owner)?;
         let places = if caller.is_admin { &self.admins } else { &self.readers };

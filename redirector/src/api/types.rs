@@ -1,4 +1,4 @@
-//! Bodies of the requests that change the cluster, and of their answers. Requests reject unknown fields: a misspelt
+//! Bodies of the requests that change the cluster, and of their responses. Requests reject unknown fields: a misspelt
 //! `expect` must not turn into a change without a check.
 
 use std::collections::BTreeSet;
@@ -22,11 +22,11 @@ use super::view::Incident;
 pub struct Version {
     /// Name of the node.
     pub node: String,
-    /// The version in force.
+    /// The running version.
     pub version: ConfigVersion,
 }
 
-/// The configuration in force.
+/// The running configuration.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct Configuration {
     /// Its version.
@@ -38,9 +38,9 @@ pub struct Configuration {
 /// The changes that the agent has made, or would make.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct Changed {
-    /// Name of the node that answers.
+    /// Name of the node that responds.
     pub node: String,
-    /// The version in force.
+    /// The running version.
     pub version: ConfigVersion,
     /// One text for each change.
     pub changes: Vec<String>,
@@ -48,7 +48,7 @@ pub struct Changed {
     pub warnings: Vec<String>,
     /// Number of voters that have the change on disk. `None` if nothing had to be committed.
     pub durable: Option<Durability>,
-    /// Nodes on which the change is not in force.
+    /// Nodes on which the change is not applied.
     pub lagging: Vec<LaggingNode>,
 }
 
@@ -62,7 +62,7 @@ pub struct DrainState {
 /// What a drill has shown.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct DrillReport {
-    /// Name of the node that was silent.
+    /// Name of the node that was unreachable.
     pub node: String,
     /// What clients notice besides the usual gap.
     pub warnings: Vec<String>,
@@ -73,7 +73,7 @@ pub struct DrillReport {
 }
 
 impl DrillReport {
-    /// How long after the silence the report waits for the cluster to be redundant again.
+    /// How long after the drill the report waits for the cluster to be redundant again.
     pub const RETURN_TIMEOUT: Duration = Duration::from_secs(120);
 }
 
@@ -86,11 +86,11 @@ pub(super) struct MovedVip {
     pub(super) address: IpAddr,
 }
 
-/// The instance of a group that should be active.
+/// The instance of a standby group that should be active.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Switchover {
-    /// Name of the group.
+    /// Name of the standby group.
     pub(super) group: String,
     /// Accept that the instance has missed changes. They are lost then.
     #[serde(default)]
@@ -108,14 +108,14 @@ pub(super) struct UpgradeOptions {
     pub(super) binary: Option<String>,
     /// How long each node is watched with a small share, and then in full service. Default: `30s`.
     pub(super) watch: Option<String>,
-    /// How long the new binary may be silent, or fail to serve. Default: `60s`.
+    /// How long the new binary may be unresponsive, or fail to serve. Default: `60s`.
     pub(super) timeout: Option<String>,
     /// Go on also where connections break.
     #[serde(default)]
     pub(super) force: bool,
 }
 
-/// A configuration to compare with the one in force.
+/// A configuration to compare with the running one.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Draft {
@@ -126,7 +126,7 @@ pub(super) struct Draft {
     pub(super) name: String,
 }
 
-/// A configuration that replaces the one in force.
+/// A configuration that replaces the running one.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Replacement {
@@ -135,7 +135,7 @@ pub(super) struct Replacement {
     /// File name, for error messages.
     #[serde(default = "unnamed")]
     pub(super) name: String,
-    /// Apply only if this version is in force.
+    /// Apply only if this version is running.
     pub(super) expect: Option<ConfigVersion>,
     /// Return to the version before unless an operator confirms this one within this time, such as `60s`.
     pub(super) confirm: Option<String>,
@@ -153,7 +153,7 @@ fn unnamed() -> String {
 #[serde(deny_unknown_fields)]
 pub(super) struct Edits {
     pub(super) edits: Vec<ObjectEdit>,
-    /// Apply only if this version is in force.
+    /// Apply only if this version is running.
     pub(super) expect: Option<ConfigVersion>,
     /// Allow the change to remove all services, or a service that has had traffic in the last minute.
     #[serde(default)]
@@ -164,20 +164,20 @@ pub(super) struct Edits {
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Rollback {
-    /// The version to return to. Default: the last one that differs from the version in force.
+    /// The version to return to. Default: the last one that differs from the running version.
     pub(super) version: Option<ConfigVersion>,
-    /// Apply only if this version is in force.
+    /// Apply only if this version is running.
     pub(super) expect: Option<ConfigVersion>,
     /// Allow the change to remove all services, or a service that has had traffic in the last minute.
     #[serde(default)]
     pub(super) force: bool,
 }
 
-/// The confirmation of the version in force.
+/// The confirmation of the running version.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Confirmation {
-    /// Confirm only if this version is in force.
+    /// Confirm only if this version is running.
     pub(super) expect: Option<ConfigVersion>,
 }
 
@@ -187,7 +187,7 @@ pub(super) struct Confirmation {
 pub(super) struct Recovery {
     /// Their ids.
     pub(super) lost: BTreeSet<NodeId>,
-    /// Change nothing, and answer whether it is possible.
+    /// Change nothing, and report whether it is possible.
     pub(super) only_check: bool,
 }
 

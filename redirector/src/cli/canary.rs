@@ -11,7 +11,7 @@ use crate::api::{Request, Version};
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Canary {
-    /// Send some new flows of a service to another pool. Run it again to change which.
+    /// Send some new flows of a service to another pool. Run it again to change the share or the clients.
     Start(Start),
     /// Make the canary's pool the service's pool. Open connections stay where they are.
     Promote(Named),
@@ -33,10 +33,10 @@ pub(super) struct Start {
     /// The pool to try.
     #[arg(long)]
     pool: String,
-    /// Its share of the new flows, such as 5%.
+    /// Share of the new flows that the pool gets, such as 5%.
     #[arg(long, group = "flows")]
     share: Option<CanaryShare>,
-    /// It gets all new flows of these clients.
+    /// Send all new flows of these clients to the pool.
     #[arg(long, group = "flows", value_name = "PREFIX", value_delimiter = ',')]
     clients: Vec<Prefix>,
     #[command(flatten)]
@@ -54,7 +54,7 @@ impl Canary {
 }
 
 impl Start {
-    /// Returns the canary as a field of its service.
+    /// Returns the canary as a `canary={ … }` assignment for its service, with the value in TOML.
     fn field(&self) -> String {
         let mut fields = vec![format!("pool = {:?}", self.pool)];
         fields.extend(self.share.map(|share| format!("share = \"{share}\"")));
@@ -75,6 +75,7 @@ impl Named {
         // A canary that the leader aborts in between must not be promoted.
         let Version { version, .. } = agent.client().get("/v1/version")?;
         let mut fields = fields_for(&self.canary_pool(&agent)?);
+        // An empty value removes the field.
         fields.push("canary=".to_owned());
         agent.change(&Request::Edit { edits: self.edits(fields), expect: Some(version), force: false })?.print()
     }

@@ -19,7 +19,7 @@ use crate::api::Request;
 /// How often commands ask for the current state.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long the agent may be silent while a command waits. It may be restarting.
+/// How long the agent may be unresponsive while a command waits. It may be restarting.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a removed node may stay a member.
@@ -34,7 +34,7 @@ pub(super) fn witness(node: &Node) -> Result<()> {
 
 #[derive(Debug, clap::Args)]
 pub(super) struct UnsafeRecover {
-    /// Name or id of a node or witness that is lost for good. Repeat the flag for each one. All others must answer.
+    /// Name or id of a node or witness that is lost for good. Repeat the flag for each one. All others must respond.
     #[arg(long = "remove", value_name = "NODE", required = true)]
     lost: Vec<String>,
     /// Apply the change. Without this flag, only check whether it is possible, and print what would change.

@@ -125,7 +125,7 @@ pub(super) struct Diff {
     /// The new configuration file, or the number of an earlier version.
     #[arg(value_name = "FILE|VERSION")]
     new: PathBuf,
-    /// Compare the first version with this one, instead of the one in force.
+    /// Compare the first version with this one, instead of the running one.
     #[arg(value_name = "VERSION")]
     to: Option<ConfigVersion>,
     #[command(flatten)]
@@ -157,7 +157,7 @@ impl Diff {
 pub(super) struct Apply {
     #[command(flatten)]
     new: NewFile,
-    /// Apply only if this version is in force, as shown by `diff` [default: the version when this command starts].
+    /// Apply only if this version is running, as shown by `diff` [default: the version when this command starts].
     #[arg(long, value_name = "VERSION")]
     expect_version: Option<ConfigVersion>,
     /// Return to the version before unless `redirector confirm` runs within this time, such as 60s.
@@ -174,7 +174,7 @@ impl Apply {
         let NamedText { name, text } = files.shared();
         let options = ApplyOptions { confirm: self.confirm, ..self.force.into() };
         if let Some(within) = self.confirm {
-            // The time may pass while a node does not answer.
+            // The time may pass while a node does not respond.
             println!("run `redirector confirm` within {within:?} of the change, or the version before returns");
         }
         match self.expect_version {

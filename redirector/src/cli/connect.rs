@@ -16,7 +16,7 @@ use crate::api::{Answer, Changed, Client, ClientError, Configuration, Problem, R
 /// How long a node may take to apply a version that the cluster has committed.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Interval between two questions while another change comes in force.
+/// Interval between two requests while another change is being applied.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How long to wait for a status that a command can do without.
@@ -80,13 +80,13 @@ impl NodeAgent {
         }
     }
 
-    /// Returns the version in force, and its text.
+    /// Returns the running version, and its text.
     pub(super) fn configuration(&self) -> Result<(ConfigVersion, String)> {
         let Configuration { version, text } = self.client().get("/v1/config")?;
         Ok((version, text))
     }
 
-    /// Asks what a text would change, and which version is in force. Prints warnings.
+    /// Asks what a text would change, and which version is running. Prints warnings.
     pub(super) fn diff(&self, name: &str, text: &str) -> Result<Changed> {
         let done = self.compare(name, text)?;
         done.print_warnings();
@@ -97,17 +97,17 @@ impl NodeAgent {
         self.change(&Request::Diff { name: name.to_owned(), text: text.to_owned() })
     }
 
-    /// Applies a text if `version` is in force, and prints the changes.
+    /// Applies a text if `version` is running, and prints the changes.
     ///
     /// # Errors
-    /// The change is rejected, or not in force everywhere: [`NotInForce`].
+    /// The change is rejected, or not applied everywhere: [`NotInForce`].
     pub(super) fn apply(&self, name: &str, text: &str, version: ConfigVersion, options: ApplyOptions) -> Result<()> {
         self.diff(name, text)?;
         self.try_apply(name, text, version, options)??.print()
     }
 
-    /// Changes objects of the configuration in force, and prints the changes. If another change comes first, changes that
-    /// version instead.
+    /// Changes objects of the running configuration, and prints the changes. If another change comes first, changes
+    /// that version instead.
     ///
     /// # Errors
     /// As [`NodeAgent::apply`].
@@ -121,7 +121,7 @@ impl NodeAgent {
         }
     }
 
-    /// Applies a text to the version in force. If another change comes first, it succeeds only if the configuration is
+    /// Applies a text to the running version. If another change comes first, it succeeds only if the configuration is
     /// then what the text says.
     ///
     /// # Errors
@@ -211,7 +211,7 @@ impl Changed {
         self.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     }
 
-    /// Prints the changes, and where they are not in force.
+    /// Prints the changes, and where they are not applied.
     pub(super) fn print(self) -> Result<()> {
         self.print_warnings();
         let Self { version, changes, durable, lagging, .. } = self;

@@ -53,7 +53,7 @@ impl Decap {
 type AddressMap = LpmTrie<MapData, [u32; 4], u32>;
 
 /// Attaches the program, or takes over the one of a killed process, and waits for a signal. Then detaches it: a stopped
-/// backend must get no packets, so it must not answer heartbeats.
+/// backend must get no packets, so it must not respond to heartbeats.
 async fn serve(settings: &Settings, mode: XdpMode) -> Result<()> {
     let mut signals = ProcessSignals::listen()?;
     let watch = netlink::watch()?;

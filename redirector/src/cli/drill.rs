@@ -1,4 +1,4 @@
-//! `drill`: makes a node fall silent, and reports how the others took over.
+//! `drill`: makes a node unreachable, and reports how the others took over.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ pub(super) struct Drill {
     /// Take the node after that of the last drill. Nodes whose drill is refused are skipped.
     #[arg(long, conflicts_with = "which")]
     next: bool,
-    /// How long the node is silent, 2s to 60s.
+    /// How long the node is unreachable, 2s to 60s.
     #[arg(long = "for", value_name = "TIME", default_value = "5s", value_parser = redirector_config::parse_duration)]
     duration: Duration,
     /// Do nothing if the cluster had a drill within this time, such as 20d.

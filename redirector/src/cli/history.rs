@@ -21,7 +21,7 @@ pub(super) struct History {
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Rollback {
-    /// The version to return to, as shown by `history` [default: the last one that differs from the version in force].
+    /// The version to return to, as shown by `history` [default: the last one that differs from the running version].
     version: Option<ConfigVersion>,
     #[command(flatten)]
     force: Force,
@@ -40,7 +40,7 @@ impl Row for Revision {
     }
 }
 
-/// Prints the configuration in force, or an earlier version of it.
+/// Prints the running configuration, or an earlier version of it.
 pub(super) fn print(version: Option<ConfigVersion>, node: &Node) -> Result<()> {
     let text = match version {
         Some(version) => read(node, version)?,

@@ -1,7 +1,7 @@
 //! The command line, with one file for each command. Commands read the maps, ask the agent or the kernel, and print the
-//! answer. They make no decisions.
+//! result. They make no decisions.
 //!
-//! Exit status: 0 success, 1 failure, 2 wrong arguments, 3 a change is committed but not in force on all live nodes.
+//! Exit status: 0 success, 1 failure, 2 wrong arguments, 3 a change is committed but not applied on all live nodes.
 
 mod availability;
 mod backup;
@@ -41,7 +41,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
 
-/// Exit status if a committed change is not in force on all live nodes.
+/// Exit status if a committed change is not applied on all live nodes.
 const NOT_IN_FORCE: u8 = 3;
 
 /// Balance TCP, UDP and ICMP flows in XDP, on a cluster of nodes that are all active.
@@ -81,7 +81,7 @@ enum Command {
     Add(set::Add),
     /// Remove a backend, service, pool, VIP or member.
     Remove(set::Remove),
-    /// Change the configuration in force in an editor.
+    /// Change the running configuration in an editor.
     Edit(set::Edit),
     /// Try another pool with some new flows of a service.
     #[command(subcommand)]
@@ -93,9 +93,9 @@ enum Command {
     /// Create a cluster on its first node, and print the command by which other hosts join. A node that serves alone keeps
     /// its connections. If the node's file names a certificate already, no file changes.
     Init(setup::Init),
-    /// Make this host a node or witness of a cluster, with a token of `init` or `token`. It is safe to repeat.
+    /// Make this host a node or witness of a cluster, with a join token of `init` or `token`. It is safe to repeat.
     Join(setup::Join),
-    /// Print the command by which a host joins, with a new token.
+    /// Print the command by which a host joins, with a new join token.
     Token(setup::NewToken),
     /// Run a witness: a voter without a data plane, for clusters of two nodes. Its configuration is that of the nodes, but
     /// [node] has the id of a [[witness]].
@@ -104,7 +104,7 @@ enum Command {
     Backup(backup::Backup),
     /// Create a cluster with this node from a backup. Run this once: the other members join by themselves.
     Restore(backup::Restore),
-    /// DANGER: make this node the only voter, because a majority is lost for good.
+    /// DANGER: make this node the only voter, because the quorum is lost for good.
     UnsafeRecover(cluster::UnsafeRecover),
     /// Remove a node from the cluster and from its configuration.
     Leave(cluster::Member),
@@ -114,11 +114,11 @@ enum Command {
     Undrain(cluster::Member),
     /// Upgrade all members, one at a time, to the binary that is installed on their hosts.
     Upgrade(upgrade::Upgrade),
-    /// Make a node fall silent for some seconds, and report how the others took over.
+    /// Make a node unreachable for some seconds, and report how the others took over.
     Drill(drill::Drill),
-    /// Move a floating VIP to another node. Its group moves too, and their connections break.
+    /// Move a floating VIP to another node. Its VIP group moves too, and their connections break.
     Move(move_vip::Move),
-    /// Make a standby of a group active. No acknowledged or timed change is lost.
+    /// Make another instance of a standby group active. No acknowledged or timed change is lost.
     Switchover(switchover::Switchover),
     /// Replace the CA, all certificates, the heartbeat key and the join tokens, without an interruption.
     RotateKeys(cluster::RotateKeys),

@@ -1,4 +1,4 @@
-//! `set`, `add`, `remove`, `edit`: change the configuration in force without a file. Each is one version.
+//! `set`, `add`, `remove`, `edit`: change the running configuration without a file. Each is one version.
 
 use std::io::Write as _;
 use std::process::Command;

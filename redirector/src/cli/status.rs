@@ -29,7 +29,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Width of the labels of the first lines.
 const LABEL: usize = 10;
 
-/// Most groups in the first lines.
+/// Most standby groups in the first lines.
 const GROUPS_MAX: usize = 3;
 
 /// Most lines about canaries.
@@ -62,7 +62,7 @@ impl Status {
     }
 }
 
-/// Asks the agent. If it does not answer, root reads the maps.
+/// Asks the agent. If it does not respond, root reads the maps.
 fn read(node: Node) -> Result<Summary> {
     match node.client()?.within(ANSWER_TIMEOUT).get("/v1/status") {
         Err(ClientError::NoAgent(..) | ClientError::Silent(_)) if require_capabilities().is_ok() => {}
@@ -117,7 +117,7 @@ impl Screen {
         }
     }
 
-    /// Formats the roles and the lag of the first groups, and counts the others.
+    /// Formats the roles and the lag of the first standby groups, and counts the others.
     fn groups(self, groups: &[GroupStatus]) -> String {
         let instance =
             |InstanceStatus { node, role, lag_ms, synced_percent, .. }: &InstanceStatus| match (synced_percent, lag_ms)

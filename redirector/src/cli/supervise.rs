@@ -72,7 +72,7 @@ pub(crate) struct Supervise {
     /// Format of the log.
     #[arg(long, value_enum, value_name = "FORMAT", default_value_t)]
     log_format: LogFormat,
-    /// Failures in a row (silence or exit) after which the node drains or the backend is out of service.
+    /// Failures in a row (keepalive timeout or exit) after which the node drains or the backend is out of service.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1000))]
     failures: u32,
     /// The application is a backend on a host without an agent. Accept connections at this address while it is healthy,
@@ -94,8 +94,8 @@ pub(crate) struct Supervise {
 #[command(next_help_heading = "Hot standby")]
 #[group(skip)]
 struct GroupOptions {
-    /// Run one instance of this group, which is a pool with [pool.group]. The application is started when this instance
-    /// becomes active, with its fencing token in REDIRECTOR_TOKEN.
+    /// Run one instance of this standby group, which is a pool with [pool.group]. The application is started when this
+    /// instance becomes active, with its fencing token in REDIRECTOR_TOKEN.
     #[arg(long, value_name = "NAME", value_parser = group_name, conflicts_with_all = ["name", "failures", "health_listen"])]
     group: Option<String>,
     /// The application also runs on a standby, and follows the events at the socket in REDIRECTOR_SOCKET.

@@ -1,4 +1,4 @@
-//! `switchover`: makes another instance of a group active.
+//! `switchover`: makes another instance of a standby group active.
 
 use std::thread;
 use std::time::Duration;
@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Switchover {
-    /// Name of the group.
+    /// Name of the standby group.
     group: String,
     /// Name or id of the node whose instance should be active [default: a standby].
     #[arg(long, value_name = "NODE")]

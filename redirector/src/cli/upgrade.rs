@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Shorter waits are not shown. Each turn has some.
 const SHORT_WAIT: Duration = Duration::from_secs(3);
 
-/// Time limit for one answer. A hanging agent must not keep the command from its successor.
+/// Time limit for one response. A hanging agent must not keep the command from its successor.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long this node's agent may be away. It restarts twice in its turn.
@@ -35,7 +35,7 @@ pub(super) struct Upgrade {
     /// How long each node is watched with a small share, and then in full service [default: 30s].
     #[arg(long, value_name = "TIME", value_parser = redirector_config::parse_duration)]
     watch: Option<Duration>,
-    /// How long the new binary may be silent, or fail to serve [default: 60s].
+    /// How long the new binary may be unresponsive, or fail to serve [default: 60s].
     #[arg(long, value_name = "TIME", value_parser = redirector_config::parse_duration)]
     timeout: Option<Duration>,
     /// Go on also where connections break. That happens only if the new binary has another map layout.

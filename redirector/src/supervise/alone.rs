@@ -1,4 +1,4 @@
-//! The loop of a supervisor without a group.
+//! The loop of a supervisor without a standby group.
 
 use std::io;
 use std::net::SocketAddr;
@@ -36,7 +36,7 @@ impl SupervisedTarget {
         Ok(Self::Backend(endpoint.with_context(|| format!("cannot listen for probes at {at}"))?))
     }
 
-    /// Answers the next probe. Never returns for a node, because it has no health endpoint.
+    /// Responds to the next probe. Never returns for a node, because it has no health endpoint.
     async fn answer(&self) -> io::Result<()> {
         match self {
             Self::Node(_) => std::future::pending().await,

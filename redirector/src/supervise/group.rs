@@ -1,4 +1,4 @@
-//! What the supervisor of a group needs from its node: the agents, the certificate, and a lock.
+//! What the supervisor of a standby group needs from its node: the agents, the certificate, and a lock.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};

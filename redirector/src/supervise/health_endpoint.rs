@@ -59,7 +59,7 @@ impl HealthEndpoint {
         self.open.is_some()
     }
 
-    /// Accepts and answers the next connection. Never returns while the endpoint is closed. Cancel safe.
+    /// Accepts the next connection and responds. Never returns while the endpoint is closed. Cancel safe.
     ///
     /// # Errors
     /// A connection could not be accepted. The next call may succeed.
@@ -68,7 +68,7 @@ impl HealthEndpoint {
         let (stream, _) = listener.accept().await?;
         if let Ok(permit) = self.connections.clone().try_acquire_owned() {
             tokio::spawn(async move {
-                // Errors do not matter: for a client that sends no request, the open connection is the answer.
+                // Errors do not matter: for a client that sends no request, the open connection is the response.
                 let _ = timeout(CONNECTION_TIMEOUT, respond(stream)).await;
                 drop(permit);
             });
@@ -99,7 +99,7 @@ mod tests {
 
     use super::*;
 
-    /// Sends a request and returns the answer; `None` if the endpoint is closed.
+    /// Sends a request and returns the response; `None` if the endpoint is closed.
     async fn ask(at: SocketAddr, request: &[u8]) -> Option<String> {
         let mut stream = TcpStream::connect(at).await.ok()?;
         stream.write_all(request).await.ok()?;
@@ -108,7 +108,7 @@ mod tests {
         Some(answer)
     }
 
-    /// Runs a test while the endpoint answers.
+    /// Runs a test while the endpoint responds.
     async fn while_answering<T>(door: &HealthEndpoint, test: impl Future<Output = T>) -> T {
         tokio::pin!(test);
         loop {

@@ -120,10 +120,13 @@ impl AgentClient {
     }
 
     fn drain(&self) -> StepResult {
-        // Set the marker before the request: if no answer arrives, the drain may have started.
+        // Set the marker before the request: if no response arrives, the drain may have started.
         self.marker.set();
+        // If the application fails on all nodes, the supervisors must not drain the whole cluster.
         let request = Request::Drain { node: self.node, unless_last: true };
         match self.api.ask::<Changed>(&request) {
+            // Only a definite rejection clears the marker. After any other error, the drain may have started, and no
+            // supervisor would end it.
             Err(ClientError::Rejected(problem)) if !problem.is_unsure() => {
                 self.marker.clear();
                 (false, Err(problem.into()))
@@ -165,7 +168,7 @@ impl NodeDrain {
         self.not_before = Time::now();
     }
 
-    /// Processes the agent's last answer, and sends the next request if one is due.
+    /// Processes the agent's last response, and sends the next request if one is due.
     pub(crate) async fn look(&mut self, name: &str) {
         if let Some((must_drain, request)) = self.request.take_if(|(_, request)| request.is_finished()) {
             // If the goal has changed since, send the next request at once.
@@ -254,7 +257,7 @@ mod tests {
         data: PathBuf,
         drains: Arc<AtomicBool>,
         is_last: Arc<AtomicBool>,
-        /// Whether the agent answers "unsure" and leaves the drain to the test.
+        /// Whether the agent responds with "unsure" and leaves the drain to the test.
         is_slow: Arc<AtomicBool>,
         requests: Arc<Mutex<Vec<String>>>,
     }
@@ -342,7 +345,7 @@ mod tests {
         }
     }
 
-    /// Sends one request and waits for its answer.
+    /// Sends one request and waits for its response.
     async fn look(drain: &mut NodeDrain) {
         drain.not_before = Time::now();
         drain.look("test").await;

@@ -59,7 +59,7 @@ pub(super) struct Views {
 }
 
 impl Views {
-    /// Reads the views. Those that need the agent are missing if it has no answer.
+    /// Reads the views. Those that need the agent are missing if it has no response.
     pub(super) fn read(source: &dyn Source, is_witness: bool, options: ScrapeOptions) -> Result<Self, Problem> {
         let breakers = view::breakers(source).unwrap_or_default();
         if is_witness {

@@ -85,7 +85,7 @@ async fn status(node: Node, Path(part): Path<Status>) -> Result<Response, Proble
     }
 }
 
-/// Show the node's name and the configuration version in force.
+/// Show the node's name and the running configuration version.
 #[utoipa::path(get, path = "/v1/version", tag = "read", responses((status = OK, body = Version)))]
 async fn version(node: Node) -> Result<Response, Problem> {
     let (answer, age) = node.agent.status(Status::Version).await;
@@ -95,7 +95,7 @@ async fn version(node: Node) -> Result<Response, Problem> {
     }
 }
 
-/// Show the configuration in force.
+/// Show the running configuration.
 #[utoipa::path(get, path = "/v1/config", tag = "admin", responses((status = OK, body = Configuration)))]
 async fn configuration(node: Node) -> Result<Response, Problem> {
     let (answer, age) = node.agent.status(Status::Configuration).await;
@@ -170,7 +170,7 @@ async fn roll_back(
     change(node, user, Request::Rollback { version, expect, force }).await
 }
 
-/// Keep the version in force, which was applied with `confirm`.
+/// Keep the running version, which was applied with `confirm`.
 #[utoipa::path(
     post, path = "/v1/config/confirm", tag = "admin",
     request_body = Confirmation, responses((status = OK, body = Changed))
@@ -212,7 +212,7 @@ async fn restore(node: Node, user: User, request: extract::Request) -> Outcome {
     change(node, user, Request::Restore { backup }).await
 }
 
-/// DANGER: make this node the only voter, because a majority is lost for good.
+/// DANGER: make this node the only voter, because the quorum is lost for good.
 #[utoipa::path(
     post, path = "/v1/cluster/unsafe-recover", tag = "admin",
     request_body = Recovery, responses((status = OK, body = Changed))
@@ -257,7 +257,7 @@ async fn undrain(node: Node, user: User, Path(id): Path<NodeId>) -> Outcome {
     change(node, user, Request::Undrain { node: id }).await
 }
 
-/// Start to move a floating VIP to a node, with its group.
+/// Start to move a floating VIP to a node, with its VIP group.
 #[utoipa::path(
     post, path = "/v1/nodes/{id}/vips", tag = "admin",
     params(("id" = NodeId, Path)), request_body = MovedVip, responses((status = OK, body = Changed))
@@ -266,7 +266,7 @@ async fn move_vip(node: Node, user: User, Path(id): Path<NodeId>, JsonBody(vip):
     change(node, user, Request::MoveVip { vip: vip.address, node: id }).await
 }
 
-/// Start to make the instance of a group on this node the active one.
+/// Start to make the instance of a standby group on this node the active one.
 #[utoipa::path(
     post, path = "/v1/nodes/{id}/groups", tag = "admin",
     params(("id" = NodeId, Path)), request_body = Switchover, responses((status = OK, body = Changed))

@@ -27,7 +27,7 @@ pub(super) fn restricted() -> Routes {
     Routes::new().routes(routes!(drill))
 }
 
-/// Make a node fall silent for some seconds. The answer comes when it is back.
+/// Make a node unreachable for some seconds. The response comes when it is back.
 #[utoipa::path(
     post, path = "/v1/nodes/{id}/drill", tag = "admin",
     params(("id" = NodeId, Path)), request_body = DrillOptions, responses((status = OK, body = DrillReport))

@@ -129,7 +129,7 @@ pub(super) fn public_router(served: Served) -> Router {
         })
 }
 
-/// Adds the answer that all routes give if they fail.
+/// Adds the response that all routes give if they fail.
 fn describe_problems(description: &mut OpenApi) {
     let content = ContentBuilder::new().schema(Some(Ref::from_schema_name("Problem"))).build();
     let problem =
@@ -162,7 +162,7 @@ async fn rejection_as_problem(response: Response) -> Response {
     Problem::new(status, String::from_utf8_lossy(&text)).into_response()
 }
 
-/// Adds the age of an answer, if it is the last known one of a busy agent.
+/// Adds the age of a response, if it is the last known one of a busy agent.
 fn with_age(mut response: Response, age: Option<Duration>) -> Response {
     if let Some(age) = age {
         response.headers_mut().insert(AGE_HEADER, HeaderValue::from(age.as_millis() as u64));

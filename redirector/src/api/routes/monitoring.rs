@@ -15,13 +15,15 @@ use crate::api::metrics::{self, ScrapeOptions};
 use crate::api::view::{self, Source as _};
 use crate::api::{Answer, Problem, Status};
 
-/// An agent is stuck if its last known state is older. A large change keeps it busy for some seconds.
+/// An agent is stuck if its last known state is older than this. A large change keeps it busy for some seconds.
 const STUCK_AFTER: Duration = Duration::from_secs(30);
 
+/// Returns the route that Prometheus scrapes.
 pub(super) fn metrics() -> Router<Arc<Served>> {
     Router::new().route("/metrics", get(scrape))
 }
 
+/// Returns the routes for liveness and readiness probes.
 pub(super) fn probes() -> Router<Arc<Served>> {
     Router::new().route("/healthz", get(healthz)).route("/readyz", get(readyz))
 }
@@ -60,7 +62,8 @@ async fn readyz(node: Node) -> Outcome {
     .await
 }
 
-/// A node needs no majority: packets never wait for consensus.
+/// Returns why this member is not ready. A witness needs a quorum. A node does not, since packets never wait for
+/// consensus.
 fn why_not_ready(own: &view::Node) -> Option<String> {
     let Some(committed) = own.cluster_state.as_ref().map(|member| member.state.as_str()) else {
         return Some(format!("{} has not joined a cluster", own.name));

@@ -31,13 +31,13 @@ const REST_MIN: Duration = Duration::from_millis(10);
 pub(super) struct Inside {
     node: Arc<Served>,
     runtime: tokio::runtime::Handle,
-    /// Age of the agent's answer, if it is busy.
+    /// Age of the agent's response, if it is busy.
     age: OnceLock<Duration>,
     local: OnceLock<LocalMaps>,
 }
 
 impl Inside {
-    /// Returns the age of the agent's answers, if it was busy.
+    /// Returns the age of the agent's responses, if it was busy.
     pub(super) fn age(&self) -> Option<Duration> {
         self.age.get().copied()
     }
@@ -55,7 +55,7 @@ impl Source for Inside {
 
     fn status(&self, status: Status) -> Result<Answer, Problem> {
         let (answer, age) = match self.age() {
-            // Each question to a busy agent would take a second.
+            // Each request to a busy agent would take a second.
             Some(_) => self.node.agent.last_status(status),
             None => self.runtime.block_on(self.node.agent.status(status)),
         };
@@ -121,7 +121,7 @@ pub(super) async fn on_worker<T: Send + 'static>(
     done.await.map_err(anyhow::Error::new)?
 }
 
-/// Lets a worker make an answer from views.
+/// Lets a worker make a response from views.
 pub(super) async fn respond(node: Node, answer: impl FnOnce(&Inside) -> Outcome + Send + 'static) -> Outcome {
     with_source(&node, |source| Ok(with_age(answer(source)?, source.age()))).await
 }

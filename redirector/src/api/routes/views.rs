@@ -51,7 +51,7 @@ pub(super) fn private() -> Routes {
     Routes::new().routes(routes!(flows)).routes(routes!(events))
 }
 
-/// Makes a view, and answers with its JSON.
+/// Makes a view, and responds with its JSON.
 async fn serve<T: Serialize>(
     node: Node,
     view: impl FnOnce(&dyn Source) -> Result<T, Problem> + Send + 'static,
@@ -89,7 +89,7 @@ async fn canaries(node: Node) -> Outcome {
     serve(node, view::canaries).await
 }
 
-/// Show groups, and the role and the lag of each instance.
+/// Show standby groups, and the role and the lag of each instance.
 #[utoipa::path(get, path = "/v1/groups", tag = "read", responses((status = OK, body = Vec<view::GroupStatus>)))]
 async fn groups(node: Node) -> Outcome {
     serve(node, view::groups).await
@@ -194,7 +194,7 @@ async fn why(node: Node, Query(question): Query<Question>) -> Outcome {
     serve(node, move |source| explain(source, question)).await
 }
 
-/// Show this node's event log. With `follow`, the answer has one event in a line, and does not end.
+/// Show this node's event log. With `follow`, the response has one event in a line, and does not end.
 #[utoipa::path(
     get, path = "/v1/events", tag = "read", params(EventOptions),
     responses((status = OK, content((Vec<Event> = "application/json"), (Event = "application/x-ndjson"))))

@@ -19,7 +19,7 @@ use crate::api::{Answer, Problem, Status};
 pub struct Backend {
     pub pool: String,
     pub name: String,
-    /// Its configured address. `None`: the agent does not answer, or the backend was removed.
+    /// Its configured address. `None`: the agent does not respond, or the backend was removed.
     #[schema(value_type = Option<String>)]
     pub address: Option<IpAddr>,
     /// Its configured weight. `None` as for the address.
@@ -39,7 +39,7 @@ pub struct Backend {
     /// Its replies that this node has translated, in mode `nat`.
     pub reply_packets: u64,
     pub reply_bytes: u64,
-    /// State of the backend. `None`: the agent does not answer.
+    /// State of the backend. `None`: the agent does not respond.
     pub health: Option<BackendStatus>,
 }
 
@@ -54,7 +54,7 @@ pub(crate) fn backends(source: &dyn Source) -> Result<Vec<Backend>, Problem> {
     Ok(backends?.into_iter().map(with_status).collect())
 }
 
-/// Asks the agent for the state of backends, by backend id. Returns an empty map if it does not answer.
+/// Asks the agent for the state of backends, by backend id. Returns an empty map if it does not respond.
 pub(in crate::api) fn backend_statuses(source: &dyn Source) -> HashMap<u16, BackendStatus> {
     ask_agent(source).0
 }

@@ -18,7 +18,7 @@ use crate::api::{Answer, Problem, Status};
 /// Where a floating VIP is.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct FloatingVip {
-    /// The node that holds it. `None` if no node that answers does.
+    /// The node that holds it. `None` if no node that responds does.
     pub holder: Option<String>,
     /// The VIPs that move together, this one included.
     pub group: Vec<String>,

@@ -1,4 +1,4 @@
-//! Groups, their instances, and what is wrong with them.
+//! Standby groups, their instances, and what is wrong with them.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use redirector_cluster::groups::{GroupStatus, InstanceRole, InstanceStatus};
 use super::Source;
 use crate::api::{Answer, Problem, Status};
 
-/// Returns all groups. It needs the agent.
+/// Returns all standby groups. It needs the agent.
 pub(crate) fn groups(source: &dyn Source) -> Result<Vec<GroupStatus>, Problem> {
     let own = match source.status(Status::Findings)? {
         Answer::Findings { findings } => findings,
@@ -29,7 +29,8 @@ fn absent(group: &GroupStatus) -> usize {
     group.instances.iter().filter(|instance| instance.role == InstanceRole::Absent).count()
 }
 
-/// Returns each group as the member sees it that knows its newest token and hears most instances. They report to voters.
+/// Returns each standby group as the member sees it that knows its newest fencing token and hears most instances. They
+/// report to voters.
 pub(super) fn join<'a>(findings: impl Iterator<Item = &'a Findings>) -> Vec<GroupStatus> {
     let mut best: BTreeMap<&str, &GroupStatus> = BTreeMap::new();
     for group in findings.flat_map(|findings| &findings.groups) {
@@ -41,7 +42,7 @@ pub(super) fn join<'a>(findings: impl Iterator<Item = &'a Findings>) -> Vec<Grou
     best.into_values().cloned().collect()
 }
 
-/// Returns the problem of a group, if it has one.
+/// Returns the problem of a standby group, if it has one.
 pub(super) fn problem(group: &GroupStatus) -> Option<ClusterProblem> {
     let mut reasons: Vec<String> = group.instances.iter().filter_map(reason).collect();
     reasons.extend(group.choices.clone());

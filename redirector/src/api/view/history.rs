@@ -26,7 +26,7 @@ pub struct Revision {
     pub summary: String,
 }
 
-/// The version in force on a node, and those before it.
+/// The running version on a node, and those before it.
 pub(crate) struct History(SavedConfig);
 
 impl History {

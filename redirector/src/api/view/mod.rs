@@ -1,5 +1,5 @@
 //! Views: what a node shows about itself. Each has one type, and one function that joins the maps with the agent's
-//! answers. The API serves them, and commands print them. Most are available without the agent.
+//! responses. The API serves them, and commands print them. Most are available without the agent.
 
 mod availability;
 mod backends;

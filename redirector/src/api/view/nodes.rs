@@ -54,13 +54,13 @@ pub struct Node {
     pub sees_alive: Vec<String>,
     /// Heartbeats to it, by interface.
     pub links: Vec<Link>,
-    /// Its committed state. `None`: the agent does not answer, or takes no part in consensus.
+    /// Its committed state. `None`: the agent does not respond, or takes no part in consensus.
     pub cluster_state: Option<MemberStatus>,
     /// Whether it is the Raft leader.
     pub is_leader: bool,
     /// State of consensus. Only for this node itself.
     pub consensus: Option<Box<ConsensusStatus>>,
-    /// Measurements of this node's agent. `None`: it does not answer.
+    /// Measurements of this node's agent. `None`: it does not respond.
     pub measured: Option<Measured>,
     /// Timing of the heartbeat sender. Only for this node itself.
     pub sender: Option<Sender>,

@@ -6,7 +6,7 @@ use redirector_base::moment::Moment;
 use super::Source;
 use crate::api::{Answer, Problem, Status};
 
-/// What the nodes remember that have answered.
+/// The histories of the nodes that have responded.
 pub(super) struct ClusterHistory {
     /// The present, by this node's wall clock.
     pub(super) now_ms: u64,
@@ -31,7 +31,7 @@ impl PlacedHistory {
     }
 }
 
-/// Asks all nodes. The clocks have a question of their own, since a long answer would hide when it was made.
+/// Asks all nodes. The clocks have a request of their own, since a long response would hide when it was made.
 pub(super) fn collect(source: &dyn Source) -> Result<ClusterHistory, Problem> {
     let clocks = source.ask_peers(Status::Clock)?;
     let peers = source.ask_peers(Status::History)?;

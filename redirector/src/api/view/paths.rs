@@ -33,7 +33,7 @@ pub struct Path {
     pub remote: Option<IpAddr>,
     pub mtu: u16,
     pub alive: bool,
-    /// The agent's checks of the path. `None`: the agent does not answer.
+    /// The agent's checks of the path. `None`: the agent does not respond.
     pub health: Option<PathStatus>,
     pub packets: u64,
     pub bytes: u64,
@@ -47,7 +47,7 @@ pub(crate) fn paths(source: &dyn Source) -> Result<Vec<Path>, Problem> {
     Ok(paths?.into_iter().map(with_status).collect())
 }
 
-/// Asks the agent for its checks of paths, by path id. Returns an empty map if it does not answer.
+/// Asks the agent for its checks of paths, by path id. Returns an empty map if it does not respond.
 pub(in crate::api) fn path_statuses(source: &dyn Source) -> HashMap<u16, PathStatus> {
     let Some(Answer::Paths { paths }) = source.status_soon(Status::Paths) else { return HashMap::new() };
     paths.into_iter().map(|status| (status.path, status)).collect()

@@ -14,12 +14,12 @@ use crate::api::{Answer, Problem, Status};
 /// Packet rates of the whole cluster.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct Rates {
-    /// The last minutes of each node that has answered.
+    /// The last minutes of each node that has responded.
     pub nodes: Vec<NodeRates>,
     /// The present rates of those nodes together.
     #[serde(flatten)]
     pub served: ServedRates,
-    /// Members that have not answered. Their traffic is missing, if they have any.
+    /// Members that have not responded. Their traffic is missing, if they have any.
     pub unanswered: Vec<String>,
 }
 

@@ -24,7 +24,7 @@ pub struct Service {
     pub protocol: String,
     /// Ports and ranges of ports, as in the configuration. Empty for ICMP.
     pub ports: Vec<String>,
-    /// Whether a backend that gets its new flows passes its checks. `None`: the agent does not answer.
+    /// Whether a backend that gets its new flows passes its checks. `None`: the agent does not respond.
     pub is_up: Option<bool>,
     pub priority: String,
     pub stateful: bool,
@@ -142,7 +142,7 @@ fn canary_rule(local: &LocalMaps, service: &MapService) -> Result<Option<CanaryR
     });
     let mut clients: Vec<Prefix> = listed.collect();
     clients.sort_unstable();
-    // After its end, the diversion still names its pool.
+    // After a canary ends, the pool override still names its pool.
     Ok((diversion.canary_share != 0 || !clients.is_empty()).then(|| CanaryRule {
         pool: local.names.pool(diversion.canary_pool),
         share_parts: diversion.canary_share,

@@ -70,7 +70,7 @@ pub(crate) fn vips(source: &dyn Source) -> Result<Vec<Vip>, Problem> {
     Ok(lines.into_iter().map(row).collect())
 }
 
-/// Returns the planned holders: from the agent, or from the configuration if the agent does not answer.
+/// Returns the planned holders: from the agent, or from the configuration if the agent does not respond.
 fn holders(source: &dyn Source) -> Result<HolderPlan, Problem> {
     match source.status_soon(Status::Nodes) {
         Some(Answer::Nodes { consensus: Some(consensus), .. }) if consensus.version != ConfigVersion::NONE => {

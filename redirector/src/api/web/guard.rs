@@ -1,7 +1,7 @@
 //! Keeps foreign pages in a browser from reading the listener.
 //!
 //! Browsers let a page read only from its own host name. An attacker can point that name at 127.0.0.1: DNS rebinding.
-//! Such a request still carries the attacker's name, so the listener answers only under names that it knows.
+//! Such a request still carries the attacker's name, so the listener responds only under names that it knows.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use redirector_config::NodeConfig;
 
 use crate::api::Problem;
 
-/// Headers of all answers. The console loads nothing from other hosts, and runs no script that data could contain.
+/// Headers of all responses. The console loads nothing from other hosts, and runs no script that data could contain.
 const HEADERS: [(HeaderName, &str); 4] = [
     (
         header::CONTENT_SECURITY_POLICY,
@@ -26,7 +26,7 @@ const HEADERS: [(HeaderName, &str); 4] = [
     (header::CACHE_CONTROL, "no-store"),
 ];
 
-/// The names under which the listener answers.
+/// The names under which the listener responds.
 #[derive(Clone)]
 pub(super) struct HostNames(Arc<[String]>);
 

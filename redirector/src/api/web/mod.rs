@@ -8,7 +8,7 @@
 //! |---|---|
 //! | is slow | time limits for its header and for its whole connection |
 //! | opens many connections | a limit; the oldest connection makes room |
-//! | asks often | answers that are reused, and workers that rest |
+//! | asks often | responses that are reused, and workers that rest |
 //! | is a foreign page in a browser | a check of the host name |
 
 mod console;

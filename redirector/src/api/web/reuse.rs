@@ -1,4 +1,5 @@
-//! Gives clients that ask the same at about the same time one answer. Many consoles then cost as much as one.
+//! Gives clients that send the same request at about the same time one response. Many consoles then cost as much as
+//! one.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -15,7 +16,7 @@ use futures_util::stream;
 use redirector_base::clock::Time;
 use tokio::sync::OnceCell;
 
-/// How long an answer is reused.
+/// How long a response is reused.
 const FRESH: Duration = Duration::from_millis(500);
 
 /// A body is written in pieces of this size. A kernel without preemption finishes a write before it runs the heartbeat
@@ -28,7 +29,7 @@ struct Answer {
     body: Bytes,
 }
 
-/// Answers that are fresh, or that a client waits for.
+/// Responses that are fresh, or that a client waits for.
 #[derive(Clone, Default)]
 pub(super) struct Answers(Arc<Mutex<HashMap<Uri, Arc<OnceCell<Answer>>>>>);
 
@@ -43,14 +44,14 @@ impl Answers {
     }
 }
 
-/// Answers a request, with the answer to an equal one if there is one.
+/// Responds to a request, with the response to an equal one if there is one.
 pub(super) async fn answer(State(answers): State<Answers>, mut request: Request, next: Next) -> Response {
-    // The answer to HEAD would lack the body. The server leaves that out by itself.
+    // The response to HEAD would lack the body. The server leaves that out by itself.
     *request.method_mut() = Method::GET;
     let place = answers.place_of(request.uri());
     let make = async || {
         let (mut head, body) = next.run(request).await.into_parts();
-        // All routes answer from memory, so this cannot fail.
+        // All routes respond from memory, so this cannot fail.
         let body = to_bytes(body, usize::MAX).await.unwrap_or_default();
         head.headers.insert(header::CONTENT_LENGTH, body.len().into());
         Answer { made_at: Time::now(), head, body }

@@ -47,7 +47,7 @@ pub(crate) struct Question {
     dscp: u8,
 }
 
-/// Answers a question about a flow.
+/// Responds to a query about a flow.
 pub(crate) fn explain(source: &dyn Source, question: Question) -> Result<Explanation, Problem> {
     let Question { protocol, client, vip, syn, dscp } = question;
     if dscp > 63 {

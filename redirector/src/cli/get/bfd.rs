@@ -1,4 +1,4 @@
-//! `get bfd`: BFD sessions with routers. The agent answers.
+//! `get bfd`: BFD sessions with routers. It needs the agent.
 
 use redirector_health::bfd::BfdStatus;
 

@@ -1,4 +1,4 @@
-//! `get breakers`: the circuit breakers for the agent's dependencies. The agent answers.
+//! `get breakers`: the circuit breakers for the agent's dependencies. It needs the agent.
 
 use anyhow::Result;
 use redirector_base::breaker::{BreakerCounters, BreakerStatus, PastTransition};

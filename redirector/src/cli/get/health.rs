@@ -1,4 +1,4 @@
-//! `get health`: this node's metrics with their thresholds, and its load. The agent answers.
+//! `get health`: this node's metrics with their thresholds, and its load. It needs the agent.
 
 use anyhow::Result;
 use redirector_agent::{HealthStatus, LoadStatus};

@@ -27,7 +27,7 @@ use crate::api::view;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Get {
-    /// Print the configuration in force: the tables that all nodes share.
+    /// Print the running configuration: the tables that all nodes share.
     Config {
         /// Print this earlier version, as shown by `history`.
         #[arg(long, value_name = "NUMBER")]
@@ -43,7 +43,7 @@ pub(super) enum Get {
     Backends(Plain),
     /// Show both sides of each canary: pool, share, health and traffic.
     Canaries(Plain),
-    /// Show groups, and the role and the lag of each instance.
+    /// Show standby groups, and the role and the lag of each instance.
     Groups(Plain),
     /// Show draining backends: how many flows are left, and for how long.
     Drains(Plain),

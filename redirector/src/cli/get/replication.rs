@@ -1,4 +1,4 @@
-//! `get replication`: how many flows each peer has received, and how many are waiting. The agent answers.
+//! `get replication`: how many flows each peer has received, and how many are waiting. It needs the agent.
 
 use anyhow::Result;
 use redirector_base::node::NodeId;

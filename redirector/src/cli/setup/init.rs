@@ -107,7 +107,7 @@ impl Init {
         if !service::wait("the agent does not answer", || has_certificate(&agent))? {
             println!("restarting the agent; forwarding continues");
             match agent.client().ask::<Changed>(&Request::Restart) {
-                // The agent may be faster than its answer.
+                // The agent may be faster than its response.
                 Ok(_) | Err(ClientError::Silent(_)) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -126,7 +126,7 @@ impl Init {
     }
 }
 
-/// Returns whether the agent uses a certificate. `None` if it does not answer.
+/// Returns whether the agent uses a certificate. `None` if it does not respond.
 fn has_certificate(agent: &NodeAgent) -> Option<bool> {
     let Answer::Findings { findings } = agent.status_soon(Status::Findings)? else { return None };
     Some(findings.certificate_expires_at_s.is_some())

@@ -25,10 +25,10 @@ const DAY_S: u64 = 24 * 3600;
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Join {
-    /// Address or name of the node that has made the token, with `:PORT` if that is not 4201.
+    /// Address or name of the node that has made the join token, with `:PORT` if that is not 4201.
     #[arg(value_name = "NODE")]
     server: String,
-    /// The token. With `-`, it is read from standard input, so that other users do not see it.
+    /// The join token. With `-`, it is read from standard input, so that other users do not see it.
     #[arg(long)]
     token: String,
     /// Join as a witness: a voter without a data plane.

@@ -18,7 +18,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns whether an agent answers.
+/// Returns whether an agent responds.
 pub(super) fn is_running(agent: &NodeAgent) -> bool {
     agent.status_soon(Status::Version).is_some()
 }

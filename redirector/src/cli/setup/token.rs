@@ -12,13 +12,13 @@ use super::join::DEFAULT_PORT;
 use crate::cli::output;
 use crate::cli::target::Node;
 
-/// Longest validity of a token. A token for a node gives all keys of the cluster.
+/// Longest validity of a join token. It is limited because a host that joins as a node gets all keys of the cluster.
 const VALIDITY_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// The flag of commands that make tokens.
+/// The flag of commands that make join tokens.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(super) struct Validity {
-    /// How long a token is valid, at most 30d.
+    /// How long a join token is valid, at most 30d.
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = validity)]
     valid_for: Duration,
 }
@@ -31,12 +31,12 @@ fn validity(text: &str) -> Result<Duration> {
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct NewToken {
-    /// Make a token with which one host can become a witness.
+    /// Make a join token with which one host can become a witness.
     #[arg(long)]
     witness: bool,
     #[command(flatten)]
     validity: Validity,
-    /// Make no token, and revoke all that this node has made.
+    /// Revoke all join tokens that this node has made, instead of making one.
     #[arg(long, conflicts_with_all = ["witness", "valid_for"])]
     revoke: bool,
     #[command(flatten)]
@@ -55,7 +55,7 @@ impl NewToken {
     }
 }
 
-/// Returns the command by which a host joins through this node, with a new token.
+/// Returns the command by which a host joins through this node, with a new join token.
 pub(super) fn join_command(config: &Config, role: MemberRole, validity: Validity) -> Result<String> {
     let cluster = &config.cluster;
     let own = config.members.iter().find(|member| member.id == config.node.id);
@@ -76,7 +76,7 @@ pub(super) fn join_command(config: &Config, role: MemberRole, validity: Validity
     Ok(format!("redirector join {address}{flag} --token {token}"))
 }
 
-/// Prints the commands for both roles.
+/// Prints the join commands for a node and for a witness, each with a new join token.
 pub(super) fn print_commands(config: &Config, validity: Validity) -> Result<()> {
     let node = join_command(config, MemberRole::Node, validity)?;
     let witness = join_command(config, MemberRole::Witness, validity)?;

@@ -1,9 +1,9 @@
-//! Counts the downtime of each service from the ledgers of all nodes.
+//! Counts the downtime of each service from the outage logs of all nodes.
 //!
 //! | at some time | the service counts as |
 //! |---|---|
 //! | a node has recorded that its VIP had no holder, and no other node had taken it yet | down |
-//! | else: a node saw it up | up: a node that is cut off finds all backends dead |
+//! | else: a node saw it up | up: a node that is isolated finds all backends dead |
 //! | else: a node saw it down | down |
 //! | else | unknown |
 
@@ -30,7 +30,7 @@ const SAME_SILENCE_MS: u64 = 2000;
 /// A day, month or year: its name, and its time.
 type CalendarPeriod = (String, Range<u64>);
 
-/// The ledger of one node, by this node's wall clock.
+/// The outage log of one node, by this node's wall clock.
 struct NodeRecords<'a> {
     node: &'a PlacedHistory,
     observed: Intervals,
@@ -242,7 +242,7 @@ mod tests {
         let mut history = cluster(2, 100_000);
         let first = [(10_000, 14_000, NoBackend), (20_000, 20_300, NoHolder)];
         record(&mut history.nodes[0], &[(0, 50_000), (80_000, 100_000)], &first);
-        // The second outage is its own: it was cut off.
+        // The second outage is its own: it was isolated.
         record(&mut history.nodes[1], &[(0, 60_000)], &[(10_100, 15_000, NoBackend), (30_000, 40_000, NoBackend)]);
         let web = count(&history, &[], &options(None, 99.999)).unwrap().services.remove(0);
         let day = &web.day;

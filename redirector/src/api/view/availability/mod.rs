@@ -33,20 +33,20 @@ impl Default for AvailabilityOptions {
     }
 }
 
-/// Returns the downtime by the records of all nodes that answer. It needs the agent.
+/// Returns the downtime by the records of all nodes that respond. It needs the agent.
 pub(crate) fn availability(source: &dyn Source, options: &AvailabilityOptions) -> Result<Availability, Problem> {
     let history = past::collect(source)?;
     count::count(&history, &incidents::find(&history), options)
 }
 
-/// The answer of `GET /v1/availability`. All times are by the wall clock of the node that answers, in ms since 1970.
+/// The response of `GET /v1/availability`. All times are by the wall clock of the node that responds, in ms since 1970.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Availability {
     /// The share of time that each service should be up, in per cent.
     pub target_percent: f64,
     /// All services, by name.
     pub services: Vec<ServiceAvailability>,
-    /// Nodes whose records are missing, since their agents did not answer.
+    /// Nodes whose records are missing, since their agents did not respond.
     pub unanswered: Vec<String>,
 }
 
@@ -88,7 +88,7 @@ pub struct Period {
 /// A time in which a service was down.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Outage {
-    /// The last sign of life before it.
+    /// When the service was last seen up before it.
     pub started_at_ms: u64,
     /// Its length so far.
     pub down_ms: u64,

@@ -1,7 +1,7 @@
 //! Decides which events belong to the same fault.
 //!
-//! Nodes come first: a node that is cut off also finds its peers, its backends and the majority gone. That is all part of
-//! its own fault.
+//! Nodes come first: a node that is isolated also finds its peers, its backends and the quorum gone. That is all part
+//! of its own fault.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,8 @@ use super::FaultKind;
 /// Faults that are noticed within this time have the same cause, in ms. Nodes also report one change within it.
 pub(super) const TOGETHER_MS: u64 = 2000;
 
-/// Longest time by which a stall may delay the first suspicion, in ms. An older sign of life joins no events to a fault.
+/// Longest time by which a stall may delay the first suspicion, in ms. An older last contact joins no events to a
+/// fault.
 const STALL_MAX_MS: u64 = 10_000;
 
 /// How long after a node's return the cluster may still recover from its fault, in ms.
@@ -33,17 +34,17 @@ pub(super) struct Seen<'a> {
 /// The same with its fact.
 pub(super) type SeenFact<'a> = (Seen<'a>, &'a Fact);
 
-/// Returns the last sign of life before a fact, or the time of the fact if it has none.
+/// Returns the last contact before a fact, or the time of the fact if it has none.
 pub(super) fn sign_of_life_ms((seen, fact): SeenFact<'_>) -> u64 {
     (seen.at_ms + fact.delay_ms).saturating_sub(fact.silent_ms).min(seen.at_ms)
 }
 
 /// A fault and its events.
 pub(super) struct Fault<'a> {
-    /// The last sign of life before its first fact. If a node stalls, it notices the fault long after that.
+    /// The last contact before its first fact. If a node stalls, it notices the fault long after that.
     silent_since_ms: u64,
     noticed_at_ms: u64,
-    /// When and where the silence began, if this is a drill.
+    /// When and where the node became unreachable, if this is a drill.
     pub(super) drill: Option<Seen<'a>>,
     pub(super) facts: Vec<SeenFact<'a>>,
     pub(super) services: BTreeSet<&'a str>,
@@ -87,7 +88,7 @@ impl<'a> Fault<'a> {
         self.facts.iter().find(|(_, fact)| fact.kind == kind).map(|(seen, _)| *seen)
     }
 
-    /// Adds a later fact of a drill. A drill that no other node has noticed ends with its silence.
+    /// Adds a later fact of a drill. A drill that no other node has noticed ends when its node is reachable again.
     fn continue_drill(&mut self, (seen, fact): SeenFact<'a>) {
         let subject = self.subjects.get_mut(&(FaultKind::Node, seen.node));
         if let Some(subject) = subject.filter(|it| fact.kind == FactKind::DrillEnded && it.witnesses.len() == 1) {
@@ -97,7 +98,7 @@ impl<'a> Fault<'a> {
     }
 
     /// Returns what has failed. Both sides of a partition suspect each other: the side that more nodes suspect has failed.
-    /// In a drill, the suspicions of the silent node do not count.
+    /// In a drill, the suspicions of the unreachable node do not count.
     fn failed(&self) -> impl Iterator<Item = (&(FaultKind, &'a str), &Subject<'a>)> {
         let witnesses = self.subjects.values().map(|subject| subject.witnesses.len());
         let least = if self.kind() == FaultKind::Node { witnesses.max().unwrap_or(0) } else { 0 };
@@ -127,7 +128,7 @@ impl<'a> Fault<'a> {
         }
     }
 
-    /// Returns whether a silence, from its last sign of life until it was noticed, is near the one that began this fault.
+    /// Returns whether a timeout, from the last contact until it was noticed, is near the one that began this fault.
     fn began_with(&self, (seen, fact): SeenFact<'_>) -> bool {
         self.silent_since_ms <= seen.at_ms + TOGETHER_MS
             && sign_of_life_ms((seen, fact)) <= self.noticed_at_ms + TOGETHER_MS

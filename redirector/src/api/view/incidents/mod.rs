@@ -13,35 +13,35 @@ use super::Source;
 use super::past::{self, ClusterHistory};
 use crate::api::Problem;
 
-/// The answer of `GET /v1/incidents`. All times are by the wall clock of the node that answers, in ms since 1970.
+/// The response of `GET /v1/incidents`. All times are by the wall clock of the node that responds, in ms since 1970.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Incidents {
     /// The oldest comes first.
     pub incidents: Vec<Incident>,
-    /// Nodes whose events are missing, since their agents did not answer.
+    /// Nodes whose events are missing, since their agents did not respond.
     pub unanswered: Vec<String>,
 }
 
-/// One fault, from the last sign of life until its repair.
+/// One fault, from the last contact until its repair.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Incident {
     /// Its place among all incidents in the event logs, from 1.
     pub number: usize,
     /// What has failed.
     pub kind: FaultKind,
-    /// Names of the nodes, backends, services or VIPs that have failed. Empty for the majority.
+    /// Names of the nodes, backends, services or VIPs that have failed. Empty for a loss of quorum.
     pub subjects: Vec<String>,
     /// The same in a few words, such as `node n2 failed`.
     pub title: String,
-    /// Whether an operator has made the node fall silent.
+    /// Whether an operator has made the node unreachable.
     pub is_drill: bool,
-    /// The last sign of life, or the start of a drill's silence.
+    /// The last contact, or the start of a drill.
     pub started_at_ms: u64,
     /// When all that has failed was back, or removed. `None`: the incident is open.
     pub ended_at_ms: Option<u64>,
-    /// Time from the last sign of life to the first suspicion.
+    /// Time from the last contact to the first suspicion.
     pub detect_ms: Option<u64>,
-    /// Time from the last sign of life until traffic was served again. `None`: it is not served yet.
+    /// Time from the last contact until traffic was served again. `None`: it is not served yet.
     pub recover_ms: Option<u64>,
     /// The services that it touched.
     pub services: Vec<String>,
@@ -55,7 +55,7 @@ pub struct Incident {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum FaultKind {
-    /// A node fell silent.
+    /// A node became unreachable.
     Node,
     /// Backends failed their checks.
     Backend,
@@ -63,7 +63,7 @@ pub enum FaultKind {
     Service,
     /// A live holder did not answer for its VIPs.
     Vip,
-    /// The voters had no majority, although no node had failed.
+    /// The voters had no quorum, although no node had failed.
     Majority,
 }
 
@@ -92,7 +92,7 @@ pub enum Stage {
     Switched,
     /// The cluster agreed on the fault.
     Committed,
-    /// A service had no backend, or the voters no majority.
+    /// A service had no backend, or the voters no quorum.
     Down,
     /// What had failed works again, or was removed.
     Back,
@@ -100,7 +100,7 @@ pub enum Stage {
     Redundant,
 }
 
-/// Returns the incidents in the event logs of all nodes that answer. It needs the agent.
+/// Returns the incidents in the event logs of all nodes that respond. It needs the agent.
 pub(crate) fn incidents(source: &dyn Source) -> Result<Incidents, Problem> {
     let history = past::collect(source)?;
     Ok(Incidents { incidents: find(&history), unanswered: history.unanswered })

@@ -5,7 +5,7 @@ use redirector_base::event_log::{Fact, FactKind, Kind};
 use super::*;
 use crate::api::view::past::tests::{START_MS, at, cluster};
 
-/// Time, the nodes that see it, what they see, and its subjects. Suspicions follow 300 ms of silence.
+/// Time, the nodes that see it, what they see, and its subjects. Suspicions follow 300 ms without contact.
 type Line<'a> = (u64, &'a [usize], FactKind, &'a str);
 
 fn incidents_of(lines: &[Line<'_>], failing: &str) -> Vec<Incident> {
@@ -28,7 +28,7 @@ fn history_of(lines: &[Line<'_>], failing: &str) -> ClusterHistory {
     history
 }
 
-/// Lets the first fact of a node follow a longer silence, as after a stall.
+/// Lets the first fact of a node follow a longer time without contact, as after a stall.
 fn set_silence(history: &mut ClusterHistory, node: usize, silent_ms: u64) {
     history.nodes[node - 1].history.events[0].fact.as_mut().unwrap().silent_ms = silent_ms;
 }

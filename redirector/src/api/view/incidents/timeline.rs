@@ -45,7 +45,7 @@ pub(super) fn incident(fault: &Fault<'_>, others: &[Seen<'_>]) -> Incident {
         }
         None => start(&outside),
     };
-    // Clients may send to a silent node for longer than the other nodes know.
+    // Clients may send to an unreachable node for longer than the other nodes know.
     let last_loss_ms = fault.first(FactKind::DrillLoss).map(|seen| seen.at_ms);
     let steps = steps(&fault.facts, is_inside);
     let mut timeline: Vec<TimelineEntry> =
@@ -82,11 +82,11 @@ fn moved(outside: &[SeenFact<'_>]) -> Vec<String> {
     moves.into_iter().map(|(what, nodes)| format!("{what} to {}", list(&nodes))).collect()
 }
 
-/// Returns the start of a fault, the time until a node noticed it, and the line about the last sign of life.
+/// Returns the start of a fault, the time until a node noticed it, and the line about the last contact.
 fn start(facts: &[SeenFact<'_>]) -> (u64, Option<u64>, Option<TimelineEntry>) {
     let noticed_at_ms = facts.first().map_or(0, |(seen, _)| seen.at_ms);
     let first = facts.iter().take_while(|(seen, _)| seen.at_ms <= noticed_at_ms + TOGETHER_MS);
-    // A node that stalls may suspect the holder of a silent VIP much later.
+    // A node that stalls may suspect the holder of an unreachable VIP much later.
     let suspicion = facts.iter().find(|(_, fact)| fact.kind == FactKind::NodeSuspected);
     let timed = first.chain(suspicion).filter(|(_, fact)| fact.silent_ms > 0);
     let signs = timed.map(|(seen, fact)| (sign_of_life_ms((*seen, fact)), seen.node, fact.kind));
@@ -128,7 +128,7 @@ fn steps<'a>(facts: &[SeenFact<'a>], is_inside: impl Fn(&Seen<'a>) -> bool) -> V
     for (seen, fact) in facts {
         let (kind, is_inside) = (fact.kind, is_inside(seen));
         let is_same = |step: &Step<'a>| (step.kind, step.is_inside) == (kind, is_inside);
-        // A node that stalls suspects a peer later than the others, but for the same silence.
+        // A node that stalls suspects a peer later than the others, but for the same loss of contact.
         let at_ms = if kind == FactKind::NodeSuspected { sign_of_life_ms((*seen, fact)) } else { seen.at_ms };
         let known = steps.iter().rposition(|step| is_same(step) && at_ms <= step.first_at_ms + TOGETHER_MS);
         let index = known.unwrap_or_else(|| {

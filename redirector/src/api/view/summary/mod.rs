@@ -40,7 +40,7 @@ pub struct Summary {
     pub version: Option<ConfigVersion>,
     /// Name of the Raft leader.
     pub leader: Option<String>,
-    /// Whether any one node may fail, without an outage and without the loss of the majority.
+    /// Whether any one node may fail, without an outage and without the loss of the quorum.
     pub is_redundant: bool,
     /// The last rolling upgrade.
     #[serde(default)]
@@ -55,7 +55,7 @@ pub struct Summary {
     pub nodes: Vec<StateCount>,
     /// Backends, by the states of `get backends`.
     pub backends: Vec<StateCount>,
-    /// The groups, with the roles of their instances.
+    /// The standby groups, with the roles of their instances.
     pub groups: Vec<GroupStatus>,
     /// The services that have a canary.
     pub canaries: Vec<Canary>,
@@ -68,7 +68,7 @@ pub struct Summary {
 /// The last drill of the cluster.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct LastDrill {
-    /// Name of the node that was silent.
+    /// Name of the node that was unreachable.
     pub node: String,
     /// When it was asked for, in ms since 1970.
     pub started_at_ms: u64,
@@ -151,7 +151,7 @@ pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
     let mut effects: Vec<_> = degraded_services(&services).chain(unheld_vips(&vips, &holders)).collect();
     let groups = groups::join(reports.values());
     effects.extend(groups.iter().filter_map(groups::problem));
-    // A node that does not answer may be the gateway.
+    // A node that does not respond may be the gateway.
     if unanswered.is_empty() {
         effects.extend(bypassing_backends(&backends, &reports));
     }
@@ -178,7 +178,7 @@ pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
     Ok(Survey { summary, nodes, services, vips, backends })
 }
 
-/// Returns the findings of the peers that have answered, and a problem for each other one.
+/// Returns the findings of the peers that have responded, and a problem for each other one.
 fn sort_answers(answers: Vec<PeerAnswer>) -> (Reports, Vec<ClusterProblem>) {
     let (mut reports, mut unanswered) = (Reports::new(), Vec::new());
     for PeerAnswer { name, answer, .. } in answers {
@@ -196,7 +196,7 @@ fn sort_answers(answers: Vec<PeerAnswer>) -> (Reports, Vec<ClusterProblem>) {
     (reports, unanswered)
 }
 
-/// Returns what the maps show while the agent does not answer.
+/// Returns what the maps show while the agent does not respond.
 fn findings_without_agent(me: &str, nodes: &[Node], vips: &[Vip]) -> Findings {
     let cause = "its agent does not answer: it forwards, but checks no backend and cannot ask the other nodes";
     let fault = |node: &Node| {
@@ -215,7 +215,7 @@ fn findings_without_agent(me: &str, nodes: &[Node], vips: &[Vip]) -> Findings {
     }
 }
 
-/// Returns the holder of each VIP that has one. A node that is alive, but has not answered, holds what the plan says.
+/// Returns the holder of each VIP that has one. A node that is alive, but has not responded, holds what the plan says.
 fn holders<'a>(vips: &'a [Vip], nodes: &[Node], reports: &'a Reports) -> HashMap<&'a str, &'a str> {
     let reported = reports.iter().flat_map(|(node, findings)| findings.held_vips.iter().map(move |vip| (*vip, node)));
     let reported: HashMap<IpAddr, &String> = reported.collect();

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use redirector_agent::diagnosis::{ClusterProblem, Findings, Heard, PeerFault, ProblemKind};
 use redirector_transport::quic::DialFailure;
 
-/// The findings of the nodes that have answered, by name.
+/// The findings of the nodes that have responded, by name.
 pub(super) type Reports = BTreeMap<String, Findings>;
 
 /// A node that reports a fault, and the peer.
@@ -39,7 +39,7 @@ fn kinds(node: &Findings, peer: &PeerFault, reports: &Reports) -> impl Iterator<
     let runs = |peer: &PeerFault| {
         reports.contains_key(&peer.name) || peer.dial_failure.is_some_and(|failure| failure != DialFailure::NoAnswer)
     };
-    // XDP does not count wrong heartbeats by sender. They come from a silent peer that runs, if there is one.
+    // XDP does not count wrong heartbeats by sender. They come from a peer that runs but times out, if there is one.
     let has_other_suspect = || node.peers.iter().any(|other| other.heard == Heard::Nothing && runs(other));
     let of_heartbeats = match peer.heard {
         Heard::Nothing if node.has_wrong_heartbeats && (runs(peer) || !has_other_suspect()) => {

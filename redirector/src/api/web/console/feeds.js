@@ -1,13 +1,13 @@
 // Polls the views. Each has its own pace, so the long lists of a large site do not hold up the status.
 
-/** Time limit for an answer. */
+/** Time limit for a response. */
 const TIMEOUT_MS = 20_000;
-/** A view is stale if its answer takes longer. */
+/** A view is stale if its response takes longer. */
 const OVERDUE_MS = 8_000;
 /** A view is polled so that it needs no more than this. The backends of a large site have megabytes. */
 const BYTES_PER_MS = 300;
 
-/** Fetches a view. The error has the agent's own words, and `status` if the agent has answered. */
+/** Fetches a view. The error has the agent's own words, and `status` if the agent has responded. */
 export async function get(path) {
   const response = await fetch(`v1/${path}`, { signal: AbortSignal.timeout(TIMEOUT_MS) });
   const text = await response.text();
@@ -19,7 +19,7 @@ export async function get(path) {
 }
 
 class Feed {
-  /** The last answer, and when it was true. */
+  /** The last response, and when it was true. */
   data = null;
   trueAt = null;
   /** Why the last request failed. */

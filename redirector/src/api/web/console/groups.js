@@ -1,4 +1,4 @@
-// Groups: the role and the lag of each instance. The card is there only if the cluster has a group.
+// Standby groups: the role and the lag of each instance. The card is there only if the cluster has a group.
 
 import { badge, duration, h, short, show } from "./dom.js";
 import { feeds } from "./feeds.js";
