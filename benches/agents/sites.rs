@@ -147,7 +147,7 @@ struct ClusterMeasurement {
     nodes: u8,
     services: usize,
     backends_each: usize,
-    /// Duration of `redirector apply` for all services, until they are in force on all nodes.
+    /// Duration of `redirector apply` for all services, until all nodes have applied them.
     all_services_s: f64,
     /// The same for 500 weights.
     many_weights_s: f64,
@@ -187,7 +187,7 @@ impl Site {
         if nodes > 1 {
             config = Config { heartbeat: Some("fast".to_owned()), ..config.with_echo() };
         }
-        // One host answers the checks of all backends and VIPs.
+        // One host responds to the checks of all backends and VIPs.
         let all_vips = Vip { address: "198.18.0.0/16".to_owned(), ..config.vip[0].clone() };
         lab.configure(&Config { vip: [config.vip.clone(), vec![all_vips]].concat(), ..config.clone() })?;
         lab.serve()?;
@@ -274,7 +274,7 @@ impl Site {
     fn scrape(&self, path: &str) -> Result<f64> {
         let first = Instant::now();
         self.lab.get_ok("n1", path)?;
-        // The listener rests three times as long as it has computed, and reuses its answer for half a second.
+        // The listener rests three times as long as it has computed, and reuses its response for half a second.
         thread::sleep(first.elapsed() * 3 + Duration::from_secs(1));
         let started = Instant::now();
         self.lab.get_ok("n1", path)?;
@@ -294,7 +294,7 @@ impl Site {
         Ok(skipped()? - before)
     }
 
-    /// Waits until every backend has answered a check.
+    /// Waits until every backend has responded to a check.
     fn wait_for_checks(&self) -> Result<()> {
         self.lab.process("n1-agent")?.wait_until("all backends are alive", || {
             let list = step::read(&mut self.lab.redirector("n1", &["get", "backends"])?)?;

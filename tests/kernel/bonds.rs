@@ -9,7 +9,7 @@ use xtask::step;
 
 use crate::product::wait_until;
 
-/// Time limit for one request. An emulated host answers late.
+/// Time limit for one request. An emulated host responds late.
 const TRY: Duration = Duration::from_secs(5);
 
 mod long {

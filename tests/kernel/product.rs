@@ -17,7 +17,7 @@ pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A peer is suspected after 1.6 s. Emulated agents may send heartbeats late.
 pub(crate) const HEARTBEATS: &str = "200ms x 8";
-/// An emulated host answers late.
+/// An emulated host responds late.
 const PROBE: &str = "kind = \"http\"\ntarget = \"vip\"\ninterval = \"2s\"\ntimeout = \"2s\"";
 /// Time for which a replying peer must not be suspected.
 const OBSERVATION: Duration = Duration::from_secs(5);

@@ -48,7 +48,7 @@ pub(crate) struct Checks {
     pub events: Vec<String>,
     /// Unanswered heartbeats, by sender and peer.
     requests: BTreeMap<(NodeId, NodeId), VecDeque<SentHeartbeat>>,
-    /// Answers that arrived while their receiver was paused: nonce, and the latest time of delivery.
+    /// Responses that arrived while their receiver was paused: nonce, and the latest time of delivery.
     waiting_answers: BTreeMap<(NodeId, NodeId), Vec<(u64, u64)>>,
     /// Digest of each committed state, by version.
     states: BTreeMap<LogIndex, u64>,
@@ -105,7 +105,7 @@ impl Checks {
         self.waiting_answers.entry((sender, peer)).or_default().push((nonce, until));
     }
 
-    /// Returns whether an answer still waits for delivery. It does not count if a later one has arrived, or if it
+    /// Returns whether a response still waits for delivery. It does not count if a later one has arrived, or if it
     /// was lost in its last millisecond.
     fn has_waiting_answer(&mut self, sender: NodeId, peer: NodeId, now: u64) -> bool {
         let Some(answers) = self.waiting_answers.get_mut(&(sender, peer)) else { return false };
@@ -237,7 +237,7 @@ impl World {
         }
     }
 
-    /// Checks that a suspected peer has missed enough heartbeats, and that no answer waits for delivery. A node
+    /// Checks that a suspected peer has missed enough heartbeats, and that no response waits for delivery. A node
     /// without an agent may follow its peers instead.
     pub(super) fn check_suspicion(&mut self, at: usize, peer: NodeId) {
         let host = &self.hosts[at];

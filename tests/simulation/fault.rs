@@ -44,7 +44,7 @@ pub enum Fault {
     KillAllButOne,
     /// The agent of the VIP holder's successor is killed, and the holder fails.
     KillHolderAndNextAgent,
-    /// The VIP holder's card towards the clients is dead. Its heartbeats go on.
+    /// The VIP holder's NIC towards the clients is dead. Its heartbeats go on.
     DeadCard,
     /// A node reaches no backend, and its checks have noticed that.
     CutFromBackends,

@@ -21,7 +21,7 @@ pub enum Content {
     Message(Vec<u8>),
     /// A batch of flows, with its sequence number.
     Batch(u64, Vec<u8>),
-    /// The answer to a batch.
+    /// The response to a batch.
     Answer(u64, Vec<u8>),
 }
 

@@ -14,7 +14,7 @@ const INTERVAL: u64 = 10_000_000;
 const REPLY_TIMEOUT: u64 = INTERVAL / 4;
 const PEER: u8 = 2;
 
-/// The previous agent ended while the peer was out of reach. Nobody can answer its requests any more.
+/// The previous agent ended while the peer was out of reach. Nobody can respond to its requests any more.
 #[test]
 fn requests_of_previous_agent_cause_no_suspicion() {
     let mut plane = Plane::new(&configuration(1, PEER, ForwardMode::Mac), InjectedBug::None);

@@ -14,7 +14,7 @@ const MAX_OUTAGE: u64 = 2 * SECOND;
 /// The state of the segment.
 #[derive(Default)]
 pub(crate) struct Segment {
-    /// The node whose card in this segment is dead. Its heartbeats use another one.
+    /// The node whose NIC in this segment is dead. Its heartbeats use another one.
     pub dead_card: Option<NodeId>,
     /// The node that clients send to: the last one whose announcement they got.
     announcer: Option<NodeId>,
@@ -32,7 +32,7 @@ impl World {
         from.id != to.id && self.is_on_segment(from) && self.is_on_segment(to) && self.network.is_open(from.id, to.id)
     }
 
-    /// Sends an ARP probe of a host, which gets the answer at once.
+    /// Sends an ARP probe of a host, which gets the response at once.
     pub(super) fn probe(&mut self, at: usize, vip: IpAddr) {
         let mut holders = self.holders().into_iter().map(|id| usize::from(id) - 1);
         if holders.any(|holder| self.hears(at, holder) && self.hears(holder, at)) {

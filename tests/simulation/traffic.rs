@@ -84,7 +84,7 @@ impl World {
         }
     }
 
-    /// Checks that a node without a path to the backend sends the packets of clients on a detour, if all peers are well.
+    /// Checks that a node without a path to the backend reroutes the packets of clients, if all peers are healthy.
     fn check_detour(&mut self, visited: &[NodeId]) {
         let is_only_fault = self.hosts.iter().all(Host::is_agent_running) && self.has_recovered();
         if is_only_fault && visited.len() == 1 {
@@ -104,7 +104,8 @@ impl World {
         }
     }
 
-    /// Checks that a packet is forwarded at most twice. Only a detour or a relay may add a hop, or lead back to a node.
+    /// Checks that a packet is forwarded at most twice. Only rerouting or headless forwarding may add a hop, or lead
+    /// back to a node.
     pub(super) fn check_route(&mut self, connection: usize, visited: &[NodeId]) {
         let visits_node_twice = (1..visited.len()).any(|at| visited[..at].contains(&visited[at]));
         for node in visited {
@@ -199,7 +200,7 @@ impl World {
     /// packet.
     pub(super) fn check_service(&mut self, at: usize, visited: &[NodeId], sender: NodeId, lost: &str) {
         let (_, timeout) = &self.heartbeats;
-        // One timeout for the last heartbeat, and two if most peers become silent at once.
+        // One timeout for the last heartbeat, and two if most peers become unreachable at once.
         let detection_time = 3 * timeout + 100 * MS;
         let storm = self.network.loss > 0 || self.network.jitter > 0;
         // Without a running agent, a node does not detect failures.

@@ -484,7 +484,7 @@ impl World {
     }
 }
 
-/// Returns the nonce of the request that the heartbeat in a frame answers.
+/// Returns the nonce of the request that the heartbeat in a frame responds to.
 pub(super) fn answered_nonce(frame: &[u8]) -> u64 {
     let heartbeat = heartbeat(frame);
     if heartbeat.is_reply() { heartbeat.nonce() } else { heartbeat.answered_nonce() }

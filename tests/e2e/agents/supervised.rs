@@ -182,7 +182,7 @@ fn unmodified_nginx_is_healthy_while_it_runs_or_while_its_probe_succeeds() -> Re
         let probed = supervise("b2", &["--probe", r#"{ kind = "http", port = 80, interval = "1s" }"#])?;
         wait_until("both serve", || Ok(answers(1) && answers(2)))?;
         let masters = [master("b1")?, master("b2")?];
-        // This takes three times as long as the longest time without a sign of life.
+        // This takes three times as long as the longest time without a keepalive.
         for supervisor in [&plain, &probed] {
             wait_until("the backend is in service", || Ok(supervisor.log_tail().contains("is in service")))?;
         }

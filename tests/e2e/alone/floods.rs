@@ -82,7 +82,7 @@ fn fill(cluster: &Cluster, node: &str) -> Result<u64> {
     Ok(assured * 100 / places)
 }
 
-/// Checks that 99 % of users' datagrams got replies, that no flow was silent, and that none changed its backend.
+/// Checks that 99 % of users' datagrams got replies, that no flow timed out, and that none changed its backend.
 fn ensure_replies(what: &str, stream: &StreamReport) -> Result<()> {
     println!("{what}: {} of {} datagrams of {FLOWS} flows got replies", stream.answered, stream.sent);
     let silent = stream.flows.iter().filter(|flow| flow.answered == 0).count();

@@ -51,7 +51,7 @@ fn health(cluster: &Cluster, backend: &str) -> Result<PathStatus> {
     paths.find(|path: &Path| path.backend == backend).and_then(|path| path.health).context("the path has no state")
 }
 
-/// Waits until a backend has answered `count` probes.
+/// Waits until a backend has responded to `count` probes.
 fn wait_for_successes(cluster: &Cluster, backend: &str, count: u64) -> Result<()> {
     let successes = || Ok::<_, anyhow::Error>(health(cluster, backend)?.probe.context("there is no probe")?.succeeded);
     wait_until(&format!("{backend} has answered {count} probes"), || Ok(successes()? >= count)).with_context(|| {

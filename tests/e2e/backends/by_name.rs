@@ -124,7 +124,7 @@ fn follow_dns(cluster: &Cluster) -> Result<()> {
     })?;
     wait_for_backends(cluster, &["b2"])?;
 
-    // One node starts without its maps, without DNS, and without a majority.
+    // One node starts without its maps, without DNS, and without a quorum.
     cluster.lab.process("c1-knot")?.kill()?;
     cluster.lab.kill_agent("n2")?;
     cluster.lab.kill_agent("n1")?;

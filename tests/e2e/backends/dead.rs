@@ -56,7 +56,7 @@ fn has_recent_replies(clients: &Workload) -> bool {
 }
 
 /// Sends queries from new ports to all VIPs until none has failed for a while. Returns the time of the last failure
-/// since the fault, and the backends that answered after it.
+/// since the fault, and the backends that responded after it.
 fn query(cluster: &Cluster, fault: Instant) -> Result<(Duration, BTreeSet<String>)> {
     let vips = targets(&cluster.config, ECHO_PORT);
     let (mut last_failure, mut answered) = (fault, BTreeSet::new());
@@ -74,7 +74,7 @@ fn query(cluster: &Cluster, fault: Instant) -> Result<(Duration, BTreeSet<String
     Ok((last_failure - fault, answered))
 }
 
-/// Sends some queries from new ports to each VIP. Returns the backends that answered.
+/// Sends some queries from new ports to each VIP. Returns the backends that responded.
 fn answering(cluster: &Cluster) -> Result<BTreeSet<String>> {
     let vips = targets(&cluster.config, ECHO_PORT).repeat(20);
     cluster.lab.client().run(|| vips.iter().map(|vip| ask(*vip, None, b"query", REPLY_TIMEOUT)).collect())?
@@ -245,7 +245,7 @@ fn backend_stays_down_while_an_agent_starts() -> Result<()> {
     Ok(())
 }
 
-/// Its pools use no tunnels, so their packets do not need the decapsulator. But it answers the heartbeats.
+/// Its pools use no tunnels, so their packets do not need the decapsulator. But it responds to the heartbeats.
 #[test]
 fn backend_without_decapsulator_keeps_its_connections() -> Result<()> {
     let topology = Topology { nodes: 2, backends: 3, between: true, ..Topology::for_test("nodecap") };

@@ -231,7 +231,7 @@ fn backup_pool_serves_while_no_backend_is_healthy() -> Result<()> {
     cluster.lab.start_agent("n1")?;
     ["b1", "b2"].iter().try_for_each(|backend| cluster.lab.unplug(backend).map(drop))?;
     served_by(&["b3"])?;
-    // The node without peers keeps the configuration in force, and can change it.
+    // The node without peers keeps the running configuration, and can change it.
     let output = set_weight(8)?;
     ensure!(output.contains("9 -> 8"), "{output}");
     Ok(())
@@ -285,7 +285,7 @@ fn flows_of_a_down_backend_follow_on_down() -> Result<()> {
 
     let fault = cluster.lab.unplug("b1")?;
     wait_for_entries(&cluster, &["b2", "b3"])?;
-    // Before that, no flow can have been silent for long enough.
+    // Before that, no flow can have gone without replies for long enough.
     wait_until("flows move to other backends", || Ok(fault.elapsed() > recently * 2 && gets_replies(&moves)))?;
     ensure!(!gets_replies(&stays), "flows with on_down = keep moved too");
     // Each connection now waits for a reply or a reset.

@@ -82,7 +82,7 @@ fn flows_leave_a_removed_backend_when_it_dies() -> Result<()> {
     Ok(())
 }
 
-/// The death changes no Maglev table. The node without an agent must relay all the same.
+/// The death changes no Maglev table. The node without an agent must use headless forwarding all the same.
 #[test]
 fn flows_leave_a_dead_removed_backend_while_an_agent_is_away() -> Result<()> {
     let topology = Topology::for_test("removedaway");

@@ -77,7 +77,7 @@ const PROBES: [&str; 4] = [
     "kind = \"udp\"\nport = 7\nsend = \"70696e67\"",
     "kind = \"neighbour\"",
 ];
-/// A busy machine may answer late.
+/// A busy machine may respond late.
 const TIMING: &str = "interval = \"500ms\"\ntimeout = \"500ms\"\nrise = 2\nfall = 3";
 
 fn has_http_probe(path: &Path) -> bool {

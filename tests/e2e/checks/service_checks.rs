@@ -1,4 +1,4 @@
-//! Service checks: a pool with nothing but names and addresses is watched.
+//! L4 checks: a pool with nothing but names and addresses is watched.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -64,7 +64,7 @@ fn pool_without_settings_is_watched() -> Result<()> {
     wait_for_b1(&cluster, "all backends are alive", |_| false, "")?;
     ensure_served(&cluster, |_| true)?;
 
-    // A backend that forwards packets must not get another one's answer.
+    // A backend that forwards packets must not get another one's response.
     let b1 = cluster.lab.host("b1")?;
     let vip = &cluster.config.service[0].vip;
     let pool = cluster.config.service[0].pool.clone();

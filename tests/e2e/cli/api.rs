@@ -24,7 +24,7 @@ use crate::harness::{Cluster, REPLY_TIMEOUT, output_text, wait_until};
 const GROUP: u32 = 61_234;
 const NOBODY: u32 = 65_534;
 
-/// Paths below `/v1` that need no parameter, and that a node without peers answers.
+/// Paths below `/v1` that need no parameter, and that a node without peers serves.
 const VIEWS: [&str; 18] = [
     "nodes",
     "services",
@@ -68,7 +68,7 @@ impl Curl {
         curl
     }
 
-    /// Returns the body of an answer that must have this status.
+    /// Returns the body of a response that must have this status.
     fn send<T: DeserializeOwned>(&self, method: &str, path: &str, body: &str, status: u16) -> Result<T> {
         let mut curl = self.command(path);
         curl.args(["-X", method, "-w", "%{stderr}%{http_code}"]);

@@ -114,7 +114,7 @@ fn mistakes_of_backends_are_told_apart() -> Result<()> {
     })
 }
 
-/// All of these get no answer to their service checks.
+/// All of these get no response to their L4 checks.
 fn silent_backends_are_told_apart(cluster: &mut Cluster) -> Result<()> {
     add_router(cluster)?;
     let (before, router) = (cluster.config.clone(), Role::Client.v4());
@@ -124,7 +124,7 @@ fn silent_backends_are_told_apart(cluster: &mut Cluster) -> Result<()> {
     l2.backend.push(backend("routed", [10, 99, 0, 3], router));
     tunnelled.backend.push(backend("no-decap", [10, 99, 0, 2], router));
     tunnelled.backend.push(backend("dead", [10, 99, 0, 99], router));
-    // Silence says nothing about a UDP service, so its checks pass.
+    // A timeout says nothing about a UDP service, so its checks pass.
     add_udp_service(cluster, "quiet", 2, vip4(3), ECHO_PORT);
     cluster.config.vip.push(Vip::new(vip4(3).into()));
     cluster.lab.configure(&cluster.config)?;

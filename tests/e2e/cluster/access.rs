@@ -176,7 +176,7 @@ fn check_column(cluster: &Cluster, sender: Sender, identity: Identity) -> Result
 fn witness_joins_once_and_is_removed(cluster: &Cluster) -> Result<Identity> {
     let output = cluster.run_ok("n1", &["token", "--witness"])?;
     let command = &join_commands(&output)[0];
-    // A token is no certificate.
+    // A join token is no certificate.
     check_column(cluster, Sender::TokenHolder, foreign_identity(cluster)?)?;
     cluster.run_ok(WITNESS, command)?;
     cluster.run_ok(WITNESS, command).context("the same host repeats its join")?;

@@ -175,7 +175,7 @@ fn certificates_are_renewed(cluster: &Cluster, first_certificates_end: SystemTim
     })?;
     cluster.lab.kill_agent("n3")?;
     cluster.lab.start_agent("n3")?;
-    // Three of four voters are left, so a majority needs a connection to each.
+    // Three of four voters are left, so a quorum needs a connection to each.
     wait_until("the first node has left", || {
         cluster.run("n3", &["leave", "n1"])?;
         Ok(consensus_status(cluster, "n3")?["members"].as_array().is_some_and(|members| members.len() == 3))

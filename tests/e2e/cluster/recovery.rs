@@ -1,4 +1,4 @@
-//! Recovery after the permanent loss of a majority, and from a backup.
+//! Recovery after the permanent loss of the quorum, and from a backup.
 
 use std::fs;
 use std::path::Path;
@@ -70,7 +70,7 @@ fn last_node_recovers_without_majority_and_others_rejoin() -> Result<()> {
     let events = cluster.run_ok("n1", &["events"])?;
     ensure!(events.contains("recovered by an operator"), "{events}");
 
-    // The removed nodes return with their old logs, in which they are a majority.
+    // The removed nodes return with their old logs, in which they have a quorum.
     cluster.lab.heal()?;
     for node in ["n2", "n3"] {
         wait_until(&format!("{node} sets its old log aside"), || {

@@ -12,7 +12,7 @@ use crate::harness::{Cluster, output_text, wait_until};
 /// A router that nobody has.
 const NOBODY: &str = "10.77.250.250";
 
-/// Returns the text in force, with another next hop for each member.
+/// Returns the running text, with another next hop for each member.
 fn with_next_hop(text: &str, next_hop: &str) -> String {
     let mut is_member = false;
     let lines = text.lines().map(|line| {
@@ -205,7 +205,7 @@ fn node_that_cannot_join_serves_nothing() -> Result<()> {
     cluster.lab.wait_until_healthy()
 }
 
-/// Returns the text in force, with addresses in 10.77.9.0/24 for all members.
+/// Returns the running text, with addresses in 10.77.9.0/24 for all members.
 fn with_new_addresses(text: &str) -> String {
     (1..=3).fold(text.to_owned(), |text, id| text.replace(&format!("\"10.77.1.{id}\""), &format!("\"10.77.9.{id}\"")))
 }

@@ -114,7 +114,7 @@ fn has_role(cluster: &Cluster, node: &str, role: &str) -> Result<bool> {
     Ok(group["instances"].as_array().into_iter().flatten().any(|it| it["node"] == node && it["role"] == role))
 }
 
-/// Starts two nodes and a witness, with a group. The third node joins, and is stolen before it starts.
+/// Starts two nodes and a witness, with a standby group. The third node joins, and is stolen before it starts.
 fn set_up(cluster: &Cluster) -> Result<()> {
     let lab = &cluster.lab;
     cluster.run_ok("n1", &["init"])?;

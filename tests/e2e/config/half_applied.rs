@@ -7,7 +7,7 @@ use lab::testbed::{Config, Topology};
 
 use crate::harness::{Cluster, output_text, wait_until};
 
-/// Exit status of `apply` if a committed version is not in force on all live nodes.
+/// Exit status of `apply` if a committed version is not applied on all live nodes.
 const NOT_IN_FORCE: Option<i32> = Some(3);
 
 /// Starts the agent of a node again, in a mount namespace that hides `/dev/net/tun`. Returns its process id.

@@ -1,5 +1,5 @@
 //! Configurations that would harm a running cluster are refused, and old files change nothing. `apply` says where a
-//! version is not in force.
+//! version is not applied.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -15,7 +15,7 @@ use redirector_config::text;
 use crate::harness::consensus::have_applied_config;
 use crate::harness::{Cluster, output_text, wait_until};
 
-/// Exit status of `apply` if a committed version is not in force on all live nodes.
+/// Exit status of `apply` if a committed version is not applied on all live nodes.
 const NOT_IN_FORCE: Option<i32> = Some(3);
 
 /// Applies a text on a node, from a file beside the node's own. Returns the exit status and the output.
@@ -116,7 +116,7 @@ fn small_changes_are_versions(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A change that nobody confirms is undone: by the leader, and without a majority by each node alone.
+/// A change that nobody confirms is undone: by the leader, and without a quorum by each node alone.
 #[test]
 fn unconfirmed_version_is_undone() -> Result<()> {
     let topology = Topology { backends: 2, ..Topology::for_test("confirm") };
@@ -175,7 +175,7 @@ fn unconfirmed_version_is_undone() -> Result<()> {
     cluster.lab.wait_until_healthy()?;
     wait_until("all nodes agree again", || Ok(is("n1", 42)? && is("n2", 42)? && is("n3", 42)?))?;
 
-    // No node has a majority, so each returns by itself.
+    // No node has a quorum, so each returns by itself.
     change(45)?;
     let version = || version_of(&cluster.run_ok("n1", &["get", "config"])?);
     let unconfirmed = version()?;

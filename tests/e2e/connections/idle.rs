@@ -62,7 +62,7 @@ fn idle_connections_survive_a_new_backend_and_a_dead_node() -> Result<()> {
 }
 
 
-/// Each slot has four owners, so the fifth node needs spare copies.
+/// Each slot has four owners, so the fifth node needs extra replicas.
 #[test]
 fn isolated_node_of_five_knows_the_connections_of_changed_services() -> Result<()> {
     let topology = Topology { nodes: 5, ..Topology::for_test("spare") };

@@ -13,7 +13,7 @@ use crate::harness::{Cluster, wait_until};
 /// Time limit for one try. A lost SYN is repeated only after a second.
 pub(crate) const TRY: Duration = Duration::from_millis(300);
 
-/// Sends 100 requests or queries from new ports. Returns the backends that answered, or the first error.
+/// Sends 100 requests or queries from new ports. Returns the backends that responded, or the first error.
 pub(crate) fn answering(cluster: &Cluster, targets: &[SocketAddr]) -> Result<BTreeSet<String>> {
     let one = |target: &SocketAddr| match target.port() {
         HTTP_PORT => fetch(*target, "/", None, TRY).map(|response| response.backend),

@@ -73,7 +73,7 @@ pub(crate) fn consensus_status(cluster: &Cluster, node: &str) -> Result<Json> {
     Ok(own["consensus"].clone())
 }
 
-/// Waits until a node is a voter or learner, and reaches a majority.
+/// Waits until a node is a voter or learner, and reaches a quorum.
 pub(crate) fn wait_until_member(cluster: &Cluster, node: &str) -> Result<()> {
     wait_at_most(2 * WAIT_TIMEOUT, &format!("{node} is a member"), || {
         let status = consensus_status(cluster, node)?;

@@ -86,7 +86,7 @@ pub(crate) fn replace_addresses(text: &str, addresses: &[(&str, IpAddr)]) -> Str
     pieces.collect()
 }
 
-/// Returns the command that runs nginx in the foreground on a host, on a port of all its addresses. It answers each
+/// Returns the command that runs nginx in the foreground on a host, on a port of all its addresses. It responds to each
 /// request as the lab's own servers do, so `fetch`, `Load` and `KeptConnection` work with it.
 pub(crate) fn nginx(lab: &Lab, host: &str, port: u16) -> Result<Command> {
     let files = format!("{}/{host}-nginx-{port}", lab.directory().display());
@@ -126,7 +126,7 @@ pub(crate) fn kill_nginx(lab: &Lab, host: &str) -> Result<()> {
     lab.process(&format!("{host}-nginx"))?.kill()
 }
 
-/// Sends a request from the client over a new connection, and returns the name of the host that answers.
+/// Sends a request from the client over a new connection, and returns the name of the host that responds.
 pub(crate) fn answering_host(lab: &Lab, target: SocketAddr, timeout: Duration) -> Result<String> {
     lab.client().run(|| {
         let mut connection = KeptConnection::open(&[target], 0, timeout)?;

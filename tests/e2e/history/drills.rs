@@ -54,7 +54,7 @@ fn incidents(cluster: &Cluster, node: &str) -> Result<Vec<Incident>> {
     Ok(all.into_iter().filter(|incident| incident.kind == FaultKind::Node).collect())
 }
 
-/// The command runs on the node that falls silent.
+/// The command runs on the node that becomes unreachable.
 fn gap_is_that_of_a_client(cluster: &Cluster) -> Result<()> {
     let holder = cluster.lab.holder(vip4(1).into())?;
     let other = other_than(cluster, &holder)?;

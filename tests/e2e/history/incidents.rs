@@ -79,7 +79,7 @@ fn are_dead(cluster: &Cluster, nodes: &[String]) -> bool {
     nodes.iter().all(|node| !cluster.lab.process(&format!("{node}-agent")).is_ok_and(|agent| agent.alive()))
 }
 
-/// Returns the incidents as soon as all agents have answered.
+/// Returns the incidents as soon as all agents have responded.
 fn incidents(cluster: &Cluster, node: &str) -> Result<Incidents> {
     let mut found = None;
     wait_until("all agents answer", || {
@@ -232,7 +232,7 @@ fn incident_ends_with_redundancy(cluster: &Cluster, asked: &str, number: usize) 
         (&["incidents", "show", &number, "--markdown"], "| switched |"),
         (&["availability", "web"], "the holder of its VIP had failed"),
     ] {
-        // The part may come from a peer, whose agent may answer late.
+        // The part may come from a peer, whose agent may respond late.
         wait_until(&format!("{command:?} shows {part:?}"), || {
             let text = cluster.run_ok(asked, command)?;
             println!("$ redirector {}\n{text}", command.join(" "));
@@ -252,7 +252,7 @@ fn downtime_survives_and_a_pause_is_unknown(cluster: &Cluster, asked: &str) -> R
     let pause = killed.elapsed();
     cluster.lab.start_agents()?;
     let after = web(cluster, asked)?.year;
-    // The clocks of the nodes are matched anew for each answer.
+    // The clocks of the nodes are matched anew for each response.
     ensure!(
         after.down_ms.abs_diff(before.down_ms) < 500 && after.incidents == before.incidents,
         "{before:?} {after:?}"

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::harness::wait_at_most;
 
-/// Time limit for an answer, and for a change of the page. Chromium starts slowly on a busy machine.
+/// Time limit for a response, and for a change of the page. Chromium starts slowly on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 const OPTIONS: [&str; 8] = [

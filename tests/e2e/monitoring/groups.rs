@@ -1,4 +1,4 @@
-//! Groups in `status`, in the metrics and in the console.
+//! Standby groups in `status`, in the metrics and in the console.
 
 use std::net::TcpListener;
 

@@ -119,7 +119,7 @@ fn ensure_metrics_match_commands(cluster: &Cluster) -> Result<()> {
 
 fn ensure_hostile_clients_do_no_harm(cluster: &Cluster) -> Result<()> {
     let n1 = cluster.lab.host("n1")?;
-    // Half of them never end their request. The others never read the answer.
+    // Half of them never end their request. The others never read the response.
     let open = |number: usize| {
         let mut stream = TcpStream::connect(LISTENER)?;
         let end = if number.is_multiple_of(2) { "" } else { "\r\n" };

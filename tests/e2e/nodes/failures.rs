@@ -1,4 +1,4 @@
-//! Silent failures of nodes, and killed or stalled agents, under a stream and long connections.
+//! Nodes that become unreachable without notice, and killed or stalled agents, under a stream and long connections.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -18,7 +18,7 @@ use crate::harness::{Cluster, all_service_kinds, wait_until};
 const PRIMARY: &str = "eth0";
 /// Interface of the second link.
 const SECOND: &str = "eth1";
-/// Longer than any timeout: a node that is silent for so long is suspected.
+/// Longer than any timeout: a node that is unreachable for so long is suspected.
 const SILENT_MS: u64 = 1500;
 
 /// Returns the other nodes as one of them sees them.
@@ -43,7 +43,7 @@ fn ensure_no_suspicion_was_counted(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether a peer's link has been silent for at least [`SILENT_MS`] (`silent`), or for less.
+/// Returns whether a peer's link has been unreachable for at least [`SILENT_MS`] (`silent`), or for less.
 fn is_silent(peer: &Node, interface: &str, silent: bool) -> bool {
     let mut links = peer.links.iter().filter(|link| link.interface == interface);
     links.any(|link| link.silent_ms.is_some_and(|ms| (ms >= SILENT_MS) == silent))

@@ -1,5 +1,5 @@
 //! A cluster of five nodes that is partitioned, and one that loses node after node. Traffic continues, but tables
-//! change only with a majority.
+//! change only with a quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -93,7 +93,7 @@ fn both_sides_of_a_partition_serve_and_converge_after_it() -> Result<()> {
     }
     wait_for_lines(&long)?;
 
-    // Only the majority accepts configuration changes.
+    // Only the side with the quorum accepts configuration changes.
     send_new_flows_to(&mut cluster.config, "b3");
     cluster.lab.configure(&cluster.config)?;
     let file = |node: &str| cluster.lab.config_file(node).display().to_string();

@@ -102,7 +102,7 @@ fn serve_and_fail_over(lab: &Lab, directory: &Path) -> Result<()> {
     wait_for_answers(lab, BALANCED, &["b2"])
 }
 
-/// Waits until 20 requests in a row work, and exactly these hosts answer them.
+/// Waits until 20 requests in a row work, and exactly these hosts respond to them.
 fn wait_for_answers(lab: &Lab, vip: u8, hosts: &[&str]) -> Result<()> {
     let target = SocketAddr::from((vip4(vip), HTTP_PORT));
     wait_until(&format!("{hosts:?} answer at {target}"), || {

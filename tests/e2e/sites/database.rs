@@ -251,7 +251,7 @@ fn hosts_of_the_leader_and_of_the_primary_die() -> Result<()> {
         wait_for_writer(cluster, "db2")?;
         let mut open = Redis::connect(cluster, vips()[0])??;
         cluster.lab.kill(&leader)?;
-        // This is longer than a node without a majority needs to fence its backends.
+        // This is longer than a node without a quorum needs to fence its backends.
         for _ in 0..200 {
             ensure!(open.write()? == "db2");
             thread::sleep(Duration::from_millis(20));

@@ -43,7 +43,7 @@ fn example_site() -> Result<GroupSite> {
     Ok(GroupSite { lab, target: (vip4(1), SIP_PORT).into() })
 }
 
-/// Waits until the instance with this token answers the client.
+/// Waits until the instance with this fencing token responds to the client.
 fn wait_for_answer(site: &GroupSite, token: u64) -> Result<()> {
     let socket = site.lab.client().run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
     socket.set_read_timeout(Some(TRY))?;

@@ -175,7 +175,7 @@ fn wait_for_too_big(target: SocketAddr) -> Result<()> {
     })
 }
 
-/// vmxnet3 loses its program when the card is reset. This test detaches the BPF link instead.
+/// vmxnet3 loses its program when the NIC is reset. This test detaches the BPF link instead.
 #[test]
 fn program_that_a_driver_lost_is_attached_again() -> Result<()> {
     let topology = Topology { nodes: 1, backends: 1, ..Topology::for_test("forgot") };

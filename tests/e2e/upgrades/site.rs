@@ -93,7 +93,7 @@ impl Site {
         let text = output_text(&output);
         println!("{text}\n");
         ensure!(output.status.code() == Some(1) && text.contains(reason), "{text}");
-        // A busy agent answers with an older state.
+        // A busy agent responds with an older state.
         let status = self.wait_for("n1", "the status has the failure", |status| {
             !status.is_active && status.failure.as_ref().is_some_and(|failure| failure.contains(reason))
         })?;

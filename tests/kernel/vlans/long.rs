@@ -12,7 +12,7 @@ use crate::product::{HEARTBEATS, WAIT_TIMEOUT, reasons, wait_until};
 
 const VLAN: &str = "eth0.12";
 
-/// An emulated host answers late.
+/// An emulated host responds late.
 const PROBE: &str = "kind = \"neighbour\"\ninterval = \"2s\"\ntimeout = \"2s\"";
 
 /// What a backend needs instead of `redirector decap`.

@@ -1,4 +1,4 @@
-//! A node in a drill drops what it would answer or serve, and passes the host's own traffic.
+//! A node in a drill drops what it would respond to or serve, and passes the host's own traffic.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 

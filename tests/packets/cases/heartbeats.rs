@@ -164,7 +164,7 @@ fn request_answers_the_last_one_of_its_receiver() {
     assert!(measures_round_trip(measured) && last - measured < ROUND_TRIP_EVERY, "{measured} of {last}");
 }
 
-/// The next answer of a node may be far away: its agent has ended, or it sends heartbeats more rarely.
+/// The next response of a node may be far away: its agent has ended, or it sends heartbeats more rarely.
 #[test]
 fn second_request_without_own_one_in_between_gets_reply() {
     let (one, two) = pair_after_exchange();
@@ -189,7 +189,7 @@ fn timeout_after_late_answer_starts_with_next_request() {
     assert_eq!(answered_at(INTERVAL, tx, rx), sent_at + INTERVAL);
 }
 
-/// Otherwise a node whose requests were lost would wait for an answer for too long.
+/// Otherwise a node whose requests were lost would wait for a response for too long.
 #[test]
 fn request_after_a_lost_one_gets_reply() {
     let (one, two) = pair_after_exchange();

@@ -136,7 +136,7 @@ fn first_alive_path_is_used_or_best_fallback() {
             &[Reason::NoPathAlive],
         ),
     ] {
-        // Another owner would get the packet on a detour.
+        // Another owner would get the packet by rerouting.
         case(label, &v4(6)).with(super::ranks([1, 0, 0, 0])).with(with_down(ranks)).leaves(
             Reason::Served,
             interface,

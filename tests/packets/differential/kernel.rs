@@ -98,7 +98,7 @@ impl Kernel {
         let paths = PathMaps::open(&directory).unwrap_or_else(|error| panic!("{error:?}"));
         std::fs::remove_dir_all(&pins).expect("remove the pins; the maps stay open");
         install::install(&mut maps, &host.desired).unwrap_or_else(|error| panic!("{error:?}"));
-        // Only the timer begins a relay, and it does not run here.
+        // Only the timer begins headless forwarding, and it does not run here.
         maps.node.set(0, host.desired.node, 0).expect("set the node");
         let mut kernel = Self { ebpf, maps, liveness, paths, hash_key: host.desired.node.hash_key };
         kernel.copy_changes(host);

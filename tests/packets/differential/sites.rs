@@ -64,7 +64,7 @@ fn sent(packet: Packet, to: [u8; 6]) -> Packet {
     packet.ttl(ttl).from(mac(1, 0)).to(to)
 }
 
-/// Returns the frame of a packet without options, with the checksum that a sender leaves to its card.
+/// Returns the frame of a packet without options, with the checksum that a sender leaves to its NIC.
 fn unfinished(packet: &Packet) -> Vec<u8> {
     let mut frame = packet.bytes();
     let l4 = if packet.src.is_ipv4() { 34 } else { 54 };

@@ -208,7 +208,7 @@ fn new_flows_keep_backend_if_one_node_suspects_their_owner() {
     }
 }
 
-/// The last relayed connections have no copies yet when a relay ends, and must still keep their backend.
+/// When headless forwarding ends, its last connections have no copies yet, and must still keep their backend.
 #[test]
 fn new_connections_keep_backend_when_a_relay_ends() {
     for mode in [ForwardMode::Mac, ForwardMode::Udp] {
@@ -235,7 +235,8 @@ fn new_connections_keep_backend_when_a_relay_ends() {
             send_all(&cluster, 2_000..2_200, true, new);
             cluster.nodes[0].desired.node.is_relay = 0;
             send_all(&cluster, 2_000..2_200, false, new);
-            // Packets do not circle if all nodes have relayed. Later and older connections keep their backends too.
+            // Packets do not circle if all nodes have used headless forwarding. Later and older connections keep their
+            // backends too.
             cluster.nodes.iter_mut().for_each(|tables| tables.desired.node.has_relayed = 1);
             send_all(&cluster, 3_000..3_200, true, new);
             send_all(&cluster, 2_000..2_200, false, new);

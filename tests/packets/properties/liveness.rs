@@ -90,7 +90,7 @@ impl MonitoringNode {
         rx.incarnation.store(INCARNATION);
     }
 
-    /// When the peer last answered on its first link.
+    /// When the peer last responded on its first link.
     fn answered_at(&self, peer: u8) -> u64 {
         let rx = self.rx((peer, 0));
         slot(&rx.times, rx.last_reply.load()).load()
@@ -429,7 +429,7 @@ proptest! {
                     last = node.now;
                     let multiplier = multiplier as usize;
                     let waiting = &times[answered..];
-                    // A late answer counts from when the next request was due.
+                    // A late response counts from when the next request was due.
                     let sent_at = if answered == 0 { answered_at } else { times[answered - 1] };
                     let answered_at = answered_at.min(sent_at + INTERVAL);
                     let is_over = waiting.len() >= multiplier

@@ -125,7 +125,7 @@ impl Agent {
         }
     }
 
-    /// Handles a batch of flows from another node. Returns the answer.
+    /// Handles a batch of flows from another node. Returns the response.
     pub fn handle_batch(&mut self, plane: &Plane, from: NodeId, bytes: &[u8], now: u64) -> Vec<u8> {
         let (names, flows) = (&plane.tables.memory.desired.registry, Self::flows(plane));
         let receiver = &mut self.replication.receiver;
@@ -141,7 +141,7 @@ impl Agent {
         taken.answer
     }
 
-    /// Handles the answer to a batch.
+    /// Handles the response to a batch.
     pub fn handle_batch_answer(&mut self, plane: &Plane, from: NodeId, sequence: u64, bytes: &[u8], now: u64) {
         if self.replication.in_flight.remove(&(from, sequence)).is_some() {
             let answer = Answer::read(bytes, self.config.cluster.id).ok();

@@ -59,7 +59,7 @@ const GC_INTERVAL: u64 = 5 * SECOND;
 /// Intervals of flow replication, and of its check for open connections.
 const COPY: u64 = 5 * MS;
 const LOOK: u64 = 50 * MS;
-/// Time limit for the answer to a batch.
+/// Time limit for the response to a batch.
 const TIMEOUT: u64 = SECOND;
 
 /// An output of the agent.
@@ -262,7 +262,7 @@ impl Agent {
         agent
     }
 
-    /// Returns the configuration in force.
+    /// Returns the running configuration.
     pub fn config(&self) -> &Config {
         &self.config
     }

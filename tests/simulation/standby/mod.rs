@@ -10,8 +10,9 @@
 //! | tokens rise, and the new instance has every acknowledged commit that faults have left | at each promotion |
 //! | no acknowledged commit is removed from a disk without being set aside | at each resync |
 //! | an instance serves again, unless an operator must choose a copy | after the faults |
-//! | commits go on, though the active host is cut off from one other host | at the end |
-//! | with witnesses, all groups are then active on a host with a majority, so that they get traffic | at the end |
+//! | commits go on, though the active host is isolated from one other host | at the end |
+//! | with witnesses, all standby groups are then active on a host with a quorum, so that they get traffic | at the end
+//! |
 
 mod application;
 mod faults;
